@@ -51,7 +51,9 @@ fn measure_raw_write(directory: &Path, bytes: u64) -> AnyResult<f64> {
         let buffer = match free_buffers.pop() {
             Some(buffer) => buffer,
             None => {
-                let done = queue.wait().ok_or("the I/O queue returned no completion for a pending write")?;
+                let done = queue
+                    .wait()
+                    .ok_or("the I/O queue returned no completion for a pending write")?;
                 done.result?;
                 done.buffer
             }
@@ -72,7 +74,12 @@ fn measure_raw_write(directory: &Path, bytes: u64) -> AnyResult<f64> {
 
 /// Takes a checkpoint while one thread writes at full speed, then verifies it. Returns the duration
 /// of the checkpoint and the number of tables that it linked.
-fn measure_checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) -> AnyResult<(Duration, u64)> {
+fn measure_checkpoint(
+    db: &Db,
+    copy: &Path,
+    entries: u64,
+    value_bytes: usize,
+) -> AnyResult<(Duration, u64)> {
     let (written, done) = (AtomicU64::new(entries), AtomicBool::new(false));
     let (elapsed, sequence) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| -> treering_lsm::Result<()> {
@@ -104,15 +111,19 @@ fn measure_checkpoint(db: &Db, copy: &Path, entries: u64, value_bytes: usize) ->
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid {
         if cursor.key() != key(count) {
-            return Err(format!("the checkpoint is missing entry {count} but contains later entries").into());
+            return Err(format!(
+                "the checkpoint is missing entry {count} but contains later entries"
+            )
+            .into());
         }
         count += 1;
         is_valid = cursor.next()?;
     }
     if count < before {
-        return Err(
-            format!("the checkpoint has {count} entries, but {before} writes were acknowledged before it").into()
-        );
+        return Err(format!(
+            "the checkpoint has {count} entries, but {before} writes were acknowledged before it"
+        )
+        .into());
     }
     let files = copy_db.stats().keyspaces.iter().flat_map(|k| &k.levels).map(|l| l.files).sum();
     copy_db.close()?;
@@ -141,7 +152,11 @@ fn measure_ingest(
     let seconds = started.elapsed().as_secs_f64();
     let estimate = target.default_keyspace().estimate(..)?;
     if estimate.entries != entries {
-        return Err(format!("the ingest target has {} entries, expected {entries}", estimate.entries).into());
+        return Err(format!(
+            "the ingest target has {} entries, expected {entries}",
+            estimate.entries
+        )
+        .into());
     }
     target.close()?;
     Db::destroy(&path)?;
@@ -161,9 +176,7 @@ fn main() -> AnyResult<()> {
     let directory = directory.path();
     let mut entries = (mebibytes << 20) / (KEY_BYTES + value_bytes) as u64;
 
-    eprintln!(
-        "writing {entries} incompressible entries of {KEY_BYTES} + {value_bytes} bytes"
-    );
+    eprintln!("writing {entries} incompressible entries of {KEY_BYTES} + {value_bytes} bytes");
     let db = Db::open(directory.join("source"), options())?;
     let mut bytes = vec![0; value_bytes];
     for number in 0..entries {

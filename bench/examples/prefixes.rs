@@ -70,7 +70,11 @@ fn main() -> AnyResult<()> {
     let temp_directory = tempfile::tempdir_in(directory)?;
     let without = fill(&temp_directory.path().join("without"), None, users, items)?;
     let with = fill(&temp_directory.path().join("with"), Some(8), users, items)?;
-    println!("{}\n{}", without.default_keyspace().level_summary(), with.default_keyspace().level_summary());
+    println!(
+        "{}\n{}",
+        without.default_keyspace().level_summary(),
+        with.default_keyspace().level_summary()
+    );
     println!("us per scan           no filter    filter");
     for round in 0..rounds {
         for is_present in [true, false] {

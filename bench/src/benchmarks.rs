@@ -147,8 +147,13 @@ fn parse_item(item: &str, is_previous_list: bool) -> Result<ListEntry, String> {
         let suggestion = nearest(name, NAMES.iter().map(|name| name.name));
         return Err(invalid(format!("not supported; {}", hint(suggestion, ""))));
     };
-    let mut parsed =
-        ListEntry { benchmark: found, repeats: 1, warmups: 0, written: Vec::new(), is_interrupted: false };
+    let mut parsed = ListEntry {
+        benchmark: found,
+        repeats: 1,
+        warmups: 0,
+        written: Vec::new(),
+        is_interrupted: false,
+    };
     for modifier in modifiers.split('-').filter(|modifier| !modifier.is_empty()) {
         let (letter, digits) = modifier.split_at(modifier.chars().next().map_or(0, char::len_utf8));
         if is_previous_list && modifier == "N?" {
@@ -282,7 +287,8 @@ mod tests {
 
     #[test]
     fn write_counts_are_accepted_only_in_previous_lists() {
-        let lists = parse_previous_lists("fillrandom,readwhilewriting[N123];overwrite[N4+5]").unwrap();
+        let lists =
+            parse_previous_lists("fillrandom,readwhilewriting[N123];overwrite[N4+5]").unwrap();
         assert_eq!(lists.len(), 2);
         assert_eq!(lists[0][1].written, [123]);
         assert_eq!(lists[1][0].written, [4, 5]);
@@ -293,7 +299,9 @@ mod tests {
     #[test]
     fn fillsync_divides_key_range_but_not_write_count() {
         let flags = Flags { num: 5000, ..Flags::default() };
-        let params = |name: &str| BenchmarkParams::new(&flags, NAMES.iter().find(|n| n.name == name).unwrap());
+        let params = |name: &str| {
+            BenchmarkParams::new(&flags, NAMES.iter().find(|n| n.name == name).unwrap())
+        };
         assert_eq!((params("fillsync").num, params("fillsync").writes), (5, 5000));
         assert_eq!(params("fill100K").value_size, Some(100_000));
         assert_eq!(params("fillbatch").entries_per_batch, 1000);

@@ -4,7 +4,7 @@
 //! and forwards the calls that the workloads measure. Other modules access the database only
 //! through this one.
 
-use crate::flags::{Codec, Filter, IoBackend, Settings, EngineSettings};
+use crate::flags::{Codec, EngineSettings, Filter, IoBackend, Settings};
 use std::path::Path;
 use std::time::Duration;
 use treering_lsm as lsm;
@@ -29,11 +29,14 @@ pub(crate) enum DirectoryState {
 /// Fails if the directory cannot be read or contains a file that does not belong to Treering. A run
 /// must not create or destroy a database in such a directory.
 pub(crate) fn inspect_directory(path: &Path) -> Result<DirectoryState, Failure> {
-    let read_error =
-        |error: std::io::Error| format!("--db={}: cannot read the directory: {error}", path.display());
+    let read_error = |error: std::io::Error| {
+        format!("--db={}: cannot read the directory: {error}", path.display())
+    };
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(DirectoryState::Empty),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return Ok(DirectoryState::Empty);
+        }
         Err(error) => return Err(read_error(error)),
     };
     let mut found = DirectoryState::Empty;
@@ -93,7 +96,12 @@ impl Engine {
     }
 
     #[inline]
-    pub(crate) fn put(&self, key: &[u8], value: &[u8], write_options: &WriteOptions) -> Result<(), Failure> {
+    pub(crate) fn put(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        write_options: &WriteOptions,
+    ) -> Result<(), Failure> {
         self.keyspace.put_with(key, value, &write_options.0).map_err(to_failure)
     }
 
@@ -118,7 +126,11 @@ impl Engine {
     }
 
     #[inline]
-    pub(crate) fn write(&self, batch: &WriteBatch, write_options: &WriteOptions) -> Result<(), Failure> {
+    pub(crate) fn write(
+        &self,
+        batch: &WriteBatch,
+        write_options: &WriteOptions,
+    ) -> Result<(), Failure> {
         self.db.write(batch, &write_options.0).map_err(to_failure)
     }
 
@@ -358,7 +370,11 @@ mod tests {
         std::fs::write(path.join("CURRENT"), "").unwrap();
         assert_eq!(inspect_directory(path), Ok(DirectoryState::Database));
         std::fs::write(path.join("thesis.tex"), "years of work").unwrap();
-        assert!(inspect_directory(path).unwrap_err().contains("\"thesis.tex\", which is not a Treering file"));
+        assert!(
+            inspect_directory(path)
+                .unwrap_err()
+                .contains("\"thesis.tex\", which is not a Treering file")
+        );
         assert!(destroy(path).is_err());
         assert!(path.join("thesis.tex").exists());
     }

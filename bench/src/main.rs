@@ -14,14 +14,14 @@
 
 #![allow(rustdoc::broken_intra_doc_links, reason = "help texts contain modifiers such as name[X5]")]
 
+mod benchmarks;
 mod engine;
 mod flags;
 mod generate;
-mod benchmarks;
-mod suggest;
 mod rate;
 mod report;
 mod run;
+mod suggest;
 mod verify;
 mod workload;
 

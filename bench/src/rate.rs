@@ -103,6 +103,9 @@ mod tests {
         let rate = RateLimiter::new(1000.0);
         let start = Instant::now();
         (0..20).for_each(|_| rate.acquire(10));
-        assert!(start.elapsed() >= Duration::from_millis(80), "200 units at 1000 per second must be delayed, even with a burst of 100");
+        assert!(
+            start.elapsed() >= Duration::from_millis(80),
+            "200 units at 1000 per second must be delayed, even with a burst of 100"
+        );
     }
 }

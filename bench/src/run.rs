@@ -1,16 +1,16 @@
 //! The top level of a run. It opens the database, executes the benchmark list and prints the
 //! results in RocksDB's format.
 
+use crate::benchmarks::{BenchmarkParams, Effect, Form, ListEntry};
 use crate::engine::{self, DirectoryState, Engine, Failure, WriteOptions};
 use crate::flags::Settings;
 use crate::generate::value::ValueBuffer;
-use crate::benchmarks::{Effect, Form, ListEntry, BenchmarkParams};
 use crate::rate::RateLimiter;
 use crate::report::engine_stats::{self, StatsFormatter};
 use crate::report::json::JsonReport;
 use crate::report::repeats::Repeats;
 use crate::report::result::BenchmarkResult;
-use crate::report::thread_stats::{SharedCount, ThreadStats, ReportOptions};
+use crate::report::thread_stats::{ReportOptions, SharedCount, ThreadStats};
 use crate::report::{csv, header, local_time, memory};
 use crate::verify::{self, Run};
 use crate::workload::{self, Context, Shared, Worker};
@@ -224,7 +224,12 @@ impl Session<'_> {
     }
 
     /// Runs a benchmark once and prints its result line.
-    fn run_benchmark(&mut self, entry: &ListEntry, run: u32, is_warmup: bool) -> Result<BenchmarkResult, Failure> {
+    fn run_benchmark(
+        &mut self,
+        entry: &ListEntry,
+        run: u32,
+        is_warmup: bool,
+    ) -> Result<BenchmarkResult, Failure> {
         let params = BenchmarkParams::new(&self.settings.flags, entry.benchmark);
         let first_thread = self.threads_started;
         self.threads_started += params.threads as u64;
@@ -289,7 +294,8 @@ impl Session<'_> {
                 Some((file, Duration::from_secs(seconds as u64)))
             }
         };
-        let counts: Vec<SharedCount> = (0..params.threads).map(|_| SharedCount::default()).collect();
+        let counts: Vec<SharedCount> =
+            (0..params.threads).map(|_| SharedCount::default()).collect();
         let is_counted = reporter.is_some();
         let barrier = Barrier::new(params.threads);
         let body = |id: usize| {
@@ -389,7 +395,9 @@ impl Session<'_> {
     fn hint_entry(&self, entry: &ListEntry) -> Option<String> {
         let name = entry.benchmark.name;
         let runs = || self.runs.iter().filter(|run| std::ptr::eq(run.benchmark, entry.benchmark));
-        let has_unknown_write_count = |run: &Run| Run { written: Vec::new(), ..run.clone() }.has_unknown_write_count(self.settings);
+        let has_unknown_write_count = |run: &Run| {
+            Run { written: Vec::new(), ..run.clone() }.has_unknown_write_count(self.settings)
+        };
         let count = entry.repeats + entry.warmups;
         if !runs().any(has_unknown_write_count) {
             // Replay depends only on the total number of runs, so warm-ups count as repeats.

@@ -40,7 +40,9 @@ fn main() -> Result<(), Box<dyn Error>> {
                 })
             })
             .collect();
-        workers.into_iter().try_for_each(|thread| thread.join().expect("a counting thread panicked"))
+        workers
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("a counting thread panicked"))
     })?;
     println!("{} views counted by {THREADS} threads", THREADS * VIEWS);
 

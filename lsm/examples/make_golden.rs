@@ -23,10 +23,7 @@
 //!
 //! A sealed WAL segment and a partitioned index would need hundreds of kilobytes, so they are
 //! omitted. The `format_golden` tests generate them at run time.
-#![allow(
-    clippy::disallowed_methods,
-    reason = "copies the simulated disk's contents to real files"
-)]
+#![allow(clippy::disallowed_methods, reason = "copies the simulated disk's contents to real files")]
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -198,7 +195,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let target = std::env::args().nth(1).ok_or("usage: make_golden DIRECTORY")?;
     let target = PathBuf::from(target);
     if target.exists() {
-        return Err(format!("{} already exists; golden files must not be rewritten, so choose a new directory", target.display()).into());
+        return Err(format!(
+            "{} already exists; golden files must not be rewritten, so choose a new directory",
+            target.display()
+        )
+        .into());
     }
     let (image, model) = build_database(&SimDisk::new(SEED))?;
     std::fs::create_dir_all(&target)?;

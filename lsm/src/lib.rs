@@ -1,4 +1,4 @@
-//! Treering's engine: an embedded, crash-safe key-value store for Linux. A log-structured merge tree on io_uring.
+//! An embedded, crash-safe key-value store for Linux: a log-structured merge tree on io_uring.
 //!
 //! ```
 //! use treering_lsm::{Db, Options, ReadOptions};
@@ -17,67 +17,79 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # What is here
+//! # Where to find things
 //!
-//! | want | see |
+//! | Task | API |
 //! | --- | --- |
-//! | open (to write, or read-only), close, make and drop keyspaces | [`Db`], [`Options`], [`KeyspaceOptions`] |
-//! | put, get, delete, delete a range | [`Db`] for the default keyspace, [`Keyspace`] for any |
-//! | add to a value without reading it | [`Keyspace::merge`], [`MergeOperator`], [`Counter`] |
-//! | several writes or none | [`WriteBatch`], [`Db::write`]; [`Db::indexed_batch`] reads its own writes |
-//! | sorted reads, both ways | [`Cursor`], [`Keyspace::range`], [`Keyspace::prefix`] |
-//! | many keys at once | [`Keyspace::multi_get`], [`Keyspace::multi_get_async`] |
-//! | read, decide, write | [`Db::transaction`]: optimistic, snapshot isolation or serializable |
-//! | how large a range is | [`Keyspace::estimate`] |
-//! | entries that go by themselves | [`KeyspaceOptions::ttl`], [`CompactionFilter`] |
-//! | ranges that are whole tables | [`Keyspace::set_guard_keys`] |
-//! | other options for a keyspace in use | [`Keyspace::options`], [`Keyspace::set_options`] |
-//! | a stable view | [`Snapshot`] |
-//! | a copy that costs nothing | [`Db::checkpoint`] |
-//! | following what is written | [`Db::changes`], [`ChangeFeed`] |
-//! | a range as files, files as a range | [`Keyspace::export`], [`Keyspace::ingest`], [`SstFileWriter`] |
-//! | what `Ok` means | [`Durability`] |
-//! | what it is doing | [`Db::stats`] and [`Keyspace::shape`], whose `Display` is made for people |
-//! | how long operations take | [`Options::histograms`], [`Db::histograms`] |
-//! | what one operation did | [`Db::measure`] |
-//! | whether it is well | [`Db::health`] |
-//! | being told of flushes, compactions, stalls, failures | [`EventListener`] |
-//! | tests without files, time or threads | [`Environment`], [`io::sim::SimDisk`] |
+//! | Open and close a database; create and drop keyspaces (column families) | [`Db`], [`Options`], [`KeyspaceOptions`] |
+//! | Put, get, delete, delete a range | [`Db`] for the default keyspace, [`Keyspace`] for any |
+//! | Choose when a write is durable | [`Durability`] |
+//! | Write atomically | [`WriteBatch`], [`Db::write`], [`Db::indexed_batch`] |
+//! | Update a value without reading it | [`Keyspace::merge`], [`MergeOperator`], [`Counter`] |
+//! | Iterate in either direction | [`Cursor`], [`Keyspace::range`], [`Keyspace::prefix`] |
+//! | Read many keys at once | [`Keyspace::multi_get`], [`Keyspace::multi_get_async`] |
+//! | Read a consistent view | [`Snapshot`] |
+//! | Run an optimistic transaction | [`Db::transaction`] |
+//! | Estimate the size of a range | [`Keyspace::estimate`] |
+//! | Expire or filter entries | [`KeyspaceOptions::ttl`], [`CompactionFilter`] |
+//! | Split table files at chosen keys | [`Keyspace::set_guard_keys`] |
+//! | Change the options of an open keyspace | [`Keyspace::options`], [`Keyspace::set_options`] |
+//! | Create a hard-linked copy | [`Db::checkpoint`] |
+//! | Subscribe to committed writes | [`Db::changes`], [`ChangeFeed`] |
+//! | Export and ingest SST files | [`Keyspace::export`], [`Keyspace::ingest`], [`SstFileWriter`] |
+//! | Get statistics | [`Db::stats`], [`Keyspace::level_summary`], [`Db::histograms`] |
+//! | Profile one operation | [`Db::measure`] |
+//! | Monitor health and background work | [`Db::health`], [`EventListener`] |
+//! | Test without files, real time or threads | [`Environment`], [`io`] |
 //!
 //! # Threads
 //!
-//! All handles are `Send + Sync` and cheap to clone. Writers are serialised by one short critical section; readers take no
-//! lock. A [`Cursor`] belongs to one thread at a time.
+//! All handles are `Send + Sync` and cheap to clone. Writers are serialized by one short critical
+//! section, and readers take no lock. A [`Cursor`] is used by one thread at a time.
 //!
 //! # Memory
 //!
-//! [`Options::memory_limit`] bounds memtables, block cache, filters, indexes and compaction buffers together. What a caller
-//! pins (cursors, [`PinnedSlice`]s, open iterators' blocks) comes on top, and what the allocator keeps; the option says how much that was.
+//! [`Options::memory_limit`] bounds the memtables, block cache, filters, indexes and compaction
+//! buffers together. It does not include blocks that the caller pins through cursors and
+//! [`PinnedSlice`]s, or free memory that the allocator retains.
 //!
 //! # Features
 //!
-//! `lz4`, on by default, and `zstd` are the compressions of blocks; each compiles its C library, and without them there is no C code.
-//! A database is opened only by programs that were built with the compressions of its keyspaces, and refused, unchanged, by others; a table
-//! from before a keyspace changed its own is refused when it is read. `tracing` puts spans of the crate of that name, with the target `treering`, around open, recovery, flush, compaction, checkpoint and close.
+//! - `lz4` (default) and `zstd`: block compression. Each compiles a C library; without them the
+//!   crate has no C code. Opening a database fails, without changing it, if a keyspace is
+//!   configured with a compression type that was not compiled in. Reading an older table that uses
+//!   such a type fails too.
+//! - `sim` (default): a simulated disk and fault injection, in `io::sim` and `io::fault`.
+//! - `tracing`: spans with the target `treering` around open, recovery, flush, compaction,
+//!   checkpoint and close.
 //!
 //! # Limits
 //!
-//! In [`limits`]: keys of 1 byte to 64 KiB, values to 64 MiB, batches to 1 GiB.
+//! Keys are 1 byte to 64 KiB, values up to 64 MiB, and batches up to 1 GiB. See [`limits`].
 //!
-//! # Modules
+//! # Stability
 //!
-//! The names re-exported here are the interface. The modules are public so that tools and tests can read
-//! the formats and simulate disks; they may change with any release.
+//! The items at the crate root are the stable API. The modules, most of which are hidden here, are
+//! public for tools and tests, and may change in any release.
 
+#[doc(hidden)]
 pub mod base;
+mod compat;
+#[doc(hidden)]
 pub mod db;
+#[doc(hidden)]
 pub mod file;
+#[doc(hidden)]
 pub mod format;
 pub mod io;
+#[doc(hidden)]
 pub mod job;
+#[doc(hidden)]
 pub mod mem;
+#[doc(hidden)]
 pub mod version;
 
+pub use base::clock::{Clock, ManualClock, SystemClock};
 pub use base::compaction_filter::{CompactionFilter, FilterEntry, FilterVerdict};
 pub use base::error::{Error, Result};
 pub use base::histogram::Latency;
@@ -90,4 +102,13 @@ pub use base::options::{
 };
 pub use base::perf::PerfContext;
 pub use base::slice::PinnedSlice;
+#[doc(inline)]
 pub use db::*;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    KeyLocation as Place, LevelInfo as ShapeLevel, LevelSummary as LevelShape,
+    PENDING_EVENTS_MAX as WAITING_MAX, SstFile as SortedFile, SstFileWriter as SortedFileWriter,
+    WriteThrottle as Pace, WriteThrottleChanged as PaceChanged,
+};

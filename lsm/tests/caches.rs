@@ -55,7 +55,13 @@ fn multi_get_reservations_do_not_shrink_the_block_cache() {
         assert!(found.into_iter().all(|value| value.unwrap().is_some()));
         let bytes = db.stats().block_cache_bytes;
         peak_bytes = bytes.max(peak_bytes);
-        assert!(bytes >= peak_bytes / 10 * 9, "the block cache shrank to {bytes} bytes from a peak of {peak_bytes}");
+        assert!(
+            bytes >= peak_bytes / 10 * 9,
+            "the block cache shrank to {bytes} bytes from a peak of {peak_bytes}"
+        );
     }
-    assert!((1_000_000..6_000_000).contains(&peak_bytes), "the cache should hold some but not all blocks, but peaked at {peak_bytes} bytes");
+    assert!(
+        (1_000_000..6_000_000).contains(&peak_bytes),
+        "the cache should hold some but not all blocks, but peaked at {peak_bytes} bytes"
+    );
 }

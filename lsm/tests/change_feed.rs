@@ -3,7 +3,11 @@
 //!
 //! The feed reads the change log: unflushed commits in memory, and flushed commits in change files
 //! (`.chg`).
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code that also uses real files")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "test code that also uses real files"
+)]
 
 mod common;
 
@@ -234,7 +238,10 @@ fn unavailable_changes_are_reported_and_never_skipped() {
     while db.step().unwrap() {}
     let gone = slow.next().unwrap_err();
     let Error::ChangesGone { wanted: 2, oldest } = gone else { panic!("{gone}") };
-    assert!(gone.to_string().contains(&format!("the oldest available position is {oldest})")), "{gone}");
+    assert!(
+        gone.to_string().contains(&format!("the oldest available position is {oldest})")),
+        "{gone}"
+    );
     assert!(
         matches!(db.changes(oldest - 2), Err(Error::ChangesGone { oldest: o, .. }) if o == oldest)
     );
@@ -253,10 +260,13 @@ fn unavailable_changes_are_reported_and_never_skipped() {
     assert!(db.changes(last).unwrap().next().unwrap().is_none());
     for after in [last + 1, u64::MAX] {
         let error = db.changes(after).unwrap_err();
-        let is_expected_error = matches!(error, Error::ChangesGone { oldest, .. } if oldest == last + 1);
+        let is_expected_error =
+            matches!(error, Error::ChangesGone { oldest, .. } if oldest == last + 1);
         let text = error.to_string();
         assert!(
-            is_expected_error && text.contains(&format!("latest sequence number {last}, so it belongs to another")),
+            is_expected_error
+                && text
+                    .contains(&format!("latest sequence number {last}, so it belongs to another")),
             "{text}"
         );
     }
@@ -290,7 +300,11 @@ fn commit_lost_in_a_crash_fails_only_consumers_that_saw_it() {
     db.default_keyspace().put_with(b"b", b"1", &none).unwrap();
     db.put(b"c", b"1").unwrap();
     let mut feed = db.changes(before).unwrap();
-    assert_eq!(feed.next().unwrap().unwrap().first(), before + 1, "the commit should be in the feed before the crash");
+    assert_eq!(
+        feed.next().unwrap().unwrap().first(),
+        before + 1,
+        "the commit should be in the feed before the crash"
+    );
     drop(feed);
     let killed = disk.after_kill();
     let db = open(&killed, &options_retaining(RETAIN_ALL)).unwrap();
@@ -338,7 +352,10 @@ fn corrupt_change_file_affects_only_the_feed() {
     let size = disk.open(&path, treering_lsm::io::OpenMode::READ).unwrap().size().unwrap();
     disk.flip_bit(&path, size * 8 - 40).unwrap();
     let db = open(&disk, &options_retaining(RETAIN_ALL)).unwrap();
-    assert!(matches!(db.changes(0), Err(Error::ChangesGone { .. })), "the corrupt change file should be discarded at open");
+    assert!(
+        matches!(db.changes(0), Err(Error::ChangesGone { .. })),
+        "the corrupt change file should be discarded at open"
+    );
     db.verify().unwrap();
 }
 

@@ -364,7 +364,11 @@ fn published_sequence_number_is_never_reused() {
     assert!(db.get(b"n").unwrap().is_none());
     db.put(b"other", b"1").unwrap();
     assert_gone(&db, seen);
-    assert_eq!(read_feed(&db, kept).unwrap().len(), 1, "a consumer that saw only surviving commits should resume");
+    assert_eq!(
+        read_feed(&db, kept).unwrap().len(),
+        1,
+        "a consumer that saw only surviving commits should resume"
+    );
 }
 
 #[test]
@@ -406,7 +410,11 @@ fn resuming_after_reading_past_a_lost_commit_fails() {
         assert_eq!(read_feed(&db, before).unwrap().len(), usize::from(more) + 1);
         let now = db.snapshot().sequence();
         db.put(b"d", b"1").unwrap();
-        assert_eq!(read_feed(&db, now).unwrap().len(), 1, "a consumer that starts after recovery should see new commits");
+        assert_eq!(
+            read_feed(&db, now).unwrap().len(),
+            1,
+            "a consumer that starts after recovery should see new commits"
+        );
     }
 }
 
@@ -478,7 +486,11 @@ fn sequence_number_used_by_expiry_is_not_a_gap() {
             while db.step().unwrap() {}
         }
         let checkpoint_sequence = db.checkpoint(format!("/copy-{is_killed}")).unwrap();
-        assert_eq!(checkpoint_sequence, last + 1, "the expiry should have used one sequence number");
+        assert_eq!(
+            checkpoint_sequence,
+            last + 1,
+            "the expiry should have used one sequence number"
+        );
         db.put(b"b", b"1").unwrap();
         db.put(b"c", b"1").unwrap();
         let seen = read_feed(&db, last).unwrap().pop().unwrap().1;
@@ -516,7 +528,8 @@ fn resuming_at_a_failed_sync_commit_fails_after_a_power_cut() {
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
     let kept = db.snapshot().sequence();
     let is_wal = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
-    let writes_wal = move |call, path: &Path| matches!(call, Call::Write | Call::Sync) && is_wal(path);
+    let writes_wal =
+        move |call, path: &Path| matches!(call, Call::Write | Call::Sync) && is_wal(path);
     disk.fail_matching(writes_wal, libc::EIO, false);
     db.default_keyspace().put_with(b"b", b"1", &WriteOptions::sync()).unwrap_err();
     let seen = db.changes(kept).unwrap().next().unwrap().unwrap().last();

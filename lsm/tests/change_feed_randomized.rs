@@ -195,7 +195,11 @@ impl Consumer {
                 Ok(Some(set)) => self.apply(&set, db),
                 Ok(None) => {
                     let found = contents(db, &ReadOptions::default());
-                    assert!(self.map == found, "{context}: the consumer's copy at sequence number {} differs from the database", self.last);
+                    assert!(
+                        self.map == found,
+                        "{context}: the consumer's copy at sequence number {} differs from the database",
+                        self.last
+                    );
                     self.comparisons += 1;
                     return;
                 }
@@ -306,7 +310,10 @@ fn consumer_never_silently_diverges_under_faults() {
         let found = run(seed, true);
         (resyncs, comparisons) = (resyncs + found.0, comparisons + found.1);
     }
-    assert!(resyncs > 0 && comparisons > 100, "too little coverage: {resyncs} resyncs, {comparisons} comparisons");
+    assert!(
+        resyncs > 0 && comparisons > 100,
+        "too little coverage: {resyncs} resyncs, {comparisons} comparisons"
+    );
 }
 
 #[test]

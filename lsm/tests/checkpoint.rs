@@ -1,6 +1,10 @@
 //! Tests checkpoints: their contents, the sharing of tables through hard links, and the effect of a
 //! crash or an I/O error while one is being created.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code that also uses real files")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "test code that also uses real files"
+)]
 
 mod common;
 
@@ -103,7 +107,12 @@ fn interrupted_checkpoint_is_complete_or_fails_to_open() {
                 let environment = Environment::manual(Arc::new(image.clone()));
                 match Db::open_in(environment, CHECKPOINT_PATH, must_exist) {
                     Ok(copy) => {
-                        check_prefix("checkpoint", &contents(&copy), &history, history.commits.len());
+                        check_prefix(
+                            "checkpoint",
+                            &contents(&copy),
+                            &history,
+                            history.commits.len(),
+                        );
                         complete += 1;
                     }
                     Err(Error::NotADatabase { .. }) => {
@@ -127,7 +136,10 @@ fn interrupted_checkpoint_is_complete_or_fails_to_open() {
             assert_eq!(contents(&db), history.state_after(history.commits.len()));
         }
     }
-    assert!(complete > 0 && absent > 100 && failed > 50, "too little coverage: {complete} complete, {absent} absent, {failed} failed");
+    assert!(
+        complete > 0 && absent > 100 && failed > 50,
+        "too little coverage: {complete} complete, {absent} absent, {failed} failed"
+    );
 }
 
 #[test]
@@ -183,7 +195,10 @@ fn checkpoint_under_load_is_a_commit_prefix_and_links_tables() {
     let count = copy.default_keyspace().range(.., &Default::default()).unwrap().count() as u64;
     // Each put uses one sequence number. The checkpoint must contain every put acknowledged before
     // the call, and every put up to the sequence number that it returned.
-    assert!(acknowledged_before <= sequence && sequence <= count, "{acknowledged_before} puts acknowledged, sequence number {sequence}, {count} keys in the checkpoint");
+    assert!(
+        acknowledged_before <= sequence && sequence <= count,
+        "{acknowledged_before} puts acknowledged, sequence number {sequence}, {count} keys in the checkpoint"
+    );
     for number in 0..count {
         assert!(copy.get(&key(number)).unwrap().is_some(), "key {number} of {count} is missing");
     }

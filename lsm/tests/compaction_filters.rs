@@ -120,7 +120,11 @@ fn filter_removes_and_replaces_without_resurrecting_old_versions() {
                 snapshots.clear();
                 drop(db);
                 let image = disk.after_power_cut(seed, LossModel::KeepPrefix);
-                assert_matches_model(&open(&image, &filtered_options(&filter)).unwrap(), &model, seed);
+                assert_matches_model(
+                    &open(&image, &filtered_options(&filter)).unwrap(),
+                    &model,
+                    seed,
+                );
                 db = open(&disk, &filtered_options(&filter)).unwrap();
             }
         }
@@ -172,7 +176,11 @@ fn merged_values_are_passed_to_the_filter() {
     }
     let snapshot = db.snapshot();
     db.compact().unwrap();
-    assert_eq!(contents(&db, &ReadOptions::default()).len(), 3, "entries visible to a snapshot should not be filtered");
+    assert_eq!(
+        contents(&db, &ReadOptions::default()).len(),
+        3,
+        "entries visible to a snapshot should not be filtered"
+    );
     drop(snapshot);
     for key in [b"a", b"b", b"c"] {
         db.default_keyspace().merge(key, b"+").unwrap();
@@ -222,7 +230,10 @@ fn snapshot_taken_during_filtering_stays_consistent() {
     let files = table_count(&disk);
     let known: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
     while db.step().unwrap() {}
-    assert!(files as u64 >= known && table_count(&disk) as u64 == known, "an orphaned table remains");
+    assert!(
+        files as u64 >= known && table_count(&disk) as u64 == known,
+        "an orphaned table remains"
+    );
 }
 
 fn table_count(disk: &SimDisk) -> usize {
@@ -304,10 +315,17 @@ fn no_table_spans_a_guard_key() {
         let after = db.stats();
         let levels = |stats: &treering_lsm::Stats| stats.keyspaces[0].levels[6].files;
         assert!(levels(&after) < levels(&before), "{before}{after}");
-        assert_eq!(after.keyspaces[0].range_deletes, 0, "seed {seed}: the range delete only partially covers a table");
+        assert_eq!(
+            after.keyspaces[0].range_deletes, 0,
+            "seed {seed}: the range delete only partially covers a table"
+        );
         drop(db);
         let db = open(&disk, &tiny_options()).unwrap();
-        assert_eq!(db.default_keyspace().guard_keys(), guards, "guard keys should persist across a reopen");
+        assert_eq!(
+            db.default_keyspace().guard_keys(),
+            guards,
+            "guard keys should persist across a reopen"
+        );
         db.default_keyspace().set_guard_keys([b"key55"]).unwrap();
         db.compact().unwrap();
         assert!(tables_split_at_guards(&db, &disk, &[b"key55".to_vec()]));

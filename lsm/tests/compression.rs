@@ -1,7 +1,11 @@
 //! Tests the behaviour of a build that lacks a compression algorithm. The tests pass with any set
 //! of Cargo features, but cover the most when neither `lz4` nor `zstd` is enabled.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code that uses real files")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "test code that uses real files"
+)]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +17,9 @@ const ALL: [Compression; 3] = [Compression::None, Compression::Lz4, Compression:
 /// the missing Cargo feature.
 fn assert_ok_if_built_in<T>(compression: Compression, result: treering_lsm::Result<T>) {
     match result {
-        Ok(_) => assert!(compression.is_built_in(), "{compression:?} was accepted but is not built in"),
+        Ok(_) => {
+            assert!(compression.is_built_in(), "{compression:?} was accepted but is not built in")
+        }
         Err(error) => {
             assert!(!compression.is_built_in(), "{compression:?}: {error}");
             assert!(matches!(error, Error::InvalidOption { option: "compression", .. }), "{error}");
@@ -31,7 +37,10 @@ fn keyspace_options_reject_unsupported_compression() {
         let mut options = KeyspaceOptions::default();
         options.compression[6] = compression;
         assert_ok_if_built_in(compression, db.default_keyspace().set_options(options.clone()));
-        assert_ok_if_built_in(compression, db.create_keyspace(&format!("{compression:?}"), options));
+        assert_ok_if_built_in(
+            compression,
+            db.create_keyspace(&format!("{compression:?}"), options),
+        );
     }
     let supported = ALL.iter().filter(|compression| compression.is_built_in()).count();
     assert_eq!(db.keyspace_names().len(), 1 + supported);

@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use treering_lsm::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX};
 use treering_lsm::base::limits::NUMBER_MAX;
 use treering_lsm::file::manifest::{self, ManifestWriter};
-use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
 use treering_lsm::format::log::LSN_MAX;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, OpenMode, read_whole, write_full};
@@ -154,7 +154,9 @@ fn read(db: &Db) -> treering_lsm::Result<Map> {
 fn assert_open_reports_corruption(files: &Files, corrupt_file: &str) {
     let disk = disk_of(files);
     match open(&disk) {
-        Err(Error::Corruption { path, .. }) => assert_eq!(path, Path::new(DIRECTORY).join(corrupt_file)),
+        Err(Error::Corruption { path, .. }) => {
+            assert_eq!(path, Path::new(DIRECTORY).join(corrupt_file))
+        }
         outcome => panic!("{corrupt_file}: {outcome:?}"),
     }
     let after = files_of(&disk);
@@ -199,7 +201,10 @@ fn truncated_manifest_never_silently_loses_data() {
         let mut truncated = files.clone();
         truncated.get_mut(&manifest).unwrap().truncate(end);
         match open(&disk_of(&truncated)) {
-            Ok(db) => assert_eq!(read(&db).unwrap(), killed_image().states[killed_image().states.len() - 1]),
+            Ok(db) => assert_eq!(
+                read(&db).unwrap(),
+                killed_image().states[killed_image().states.len() - 1]
+            ),
             Err(Error::Corruption { .. }) => {}
             Err(other) => panic!("manifest truncated at {end}: {other}"),
         }
@@ -219,7 +224,10 @@ fn truncated_manifest_never_silently_loses_data() {
         let mut truncated = files.clone();
         truncated.get_mut(&manifest).unwrap().truncate(end);
         match open(&disk_of(&truncated)) {
-            Ok(db) => assert!(db.get(&0_u64.to_be_bytes()).unwrap().is_some(), "manifest truncated at {end}: the batch is lost"),
+            Ok(db) => assert!(
+                db.get(&0_u64.to_be_bytes()).unwrap().is_some(),
+                "manifest truncated at {end}: the batch is lost"
+            ),
             Err(Error::Corruption { .. }) => {}
             Err(other) => panic!("manifest truncated at {end}: {other}"),
         }
@@ -451,8 +459,14 @@ fn out_of_range_numbers_are_rejected_before_any_write() {
         VersionEdit { next_file: Some(NUMBER_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX - 1), ..VersionEdit::default() },
-        VersionEdit { wal_start: Some(WalPosition { epoch: NUMBER_MAX, lsn: 0 }), ..VersionEdit::default() },
-        VersionEdit { wal_start: Some(WalPosition { epoch: 1, lsn: LSN_MAX }), ..VersionEdit::default() },
+        VersionEdit {
+            wal_start: Some(WalPosition { epoch: NUMBER_MAX, lsn: 0 }),
+            ..VersionEdit::default()
+        },
+        VersionEdit {
+            wal_start: Some(WalPosition { epoch: 1, lsn: LSN_MAX }),
+            ..VersionEdit::default()
+        },
     ];
     let mut images: Vec<Files> = edits.into_iter().map(manifest_with).collect();
     for name in ["072057594037927935.sst", "MANIFEST-072057594037927935", "072057594037927935.wal"]

@@ -1,6 +1,10 @@
 //! Tests dropping a keyspace: concurrently with writers and background jobs, with power cuts during
 //! the drop, and with the name reused afterwards.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code that also uses real files")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "test code that also uses real files"
+)]
 
 mod common;
 
@@ -166,28 +170,47 @@ fn drop_is_atomic_across_power_cuts() {
                 assert_eq!(found, model, "seed {seed} call {at}");
                 match db.keyspace("gone").map(|keyspace| contents(&keyspace)) {
                     Ok(found) if found == before => {
-                        assert!(outcome.is_err(), "seed {seed} call {at}: the dropped keyspace reappeared");
+                        assert!(
+                            outcome.is_err(),
+                            "seed {seed} call {at}: the dropped keyspace reappeared"
+                        );
                         not_applied += 1;
                     }
                     Ok(found) => {
-                        assert!(found.len() <= 1, "seed {seed} call {at}: the keyspace was only partially dropped");
-                        assert!(found.keys().all(|key| key == b"key"), "the recreated keyspace contains old data");
+                        assert!(
+                            found.len() <= 1,
+                            "seed {seed} call {at}: the keyspace was only partially dropped"
+                        );
+                        assert!(
+                            found.keys().all(|key| key == b"key"),
+                            "the recreated keyspace contains old data"
+                        );
                         assert!(outcome.is_err() || found.len() == 1, "a synced write was lost");
                         applied += 1;
                     }
                     Err(_) => {
-                        assert!(outcome.is_err(), "seed {seed} call {at}: the recreated keyspace was lost");
+                        assert!(
+                            outcome.is_err(),
+                            "seed {seed} call {at}: the recreated keyspace was lost"
+                        );
                         applied += 1;
                     }
                 }
                 while db.step().unwrap() {}
                 let levels = db.stats().keyspaces.into_iter().flat_map(|keyspace| keyspace.levels);
                 let known: u64 = levels.map(|level| level.files).sum();
-                assert_eq!(table_count(&image) as u64, known, "seed {seed} call {at}: an orphaned table remains");
+                assert_eq!(
+                    table_count(&image) as u64,
+                    known,
+                    "seed {seed} call {at}: an orphaned table remains"
+                );
             }
         }
     }
-    assert!(applied > 20 && not_applied > 5, "too little coverage: {applied} drops applied, {not_applied} not applied");
+    assert!(
+        applied > 20 && not_applied > 5,
+        "too little coverage: {applied} drops applied, {not_applied} not applied"
+    );
 }
 
 trait PutSynced {

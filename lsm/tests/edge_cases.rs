@@ -21,9 +21,9 @@ use std::time::Duration;
 use treering_lsm::base::clock::{Clock, ManualClock, SystemClock};
 use treering_lsm::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX};
 use treering_lsm::file::manifest::ManifestWriter;
-use treering_lsm::file::wal::{WalStart, Wal, WalOptions};
+use treering_lsm::file::wal::{Wal, WalOptions, WalStart};
 use treering_lsm::format::batch::BatchBuilder;
-use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{Call, SimDisk};
@@ -90,7 +90,10 @@ fn old_manifest_is_not_appended_to_after_current_is_renamed() {
     drop(db);
     let db = open(&after, &long_key_options()).unwrap();
     for round in &acknowledged {
-        assert!(db.get(&long_key(*round, b'z')).unwrap().is_some(), "the writes of round {round} were lost");
+        assert!(
+            db.get(&long_key(*round, b'z')).unwrap().is_some(),
+            "the writes of round {round} were lost"
+        );
     }
 }
 
@@ -115,7 +118,10 @@ fn full_disk_during_manifest_rewrite_does_not_repeat_a_flush() {
 
 /// Runs `write` on a full disk while all background threads are idle, and asserts that the database
 /// accepts writes again once space is available.
-fn assert_writes_resume_after_full_disk(options: &Options, write: impl FnOnce(&Db) -> treering_lsm::Result<()>) {
+fn assert_writes_resume_after_full_disk(
+    options: &Options,
+    write: impl FnOnce(&Db) -> treering_lsm::Result<()>,
+) {
     let disk = SimDisk::new(3);
     let db = open_threaded(&disk, options);
     // Give the background threads time to become idle.
@@ -127,7 +133,10 @@ fn assert_writes_resume_after_full_disk(options: &Options, write: impl FnOnce(&D
     disk.set_free_bytes(None);
     while let Err(error) = db.put(b"key", b"value") {
         assert!(matches!(error, Error::NoSpace { .. }), "{error}");
-        assert!(clock.now() < Duration::from_secs(20), "writes are still rejected after space was freed");
+        assert!(
+            clock.now() < Duration::from_secs(20),
+            "writes are still rejected after space was freed"
+        );
         clock.sleep(Duration::from_millis(10));
     }
 }

@@ -103,7 +103,8 @@ fn every_table_creation_and_deletion_is_reported() {
         let changed = if *is_new { alive.insert(*number) } else { alive.remove(number) };
         assert!(changed, "table {number} was created twice, or deleted without being created");
     }
-    let live_tables = db.default_keyspace().level_summary().tables() + other.level_summary().tables();
+    let live_tables =
+        db.default_keyspace().level_summary().tables() + other.level_summary().tables();
     assert_eq!(alive.len() as u64, live_tables);
 }
 
@@ -178,7 +179,10 @@ fn listener_panic_affects_only_that_event() {
         db.close().unwrap();
         let names = names(&lines);
         for expected in ["FlushBegun", "FlushEnded", "Closed"] {
-            assert!(names.iter().any(|name| name == expected), "{expected} is missing from {names:?}");
+            assert!(
+                names.iter().any(|name| name == expected),
+                "{expected} is missing from {names:?}"
+            );
         }
     }
 }

@@ -45,7 +45,9 @@ fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault:
         let result = run_workload(&db, &mut Random::new(index), &mut history, 120);
         disk.clear_faults();
         if disk.fired() == 0 {
-            result.unwrap_or_else(|error| panic!("{context}: failed although no fault fired: {error}"));
+            result.unwrap_or_else(|error| {
+                panic!("{context}: failed although no fault fired: {error}")
+            });
         }
         check_prefix(&format!("{context}, open"), &contents(&db), &history, history.acknowledged);
     }
@@ -103,7 +105,10 @@ fn failed_sync_poisons_the_database_but_allows_reads() {
     assert_eq!(keyspace.get(b"safe").unwrap().unwrap(), b"1");
     assert!(db.flush().is_err());
     let closed = db.close();
-    assert!(matches!(closed, Err(Error::Poisoned { .. })), "close should report that some writes are not durable: {closed:?}");
+    assert!(
+        matches!(closed, Err(Error::Poisoned { .. })),
+        "close should report that some writes are not durable: {closed:?}"
+    );
     let db = open(&disk.after_power_cut(1, LossModel::DropAll), &tiny_options()).unwrap();
     assert_eq!(db.get(b"safe").unwrap().unwrap(), b"1");
     assert!(db.get(b"later").unwrap().is_none());

@@ -172,7 +172,12 @@ fn concurrent_async_gets_return_correct_values() {
                     numbers.iter().map(|&number| keyspace.get_async(&key(number), &options));
                 let results = wait_for_all(futures.collect());
                 for (&number, found) in numbers.iter().zip(results) {
-                    assert_eq!(found.unwrap(), expected(number), "backend {}, key {number}", disk.name());
+                    assert_eq!(
+                        found.unwrap(),
+                        expected(number),
+                        "backend {}, key {number}",
+                        disk.name()
+                    );
                 }
             }
             db.close().unwrap();
@@ -362,6 +367,8 @@ fn manual_mode_reads_on_the_calling_thread() {
     let mut future = db.get_async(b"oak");
     match Pin::new(&mut future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(found) => assert_eq!(found.unwrap().as_deref(), Some(&b"600"[..])),
-        Poll::Pending => panic!("the future is pending, but no background thread exists to complete it"),
+        Poll::Pending => {
+            panic!("the future is pending, but no background thread exists to complete it")
+        }
     }
 }

@@ -41,7 +41,8 @@ impl Fixture {
     fn write(&mut self, count: u64) {
         for number in 0..count {
             let key = self.random.below(KEYS).to_be_bytes();
-            let value: Vec<u8> = (0..12).flat_map(|_| self.random.next_u64().to_le_bytes()).collect();
+            let value: Vec<u8> =
+                (0..12).flat_map(|_| self.random.next_u64().to_le_bytes()).collect();
             self.db.put(&key, &value).unwrap();
             if number % 100 == 0 {
                 while self.db.step().unwrap() {}
@@ -72,8 +73,14 @@ fn old_versions_are_removed_after_ten_idle_seconds() {
         while fixture.db.step().unwrap() {}
         let after = fixture.bytes();
         let live_bytes = fixture.fully_compacted_bytes();
-        assert!(before > live_bytes * 14 / 10, "too little garbage for this test: {before} bytes, {live_bytes} live");
-        assert!(after <= live_bytes * 12 / 10, "compacted {before} bytes to {after}, but only {live_bytes} are live");
+        assert!(
+            before > live_bytes * 14 / 10,
+            "too little garbage for this test: {before} bytes, {live_bytes} live"
+        );
+        assert!(
+            after <= live_bytes * 12 / 10,
+            "compacted {before} bytes to {after}, but only {live_bytes} are live"
+        );
     }
 }
 
@@ -113,7 +120,10 @@ fn failed_compaction_backs_off_unless_a_caller_waits() {
         steps.count()
     };
     let (early, late) = (count_attempts(100), count_attempts(3600));
-    assert!((2..=5).contains(&early) && (2..=6).contains(&late), "{early} attempts in the first 100 s, {late} in the next hour");
+    assert!(
+        (2..=5).contains(&early) && (2..=6).contains(&late),
+        "{early} attempts in the first 100 s, {late} in the next hour"
+    );
     assert!(fixture.db.wait_for_compactions().is_err());
     fixture.disk.clear_faults();
     fixture.db.wait_for_compactions().unwrap();

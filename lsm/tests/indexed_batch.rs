@@ -111,7 +111,13 @@ fn slices(range: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> Bounds<'_> {
 }
 
 /// Applies one random write to both `pending` and `model`.
-fn write_random(pending: &mut PendingWrites, keyspace: &Keyspace, model: &mut Map, random: &mut Random, keys: u64) {
+fn write_random(
+    pending: &mut PendingWrites,
+    keyspace: &Keyspace,
+    model: &mut Map,
+    random: &mut Random,
+    keys: u64,
+) {
     let key = key(random.below(keys));
     match random.below(12) {
         0..5 => {
@@ -136,7 +142,13 @@ fn write_random(pending: &mut PendingWrites, keyspace: &Keyspace, model: &mut Ma
 }
 
 /// Checks that gets and scans through `pending` match `model`.
-fn assert_matches_model(pending: &mut PendingWrites, keyspace: &Keyspace, model: &Map, random: &mut Random, keys: u64) {
+fn assert_matches_model(
+    pending: &mut PendingWrites,
+    keyspace: &Keyspace,
+    model: &Map,
+    random: &mut Random,
+    keys: u64,
+) {
     for number in 0..keys {
         let found = pending.get(keyspace, &key(number)).unwrap();
         assert_eq!(found.as_deref(), model.get(&key(number)).map(Vec::as_slice));
@@ -254,7 +266,10 @@ fn indexed_batch_is_atomic_across_power_cut() {
             let image = disk.after_power_cut(at, LossModel::Tear512);
             let found = contents(&open(&image, &append_options()).unwrap());
             let is_recent_state = states.iter().rev().take(2).any(|state| *state == found);
-            assert!(is_recent_state, "seed {seed} call {at}: the recovered state is not one of the last two states");
+            assert!(
+                is_recent_state,
+                "seed {seed} call {at}: the recovered state is not one of the last two states"
+            );
         }
     }
 }
@@ -338,6 +353,9 @@ fn invalid_operations_are_rejected_without_effect() {
     let result = other.write(&WriteOptions::default());
     assert!(matches!(result, Err(Error::KeyspaceDropped { .. })), "{result:?}");
     let result = other.get(&plain, b"elsewhere").map(drop);
-    assert!(result.is_ok(), "the batch's range delete covers the key, so the get must not read the database: {result:?}");
+    assert!(
+        result.is_ok(),
+        "the batch's range delete covers the key, so the get must not read the database: {result:?}"
+    );
     assert!(matches!(other.range(&plain, ..), Err(Error::KeyspaceDropped { .. })));
 }

@@ -1,6 +1,10 @@
 //! Tests the export and ingestion of SST files: against a model, with a crash or an error at every
 //! I/O call, with concurrent writers, and with invalid files.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking and use real files")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "tests fail by panicking and use real files"
+)]
 
 mod common;
 
@@ -60,7 +64,9 @@ fn prepare(disk: &SimDisk, random: &mut Random, number: usize) -> PreparedIngest
     let pieces = 1 + random.below(3) as usize;
     let files = entries.chunks(entries.len().div_ceil(pieces)).enumerate();
     let files = files.map(|(piece, entries)| {
-        file(disk, &format!("{number}-{piece}-{}", random.clone().next_u64()), entries).unwrap().path
+        file(disk, &format!("{number}-{piece}-{}", random.clone().next_u64()), entries)
+            .unwrap()
+            .path
     });
     let mut paths: Vec<PathBuf> = files.collect();
     if random.one_in(2) {
@@ -119,15 +125,22 @@ fn ingest_behaves_like_an_ordinary_commit() {
             let expected = history.state_after(history.commits.len());
             assert_eq!(contents(&db), expected, "seed {seed}");
             let keyspace = db.default_keyspace();
-            let snapshot_options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
+            let snapshot_options =
+                ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
             for number in (0..300).step_by(7) {
                 let key = format!("key{number:03}").into_bytes();
-                let (now, before) = (keyspace.get(&key), keyspace.get_with(&key, &snapshot_options));
+                let (now, before) =
+                    (keyspace.get(&key), keyspace.get_with(&key, &snapshot_options));
                 let value_in = |map: &Map| map.get(&(0, key.clone())).cloned();
                 assert_eq!(now.unwrap().map(|value| value.to_vec()), value_in(&expected));
-                assert_eq!(before.unwrap().map(|value| value.to_vec()), value_in(&at_snapshot), "seed {seed}");
+                assert_eq!(
+                    before.unwrap().map(|value| value.to_vec()),
+                    value_in(&at_snapshot),
+                    "seed {seed}"
+                );
             }
-            let backward = keyspace.range(.., &snapshot_options).unwrap().rev().map(|e| e.unwrap().0);
+            let backward =
+                keyspace.range(.., &snapshot_options).unwrap().rev().map(|e| e.unwrap().0);
             let forward = at_snapshot.keys().filter(|(id, _)| *id == 0).map(|(_, key)| key.clone());
             assert!(backward.eq(forward.rev()), "seed {seed}");
             if round % 2 == 1 {
@@ -201,11 +214,18 @@ fn power_cut_during_ingest_leaves_a_prefix_of_commits() {
                         keyspace.map_or(0, |k| k.levels.iter().map(|level| level.files).sum())
                     })
                     .sum();
-                assert_eq!(tables(&image) as u64, live_tables, "{context}: an orphaned table file remains");
+                assert_eq!(
+                    tables(&image) as u64,
+                    live_tables,
+                    "{context}: an orphaned table file remains"
+                );
             }
         }
     }
-    assert!(survived > 10 && absent > 100, "the ingest survived {survived} crashes and was absent after {absent}");
+    assert!(
+        survived > 10 && absent > 100,
+        "the ingest survived {survived} crashes and was absent after {absent}"
+    );
 }
 
 #[test]
@@ -373,11 +393,17 @@ fn invalid_files_are_rejected_without_effect() {
     let overlap = ingest_error(&[&one, &two]).to_string();
     assert!(overlap.contains("/files/one and /files/two overlap"), "{overlap}");
     assert!(matches!(ingest_error(&[&one, &one]), Error::InvalidOption { option: "files", .. }));
-    assert!(matches!(ingest_error(&[Path::new("/files/three")]), Error::Io { operation: "open", .. }));
+    assert!(matches!(
+        ingest_error(&[Path::new("/files/three")]),
+        Error::Io { operation: "open", .. }
+    ));
     let db_table = disk.list(Path::new("/db")).unwrap();
     let db_table = db_table.iter().find(|name| name.ends_with(".sst")).unwrap();
     let db_table_error = ingest_error(&[&Path::new("/db").join(db_table)]).to_string();
-    assert!(db_table_error.contains("is a table file from a database directory"), "{db_table_error}");
+    assert!(
+        db_table_error.contains("is a table file from a database directory"),
+        "{db_table_error}"
+    );
     let names = disk.list(Path::new("/db")).unwrap();
     let size = disk.open(&two, OpenMode::READ).unwrap().size().unwrap();
     for bit in (0..size * 8).step_by(101) {
@@ -394,7 +420,11 @@ fn invalid_files_are_rejected_without_effect() {
         assert!(is_expected_error, "bit {bit}: {error}");
         disk.flip_bit(&two, bit).unwrap();
     }
-    assert_eq!(disk.list(Path::new("/db")).unwrap(), names, "a failed ingest left a file in the database directory");
+    assert_eq!(
+        disk.list(Path::new("/db")).unwrap(),
+        names,
+        "a failed ingest left a file in the database directory"
+    );
     keyspace.ingest(&[&two], &IngestOptions::default()).unwrap();
     assert_eq!(
         keyspace.ingest(&[&one][..0], &IngestOptions::default()).unwrap(),

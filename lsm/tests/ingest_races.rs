@@ -173,7 +173,10 @@ fn checkpoint_with_an_ingest_includes_earlier_commits() {
     let environment = Environment::manual(Arc::new(disk.clone()));
     let copy = Db::open_in(environment, "/copy", tiny_options()).unwrap();
     let (before, ingested) = (copy.get(b"a").unwrap(), copy.get(b"m").unwrap());
-    assert!(before.is_some() || ingested.is_none(), "the checkpoint has the ingest but not the earlier write");
+    assert!(
+        before.is_some() || ingested.is_none(),
+        "the checkpoint has the ingest but not the earlier write"
+    );
 }
 
 #[test]
@@ -206,10 +209,18 @@ fn range_deleted_keys_stay_deleted_while_a_large_batch_commits() {
         *hook_observed.lock().unwrap() = Some((visible_to_get, other.snapshot()));
     }));
     db.write(&batch, &WriteOptions::default()).unwrap();
-    let (visible_to_get, snapshot) = observed.lock().unwrap().take().expect("the batch should have triggered a manifest rewrite");
+    let (visible_to_get, snapshot) = observed
+        .lock()
+        .unwrap()
+        .take()
+        .expect("the batch should have triggered a manifest rewrite");
     let snapshot_options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
     let visible_to_snapshot = keyspace.get_with(b"k", &snapshot_options).unwrap().is_some();
-    assert_eq!((visible_to_get, visible_to_snapshot), (false, false), "the deleted key reappeared for (a get, a snapshot)");
+    assert_eq!(
+        (visible_to_get, visible_to_snapshot),
+        (false, false),
+        "the deleted key reappeared for (a get, a snapshot)"
+    );
 }
 
 /// Spawns a thread that closes the database, reopens it, writes the key `b` and closes it again.
@@ -232,7 +243,10 @@ fn spawn_close_and_reopen(db: &Db, disk: &SimDisk) -> JoinHandle<()> {
 /// Runs `work`, which creates tables on the calling thread. At the first disk call that `trigger`
 /// matches, another thread starts to close and reopen the database. Checks that `work` fails with
 /// `Closed` and that no data is lost.
-fn race_with_close(trigger: fn(&str, &Path) -> bool, work: impl FnOnce(&Db, &SimDisk) -> Option<Error>) {
+fn race_with_close(
+    trigger: fn(&str, &Path) -> bool,
+    work: impl FnOnce(&Db, &SimDisk) -> Option<Error>,
+) {
     let disk = SimDisk::new(1);
     let hooked = HookedDisk::new(&disk, trigger);
     let db = open_on(&hooked);
@@ -262,5 +276,7 @@ fn ingest_racing_with_close_does_not_affect_the_reopened_database() {
 #[test]
 fn large_batch_racing_with_close_does_not_affect_the_reopened_database() {
     // After `close` returns, the closed instance must not create or remove files.
-    race_with_close(is_new_table, |db, _| db.write(&large_batch(db), &WriteOptions::default()).err());
+    race_with_close(is_new_table, |db, _| {
+        db.write(&large_batch(db), &WriteOptions::default()).err()
+    });
 }

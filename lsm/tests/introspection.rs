@@ -39,7 +39,10 @@ fn level_summary_matches_stats() {
     assert!(summary.levels.iter().any(|level| level.tombstones > 0));
     let non_empty = summary.levels.iter().filter(|level| level.tables > 0).count();
     assert!(non_empty > 1 && summary.to_string().matches("\nL").count() == non_empty, "{summary}");
-    assert_eq!((other.level_summary().keyspace.as_str(), other.level_summary().tables()), ("other", 0));
+    assert_eq!(
+        (other.level_summary().keyspace.as_str(), other.level_summary().tables()),
+        ("other", 0)
+    );
 }
 
 #[test]
@@ -104,12 +107,25 @@ fn histograms_count_each_operation_once_when_enabled() {
     let mut cursor = keyspace.cursor(&Default::default()).unwrap();
     assert!(cursor.seek_to_first().unwrap() && cursor.seek(&[7]).unwrap());
     let histograms = db.histograms().unwrap();
-    let counts = [&histograms.write, &histograms.sync_wait, &histograms.get, &histograms.multi_get, &histograms.seek];
+    let counts = [
+        &histograms.write,
+        &histograms.sync_wait,
+        &histograms.get,
+        &histograms.multi_get,
+        &histograms.seek,
+    ];
     assert_eq!(counts.map(|latency| latency.count), [101, 100, 50, 1, 2], "{histograms}");
-    assert!(histograms.flush.count > 0 && histograms.compaction.count > 0 && histograms.wal_sync.count > 0);
+    assert!(
+        histograms.flush.count > 0
+            && histograms.compaction.count > 0
+            && histograms.wal_sync.count > 0
+    );
     for (name, row) in histograms.rows() {
         let quantiles = [row.min, row.p50, row.p90, row.p99, row.p99_9, row.p99_99, row.max];
-        assert!(quantiles.is_sorted() && row.min <= row.mean && row.mean <= row.max, "{name} {row:?}");
+        assert!(
+            quantiles.is_sorted() && row.min <= row.mean && row.mean <= row.max,
+            "{name} {row:?}"
+        );
     }
     assert_eq!(histograms.to_string().lines().count(), 9, "{histograms}");
     db.reset_stats();

@@ -98,7 +98,11 @@ fn open_respects_its_mode() {
         write_full(&*file, 0, b"x", false).unwrap();
         let again = disk.open(&path, OpenMode::CREATE).unwrap_err();
         assert_eq!(again.kind(), ErrorKind::AlreadyExists);
-        assert_eq!(disk.open(&path, UPDATE).unwrap().size().unwrap(), 1, "opening truncated the file");
+        assert_eq!(
+            disk.open(&path, UPDATE).unwrap().size().unwrap(),
+            1,
+            "opening truncated the file"
+        );
         let reader = disk.open(&path, OpenMode::READ).unwrap();
         assert_eq!(reader.write_at(0, b"y", false).unwrap_err().raw_os_error(), Some(libc::EBADF));
         let missing_parent = disk.open(&directory.join("no/f"), UPDATE).unwrap_err();
@@ -123,7 +127,11 @@ fn directory_reflects_creates_renames_and_unlinks() {
         assert_eq!(disk.list(&below).unwrap(), ["1", "c"]);
         assert_eq!(read_whole(disk, &below.join("1"), 9).unwrap(), b"2");
         let mut old = [0];
-        assert_eq!(replaced.read_at(0, &mut old).unwrap(), 1, "an open file must stay readable after it is replaced");
+        assert_eq!(
+            replaced.read_at(0, &mut old).unwrap(),
+            1,
+            "an open file must stay readable after it is replaced"
+        );
         assert_eq!(&old, b"1");
         let missing = below.join("3");
         assert_eq!(disk.remove(&missing).unwrap_err().kind(), ErrorKind::NotFound);
@@ -173,7 +181,10 @@ fn direct_io_requires_alignment_and_reads_an_unaligned_tail() {
         let path = directory.join("f");
         let file = disk.open(&path, OpenMode::CREATE_DIRECT).unwrap();
         if !file.direct() {
-            return eprintln!("{}: skipped, because this file system has no direct I/O", disk.name());
+            return eprintln!(
+                "{}: skipped, because this file system has no direct I/O",
+                disk.name()
+            );
         }
         write_full(&*file, 0, &AlignedBuffer::copy_of(&[5; 3 * IO_ALIGN]), false).unwrap();
         write_full(&*file, 0, &AlignedBuffer::copy_of(&[6; IO_ALIGN]), true).unwrap();
@@ -392,7 +403,10 @@ fn each_injected_fault_affects_one_queued_request() {
             let path = directory.join(format!("{}", mode.direct));
             let disk = FaultDisk::new(inner.clone(), 5);
             let file = disk.open(&path, mode).unwrap();
-            assert!(file.descriptor().is_none(), "a descriptor would let io_uring bypass the faults");
+            assert!(
+                file.descriptor().is_none(),
+                "a descriptor would let io_uring bypass the faults"
+            );
             let mut queue = disk.queue(16);
             let inject_faults = |first: u64| {
                 disk.fail_at(first + 10, libc::ENOSPC, true);
@@ -422,12 +436,16 @@ fn each_injected_fault_affects_one_queued_request() {
                         _ => None,
                     };
                     assert_eq!(code, expected, "{} {operation:?} {token}", inner.name());
-                    let flipped_bits = completion.buffer.iter().map(|b| (b ^ token as u8).count_ones());
+                    let flipped_bits =
+                        completion.buffer.iter().map(|b| (b ^ token as u8).count_ones());
                     // The read returns the bit that the write flipped and flips one more. The two
                     // flips may cancel out.
                     let flips = u32::from(token == 30 && operation == Operation::Read) * 2;
                     let flipped_bits = flipped_bits.sum::<u32>();
-                    assert!(flipped_bits == flips || (flipped_bits == 0 && flips == 2), "request {token}: {flipped_bits} flipped bits");
+                    assert!(
+                        flipped_bits == flips || (flipped_bits == 0 && flips == 2),
+                        "request {token}: {flipped_bits} flipped bits"
+                    );
                 }
                 assert_eq!(seen.len() as u64, COUNT);
             }
@@ -600,11 +618,16 @@ fn run_with_interrupts(directory: &Path) {
             // input.
             let mut notification: libc::seccomp_notif = unsafe { std::mem::zeroed() };
             // SAFETY: `notification` is valid for writes and has the type that this ioctl expects.
-            if unsafe { libc::ioctl(listener, libc::SECCOMP_IOCTL_NOTIF_RECV, &mut notification) } != 0 {
+            if unsafe { libc::ioctl(listener, libc::SECCOMP_IOCTL_NOTIF_RECV, &mut notification) }
+                != 0
+            {
                 continue;
             }
             let number = i64::from(notification.data.nr);
-            let kind = interruptible_syscalls().iter().position(|(_, syscall)| *syscall == number).unwrap();
+            let kind = interruptible_syscalls()
+                .iter()
+                .position(|(_, syscall)| *syscall == number)
+                .unwrap();
             let interrupts = CALL_COUNTS[kind].fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
             // SAFETY: The struct contains only integers, so all zeros is a valid value.
             let mut response: libc::seccomp_notif_resp = unsafe { std::mem::zeroed() };

@@ -1,6 +1,10 @@
 //! Tests changing the options of a live keyspace. A change is atomic, affects only tables written
 //! afterwards, and leaves the data and the change feed intact.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking and spawn threads")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "tests fail by panicking and spawn threads"
+)]
 
 mod common;
 
@@ -122,7 +126,11 @@ fn new_options_apply_only_to_new_tables() {
     let raw = fill();
     options.compression = [STRONGEST_COMPRESSION; 7];
     keyspace.set_options(options).unwrap();
-    assert_eq!(keyspace.estimate(..).unwrap().file_bytes, raw, "changing the options modified existing tables");
+    assert_eq!(
+        keyspace.estimate(..).unwrap().file_bytes,
+        raw,
+        "changing the options modified existing tables"
+    );
     let dense = fill();
     assert!(dense * 3 < raw, "{dense} bytes compressed, {raw} bytes uncompressed");
 }
@@ -221,8 +229,13 @@ fn option_change_is_atomic_across_power_cut() {
                 let keyspace = db.keyspace("changing").unwrap();
                 let found = keyspace.options().unwrap();
                 let index = options.iter().position(|options| *options == found);
-                let index = index.unwrap_or_else(|| panic!("{context}: the recovered options match no change: {found:?}"));
-                assert!(index >= acknowledged, "{context}: acknowledged change {acknowledged} was lost");
+                let index = index.unwrap_or_else(|| {
+                    panic!("{context}: the recovered options match no change: {found:?}")
+                });
+                assert!(
+                    index >= acknowledged,
+                    "{context}: acknowledged change {acknowledged} was lost"
+                );
                 *(if index > acknowledged { &mut new } else { &mut old }) += 1;
                 assert!(contents(&keyspace) == model, "{context}");
                 while db.step().unwrap() {}
@@ -231,7 +244,10 @@ fn option_change_is_atomic_across_power_cut() {
             }
         }
     }
-    assert!(old > 20 && new > 3, "recovered the old options {old} times and the new options {new} times");
+    assert!(
+        old > 20 && new > 3,
+        "recovered the old options {old} times and the new options {new} times"
+    );
 }
 
 #[test]
@@ -293,7 +309,11 @@ fn change_feed_resumes_after_adding_a_ttl_and_crashing() {
     assert_eq!((before, contents(db.default_keyspace()).len()), (1, 2));
     for (since, expected_count) in [(0, 2), (snapshot_sequence, 1), (last_consumed, 0)] {
         let mut feed = db.changes(since).unwrap();
-        assert_eq!(std::iter::from_fn(|| feed.next().unwrap()).count(), expected_count, "since {since}");
+        assert_eq!(
+            std::iter::from_fn(|| feed.next().unwrap()).count(),
+            expected_count,
+            "since {since}"
+        );
     }
 }
 

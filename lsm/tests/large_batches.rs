@@ -39,7 +39,9 @@ fn large_batch(db: &Db, random: &mut Random, model: &mut Map) -> WriteBatch {
                 let end = format!("key{:03}", random.below(500)).into_bytes();
                 if key < end {
                     batch.delete_range(keyspace, &key[..]..&end[..]).unwrap();
-                    model.retain(|(id, stored_key), _| *id != at || *stored_key < key || *stored_key >= end);
+                    model.retain(|(id, stored_key), _| {
+                        *id != at || *stored_key < key || *stored_key >= end
+                    });
                 }
             }
             1..4 => {
@@ -69,7 +71,10 @@ fn large_batch_applies_operations_in_order() {
             let durability = [Durability::None, Durability::Buffered, Durability::Sync];
             let durability = Some(durability[random.below(3) as usize]);
             db.write(&batch, &WriteOptions { durability }).unwrap();
-            assert!(db.stats().flush_count <= flushes + 2, "the batch did not bypass the memtables");
+            assert!(
+                db.stats().flush_count <= flushes + 2,
+                "the batch did not bypass the memtables"
+            );
             for _ in 0..random.below(60) {
                 let at = random.below(2) as u8;
                 let keyspace = db.keyspace(["default", "other"][usize::from(at)]).unwrap();
@@ -78,7 +83,8 @@ fn large_batch_applies_operations_in_order() {
                 model.insert((at, key), b"small".to_vec());
             }
             assert_eq!(contents(&db), model, "seed {seed} round {round}");
-            let snapshot_options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
+            let snapshot_options =
+                ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
             for number in (0..500).step_by(11) {
                 let key = format!("key{number:03}").into_bytes();
                 let seen = db.default_keyspace().get_with(&key, &snapshot_options).unwrap();
@@ -145,7 +151,8 @@ fn large_batch_is_atomic_across_power_cuts_and_io_errors() {
         ] {
             let db = open(&image, &tiny_options()).unwrap();
             db.verify().unwrap();
-            let found = check_prefix("after the power cut", &contents(&db), &history, history.synced);
+            let found =
+                check_prefix("after the power cut", &contents(&db), &history, history.synced);
             *(if found == history.commits.len() { &mut survived } else { &mut absent }) += 1;
         }
         for code in [libc::ENOSPC, libc::EIO] {
@@ -164,7 +171,10 @@ fn large_batch_is_atomic_across_power_cuts_and_io_errors() {
             }
         }
     }
-    assert!(survived > 0 && absent > 20 && failed > 20, "{survived} survived, {absent} absent, {failed} failed");
+    assert!(
+        survived > 0 && absent > 20 && failed > 20,
+        "{survived} survived, {absent} absent, {failed} failed"
+    );
 }
 
 #[test]

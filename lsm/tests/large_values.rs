@@ -7,7 +7,11 @@
 //! LIMIT_MIB=128 VALUE_KIB=16384 cargo test -p treering-lsm --test large_values -- --nocapture
 //! ```
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking, spawn threads and use real files")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "tests fail by panicking, spawn threads and use real files"
+)]
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,10 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::task::{Context, Poll, Wake, Waker};
-use treering_random::Random;
 use treering_lsm::{
     Counter, Db, Error, Keyspace, KeyspaceOptions, Options, ReadOptions, WriteBatch, WriteOptions,
 };
+use treering_random::Random;
 
 const CHILD: &str = "LARGE_VALUES_CHILD";
 
@@ -184,7 +188,8 @@ fn scans_over_many_level0_tables_stay_within_limit() {
         let range = || store.records.prefix(b"key", &ReadOptions::default()).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let checked = range().enumerate().map(|(at, item)| store.check(at, &item.unwrap().1));
+                let checked =
+                    range().enumerate().map(|(at, item)| store.check(at, &item.unwrap().1));
                 assert_eq!(checked.count(), value_count());
             });
             let backward = range().rev().zip((0..value_count()).rev());

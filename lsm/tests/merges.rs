@@ -90,7 +90,12 @@ fn contents(keyspace: &Keyspace, options: &ReadOptions) -> Map {
     range.map(|entry| entry.unwrap()).map(|(key, value)| (key, value.to_vec())).collect()
 }
 
-fn assert_matches_model(keyspace: &Keyspace, model: &Map, snapshot: Option<&Snapshot>, context: &str) {
+fn assert_matches_model(
+    keyspace: &Keyspace,
+    model: &Map,
+    snapshot: Option<&Snapshot>,
+    context: &str,
+) {
     let options = ReadOptions { snapshot: snapshot.cloned(), ..ReadOptions::default() };
     assert_eq!(&contents(keyspace, &options), model, "{context}: forward");
     let backward = keyspace.range(.., &options).unwrap().rev().map(|entry| entry.unwrap());
@@ -102,7 +107,11 @@ fn assert_matches_model(keyspace: &Keyspace, model: &Map, snapshot: Option<&Snap
     for (key, found) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
         assert_eq!(found.unwrap().as_deref(), expected, "{context}: multi_get");
-        assert_eq!(keyspace.get_with(key, &options).unwrap().as_deref(), expected, "{context}: get");
+        assert_eq!(
+            keyspace.get_with(key, &options).unwrap().as_deref(),
+            expected,
+            "{context}: get"
+        );
     }
     // Change direction on and next to merged entries.
     let mut cursor = keyspace.cursor(&options).unwrap();
@@ -113,7 +122,11 @@ fn assert_matches_model(keyspace: &Keyspace, model: &Map, snapshot: Option<&Snap
             let expected = model.range(..current.clone()).next_back();
             assert_eq!(cursor.prev().unwrap(), expected.is_some(), "{context}: prev");
             if let Some((key, value)) = expected {
-                assert_eq!((cursor.key(), cursor.value()), (&key[..], &value[..]), "{context}: prev");
+                assert_eq!(
+                    (cursor.key(), cursor.value()),
+                    (&key[..], &value[..]),
+                    "{context}: prev"
+                );
                 assert!(cursor.next().unwrap(), "{context}: next");
                 assert_eq!(
                     (cursor.key(), cursor.value()),

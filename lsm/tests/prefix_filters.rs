@@ -160,7 +160,12 @@ fn scans_with_prefix_filters_match_model() {
                     map.insert(key, value);
                 }
             }
-            check_random_scan(db.default_keyspace(), &map, &mut random, &format!("seed {seed} step {step}"));
+            check_random_scan(
+                db.default_keyspace(),
+                &map,
+                &mut random,
+                &format!("seed {seed} step {step}"),
+            );
         }
         db.verify().unwrap();
     }

@@ -58,7 +58,13 @@ fn block_on<T>(future: impl Future<Output = T>, db: &Db) -> T {
     }
 }
 
-fn assert_matches_model(keyspace: &Keyspace, db: &Db, model: &Map, snapshot: Option<&Snapshot>, context: &str) {
+fn assert_matches_model(
+    keyspace: &Keyspace,
+    db: &Db,
+    model: &Map,
+    snapshot: Option<&Snapshot>,
+    context: &str,
+) {
     let options = ReadOptions { snapshot: snapshot.cloned(), ..ReadOptions::default() };
     let forward: Map = keyspace
         .range(.., &options)
@@ -77,7 +83,11 @@ fn assert_matches_model(keyspace: &Keyspace, db: &Db, model: &Map, snapshot: Opt
     for (key, found) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
         assert_eq!(found.unwrap().as_deref(), expected, "{context}: multi_get");
-        assert_eq!(keyspace.get_with(key, &options).unwrap().as_deref(), expected, "{context}: get");
+        assert_eq!(
+            keyspace.get_with(key, &options).unwrap().as_deref(),
+            expected,
+            "{context}: get"
+        );
     }
     for key in &slices[..8] {
         let found = block_on(keyspace.get_async(key, &options), db).unwrap();
@@ -169,7 +179,13 @@ fn range_deletes_match_model() {
                 93..95 => assert_matches_model(&keyspaces[at], &db, &models[at], None, &context),
                 95 => {
                     for (snapshot, models) in &snapshots {
-                        assert_matches_model(&keyspaces[at], &db, &models[at], Some(snapshot), &context);
+                        assert_matches_model(
+                            &keyspaces[at],
+                            &db,
+                            &models[at],
+                            Some(snapshot),
+                            &context,
+                        );
                     }
                 }
                 _ => {}
@@ -180,7 +196,13 @@ fn range_deletes_match_model() {
         db.compact().unwrap();
         db.verify().unwrap();
         for (number, name) in ["default", "other"].iter().enumerate() {
-            assert_matches_model(&db.keyspace(name).unwrap(), &db, &models[number], None, "at the end");
+            assert_matches_model(
+                &db.keyspace(name).unwrap(),
+                &db,
+                &models[number],
+                None,
+                "at the end",
+            );
         }
         let remaining: usize = db.stats().keyspaces.iter().map(|k| k.range_deletes).sum();
         assert_eq!(remaining, 0, "seed {seed}: range deletes remain after a full compaction");
@@ -235,9 +257,12 @@ fn range_deletes_survive_crashes_per_durability_mode() {
                 let image = disk.after_power_cut(seed * 1000 + number, model);
                 let found = contents(&open(&image, &tiny_options()).unwrap());
                 let survived = states.iter().rposition(|state| *state == found);
-                let survived =
-                    survived.unwrap_or_else(|| panic!("seed {seed}: the recovered state never existed"));
-                assert!(survived >= synced, "seed {seed}: {survived} writes survived, but {synced} were synced");
+                let survived = survived
+                    .unwrap_or_else(|| panic!("seed {seed}: the recovered state never existed"));
+                assert!(
+                    survived >= synced,
+                    "seed {seed}: {survived} writes survived, but {synced} were synced"
+                );
                 lossy_recoveries += u32::from(survived < states.len() - 1);
             }
             let found = contents(&open(&disk.after_kill(), &tiny_options()).unwrap());
@@ -284,14 +309,22 @@ fn fully_covered_tables_are_dropped_without_reads() {
     drop(snapshot);
     let read = db.stats().compaction_read_bytes;
     db.wait_for_compactions().unwrap();
-    assert_eq!(db.stats().compaction_read_bytes, read, "dropping covered tables must not read them");
+    assert_eq!(
+        db.stats().compaction_read_bytes,
+        read,
+        "dropping covered tables must not read them"
+    );
     assert!(tables(&db) <= before / 5 + 2, "{} of {before} tables remain", tables(&db));
     assert_eq!(contents(&db).len(), 1000);
     // The dropped tables must stay dropped after a reopen.
     drop(db);
     let db = open(&disk, &tiny_options()).unwrap();
     assert_eq!(contents(&db).len(), 1000);
-    assert_eq!(db.stats().keyspaces[0].range_deletes, 1, "one partially covered table still needs the range delete");
+    assert_eq!(
+        db.stats().keyspaces[0].range_deletes,
+        1,
+        "one partially covered table still needs the range delete"
+    );
     db.compact().unwrap();
     assert_eq!(db.stats().keyspaces[0].range_deletes, 0);
 }
@@ -484,7 +517,11 @@ fn discarded_range_delete_does_not_reappear() {
     }
     keyspace.delete_range(&b"m"[..]..&b"n"[..]).unwrap();
     keyspace.flush().unwrap();
-    assert_eq!(db.stats().keyspaces[0].range_deletes, 0, "a range delete that overlaps no table must be discarded");
+    assert_eq!(
+        db.stats().keyspaces[0].range_deletes,
+        0,
+        "a range delete that overlaps no table must be discarded"
+    );
     keyspace.put(b"m1", b"precious").unwrap();
     keyspace.flush().unwrap();
     keyspace.compact_range(Some((b"m", b"n"))).unwrap();

@@ -1,5 +1,9 @@
 //! Tests read-only mode. A read-only open sees the same data as a normal open and modifies no file.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking and use real files")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "tests fail by panicking and use real files"
+)]
 
 mod common;
 
@@ -68,9 +72,15 @@ fn read_only_open_sees_recovered_state_and_modifies_nothing() {
             while reader.step().unwrap() {}
             reader.close().unwrap();
             drop(second);
-            assert!(image.io_count() > calls && image.fired() == 0, "seed {seed}: the read-only database attempted a write or did no I/O");
+            assert!(
+                image.io_count() > calls && image.fired() == 0,
+                "seed {seed}: the read-only database attempted a write or did no I/O"
+            );
             image.clear_faults();
-            assert!(read_all_files(&image) == before, "seed {seed}: the read-only database modified a file");
+            assert!(
+                read_all_files(&image) == before,
+                "seed {seed}: the read-only database modified a file"
+            );
             let db = open(&image, &tiny_options()).unwrap();
             assert_eq!(contents(&db), seen, "seed {seed}");
         }

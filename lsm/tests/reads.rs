@@ -75,7 +75,11 @@ fn multi_get_matches_single_gets_in_results_and_read_count() {
     assert_eq!(read_count, get_disk.io_count() - get_start);
     assert!(read_count > 100, "only {read_count} reads");
     assert_eq!(multi_get(&ReadOptions::default()), expected);
-    assert_eq!(multi_get_disk.io_count() - multi_get_start, read_count, "the second multi_get should read only from the cache");
+    assert_eq!(
+        multi_get_disk.io_count() - multi_get_start,
+        read_count,
+        "the second multi_get should read only from the cache"
+    );
     let no_fill = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     assert_eq!(multi_get(&no_fill), expected);
 }
@@ -113,7 +117,9 @@ fn estimate_is_accurate_to_about_one_block_per_table() {
     assert!((780..=820).contains(&left.entries), "{left:?}");
     assert!(whole.entries - left.entries - right.entries <= 2, "{left:?} {right:?}");
     let empty_ranges = [keyspace.estimate(&last[..]..), keyspace.estimate(&middle[..]..&first[..])];
-    assert!(empty_ranges.iter().all(|found| found.as_ref().is_ok_and(|found| found.file_bytes == 0)));
+    assert!(
+        empty_ranges.iter().all(|found| found.as_ref().is_ok_and(|found| found.file_bytes == 0))
+    );
     // Estimates use only the manifest and the table indexes, and ignore the memtables.
     db.put(b"unflushed", b"1").unwrap();
     assert_eq!(keyspace.estimate(..).unwrap(), whole);
@@ -136,7 +142,11 @@ fn cursor_refresh_keeps_position_and_releases_obsolete_tables() {
     (0..2000).for_each(|number| db.put(&key(number), b"new").unwrap());
     db.delete(&key(700)).unwrap();
     db.compact().unwrap();
-    assert!(tables() > before, "the cursors should pin the old tables: {} tables, {before} before", tables());
+    assert!(
+        tables() > before,
+        "the cursors should pin the old tables: {} tables, {before} before",
+        tables()
+    );
     assert_eq!((latest.key(), latest.value()), (&key(700)[..], &[7; 100][..]));
     assert!(latest.refresh().unwrap() && pinned.refresh().unwrap());
     assert_eq!((latest.key(), latest.value()), (&key(701)[..], &b"new"[..]));
@@ -152,7 +162,11 @@ fn cursor_refresh_keeps_position_and_releases_obsolete_tables() {
     db.compact().unwrap();
     latest.refresh().unwrap();
     while db.step().unwrap() {}
-    assert!(tables() <= before, "obsolete tables are still pinned: {} tables, {before} before", tables());
+    assert!(
+        tables() <= before,
+        "obsolete tables are still pinned: {} tables, {before} before",
+        tables()
+    );
     db.close().unwrap();
     assert!(matches!(latest.refresh(), Err(Error::Closed)));
 }

@@ -168,7 +168,10 @@ fn readahead_stops_at_cursor_bounds() {
         assert!((25..=31).contains(&seen), "{seen}");
         // 30 entries span 4 blocks in the level, and 1 or 2 blocks in each L0 table.
         assert!(bounded <= (6 + 2 * L0_COUNT) * 1200, "{bounded} bytes read");
-        assert!(unbounded > bounded + (16 << 10), "{unbounded} bytes read without a bound, {bounded} with one");
+        assert!(
+            unbounded > bounded + (16 << 10),
+            "{unbounded} bytes read without a bound, {bounded} with one"
+        );
     }
 }
 
@@ -272,7 +275,9 @@ fn block_read_error_is_returned_and_the_next_seek_succeeds() {
                     // The flipped bit may be in the extra bytes that a direct read fetches around
                     // the block.
                     (_, Ok(true)) if !hit || !matches!(fault, Fault::Error(_)) => {}
-                    (fault, outcome) => panic!("{fault:?} in {table:?}: unexpected result {outcome:?}"),
+                    (fault, outcome) => {
+                        panic!("{fault:?} in {table:?}: unexpected result {outcome:?}")
+                    }
                 }
                 assert!(cursor.seek(&key(1600)).unwrap());
                 assert_eq!(cursor.value(), model[&key(1600)]);

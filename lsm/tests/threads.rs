@@ -1,11 +1,15 @@
 //! Tests a database with real background threads under concurrent writes, reads, snapshots, flushes
 //! and manual compactions, and under background failures. Tiny size limits keep the memtables and
 //! levels changing constantly.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests fail by panicking and spawn threads")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "tests fail by panicking and spawn threads"
+)]
 
 mod common;
 
-use common::{Random, other_options, open_threaded, tiny_options};
+use common::{Random, open_threaded, other_options, tiny_options};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, Fault, SimDisk};
 use treering_lsm::{Durability, Error, ReadOptions, WriteBatch, WriteOptions};
@@ -107,7 +111,10 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
                             .map_or(0, |at| seen[at].1)
                     };
                     for (slot, round) in minimum_rounds.iter().enumerate() {
-                        assert!(round_of_slot(slot) >= *round, "slot {slot} is older than acknowledged round {round}");
+                        assert!(
+                            round_of_slot(slot) >= *round,
+                            "slot {slot} is older than acknowledged round {round}"
+                        );
                     }
                     assert_eq!(seen, scan(random.one_in(2)));
                 }
@@ -151,7 +158,10 @@ fn background_panic_poisons_the_database_and_wakes_waiters() {
                 let is_target_name = |name: &str| name.starts_with(thread);
                 let on_target_thread = std::thread::current().name().is_some_and(is_target_name);
                 let on_target_thread = on_target_thread && !std::thread::panicking();
-                assert!(!on_target_thread || path.extension().is_none_or(|end| end != "sst"), "planted");
+                assert!(
+                    !on_target_thread || path.extension().is_none_or(|end| end != "sst"),
+                    "planted"
+                );
                 false
             },
             Fault::Short,

@@ -84,7 +84,11 @@ fn writes_newer_than_the_scan_are_not_covered() {
         let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
         write(&db);
         assert!(cursor.seek_to_first().unwrap());
-        assert_eq!(cursor.key(), key(DELETED), "the cursor must not see writes made after its creation");
+        assert_eq!(
+            cursor.key(),
+            key(DELETED),
+            "the cursor must not see writes made after its creation"
+        );
         assert_eq!(db.get(&key(7)).unwrap().as_deref(), Some(&b"new"[..]), "write {at}");
         assert_eq!(first_key(&db), key(7));
     }

@@ -49,7 +49,10 @@ fn transaction_reads_its_own_writes_over_its_snapshot() {
     assert_eq!(keys(&mut transaction, b"a", b"zz"), [&b"a"[..], b"b", b"bb", b"d"]);
     assert_eq!(keys(&mut transaction, b"b", b"c"), [&b"b"[..], b"bb"]);
     assert!(keys(&mut transaction, b"c", b"b").is_empty());
-    assert!(keyspace.get(b"bb").unwrap().is_none(), "an uncommitted write is visible outside the transaction");
+    assert!(
+        keyspace.get(b"bb").unwrap().is_none(),
+        "an uncommitted write is visible outside the transaction"
+    );
 }
 
 #[test]
@@ -80,7 +83,10 @@ fn write_conflict_is_detected_in_memtable_and_tables() {
                     db.put(b"j", b"1").unwrap();
                     db.flush().unwrap();
                 }
-                assert!(commit_conflicts(loser), "no conflict: {isolation:?}, stage {stage}, delete {is_delete}");
+                assert!(
+                    commit_conflicts(loser),
+                    "no conflict: {isolation:?}, stage {stage}, delete {is_delete}"
+                );
                 let expected = (!is_delete).then_some(&b"winner"[..]);
                 assert_eq!(db.get(b"k").unwrap().as_deref(), expected);
             }
@@ -124,7 +130,10 @@ fn get_for_update_is_validated_in_a_transaction_without_writes() {
         let (uncontended, unrelated, contended) = (begin(), begin(), begin());
         assert!(!commit_conflicts(uncontended));
         keyspace.put(b"other", b"1").unwrap();
-        assert!(!commit_conflicts(unrelated), "plain reads must not conflict in a transaction that writes nothing");
+        assert!(
+            !commit_conflicts(unrelated),
+            "plain reads must not conflict in a transaction that writes nothing"
+        );
         keyspace.put(b"lease", b"taken").unwrap();
         assert!(commit_conflicts(contended));
     }
@@ -174,7 +183,10 @@ fn serializable_transaction_detects_phantoms() {
             db.flush().unwrap();
         }
         assert!(commit_conflicts(counting));
-        assert!(!commit_conflicts(unrelated), "a write outside the scanned range must not conflict");
+        assert!(
+            !commit_conflicts(unrelated),
+            "a write outside the scanned range must not conflict"
+        );
     }
 }
 
@@ -210,8 +222,9 @@ struct OpenTransaction {
 /// Returns whether a commit made since the transaction began conflicts with it.
 fn model_conflicts(running: &OpenTransaction, log: &[Vec<(u8, Vec<u8>)>]) -> bool {
     log[running.log_start..].iter().flatten().any(|(keyspace, key)| {
-        let reads =
-            |(keyspace_id, from, to): &(u8, Vec<u8>, Vec<u8>)| keyspace_id == keyspace && from <= key && key < to;
+        let reads = |(keyspace_id, from, to): &(u8, Vec<u8>, Vec<u8>)| {
+            keyspace_id == keyspace && from <= key && key < to
+        };
         let is_read = running.read_ranges.iter().any(reads);
         running.writes.contains_key(&(*keyspace, key.clone()))
             || (running.isolation == Isolation::Serializable && is_read)
@@ -306,8 +319,10 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
                 let open_transaction = &mut running[at];
                 let (id, from) = random_key(&mut random);
                 let to = [&from[..4], b"9"].concat();
-                let range =
-                    open_transaction.real.range(&keyspaces[usize::from(id)], &from[..]..&to[..]).unwrap();
+                let range = open_transaction
+                    .real
+                    .range(&keyspaces[usize::from(id)], &from[..]..&to[..])
+                    .unwrap();
                 let found: Vec<_> = range
                     .map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap())
                     .collect();
@@ -318,7 +333,9 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
                         None => seen.remove(model_key),
                     };
                 }
-                let within = |(keyspace_id, key): &(u8, Vec<u8>)| *keyspace_id == id && from <= *key && *key < to;
+                let within = |(keyspace_id, key): &(u8, Vec<u8>)| {
+                    *keyspace_id == id && from <= *key && *key < to
+                };
                 let expected: Vec<_> = seen
                     .into_iter()
                     .filter(|(model_key, _)| within(model_key))
@@ -330,9 +347,14 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
             19..=20 if !running.is_empty() => {
                 let at = random.below(running.len() as u64) as usize;
                 let open_transaction = running.swap_remove(at);
-                let expected = !open_transaction.writes.is_empty() && model_conflicts(&open_transaction, &log);
+                let expected =
+                    !open_transaction.writes.is_empty() && model_conflicts(&open_transaction, &log);
                 let writes = open_transaction.writes.clone();
-                assert_eq!(commit_conflicts(open_transaction.real), expected, "seed {seed} step {step}");
+                assert_eq!(
+                    commit_conflicts(open_transaction.real),
+                    expected,
+                    "seed {seed} step {step}"
+                );
                 conflicted += usize::from(expected);
                 if !expected && !writes.is_empty() {
                     committed += 1;
@@ -444,7 +466,10 @@ fn transaction_is_atomic_across_power_cut() {
             };
             let survived = number(other.get(b"number").unwrap());
             assert_eq!(survived, number(db.get(b"number").unwrap()), "seed {seed}");
-            assert!(survived >= synced, "seed {seed}: {survived} transactions survived, but {synced} were synced");
+            assert!(
+                survived >= synced,
+                "seed {seed}: {survived} transactions survived, but {synced} were synced"
+            );
             for entry in 1..=20u32 {
                 let found = other.get(format!("entry{entry}").as_bytes()).unwrap();
                 assert_eq!(found.is_some(), entry <= survived, "seed {seed}");

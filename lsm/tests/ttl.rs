@@ -108,7 +108,10 @@ fn entries_expire_soon_after_their_ttl() {
                 match found.get(key) {
                     Some(found_value) => {
                         assert_eq!(found_value, value, "{context}");
-                        assert!(now < *written + TTL + EXPIRY_DELAY_MAX, "{context}: an entry outlived its TTL");
+                        assert!(
+                            now < *written + TTL + EXPIRY_DELAY_MAX,
+                            "{context}: an entry outlived its TTL"
+                        );
                     }
                     None => {
                         assert!(
@@ -264,14 +267,25 @@ fn entries_expire_on_time_across_ttl_changes() {
             for (key, (written, may_expire)) in &mut model {
                 *may_expire |= ttl.is_some_and(|ttl| now >= enabled_at.max(*written) + ttl);
                 let is_present = found.contains_key(key);
-                assert!(is_present || *may_expire, "{context}: {} expired too early", key.escape_ascii());
+                assert!(
+                    is_present || *may_expire,
+                    "{context}: {} expired too early",
+                    key.escape_ascii()
+                );
                 let until = ttl.map(|ttl| set_at.max(*written) + ttl + ttl / 8);
                 let is_late = until.is_some_and(|until| now >= until);
-                assert!(!is_present || !is_late, "{context}: {} outlived its TTL", key.escape_ascii());
+                assert!(
+                    !is_present || !is_late,
+                    "{context}: {} outlived its TTL",
+                    key.escape_ascii()
+                );
                 expired += u32::from(!is_present);
                 outlived += u32::from(is_present && now > *written + 4 * TTL);
             }
-            assert!(found.keys().all(|key| model.contains_key(key)), "{context}: an expired key reappeared");
+            assert!(
+                found.keys().all(|key| model.contains_key(key)),
+                "{context}: an expired key reappeared"
+            );
             model.retain(|key, _| found.contains_key(key));
             if random.one_in(25) {
                 let next = [None, Some(TTL / 2), Some(TTL), Some(3 * TTL)];
@@ -287,7 +301,10 @@ fn entries_expire_on_time_across_ttl_changes() {
         }
         db.verify().unwrap();
     }
-    assert!(expired > 500 && outlived > 100, "{expired} expired, {outlived} lived longer than 4 times the initial TTL");
+    assert!(
+        expired > 500 && outlived > 100,
+        "{expired} expired, {outlived} lived longer than 4 times the initial TTL"
+    );
 }
 
 #[test]
@@ -392,7 +409,10 @@ fn expiry_continues_after_a_wall_clock_jump() {
         for second in 0..72u64 {
             advance(db, &clock.inner, Duration::from_secs(1));
             db.put(b"tick", b"1").unwrap();
-            assert!(second > 62 || db.get(b"x").unwrap().is_some(), "expired after only {second} s");
+            assert!(
+                second > 62 || db.get(b"x").unwrap().is_some(),
+                "expired after only {second} s"
+            );
         }
         advance(db, &clock.inner, Duration::from_secs(2));
         assert!(db.get(b"x").unwrap().is_none());
@@ -459,7 +479,13 @@ fn dropping_expired_tables_does_not_resurrect_memtable_entries() {
 
 /// Runs background work one step at a time until `time` has passed. Checks after each step that
 /// none of `keys` has reappeared.
-fn assert_no_resurrection(db: &Db, keyspace: &Keyspace, clock: &ManualClock, time: Duration, keys: &[&[u8]]) {
+fn assert_no_resurrection(
+    db: &Db,
+    keyspace: &Keyspace,
+    clock: &ManualClock,
+    time: Duration,
+    keys: &[&[u8]],
+) {
     let mut gone = vec![false; keys.len()];
     let until = clock.wall() + time;
     while clock.wall() < until {
@@ -511,7 +537,13 @@ fn expiry_tombstone_is_kept_while_a_table_needs_it() {
     keyspace.put(b"z", b"1").unwrap();
     keyspace.delete_range(&b"a"[..]..&b"b"[..]).unwrap();
     db.flush().unwrap();
-    assert_no_resurrection(&db, &keyspace, &clock, TTL + EXPIRY_DELAY_MAX - Duration::from_secs(50), &[b"x", b"y"]);
+    assert_no_resurrection(
+        &db,
+        &keyspace,
+        &clock,
+        TTL + EXPIRY_DELAY_MAX - Duration::from_secs(50),
+        &[b"x", b"y"],
+    );
     assert!(keyspace.get(b"x").unwrap().is_none() && keyspace.get(b"y").unwrap().is_none());
     assert!(keyspace.get(b"z").unwrap().is_some());
     db.close().unwrap();

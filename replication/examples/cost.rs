@@ -30,7 +30,9 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Command, RETRY_MS, Settings};
-use treering_replication::engine::{Action, Response, Entry, Level, Now, Request, RequestId, Write};
+use treering_replication::engine::{
+    Action, Entry, Level, Now, Request, RequestId, Response, Write,
+};
 use treering_replication::node::{Event, Node, create_engine};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::sim::SimRandom;
@@ -211,7 +213,8 @@ impl<S: Store> Harness<S> {
             clock_overhead: clock_overhead(),
             request_build_time: (Duration::ZERO, Duration::ZERO),
         };
-        let state_events = (0..node_count as usize).map(|at| (at, false, Event::Cluster(cluster.clone())));
+        let state_events =
+            (0..node_count as usize).map(|at| (at, false, Event::Cluster(cluster.clone())));
         harness.queue = state_events.collect();
         for _ in 0..2000 {
             harness.advance(1000);
@@ -285,7 +288,12 @@ impl<S: Store> Harness<S> {
 
     /// Writes every key once in scattered order, `concurrency` at a time. Returns the microseconds
     /// per write spent in write steps and in background steps.
-    fn round(&mut self, keyspace: KeyspaceId, random: &mut SimRandom, concurrency: u64) -> [f64; 2] {
+    fn round(
+        &mut self,
+        keyspace: KeyspaceId,
+        random: &mut SimRandom,
+        concurrency: u64,
+    ) -> [f64; 2] {
         (self.step_time, self.steps, self.acknowledged) = ([Duration::ZERO; 2], [0; 2], 0);
         self.allocations = 0;
         let (key_count, node_count) = (self.key_count, self.nodes.len() as u64);
@@ -400,7 +408,8 @@ fn sums(rounds: usize) -> Result<(), Failure> {
 fn main() -> Result<(), Failure> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let rounds = args.iter().find_map(|arg| arg.parse().ok()).unwrap_or(7);
-    let is_selected = |part: &str| args.iter().all(|arg| arg.parse::<usize>().is_ok() || arg == part);
+    let is_selected =
+        |part: &str| args.iter().all(|arg| arg.parse::<usize>().is_ok() || arg == part);
     if is_selected("steps") {
         steps(rounds)?;
     }

@@ -2,16 +2,13 @@
 //! how many replicas must be copied and how long the placement takes to compute.
 //!
 //! `cargo run --release -p treering-replication --example ring`
-#![allow(
-    clippy::disallowed_methods,
-    reason = "the example times the placement with a real clock"
-)]
+#![allow(clippy::disallowed_methods, reason = "the example times the placement with a real clock")]
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::placement::{ReplicationFactor, Node, Placement, Request, Shares, place};
+use treering_replication::placement::{Node, Placement, ReplicationFactor, Request, Shares, place};
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -57,14 +54,23 @@ fn copies(before: &Placement, next: &Placement) -> usize {
 
 /// Returns a lower bound on the copies for any algorithm: the replicas that nodes lack of their
 /// shares, or the replicas on nodes whose share is 0, whichever is larger.
-fn copies_lower_bound(before: &Placement, nodes: &[Node], factor: &ReplicationFactor) -> Result<u32, Failure> {
+fn copies_lower_bound(
+    before: &Placement,
+    nodes: &[Node],
+    factor: &ReplicationFactor,
+) -> Result<u32, Failure> {
     let shares = Shares::of(before, nodes, factor)?.nodes;
     let lacking = shares.iter().map(|s| (s.ideal.floor() as u32).saturating_sub(s.replicas));
     let stranded = shares.iter().filter(|s| s.ideal == 0.0).map(|s| s.replicas);
     Ok(lacking.sum::<u32>().max(stranded.sum()))
 }
 
-fn print_table(title: &str, nodes: &[Node], factor: &ReplicationFactor, tablet_count: u32) -> Result<(), Failure> {
+fn print_table(
+    title: &str,
+    nodes: &[Node],
+    factor: &ReplicationFactor,
+    tablet_count: u32,
+) -> Result<(), Failure> {
     let tablets = Tablets::new(tablet_count)?;
     println!("\n{title}: {} nodes, {tablet_count} tablets, {factor:?}", nodes.len());
     println!(
@@ -110,7 +116,12 @@ fn main() -> Result<(), Failure> {
     print_table("one rack", &cluster(4, 1, 1), &factor, 1024)?;
     print_table("three racks", &cluster(9, 1, 3), &factor, 1024)?;
     print_table("five racks", &cluster(25, 1, 5), &factor, 1024)?;
-    print_table("two datacenters", &cluster(24, 2, 4), &ReplicationFactor::PerDatacenter(both), 1024)?;
+    print_table(
+        "two datacenters",
+        &cluster(24, 2, 4),
+        &ReplicationFactor::PerDatacenter(both),
+        1024,
+    )?;
     print_table("three datacenters", &cluster(64, 3, 5), &ReplicationFactor::Total(5), 4096)?;
     Ok(())
 }

@@ -99,6 +99,7 @@
 
 pub mod base;
 pub mod cluster;
+mod compat;
 pub mod engine;
 pub mod local;
 pub mod membership;

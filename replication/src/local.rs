@@ -8,11 +8,11 @@
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Response, Capabilities, DirectReads, Engine, Found, Level, PAGE_BYTES_MAX, Page, Receipt,
-    RequestError, Request, RequestId, EngineContext, Value, ReadTarget,
+    Capabilities, DirectReads, Engine, EngineContext, Found, Level, PAGE_BYTES_MAX, Page,
+    ReadTarget, Receipt, Request, RequestError, RequestId, Response, Value,
 };
 use crate::store::{Call, Change, Key, Reply, StoreError, Table};
-use crate::version::{RecordView, OperationId, CausalContext};
+use crate::version::{CausalContext, OperationId, RecordView};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -175,7 +175,12 @@ impl Engine for Local {
 
     fn receive(&mut self, _: &mut EngineContext<'_>, _: NodeId, _: Epoch, _: Bytes) {}
 
-    fn stored(&mut self, scope: &mut EngineContext<'_>, token: u64, reply: Result<Reply, StoreError>) {
+    fn stored(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        token: u64,
+        reply: Result<Reply, StoreError>,
+    ) {
         if reply == Err(StoreError::NoSpace) {
             self.is_disk_full = true;
         }
@@ -199,11 +204,14 @@ impl Engine for Local {
                 let entry = |(key, value)| Some((Key::from_stored(key).ok()?, Some(value)));
                 Response::Read(Page { next, ..page(entries.into_iter().filter_map(entry)) })
             }
-            (PendingRequest::Read(_), Ok(Reply::Written)) => unreachable!("the store returned a write reply to a read"),
-            // Excludes synced writes, which may have been applied before the sync ran out of space.
-            (PendingRequest::Read(_) | PendingRequest::Write { is_synced: false, .. }, Err(StoreError::NoSpace)) => {
-                Response::Refused(RequestError::NoSpace)
+            (PendingRequest::Read(_), Ok(Reply::Written)) => {
+                unreachable!("the store returned a write reply to a read")
             }
+            // Excludes synced writes, which may have been applied before the sync ran out of space.
+            (
+                PendingRequest::Read(_) | PendingRequest::Write { is_synced: false, .. },
+                Err(StoreError::NoSpace),
+            ) => Response::Refused(RequestError::NoSpace),
             (PendingRequest::Write { operation, .. }, Err(StoreError::NoSpace)) => {
                 Response::Refused(self.unknown_for_lack_of_space(operation))
             }

@@ -149,11 +149,17 @@ fn repair_traffic_is_proportional_to_the_differences() {
         let begin_us = replicas.mini.now_us;
         while !replicas.are_equal(sums) {
             replicas.mini.advance_time(100_000);
-            assert!(replicas.mini.now_us < begin_us + 60_000_000, "the replicas did not converge within 60 s");
+            assert!(
+                replicas.mini.now_us < begin_us + 60_000_000,
+                "the replicas did not converge within 60 s"
+            );
         }
         let bytes = replicas.mini.message_bytes - before;
         println!("{node_count} nodes: sent {bytes} bytes to repair {different_bytes} bytes");
-        assert!(bytes <= 3 * different_bytes + 1_000_000, "sent {bytes} bytes to repair {different_bytes} bytes");
+        assert!(
+            bytes <= 3 * different_bytes + 1_000_000,
+            "sent {bytes} bytes to repair {different_bytes} bytes"
+        );
         assert!(replicas.are_equal(records), "the digests match but the records differ");
         let newest = &replicas.table(NodeId(1), records)[numbered(2 * step).stored()];
         assert_eq!(*newest, record(2 * step, 3).encode(), "the newest version must win");

@@ -6,7 +6,7 @@ mod common;
 use common::{MiniCluster, entry, key, page, read, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Outcome, Settings};
-use treering_replication::engine::{Response, Entry, Level, ReadTarget};
+use treering_replication::engine::{Entry, Level, ReadTarget, Response};
 use treering_replication::node::create_engine;
 use treering_replication::store::{Call, Reply, Span, Table};
 use treering_replication::version::Conflict;
@@ -227,7 +227,8 @@ fn skewed_node_timestamps_writes_with_the_cluster_time() {
         mini.clock_offsets_ms.insert(NodeId(1), offset_ms);
         // Check right after the jump, and again after heartbeats have been exchanged.
         for _ in 0..2 {
-            let written = mini.execute(1, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
+            let written =
+                mini.execute(1, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
             let Response::Written(receipt) = written else { panic!("{written:?}") };
             assert!(receipt.time.millis().abs_diff(mini.wall_ms(NodeId(2))) < 1000, "{offset_ms}");
             mini.advance_time(1_000_000);

@@ -7,7 +7,7 @@ use treering_replication::Error;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Cluster, Command, Outcome, Phase, RETRY_MS, Settings, Tablet};
-use treering_replication::placement::{ReplicationFactor, Node, WEIGHT_MAX};
+use treering_replication::placement::{Node, ReplicationFactor, WEIGHT_MAX};
 use treering_replication::sim::SimRandom;
 use treering_replication::version::Conflict;
 
@@ -73,7 +73,8 @@ impl CheckedCluster {
         let has_all = |node: &NodeId| copied.is_some_and(|copied| copied.contains(node));
         let [source, _] = new.members().write;
         for quorum in majorities(new.members().read) {
-            let sees_all_writes = quorum.iter().any(has_all) || intersects_write_quorums(&quorum, &[source]);
+            let sees_all_writes =
+                quorum.iter().any(has_all) || intersects_write_quorums(&quorum, &[source]);
             assert!(sees_all_writes, "{what}; a read from {quorum:?} may miss a write");
         }
     }
@@ -111,7 +112,10 @@ impl CheckedCluster {
             let before = is_late.then(|| self.cluster.clone());
             self.apply(&report).unwrap();
             if let Some(before) = before {
-                assert_eq!(self.cluster, before, "the stale or duplicate report {report:?} changed the state");
+                assert_eq!(
+                    self.cluster, before,
+                    "the stale or duplicate report {report:?} changed the state"
+                );
                 late_count += 1;
             }
             sent.push(report);
@@ -155,9 +159,13 @@ fn check_replica_sets(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tab
     for (reads, writes) in [(new.read, old), (old.read, new), (new.read, new)] {
         let write_sets: Vec<&[NodeId]> = writes.write_sets().collect();
         // A removed node cannot be part of a read quorum.
-        let can_answer = |quorum: &Vec<NodeId>| quorum.iter().all(|node| after.node(*node).is_some());
+        let can_answer =
+            |quorum: &Vec<NodeId>| quorum.iter().all(|node| after.node(*node).is_some());
         for quorum in majorities(reads).into_iter().filter(can_answer) {
-            assert!(intersects_write_quorums(&quorum, &write_sets), "{what}; the read quorum {quorum:?} may miss a write quorum");
+            assert!(
+                intersects_write_quorums(&quorum, &write_sets),
+                "{what}; the read quorum {quorum:?} may miss a write quorum"
+            );
         }
     }
     let sets = |members: treering_replication::cluster::ReplicaSet<'_>| {
@@ -170,7 +178,10 @@ fn check_replica_sets(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tab
             "{what}: the tablet's epoch changed although its replicas did not"
         );
     } else {
-        assert!(after.epoch() > before.epoch(), "{what}: the replicas changed without a new cluster epoch");
+        assert!(
+            after.epoch() > before.epoch(),
+            "{what}: the replicas changed without a new cluster epoch"
+        );
         assert_eq!(
             new.since,
             after.epoch(),
@@ -185,8 +196,14 @@ fn check_stopped(cluster: &Cluster) {
             let (goal, read) = (keyspace.goal().replicas(id), tablet.members().read);
             let is_removed = |node: &NodeId| cluster.node(*node).is_none();
             if read.iter().any(is_removed) {
-                assert!(!goal.iter().any(is_removed), "the goal of {id} includes a dead replica: {goal:?}");
-                assert!(read.iter().all(|node| is_removed(node) || goal.contains(node)), "{id} moves away from a live replica");
+                assert!(
+                    !goal.iter().any(is_removed),
+                    "the goal of {id} includes a dead replica: {goal:?}"
+                );
+                assert!(
+                    read.iter().all(|node| is_removed(node) || goal.contains(node)),
+                    "{id} moves away from a live replica"
+                );
                 continue;
             }
             let stays = tablet.phase() != Phase::Copying
@@ -223,7 +240,10 @@ fn random_command(checked: &CheckedCluster, random: &mut SimRandom) -> Command {
         5..=6 => Command::RemoveNode { node, is_dead: random.per_mille(300) },
         7 => create(["k", "l", "m", ""][random.below(4) as usize], random.below(6) as u16, 8),
         8 => Command::DropKeyspace(keyspace),
-        9..=10 => Command::SetFactor { keyspace, factor: ReplicationFactor::Total(random.below(6) as u16) },
+        9..=10 => Command::SetFactor {
+            keyspace,
+            factor: ReplicationFactor::Total(random.below(6) as u16),
+        },
         11 => Command::StopMoves,
         12 => {
             let (tablet, since) = (TabletId(random.below(10) as u32), Epoch(random.below(99)));
@@ -238,7 +258,8 @@ fn random_commands_preserve_invariants() {
     let (mut errors, mut transitions) = (BTreeSet::new(), BTreeSet::new());
     for seed in 0..150 {
         let mut random = SimRandom::new(seed);
-        let mut checked = CheckedCluster::new(3 + random.below(4) as usize, 1 + random.below(3) as u16, 8);
+        let mut checked =
+            CheckedCluster::new(3 + random.below(4) as usize, 1 + random.below(3) as u16, 8);
         for _ in 0..150 {
             let command = random_command(&checked, &mut random);
             if let Err(error) = checked.apply(&command) {
@@ -264,7 +285,10 @@ fn random_commands_preserve_invariants() {
     ];
     assert_eq!(errors, expected.map(str::to_owned).into(), "every kind of error must occur");
     for step in [(0, 1), (1, 0), (1, 2), (2, 0)] {
-        assert!(transitions.contains(&step), "no tablet made the phase transition {step:?}; observed {transitions:?}");
+        assert!(
+            transitions.contains(&step),
+            "no tablet made the phase transition {step:?}; observed {transitions:?}"
+        );
     }
 }
 
@@ -273,7 +297,9 @@ fn node_and_keyspace_ids_are_never_reused() {
     // A new node with a reused id could be confused with a dead node whose writes still exist.
     let mut checked = CheckedCluster::new(3, 1, 8);
     for _ in 0..3 {
-        let Ok(Outcome::Node(node)) = checked.apply(&add_node(0)) else { panic!("expected a new node") };
+        let Ok(Outcome::Node(node)) = checked.apply(&add_node(0)) else {
+            panic!("expected a new node")
+        };
         checked.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
         checked.apply(&Command::DropKeyspace(checked.keyspace())).unwrap();
         checked.cluster = Cluster::decode(&checked.cluster.encode()).unwrap();
@@ -322,7 +348,8 @@ fn replication_factor_can_change_between_any_values() {
     for (from, to) in (1..=5).flat_map(|from| (1..=5).map(move |to| (from, to))) {
         let mut checked = CheckedCluster::new(6, from, 8);
         let keyspace = checked.keyspace();
-        let set = |factor| Command::SetFactor { keyspace, factor: ReplicationFactor::Total(factor) };
+        let set =
+            |factor| Command::SetFactor { keyspace, factor: ReplicationFactor::Total(factor) };
         assert!(matches!(checked.apply(&set(7)), Err(Error::TooFewNodes { .. })));
         checked.apply(&set(to)).unwrap();
         checked.finish_moves(&mut SimRandom::new(u64::from(from * 10 + to)));
@@ -340,7 +367,9 @@ fn adding_and_immediately_draining_a_node_moves_nothing() {
     for factor in 1..=3 {
         let mut checked = CheckedCluster::new(4, factor, 256);
         let before = checked.cluster.keyspace(checked.keyspace()).unwrap().clone();
-        let Ok(Outcome::Node(node)) = checked.apply(&add_node(100)) else { panic!("expected a new node") };
+        let Ok(Outcome::Node(node)) = checked.apply(&add_node(100)) else {
+            panic!("expected a new node")
+        };
         checked.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
         let after = checked.cluster.keyspace(checked.keyspace()).unwrap();
         let joins = |(id, tablet): (TabletId, &Tablet)| {
@@ -379,7 +408,8 @@ fn stop_moves_keeps_tablets_on_their_current_replicas() {
     for seed in 0..50 {
         let mut random = SimRandom::new(seed);
         let mut checked = CheckedCluster::new(12, 1 + random.below(3) as u16, 8);
-        let (keyspace, factor) = (checked.keyspace(), ReplicationFactor::Total(1 + random.below(3) as u16));
+        let (keyspace, factor) =
+            (checked.keyspace(), ReplicationFactor::Total(1 + random.below(3) as u16));
         checked.apply(&Command::SetFactor { keyspace, factor }).unwrap();
         while checked.cluster.is_moving() {
             let report = random.pick(&checked.reports()).unwrap().clone();
@@ -474,8 +504,9 @@ fn stop_moves_resets_the_replication_factor() {
     let set = |factor| Command::SetFactor { keyspace, factor: ReplicationFactor::Total(factor) };
     checked.apply(&set(4)).unwrap();
     checked.apply(&Command::StopMoves).unwrap();
-    let factor =
-        |checked: &CheckedCluster| checked.cluster.keyspace(keyspace).unwrap().settings().factor.clone();
+    let factor = |checked: &CheckedCluster| {
+        checked.cluster.keyspace(keyspace).unwrap().settings().factor.clone()
+    };
     assert_eq!(factor(&checked), ReplicationFactor::Total(2));
     checked.apply(&add_node(100)).unwrap();
     checked.finish_moves(&mut SimRandom::new(1));
@@ -502,7 +533,8 @@ fn tablet_settles_once_no_datacenter_has_a_stale_quorum() {
     };
     checked.apply(&Command::CreateKeyspace(settings)).unwrap();
     let (keyspace, id) = (checked.keyspace(), TabletId(0));
-    let tablet = |checked: &CheckedCluster| checked.cluster.keyspace(keyspace).unwrap().tablet(id).clone();
+    let tablet =
+        |checked: &CheckedCluster| checked.cluster.keyspace(keyspace).unwrap().tablet(id).clone();
     let old = tablet(&checked).members().read.to_vec();
     let east: Vec<NodeId> = old.iter().copied().filter(|node| node.0 <= 4).collect();
     checked.apply(&Command::ChangeNode(Node::new(east[0], 0, "east", "a"))).unwrap();

@@ -24,8 +24,8 @@ use std::collections::BTreeMap;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::engine::{
-    Response, Capabilities, Engine, Entry, Found, Level, Page, Receipt, RequestError, Request, RequestId,
-    EngineContext, Value, ReadTarget,
+    Capabilities, Engine, EngineContext, Entry, Found, Level, Page, ReadTarget, Receipt, Request,
+    RequestError, RequestId, Response, Value,
 };
 use treering_replication::store::{Call, Change, Key, Reply, Span, StoreError, Table};
 use treering_replication::version::CausalContext;
@@ -63,7 +63,9 @@ impl Engine for Mirror {
                 (Vec::new(), store(context, write.entries, write.is_synced))
             }
             Request::Read(read) => {
-                let ReadTarget::Keys(keys) = read.what else { unreachable!("the node rejects scans for this engine") };
+                let ReadTarget::Keys(keys) = read.what else {
+                    unreachable!("the node rejects scans for this engine")
+                };
                 let stored = keys.iter().map(|key| key.stored().clone()).collect();
                 (keys, Call::Read(Table::Records(context.id), stored))
             }
@@ -72,14 +74,25 @@ impl Engine for Mirror {
         context.store(id.0, call);
     }
 
-    fn receive(&mut self, context: &mut EngineContext<'_>, _from: NodeId, _epoch: Epoch, message: Bytes) {
+    fn receive(
+        &mut self,
+        context: &mut EngineContext<'_>,
+        _from: NodeId,
+        _epoch: Epoch,
+        message: Bytes,
+    ) {
         // Ignore a message that does not decode. This engine did not send it.
         let Ok(entries) = postcard::from_bytes(&message) else { return };
         let call = store(context, entries, false);
         context.store(REPLICATED_WRITE, call);
     }
 
-    fn stored(&mut self, context: &mut EngineContext<'_>, token: u64, reply: Result<Reply, StoreError>) {
+    fn stored(
+        &mut self,
+        context: &mut EngineContext<'_>,
+        token: u64,
+        reply: Result<Reply, StoreError>,
+    ) {
         let Some(keys) = self.in_flight.remove(&token) else { return };
         let response = match reply {
             Ok(Reply::Values(values)) => {
@@ -87,7 +100,9 @@ impl Engine for Mirror {
                 Response::Read(Page { entries, next: None, replica_count: 1 })
             }
             Ok(_) => Response::Written(Receipt { replica_count: 1, ..Receipt::default() }),
-            Err(error) => Response::Refused(RequestError::StoreFailed { detail: error.to_string() }),
+            Err(error) => {
+                Response::Refused(RequestError::StoreFailed { detail: error.to_string() })
+            }
         };
         context.respond(RequestId(token), response);
     }
@@ -104,7 +119,9 @@ impl Engine for Mirror {
     }
 
     fn dropped(&mut self, context: &mut EngineContext<'_>) {
-        self.in_flight.keys().for_each(|id| context.respond_error(RequestId(*id), RequestError::dropped()));
+        self.in_flight
+            .keys()
+            .for_each(|id| context.respond_error(RequestId(*id), RequestError::dropped()));
     }
 }
 
@@ -119,7 +136,12 @@ fn store(context: &EngineContext<'_>, entries: Vec<Entry>, is_synced: bool) -> C
 
 fn found((key, value): (Key, Option<Bytes>)) -> Found {
     let value = value.map(|value| Value { value, time: Timestamp(0), expires: None });
-    Found { key, values: value.into_iter().collect(), seen: CausalContext::EMPTY, time: Timestamp(0) }
+    Found {
+        key,
+        values: value.into_iter().collect(),
+        seen: CausalContext::EMPTY,
+        time: Timestamp(0),
+    }
 }
 
 /// Creates the `mirror` engine or one of the built-in engines.
@@ -163,8 +185,9 @@ fn node_rejects_requests_that_the_engine_does_not_support() {
         (write(vec![with_context], Level::ONE, false), "contexts"),
     ] {
         let message = invalid_message(mini.execute(1, keyspace, request));
-        let expected =
-            format!("the replication engine \"mirror\" of this keyspace does not support {missing}");
+        let expected = format!(
+            "the replication engine \"mirror\" of this keyspace does not support {missing}"
+        );
         assert_eq!(message, expected);
     }
 }

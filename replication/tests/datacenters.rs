@@ -8,9 +8,9 @@ use common::{MiniCluster, entry, key, page, read, values, write};
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Command, Settings};
-use treering_replication::engine::{Response, Level, Request, ReadTarget};
+use treering_replication::engine::{Level, ReadTarget, Request, Response};
 use treering_replication::node::create_engine;
-use treering_replication::placement::{ReplicationFactor, Node as Place};
+use treering_replication::placement::{Node as Place, ReplicationFactor};
 use treering_replication::store::Key;
 
 const WEST: [u64; 4] = [1, 2, 3, 4];
@@ -37,7 +37,11 @@ fn get(key: &Key, level: Level) -> Request {
 
 /// Returns the replicas of the first tablet in a datacenter, and the node there that is not a
 /// replica.
-fn replicas_and_spare(mini: &MiniCluster, keyspace: KeyspaceId, datacenter: [u64; 4]) -> (Vec<u64>, u64) {
+fn replicas_and_spare(
+    mini: &MiniCluster,
+    keyspace: KeyspaceId,
+    datacenter: [u64; 4],
+) -> (Vec<u64>, u64) {
     let tablet = mini.cluster.keyspace(keyspace).unwrap().tablet(TabletId(0));
     let members = tablet.members().read;
     let (inside, outside): (Vec<u64>, Vec<u64>) =

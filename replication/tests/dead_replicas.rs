@@ -7,7 +7,7 @@ mod common;
 use common::{MiniCluster, entry, key, page, read, values, write};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{Response, Level, ReadTarget};
+use treering_replication::engine::{Level, ReadTarget, Response};
 use treering_replication::node::create_engine;
 
 #[test]
@@ -41,7 +41,10 @@ fn tablet_recovers_after_losing_some_or_all_replicas() {
         }
         match factor {
             1 => {
-                assert!((1..50).contains(&lost_count), "{lost_count} keys were lost, expected only those of the dead node")
+                assert!(
+                    (1..50).contains(&lost_count),
+                    "{lost_count} keys were lost, expected only those of the dead node"
+                )
             }
             _ => assert_eq!(lost_count, 0, "factor {factor}"),
         }

@@ -7,11 +7,11 @@
 mod common;
 
 use bytes::Bytes;
-use common::{MiniCluster, entry, key, values, set_weight, write};
+use common::{MiniCluster, entry, key, set_weight, values, write};
 use std::sync::Arc;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
-use treering_replication::engine::{Response, DirectReads, Entry, Level, Read, RequestId};
+use treering_replication::engine::{DirectReads, Entry, Level, Read, RequestId, Response};
 use treering_replication::node::create_engine;
 use treering_replication::store::{Call, Key, Reply, StoreError, Table};
 use treering_replication::version::CausalContext;
@@ -61,7 +61,8 @@ fn level_that_needs_other_replicas_falls_back_to_the_node() {
         let mut mini = MiniCluster::new(create_engine, replicas);
         let keyspace = mini.create("quorum", replicas as u16, 4);
         put(&mut mini, keyspace, &tree, "oak");
-        let levels = [(Level::ONE, true), (Level::Quorum, is_only_replica), (Level::All, is_only_replica)];
+        let levels =
+            [(Level::ONE, true), (Level::Quorum, is_only_replica), (Level::All, is_only_replica)];
         let others = [Level::TWO, Level::Linearizable, Level::LocalQuorum, Level::EachQuorum];
         for (level, is_direct) in levels.into_iter().chain(others.map(|level| (level, false))) {
             let found = begin(&mini, 1, keyspace, &tree, level);
@@ -124,13 +125,16 @@ fn rebuilding_replica_serves_no_direct_reads() {
     let fails = |call: &Call| matches!(call, Call::Read(..)).then_some(StoreError::Damaged);
     mini.failing.insert(NodeId(1), fails);
     let read = Read::keys(vec![tree.clone()], Level::ONE);
-    let Response::Read(page) = mini.execute(1, keyspace, read) else { panic!("the other 2 replicas must serve the read") };
+    let Response::Read(page) = mini.execute(1, keyspace, read) else {
+        panic!("the other 2 replicas must serve the read")
+    };
     assert_eq!(values(&page), [Some("oak")]);
     assert!(begin(&mini, 1, keyspace, &tree, Level::ONE).is_none());
     assert_eq!(end(&mini, early), None);
     mini.failing.clear();
     mini.advance_time(10_000_000);
-    let pending = begin(&mini, 1, keyspace, &tree, Level::ONE).expect("the replica must have been rebuilt");
+    let pending =
+        begin(&mini, 1, keyspace, &tree, Level::ONE).expect("the replica must have been rebuilt");
     assert_eq!(end(&mini, pending).unwrap(), "oak");
 }
 

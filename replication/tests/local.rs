@@ -6,7 +6,9 @@ mod common;
 use common::{MiniCluster, entry, invalid_message, key, page, read, values, write};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
-use treering_replication::engine::{Response, Entry, Level, RequestError, VALUE_BYTES_MAX, ReadTarget};
+use treering_replication::engine::{
+    Entry, Level, ReadTarget, RequestError, Response, VALUE_BYTES_MAX,
+};
 use treering_replication::node::create_engine;
 use treering_replication::placement::Node;
 use treering_replication::store::{Call, Key, Reply, Span, Store, StoreError};
@@ -151,8 +153,12 @@ fn failed_store_write_reports_an_unknown_outcome() {
     let request = || write(vec![entry(&key("tree", ""), Some("oak"))], Level::ONE, false);
     let response = mini.execute(1, keyspace, request());
     assert!(matches!(response, Response::Refused(RequestError::Unknown { .. })), "{response:?}");
-    let response = mini.execute(1, keyspace, read(ReadTarget::Keys(vec![key("tree", "")]), Level::ONE));
-    assert!(matches!(response, Response::Refused(RequestError::StoreFailed { .. })), "{response:?}");
+    let response =
+        mini.execute(1, keyspace, read(ReadTarget::Keys(vec![key("tree", "")]), Level::ONE));
+    assert!(
+        matches!(response, Response::Refused(RequestError::StoreFailed { .. })),
+        "{response:?}"
+    );
 }
 
 #[test]
@@ -197,9 +203,16 @@ fn power_loss_discards_only_a_suffix_of_unsynced_writes() {
         let kept = keys.iter().map(|key| get(&mut mini, 1, keyspace, key).is_some());
         let kept: Vec<bool> = kept.collect();
         let count = kept.iter().take_while(|is_kept| **is_kept).count();
-        assert!(count >= 3, "seed {seed}: the synced third write and all earlier writes must survive");
+        assert!(
+            count >= 3,
+            "seed {seed}: the synced third write and all earlier writes must survive"
+        );
         assert!(!kept[count..].contains(&true), "seed {seed}: {kept:?}");
         kept_counts.insert(count);
     }
-    assert_eq!(kept_counts, (3..=6).collect(), "every possible number of surviving writes must occur");
+    assert_eq!(
+        kept_counts,
+        (3..=6).collect(),
+        "every possible number of surviving writes must occur"
+    );
 }

@@ -7,7 +7,7 @@ mod common;
 use bytes::Bytes;
 use common::{MiniCluster, entry, invalid_message, key, read, write};
 use treering_replication::base::ids::NodeId;
-use treering_replication::engine::{ENTRY_COUNT_MAX, Entry, Level, VALUE_BYTES_MAX, ReadTarget};
+use treering_replication::engine::{ENTRY_COUNT_MAX, Entry, Level, ReadTarget, VALUE_BYTES_MAX};
 use treering_replication::node::create_engine;
 use treering_replication::sim::SimRandom;
 use treering_replication::store::Key;
@@ -82,8 +82,11 @@ fn every_engine_rejects_invalid_writes() {
             (many_large.collect(), "bytes; the limit is"),
         ] {
             for node in 1..=2 {
-                let message =
-                    invalid_message(mini.execute(node, keyspace, write(entries.clone(), Level::ONE, false)));
+                let message = invalid_message(mini.execute(
+                    node,
+                    keyspace,
+                    write(entries.clone(), Level::ONE, false),
+                ));
                 assert!(message.contains(expected), "{engine}: {message}");
             }
         }
@@ -101,10 +104,14 @@ fn total_size_of_siblings_is_limited() {
     for _ in 0..3 {
         responses.push(mini.execute(1, keyspace, write(vec![entry.clone()], Level::Quorum, false)));
     }
-    let rejected_count = responses.iter().filter(|it| format!("{it:?}").contains("Siblings")).count();
+    let rejected_count =
+        responses.iter().filter(|it| format!("{it:?}").contains("Siblings")).count();
     assert_eq!(rejected_count, 2, "only 1 of the values fits in the record");
     let without_context = Entry { seen: None, ..entry };
     let response = mini.execute(1, keyspace, write(vec![without_context], Level::Quorum, false));
-    assert!(format!("{response:?}").starts_with("Written"), "a write without a context must replace the siblings");
+    assert!(
+        format!("{response:?}").starts_with("Written"),
+        "a write without a context must replace the siblings"
+    );
     assert_eq!(mini.nodes.len(), 3, "{:?}", NodeId(1));
 }

@@ -6,7 +6,7 @@ mod common;
 use common::{MiniCluster, entry, key, write};
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Response, Level};
+use treering_replication::engine::{Level, Response};
 use treering_replication::node::create_engine;
 use treering_replication::store::{Call, Reply, Span, Table};
 
@@ -21,7 +21,8 @@ fn replayed_acknowledgements_are_ignored_after_a_restart() {
         assert!(matches!(mini.execute(1, keyspace, request("oak")), Response::Written(_)));
     }
     let old_messages = mini.sent.take().unwrap();
-    let old_messages: Vec<_> = old_messages.into_iter().filter(|(_, to, _)| *to == NodeId(1)).collect();
+    let old_messages: Vec<_> =
+        old_messages.into_iter().filter(|(_, to, _)| *to == NodeId(1)).collect();
     assert!(old_messages.len() >= 100, "{}", old_messages.len());
     mini.stop(NodeId(1), false, 0);
     mini.start(NodeId(1));

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::collections::BTreeMap;
-use treering_replication::sim::{WorkloadKind, MemoryStores, Plan, NetworkConditions, run};
+use treering_replication::sim::{MemoryStores, NetworkConditions, Plan, WorkloadKind, run};
 
 /// Returns the seed range from `TREERING_SEEDS=FIRST..END`, or `default_seeds` if it is not set.
 fn seeds(default_seeds: std::ops::Range<u64>) -> std::ops::Range<u64> {
@@ -21,7 +21,12 @@ fn traced_key() -> Option<(WorkloadKind, u64)> {
 
 #[test]
 fn all_operations_succeed_without_faults() {
-    let plan = Plan { faults: Vec::new(), weather: NetworkConditions::RELIABLE, ambushes: 0, ..Plan::from_seed(1) };
+    let plan = Plan {
+        faults: Vec::new(),
+        weather: NetworkConditions::RELIABLE,
+        ambushes: 0,
+        ..Plan::from_seed(1)
+    };
     let report = run(&plan, &mut MemoryStores::default()).unwrap();
     println!("{report:#?}");
     assert!(report.operations > 100);
@@ -32,7 +37,10 @@ fn all_operations_succeed_without_faults() {
 fn guarantees_hold_under_random_faults() {
     #[cfg(planted)]
     if let Ok(name) = std::env::var("TREERING_PLANTED") {
-        assert!(treering_replication::base::planted::wake(Some(&name)), "unknown planted bug {name:?}");
+        assert!(
+            treering_replication::base::planted::wake(Some(&name)),
+            "unknown planted bug {name:?}"
+        );
     }
     let mut fired: BTreeMap<&str, u64> = BTreeMap::new();
     let mut failures = Vec::new();

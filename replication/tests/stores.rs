@@ -38,7 +38,11 @@ fn check_conditional_write(execute: impl Fn(&Call) -> Reply) {
     assert_eq!(execute(&write_if(["a", "other"], next())), values([Some("b"), Some("y")]));
     let sum = Call::Read(Table::Sums(ID), [Leaf(3).stored()].into());
     let five = Bytes::copy_from_slice(&5_i64.to_le_bytes());
-    assert_eq!(execute(&sum), Reply::Values(vec![Some(five)]), "the digest update must be applied exactly once");
+    assert_eq!(
+        execute(&sum),
+        Reply::Values(vec![Some(five)]),
+        "the digest update must be applied exactly once"
+    );
 }
 
 #[test]

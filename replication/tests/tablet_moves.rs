@@ -6,14 +6,14 @@
 
 mod common;
 
-use common::{MiniCluster, entry, key, page, read, values, set_weight, write};
+use common::{MiniCluster, entry, key, page, read, set_weight, values, write};
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, Outcome, Phase, RETRY_MS, Settings};
-use treering_replication::engine::{Response, Level, RequestError, ReadTarget};
+use treering_replication::engine::{Level, ReadTarget, RequestError, Response};
 use treering_replication::node::create_engine;
-use treering_replication::placement::{ReplicationFactor, Node};
+use treering_replication::placement::{Node, ReplicationFactor};
 use treering_replication::store::{Call, Change, Reply, StoreError, Table};
 use treering_replication::version::Conflict;
 
@@ -74,7 +74,10 @@ fn reads_stay_monotonic_across_a_move() {
     let response = mini.execute(1, keyspace, request);
     assert!(matches!(response, Response::Refused(RequestError::Unknown { .. })), "{response:?}");
     let response = ask(&mut mini, 1);
-    assert!(matches!(response, Response::Refused(_)), "{response:?}: a later read might not see this value");
+    assert!(
+        matches!(response, Response::Refused(_)),
+        "{response:?}: a later read might not see this value"
+    );
     mini.start(NodeId(2));
     mini.advance_time(500_000);
     assert_eq!(values(&page(ask(&mut mini, 1))), [Some("elm")]);
@@ -97,7 +100,10 @@ fn remote_replicas_do_not_count_toward_local_quorum() {
     mini.stop(NodeId(local), false, 0);
     mini.advance_time(5_000_000);
     let response = mini.execute(entry_node, keyspace, request());
-    assert!(matches!(response, Response::Refused(_)), "{response:?}: no local replica has the write");
+    assert!(
+        matches!(response, Response::Refused(_)),
+        "{response:?}: no local replica has the write"
+    );
 }
 
 /// Otherwise the new replica could miss a write that only its own datacenter acknowledged.
@@ -138,7 +144,11 @@ fn move_settles_once_no_datacenter_can_read_from_old_replicas() {
     };
     let (east, west): (Vec<u64>, Vec<u64>) = old.iter().partition(|node| **node <= 4);
     for node in east.iter().chain(&west[..1]) {
-        assert_eq!(adopted(&mut mini, node), Phase::Switched, "{node}: the west can still read from its old replicas");
+        assert_eq!(
+            adopted(&mut mini, node),
+            Phase::Switched,
+            "{node}: the west can still read from its old replicas"
+        );
     }
     assert_eq!(adopted(&mut mini, &west[1]), Phase::Settled);
 }

@@ -7,13 +7,13 @@
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use treering_random::Random;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::time::Timestamp;
 use treering_replication::version::{
-    Conflict, VersionVector, Dot, Watermark, RecordView, Incarnation, OperationId, Put, Record,
-    SUPERSEDED_COUNT_MAX, CausalContext, Sibling,
+    CausalContext, Conflict, Dot, Incarnation, OperationId, Put, Record, RecordView,
+    SUPERSEDED_COUNT_MAX, Sibling, VersionVector, Watermark,
 };
-use treering_random::Random;
 
 type History = BTreeSet<Dot>;
 
@@ -114,7 +114,10 @@ fn siblings_match_the_causal_history_model() {
         }
         assert_eq!(orders[0].version_hash(b"k"), orders[1].version_hash(b"k"));
     }
-    assert!(siblings_max >= 4, "at most {siblings_max} siblings occurred; the test needs more concurrency");
+    assert!(
+        siblings_max >= 4,
+        "at most {siblings_max} siblings occurred; the test needs more concurrency"
+    );
 }
 
 #[test]
@@ -344,7 +347,8 @@ fn record_view_agrees_with_decode_on_mutated_bytes() {
         assert_eq!(RecordView::parse(&bytes[..at], 0), None);
         for byte in 0..=u8::MAX {
             let changed = Bytes::from([&bytes[..at], &[byte], &bytes[at + 1..]].concat());
-            if let (Some(view), Ok(record)) = (RecordView::parse(&changed, 0), Record::decode(&changed))
+            if let (Some(view), Ok(record)) =
+                (RecordView::parse(&changed, 0), Record::decode(&changed))
             {
                 let [sibling] = record.siblings() else { panic!("{record:?}") };
                 assert_eq!((view.value, view.time), (sibling.value.as_deref(), sibling.time));
@@ -400,7 +404,10 @@ fn blind_write_replaces_earlier_siblings_unless_it_was_superseded() {
     put(&mut held, write(dot(3, 1, 1), 101, 3, Some(b"later")), Some(CausalContext::EMPTY));
     let mut updated = blind.clone();
     assert!(updated.replace_earlier(operation, &held.without_values()));
-    assert!(!updated.replace_earlier(operation, &held.without_values()), "a second call must change nothing");
+    assert!(
+        !updated.replace_earlier(operation, &held.without_values()),
+        "a second call must change nothing"
+    );
     merge(&mut held, &updated);
     assert_eq!(dots(&held), [dot(1, 1, 1), dot(3, 1, 1)]);
     // On another replica, a write from a node with a slow clock has replaced it.

@@ -173,7 +173,10 @@ async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -
                 Some(Outcome::Error(error)) => Some(error.reason().as_str_name()),
                 _ => None,
             };
-            let sent = sent.borrow_mut().remove(&response.id).ok_or("received a response with an unknown ID")?;
+            let sent = sent
+                .borrow_mut()
+                .remove(&response.id)
+                .ok_or("received a response with an unknown ID")?;
             phase.record(sent, error.map(|it| it.trim_start_matches("ERROR_REASON_").to_owned()));
         }
         Ok(())

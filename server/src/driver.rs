@@ -27,10 +27,10 @@
 
 mod alarm;
 mod cluster_time;
+mod combining_lock;
 mod direct;
 mod results;
 mod sync;
-mod combining_lock;
 
 pub use direct::{DIRECT_BYTES_MAX, Get};
 
@@ -40,6 +40,7 @@ use crate::base::gate::Permit;
 use crate::net::links::Links;
 use alarm::Alarm;
 use cluster_time::AtomicClusterTime;
+use combining_lock::CombiningLock;
 use parking_lot::RwLock;
 use results::ResultSink;
 use std::collections::{BTreeMap, VecDeque};
@@ -52,11 +53,14 @@ use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
 use treering_replication::engine::{
-    Action, Response, DirectReads, RequestError, Request, RequestId, Ticket,
+    Action, DirectReads, Request, RequestError, RequestId, Response, Ticket,
 };
 use treering_replication::node::{Event, Node};
 use treering_replication::store::{Call, LsmStore, Progress, Reply, StoreError};
-use combining_lock::CombiningLock;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ResponseCallback as Reaction;
 
 /// Capacity of the queue of proposals for the metadata log. Further proposals are dropped, and the
 /// state machine repeats them.
@@ -307,7 +311,9 @@ impl Driver {
         let input = Input::Request(keyspace, request, Box::new(callback));
         match self.node_lock.try_enqueue(inbox_count_max, input) {
             Err(Input::Request(.., callback)) => {
-                callback(Response::Refused(RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS }));
+                callback(Response::Refused(RequestError::Overloaded {
+                    retry_after_ms: RETRY_AFTER_MS,
+                }));
                 false
             }
             _ => true,

@@ -11,6 +11,7 @@ pub mod base;
 pub mod client;
 #[doc(hidden)]
 pub mod command;
+mod compat;
 #[doc(hidden)]
 pub mod driver;
 #[doc(hidden)]

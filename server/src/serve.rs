@@ -2,8 +2,8 @@
 //! replication layer and the gRPC services, and shuts them down in order.
 
 mod control;
-mod state_sync;
 mod routes;
+mod state_sync;
 mod threads;
 
 use crate::admission::{Admission, MemoryPlan};
@@ -16,13 +16,13 @@ use crate::net::accept;
 use crate::net::links::Links;
 use crate::net::tls::{Callers, Certificates};
 use crate::net::tokens::Tokens;
+use crate::node::backup_streamer::BackupStreamer;
 use crate::node::checkpoint;
 use crate::node::identity::{self, Identity};
+use crate::node::keyspace_names::KeyspaceNames;
 use crate::node::metrics::Metrics;
-use crate::node::mover::BackupStreamer;
-use crate::node::moves::RebalanceProgress;
-use crate::node::names::KeyspaceNames;
-use crate::node::neighbours::{PeerDiscovery, Removed};
+use crate::node::peer_discovery::{PeerDiscovery, Removed};
+use crate::node::rebalance_progress::RebalanceProgress;
 use crate::service::{AdminService, KvService, PeerService};
 use crate::settings::Settings;
 use state_sync::StateSync;
@@ -142,8 +142,13 @@ pub async fn serve(
         tokens: tokens.clone(),
         is_for_nodes: false,
     };
-    let peer =
-        PeerService::new(Arc::clone(&driver), meta.clone(), identity.node, identity.cluster, incarnation);
+    let peer = PeerService::new(
+        Arc::clone(&driver),
+        meta.clone(),
+        identity.node,
+        identity.cluster,
+        incarnation,
+    );
     let (health, services) = routes::services(kv, admin, peer, metrics, tokens.clone())?;
     set_health(&health, ServingStatus::NotServing).await;
 
@@ -159,7 +164,10 @@ pub async fn serve(
             let _ = removal_sender.send(RunState::Removed);
         });
         bootstrap_or_register(&meta, identity, &settings, &address).await?;
-        state_sync.catch_up(&discovery, newest).await.map_err(|Removed| RunState::removed_error())?;
+        state_sync
+            .catch_up(&discovery, newest)
+            .await
+            .map_err(|Removed| RunState::removed_error())?;
         driver.wait_for_cluster_time().await;
         set_health(&health, ServingStatus::Serving).await;
         started(&settings, identity);
@@ -184,7 +192,8 @@ pub async fn serve(
         RunState::Serving => failure.map_or(Ok(()), Err),
         RunState::Removed => Err(RunState::removed_error()),
         RunState::Failed => Err(Error::Refused(
-            "the metadata log failed on this node; check the errors above and restart the node".to_owned(),
+            "the metadata log failed on this node; check the errors above and restart the node"
+                .to_owned(),
         )),
     }
 }
@@ -244,7 +253,9 @@ async fn reload(mut hangup: Signal, certificates: PortCertificates, tokens: Opti
             match certificates.reload() {
                 Ok(true) => tracing::info!("reloaded the TLS certificates"),
                 Ok(false) => {}
-                Err(error) => tracing::error!(%error, "cannot reload the TLS certificates; keeping the previous ones"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot reload the TLS certificates; keeping the previous ones")
+                }
             }
         }
     }
@@ -326,11 +337,17 @@ fn warn_about_ignored_settings(state: &MetaState, identity: Identity, settings: 
 }
 
 /// Records the number of pending tablet moves after each metadata change.
-async fn track_rebalancing(mut states: watch::Receiver<Arc<MetaState>>, moves: Arc<RebalanceProgress>, clock: Clock) {
+async fn track_rebalancing(
+    mut states: watch::Receiver<Arc<MetaState>>,
+    moves: Arc<RebalanceProgress>,
+    clock: Clock,
+) {
     states.mark_changed();
     while states.changed().await.is_ok() {
         let state = Arc::clone(&states.borrow_and_update());
-        moves
-            .record(clock.elapsed(), state.cluster.keyspaces().map(|(id, it)| (id, it.moves_left())));
+        moves.record(
+            clock.elapsed(),
+            state.cluster.keyspaces().map(|(id, it)| (id, it.moves_left())),
+        );
     }
 }

@@ -19,6 +19,10 @@ use treering_replication::placement::WEIGHT_MAX;
 
 pub(crate) use memory::available_memory_bytes;
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::PartialSettings as Given;
+
 /// Settings from flags, environment variables or a file, before validation and defaults.
 #[derive(Args, Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
@@ -225,7 +229,8 @@ impl PartialSettings {
         }
         let tls = match (self.tls_certificate, self.tls_key) {
             (Some(certificate), Some(key)) => {
-                let needed = "required with tls-certificate, to verify the certificates of other nodes";
+                let needed =
+                    "required with tls-certificate, to verify the certificates of other nodes";
                 let peer_ca =
                     self.tls_peer_ca.ok_or_else(|| Error::setting("tls-peer-ca", needed))?;
                 let (peer_name, client_ca) = (self.tls_peer_name, self.tls_client_ca);
@@ -326,7 +331,8 @@ impl Settings {
 /// Returns the port after the client port.
 fn default_peer_listen(listen: SocketAddr) -> Result<SocketAddr> {
     if matches!(listen.port(), 0 | u16::MAX) {
-        let detail = format!("has no default when the client port is {}; set it explicitly", listen.port());
+        let detail =
+            format!("has no default when the client port is {}; set it explicitly", listen.port());
         return Err(Error::setting("peer-listen", detail));
     }
     Ok(SocketAddr::new(listen.ip(), listen.port() + 1))
@@ -344,7 +350,8 @@ fn check_advertise(host: &str) -> Result<String> {
         return Ok(format!("[{host}]"));
     }
     if !is_host_and_port(&format!("{host}:1")) {
-        let detail = format!("{host:?} is not a host name or IP address; specify one without a port");
+        let detail =
+            format!("{host:?} is not a host name or IP address; specify one without a port");
         return Err(Error::setting("advertise", detail));
     }
     Ok(host.to_owned())
@@ -356,8 +363,7 @@ fn check_join(seeds: &[String]) -> Result<Vec<String>> {
     let check = |seed: &str| match is_host_and_port(seed) {
         true => Ok(seed.to_owned()),
         false => {
-            let detail =
-                format!("{seed:?} is not HOST:PORT; use a peer address, such as db1:4201");
+            let detail = format!("{seed:?} is not HOST:PORT; use a peer address, such as db1:4201");
             Err(Error::setting("join", detail))
         }
     };
@@ -373,7 +379,10 @@ fn host(address: SocketAddr) -> String {
 }
 
 /// Serializes a size with the largest unit that represents it exactly, for [`parse_bytes`].
-fn with_unit<S: serde::Serializer>(bytes: &u64, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+fn with_unit<S: serde::Serializer>(
+    bytes: &u64,
+    serializer: S,
+) -> std::result::Result<S::Ok, S::Error> {
     let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
     let unit = units.into_iter().find(|(shift, _)| *bytes > 0 && bytes.trailing_zeros() >= *shift);
     let (shift, unit) = unit.unwrap_or((0, "B"));
@@ -421,7 +430,10 @@ mod tests {
         let settings = parse("").complete().unwrap();
         let again = parse(&settings.to_toml()).complete().unwrap();
         assert_eq!(again.to_toml(), settings.to_toml());
-        assert!(toml::from_str::<PartialSettings>("listen = '1'").is_err(), "an invalid address is rejected");
+        assert!(
+            toml::from_str::<PartialSettings>("listen = '1'").is_err(),
+            "an invalid address is rejected"
+        );
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::path::Path;
 use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::name::{self, FileKind};
-use treering_lsm::file::wal::{self, WalStart, RecordOrder, Recovered};
+use treering_lsm::file::wal::{self, RecordOrder, Recovered, WalStart};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::table_info::TableInfo;
 
@@ -85,8 +85,7 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<V
 pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
     let mut findings = Findings::default();
     if let Some((lost, _)) = find_interrupted_repair(database)? {
-        let detail =
-            "a repair was interrupted and the original WAL is in this directory; run `treering-tool repair` to restore it and start over";
+        let detail = "a repair was interrupted and the original WAL is in this directory; run `treering-tool repair` to restore it and start over";
         findings.errors.push(Error::corruption(&lost, 0, detail));
     }
     let manifest = match Manifest::read_current(database) {
@@ -122,7 +121,8 @@ pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
             }
         }
     }
-    findings.orphans = entries.iter().filter_map(|entry| describe_orphan(entry, &manifest)).collect();
+    findings.orphans =
+        entries.iter().filter_map(|entry| describe_orphan(entry, &manifest)).collect();
     Ok(findings)
 }
 
@@ -132,13 +132,18 @@ fn check_levels(database: &Database, manifest: &Manifest, findings: &mut Finding
     let mut add_error = |detail: String| findings.errors.push(Error::corruption(&path, 0, detail));
     let state = &manifest.state;
     for (keyspace, level, left, right) in state.overlaps() {
-        add_error(format!("tables {left} and {right} overlap in L{level} of keyspace {keyspace:?}"));
+        add_error(format!(
+            "tables {left} and {right} overlap in L{level} of keyspace {keyspace:?}"
+        ));
     }
     let mut seen = BTreeSet::new();
     for (keyspace, level, table) in state.tables() {
         if !seen.insert(table.table_id) {
             let name = &keyspace.record.name;
-            add_error(format!("table {} is listed a second time, in L{level} of keyspace {name:?}", table.table_id));
+            add_error(format!(
+                "table {} is listed a second time, in L{level} of keyspace {name:?}",
+                table.table_id
+            ));
         }
         if table.sequence_max > state.last_sequence {
             add_error(format!(
@@ -184,7 +189,9 @@ fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(
     // An ingested file was written without knowing its keyspace.
     if written_for != keyspace && info.ingested.is_none() {
         let path = name::table(&database.path, FileNumber(info.table_id));
-        let detail = format!("the table belongs to keyspace {written_for}, but the manifest lists it in keyspace {keyspace}");
+        let detail = format!(
+            "the table belongs to keyspace {written_for}, but the manifest lists it in keyspace {keyspace}"
+        );
         return Err(Error::corruption(&path, info.tail_offset, detail));
     }
     reader.verify().map(drop)
@@ -244,7 +251,9 @@ fn describe_orphan(entry: &DirectoryEntry, manifest: &Manifest) -> Option<String
         Some(FileKind::Changes(first)) if first > manifest.state.change_log_sequence => {
             Some(format!("{name} (not recorded in the manifest; the next open deletes it)"))
         }
-        Some(FileKind::Temporary) => Some(format!("{name} (incomplete temporary file; the next open deletes it)")),
+        Some(FileKind::Temporary) => {
+            Some(format!("{name} (incomplete temporary file; the next open deletes it)"))
+        }
         None => Some(format!("{name} (not a database file; ignored)")),
         Some(_) => None,
     }

@@ -93,7 +93,9 @@ impl Database {
     }
 
     /// Lists the directory, and fails if it contains no database files.
-    pub(crate) fn require_database_files(&self) -> std::result::Result<Vec<DirectoryEntry>, Failure> {
+    pub(crate) fn require_database_files(
+        &self,
+    ) -> std::result::Result<Vec<DirectoryEntry>, Failure> {
         let entries = self.entries()?;
         if entries.iter().all(|entry| entry.kind.is_none()) {
             let detail = "it contains no database files".to_owned();
@@ -127,7 +129,8 @@ impl Database {
             return self.open_table_with_info(&info.ingested_as(number.0, 0));
         }
         if info.table_id != number.0 {
-            let detail = format!("the file contains table {}, which does not match its name", info.table_id);
+            let detail =
+                format!("the file contains table {}, which does not match its name", info.table_id);
             return Err(Error::corruption(&path, info.file_bytes, detail));
         }
         self.open_table_with_info(&info)
@@ -140,7 +143,9 @@ impl Database {
         let reader = TableReader::open(&self.disk, &path, info, false, cache, &self.budget)?;
         let found = &reader.properties().info;
         if found != info {
-            let detail = format!("the table's metadata {found:?} does not match the manifest entry {info:?}");
+            let detail = format!(
+                "the table's metadata {found:?} does not match the manifest entry {info:?}"
+            );
             return Err(Error::corruption(&path, info.tail_offset, detail));
         }
         Ok(reader)

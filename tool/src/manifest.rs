@@ -41,7 +41,8 @@ impl Manifest {
         number: FileNumber,
         durable_bytes: Option<u64>,
     ) -> Result<Manifest, Error> {
-        let mut walked = walk::walk(&database.disk, &database.path, number, durable_bytes.unwrap_or(0))?;
+        let mut walked =
+            walk::walk(&database.disk, &database.path, number, durable_bytes.unwrap_or(0))?;
         let mut state = ManifestState::default();
         for record in &walked.records {
             let Some(edit) = &record.edit else { continue };
@@ -53,7 +54,8 @@ impl Manifest {
         }
         if walked.corruption.is_none() && state.keyspaces.is_empty() {
             let path = name::manifest(&database.path, number);
-            walked.corruption = Some(Error::corruption(&path, 0, "the manifest has no default keyspace"));
+            walked.corruption =
+                Some(Error::corruption(&path, 0, "the manifest has no default keyspace"));
         }
         Ok(Manifest { number, walked, state, durable_bytes })
     }
@@ -107,12 +109,16 @@ fn read_target(target: &Path) -> Result<Manifest, Failure> {
         (database, Some(FileKind::Manifest(number))) => {
             // Ignore errors from `CURRENT`. Only this manifest was requested.
             let current = walk::read_current(&database.disk, &database.path).unwrap_or(None);
-            let durable_bytes = current.filter(|(current_number, _)| *current_number == number).map(|(_, durable)| durable);
+            let durable_bytes = current
+                .filter(|(current_number, _)| *current_number == number)
+                .map(|(_, durable)| durable);
             Ok(Manifest::read(&database, number, durable_bytes)?)
         }
         _ => {
             let name = file_name(target);
-            Failure::usage(format!("{name} is not a manifest file name; expected a name like MANIFEST-000012"))
+            Failure::usage(format!(
+                "{name} is not a manifest file name; expected a name like MANIFEST-000012"
+            ))
         }
     }
 }
@@ -148,7 +154,11 @@ fn print_state(state: &ManifestState, out: &mut dyn Write) -> std::io::Result<()
     writeln!(
         out,
         "next file {}, last sequence {}, WAL start at epoch {} LSN {}, durable LSN {}",
-        state.next_file, state.last_sequence, state.wal_start.epoch, state.wal_start.lsn, state.durable_lsn
+        state.next_file,
+        state.last_sequence,
+        state.wal_start.epoch,
+        state.wal_start.lsn,
+        state.durable_lsn
     )?;
     for keyspace in &state.keyspaces {
         let record = &keyspace.record;
@@ -190,7 +200,10 @@ fn edit_line(edit: &VersionEdit, created: &mut BTreeSet<KeyspaceId>) -> String {
             info.sequence_max
         ));
     }
-    for (action, ranges) in [("remove range delete", &edit.removed_range_deletes), ("delete range", &edit.range_deletes)] {
+    for (action, ranges) in [
+        ("remove range delete", &edit.removed_range_deletes),
+        ("delete range", &edit.range_deletes),
+    ] {
         for (keyspace, range) in ranges {
             let end = match &range.end[..] {
                 [] => "the end".to_owned(),

@@ -20,7 +20,9 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     let keyspace = match db.keyspace(&arguments.keyspace) {
         Err(Error::KeyspaceNotFound { name }) => {
             let available = db.keyspace_names().join(", ");
-            return Failure::usage(format!("no keyspace named {name:?}; available keyspaces: {available}"));
+            return Failure::usage(format!(
+                "no keyspace named {name:?}; available keyspaces: {available}"
+            ));
         }
         other => other?,
     };
@@ -39,7 +41,8 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
         writeln!(out, "{count}")?;
     }
     let others = db.keyspace_names().split_off(1).join(", ");
-    let is_full_scan = arguments.from.is_none() && arguments.to.is_none() && arguments.prefix.is_none();
+    let is_full_scan =
+        arguments.from.is_none() && arguments.to.is_none() && arguments.prefix.is_none();
     if count == 0 && is_full_scan && limit > 0 && keyspace.id().0 == 0 && !others.is_empty() {
         // Print the hint to stderr, because stdout may be piped to another program.
         eprintln!(

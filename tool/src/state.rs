@@ -10,7 +10,7 @@ use treering_lsm::KeyspaceOptions;
 use treering_lsm::base::guard_keys::GuardKeys;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::base::range_deletes::{RangeDelete, RangeDeletes};
-use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, TimeMark, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::limits::LEVEL_COUNT;
 
@@ -76,8 +76,8 @@ impl ManifestState {
         }
         for id in &edit.dropped {
             let state = next.keyspaces.get_mut(id.0 as usize).filter(|state| !state.is_dropped);
-            let state =
-                state.ok_or_else(|| format!("the edit drops keyspace {}, which does not exist", id.0))?;
+            let state = state
+                .ok_or_else(|| format!("the edit drops keyspace {}, which does not exist", id.0))?;
             let tables = state.levels.iter_mut().flat_map(std::mem::take);
             next.removed.extend(tables.map(|table| table.table_id));
             state.ranges = RangeDeletes::default();
@@ -92,7 +92,10 @@ impl ManifestState {
             let before = tables.len();
             tables.retain(|table| table.table_id != number.0);
             if tables.len() == before {
-                return Err(format!("the edit removes table {}, which is not in L{level}", number.0));
+                return Err(format!(
+                    "the edit removes table {}, which is not in L{level}",
+                    number.0
+                ));
             }
             next.removed.insert(number.0);
         }
@@ -105,7 +108,10 @@ impl ManifestState {
             }
             let tables = next.level(keyspace.0, *level)?;
             if tables.iter().any(|table| table.table_id == info.table_id) {
-                return Err(format!("the edit adds table {}, which is already in L{level}", info.table_id));
+                return Err(format!(
+                    "the edit adds table {}, which is already in L{level}",
+                    info.table_id
+                ));
             }
             tables.push(info.clone());
             if *level == 0 {
@@ -124,13 +130,20 @@ impl ManifestState {
         }
         for (keyspace, sequence) in &edit.expired {
             let state = next.keyspaces.get_mut(keyspace.0 as usize);
-            let unknown = || format!("the edit expires entries in keyspace {}, which does not exist", keyspace.0);
+            let unknown = || {
+                format!("the edit expires entries in keyspace {}, which does not exist", keyspace.0)
+            };
             let state = state.ok_or_else(unknown)?;
             state.expired = state.expired.max(*sequence);
         }
         for (keyspace, guards) in &edit.guards {
             let state = next.keyspaces.get_mut(keyspace.0 as usize);
-            let unknown = || format!("the edit sets guard keys for keyspace {}, which does not exist", keyspace.0);
+            let unknown = || {
+                format!(
+                    "the edit sets guard keys for keyspace {}, which does not exist",
+                    keyspace.0
+                )
+            };
             state.ok_or_else(unknown)?.guards = guards.clone();
         }
         next.time_marks.extend(&edit.time_marks);
@@ -145,9 +158,9 @@ impl ManifestState {
 
     fn ranges(&mut self, keyspace: u32) -> Result<&mut RangeDeletes, String> {
         let state = self.keyspaces.get_mut(keyspace as usize);
-        state
-            .map(|state| &mut state.ranges)
-            .ok_or_else(|| format!("the edit has a range delete for keyspace {keyspace}, which does not exist"))
+        state.map(|state| &mut state.ranges).ok_or_else(|| {
+            format!("the edit has a range delete for keyspace {keyspace}, which does not exist")
+        })
     }
 
     fn level(&mut self, keyspace: u32, level: u8) -> Result<&mut Vec<TableInfo>, String> {

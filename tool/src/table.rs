@@ -28,7 +28,9 @@ pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<
     let (database, kind) = Database::from_file(&arguments.file)?;
     let Some(FileKind::Table(number)) = kind else {
         let name = file_name(&arguments.file);
-        return Failure::usage(format!("{name} is not a table file name; expected a name like 000012.sst"));
+        return Failure::usage(format!(
+            "{name} is not a table file name; expected a name like 000012.sst"
+        ));
     };
     let table = match database.open_table(number) {
         Err(error @ Error::Corruption { .. }) => return print_corruption(&error, json, out),
@@ -92,7 +94,11 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
     let mean = |bytes: u64| bytes as f64 / info.entry_count.max(1) as f64;
     writeln!(out, "table {:06}.sst", info.table_id)?;
     if let Some(ingested) = info.ingested {
-        writeln!(out, "  origin         external SST file, original id {:x}", ingested.original_id)?;
+        writeln!(
+            out,
+            "  origin         external SST file, original id {:x}",
+            ingested.original_id
+        )?;
     }
     writeln!(out, "  keyspace       {}, written for L{}", properties.keyspace, properties.level)?;
     writeln!(out, "  format version {}", properties.creation_version)?;

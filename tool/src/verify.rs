@@ -39,7 +39,11 @@ pub(crate) fn run(files: &[PathBuf], json: bool, out: &mut dyn Write) -> Result<
         is_intact &= corruption.is_none();
         if json {
             let file = file.display().to_string();
-            writeln!(out, "{}", json!({ "file": file, "verdict": json_verdict, "damage": corruption }))?;
+            writeln!(
+                out,
+                "{}",
+                json!({ "file": file, "verdict": json_verdict, "damage": corruption })
+            )?;
         } else {
             let status = if corruption.is_none() { "OK" } else { "corrupt" };
             writeln!(out, "{}: {status}: {detail}", file.display())?;
@@ -54,15 +58,20 @@ fn verify(file: &Path) -> Result<String, Failure> {
     match kind {
         Some(FileKind::Table(number)) => Ok(check_line(&database.open_table(number)?.verify()?)),
         Some(FileKind::Manifest(number)) => verify_manifest(&database, number),
-        Some(FileKind::Current) => match manifest_walk::read_current(&database.disk, &database.path)? {
-            Some((number, durable)) => {
-                Ok(format!("points to MANIFEST-{:06}, durable length {durable} bytes", number.0))
+        Some(FileKind::Current) => {
+            match manifest_walk::read_current(&database.disk, &database.path)? {
+                Some((number, durable)) => Ok(format!(
+                    "points to MANIFEST-{:06}, durable length {durable} bytes",
+                    number.0
+                )),
+                None => Failure::usage("CURRENT was deleted during verification"),
             }
-            None => Failure::usage("CURRENT was deleted during verification"),
-        },
+        }
         Some(FileKind::Wal(slot)) => verify_segment(&database, slot),
         Some(FileKind::Ring) => match WalFiles::read(&database)?.ring {
-            Some(ring) => Ok(format!("WAL ring buffer of epoch {}, {}", ring.epoch, bytes(ring.capacity))),
+            Some(ring) => {
+                Ok(format!("WAL ring buffer of epoch {}, {}", ring.epoch, bytes(ring.capacity)))
+            }
             None => Err(invalid_header(file)),
         },
         Some(FileKind::Lock | FileKind::Ballast | FileKind::InfoLog | FileKind::Mark(_)) => {
@@ -72,7 +81,9 @@ fn verify(file: &Path) -> Result<String, Failure> {
             let (commits, last) = read_changes(&database, first)?;
             Ok(format!("{}, sequence numbers {first} to {last}", count(commits, "commit")))
         }
-        Some(FileKind::Temporary) => Ok("incomplete temporary file; the next open deletes it".to_owned()),
+        Some(FileKind::Temporary) => {
+            Ok("incomplete temporary file; the next open deletes it".to_owned())
+        }
         None => Failure::usage(format!(
             "{} is not a database file name; expected a table (n.sst), a manifest (MANIFEST-n) or a WAL segment (n.wal)",
             file.display()
@@ -85,7 +96,8 @@ fn verify_manifest(
     number: treering_lsm::base::key::FileNumber,
 ) -> Result<String, Failure> {
     let current = manifest_walk::read_current(&database.disk, &database.path).unwrap_or(None);
-    let durable_bytes = current.filter(|(current_number, _)| *current_number == number).map(|(_, durable)| durable);
+    let durable_bytes =
+        current.filter(|(current_number, _)| *current_number == number).map(|(_, durable)| durable);
     let manifest = Manifest::read(database, number, durable_bytes)?;
     match manifest.walked.corruption {
         Some(corruption) => Err(corruption.into()),

@@ -18,8 +18,8 @@ use treering_lsm::file::wal::WalStart;
 use treering_lsm::file::wal::walk::{self, WalkResult};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::log::{
-    FRAME_BYTES, HeaderError, WAL_HEADER_BYTES, RingHeader, SegmentHeader, decode_fragment,
-    decode_durable_lsn, frame_ceil,
+    FRAME_BYTES, HeaderError, RingHeader, SegmentHeader, WAL_HEADER_BYTES, decode_durable_lsn,
+    decode_fragment, frame_ceil,
 };
 use treering_lsm::io::{AlignedBuffer, OpenMode, read_full};
 use treering_lsm::limits::FORMAT_VERSION;
@@ -143,16 +143,21 @@ impl WalFiles {
         let ring = self.ring.filter(|ring| ring.epoch == epoch && !self.ring_bytes.is_empty())?;
         let capacity = ring.capacity;
         let frame = |offset: u64| &self.ring_bytes[offset as usize..offset as usize + FRAME_BYTES];
-        let validates = |offset: u64, lsn: u64| decode_fragment(epoch, lsn, frame(offset)).is_some();
+        let validates =
+            |offset: u64, lsn: u64| decode_fragment(epoch, lsn, frame(offset)).is_some();
         let offsets = || (0..capacity).step_by(FRAME_BYTES);
         let written = |offset: &u64| frame(*offset)[6] != 0;
         let ends = self.segments.iter().filter_map(|segment| segment.header).map(|h| h.base);
         let known = ends.chain(self.ring_durable_lsn).max().unwrap_or(0);
         // Try the nearby laps first. LSNs grow for the life of a database, so they can exceed the
         // limit of the exhaustive search.
-        let near = ((known / capacity).saturating_sub(1)..).take(NEARBY_LAPS).map(|index| index * capacity);
+        let near = ((known / capacity).saturating_sub(1)..)
+            .take(NEARBY_LAPS)
+            .map(|index| index * capacity);
         let all = (0..SEARCH_LSN_MAX / capacity).map(|index| index * capacity);
-        let any = |lap_start: &u64| offsets().filter(written).any(|offset| validates(offset, lap_start + offset));
+        let any = |lap_start: &u64| {
+            offsets().filter(written).any(|offset| validates(offset, lap_start + offset))
+        };
         let lap_start = near.chain(all).find(any)?;
         let lap_starts = [lap_start.saturating_sub(capacity), lap_start, lap_start + capacity];
         let found = offsets().filter(written).flat_map(|offset| {
@@ -254,7 +259,9 @@ fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Rang
         (database, Some(FileKind::Ring)) => Ok((database, None)),
         _ => {
             let name = file_name(target);
-            Failure::usage(format!("{name} is not a WAL file name; expected a name like 000003.wal"))
+            Failure::usage(format!(
+                "{name} is not a WAL file name; expected a name like 000003.wal"
+            ))
         }
     }
 }
@@ -273,7 +280,11 @@ fn print_files(
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
     if let Some(error) = manifest_error {
-        writeln!(out, "cannot read the WAL start from the manifest ({})", report::error_line(error))?;
+        writeln!(
+            out,
+            "cannot read the WAL start from the manifest ({})",
+            report::error_line(error)
+        )?;
     }
     writeln!(out, "WAL starts at epoch {}, LSN {}", start.epoch, frame_ceil(start.lsn))?;
     for Segment { slot, header, is_spare, file_bytes } in &files.segments {
@@ -409,11 +420,17 @@ fn print_ending(
             "corrupt at {location}: no valid fragment here, but the WAL was durable up to LSN {durable_lsn}"
         )?;
     } else if walked.unfinished || !walked.holes.is_empty() {
-        writeln!(out, "torn tail at {location}: the data after it was never acknowledged as durable")?;
+        writeln!(
+            out,
+            "torn tail at {location}: the data after it was never acknowledged as durable"
+        )?;
     } else if durable_lsn == end {
         writeln!(out, "clean end at {location}: all records are durable")?;
     } else {
-        writeln!(out, "ends at {location}; the durable LSN is {durable_lsn}, and later records were only buffered")?;
+        writeln!(
+            out,
+            "ends at {location}; the durable LSN is {durable_lsn}, and later records were only buffered"
+        )?;
     }
     for hole in &walked.holes {
         writeln!(

@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::{Fixture, flip_bit, options, run_failing, run};
+use common::{Fixture, flip_bit, options, run, run_failing};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
@@ -152,7 +152,10 @@ fn check_reports_missing_and_orphaned_files() {
     fs::write(path.join("000999.sst"), b"").unwrap();
     fs::write(path.join("notes"), b"").unwrap();
     let stdout = run(0, &["check", path_str(&path)]);
-    assert!(stdout.contains("orphaned file: 000999.sst") && stdout.contains("orphaned file: notes"), "{stdout}");
+    assert!(
+        stdout.contains("orphaned file: 000999.sst") && stdout.contains("orphaned file: notes"),
+        "{stdout}"
+    );
     fs::remove_file(path.join("000002.sst")).unwrap();
     let document = &json_lines(&run(1, &["check", path_str(&path), "--json"]))[0];
     assert_eq!(document["verdict"], "damaged");
@@ -165,7 +168,10 @@ fn open_database_is_rejected() {
     let db = fixture.open();
     let path = fixture.path();
     for command in ["check", "repair", "scan"] {
-        assert!(run_failing(&[command, path_str(&path)]).contains("is open elsewhere"), "{command}");
+        assert!(
+            run_failing(&[command, path_str(&path)]).contains("is open elsewhere"),
+            "{command}"
+        );
     }
     db.close().unwrap();
 }
@@ -278,7 +284,9 @@ fn corrupt_and_orphaned_change_files_are_reported() {
     assert!(run(0, &["verify", path_str(&files[0])]).contains("commits, sequence numbers 2 to"));
     let orphan = path.join("999999.chg");
     std::fs::copy(&files[0], &orphan).unwrap();
-    assert!(run(0, &["check", path_str(&path)]).contains("999999.chg (not recorded in the manifest"));
+    assert!(
+        run(0, &["check", path_str(&path)]).contains("999999.chg (not recorded in the manifest")
+    );
     common::flip_bit(&files[0], 60);
     run(1, &["verify", path_str(&files[0])]);
     assert!(run(1, &["check", path_str(&path)]).contains(".chg at offset 32"));

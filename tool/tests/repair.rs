@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::{Model, Fixture, files, flip_bit, options, run};
+use common::{Fixture, Model, files, flip_bit, options, run};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -66,7 +66,11 @@ fn data_survives_loss_of_current_and_manifest() {
                     .for_each(|path| fs::remove_file(path).unwrap());
             }
             repair(&fixture);
-            let expected = if lose_manifest { with_recovered_names(&fixture.model) } else { fixture.model.clone() };
+            let expected = if lose_manifest {
+                with_recovered_names(&fixture.model)
+            } else {
+                fixture.model.clone()
+            };
             assert!(fixture.contents() == expected, "seed {seed}, {lose_current} {lose_manifest}");
             assert!(fixture.contents() == expected, "the contents differ after a second open");
         }
@@ -260,7 +264,10 @@ fn data_survives_a_truncated_manifest() {
         }
         repair(&fixture);
         let contents = fixture.contents();
-        assert!(contents == fixture.model || contents == with_recovered_names(&fixture.model), "seed {seed}");
+        assert!(
+            contents == fixture.model || contents == with_recovered_names(&fixture.model),
+            "seed {seed}"
+        );
     }
 }
 
@@ -423,9 +430,11 @@ fn corrupt_wal_keeps_all_readable_records() {
 fn intact_database_is_not_modified() {
     let fixture = Fixture::filled(12);
     let path = fixture.path();
-    let before: Vec<Vec<u8>> = fixture.files(|_| true).iter().map(|p| fs::read(p).unwrap()).collect();
+    let before: Vec<Vec<u8>> =
+        fixture.files(|_| true).iter().map(|p| fs::read(p).unwrap()).collect();
     assert!(run(0, &["repair", path.to_str().unwrap()]).contains("nothing to repair"));
-    let after: Vec<Vec<u8>> = fixture.files(|_| true).iter().map(|p| fs::read(p).unwrap()).collect();
+    let after: Vec<Vec<u8>> =
+        fixture.files(|_| true).iter().map(|p| fs::read(p).unwrap()).collect();
     assert!(before == after);
 }
 

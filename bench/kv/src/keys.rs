@@ -64,7 +64,11 @@ mod tests {
         let mut counts = vec![0_u32; 1000];
         (0..200_000).for_each(|_| counts[zipf.rank(&mut rng) as usize] += 1);
         let expected = 200_000.0 / zipf.zeta;
-        assert!((f64::from(counts[0]) / expected - 1.0).abs() < 0.05, "rank 0 was drawn {} times, expected {expected}", counts[0]);
+        assert!(
+            (f64::from(counts[0]) / expected - 1.0).abs() < 0.05,
+            "rank 0 was drawn {} times, expected {expected}",
+            counts[0]
+        );
         assert!(counts[0] > counts[1] && counts[1] > counts[10] && counts[10] > counts[500]);
     }
 }

@@ -22,9 +22,9 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use target::{Failure, TargetKind, Target};
-use treering_random::Random;
+use target::{Failure, Target, TargetKind};
 use treering_client::Level;
+use treering_random::Random;
 use workload::{Operation, Workload};
 
 #[global_allocator]
@@ -184,7 +184,9 @@ fn bar(settings: &Settings, length: u64, template: &str) -> ProgressBar {
     if settings.json {
         bar.set_draw_target(ProgressDrawTarget::hidden());
     }
-    bar.with_style(ProgressStyle::with_template(template).expect("the progress bar template is valid"))
+    bar.with_style(
+        ProgressStyle::with_template(template).expect("the progress bar template is valid"),
+    )
 }
 
 fn key(workload: Option<Workload>, record: u64) -> Bytes {
@@ -307,14 +309,20 @@ impl Run {
                 require_found(target.read(key(record)).await?, record)?;
                 target.write(key(record), value(&self.settings, rng)).await
             }
-            Operation::Scan(record, count) => target.scan(record / RECORDS_PER_PARTITION, key(record), count).await,
+            Operation::Scan(record, count) => {
+                target.scan(record / RECORDS_PER_PARTITION, key(record), count).await
+            }
             Operation::Insert => {
                 let value = value(&self.settings, rng);
                 // Readers of the latest record must find it, so the count is raised only after the
                 // write completes. Concurrent inserts may therefore write the same record.
                 let record = self.record_count.load(Ordering::Relaxed);
                 match self.workload {
-                    Workload::E => target.insert_sorted(record / RECORDS_PER_PARTITION, key(record), value).await?,
+                    Workload::E => {
+                        target
+                            .insert_sorted(record / RECORDS_PER_PARTITION, key(record), value)
+                            .await?
+                    }
                     _ => target.write(key(record), value).await?,
                 }
                 self.record_count.fetch_max(record + 1, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! Builds the `--help` text, which lists the benchmarks and then the flags by group.
 
-use super::unsupported::{FIXED_VALUE_FLAGS, IGNORED_FLAGS};
 use super::table::{Flags, Kind, TABLE};
+use super::unsupported::{FIXED_VALUE_FLAGS, IGNORED_FLAGS};
 use crate::benchmarks::NAMES;
 use std::fmt::Write;
 

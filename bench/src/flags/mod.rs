@@ -8,19 +8,19 @@
 //!
 //! A later flag overrides an earlier one. Each error is a single line that names the flag.
 
-mod unsupported;
 mod help;
 mod settings;
 mod table;
+mod unsupported;
 
 pub(crate) use help::help;
-pub(crate) use settings::{Codec, Filter, IoBackend, Settings, EngineSettings};
+pub(crate) use settings::{Codec, EngineSettings, Filter, IoBackend, Settings};
 pub(crate) use table::{Flags, TABLE};
 
 use crate::suggest::{hint, nearest};
-use unsupported::{FIXED_VALUE_FLAGS, IGNORED_FLAGS};
 use std::collections::BTreeSet;
 use table::Kind;
+use unsupported::{FIXED_VALUE_FLAGS, IGNORED_FLAGS};
 
 /// Maximum nesting depth of `--flagfile`.
 const FLAGFILE_DEPTH_MAX: usize = 8;

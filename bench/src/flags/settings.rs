@@ -2,11 +2,11 @@
 //! accessed.
 
 use super::{CommandLine, Flags};
+use crate::benchmarks::{self, Effect, ListEntry};
 use crate::generate::key::KeyFormat;
 use crate::generate::mixgraph::MixOptions;
 use crate::generate::shuffle::SHUFFLE_COUNT_MAX;
 use crate::generate::value::ValueSize;
-use crate::benchmarks::{self, Effect, ListEntry};
 use std::path::PathBuf;
 
 /// The part of the default memory limit that is reserved for background jobs, filters and indexes.
@@ -109,8 +109,7 @@ impl Settings {
         let flags = line.flags;
         let mut notes = Vec::new();
         if !line.ignored.is_empty() {
-            let names: Vec<String> =
-                line.ignored.iter().map(|name| format!("--{name}")).collect();
+            let names: Vec<String> = line.ignored.iter().map(|name| format!("--{name}")).collect();
             notes.push(format!("ignored flags: {}", names.join(" ")));
         }
         let items = benchmarks::parse(&flags.benchmarks)?;
@@ -119,7 +118,12 @@ impl Settings {
             lists => Some(benchmarks::parse_previous_lists(lists)?),
         };
         check_ranges(&flags)?;
-        check_benchmarks(&flags, &items, previous_lists.as_deref().unwrap_or_default(), &line.explicit)?;
+        check_benchmarks(
+            &flags,
+            &items,
+            previous_lists.as_deref().unwrap_or_default(),
+            &line.explicit,
+        )?;
         let tuning = tuning(&flags, &mut notes)?;
         let keep = flags.use_existing_db || flags.readonly;
         let is_compute = items.iter().all(|item| item.benchmark.is_compute());
@@ -212,7 +216,9 @@ fn check_ranges(flags: &Flags) -> Result<(), String> {
         && flags.multiread_stride.saturating_mul(flags.batch_size) > flags.num
     {
         let stride = flags.multiread_stride;
-        return Err(format!("--multiread_stride={stride}: the stride times --batch_size must not exceed --num"));
+        return Err(format!(
+            "--multiread_stride={stride}: the stride times --batch_size must not exceed --num"
+        ));
     }
     if flags.keys_per_prefix > 0 && flags.prefix_size == 0 {
         return Err("--prefix_size=0: must be greater than 0 with --keys_per_prefix".to_owned());
@@ -231,7 +237,10 @@ fn check_ranges(flags: &Flags) -> Result<(), String> {
         check_range(name, ratio, 0.0, 1e9)?;
     }
     if flags.mix_get_ratio + flags.mix_put_ratio + flags.mix_seek_ratio <= 0.0 {
-        return Err("--mix_get_ratio=0: at least one of the get, put and seek ratios must be positive".to_owned());
+        return Err(
+            "--mix_get_ratio=0: at least one of the get, put and seek ratios must be positive"
+                .to_owned(),
+        );
     }
     check_range("mix_max_value_size", flags.mix_max_value_size, 11, i64::from(VALUE_BYTES_MAX))?;
     check_range("mix_max_scan_len", flags.mix_max_scan_len, 1, i64::MAX)?;
@@ -247,13 +256,16 @@ fn check_benchmarks(
 ) -> Result<(), String> {
     let has = |effect| items.iter().find(|item| item.benchmark.effect == effect);
     let previous_lists = previous_lists.iter().flatten();
-    let has_name =
-        |name: &str| items.iter().chain(previous_lists.clone()).any(|item| item.benchmark.name == name);
+    let has_name = |name: &str| {
+        items.iter().chain(previous_lists.clone()).any(|item| item.benchmark.name == name)
+    };
     if flags.readonly
         && let Some(item) = has(Effect::Writes).or(has(Effect::Fills))
     {
         let name = item.benchmark.name;
-        return Err(format!("--readonly: benchmark {name} writes to the database; remove the flag or the benchmark"));
+        return Err(format!(
+            "--readonly: benchmark {name} writes to the database; remove the flag or the benchmark"
+        ));
     }
     if has_name("filluniquerandom") && flags.num as u64 > SHUFFLE_COUNT_MAX {
         return Err(format!(
@@ -268,7 +280,9 @@ fn check_benchmarks(
         ));
     }
     if !flags.verify_benchmarks.is_empty() && !explicit.contains("seed") {
-        return Err("--verify_benchmarks: requires the --seed that was used to write the data".to_owned());
+        return Err(
+            "--verify_benchmarks: requires the --seed that was used to write the data".to_owned()
+        );
     }
     Ok(())
 }
@@ -313,7 +327,8 @@ fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSettings, Stri
     let cache_bytes = check_range("cache_size", flags.cache_size, 0, 1 << 50)? as u64;
     let write_buffer_bytes =
         check_range("write_buffer_size", flags.write_buffer_size, 16 << 10, 1 << 30)? as u64;
-    let buffers = check_range("max_write_buffer_number", flags.max_write_buffer_number, 1, 1 << 20)?;
+    let buffers =
+        check_range("max_write_buffer_number", flags.max_write_buffer_number, 1, 1 << 20)?;
     let derived = cache_bytes
         + write_buffer_bytes * u64::from(buffers.max(3) as u32)
         + METADATA_AND_JOBS_BYTES;
@@ -329,7 +344,8 @@ fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSettings, Stri
         }
         value.min(max)
     };
-    let level0_tables = clamp_to_max("level0_file_num_compaction_trigger", trigger.into(), 64) as u32;
+    let level0_tables =
+        clamp_to_max("level0_file_num_compaction_trigger", trigger.into(), 64) as u32;
     let jobs = check_range("max_background_jobs", flags.max_background_jobs, 1, i32::MAX)?;
     let jobs = clamp_to_max("max_background_jobs", jobs as u64, 64) as usize;
     let codec = codec(&flags.compression_type, notes)?;
@@ -341,7 +357,9 @@ fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSettings, Stri
             "auto" => IoBackend::Auto,
             "uring" => IoBackend::Uring,
             "posix" => IoBackend::Posix,
-            other => return Err(format!("--io={other}: unknown backend; use auto, uring or posix")),
+            other => {
+                return Err(format!("--io={other}: unknown backend; use auto, uring or posix"));
+            }
         },
         direct_io: flags.use_direct_reads || flags.use_direct_io_for_flush_and_compaction,
         open_files: usize::try_from(flags.open_files).ok().map(|count| count.max(1)),
@@ -396,7 +414,9 @@ fn filter(flags: &Flags) -> Result<Filter, String> {
         ("blocked" | "standard", 0) => Ok(Filter::None),
         ("blocked", bits) => Ok(Filter::Blocked(bits)),
         ("standard", bits) => Ok(Filter::Standard(bits)),
-        (other, _) => Err(format!("--filter_policy={other}: unknown policy; use blocked or standard")),
+        (other, _) => {
+            Err(format!("--filter_policy={other}: unknown policy; use blocked or standard"))
+        }
     }
 }
 
@@ -427,7 +447,10 @@ mod tests {
                 "--compression_type=foo",
                 "--compression_type=foo: unknown type; use none, lz4 or zstd (snappy",
             ),
-            ("--filter_policy=ribbon", "--filter_policy=ribbon: unknown policy; use blocked or standard"),
+            (
+                "--filter_policy=ribbon",
+                "--filter_policy=ribbon: unknown policy; use blocked or standard",
+            ),
             ("--io=mmap", "--io=mmap: unknown backend; use auto, uring or posix"),
             ("--value_size_distribution_type=zipf", "--value_size_distribution_type=zipf: unknown"),
             (

@@ -231,6 +231,10 @@ mod tests {
         assert!((2600..3000).contains(&puts), "{puts}");
         assert!((500..700).contains(&seeks), "{seeks}");
         let uniform = MixOptions { key_dist: [0.0, 0.0], ..options() };
-        assert_eq!(counts(uniform, 20_000), [gets, puts, seeks], "the key distribution must not affect the operation mix");
+        assert_eq!(
+            counts(uniform, 20_000),
+            [gets, puts, seeks],
+            "the key distribution must not affect the operation mix"
+        );
     }
 }

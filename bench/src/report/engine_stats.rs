@@ -279,7 +279,8 @@ fn level_line(
     let seconds = counters.time.as_secs_f64();
     let rate = |bytes: u64| bytes as f64 / MB / (seconds + 1e-6);
     let new = gb(counters.write) - gb(counters.read_lower);
-    let average_seconds = if counters.compactions == 0 { 0.0 } else { seconds / counters.compactions as f64 };
+    let average_seconds =
+        if counters.compactions == 0 { 0.0 } else { seconds / counters.compactions as f64 };
     let _ = writeln!(
         text,
         "{name:>4} {files:6}/{:<3} {:>8} {score:5.1} {:8.1} {:7.1} {:8.1} {:9.1} {new:8.1} {:9.1} {amplification:5.1} \

@@ -51,8 +51,10 @@ pub(crate) fn text(settings: &Settings, io_backend: &str) -> String {
         ValueSize::Fixed(_) => {
             let size = flags.value_size;
             let compressed = compressed_size(size);
-            let _ =
-                writeln!(text, "Values:     {size} bytes each ({compressed} bytes after compression)");
+            let _ = writeln!(
+                text,
+                "Values:     {size} bytes each ({compressed} bytes after compression)"
+            );
             size
         }
         ValueSize::Uniform(..) | ValueSize::Normal(..) => {

@@ -115,6 +115,9 @@ mod tests {
         let mut without_bytes = Repeats::default();
         without_bytes.add(10.0, None);
         without_bytes.add(20.0, None);
-        assert_eq!(without_bytes.running_average_line("x").unwrap(), "x [AVG 2 runs] : 15 (± 9) ops/sec");
+        assert_eq!(
+            without_bytes.running_average_line("x").unwrap(),
+            "x [AVG 2 runs] : 15 (± 9) ops/sec"
+        );
     }
 }

@@ -231,7 +231,8 @@ impl<'a> ThreadStats<'a> {
             // This fails only for out-of-range values, and the histogram resizes automatically.
             let _ = percentiles.record(nanos);
         }
-        if nanos / 1000 >= self.report_options.slow_micros && self.report_options.interval.is_none() {
+        if nanos / 1000 >= self.report_options.slow_micros && self.report_options.interval.is_none()
+        {
             eprint!("long op: {} micros{:30}\r", nanos / 1000, "");
         }
     }

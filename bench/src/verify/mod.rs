@@ -17,10 +17,10 @@
 mod replay;
 mod slices;
 
+use crate::benchmarks::FILL_100K_BYTES;
 use crate::engine::{Engine, Failure, ReadOptions, to_failure};
 use crate::flags::Settings;
 use crate::generate::value::{ValueBuffer, ValueSize};
-use crate::benchmarks::FILL_100K_BYTES;
 use replay::{Expected, Replay};
 use serde_json::{Value, json};
 use slices::SliceIndex;
@@ -191,7 +191,9 @@ fn verify_exact_state(
             let key = hexadecimal(key);
             mismatches.add(|| match expected.allows(number, ABSENT) {
                 true => format!("key {key} (number {number}) should not exist"),
-                false => format!("key {key} (number {number}) does not have its last written value"),
+                false => {
+                    format!("key {key} (number {number}) does not have its last written value")
+                }
             });
         }
     })?;
@@ -273,14 +275,21 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db");
         crate::run::run(&settings(&path, &format!("--benchmarks={list} {flags}")))?;
-        let history =
-            if history.is_empty() { String::new() } else { format!("--verify_benchmarks={history}") };
+        let history = if history.is_empty() {
+            String::new()
+        } else {
+            format!("--verify_benchmarks={history}")
+        };
         let flags = format!("--benchmarks=verify --use_existing_db=1 {history} {flags}");
         let settings = settings(&path, &flags);
         let engine = Engine::open(&settings)?;
         tamper(&engine);
-        let runs: Vec<Run> =
-            settings.previous_lists.iter().flatten().flat_map(|items| plan(&settings, items)).collect();
+        let runs: Vec<Run> = settings
+            .previous_lists
+            .iter()
+            .flatten()
+            .flat_map(|items| plan(&settings, items))
+            .collect();
         let has_history = settings.previous_lists.is_some();
         let report = verify(&settings, &engine, has_history.then_some(&runs[..]));
         engine.close()?;

@@ -1,13 +1,15 @@
 //! Replays benchmark runs in memory to compute the expected value hash of every key.
 
 use super::{ABSENT, hash};
+use crate::benchmarks::{Benchmark, BenchmarkParams, Effect, Form, ListEntry};
 use crate::engine::Failure;
 use crate::flags::Settings;
 use crate::generate::mersenne::Mersenne64;
 use crate::generate::mixgraph::{MixOperation, MixStream};
-use crate::generate::stream::{DeleteStream, KeyOrder, ReadKeyStream, ReadWriteStream, WriteStream};
+use crate::generate::stream::{
+    DeleteStream, KeyOrder, ReadKeyStream, ReadWriteStream, WriteStream,
+};
 use crate::generate::value::{ValueBuffer, ValueSpan, ValueStream};
-use crate::benchmarks::{Effect, Form, ListEntry, Benchmark, BenchmarkParams};
 use crate::workload;
 use std::sync::Arc;
 
@@ -134,7 +136,8 @@ impl Run {
         }
         let flags = &settings.flags;
         let params = &self.params;
-        let whole_batches = |count: u64| count / params.entries_per_batch * params.entries_per_batch;
+        let whole_batches =
+            |count: u64| count / params.entries_per_batch * params.entries_per_batch;
         let is_timed = flags.duration > 0;
         match self.benchmark.name {
             _ if params.num == 0 => RunLength::WriteSource(0),
@@ -239,17 +242,23 @@ impl<'a> Replay<'a> {
     pub(super) fn new(settings: &'a Settings, runs: &'a [Run]) -> Result<Replay<'a>, Failure> {
         let format = settings.key_format(settings.flags.key_size as usize);
         if !format.is_invertible() {
-            return Err("keys are too short to encode --num distinct numbers; increase --key_size".to_owned());
+            return Err("keys are too short to encode --num distinct numbers; increase --key_size"
+                .to_owned());
         }
         let first = runs.iter().rposition(|run| run.is_fresh).unwrap_or(0);
         let runs: Vec<&Run> = runs[first..].iter().filter(|run| run.writes_anything()).collect();
         if runs.len() > WRITING_RUNS_MAX {
-            return Err(format!("cannot replay more than {WRITING_RUNS_MAX} writing runs since the last fill"));
+            return Err(format!(
+                "cannot replay more than {WRITING_RUNS_MAX} writing runs since the last fill"
+            ));
         }
         let mix = settings.mix_options();
         let has_unbounded_keys = mix.key_dist.iter().all(|parameter| *parameter != 0.0)
             && mix.keyrange_dist.iter().all(|parameter| *parameter == 0.0);
-        if has_unbounded_keys && mix.put_ratio > 0.0 && runs.iter().any(|run| run.benchmark.name == "mixgraph") {
+        if has_unbounded_keys
+            && mix.put_ratio > 0.0
+            && runs.iter().any(|run| run.benchmark.name == "mixgraph")
+        {
             return Err(
                 "cannot replay mixgraph with --key_dist_a and no key ranges, because it writes keys outside the range of --num"
                     .to_owned(),
@@ -263,7 +272,10 @@ impl<'a> Replay<'a> {
             };
             // This also keeps `filluniquerandom` within its permutation of `--num` keys.
             if count > settings.flags.num as u64 {
-                return Err(format!("cannot replay {}, because its operation count exceeded --num", run.benchmark.name));
+                return Err(format!(
+                    "cannot replay {}, because its operation count exceeded --num",
+                    run.benchmark.name
+                ));
             }
         }
         let replay = Replay { settings, runs };
@@ -300,7 +312,9 @@ impl<'a> Replay<'a> {
     pub(super) fn expected(&self) -> Expected {
         let threads = self.runs.iter().map(|run| run.writers()).max().unwrap_or(1);
         let mut expected = Expected::new(self.settings.flags.num as usize, threads);
-        for (i, run) in self.runs.iter().enumerate().filter(|(_, run)| !self.has_unknown_write_count(run)) {
+        for (i, run) in
+            self.runs.iter().enumerate().filter(|(_, run)| !self.has_unknown_write_count(run))
+        {
             let buffer = run.buffer(self.settings);
             for thread in 0..run.writers() {
                 let length = run.length(self.settings, thread);
@@ -339,7 +353,8 @@ impl<'a> Replay<'a> {
         let mut expected = self.expected();
         let key_matches =
             |expected: &Expected, number: u64| expected.allows(number, actual[number as usize]);
-        let mut mismatch_count = (0..actual.len() as u64).filter(|n| !key_matches(&expected, *n)).count() as u64;
+        let mut mismatch_count =
+            (0..actual.len() as u64).filter(|n| !key_matches(&expected, *n)).count() as u64;
         let (mut best, mut writes) = ((0, mismatch_count), 0u64);
         let buffer = run.buffer(self.settings);
         let mut stream = run.stream(self.settings, &buffer, 0);

@@ -96,7 +96,9 @@ impl BlockCodec {
             Codec::Lz4 => {
                 lz4::block::compress_to_buffer(input, None, false, compressed).map_err(codec_error)
             }
-            Codec::Zstd => self.zstd.compress_to_buffer(input, &mut compressed[..]).map_err(codec_error),
+            Codec::Zstd => {
+                self.zstd.compress_to_buffer(input, &mut compressed[..]).map_err(codec_error)
+            }
         }
     }
 
@@ -110,12 +112,18 @@ impl BlockCodec {
             }
             Codec::Lz4 => {
                 let length = decompressed.len() as i32;
-                lz4::block::decompress_to_buffer(compressed, Some(length), decompressed).map_err(codec_error)?
+                lz4::block::decompress_to_buffer(compressed, Some(length), decompressed)
+                    .map_err(codec_error)?
             }
-            Codec::Zstd => {
-                self.zstd_decompressor.decompress_to_buffer(compressed, &mut decompressed[..]).map_err(codec_error)?
-            }
+            Codec::Zstd => self
+                .zstd_decompressor
+                .decompress_to_buffer(compressed, &mut decompressed[..])
+                .map_err(codec_error)?,
         };
-        if length == decompressed.len() { Ok(()) } else { Err("the decompressed block has the wrong length".to_owned()) }
+        if length == decompressed.len() {
+            Ok(())
+        } else {
+            Err("the decompressed block has the wrong length".to_owned())
+        }
     }
 }

@@ -80,7 +80,8 @@ pub(super) fn update(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
 /// Runs `mixgraph`, the social graph mix of gets, puts and scans.
 pub(super) fn mixgraph(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
     let values = worker.values(context);
-    let mut stream = MixStream::new(worker.read_keys(context), values, context.settings.mix_options());
+    let mut stream =
+        MixStream::new(worker.read_keys(context), values, context.settings.mix_options());
     let format = context.settings.key_format(context.params.key_size);
     let mut key = format.buffer();
     let mut counts = MixgraphCounts::default();

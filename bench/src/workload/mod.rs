@@ -11,13 +11,13 @@ mod write;
 
 pub(crate) use write::order;
 
+use crate::benchmarks::BenchmarkParams;
 use crate::engine::{Engine, Failure, WriteOptions};
 use crate::flags::Settings;
 use crate::generate::mersenne::Mersenne64;
 use crate::generate::stream::ReadKeyStream;
 use crate::generate::value::{ValueBuffer, ValueSize, ValueStream};
-use crate::benchmarks::BenchmarkParams;
-use crate::rate::{RunLimit, RateLimiter};
+use crate::rate::{RateLimiter, RunLimit};
 use crate::report::thread_stats::ThreadStats;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -23,7 +23,8 @@ pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
             in_stride += 1;
             if in_stride == params.entries_per_batch {
                 in_stride = 0;
-                number = stride_start(read_keys.next_number(), params.entries_per_batch, stride, num);
+                number =
+                    stride_start(read_keys.next_number(), params.entries_per_batch, stride, num);
             } else {
                 number += stride;
             }
@@ -129,7 +130,8 @@ pub(super) fn background_scan(
     let mut is_valid = false;
     let mut limit = context.limit(context.params.reads);
     while !limit.should_stop(1) {
-        is_valid = if is_valid { cursor.next() } else { cursor.seek_to_first() }.map_err(to_failure)?;
+        is_valid =
+            if is_valid { cursor.next() } else { cursor.seek_to_first() }.map_err(to_failure)?;
         worker.stats.finish_operations(1, Operation::Seek);
     }
     Ok(())

@@ -52,8 +52,8 @@ pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
             copy[..length].copy_from_slice(&value[..length]);
             black_box(&copy);
             worker.stats.bytes += (cursor.key().len() + value.len()) as u64;
-            is_valid =
-                if flags.reverse_iterator { cursor.prev() } else { cursor.next() }.map_err(to_failure)?;
+            is_valid = if flags.reverse_iterator { cursor.prev() } else { cursor.next() }
+                .map_err(to_failure)?;
         }
         if let Some(rate) = &context.shared.read_rate
             && read % RATE_CHUNK == RATE_CHUNK - 1

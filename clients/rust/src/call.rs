@@ -4,16 +4,16 @@
 //! future is as large as everything that it may await, and it is moved several times per operation.
 
 use super::nodes::{Node, Nodes};
-use super::single_flight::{SingleFlight, find_or_create};
 use super::pipe::{Pipe, with_headers};
 use super::route::Routes;
+use super::single_flight::{SingleFlight, find_or_create};
 use super::{Error, ErrorReason, Options, ScannedEntry};
 use crate::clock::Clock;
-use crate::wire::MESSAGE_BYTES_MAX;
 use crate::proto::kv_client::KvClient;
 use crate::proto::pipe_request::Operation;
 use crate::proto::pipe_response::Outcome;
 use crate::proto::{RouteRequest, ScanRequest, WriteOptions};
+use crate::wire::MESSAGE_BYTES_MAX;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
@@ -133,8 +133,12 @@ impl AttemptError {
     fn into_error(self) -> Error {
         match self {
             AttemptError::Returned(error) => convert_error(error),
-            AttemptError::NotSent(detail) | AttemptError::NoResponse(detail) => Error::Unreachable(detail),
-            AttemptError::OtherCluster(message) => Error::Refused { reason: ErrorReason::OtherCluster, message },
+            AttemptError::NotSent(detail) | AttemptError::NoResponse(detail) => {
+                Error::Unreachable(detail)
+            }
+            AttemptError::OtherCluster(message) => {
+                Error::Refused { reason: ErrorReason::OtherCluster, message }
+            }
         }
     }
 }
@@ -194,7 +198,8 @@ impl Inner {
         let old = self.routes.lock().get(keyspace).map(|(_, routes)| Arc::clone(routes));
         let nodes = old.iter().flat_map(|routes| &routes.nodes).map(|node| &node.address);
         // Rotate the starting node, so that a dead node is not always tried first.
-        let offset = self.lookup_count.fetch_add(1, Ordering::Relaxed) % nodes.clone().count().max(1);
+        let offset =
+            self.lookup_count.fetch_add(1, Ordering::Relaxed) % nodes.clone().count().max(1);
         let known = nodes.clone().skip(offset).chain(nodes.take(offset));
         let mut last_error = AttemptError::NotSent("no node address was specified".to_owned());
         for address in known.chain(&self.seeds) {
@@ -240,7 +245,10 @@ impl Inner {
                     _ => last_error = convert_status(address, &status),
                 },
                 Err(_) => {
-                    last_error = AttemptError::NotSent(format!("{address}: no response within {} s", ROUTE_LOOKUP_TIMEOUT.as_secs()));
+                    last_error = AttemptError::NotSent(format!(
+                        "{address}: no response within {} s",
+                        ROUTE_LOOKUP_TIMEOUT.as_secs()
+                    ));
                 }
             }
         }
@@ -304,14 +312,22 @@ impl Inner {
         // Open streams one at a time. Otherwise hundreds of concurrent tasks would open one each.
         let flight = Arc::clone(self.pipe_flights.lock().entry(address.to_owned()).or_default());
         let find = || self.pick_pipe(address);
-        Box::pin(find_or_create(&flight, self.clock, PIPE_RETRY_DELAY, find, self.connect_pipe(address))).await
+        Box::pin(find_or_create(
+            &flight,
+            self.clock,
+            PIPE_RETRY_DELAY,
+            find,
+            self.connect_pipe(address),
+        ))
+        .await
     }
 
     async fn connect_pipe(&self, address: &str) -> Result<Arc<Pipe>, AttemptError> {
         let cluster = self.cluster.load(Ordering::Relaxed);
         let opening = Pipe::open(self.dial(address)?, &self.options, cluster);
         let opened = tokio::time::timeout(PIPE_OPEN_TIMEOUT, opening).await;
-        let opened = opened.map_err(|_| AttemptError::NotSent(format!("{address}: timed out connecting")))?;
+        let opened = opened
+            .map_err(|_| AttemptError::NotSent(format!("{address}: timed out connecting")))?;
         let pipe = Arc::new(opened.map_err(|status| convert_status(address, &status))?);
         self.pipes.lock().entry(address.to_owned()).or_default().push(Arc::clone(&pipe));
         Ok(pipe)
@@ -342,7 +358,8 @@ impl Inner {
         now: Duration,
         first_attempt_at: Option<Duration>,
     ) -> Result<Outcome, AttemptError> {
-        let failure_threshold = self.options.hedge.min(self.options.timeout / 2).min(ATTEMPT_TIMEOUT / 2);
+        let failure_threshold =
+            self.options.hedge.min(self.options.timeout / 2).min(ATTEMPT_TIMEOUT / 2);
         let is_write = !matches!(operation, Operation::Get(_));
         let in_flight = node.begin(self.clock, now, failure_threshold, is_write);
         let result = self.send(&node.address, operation, first_attempt_at).await;
@@ -417,7 +434,8 @@ impl Inner {
             if remaining.is_zero() || nodes.is_empty() {
                 break;
             }
-            let (node, next) = (nodes[attempt_index % nodes.len()], nodes[(attempt_index + 1) % nodes.len()]);
+            let (node, next) =
+                (nodes[attempt_index % nodes.len()], nodes[(attempt_index + 1) % nodes.len()]);
             match write_options(&mut operation) {
                 Some(options) => options.timeout_ms = remaining.as_millis() as u32 + 1,
                 None => set_read_timeout(&mut operation, remaining),
@@ -434,9 +452,14 @@ impl Inner {
                 true if nodes.len() > 1 => {
                     self.hedge(attempt, next, &operation, now, attempt_timeout).await
                 }
-                _ => timeout_at(self.clock.at(now + attempt_timeout), attempt).await.unwrap_or_else(|_| {
-                    Err(AttemptError::NoResponse(format!("{}: the request timed out", node.address)))
-                }),
+                _ => timeout_at(self.clock.at(now + attempt_timeout), attempt)
+                    .await
+                    .unwrap_or_else(|_| {
+                        Err(AttemptError::NoResponse(format!(
+                            "{}: the request timed out",
+                            node.address
+                        )))
+                    }),
             };
             last_error = match result {
                 Ok(outcome) => {
@@ -456,8 +479,12 @@ impl Inner {
             }
             // Try the next node immediately. Back off only once all nodes have been tried.
             let pause = match &last_error {
-                AttemptError::Returned(error) if attempt_index + 1 >= nodes.len() => error.retry_after_ms,
-                AttemptError::NotSent(_) | AttemptError::NoResponse(_) | AttemptError::OtherCluster(_)
+                AttemptError::Returned(error) if attempt_index + 1 >= nodes.len() => {
+                    error.retry_after_ms
+                }
+                AttemptError::NotSent(_)
+                | AttemptError::NoResponse(_)
+                | AttemptError::OtherCluster(_)
                     if attempt_index + 1 >= nodes.len() =>
                 {
                     20
@@ -514,7 +541,8 @@ impl Inner {
         let routes = self.routes(keyspace).await?;
         let mut last_error = Error::Unreachable("the routing table has no nodes".to_owned());
         for node in routes.nodes_for(&scan.key, self.clock.elapsed()) {
-            let in_flight = node.begin(self.clock, self.clock.elapsed(), self.options.timeout, false);
+            let in_flight =
+                node.begin(self.clock, self.clock.elapsed(), self.options.timeout, false);
             match self.scan_node(&routes, &node.address, scan.clone()).await {
                 Ok(entries) => {
                     in_flight.succeed();
@@ -549,7 +577,9 @@ impl Inner {
             return result;
         }
         let timed_out = || Err(AttemptError::NoResponse("the read timed out".to_owned()));
-        if self.hedge_count.load(Ordering::Relaxed) * READS_PER_HEDGE > self.read_count.load(Ordering::Relaxed) {
+        if self.hedge_count.load(Ordering::Relaxed) * READS_PER_HEDGE
+            > self.read_count.load(Ordering::Relaxed)
+        {
             return tokio::time::timeout(timeout, attempt).await.unwrap_or_else(|_| timed_out());
         }
         self.hedge_count.fetch_add(1, Ordering::Relaxed);

@@ -58,9 +58,9 @@ mod call;
 mod clock;
 mod dial;
 mod nodes;
-mod single_flight;
 mod pipe;
 mod route;
+mod single_flight;
 #[doc(hidden)]
 pub mod wire;
 
@@ -70,9 +70,9 @@ pub mod proto {
     tonic::include_proto!("treering.v1");
 }
 
+pub use crate::dial::{DialError, Dialer};
 pub use crate::proto::scan_response::Entry as ScannedEntry;
 pub use crate::proto::{ErrorReason, Level, Mutation, Value};
-pub use crate::dial::{DialError, Dialer};
 
 use crate::proto::pipe_request::Operation;
 use crate::proto::pipe_response::Outcome;
@@ -135,7 +135,9 @@ pub enum Error {
         message: String,
     },
     /// The request exceeds the gRPC message size limit and was not sent. Split it into several.
-    #[error("the request has {bytes} bytes, and the limit is {bytes_max}; split it into smaller requests")]
+    #[error(
+        "the request has {bytes} bytes, and the limit is {bytes_max}; split it into smaller requests"
+    )]
     TooLarge {
         /// The encoded size of the request.
         bytes: usize,
@@ -321,7 +323,8 @@ impl Keyspace {
         mutations: Vec<Mutation>,
     ) -> Result<Receipt, Error> {
         let (key, keyspace) = (key.into(), self.name.to_string());
-        let write = WriteRequest { keyspace, key: key.clone(), mutations, options: self.write_options() };
+        let write =
+            WriteRequest { keyspace, key: key.clone(), mutations, options: self.write_options() };
         self.send_write(&key, Operation::Write(write)).await
     }
 
@@ -382,5 +385,8 @@ impl Keyspace {
 
 fn unexpected_response(outcome: &Outcome) -> Error {
     let reason = ErrorReason::Unspecified;
-    Error::Refused { reason, message: format!("the response does not match the type of the request: {outcome:?}") }
+    Error::Refused {
+        reason,
+        message: format!("the response does not match the type of the request: {outcome:?}"),
+    }
 }

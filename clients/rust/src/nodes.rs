@@ -132,7 +132,11 @@ impl Node {
             true => 1 + self.failure_count.load(Ordering::Relaxed),
             false => 0,
         };
-        (failure_count, self.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT, self.rank)
+        (
+            failure_count,
+            self.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT,
+            self.rank,
+        )
     }
 
     /// Returns true if the node is healthy, or if the caller has claimed the probe after its
@@ -261,7 +265,11 @@ mod tests {
             now += backoff;
         }
         all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, false).succeed();
-        assert_eq!(first(&all, now - BACKOFF), 1, "a successful read must not clear a write failure");
+        assert_eq!(
+            first(&all, now - BACKOFF),
+            1,
+            "a successful read must not clear a write failure"
+        );
         all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).succeed();
         assert_eq!([first(&all, now), first(&all, now)], [0, 0]);
     }

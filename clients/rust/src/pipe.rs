@@ -2,12 +2,13 @@
 //! response to its request by ID.
 
 use super::{Error, Options};
-use crate::wire::MESSAGE_BYTES_MAX;
 use crate::proto::kv_client::KvClient;
 use crate::proto::pipe_request::Operation;
 use crate::proto::pipe_response::Outcome;
 use crate::proto::{PipeRequest, PipeResponse};
 use crate::wire::CLUSTER_HEADER;
+use crate::wire::MESSAGE_BYTES_MAX;
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +18,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tonic::Streaming;
 use tonic::transport::Channel;
-use foldhash::HashMap;
 
 /// The capacity of the send queue. Callers wait when it is full.
 const QUEUE_COUNT_MAX: usize = 4096;

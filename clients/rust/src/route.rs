@@ -28,7 +28,8 @@ impl Routes {
         let replicas =
             response.tablets.iter().map(|tablet| tablet.members.iter().filter_map(node).collect());
         let replicas = replicas.collect();
-        let nodes = response.addresses.values().map(|address| known.get_or_insert(address)).collect();
+        let nodes =
+            response.addresses.values().map(|address| known.get_or_insert(address)).collect();
         Routes { replicas, nodes, cluster: response.cluster, latest_timestamp: Arc::default() }
     }
 
@@ -85,7 +86,8 @@ mod tests {
             let is_replica =
                 |node: &Arc<Node>| routes.replicas[tablet].iter().any(|it| Arc::ptr_eq(it, node));
             assert!(is_replica(candidates[0]) && is_replica(candidates[1]));
-            let mut candidates: Vec<&str> = candidates.iter().map(|node| &node.address[..]).collect();
+            let mut candidates: Vec<&str> =
+                candidates.iter().map(|node| &node.address[..]).collect();
             candidates.sort_unstable();
             assert_eq!(candidates, ["n1", "n2", "n3", "n4"]);
         }

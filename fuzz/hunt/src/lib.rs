@@ -8,8 +8,8 @@
 //! - `suites`: one module per suite.
 //! - `results` and `report`: the recorded results, and the page generated from them.
 
-pub mod runner;
 pub mod report;
 pub mod results;
+pub mod runner;
 pub mod suites;
 pub mod workload;

@@ -87,7 +87,11 @@ fn suite_12_io_uring_contract() {
 fn every_suite_has_a_test() {
     let text = include_str!("budget.rs");
     for suite in SUITES.iter().filter(|suite| suite.ci_cases > 0) {
-        assert!(text.contains(&format!("small(\"{}\")", suite.name)), "suite {} has no test here", suite.name);
+        assert!(
+            text.contains(&format!("small(\"{}\")", suite.name)),
+            "suite {} has no test here",
+            suite.name
+        );
     }
 }
 

@@ -72,7 +72,8 @@ fn check(read: &Frames) {
         match header.kind {
             FrameKind::Batch => {
                 let is_valid = BatchReader::new(payload, header.count).all(|item| item.is_ok());
-                let decoded = BatchReader::new(payload, header.count).take_while(|item| item.is_ok());
+                let decoded =
+                    BatchReader::new(payload, header.count).take_while(|item| item.is_ok());
                 assert!(!is_valid || decoded.count() == header.count as usize);
             }
             FrameKind::Ingest => {

@@ -41,7 +41,9 @@ fn run(data: &[u8]) {
         }
         1 => check_decompress(Compression::Lz4, bytes, limit),
         2 => check_decompress(Compression::Zstd, bytes, limit),
-        _ => [Compression::Lz4, Compression::Zstd].into_iter().for_each(|kind| check_round_trip(kind, bytes)),
+        _ => [Compression::Lz4, Compression::Zstd]
+            .into_iter()
+            .for_each(|kind| check_round_trip(kind, bytes)),
     }
 }
 

@@ -10,7 +10,7 @@
 //! forward and backward, and keeps them and any new writes across a flush, a compaction and a
 //! reopen. Memory use is bounded by the files, the configured limit and the largest block.
 
-use crate::archive::{DIRECTORY, Files, create_disk, read_files, pack, unpack};
+use crate::archive::{DIRECTORY, Files, create_disk, pack, read_files, unpack};
 use crate::input::Input;
 use crate::samples::open;
 use crate::{Target, fix_checksums, samples};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use treering_lsm::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX};
 use treering_lsm::base::limits::NUMBER_MAX;
 use treering_lsm::file::manifest::ManifestWriter;
-use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
 use treering_lsm::format::log::LSN_MAX;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;
@@ -153,7 +153,10 @@ fn scan(keyspace: &Keyspace, strict: bool) -> Result<Option<Map>> {
     }
     for (key, value) in entries.iter().step_by(entries.len() / 32 + 1) {
         let found = keyspace.get(key)?;
-        assert!(!strict || found.as_deref() == Some(&value[..]), "a point lookup disagrees with the scan");
+        assert!(
+            !strict || found.as_deref() == Some(&value[..]),
+            "a point lookup disagrees with the scan"
+        );
     }
     Ok(Some(entries.into_iter().collect()))
 }
@@ -193,8 +196,14 @@ fn extreme_manifests() -> Vec<Files> {
         VersionEdit { next_file: Some(NUMBER_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX - 1), ..VersionEdit::default() },
-        VersionEdit { wal_start: Some(WalPosition { epoch: NUMBER_MAX, lsn: 0 }), ..VersionEdit::default() },
-        VersionEdit { wal_start: Some(WalPosition { epoch: 2, lsn: LSN_MAX }), ..VersionEdit::default() },
+        VersionEdit {
+            wal_start: Some(WalPosition { epoch: NUMBER_MAX, lsn: 0 }),
+            ..VersionEdit::default()
+        },
+        VersionEdit {
+            wal_start: Some(WalPosition { epoch: 2, lsn: LSN_MAX }),
+            ..VersionEdit::default()
+        },
         VersionEdit { durable_lsn: Some(LSN_MAX), ..VersionEdit::default() },
         VersionEdit { keyspaces: vec![record(1, large)], ..VersionEdit::default() },
     ];

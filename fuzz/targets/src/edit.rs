@@ -6,15 +6,11 @@
 use crate::Target;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
-use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
 use treering_lsm::format::table_info::TableInfo;
 
-pub(crate) const TARGET: Target = Target {
-    name: "edit",
-    invariant: "a version edit is rejected or round-trips",
-    run,
-    seeds,
-};
+pub(crate) const TARGET: Target =
+    Target { name: "edit", invariant: "a version edit is rejected or round-trips", run, seeds };
 
 fn run(data: &[u8]) {
     match VersionEdit::decode(data) {

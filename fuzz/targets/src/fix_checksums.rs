@@ -13,12 +13,12 @@ use treering_lsm::file::manifest::{HEADER_BYTES, RECORD_HEADER_BYTES};
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::format::block::frame::TRAILER_BYTES;
 use treering_lsm::format::change;
-use treering_lsm::format::edit::{WalPosition, VersionEdit};
+use treering_lsm::format::edit::{VersionEdit, WalPosition};
 use treering_lsm::format::footer::FOOTER_BYTES;
 use treering_lsm::format::index::Index;
 use treering_lsm::format::log::{
-    FRAGMENT_HEADER_BYTES, FRAME_BYTES, FragmentKind, WAL_HEADER_BYTES, DURABLE_LSN_BYTES,
-    DURABLE_LSN_OFFSET, decode_fragment, encode_durable_lsn, frame_remaining, write_fragment_header,
+    DURABLE_LSN_BYTES, DURABLE_LSN_OFFSET, FRAGMENT_HEADER_BYTES, FRAME_BYTES, FragmentKind,
+    WAL_HEADER_BYTES, decode_fragment, encode_durable_lsn, frame_remaining, write_fragment_header,
 };
 use treering_lsm::io::AlignedBuffer;
 

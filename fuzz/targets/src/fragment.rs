@@ -39,7 +39,8 @@ fn run(data: &[u8]) {
     check_fragments(&bytes, epoch, start);
     for (number, frame) in bytes.chunks(FRAME_BYTES).enumerate() {
         let lsn = start + (number * FRAME_BYTES) as u64;
-        let valid = |at: usize| decode_fragment(epoch, lsn + at as u64, &frame[at..])?.durable_lsn();
+        let valid =
+            |at: usize| decode_fragment(epoch, lsn + at as u64, &frame[at..])?.durable_lsn();
         assert_eq!(find_durable_lsn(frame, valid), (0..frame.len()).filter_map(valid).max());
     }
 }

@@ -12,8 +12,8 @@ use crate::input::Input;
 use crate::{Target, fix_checksums};
 use treering_lsm::base::limits::FORMAT_VERSION;
 use treering_lsm::format::log::{
-    FRAME_BYTES, HeaderError, WAL_HEADER_BYTES, LSN_MAX, DURABLE_LSN_BYTES, DURABLE_LSN_OFFSET, RingHeader,
-    SegmentHeader, decode_durable_lsn, encode_durable_lsn,
+    DURABLE_LSN_BYTES, DURABLE_LSN_OFFSET, FRAME_BYTES, HeaderError, LSN_MAX, RingHeader,
+    SegmentHeader, WAL_HEADER_BYTES, decode_durable_lsn, encode_durable_lsn,
 };
 
 pub(crate) const TARGET: Target = Target {

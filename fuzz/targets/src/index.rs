@@ -84,7 +84,12 @@ fn check(index: &Index, end: u64) -> Option<Vec<Vec<u8>>> {
             assert!(found.is_none_or(|found| found < count));
             if sorted {
                 let expected = separators.partition_point(|separator| &separator[..] < probe);
-                assert_eq!(found, (expected < count).then_some(expected), "{}", probe.escape_ascii());
+                assert_eq!(
+                    found,
+                    (expected < count).then_some(expected),
+                    "{}",
+                    probe.escape_ascii()
+                );
             }
         }
     }

@@ -165,7 +165,9 @@ impl Harness {
         };
         match outcome {
             Ok(()) => {}
-            Err(_) if self.disk.power_is_cut() => self.recover_from_power_cut(u64::from(code), code),
+            Err(_) if self.disk.power_is_cut() => {
+                self.recover_from_power_cut(u64::from(code), code)
+            }
             Err(error) => panic!("operation {code} failed: {error}"),
         }
     }
@@ -263,7 +265,8 @@ impl Harness {
     /// Writes every key in one batch, to fill the levels quickly.
     fn fill(&mut self, input: &mut Input<'_>) -> Result<()> {
         let (keyspace_index, length) = (usize::from(input.u8() % 2), input.u8() % 128);
-        let change = |number: u8| (keyspace_index, key(number), Operation::Put(value(length, number)));
+        let change =
+            |number: u8| (keyspace_index, key(number), Operation::Put(value(length, number)));
         self.write((0..KEYS).map(change).collect(), &WriteOptions::default())
     }
 
@@ -305,7 +308,9 @@ impl Harness {
         let (keyspace_index, options, maps) = self.choose_read(input.u8());
         let keys: Vec<_> = (0..input.u8() % 16).map(|_| key(input.u8())).collect();
         let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-        for (key, found) in keys.iter().zip(self.keyspaces[keyspace_index].multi_get(&slices, &options)) {
+        for (key, found) in
+            keys.iter().zip(self.keyspaces[keyspace_index].multi_get(&slices, &options))
+        {
             assert_eq!(found?.as_deref(), maps[keyspace_index].get(key).map(Vec::as_slice));
         }
         Ok(())
@@ -373,16 +378,26 @@ impl Harness {
         self.check_prefix_scan(keyspace_index, maps, input)
     }
 
-    fn check_prefix_scan(&self, keyspace_index: usize, _maps: &Maps, input: &mut Input<'_>) -> Result<()> {
+    fn check_prefix_scan(
+        &self,
+        keyspace_index: usize,
+        _maps: &Maps,
+        input: &mut Input<'_>,
+    ) -> Result<()> {
         let probe = key(input.u8());
         let prefix = &probe[..probe.len().min(5)];
         let from_prefix = (Bound::Included(prefix.to_vec()), Bound::Unbounded);
-        let expected = self.current[keyspace_index].range(from_prefix).take_while(|(key, _)| key.starts_with(prefix));
+        let expected = self.current[keyspace_index]
+            .range(from_prefix)
+            .take_while(|(key, _)| key.starts_with(prefix));
         let found = self.keyspaces[keyspace_index].prefix(prefix, &ReadOptions::default())?;
         let found: Result<Vec<_>> = found.collect();
         let found = found?;
         assert!(
-            found.iter().map(|(key, value)| (key, &value[..])).eq(expected.map(|(k, v)| (k, &v[..])))
+            found
+                .iter()
+                .map(|(key, value)| (key, &value[..]))
+                .eq(expected.map(|(k, v)| (k, &v[..])))
         );
         Ok(())
     }

@@ -5,7 +5,6 @@ use crate::archive::{DIRECTORY, Files, read_files};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::key::{KeyspaceId, Kind, Tag};
-use treering_random::Random;
 use treering_lsm::file::table_writer::{TableSpec, TableWriter};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, read_whole};
@@ -13,6 +12,7 @@ use treering_lsm::{
     Compression, Db, Durability, Environment, FilterPolicy, KeyspaceOptions, Options, Result,
     WriteBatch, WriteOptions,
 };
+use treering_random::Random;
 
 /// Names of the keyspaces in a sample database.
 pub(crate) const KEYSPACE_NAMES: [&str; 2] = ["default", "other"];

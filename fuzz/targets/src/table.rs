@@ -91,7 +91,10 @@ fn read(bytes: &[u8], direct: bool, manifest_sizes: Option<(u32, u32)>) -> Resul
         let mut scans = [scan(&table, options, false), scan(&table, options, true)];
         for scanned in &scans {
             if let Err(error) = scanned {
-                assert!(verified.is_err(), "the table passed verification, but a scan failed: {error}");
+                assert!(
+                    verified.is_err(),
+                    "the table passed verification, but a scan failed: {error}"
+                );
                 assert_is_corruption(error);
             }
         }

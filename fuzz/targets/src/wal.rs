@@ -9,14 +9,14 @@
 //! file's path. It modifies no file, so a second recovery has the same result. Memory use is
 //! bounded by the ring buffer, a window of one segment and the longest record.
 
-use crate::archive::{DIRECTORY, Files, create_disk, read_files, pack, unpack};
+use crate::archive::{DIRECTORY, Files, create_disk, pack, read_files, unpack};
 use crate::input::Input;
 use crate::{Target, fix_checksums, samples};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::base::clock::ManualClock;
 use treering_lsm::file::name::{self, FileKind};
-use treering_lsm::file::wal::{WalStart, Recovered, Wal, WalOptions, recover};
+use treering_lsm::file::wal::{Recovered, Wal, WalOptions, WalStart, recover};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::log::FRAME_BYTES;
 use treering_lsm::io::Disk;

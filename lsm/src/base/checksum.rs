@@ -16,7 +16,8 @@ pub fn context_checksum(owner: u64, offset: u64, bytes: &[u8]) -> u32 {
 /// Returns the CRC of `owner` and `offset` alone. Add the data with [`extend`].
 #[inline]
 pub fn context_seed(owner: u64, offset: u64) -> u32 {
-    let (owner, offset) = if planted(Bug::ChecksumIgnoresLocation) { (0, 0) } else { (owner, offset) };
+    let (owner, offset) =
+        if planted(Bug::ChecksumIgnoresLocation) { (0, 0) } else { (owner, offset) };
     let mut context = [0; 16];
     context[..8].copy_from_slice(&owner.to_le_bytes());
     context[8..].copy_from_slice(&offset.to_le_bytes());

@@ -115,7 +115,9 @@ impl CompactionFilters {
     pub fn new(filters: &[(String, Arc<dyn CompactionFilter>)]) -> Result<CompactionFilters> {
         for (index, (name, _)) in filters.iter().enumerate() {
             if filters[..index].iter().any(|(other, _)| other == name) {
-                let detail = format!("keyspace {name:?} has more than one filter; combine them into a single filter");
+                let detail = format!(
+                    "keyspace {name:?} has more than one filter; combine them into a single filter"
+                );
                 return Err(Error::invalid_option("compaction_filters", detail));
             }
         }

@@ -95,7 +95,9 @@ pub enum Error {
     /// The database is poisoned: it rejects all writes because of an earlier unrecoverable failure,
     /// such as a failed write or sync of the WAL or manifest. Reads still work. Reopen the database
     /// to resume writing.
-    #[error("the database stopped accepting writes after an earlier error: {cause}; reopen it to resume writing")]
+    #[error(
+        "the database stopped accepting writes after an earlier error: {cause}; reopen it to resume writing"
+    )]
     Poisoned {
         /// The error that poisoned the database.
         cause: Arc<Error>,
@@ -119,7 +121,9 @@ pub enum Error {
         max: usize,
     },
     /// A batch is larger than [`limits::BATCH_BYTES_MAX`](crate::limits::BATCH_BYTES_MAX).
-    #[error("batch of {length} bytes exceeds the limit of {max} bytes; split it into smaller batches")]
+    #[error(
+        "batch of {length} bytes exceeds the limit of {max} bytes; split it into smaller batches"
+    )]
     BatchTooLarge {
         /// Encoded size of the batch in bytes.
         length: usize,

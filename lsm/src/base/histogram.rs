@@ -221,7 +221,10 @@ mod tests {
             assert_eq!(found.max.as_nanos() as u64, all[all.len() - 1]);
             let (mean, exact) =
                 (found.mean.as_nanos() as u64, all.iter().sum::<u64>() / found.count);
-            assert!(mean.abs_diff(exact) <= exact / 64 + 1, "seed {seed}: mean {mean}, expected {exact}");
+            assert!(
+                mean.abs_diff(exact) <= exact / 64 + 1,
+                "seed {seed}: mean {mean}, expected {exact}"
+            );
             for (share, quantile) in [(0.5, found.p50), (0.9, found.p90), (0.999, found.p99_9)] {
                 let rank = (all.len() as f64 * share).ceil() as usize;
                 let (exact, quantile) = (all[rank - 1], quantile.as_nanos() as u64);

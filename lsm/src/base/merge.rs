@@ -94,7 +94,9 @@ impl MergeOperators {
         for operator in custom {
             let name = operator.name();
             if name.is_empty() || operators.list.iter().any(|known| known.name() == name) {
-                let detail = format!("operator name {name:?} is empty or already in use; give each operator a unique, non-empty name");
+                let detail = format!(
+                    "operator name {name:?} is empty or already in use; give each operator a unique, non-empty name"
+                );
                 return Err(Error::invalid_option("merge_operators", detail));
             }
             operators.list.push(Arc::clone(operator));
@@ -139,8 +141,10 @@ pub fn full_merge(
     };
     match catch_unwind(AssertUnwindSafe(|| operator.merge(key, existing, operands))) {
         Ok(Ok(value)) if value.len() > VALUE_BYTES_MAX => {
-            let detail =
-                format!("the merged value of {} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes", value.len());
+            let detail = format!(
+                "the merged value of {} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes",
+                value.len()
+            );
             failed(operator.name(), detail)
         }
         Ok(Ok(value)) => Ok(value),
@@ -151,7 +155,11 @@ pub fn full_merge(
 
 /// Combines `operands`, oldest first, into one. Returns `None` if the operator cannot combine them,
 /// panics or returns an oversized operand.
-pub fn partial_merge(operator: &dyn MergeOperator, key: &[u8], operands: &[&[u8]]) -> Option<Vec<u8>> {
+pub fn partial_merge(
+    operator: &dyn MergeOperator,
+    key: &[u8],
+    operands: &[&[u8]],
+) -> Option<Vec<u8>> {
     let partial_merge = catch_unwind(AssertUnwindSafe(|| operator.combine(key, operands))).ok()?;
     partial_merge.filter(|operand| operand.len() <= VALUE_BYTES_MAX)
 }
@@ -186,11 +194,19 @@ mod tests {
             missing.contains("\"missing\"") && missing.contains("counter, append"),
             "{missing}"
         );
-        assert!(MergeOperators::with_custom(&[Arc::new(PanickingOperator), Arc::new(PanickingOperator)]).is_err());
+        assert!(
+            MergeOperators::with_custom(&[
+                Arc::new(PanickingOperator),
+                Arc::new(PanickingOperator)
+            ])
+            .is_err()
+        );
         assert!(MergeOperators::with_custom(&[Arc::new(Counter)]).is_err());
         let bad = operators.find(Some("bad")).unwrap();
         let error = full_merge(bad.as_deref(), b"k", None, &[b"x"]).unwrap_err();
-        assert!(matches!(error, Error::Merge { ref detail, .. } if detail == "the operator panicked"));
+        assert!(
+            matches!(error, Error::Merge { ref detail, .. } if detail == "the operator panicked")
+        );
         assert!(full_merge(None, b"k", None, &[b"x"]).is_err());
         assert_eq!(partial_merge(&PanickingOperator, b"k", &[b"x"]), None);
     }

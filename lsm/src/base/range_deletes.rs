@@ -422,7 +422,8 @@ mod tests {
             for _ in 0..40 {
                 let key = key(&mut random);
                 let all = model(&added, &key);
-                let (newest, found) = (set.fragment_at(&key).sequences, set.fragment_at(&key).newest(u64::MAX));
+                let (newest, found) =
+                    (set.fragment_at(&key).sequences, set.fragment_at(&key).newest(u64::MAX));
                 assert_eq!(found, all.first().copied().unwrap_or(0), "seed {seed}");
                 let below: Vec<_> = newest.iter().filter(|&&s| s < from.min(21)).collect();
                 let expected: Vec<_> = all.iter().filter(|&&s| s < from.min(21)).collect();
@@ -468,7 +469,11 @@ mod tests {
         set.add(b"b", b"f", 5);
         set.add(b"d", b"k", 9);
         assert_eq!(set.fully_covered_since(b"b", b"e", 4), Some(5));
-        assert_eq!(set.fully_covered_since(b"b", b"e", 5), None, "b..d is not covered by anything newer");
+        assert_eq!(
+            set.fully_covered_since(b"b", b"e", 5),
+            None,
+            "b..d is not covered by anything newer"
+        );
         assert_eq!(set.fully_covered_since(b"d", b"j", 5), Some(9));
         assert_eq!(set.fully_covered_since(b"c", b"j", 3), Some(9));
         assert_eq!(set.fully_covered_since(b"a", b"e", 0), None);

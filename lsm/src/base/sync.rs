@@ -25,7 +25,7 @@
 mod model;
 
 #[cfg(any(loom, shuttle))]
-pub use model::{ArcSwap, Condvar, Mutex, MutexGuard, RwLock, LoadGuard};
+pub use model::{ArcSwap, Condvar, LoadGuard, Mutex, MutexGuard, RwLock};
 
 #[cfg(not(any(loom, shuttle)))]
 pub use arc_swap::ArcSwap;

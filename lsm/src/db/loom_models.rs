@@ -20,9 +20,9 @@ use crate::mem::arena::ArenaPool;
 use crate::mem::budget::MemoryBudget;
 use crate::mem::cache::BlockCache;
 use crate::mem::generation::Generation;
-use crate::version::version::Version;
-use crate::version::table::{Table, TableContext};
 use crate::version::read_state::{Current, ReadState};
+use crate::version::table::{Table, TableContext};
+use crate::version::version::Version;
 use loom::thread;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -46,7 +46,8 @@ fn apply(generation: &Generation, keyspace: u32, sequence: SequenceNumber) {
 fn find(read_state: &ReadState, keyspace: u32, sequence: SequenceNumber) -> Option<SequenceNumber> {
     let keyspace = KeyspaceId(keyspace);
     let hash = key_hash(KEY);
-    let mut generations = read_state.generations().filter(|generation| generation.may_hold(keyspace, hash));
+    let mut generations =
+        read_state.generations().filter(|generation| generation.may_hold(keyspace, hash));
     let found = generations.find_map(|generation| {
         let indexed = generation.get_indexed(keyspace, KEY, hash, sequence);
         indexed.or_else(|| generation.memtable(keyspace)?.get(KEY, sequence))
@@ -73,7 +74,8 @@ fn freeze(current: &Current, next: &Arc<Generation>) {
 fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
     check("commit", 5, || {
         let first = generation(1, 2);
-        let read_state = ReadState { active: Arc::clone(&first), frozen: Vec::new(), shapes: Vec::new() };
+        let read_state =
+            ReadState { active: Arc::clone(&first), frozen: Vec::new(), shapes: Vec::new() };
         let current = Arc::new(Current::new(read_state, 0));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let committer = {
@@ -105,7 +107,10 @@ fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
 fn flush(frozen: &Generation, snapshots: Vec<SequenceNumber>) -> Arc<Generation> {
     let flushed = generation(frozen.number(), 1);
     let mut retain = Retain::new(snapshots, false);
-    let mut cursor = frozen.memtable(KeyspaceId(0)).expect("the generation should have a memtable for keyspace 0").cursor();
+    let mut cursor = frozen
+        .memtable(KeyspaceId(0))
+        .expect("the generation should have a memtable for keyspace 0")
+        .cursor();
     cursor.seek_to_first().expect("memtable cursors are infallible");
     let (mut same_key, mut sequences) = (false, Vec::new());
     while cursor.valid() {
@@ -129,7 +134,8 @@ fn loom_flush_keeps_versions_visible_to_readers_and_snapshots() {
     check("snapshot", 4, || {
         let active = generation(1, 1);
         apply(&active, 0, 1);
-        let read_state = ReadState { active: Arc::clone(&active), frozen: Vec::new(), shapes: Vec::new() };
+        let read_state =
+            ReadState { active: Arc::clone(&active), frozen: Vec::new(), shapes: Vec::new() };
         let current = Arc::new(Current::new(read_state, 1));
         let snapshots = Arc::new(Snapshots::default());
         let writer = {
@@ -139,7 +145,8 @@ fn loom_flush_keeps_versions_visible_to_readers_and_snapshots() {
                 current.publish(2);
                 freeze(&current, &generation(2, 1));
                 let flushed = flush(&active, snapshots.list());
-                current.change(|read_state| ReadState { frozen: vec![flushed], ..read_state.clone() });
+                current
+                    .change(|read_state| ReadState { frozen: vec![flushed], ..read_state.clone() });
             })
         };
         let (read_state, sequence) = current.read(None);
@@ -151,7 +158,11 @@ fn loom_flush_keeps_versions_visible_to_readers_and_snapshots() {
         drop(read_state);
         writer.join().expect("the writer thread panicked");
         let (read_state, _) = current.read(None);
-        assert_eq!(find(&read_state, 0, sequence), Some(sequence), "read at the snapshot after the flush");
+        assert_eq!(
+            find(&read_state, 0, sequence),
+            Some(sequence),
+            "read at the snapshot after the flush"
+        );
         assert_eq!(find(&read_state, 0, 2), Some(2), "read of the latest version after the flush");
     });
 }
@@ -165,7 +176,8 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
     check("table", 4, || {
         let disk = SimDisk::new(1);
         let directory = PathBuf::from("/db");
-        disk.create_directory(&directory).expect("failed to create the directory on the simulated disk");
+        disk.create_directory(&directory)
+            .expect("failed to create the directory on the simulated disk");
         let removed_paths: Arc<std::sync::Mutex<Vec<PathBuf>>> = Arc::default();
         {
             let removed_paths = Arc::clone(&removed_paths);
@@ -192,7 +204,9 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
             let info = TableInfo { table_id: number, sequence_max: number, ..TableInfo::default() };
             Arc::new(Table::new(info, Arc::clone(&context)))
         };
-        let version = Version::default().apply(&[], &[(0, table(1))], &directory).expect("failed to build the initial version");
+        let version = Version::default()
+            .apply(&[], &[(0, table(1))], &directory)
+            .expect("failed to build the initial version");
         let (old, new) = (Arc::new(version), table(2));
         let read_state = ReadState {
             active: generation(1, 0),
@@ -205,12 +219,16 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
                 (Arc::clone(&current), Arc::clone(&context), directory.clone());
             thread::spawn(move || {
                 let obsolete = Arc::clone(&old.level(0).tables()[0]);
-                let version =
-                    old.apply(&[(0, FileNumber(1))], &[(0, new)], &directory).expect("failed to apply the compaction's edit");
+                let version = old
+                    .apply(&[(0, FileNumber(1))], &[(0, new)], &directory)
+                    .expect("failed to apply the compaction's edit");
                 drop(old);
                 obsolete.mark_obsolete();
                 drop(obsolete);
-                current.change(|read_state| ReadState { shapes: vec![Some(Arc::new(version))], ..read_state.clone() });
+                current.change(|read_state| ReadState {
+                    shapes: vec![Some(Arc::new(version))],
+                    ..read_state.clone()
+                });
                 while context.delete_next_obsolete().is_some() {}
             })
         };
@@ -218,10 +236,19 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
             let (current, context) = (Arc::clone(&current), Arc::clone(&context));
             move || {
                 let read_state = current.read_state();
-                for table in read_state.versions[0].as_ref().expect("keyspace 0 should have a version").level(0).tables() {
+                for table in read_state.versions[0]
+                    .as_ref()
+                    .expect("keyspace 0 should have a version")
+                    .level(0)
+                    .tables()
+                {
                     let path = name::table(&context.directory, table.number());
                     let opened = context.disk.open(&path, OpenMode::READ);
-                    assert!(opened.is_ok(), "{} was deleted while a reader was using it", path.display());
+                    assert!(
+                        opened.is_ok(),
+                        "{} was deleted while a reader was using it",
+                        path.display()
+                    );
                 }
                 drop(read_state);
                 while context.delete_next_obsolete().is_some() {}

@@ -51,15 +51,16 @@ pub use change_feed::{Change, ChangeFeed, ChangeSet};
 pub use observability::{
     BackgroundFailed, BackgroundRecovered, Closed, CompactionBegun, CompactionEnded,
     CompactionReason, DiskFull, DiskHasSpace, EventListener, EventTable, EventsMissed, FlushBegun,
-    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, WriteThrottle, WriteThrottleChanged, Poisoned,
-    StallBegun, StallEnded, TableCreated, TableDeleted, PENDING_EVENTS_MAX,
+    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, PENDING_EVENTS_MAX,
+    Poisoned, StallBegun, StallEnded, TableCreated, TableDeleted, WriteThrottle,
+    WriteThrottleChanged,
 };
 pub use read::{Cached, Cursor, Estimate, KeyLocation, ReadOptions};
 pub use snapshot::Snapshot;
 pub use state::{Background, Environment};
 pub use stats::{
-    Degradation, HealthReport, HealthState, KeyspaceStats, Latencies, LevelSummary, LevelStats,
-    LevelInfo, Stats,
+    Degradation, HealthReport, HealthState, KeyspaceStats, Latencies, LevelInfo, LevelStats,
+    LevelSummary, Stats,
 };
 pub use transaction::{IndexedBatch, Isolation, OverlayRange, Transaction};
 pub use write::WriteOptions;

@@ -28,7 +28,8 @@ impl Snapshots {
     /// Takes a snapshot at the newest visible sequence number.
     pub(crate) fn take(self: &Arc<Self>, current: &CurrentReadState) -> Snapshot {
         if !self.process.is_current() {
-            let registration = Registration { sequence: current.visible(), snapshots: Arc::clone(self) };
+            let registration =
+                Registration { sequence: current.visible(), snapshots: Arc::clone(self) };
             return Snapshot { registration: Arc::new(registration) };
         }
         let _creation_guard = self.creation_lock.lock();
@@ -113,8 +114,7 @@ impl Snapshot {
         if Arc::ptr_eq(&self.registration.snapshots, snapshots) {
             return Ok(self.registration.sequence);
         }
-        let detail =
-            "the snapshot belongs to another database or to an earlier open of this one; take a new snapshot";
+        let detail = "the snapshot belongs to another database or to an earlier open of this one; take a new snapshot";
         Err(Error::invalid_option("snapshot", detail))
     }
 

@@ -13,8 +13,8 @@ use crate::base::limits::FORMAT_VERSION;
 use crate::file::name;
 use crate::file::table_writer::output::Output;
 use crate::format::change::{
-    ChangeFileError, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HEADER_BYTES, check_frame, encode_frame_header,
-    encode_header, decode_frame_header, decode_header,
+    ChangeFileError, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HEADER_BYTES, check_frame,
+    decode_frame_header, decode_header, encode_frame_header, encode_header,
 };
 use crate::io::{Disk, File, OpenMode, read_full};
 use std::path::{Path, PathBuf};
@@ -120,15 +120,19 @@ impl ChangeReader {
             chunk_at: 0,
         };
         let Some(end_at) = size.checked_sub(FRAME_HEADER_BYTES as u64) else {
-            return Err(reader.corruption(0, format!("change file of {size} bytes is too short for its end frame")));
+            return Err(reader.corruption(
+                0,
+                format!("change file of {size} bytes is too short for its end frame"),
+            ));
         };
         let mut head = [0; HEADER_BYTES];
         let read = read_full(&*reader.file, 0, &mut head).map_err(io("read"))?;
         match decode_header(&head) {
             Ok(found) if found == first && read == HEADER_BYTES => {}
             Ok(found) => {
-                let detail =
-                    format!("change file header has first sequence number {found}, but the file name has {first}");
+                let detail = format!(
+                    "change file header has first sequence number {found}, but the file name has {first}"
+                );
                 return Err(reader.corruption(0, detail));
             }
             Err(ChangeFileError::NewerFormat(found)) => {
@@ -142,7 +146,9 @@ impl ChangeReader {
             Ok(found) if found.kind == FrameKind::End && check_frame(first, end_at, &end, &[]) => {
                 reader.last = found.sequence;
             }
-            _ => return Err(reader.corruption(end_at, "end frame is missing or corrupt".to_owned())),
+            _ => {
+                return Err(reader.corruption(end_at, "end frame is missing or corrupt".to_owned()));
+            }
         }
         Ok(reader)
     }
@@ -171,7 +177,8 @@ impl ChangeReader {
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>> {
         let offset = self.offset;
         let head = self.read_array::<FRAME_HEADER_BYTES>(offset)?;
-        let frame_header = decode_frame_header(&head).map_err(|detail| self.corruption(offset, detail))?;
+        let frame_header =
+            decode_frame_header(&head).map_err(|detail| self.corruption(offset, detail))?;
         let at = offset + FRAME_HEADER_BYTES as u64;
         self.load(at, frame_header.length as usize)?;
         let from = (at - self.chunk_at) as usize;
@@ -199,7 +206,9 @@ impl ChangeReader {
     fn load(&mut self, offset: u64, length: usize) -> Result<()> {
         let end = offset + length as u64;
         if end > self.size {
-            return Err(self.corruption(offset, "change file is truncated within a frame".to_owned()));
+            return Err(
+                self.corruption(offset, "change file is truncated within a frame".to_owned())
+            );
         }
         if offset >= self.chunk_at && end <= self.chunk_at + self.chunk.len() as u64 {
             return Ok(());
@@ -211,7 +220,9 @@ impl ChangeReader {
             .map_err(|error| Error::io("read", &self.path, error))?;
         self.chunk.truncate(read);
         if read < length {
-            return Err(self.corruption(offset, "change file is truncated within a frame".to_owned()));
+            return Err(
+                self.corruption(offset, "change file is truncated within a frame".to_owned())
+            );
         }
         Ok(())
     }

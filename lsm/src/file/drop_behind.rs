@@ -60,7 +60,8 @@ mod tests {
     fn evicts_only_read_ranges_and_undo_reloads_them_once() {
         let behind = DropBehind::default();
         let passed = [0, EVICT_BYTES - 1, EVICT_BYTES + 1, 7, 5 * EVICT_BYTES, 6 * EVICT_BYTES];
-        let dropped: Vec<_> = passed.into_iter().filter_map(|offset| behind.advance(offset)).collect();
+        let dropped: Vec<_> =
+            passed.into_iter().filter_map(|offset| behind.advance(offset)).collect();
         assert_eq!(dropped, [0..EVICT_BYTES, 0..5 * EVICT_BYTES, FOLIO_BYTES_MAX..6 * EVICT_BYTES]);
         let end = behind.undo().try_fold(0, |end, back| (back.start == end).then_some(back.end));
         assert_eq!(end, Some(6 * EVICT_BYTES));

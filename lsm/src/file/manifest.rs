@@ -196,8 +196,9 @@ pub fn read(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<ManifestCon
     check_header(&path, number, &bytes)?;
     let (edits, end) = read_records(&path, number, &bytes)?;
     if end < durable || edits.is_empty() {
-        let detail =
-            format!("the manifest ends here, but CURRENT records that it was durable up to offset {durable}");
+        let detail = format!(
+            "the manifest ends here, but CURRENT records that it was durable up to offset {durable}"
+        );
         return Err(Error::corruption(&path, end, detail));
     }
     Ok(Some(ManifestContents { number, edits }))
@@ -313,7 +314,11 @@ fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
         });
     }
     if *header != encode_header(number) {
-        return Err(Error::corruption(path, 0, "manifest header is corrupt or belongs to another file"));
+        return Err(Error::corruption(
+            path,
+            0,
+            "manifest header is corrupt or belongs to another file",
+        ));
     }
     Ok(())
 }

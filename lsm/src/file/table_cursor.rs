@@ -21,8 +21,8 @@
 //! 2. `lookup_block` takes the block from the cache, or reports that it must be read.
 //! 3. [`finish_seek`](TableCursor::finish_seek) finds the entry in the block.
 
-mod release;
 mod read_ahead;
+mod release;
 pub(in crate::file) mod stream;
 
 use crate::base::cursor::{EntryCursor, Target};
@@ -33,8 +33,8 @@ use crate::file::bounds::Bounds;
 use crate::file::table_reader::TableReader;
 use crate::format::block::{Block, BlockPosition};
 use crate::format::index::{BlockHandle, Index};
-use release::Released;
 use read_ahead::ReadAheadBuffer;
+use release::Released;
 use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
@@ -343,7 +343,9 @@ impl TableCursor {
                 drop(before);
                 self.table.block(handle, self.options.fill_cache)?
             }
-            ReadAhead::Auto => self.load_with_read_ahead(handle, before.map(|(handle, _)| handle))?,
+            ReadAhead::Auto => {
+                self.load_with_read_ahead(handle, before.map(|(handle, _)| handle))?
+            }
             ReadAhead::Full { chunk_bytes } => {
                 self.load_from_stream(handle, before, chunk_bytes)?
             }

@@ -175,13 +175,15 @@ impl TableReader {
             );
             return Err(Error::corruption(path, size - FOOTER_BYTES as u64, detail));
         }
-        let corrupt_at = |offset: u64| move |detail: String| Error::corruption(path, offset, detail);
+        let corrupt_at =
+            |offset: u64| move |detail: String| Error::corruption(path, offset, detail);
 
         let filter = if footer.filter.is_empty() {
             Filter::none()
         } else {
             let range = tail.part(&footer, &footer.filter, path)?;
-            Filter::parse(Arc::clone(&tail.bytes), range).map_err(corrupt_at(footer.filter.start))?
+            Filter::parse(Arc::clone(&tail.bytes), range)
+                .map_err(corrupt_at(footer.filter.start))?
         };
         let range = tail.part(&footer, &footer.index, path)?;
         let (filter, kept, range) = match purpose {
@@ -196,8 +198,8 @@ impl TableReader {
         } else {
             0..footer.data_end
         };
-        let top_index =
-            Index::parse(Arc::clone(&kept), range, blocks).map_err(corrupt_at(footer.index.start))?;
+        let top_index = Index::parse(Arc::clone(&kept), range, blocks)
+            .map_err(corrupt_at(footer.index.start))?;
         let range = tail.part(&footer, &footer.properties, path)?;
         let mut properties =
             Properties::decode(&tail.bytes[range]).map_err(corrupt_at(footer.properties.start))?;
@@ -253,7 +255,11 @@ impl TableReader {
             disk.open(path, OpenMode::READ).map_err(|error| Error::io("open", path, error))?;
         let size = file.size().map_err(|error| Error::io("stat", path, error))?;
         let Some(footer_offset) = size.checked_sub(FOOTER_BYTES as u64) else {
-            return Err(Error::corruption(path, 0, format!("file of {size} bytes is too short for a table footer")));
+            return Err(Error::corruption(
+                path,
+                0,
+                format!("file of {size} bytes is too short for a table footer"),
+            ));
         };
         let footer = Tail::read(&*file, footer_offset, size)?.footer(path)?;
         let tail = Tail::read(&*file, footer.properties.start, size)?;
@@ -518,8 +524,8 @@ impl TableReader {
         if self.properties.is_large_block(frame::declared_bytes(stored)) {
             return self.decode_large(handle, stored);
         }
-        let decoded = frame::open(self.checksum_context, u64::from(handle.offset), stored).and_then(
-            |(kind, payload)| {
+        let decoded = frame::open(self.checksum_context, u64::from(handle.offset), stored)
+            .and_then(|(kind, payload)| {
                 if memory.capacity() == 0 {
                     memory = self.cache.take_buffer(stated_bytes(kind, payload));
                 }
@@ -531,8 +537,7 @@ impl TableReader {
                     decompress(kind, payload, bytes_max.min(BLOCK_BYTES_MAX), &mut memory)?;
                 }
                 self.parse(memory)
-            },
-        );
+            });
         decoded.map_err(|detail| self.corruption(handle, detail))
     }
 
@@ -570,8 +575,9 @@ impl TableReader {
         let handle = self.top_index.handle(number);
         self.cache.get_or_load_partition(self.table_id, handle.offset, || {
             self.with_stored(handle, |stored| {
-                let (_, payload) = frame::open(self.checksum_context, u64::from(handle.offset), stored)
-                    .map_err(|detail| self.corruption(handle, detail))?;
+                let (_, payload) =
+                    frame::open(self.checksum_context, u64::from(handle.offset), stored)
+                        .map_err(|detail| self.corruption(handle, detail))?;
                 let bytes = Arc::new(AlignedBuffer::copy_of(payload));
                 let range = 0..payload.len();
                 Index::parse(bytes, range, 0..self.data_end)
@@ -677,7 +683,10 @@ impl TableReader {
 
     #[cold]
     pub(crate) fn truncation_error(&self, handle: BlockHandle) -> Error {
-        self.corruption(handle, format!("the file is truncated within a block of {} bytes", handle.bytes))
+        self.corruption(
+            handle,
+            format!("the file is truncated within a block of {} bytes", handle.bytes),
+        )
     }
 }
 

@@ -284,7 +284,8 @@ impl TableWriter {
             // the error.
             if let Ok(mut block) = Block::parse(memory) {
                 if is_large_block(raw.len(), self.spec.block_bytes) {
-                    block = block.with_reclaim(Lease::new(cache.budget().charge(MemoryCategory::Jobs, 0)));
+                    block = block
+                        .with_reclaim(Lease::new(cache.budget().charge(MemoryCategory::Jobs, 0)));
                 }
                 cache.insert(self.spec.table_id, offset as u32, Arc::new(block));
             }
@@ -383,7 +384,10 @@ impl TableWriter {
         self.output.append(&footer.encode(offset))?;
         let mut info = self.info;
         info.file_bytes = offset + FOOTER_BYTES as u64;
-        assert!(info.file_bytes < TABLE_BYTES_MAX, "a table must be smaller than {TABLE_BYTES_MAX} bytes");
+        assert!(
+            info.file_bytes < TABLE_BYTES_MAX,
+            "a table must be smaller than {TABLE_BYTES_MAX} bytes"
+        );
         self.output.finish()?;
         Ok(info)
     }

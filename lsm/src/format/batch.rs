@@ -301,8 +301,10 @@ impl<'a> BatchReader<'a> {
         if value_bytes > value_max as u64 {
             return Err("value length out of range");
         }
-        let key = take_bytes(input, key_bytes as usize).ok_or("key extends past the end of the batch")?;
-        let value = take_bytes(input, value_bytes as usize).ok_or("value extends past the end of the batch")?;
+        let key =
+            take_bytes(input, key_bytes as usize).ok_or("key extends past the end of the batch")?;
+        let value = take_bytes(input, value_bytes as usize)
+            .ok_or("value extends past the end of the batch")?;
         if kind == Kind::DeleteRange && !value.is_empty() && key >= value {
             return Err("range delete end is not greater than its start");
         }

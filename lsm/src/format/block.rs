@@ -40,8 +40,8 @@
 //! The checksum is in the enclosing [`frame`].
 
 pub mod builder;
-pub mod frame;
 mod cursor;
+pub mod frame;
 
 pub use builder::BlockBuilder;
 pub use cursor::{BlockCursor, BlockPosition};
@@ -155,7 +155,10 @@ impl Block {
         let fingerprints_at = heads_at + restarts * 8;
         let body_bytes = fingerprints_at + wide_count;
         if body_bytes != body.len() as u64 || bytes.len() > super::compression::BLOCK_BYTES_MAX {
-            return Err(format!("block body has {} bytes, but its footer implies {body_bytes}", body.len()));
+            return Err(format!(
+                "block body has {} bytes, but its footer implies {body_bytes}",
+                body.len()
+            ));
         }
         let tag_mask = match tag_width {
             8 => u64::MAX,
@@ -255,7 +258,10 @@ impl Block {
         if last.shared < self.prefix
             || self.slice(restart_at, self.prefix) != self.slice(0, self.prefix)
         {
-            return Err(format!("block keys do not share the declared prefix of {} bytes", self.prefix));
+            return Err(format!(
+                "block keys do not share the declared prefix of {} bytes",
+                self.prefix
+            ));
         }
         if end == self.entries_bytes {
             Ok(())
@@ -298,7 +304,9 @@ impl Block {
         match (0..self.count).find(|&index| self.tag(index).sequence() != 0) {
             Some(index) => {
                 let found = self.tag(index).sequence();
-                Err(format!("block entry {index} of an ingested table has sequence number {found}, expected 0"))
+                Err(format!(
+                    "block entry {index} of an ingested table has sequence number {found}, expected 0"
+                ))
             }
             None => {
                 self.tag_min = self.tag_min.wrapping_add(sequence << KIND_BITS);

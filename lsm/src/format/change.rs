@@ -108,13 +108,15 @@ pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<SequenceNumber, Chang
         |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let first = u64::from(word(16)) | u64::from(word(20)) << 32;
     if bytes[..8] != MAGIC || word(24) != context_checksum(first, 0, &bytes[..24]) {
-        return Err(ChangeFileError::Corrupt("change file header has an invalid magic number or checksum".to_owned()));
+        return Err(ChangeFileError::Corrupt(
+            "change file header has an invalid magic number or checksum".to_owned(),
+        ));
     }
     match word(8) {
         version if version > FORMAT_VERSION => Err(ChangeFileError::NewerFormat(version)),
-        _ if bytes[12..16] != [0; 4] || bytes[28..] != [0; 4] => {
-            Err(ChangeFileError::Corrupt("reserved bytes of the change file header are not zero".to_owned()))
-        }
+        _ if bytes[12..16] != [0; 4] || bytes[28..] != [0; 4] => Err(ChangeFileError::Corrupt(
+            "reserved bytes of the change file header are not zero".to_owned(),
+        )),
         _ => Ok(first),
     }
 }
@@ -155,7 +157,10 @@ pub fn decode_frame_header(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHead
     let head = FrameHeader { kind, sequence, count: word(17), length: word(4) };
     let too_long = head.length as usize > PAYLOAD_BYTES_MAX;
     if too_long || sequence > SEQUENCE_MAX - u64::from(head.count) {
-        return Err(format!("frame length {} or sequence number {sequence} is out of range", head.length));
+        return Err(format!(
+            "frame length {} or sequence number {sequence} is out of range",
+            head.length
+        ));
     }
     Ok(head)
 }
@@ -204,7 +209,8 @@ mod tests {
         newer[24..28].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(decode_header(&newer), Err(ChangeFileError::NewerFormat(9)));
 
-        let frame_header = FrameHeader { kind: FrameKind::Batch, sequence: 80, count: 3, length: 4 };
+        let frame_header =
+            FrameHeader { kind: FrameKind::Batch, sequence: 80, count: 3, length: 4 };
         let frame = encode_frame_header(77, 32, frame_header, b"abcd");
         assert_eq!((decode_frame_header(&frame), frame_header.last()), (Ok(frame_header), 82));
         assert!(check_frame(77, 32, &frame, b"abcd"));

@@ -162,12 +162,18 @@ pub fn decompress(
     bytes_max: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
-    let length = take_u32(&mut payload).ok_or("compressed block is too short for its length field")? as usize;
+    let length = take_u32(&mut payload)
+        .ok_or("compressed block is too short for its length field")? as usize;
     if length > bytes_max.min(BLOCK_BYTES_MAX) {
-        return Err(format!("uncompressed block size {length} exceeds the table's maximum of {bytes_max}"));
+        return Err(format!(
+            "uncompressed block size {length} exceeds the table's maximum of {bytes_max}"
+        ));
     }
     if length > payload.len().saturating_mul(expansion_max(kind)) {
-        return Err(format!("uncompressed block size {length} is impossible for a payload of {} bytes", payload.len()));
+        return Err(format!(
+            "uncompressed block size {length} is impossible for a payload of {} bytes",
+            payload.len()
+        ));
     }
     // Old contents need no clearing: success means that every byte was overwritten.
     out.resize(length, 0);

@@ -179,7 +179,8 @@ impl VersionEdit {
                 put_varint(out, mark.sequence);
             });
         }
-        let removals = self.removed_range_deletes.iter().map(|range| (TAG_RANGE_DELETE_REMOVED, range));
+        let removals =
+            self.removed_range_deletes.iter().map(|range| (TAG_RANGE_DELETE_REMOVED, range));
         let deletes = self.range_deletes.iter().map(|range| (TAG_RANGE_DELETE, range));
         for (tag, (keyspace, range)) in removals.chain(deletes) {
             item(tag, &|out| {
@@ -209,7 +210,8 @@ impl VersionEdit {
         let mut edit = VersionEdit::default();
         while !input.is_empty() {
             let tag = take_varint(&mut input).ok_or("version edit is truncated within a tag")?;
-            let body = take_prefixed(&mut input).ok_or("version edit is truncated within an item")?;
+            let body =
+                take_prefixed(&mut input).ok_or("version edit is truncated within an item")?;
             edit.decode_item(tag, body)
                 .ok_or_else(|| format!("item with tag {tag} is malformed or unknown"))?;
         }
@@ -458,7 +460,11 @@ mod tests {
         let bare = encoded(&options);
         options.prefix_bytes = Some(150);
         let tail = [0, 0, 150, 1];
-        assert_eq!(encoded(&options), [&bare[..], &tail].concat(), "the unset merge operator and TTL encode as zeros");
+        assert_eq!(
+            encoded(&options),
+            [&bare[..], &tail].concat(),
+            "the unset merge operator and TTL encode as zeros"
+        );
         for length in [0, 1, 2, 4] {
             let bytes = [&bare[..], &tail[..length]].concat();
             let decoded = decode_options(&mut &bytes[..]).unwrap();
@@ -468,7 +474,11 @@ mod tests {
         options.prefix_bytes = None;
         let mut bytes = Vec::new();
         encode_options(&options, 9, &mut bytes);
-        assert_eq!(bytes, [&bare[..], &[0, 0, 0, 9]].concat(), "the unset prefix length also encodes as zero");
+        assert_eq!(
+            bytes,
+            [&bare[..], &[0, 0, 0, 9]].concat(),
+            "the unset prefix length also encodes as zero"
+        );
         assert_eq!(decode_options(&mut &bytes[..]), Some((options.clone(), 9)));
         for wrong in [0, 257] {
             options.prefix_bytes = Some(wrong);

@@ -164,7 +164,10 @@ mod tests {
                 assert_eq!(filter.policy(), policy);
                 for hash in members.iter() {
                     filter.prefetch(hash);
-                    assert!(filter.may_contain(hash), "{policy:?} has a false negative with {count} keys");
+                    assert!(
+                        filter.may_contain(hash),
+                        "{policy:?} has a false negative with {count} keys"
+                    );
                 }
                 if count < 50_000 {
                     continue;

@@ -110,7 +110,10 @@ impl Footer {
         let table_id = word(16) | word(20) << 32;
         let crc = u64::from(context_checksum(table_id, offset, &bytes[..60]));
         if crc != word(60) {
-            return corrupt(format!("footer checksum mismatch: computed {crc:08x}, stored {:08x}", word(60)));
+            return corrupt(format!(
+                "footer checksum mismatch: computed {crc:08x}, stored {:08x}",
+                word(60)
+            ));
         }
         let version = word(8) as u32;
         if version > FORMAT_VERSION {

@@ -313,7 +313,11 @@ impl Index {
 
     #[inline]
     fn block_offset(&self, i: usize) -> u32 {
-        assert!(i <= self.count, "block {i} is out of range for an index of {} entries", self.count);
+        assert!(
+            i <= self.count,
+            "block {i} is out of range for an index of {} entries",
+            self.count
+        );
         self.word(self.start + self.count * 8 + (self.count + 1) * 4 + i * 4)
     }
 

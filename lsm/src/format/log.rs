@@ -500,7 +500,8 @@ mod tests {
         let durable_lsn = encode_durable_lsn(5, 777);
         block[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + 5].copy_from_slice(&durable_lsn[..5]);
         assert_eq!(decode_durable_lsn(5, &block), None);
-        block[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES].copy_from_slice(&durable_lsn);
+        block[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES]
+            .copy_from_slice(&durable_lsn);
         assert_eq!(decode_durable_lsn(5, &block), Some(777));
         assert_eq!(decode_durable_lsn(6, &block), None);
         assert_eq!(RingHeader::decode(&block), Ok(header));

@@ -84,10 +84,16 @@ mod tests {
         assert_eq!(effective_choice(IoChoice::Auto, set("posix")).unwrap(), IoChoice::Posix);
         assert_eq!(effective_choice(IoChoice::Auto, set("uring")).unwrap(), IoChoice::Uring);
         assert_eq!(effective_choice(IoChoice::Uring, set("posix")).unwrap(), IoChoice::Uring);
-        assert_eq!(effective_choice(IoChoice::Auto, Err(VarError::NotPresent)).unwrap(), IoChoice::Auto);
+        assert_eq!(
+            effective_choice(IoChoice::Auto, Err(VarError::NotPresent)).unwrap(),
+            IoChoice::Auto
+        );
         for wrong in ["", "Posix", "io_uring"] {
             let error = effective_choice(IoChoice::Auto, set(wrong)).unwrap_err();
-            assert!(matches!(error, Error::InvalidOption { option: BACKEND_ENV_VAR, .. }), "{error}");
+            assert!(
+                matches!(error, Error::InvalidOption { option: BACKEND_ENV_VAR, .. }),
+                "{error}"
+            );
         }
     }
 

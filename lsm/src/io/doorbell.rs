@@ -57,7 +57,9 @@ impl File for Doorbell {
 
     fn write_at(&self, _offset: u64, bytes: &[u8], _durable: bool) -> io::Result<usize> {
         // SAFETY: the pointer and length describe `bytes`, which is valid for reads.
-        byte_count(unsafe { libc::write(self.event.as_raw_fd(), bytes.as_ptr().cast(), bytes.len()) })
+        byte_count(unsafe {
+            libc::write(self.event.as_raw_fd(), bytes.as_ptr().cast(), bytes.len())
+        })
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -335,7 +335,10 @@ pub(crate) fn progress(
 }
 
 fn no_progress_error() -> io::Error {
-    io::Error::new(io::ErrorKind::WriteZero, "I/O made no progress after repeated attempts; check the storage device")
+    io::Error::new(
+        io::ErrorKind::WriteZero,
+        "I/O made no progress after repeated attempts; check the storage device",
+    )
 }
 
 /// Calls `transfer` until `length` bytes are done or the file ends. `transfer` receives the number

@@ -45,7 +45,9 @@ impl FilterRunner {
             FilterVerdict::Remove => self.removed += 1,
             FilterVerdict::Replace(_) => self.replaced += 1,
         }
-        self.oldest_filtered = Some(self.oldest_filtered.map_or(sequence, |oldest_filtered| oldest_filtered.min(sequence)));
+        self.oldest_filtered = Some(
+            self.oldest_filtered.map_or(sequence, |oldest_filtered| oldest_filtered.min(sequence)),
+        );
         verdict
     }
 }

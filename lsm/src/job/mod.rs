@@ -5,15 +5,15 @@
 
 pub mod compact;
 pub mod counters;
+pub mod cpu_throttle;
 pub mod filter_runner;
 pub mod flush;
-pub mod cpu_throttle;
+pub mod ingest_level;
 pub mod operands;
 pub mod output;
-pub mod write_controller;
 pub mod pick;
-pub mod ingest_level;
 pub mod pool;
 pub mod read_activity;
 pub mod retain;
 pub mod rewrite;
+pub mod write_controller;

@@ -3,7 +3,7 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, Tag};
-use crate::base::merge::{MergeOperator, partial_merge, full_merge};
+use crate::base::merge::{MergeOperator, full_merge, partial_merge};
 use crate::job::output::Output;
 use std::sync::Arc;
 

@@ -15,8 +15,8 @@
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
-use crate::version::tables::Version;
 use crate::version::table::Table;
+use crate::version::tables::Version;
 use std::sync::Arc;
 
 /// Once a keyspace's range deletes use more memory than this, tables are rewritten just to apply
@@ -163,7 +163,8 @@ pub fn level_bytes(version: &Version) -> [u64; LEVEL_COUNT] {
 pub fn debt(version: &Version, options: &KeyspaceOptions) -> u64 {
     let bytes = level_bytes(version);
     let targets = targets(&bytes, options);
-    let l0_due = level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR) >= 1.0;
+    let l0_due =
+        level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR) >= 1.0;
     let mut incoming = if l0_due { bytes[0] } else { 0 };
     let mut debt = if l0_due { bytes[0] + bytes[targets.base_level] } else { 0 };
     for level in targets.base_level..LEVEL_COUNT - 1 {
@@ -192,11 +193,18 @@ pub struct PickContext {
 }
 
 /// Returns true if the keyspace needs a compaction, even if the inputs are currently busy.
-pub fn needs_compaction(version: &Version, options: &KeyspaceOptions, context: PickContext) -> bool {
+pub fn needs_compaction(
+    version: &Version,
+    options: &KeyspaceOptions,
+    context: PickContext,
+) -> bool {
     adjusted_scores(version, options, context).iter().any(|score| *score >= 1.0)
         || version.covered().iter().any(|covered| covered.since <= context.oldest_snapshot)
         || should_apply_ranges(version, context)
-            && version.tables_with_unapplied_ranges().iter().any(|(_, table)| version.can_apply_ranges(table, context.oldest_snapshot))
+            && version
+                .tables_with_unapplied_ranges()
+                .iter()
+                .any(|(_, table)| version.can_apply_ranges(table, context.oldest_snapshot))
 }
 
 /// Returns true if tables should be rewritten just to apply range deletes.
@@ -207,14 +215,21 @@ fn should_apply_ranges(version: &Version, context: PickContext) -> bool {
 /// Returns the scores adjusted for the workload. A write-only workload raises the L0 trigger. A
 /// score is raised to 1 if the level has tombstone-dense tables that slow scans down, or if writes
 /// are idle and the level is oversized.
-fn adjusted_scores(version: &Version, options: &KeyspaceOptions, context: PickContext) -> [f64; LEVEL_COUNT] {
+fn adjusted_scores(
+    version: &Version,
+    options: &KeyspaceOptions,
+    context: PickContext,
+) -> [f64; LEVEL_COUNT] {
     let mut scores = scores(version, options);
     // Keep the lower trigger if there is a compaction filter, so that it sees new data promptly.
     if !context.reads_active && !context.writes_idle && version.filter().is_none() {
-        scores[0] = level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR);
+        scores[0] =
+            level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR);
     }
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1) {
-        if context.has_slow_scans && version.level(level).tables().iter().any(|table| is_tombstone_dense(table)) {
+        if context.has_slow_scans
+            && version.level(level).tables().iter().any(|table| is_tombstone_dense(table))
+        {
             *score = score.max(1.0);
         }
         if context.writes_idle && is_oversized(version, options, level) {
@@ -232,12 +247,17 @@ fn is_oversized(version: &Version, options: &KeyspaceOptions, level: usize) -> b
     let next = if level == 0 { targets(&bytes, options).base_level } else { level + 1 };
     let overlaps_level = |other: usize, table: &Table| {
         let info = table.info();
-        let mut overlapping = version.level(other).overlapping_tables(&info.smallest, &info.largest);
+        let mut overlapping =
+            version.level(other).overlapping_tables(&info.smallest, &info.largest);
         overlapping.any(|overlapping| overlapping.number() != table.number())
     };
     let from = if level == 0 { 0 } else { level + 1 };
     bytes[level].saturating_mul(options.level_fanout.into()) > bytes[next]
-        && version.level(level).tables().iter().any(|it| (from..LEVEL_COUNT).any(|at| overlaps_level(at, it)))
+        && version
+            .level(level)
+            .tables()
+            .iter()
+            .any(|it| (from..LEVEL_COUNT).any(|at| overlaps_level(at, it)))
 }
 
 /// Returns true if more than half of the table's entries are tombstones, and there are enough of
@@ -263,7 +283,8 @@ pub fn pick(
         version: Arc::clone(version),
         options: options.clone(),
     };
-    let covered = version.covered().iter().filter(|covered| covered.since <= context.oldest_snapshot);
+    let covered =
+        version.covered().iter().filter(|covered| covered.since <= context.oldest_snapshot);
     let covered: Inputs = covered
         .filter(|covered| !covered.table.is_busy())
         .map(|covered| (covered.level, Arc::clone(&covered.table)))
@@ -284,17 +305,17 @@ pub fn pick(
             let is_move = can_move(version, level, output_level, &inputs, options);
             let action = if is_move { Action::Move } else { Action::Merge };
             let (output_level, inputs) = match level == 0 && !is_move {
-                true => extend_to_next_level(version, output_level, &inputs).unwrap_or((output_level, inputs)),
+                true => extend_to_next_level(version, output_level, &inputs)
+                    .unwrap_or((output_level, inputs)),
                 false => (output_level, inputs),
             };
             return Some((scores[level], plan(output_level, inputs, action)));
         }
     }
     if should_apply_ranges(version, context) {
-        let candidates = version
-            .tables_with_unapplied_ranges()
-            .iter()
-            .filter(|(_, table)| !table.is_busy() && version.can_apply_ranges(table, context.oldest_snapshot));
+        let candidates = version.tables_with_unapplied_ranges().iter().filter(|(_, table)| {
+            !table.is_busy() && version.can_apply_ranges(table, context.oldest_snapshot)
+        });
         for &(level, ref table) in candidates {
             if level > 0 {
                 // The output stays in the same level, so the order of versions cannot change.
@@ -330,7 +351,11 @@ fn pick_level0(version: &Version, base_level: usize) -> Option<(usize, Inputs)> 
 /// Extends a compaction to the level below its output level, like Pebble's multilevel compactions,
 /// which saves rewriting the output a second time. Returns `None` unless that level overlaps the
 /// inputs and adding it at most doubles the size of the job.
-fn extend_to_next_level(version: &Version, output_level: usize, inputs: &Inputs) -> Option<(usize, Inputs)> {
+fn extend_to_next_level(
+    version: &Version,
+    output_level: usize,
+    inputs: &Inputs,
+) -> Option<(usize, Inputs)> {
     let (smallest, largest) = range_of(inputs.iter().map(|(_, table)| table))?;
     let next = Some(output_level + 1).filter(|&next| next < LEVEL_COUNT)?;
     let (_, deeper) = add_output_level_inputs(version, next, smallest, largest, inputs.clone())?;
@@ -350,7 +375,11 @@ fn pick_sorted(version: &Version, level: usize) -> Option<(usize, Inputs)> {
         let info = table.info();
         let below = version.level(output_level).overlapping_tables(&info.smallest, &info.largest);
         let below: u64 = below.map(|lower| lower.info().file_bytes).sum();
-        (!is_tombstone_dense(table), below.saturating_mul(1024) / info.file_bytes.max(1), info.table_id)
+        (
+            !is_tombstone_dense(table),
+            below.saturating_mul(1024) / info.file_bytes.max(1),
+            info.table_id,
+        )
     };
     let mut candidates: Vec<_> =
         free_tables(version, level).map(|table| (cost(table), table)).collect();
@@ -457,18 +486,25 @@ pub fn pick_range(
             (smallest, largest) = (low.min(smallest), high.max(largest));
             // In L0 a wider range may overlap more tables. A sorted level needs only one pass.
             if !grown || level > 0 {
-                let chosen: Vec<_> =
-                    if level == 0 { overlapping().collect() } else { overlapping_in_level(version, level, low, high) };
+                let chosen: Vec<_> = if level == 0 {
+                    overlapping().collect()
+                } else {
+                    overlapping_in_level(version, level, low, high)
+                };
                 inputs.extend(chosen.into_iter().map(|table| (level, Arc::clone(table))));
                 break;
             }
         }
     }
     let last = LEVEL_COUNT - 1;
-    let is_clean = |table: &Table| table.info().tombstone_count == 0 && !version.has_unapplied_ranges(table);
+    let is_clean =
+        |table: &Table| table.info().tombstone_count == 0 && !version.has_unapplied_ranges(table);
     // With a compaction filter, always rewrite: its decisions may have changed.
     let is_fully_compacted = |(level, table): &(usize, Arc<Table>)| {
-        *level == last && is_clean(table) && !spans_guard_key(version, table) && version.filter().is_none()
+        *level == last
+            && is_clean(table)
+            && !spans_guard_key(version, table)
+            && version.filter().is_none()
     };
     if inputs.iter().all(is_fully_compacted) {
         return None;
@@ -516,7 +552,12 @@ mod tests {
         let tables = version.levels().iter().flat_map(|level| level.tables());
         tables.filter(|it| it.number().0 == busy).for_each(|it| assert!(it.try_reserve()));
         let options = KeyspaceOptions { level0_tables: 1, ..KeyspaceOptions::default() };
-        let context = PickContext { oldest_snapshot: 0, has_slow_scans: false, reads_active: true, writes_idle: false };
+        let context = PickContext {
+            oldest_snapshot: 0,
+            has_slow_scans: false,
+            reads_active: true,
+            writes_idle: false,
+        };
         let (_, plan) = pick(KeyspaceId(0), &version, &options, context).unwrap();
         let mut numbers: Vec<u64> = plan.inputs.iter().map(|(_, it)| it.number().0).collect();
         numbers.sort_unstable();

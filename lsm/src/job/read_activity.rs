@@ -26,7 +26,8 @@ impl ReadActivity {
     pub fn update(&self, reads: u64, now: Duration) -> bool {
         let mut last_sample = self.last_sample.lock();
         let elapsed = now.saturating_sub(last_sample.1);
-        let is_active = reads.saturating_sub(last_sample.0) > ACTIVE_READS_PER_SECOND * elapsed.as_secs().max(1);
+        let is_active = reads.saturating_sub(last_sample.0)
+            > ACTIVE_READS_PER_SECOND * elapsed.as_secs().max(1);
         if is_active || elapsed >= INTERVAL {
             *last_sample = (reads, now);
             self.is_active.store(is_active, Ordering::Relaxed);

@@ -197,7 +197,9 @@ impl Retain {
             Kind::Delete if self.bottommost || !may_exist_below() => Verdict::DropTombstone,
             Kind::Delete if planted(Bug::TombstoneDroppedEarly) => Verdict::DropTombstone,
             Kind::Put if self.can_zero_sequence() => Verdict::KeepZeroSequence,
-            Kind::Put if self.bottommost && planted(Bug::SequenceZeroedEarly) => Verdict::KeepZeroSequence,
+            Kind::Put if self.bottommost && planted(Bug::SequenceZeroedEarly) => {
+                Verdict::KeepZeroSequence
+            }
             _ => Verdict::Keep,
         }
     }
@@ -243,8 +245,14 @@ mod tests {
         let mut ranges = RangeDeletes::default();
         ranges.add(b"b", b"d", 6);
         ranges.add(b"x", b"", 9);
-        assert_eq!(Retain::new(vec![], false).with_range_deletes(ranges.clone()).applied_up_to(0), 9);
-        assert_eq!(Retain::new(vec![], false).with_range_deletes(ranges.clone()).applied_up_to(12), 12);
+        assert_eq!(
+            Retain::new(vec![], false).with_range_deletes(ranges.clone()).applied_up_to(0),
+            9
+        );
+        assert_eq!(
+            Retain::new(vec![], false).with_range_deletes(ranges.clone()).applied_up_to(12),
+            12
+        );
         assert_eq!(Retain::new(vec![8], false).with_range_deletes(ranges).applied_up_to(12), 8);
     }
 
@@ -259,7 +267,8 @@ mod tests {
     fn version_visible_to_a_snapshot_is_kept() {
         use Verdict::{DropShadowed, Keep, KeepZeroSequence};
         let tags = [(9, Kind::Put), (6, Kind::Put), (5, Kind::Put), (4, Kind::Put), (1, Kind::Put)];
-        let expected = [(9, Keep), (6, DropShadowed), (5, Keep), (4, KeepZeroSequence), (1, DropShadowed)];
+        let expected =
+            [(9, Keep), (6, DropShadowed), (5, Keep), (4, KeepZeroSequence), (1, DropShadowed)];
         assert_eq!(run(&[4, 5], true, false, &tags), expected);
     }
 

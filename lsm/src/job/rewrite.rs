@@ -127,8 +127,8 @@ pub fn rewrite(
             FilterVerdict::Keep => kept.map(|tag| (tag, None)),
             FilterVerdict::Replace(value) => kept.map(|tag| (tag, Some(value))),
             FilterVerdict::Remove => {
-                let can_drop =
-                    retain.has_no_snapshots() && retain.nothing_below(|| (hooks.may_exist_below)(key));
+                let can_drop = retain.has_no_snapshots()
+                    && retain.nothing_below(|| (hooks.may_exist_below)(key));
                 let tombstone = Tag::new(tag.sequence(), Kind::Delete);
                 (!can_drop).then_some((tombstone, Some(Vec::new())))
             }
@@ -209,7 +209,9 @@ fn finish_operands(
         };
         match filter_verdict {
             FilterVerdict::Keep => output.add(key, retain.merged_value_tag(tag), &value)?,
-            FilterVerdict::Replace(value) => output.add(key, retain.merged_value_tag(tag), &value)?,
+            FilterVerdict::Replace(value) => {
+                output.add(key, retain.merged_value_tag(tag), &value)?
+            }
             // An older version may exist below, so write a tombstone. If there is none, the next
             // compaction drops the tombstone.
             FilterVerdict::Remove => {

@@ -59,7 +59,8 @@ pub struct Backlog {
 
 /// Returns the write delay for `backlog` in nanoseconds per byte.
 pub fn nanos_per_byte(backlog: &Backlog) -> f64 {
-    let fraction = |value: f64, soft: f64, hard: f64| ((value - soft) / (hard - soft)).clamp(0.0, 1.0);
+    let fraction =
+        |value: f64, soft: f64, hard: f64| ((value - soft) / (hard - soft)).clamp(0.0, 1.0);
     let trigger = backlog.level0_trigger.max(1) as f64;
     let (soft, hard, merging) = match (backlog.reads_active, backlog.unfiltered_compacting) {
         (false, _) => (12.0, 36.0, 0.0),
@@ -152,7 +153,10 @@ impl WriteController {
         let flush = self.flush_picos.load(Ordering::Relaxed).min(URGENT_PICOS_MAX);
         let delay_nanos = bytes.saturating_mul(delay.max(flush.saturating_mul(urgency))) / 1000;
         let delay_nanos = delay_nanos.min(SLEEP_MAX.as_nanos() as u64);
-        let total = self.pending_nanos.fetch_add(delay_nanos, Ordering::Relaxed).saturating_add(delay_nanos);
+        let total = self
+            .pending_nanos
+            .fetch_add(delay_nanos, Ordering::Relaxed)
+            .saturating_add(delay_nanos);
         if total < SLEEP_MIN.as_nanos() as u64 {
             return None;
         }
@@ -231,7 +235,10 @@ mod tests {
         // While another memtable is free, the fill level of the active one is irrelevant.
         controller.update(&Backlog { debt_bytes: 4, debt_soft_bytes: 1, ..Backlog::default() });
         controller.set_waiting_memtables(1);
-        assert!(controller.delay_nanos_per_byte() > 0.0 && controller.charge(1, || panic!("`room` must not be called")).is_none());
+        assert!(
+            controller.delay_nanos_per_byte() > 0.0
+                && controller.charge(1, || panic!("`room` must not be called")).is_none()
+        );
     }
 
     #[test]
@@ -240,7 +247,8 @@ mod tests {
         for flushed_bytes in [all as u64, 1000] {
             controller.record_flush(flushed_bytes, Duration::from_millis(50), 2);
             let left = (0..all / 4).step_by(160).rev();
-            let slept: Duration = left.filter_map(|left| controller.charge(120, || (left, all))).sum();
+            let slept: Duration =
+                left.filter_map(|left| controller.charge(120, || (left, all))).sum();
             assert!((1..10).contains(&slept.as_secs()), "{slept:?}");
         }
     }

@@ -163,7 +163,8 @@ impl ArenaPool {
         let surplus = if region.bytes == self.arena_bytes {
             let mut spares = self.spares.lock();
             spares.push(region);
-            let too_many = spares.len() > self.spares_max || self.resident_bytes() > self.resident_max();
+            let too_many =
+                spares.len() > self.spares_max || self.resident_bytes() > self.resident_max();
             if too_many { take_least_resident(&mut spares) } else { None }
         } else {
             Some(region)
@@ -221,7 +222,10 @@ impl Arena {
     #[inline]
     pub(super) fn writer_guard(&self) -> WriterGuard<'_> {
         let was_held = self.writer.is_guard_held.swap(true, Ordering::Acquire);
-        assert!(!was_held, "two threads insert into one arena at once; the commit lock must be held");
+        assert!(
+            !was_held,
+            "two threads insert into one arena at once; the commit lock must be held"
+        );
         WriterGuard { arena: self }
     }
 

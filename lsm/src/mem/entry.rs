@@ -18,7 +18,7 @@ use std::ptr::NonNull;
 use crate::base::key::Tag;
 use crate::base::prefetch::prefetch;
 use crate::base::sync::Access;
-use crate::mem::arena::{WriterGuard, Arena, UNIT_BYTES};
+use crate::mem::arena::{Arena, UNIT_BYTES, WriterGuard};
 
 /// The offset of the `Access` race detector, which is zero-sized except under loom.
 const ACCESS_OFFSET: usize = 16;

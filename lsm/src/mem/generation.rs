@@ -225,8 +225,8 @@ impl Generation {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
-    use treering_random::Random;
     use crate::mem::arena::ArenaPool;
+    use treering_random::Random;
 
     #[test]
     fn index_hits_agree_with_skiplist_search() {

@@ -118,7 +118,13 @@ impl Leaf {
     /// The caller must be the only writer. `count` must be the current count and below
     /// [`LEAF_SLOTS`].
     #[inline]
-    pub(super) unsafe fn append(&self, count: usize, head: u64, entry: EntryOffset, ascending: bool) {
+    pub(super) unsafe fn append(
+        &self,
+        count: usize,
+        head: u64,
+        entry: EntryOffset,
+        ascending: bool,
+    ) {
         debug_assert!(count < LEAF_SLOTS && count == self.count());
         // SAFETY: slot `count` is in bounds and unpublished, and the caller is the only writer.
         unsafe { self.write_slot(count, head, entry) };

@@ -109,7 +109,11 @@ impl<'a, 'k> Lookup<'a, 'k> {
 /// Returns the newer of `best` and `entry`. Ignores `entry` unless it is a version of the target's
 /// key with a tag at most the target's.
 #[inline]
-fn newest_visible<'a>(best: Option<Entry<'a>>, entry: Entry<'a>, target: &Target<'_>) -> Option<Entry<'a>> {
+fn newest_visible<'a>(
+    best: Option<Entry<'a>>,
+    entry: Entry<'a>,
+    target: &Target<'_>,
+) -> Option<Entry<'a>> {
     let is_visible = entry.key() == target.key && entry.tag() <= target.tag;
     match best {
         _ if !is_visible => best,

@@ -42,7 +42,10 @@ impl Fixture {
             Some((tag, value)) => {
                 assert_eq!((tag.sequence(), value), (at as u64 + 1, &[at as u8][..]))
             }
-            None => assert!(at >= published, "key {at} not found although {published} keys are published"),
+            None => assert!(
+                at >= published,
+                "key {at} not found although {published} keys are published"
+            ),
         }
     }
 
@@ -53,7 +56,10 @@ impl Fixture {
         cursor.seek_to_first().expect("a memtable cursor does not fail");
         let mut visited: Vec<Vec<u8>> = Vec::new();
         while cursor.valid() {
-            assert!(visited.last().is_none_or(|last| &last[..] < cursor.key()), "keys are out of order");
+            assert!(
+                visited.last().is_none_or(|last| &last[..] < cursor.key()),
+                "keys are out of order"
+            );
             visited.push(cursor.key().to_vec());
             cursor.next().expect("a memtable cursor does not fail");
         }
@@ -63,7 +69,12 @@ impl Fixture {
     }
 }
 
-fn run(fixture: &Arc<Fixture>, preloaded: usize, read: fn(&Fixture), second_read: Option<fn(&Fixture)>) {
+fn run(
+    fixture: &Arc<Fixture>,
+    preloaded: usize,
+    read: fn(&Fixture),
+    second_read: Option<fn(&Fixture)>,
+) {
     let writer = Arc::clone(fixture);
     let writer =
         thread::spawn(move || (preloaded..writer.keys.len()).for_each(|at| writer.insert(at)));

@@ -25,7 +25,7 @@
 use std::sync::Arc;
 
 use crate::base::key::{Kind, SequenceNumber, Tag};
-use crate::base::range_deletes::{RangeDeletes, Fragment};
+use crate::base::range_deletes::{Fragment, RangeDeletes};
 use crate::base::sync::RwLock;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::mem::arena::Arena;

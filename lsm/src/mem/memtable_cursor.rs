@@ -117,7 +117,9 @@ impl MemtableCursor {
     fn load_previous(&mut self) {
         let memtable = Arc::clone(&self.memtable);
         let list = memtable.list();
-        let Some(LeafPosition { root, tower, .. }) = self.leaf_position else { return self.invalidate() };
+        let Some(LeafPosition { root, tower, .. }) = self.leaf_position else {
+            return self.invalidate();
+        };
         // SAFETY: roots are freed only with the memtable, which the cursor keeps alive.
         let root_ref = unsafe { &*root };
         if tower == list.first(root_ref).tower {

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::base::cursor::EntryCursor;
 use crate::base::key::{Kind, SEQUENCE_MAX, Tag};
-use treering_random::Random;
 use crate::mem::arena::ArenaPool;
 use crate::mem::memtable::Memtable;
+use treering_random::Random;
 
 /// The expected entries, ordered by key ascending and then tag descending.
 type Model = BTreeMap<(Vec<u8>, std::cmp::Reverse<Tag>), Vec<u8>>;
@@ -121,7 +121,9 @@ fn run(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random)
 #[test]
 fn random_keys_match_model() {
     for seed in 0..8 {
-        run(seed, scaled_count(6000), b"", &mut |random| random.below(1 << 40).to_string().into_bytes());
+        run(seed, scaled_count(6000), b"", &mut |random| {
+            random.below(1 << 40).to_string().into_bytes()
+        });
         // Short keys over a small alphabet give keys that are prefixes of each other, the empty
         // key, and many versions.
         run(seed, scaled_count(4000), b"", &mut |random| {

@@ -7,7 +7,6 @@
 //! heap-allocated leaves of 64 entries. The old index is left intact for concurrent readers.
 
 use crate::base::key;
-use treering_random::Random;
 use crate::base::sync::fine::AtomicUsize;
 use crate::mem::arena::WriterGuard;
 use crate::mem::entry::EntryOffset;
@@ -15,6 +14,7 @@ use crate::mem::leaf::{HALF_LEAF_SLOTS, LEAF_SLOTS, Leaf, SKIP_PREFIX};
 use crate::mem::prefix::Prefix;
 use crate::mem::skiplist::{Position, Root, Skiplist, WriterState, pair_entry, random_height};
 use crate::mem::tower::{HEIGHT_MAX, Tower, TowerMemory};
+use treering_random::Random;
 
 impl Skiplist {
     /// Called when `leaf` is full. Learns a prefix if none is confirmed yet, or a shorter one if
@@ -28,14 +28,18 @@ impl Skiplist {
         leaf: &Leaf,
     ) -> Option<&Root> {
         let len = self.len();
-        let too_many_mismatches = writer.prefix_mismatches >= HALF_LEAF_SLOTS as u64 && writer.prefix_mismatches * 16 > len;
+        let too_many_mismatches = writer.prefix_mismatches >= HALF_LEAF_SLOTS as u64
+            && writer.prefix_mismatches * 16 > len;
         if writer.is_prefix_confirmed && !too_many_mismatches || len < writer.learn_at {
             return None;
         }
         let mut pairs = [0; LEAF_SLOTS];
         self.sort_leaf(leaf, LEAF_SLOTS, &mut pairs);
         let sample = pairs.map(|pair| self.entry(pair_entry(pair)).key());
-        if !writer.is_prefix_confirmed && !root.prefix.bytes().is_empty() && root.prefix.is_effective(&sample) {
+        if !writer.is_prefix_confirmed
+            && !root.prefix.bytes().is_empty()
+            && root.prefix.is_effective(&sample)
+        {
             writer.is_prefix_confirmed = true;
             return None;
         }
@@ -60,8 +64,9 @@ impl Skiplist {
 
     /// Returns the smallest and the largest key.
     fn key_bounds<'a>(&'a self, root: &'a Root) -> (&'a [u8], &'a [u8]) {
-        let keys =
-            |leaf: &'a Leaf| leaf.entries(leaf.count()).iter().map(|&offset| self.entry(offset).key());
+        let keys = |leaf: &'a Leaf| {
+            leaf.entries(leaf.count()).iter().map(|&offset| self.entry(offset).key())
+        };
         let smallest = keys(self.first(root).leaf).min().unwrap_or_default();
         (smallest, keys(self.last(root).leaf).max().unwrap_or_default())
     }

@@ -55,13 +55,13 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 
 use crate::base::key::{self, Tag};
-use treering_random::Random;
 use crate::base::sync::fine::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize, Ordering};
-use crate::mem::arena::{WriterGuard, Arena};
+use crate::mem::arena::{Arena, WriterGuard};
 use crate::mem::entry::{Entry, EntryOffset};
 use crate::mem::leaf::{HALF_LEAF_SLOTS, LEAF_SLOTS, Leaf, SKIP_PREFIX};
 use crate::mem::prefix::Prefix;
 use crate::mem::tower::{HEIGHT_MAX, Link, Tower, TowerMemory};
+use treering_random::Random;
 
 /// The maximum arena bytes that a leaf needs, including alignment padding.
 const LEAF_BYTES_MAX: usize = size_of::<Leaf>() + align_of::<Leaf>() - 8;
@@ -489,8 +489,10 @@ impl Skiplist {
         }
         // The leaf has reserved 64 shares, enough for three leaves. An extension has used one of
         // them.
-        let reserved_bytes = HALF_LEAF_SLOTS * SPLIT_RESERVE_BYTES - if leaf.extended() { LEAF_BYTES_MAX } else { 0 };
-        let Some(left) = self.new_leaf(guard, writer, reserved_bytes - LEAF_BYTES_MAX, lower_skip, lower)
+        let reserved_bytes = HALF_LEAF_SLOTS * SPLIT_RESERVE_BYTES
+            - if leaf.extended() { LEAF_BYTES_MAX } else { 0 };
+        let Some(left) =
+            self.new_leaf(guard, writer, reserved_bytes - LEAF_BYTES_MAX, lower_skip, lower)
         else {
             return Split::Full;
         };
@@ -546,7 +548,13 @@ impl Skiplist {
     }
 
     /// Creates a tower for `leaf` and links it into each of its levels, lowest first.
-    fn link(&self, writer: &mut WriterState, root: &Root, separator: EntryOffset, leaf: &Leaf) -> Tower {
+    fn link(
+        &self,
+        writer: &mut WriterState,
+        root: &Root,
+        separator: EntryOffset,
+        leaf: &Leaf,
+    ) -> Tower {
         let entry = self.entry(separator);
         let target =
             Target { head: root.prefix.head(entry.key()), key: entry.key(), tag: entry.tag() };

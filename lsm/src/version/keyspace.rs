@@ -3,10 +3,10 @@
 use crate::base::error::Result;
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::planted::{Bug, planted};
-use crate::base::range_deletes::{RangeDelete, RangeDeletes, Fragment};
+use crate::base::range_deletes::{Fragment, RangeDelete, RangeDeletes};
 use crate::format::edit::{KeyspaceRecord, VersionEdit};
-use crate::version::tables::Version;
 use crate::version::table::{Table, TableContext};
+use crate::version::tables::Version;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -63,8 +63,9 @@ impl KeyspaceState {
         }
         self.changes_since_prune = 0;
         let (version, id, expired) = (&self.version, self.record.id, self.expired);
-        let is_needed_by_tables =
-            |fragment: Fragment<'_>, sequence| version.needs_range_delete(fragment, sequence, sequence <= expired);
+        let is_needed_by_tables = |fragment: Fragment<'_>, sequence| {
+            version.needs_range_delete(fragment, sequence, sequence <= expired)
+        };
         let mut ranges = RangeDeletes::clone(version.ranges());
         let mut unneeded: Vec<(KeyspaceId, RangeDelete)> = Vec::new();
         ranges.prune(snapshots, |fragment, sequence| {
@@ -118,7 +119,8 @@ pub fn apply_edit(
         })
         .collect();
     let mut version = old.apply(&removed, &added, manifest)?;
-    let mut unneeded = edit.removed_range_deletes.iter().filter(|(keyspace, _)| *keyspace == id).peekable();
+    let mut unneeded =
+        edit.removed_range_deletes.iter().filter(|(keyspace, _)| *keyspace == id).peekable();
     let mut deleted = edit.range_deletes.iter().filter(|(keyspace, _)| *keyspace == id).peekable();
     if unneeded.peek().is_some() || deleted.peek().is_some() {
         let mut ranges = RangeDeletes::clone(version.ranges());

@@ -6,8 +6,8 @@ use crate::base::key::{SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
 use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
-use crate::version::tables::Version;
 use crate::version::table::Table;
+use crate::version::tables::Version;
 use std::sync::Arc;
 
 /// The tables that a [`LevelCursor`] iterates over.
@@ -48,7 +48,11 @@ pub struct LevelCursor {
 
 impl LevelCursor {
     /// Creates a cursor over all tables of a sorted level.
-    pub fn over_level(version: Arc<Version>, level: usize, options: TableCursorOptions) -> LevelCursor {
+    pub fn over_level(
+        version: Arc<Version>,
+        level: usize,
+        options: TableCursorOptions,
+    ) -> LevelCursor {
         LevelCursor::new(Tables::Level(version, level), options)
     }
 
@@ -154,7 +158,11 @@ impl LevelCursor {
     }
 
     /// Returns true if table `index` exists and `is_outside` places it outside the scan bounds.
-    fn is_out_of_bounds(&self, index: usize, is_outside: impl FnOnce(&Bounds, &Table) -> bool) -> bool {
+    fn is_out_of_bounds(
+        &self,
+        index: usize,
+        is_outside: impl FnOnce(&Bounds, &Table) -> bool,
+    ) -> bool {
         let table = self.tables.list().get(index);
         self.bounds.as_ref().zip(table).is_some_and(|(bounds, table)| is_outside(bounds, table))
     }

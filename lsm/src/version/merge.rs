@@ -415,8 +415,8 @@ pub(super) mod tests {
     use super::*;
     use crate::base::error::Error;
     use crate::base::key::Kind;
-    use treering_random::Random;
     use std::cmp::Reverse;
+    use treering_random::Random;
 
     pub(in crate::version) type Entries = Vec<(Vec<u8>, Reverse<Tag>, Vec<u8>)>;
 

@@ -1,15 +1,15 @@
 //! Versions: the tables that make up each keyspace, the version set that records changes to them in
 //! the manifest, and the cursors that present a merged view of memtables and tables.
 
-pub mod range_delete_lookup;
 pub mod keyspace;
 pub mod level;
 pub mod level_cursor;
 pub mod merge;
+pub mod range_delete_lookup;
+pub mod read_state;
 pub mod seek;
 pub mod set;
-pub mod tables;
 pub mod source;
 pub mod table;
-pub mod read_state;
+pub mod tables;
 pub mod visible;

@@ -3,8 +3,8 @@
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::mem::memtable::Memtable;
-use crate::version::tables::Version;
 use crate::version::read_state::ReadState;
+use crate::version::tables::Version;
 use std::sync::Arc;
 
 impl ReadState {
@@ -61,7 +61,9 @@ impl ReadState {
         // those in the memtables.
         let in_memory =
             memtables.map(|memtable| memtable.range_at(key, |fragment| fragment.newest(snapshot)));
-        let in_version = self.version(keyspace).map(|version| version.ranges().fragment_at(key).newest(snapshot));
+        let in_version = self
+            .version(keyspace)
+            .map(|version| version.ranges().fragment_at(key).newest(snapshot));
         in_memory.chain(in_version).max().unwrap_or(0)
     }
 }
@@ -84,10 +86,15 @@ pub struct RangeDeleteLookup {
 impl RangeDeleteLookup {
     /// Creates a lookup for the range deletes of `keyspace` that are visible at `snapshot`. As for
     /// every read, the read state must have been loaded before the sequence number.
-    pub fn new(state: &ReadState, keyspace: KeyspaceId, snapshot: SequenceNumber) -> RangeDeleteLookup {
+    pub fn new(
+        state: &ReadState,
+        keyspace: KeyspaceId,
+        snapshot: SequenceNumber,
+    ) -> RangeDeleteLookup {
         let memtables = state.generations().filter_map(|generation| generation.memtable(keyspace));
         let memtables = memtables.filter(|memtable| memtable.range_bytes() > 0).cloned().collect();
-        let version = state.version(keyspace).filter(|version| !version.ranges().is_empty()).cloned();
+        let version =
+            state.version(keyspace).filter(|version| !version.ranges().is_empty()).cloned();
         RangeDeleteLookup { memtables, version, snapshot, ..RangeDeleteLookup::empty() }
     }
 

@@ -8,7 +8,7 @@
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
-use crate::base::sync::{ArcSwap, Mutex, LoadGuard};
+use crate::base::sync::{ArcSwap, LoadGuard, Mutex};
 use crate::mem::generation::Generation;
 use crate::version::tables::Version;
 use std::sync::Arc;

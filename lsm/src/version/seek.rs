@@ -51,7 +51,9 @@ pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()>
         match source {
             Source::Memtable(memtable) => memtable.seek_to(target)?,
             Source::Table(table) => table.begin_seek(target)?,
-            Source::Level(level) => level.table_cursor().map_or(Ok(()), |table| table.begin_seek(target))?,
+            Source::Level(level) => {
+                level.table_cursor().map_or(Ok(()), |table| table.begin_seek(target))?
+            }
         }
     }
     for source in sources.iter_mut() {

@@ -18,14 +18,14 @@ use crate::base::options::KeyspaceOptions;
 use crate::base::range_deletes::RangeDelete;
 use crate::file::manifest::{self, ManifestWriter};
 use crate::file::name;
-use crate::format::edit::{KeyspaceRecord, WalPosition, TimeMark, VersionEdit};
+use crate::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
 use crate::format::log::LSN_MAX;
 use crate::format::table_info::TableInfo;
 use crate::mem::budget::{Charge, MemoryCategory};
 use crate::version::keyspace::{KeyspaceState, apply_edit};
-use crate::version::tables::{KeyspaceRules, Version};
-use crate::version::table::{Table, TableContext};
 use crate::version::read_state::Versions;
+use crate::version::table::{Table, TableContext};
+use crate::version::tables::{KeyspaceRules, Version};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -111,7 +111,11 @@ impl VersionSet {
             set.install(edit, versions);
         }
         if set.keyspaces.is_empty() {
-            return Err(Error::corruption(&set.manifest_path, 0, "the manifest has no default keyspace"));
+            return Err(Error::corruption(
+                &set.manifest_path,
+                0,
+                "the manifest has no default keyspace",
+            ));
         }
         set.next_file = set.next_file.max(contents.number.0 + 1);
         set.is_recovering = false;
@@ -157,7 +161,11 @@ impl VersionSet {
     /// # Errors
     /// Returns [`Error::InvalidOption`] if a keyspace needs an operator that is not in `operators`,
     /// or a compression algorithm that this build does not support.
-    pub fn set_callbacks(&mut self, operators: MergeOperators, filters: CompactionFilters) -> Result<()> {
+    pub fn set_callbacks(
+        &mut self,
+        operators: MergeOperators,
+        filters: CompactionFilters,
+    ) -> Result<()> {
         for keyspace in &mut self.keyspaces {
             let KeyspaceRecord { name, options, .. } = &keyspace.record;
             options.check_built_in(&format!("keyspace {name:?}"))?;
@@ -258,8 +266,9 @@ impl VersionSet {
 
     /// Returns the current version of every keyspace, indexed by id, for a new read state.
     pub fn versions(&self) -> Versions {
-        let version =
-            |keyspace: &KeyspaceState| (!keyspace.is_dropped).then(|| Arc::clone(&keyspace.version));
+        let version = |keyspace: &KeyspaceState| {
+            (!keyspace.is_dropped).then(|| Arc::clone(&keyspace.version))
+        };
         self.keyspaces.iter().map(version).collect()
     }
 
@@ -322,7 +331,10 @@ impl VersionSet {
             // The snapshot already omits the discarded range deletes.
             discarded_ranges: Vec::new(),
             ingest_generation: self.ingest_generation,
-            range_charge: self.context.budget.charge(MemoryCategory::TableMetadata, self.range_charge.bytes()),
+            range_charge: self
+                .context
+                .budget
+                .charge(MemoryCategory::TableMetadata, self.range_charge.bytes()),
             is_recovering: false,
             writer: None,
             snapshot_bytes: 0,
@@ -358,9 +370,11 @@ impl VersionSet {
         if self.discarded_ranges.is_empty() {
             writer.append(edit)?;
         } else {
-            let discarded = self.discarded_ranges.iter().filter(|(id, _)| !edit.dropped.contains(id));
+            let discarded =
+                self.discarded_ranges.iter().filter(|(id, _)| !edit.dropped.contains(id));
             let discarded_ranges = discarded.cloned().collect();
-            writer.append(&VersionEdit { removed_range_deletes: discarded_ranges, ..edit.clone() })?;
+            writer
+                .append(&VersionEdit { removed_range_deletes: discarded_ranges, ..edit.clone() })?;
             self.discarded_ranges.clear();
         }
         // Data from an ingestion or a large batch is not in the WAL or in any other table, so
@@ -423,10 +437,14 @@ impl VersionSet {
                     if old.name == record.name && old.options.merge_operator == *operator => {}
                 Some(_) => {
                     let detail = "was dropped or has a different name or merge operator";
-                    return Err(corruption(format!("an edit changes keyspace {id}, which {detail}")));
+                    return Err(corruption(format!(
+                        "an edit changes keyspace {id}, which {detail}"
+                    )));
                 }
                 None if id as usize == count => count += 1,
-                None => return Err(corruption(format!("an edit creates keyspace {id} out of order"))),
+                None => {
+                    return Err(corruption(format!("an edit creates keyspace {id} out of order")));
+                }
             }
         }
         let touched = edit
@@ -473,7 +491,11 @@ impl VersionSet {
     }
 
     /// Applies a validated edit to the in-memory state. Returns the tables that became obsolete.
-    fn install(&mut self, edit: &VersionEdit, versions: Vec<(usize, Arc<Version>)>) -> Vec<Arc<Table>> {
+    fn install(
+        &mut self,
+        edit: &VersionEdit,
+        versions: Vec<(usize, Arc<Version>)>,
+    ) -> Vec<Arc<Table>> {
         for record in &edit.keyspaces {
             if let Some(state) = self.keyspaces.get_mut(record.id.0 as usize) {
                 state.record = record.clone();
@@ -510,11 +532,15 @@ impl VersionSet {
             let state = &mut self.keyspaces[index];
             // A keyspace created by this edit was validated with default rules.
             let has_current_rules = Arc::ptr_eq(&rules, version.rules());
-            state.version = if has_current_rules { version } else { Arc::new(version.with_rules(rules)) };
+            state.version =
+                if has_current_rules { version } else { Arc::new(version.with_rules(rules)) };
         }
         for (id, guards) in &edit.guards {
             let state = &mut self.keyspaces[id.0 as usize];
-            let rules = KeyspaceRules { guards: guards.clone(), ..KeyspaceRules::clone(state.version.rules()) };
+            let rules = KeyspaceRules {
+                guards: guards.clone(),
+                ..KeyspaceRules::clone(state.version.rules())
+            };
             state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
         }
         for (id, sequence) in &edit.expired {

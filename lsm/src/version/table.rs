@@ -96,7 +96,10 @@ impl Table {
         let found = &reader.properties().info;
         if *found != self.info {
             let path = name::table(&self.context.directory, self.number());
-            let detail = format!("the table's properties {found:?} do not match the manifest entry {:?}", self.info);
+            let detail = format!(
+                "the table's properties {found:?} do not match the manifest entry {:?}",
+                self.info
+            );
             return Err(Error::corruption(&path, self.info.tail_offset, detail));
         }
         reader.verify().map(drop)

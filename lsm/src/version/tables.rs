@@ -12,7 +12,7 @@ use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::merge::MergeOperator;
-use crate::base::range_deletes::{RangeDeletes, Fragment};
+use crate::base::range_deletes::{Fragment, RangeDeletes};
 use crate::version::level::Level;
 use crate::version::table::Table;
 use std::path::Path;
@@ -118,7 +118,12 @@ impl Version {
     ///
     /// `out_of_order` is true if the range delete may have been added after newer ones. A table's
     /// `applied` sequence number then does not prove that it was applied.
-    pub fn needs_range_delete(&self, fragment: Fragment<'_>, sequence: SequenceNumber, out_of_order: bool) -> bool {
+    pub fn needs_range_delete(
+        &self,
+        fragment: Fragment<'_>,
+        sequence: SequenceNumber,
+        out_of_order: bool,
+    ) -> bool {
         // The fragment's end is exclusive, so stop at the last table that starts before it.
         let (from, to) = (fragment.from.unwrap_or_default(), fragment.to);
         self.levels.iter().enumerate().any(|(number, level)| {
@@ -201,7 +206,8 @@ impl Version {
                     // delete.
                     let zeroed_bound = if info.sequence_min > 0 { 0 } else { info.applied };
                     let newest = info.sequence_max.max(zeroed_bound);
-                    let since = self.ranges.fully_covered_since(&info.smallest, &info.largest, newest);
+                    let since =
+                        self.ranges.fully_covered_since(&info.smallest, &info.largest, newest);
                     let of_table = |since| CoveredTable { level, table: Arc::clone(table), since };
                     covered.extend(since.map(of_table));
                 }
@@ -238,7 +244,8 @@ impl Version {
     ) -> Result<Version> {
         let corruption = |detail: String| Error::corruption(manifest, 0, detail);
         let mut version = self.clone();
-        (version.covered, version.tables_with_unapplied_ranges) = (OnceLock::new(), OnceLock::new());
+        (version.covered, version.tables_with_unapplied_ranges) =
+            (OnceLock::new(), OnceLock::new());
         for level in 0..LEVEL_COUNT {
             let to_remove: Vec<_> =
                 removed.iter().filter(|(at, _)| *at == level).map(|(_, number)| *number).collect();

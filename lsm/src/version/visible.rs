@@ -109,7 +109,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
     }
 
     /// Sets the merge operator that turns operands into values.
-    pub fn with_merge_operator(mut self, operator: Option<Arc<dyn MergeOperator>>) -> VisibleCursor<C> {
+    pub fn with_merge_operator(
+        mut self,
+        operator: Option<Arc<dyn MergeOperator>>,
+    ) -> VisibleCursor<C> {
         self.operator = operator;
         self
     }
@@ -286,7 +289,11 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 skip = false;
                 continue;
             }
-            let deleted_below = if self.range_deletes.is_empty() { 0 } else { self.range_deletes.covering_sequence(self.inner.key()) };
+            let deleted_below = if self.range_deletes.is_empty() {
+                0
+            } else {
+                self.range_deletes.covering_sequence(self.inner.key())
+            };
             if tag.kind() == Kind::Put && tag.sequence() >= deleted_below {
                 self.state = State::OnEntry;
                 return Ok(true);
@@ -338,10 +345,15 @@ impl<C: EntryCursor> VisibleCursor<C> {
     }
 
     /// Applies `operands`, oldest first, to `base` and returns the value of the saved key.
-    fn merge_operands(&self, base: Option<&PinnedSlice>, operands: &[PinnedSlice]) -> Result<PinnedSlice> {
+    fn merge_operands(
+        &self,
+        base: Option<&PinnedSlice>,
+        operands: &[PinnedSlice],
+    ) -> Result<PinnedSlice> {
         let operands: Vec<&[u8]> = operands.iter().map(|operand| &operand[..]).collect();
         let base = base.map(|value| &value[..]);
-        merge::full_merge(self.operator.as_deref(), &self.key, base, &operands).map(PinnedSlice::from)
+        merge::full_merge(self.operator.as_deref(), &self.key, base, &operands)
+            .map(PinnedSlice::from)
     }
 
     /// Moves forward from an entry covered by the range delete with sequence number
@@ -459,13 +471,13 @@ impl<C: EntryCursor> VisibleCursor<C> {
 mod tests {
     use super::*;
     use crate::base::merge::Append;
-    use treering_random::Random;
     use crate::base::range_deletes::RangeDeletes;
     use crate::version::merge::MergeCursor;
     use crate::version::merge::tests::{Entries, VecCursor, random_key};
     use std::cmp::Reverse;
     use std::collections::BTreeMap;
     use std::ops::Bound;
+    use treering_random::Random;
 
     type Run = VisibleCursor<VecCursor>;
 
@@ -514,7 +526,11 @@ mod tests {
                 };
                 let value = sequence.to_le_bytes().to_vec();
                 let tag = Tag::new(sequence, kind);
-                per_source[random.below(3) as usize].push((key.clone(), Reverse(tag), value.clone()));
+                per_source[random.below(3) as usize].push((
+                    key.clone(),
+                    Reverse(tag),
+                    value.clone(),
+                ));
                 versions.insert((key, sequence), (kind, value));
             }
             for _ in 0..12 {
@@ -534,7 +550,8 @@ mod tests {
                         }
                     }
                 }
-                let merge = MergeCursor::new(per_source.iter().cloned().map(VecCursor::new).collect());
+                let merge =
+                    MergeCursor::new(per_source.iter().cloned().map(VecCursor::new).collect());
                 let range_deletes = RangeDeleteLookup::from_ranges(ranges.clone(), snapshot);
                 let mut cursor = VisibleCursor::new(merge, snapshot, lower, upper)
                     .with_range_deletes(range_deletes)
@@ -599,8 +616,8 @@ mod tests {
             let mut ranges = RangeDeletes::default();
             ranges.add(b"k", b"l", 8000);
             let range_deletes = RangeDeleteLookup::from_ranges(ranges, 10_000);
-            let mut cursor =
-                VisibleCursor::new(MergeCursor::new(sources), 10_000, None, None).with_range_deletes(range_deletes);
+            let mut cursor = VisibleCursor::new(MergeCursor::new(sources), 10_000, None, None)
+                .with_range_deletes(range_deletes);
             let mut keys = Vec::new();
             cursor.seek_to_first().unwrap();
             while cursor.valid() {

@@ -81,6 +81,9 @@ pub fn assert_memory_agrees(keyspace: &Keyspace, keys: &[&[u8]], options: &ReadO
             Cached::Unknown => None,
         };
         let found = keyspace.get_with(key, options).unwrap().map(|value| value.to_vec());
-        assert!([visited, from_cache].into_iter().flatten().all(|cached| cached == found), "{key:?}");
+        assert!(
+            [visited, from_cache].into_iter().flatten().all(|cached| cached == found),
+            "{key:?}"
+        );
     }
 }

@@ -117,8 +117,14 @@ pub fn commits_in(state: &Map) -> usize {
 /// commits, and returns the length of that prefix. `context` labels the panic message.
 pub fn check_prefix(context: &str, found: &Map, history: &History, min_commits: usize) -> usize {
     let survived = commits_in(found);
-    assert!(survived >= min_commits, "{context}: {survived} commits survived, expected at least {min_commits}");
-    assert!(survived <= history.commits.len(), "{context}: the database contains a commit that was never attempted");
+    assert!(
+        survived >= min_commits,
+        "{context}: {survived} commits survived, expected at least {min_commits}"
+    );
+    assert!(
+        survived <= history.commits.len(),
+        "{context}: the database contains a commit that was never attempted"
+    );
     let expected = history.state_after(survived);
     if *found != expected {
         let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));

@@ -50,7 +50,9 @@ fn read_all(db: &Db, count: usize) {
 fn open_table_count(directory: &Path) -> usize {
     let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
     let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-    targets.filter(|target| target.starts_with(directory) && target.to_string_lossy().contains(".sst")).count()
+    targets
+        .filter(|target| target.starts_with(directory) && target.to_string_lossy().contains(".sst"))
+        .count()
 }
 
 /// Creates a temporary directory, on tmpfs if possible, because every table costs an fsync.

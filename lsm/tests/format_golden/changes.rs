@@ -36,10 +36,16 @@ pub fn decode_change_file(first: u64, bytes: &[u8], summary: &mut ChangeFileSumm
         assert_eq!(checksum, crc(first, offset as u64, &[&bytes[offset + 4..reader.position]]));
         summary.frames[usize::from(kind)] += 1;
         if kind == 3 {
-            assert!(length == 0 && Some(sequence) == last && count_field == frames_read, "invalid end frame");
+            assert!(
+                length == 0 && Some(sequence) == last && count_field == frames_read,
+                "invalid end frame"
+            );
             break;
         }
-        assert!(last.map_or(sequence == first, |last| sequence > last), "sequence numbers must ascend");
+        assert!(
+            last.map_or(sequence == first, |last| sequence > last),
+            "sequence numbers must ascend"
+        );
         match kind {
             1 => {
                 let header = [&sequence.to_le_bytes()[..], &count_field.to_le_bytes()].concat();
@@ -50,7 +56,10 @@ pub fn decode_change_file(first: u64, bytes: &[u8], summary: &mut ChangeFileSumm
                 let mut files = Reader::new("ingest", payload);
                 while files.position < payload.len() {
                     files.varint();
-                    assert!(files.prefixed() <= files.prefixed(), "the smallest key must not exceed the largest");
+                    assert!(
+                        files.prefixed() <= files.prefixed(),
+                        "the smallest key must not exceed the largest"
+                    );
                 }
                 files.finish();
             }

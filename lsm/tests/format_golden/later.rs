@@ -23,7 +23,10 @@
 //! opens the database with the system clock.
 
 use crate::common::{other_options, tiny_options};
-use crate::{Contents, Files, assert_matches_golden_text, engine_contents, files_of, golden_files, decode_database};
+use crate::{
+    Contents, Files, assert_matches_golden_text, decode_database, engine_contents, files_of,
+    golden_files,
+};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -149,7 +152,10 @@ fn assert_covers_later_features(files: &Files, check_contents: impl Fn(&Contents
     assert!(missing.is_empty(), "the manifest has no items with tags {missing:?}");
     assert!(found.manifest.has_ttl && found.manifest.dropped.len() == 1);
     let tables = &found.manifest.tables;
-    assert!(tables.values().any(|(_, _, info)| info.ingested.is_some()), "the manifest has no ingested table");
+    assert!(
+        tables.values().any(|(_, _, info)| info.ingested.is_some()),
+        "the manifest has no ingested table"
+    );
     assert!(found.merged > 0 && found.ranges.in_wal > 0 && found.ranges.hidden > 0);
     assert!(found.wal.entries.iter().any(|entry| entry.kind == 3), "the WAL has no merge operand");
     let is_dropped = |keyspace| found.manifest.dropped.contains(keyspace);
@@ -161,7 +167,9 @@ fn assert_covers_later_features(files: &Files, check_contents: impl Fn(&Contents
 /// Files written by any release must remain readable as the format specification describes.
 #[test]
 fn independent_reader_decodes_golden_v1_later() {
-    assert_covers_later_features(&golden_files("v1-later"), |found| assert_matches_golden_text("v1-later", found));
+    assert_covers_later_features(&golden_files("v1-later"), |found| {
+        assert_matches_golden_text("v1-later", found)
+    });
 }
 
 /// The generator must still produce a database with the same features in the current release.
@@ -171,7 +179,9 @@ fn golden_v1_later_can_be_regenerated() {
     assert_covers_later_features(&files, |found| assert_eq!(*found, contents));
     let Some(target) = std::env::var_os("TREERING_GOLDEN") else { return };
     let target = Path::new(&target);
-    std::fs::create_dir(target).expect("TREERING_GOLDEN must name a new directory, because golden files are never overwritten");
+    std::fs::create_dir(target).expect(
+        "TREERING_GOLDEN must name a new directory, because golden files are never overwritten",
+    );
     for (name, bytes) in files {
         std::fs::write(target.join(name), bytes).unwrap();
     }

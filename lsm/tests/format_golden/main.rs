@@ -21,13 +21,12 @@ mod changes;
 mod common;
 mod filter;
 mod later;
-mod wal;
 mod manifest;
 mod table;
+mod wal;
 
 use changes::ChangeFileSummary;
 use common::{Random, other_options, tiny_options};
-use wal::WalSummary;
 use manifest::{KeyspaceInfo, Manifest};
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -44,6 +43,7 @@ use treering_lsm::{
     Db, Durability, Environment, IngestOptions, IoChoice, KeyspaceOptions, Options, ReadOptions,
     SstFileWriter, WriteBatch, WriteOptions,
 };
+use wal::WalSummary;
 
 /// The files of a database directory, by name.
 pub type Files = BTreeMap<String, Vec<u8>>;
@@ -135,7 +135,10 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
                 if first <= manifest.changes_kept {
                     changes::decode_change_file(first, bytes, &mut changes);
                 } else {
-                    assert!(allow_orphans, "{name} is an orphaned change file from an unfinished flush");
+                    assert!(
+                        allow_orphans,
+                        "{name} is an orphaned change file from an unfinished flush"
+                    );
                 }
             }
             name => assert!(
@@ -155,8 +158,11 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
             key_versions.insert(Reverse(entry.sequence), (entry, applied));
         }
     }
-    let mut ranges =
-        RangeDeleteCounts { in_wal: in_wal.len(), in_manifest: manifest.ranges.len(), ..RangeDeleteCounts::default() };
+    let mut ranges = RangeDeleteCounts {
+        in_wal: in_wal.len(),
+        in_manifest: manifest.ranges.len(),
+        ..RangeDeleteCounts::default()
+    };
     assert!(manifest.ranges.iter().all(|range| range.sequence <= manifest.last_sequence));
     let mut is_hidden = |entry: &Entry, applied: u64| {
         let is_removed = |&(index, range): &(usize, &Entry)| {
@@ -164,10 +170,12 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
                 index < *count && removal.sequence >= range.sequence && removal.contains_key(entry)
             })
         };
-        let in_manifest = manifest.ranges.iter().enumerate().filter(|(_, range)| range.covers(entry));
+        let in_manifest =
+            manifest.ranges.iter().enumerate().filter(|(_, range)| range.covers(entry));
         let (removed, in_manifest): (Vec<_>, Vec<_>) = in_manifest.partition(is_removed);
         let covering = in_wal.iter().copied().filter(|range| range.covers(entry));
-        let mut covering = covering.chain(in_manifest.into_iter().map(|(_, range)| range)).peekable();
+        let mut covering =
+            covering.chain(in_manifest.into_iter().map(|(_, range)| range)).peekable();
         let is_exempt = covering.peek().is_some_and(|range| range.sequence <= applied);
         ranges.exempt += usize::from(is_exempt || !removed.is_empty());
         let is_hidden = covering.any(|range| range.sequence > applied);
@@ -288,11 +296,15 @@ fn engine_reads_the_golden_databases() {
 fn independent_reader_decodes_golden_v1() {
     let found = decode_database(&golden_files("v1"), false);
     assert_matches_golden_text("v1", &found.contents);
-    let TableCoverage { blocks_by_compression, filters, versions, tombstones, sequence_zero, .. } =
-        found.tables;
+    let TableCoverage {
+        blocks_by_compression, filters, versions, tombstones, sequence_zero, ..
+    } = found.tables;
     assert!(blocks_by_compression.iter().all(|&count| count > 0), "{blocks_by_compression:?}");
     assert!(filters.iter().all(|&count| count > 0), "{filters:?}");
-    assert!(versions > 0 && tombstones > 0 && sequence_zero > 0, "too little coverage: {versions} older versions, {tombstones} tombstones");
+    assert!(
+        versions > 0 && tombstones > 0 && sequence_zero > 0,
+        "too little coverage: {versions} older versions, {tombstones} tombstones"
+    );
     let [_, full, first, _, last, mark, ..] = found.wal.fragments;
     assert!(full > 0 && first > 0 && last > 0 && mark > 0, "{:?}", found.wal.fragments);
     assert!(found.wal.durable_lsn > 0 && found.wal.durable_lsn < found.wal.end);
@@ -311,14 +323,17 @@ fn independent_reader_checks_every_byte() {
         let described = manifest::decode(number, bytes);
         let mut flips = assert_every_flip_is_detected("MANIFEST", bytes, read);
         for (id, (keyspace, _, info)) in &described.tables {
-            let read =
-                |bytes: &[u8]| drop(table::decode(*keyspace, info, bytes, &mut TableCoverage::default()));
+            let read = |bytes: &[u8]| {
+                drop(table::decode(*keyspace, info, bytes, &mut TableCoverage::default()))
+            };
             let name = format!("{id:06}.sst");
             flips += assert_every_flip_is_detected(&name, &files[&name], read);
         }
         for (name, bytes) in files.iter().filter(|(name, _)| name.ends_with(".chg")) {
             let first = name.trim_end_matches(".chg").parse().unwrap();
-            let read = |bytes: &[u8]| changes::decode_change_file(first, bytes, &mut ChangeFileSummary::default());
+            let read = |bytes: &[u8]| {
+                changes::decode_change_file(first, bytes, &mut ChangeFileSummary::default())
+            };
             flips += assert_every_flip_is_detected(name, bytes, read);
         }
         assert!(flips > 4000, "only {flips} bytes of {version} were flipped");
@@ -464,7 +479,8 @@ fn independent_reader_decodes_random_databases() {
                         model.entry(target).or_default().extend_from_slice(&operand);
                     }
                     12 => {
-                        let keyspace = [&brief, &temporary, &keyspaces[1]][random.below(3) as usize];
+                        let keyspace =
+                            [&brief, &temporary, &keyspaces[1]][random.below(3) as usize];
                         let mut options = keyspace.options().unwrap();
                         options.block_bytes = 1 << (10 + random.below(3));
                         options.prefix_bytes = [None, Some(3)][random.below(2) as usize];
@@ -529,8 +545,9 @@ fn independent_reader_decodes_random_databases() {
             }
             let found = decode_database(&files_of(&disk.after_kill()), true);
             assert_eq!(found.contents, engine_contents(&db), "seed {seed} session {session}");
-            let is_modelled =
-                |(target, _): &(&(String, Vec<u8>), _)| ["default", "other"].contains(&&target.0[..]);
+            let is_modelled = |(target, _): &(&(String, Vec<u8>), _)| {
+                ["default", "other"].contains(&&target.0[..])
+            };
             assert!(
                 found.contents.iter().filter(is_modelled).eq(&model),
                 "seed {seed} session {session}"
@@ -557,7 +574,10 @@ fn independent_reader_decodes_random_databases() {
             db.close().unwrap();
             let closed = decode_database(&files_of(&disk), false);
             assert_eq!(closed.contents, found.contents, "seed {seed} session {session}");
-            assert_eq!(closed.wal.durable_lsn, closed.wal.end, "the entire WAL should be durable after close");
+            assert_eq!(
+                closed.wal.durable_lsn, closed.wal.end,
+                "the entire WAL should be durable after close"
+            );
         }
     }
     assert!(table_coverage.versions > 0 && table_coverage.prefixes > 0, "{table_coverage:?}");
@@ -566,7 +586,10 @@ fn independent_reader_decodes_random_databases() {
     assert!(fragments[1..7].iter().all(|&count| count > 0), "{fragments:?}");
     assert!(features.expired > 0 && features.merged > 0 && features.dropped > 0, "{features:?}");
     assert!(features.changed > 0 && features.expires_late > 0, "{features:?}");
-    assert!(features.ingested > 0 && features.frames[1..4].iter().all(|&count| count > 0), "{features:?}");
+    assert!(
+        features.ingested > 0 && features.frames[1..4].iter().all(|&count| count > 0),
+        "{features:?}"
+    );
 }
 
 /// An index larger than 1 MiB is partitioned. Long keys reach that size with few entries.

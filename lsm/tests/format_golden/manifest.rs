@@ -127,13 +127,19 @@ pub fn decode(number: u64, bytes: &[u8]) -> Manifest {
         let length = reader.u32() as usize;
         let kind = reader.u8();
         let record_durable = reader.u64();
-        assert!(record_durable >= durable && record_durable <= offset as u64, "the durable offset must not decrease or exceed the record's offset");
+        assert!(
+            record_durable >= durable && record_durable <= offset as u64,
+            "the durable offset must not decrease or exceed the record's offset"
+        );
         durable = record_durable;
         let payload = reader.take(length);
         assert_eq!(checksum, crc(number, offset as u64, &[&bytes[offset + 4..reader.position]]));
         match kind {
             1 => apply_edit(payload, &mut manifest),
-            2 => assert!(length == 0 && record_durable == offset as u64, "a mark must be empty, and its durable offset must equal its own offset"),
+            2 => assert!(
+                length == 0 && record_durable == offset as u64,
+                "a mark must be empty, and its durable offset must equal its own offset"
+            ),
             other => panic!("unknown record type {other}"),
         }
         edits += usize::from(kind == 1);
@@ -160,7 +166,10 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
                 let block_bytes = item.varint();
                 let compression = item.take(7).to_vec();
                 let filter = [item.u8(), item.u8()];
-                assert!((16 << 10..=1 << 30).contains(&item.varint()), "table_bytes is out of range");
+                assert!(
+                    (16 << 10..=1 << 30).contains(&item.varint()),
+                    "table_bytes is out of range"
+                );
                 assert!(item.varint() >= 16 << 10, "level_base_bytes is out of range");
                 assert!((2..=100).contains(&item.varint()), "level_fanout is out of range");
                 assert!((1..=64).contains(&item.varint()), "level0_tables is out of range");
@@ -172,7 +181,10 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
                 if item.position < item.bytes.len() {
                     let ttl = item.varint();
                     manifest.has_ttl |= ttl > 0;
-                    assert!(ttl >= 1000 || ttl == 0 && item.position < item.bytes.len(), "the TTL is out of range");
+                    assert!(
+                        ttl >= 1000 || ttl == 0 && item.position < item.bytes.len(),
+                        "the TTL is out of range"
+                    );
                 }
                 if item.position < item.bytes.len() {
                     let bytes = item.varint();
@@ -201,10 +213,14 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
                 // A trivial move adds the table to its new level before removing it from the old
                 // one.
                 match manifest.tables.get(&number) {
-                    Some((table_keyspace, table_level, _)) if (*table_keyspace, *table_level) == (keyspace, level) => {
+                    Some((table_keyspace, table_level, _))
+                        if (*table_keyspace, *table_level) == (keyspace, level) =>
+                    {
                         manifest.tables.remove(&number);
                     }
-                    found => assert!(found.is_some(), "table {number} is removed but was never added"),
+                    found => {
+                        assert!(found.is_some(), "table {number} is removed but was never added")
+                    }
                 }
             }
             7 => manifest.durable_lsn = item.varint(),
@@ -222,7 +238,10 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
             12 => {
                 let id = item.varint();
                 let is_known = manifest.keyspaces.contains_key(&id);
-                assert!(id > 0 && is_known && manifest.dropped.insert(id), "only an existing, non-default keyspace can be dropped, and only once");
+                assert!(
+                    id > 0 && is_known && manifest.dropped.insert(id),
+                    "only an existing, non-default keyspace can be dropped, and only once"
+                );
                 manifest.tables.retain(|_, (table_keyspace, ..)| *table_keyspace != id);
                 manifest.ranges.retain(|range| range.keyspace != id);
             }

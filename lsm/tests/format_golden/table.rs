@@ -49,7 +49,10 @@ fn footer(id: u64, bytes: &[u8]) -> Footer {
 /// Verifies the checksum of a stored block. Returns its compression type and uncompressed payload.
 fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
     let (covered, checksum) = stored.split_at(stored.len() - 4);
-    assert_eq!(u32::from_le_bytes(checksum.try_into().unwrap()), crc(id, offset as u64, &[covered]));
+    assert_eq!(
+        u32::from_le_bytes(checksum.try_into().unwrap()),
+        crc(id, offset as u64, &[covered])
+    );
     let (payload, kind) = covered.split_at(covered.len() - 4);
     assert_eq!(kind[1..], [0; 3]);
     if kind[0] == 0 {
@@ -63,7 +66,10 @@ fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
         other => panic!("unknown compression type {other}"),
     };
     assert_eq!(raw.len(), length);
-    assert!(payload.len() <= length - length / 8, "a block may be stored compressed only if that saves at least 12.5%");
+    assert!(
+        payload.len() <= length - length / 8,
+        "a block may be stored compressed only if that saves at least 12.5%"
+    );
     (kind[0], raw)
 }
 
@@ -75,7 +81,8 @@ pub fn hash(key: &[u8]) -> u64 {
 fn decode_data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
     let mut reader = Reader::new("block footer", &bytes[bytes.len() - 32..]);
     let tag_min = reader.u64();
-    let [entries_bytes, count, prefix] = [reader.u32(), reader.u32(), reader.u32()].map(|n| n as usize);
+    let [entries_bytes, count, prefix] =
+        [reader.u32(), reader.u32(), reader.u32()].map(|n| n as usize);
     let [suffix_width, tag_width, shift] = [reader.u8(), reader.u8(), reader.u8()].map(usize::from);
     reader.zeros(1);
     reader.zeros(8);
@@ -168,7 +175,12 @@ fn properties(bytes: &[u8]) -> Properties {
 }
 
 /// Decodes a whole table, checks it against its metadata in the manifest, and returns its entries.
-pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], coverage: &mut TableCoverage) -> Vec<Entry> {
+pub fn decode(
+    keyspace: u64,
+    expected: &TableInfo,
+    bytes: &[u8],
+    coverage: &mut TableCoverage,
+) -> Vec<Entry> {
     // An ingested table keeps the id with which its checksums were computed, and its assigned
     // sequence number is added to those in the file.
     let (id, sequence_offset) = expected.ingested.unwrap_or((expected.table_id, 0));
@@ -215,13 +227,25 @@ pub fn decode(keyspace: u64, expected: &TableInfo, bytes: &[u8], coverage: &mut 
         largest = largest.max(block.len());
         raw += block.len();
         let block_entries = decode_data_block(&block);
-        assert!(number == 0 || blocks[number - 1].0 < block_entries[0].0, "a separator must be less than the next block's first key");
-        assert!(*separator >= block_entries[block_entries.len() - 1].0, "a separator must not be less than its block's last key");
+        assert!(
+            number == 0 || blocks[number - 1].0 < block_entries[0].0,
+            "a separator must be less than the next block's first key"
+        );
+        assert!(
+            *separator >= block_entries[block_entries.len() - 1].0,
+            "a separator must not be less than its block's last key"
+        );
         for (key, sequence, kind, value) in block_entries {
-            assert!(sequence_offset == 0 || sequence == 0, "an ingested entry must have sequence number 0");
+            assert!(
+                sequence_offset == 0 || sequence == 0,
+                "an ingested entry must have sequence number 0"
+            );
             let sequence = sequence + sequence_offset;
             if let Some((previous_key, previous_sequence)) = &last {
-                assert!(*previous_key < key || *previous_key == key && *previous_sequence > sequence, "entries are out of order");
+                assert!(
+                    *previous_key < key || *previous_key == key && *previous_sequence > sequence,
+                    "entries are out of order"
+                );
                 coverage.versions += usize::from(*previous_key == key);
             }
             coverage.tombstones += usize::from(kind == 0);

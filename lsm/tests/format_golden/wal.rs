@@ -60,8 +60,12 @@ fn decode_header(label: &str, magic: &[u8], owner: u64, bytes: &[u8]) -> Option<
 
 fn decode_segment<'a>(slot: u64, bytes: &'a [u8]) -> Option<Segment<'a>> {
     assert_eq!(bytes.len() % BLOCK, 0, "a segment must consist of whole blocks");
-    assert!(bytes[512..524].iter().all(|&byte| byte == 0), "only the ring buffer may store a durable LSN");
-    let [epoch, found, _ordinal, base, capacity] = decode_header("segment", b"TRWALSEG", slot, bytes)?;
+    assert!(
+        bytes[512..524].iter().all(|&byte| byte == 0),
+        "only the ring buffer may store a durable LSN"
+    );
+    let [epoch, found, _ordinal, base, capacity] =
+        decode_header("segment", b"TRWALSEG", slot, bytes)?;
     assert_eq!(found, slot);
     assert!(base % FRAME as u64 == 0 && capacity % FRAME as u64 == 0 && capacity > 0);
     assert!((bytes.len() - HEADER) as u64 <= capacity);
@@ -72,11 +76,19 @@ fn decode_ring(bytes: &[u8]) -> Ring<'_> {
     let words = decode_header("ring", b"TRWALRNG", 0, bytes);
     let [epoch, zero1, zero2, zero3, capacity] = words.expect("the ring buffer must have a header");
     assert_eq!([zero1, zero2, zero3], [0; 3]);
-    assert_eq!(capacity as usize, bytes.len() - HEADER, "the ring buffer's size must match its capacity");
+    assert_eq!(
+        capacity as usize,
+        bytes.len() - HEADER,
+        "the ring buffer's size must match its capacity"
+    );
     let mut reader = Reader::new("durable LSN", &bytes[512..524]);
     let (durable_lsn, checksum) = (reader.u64(), reader.u32());
     if checksum != crc(epoch, durable_lsn, &[]) {
-        assert_eq!((durable_lsn, checksum), (0, 0), "a durable LSN without a valid checksum must be all zeros");
+        assert_eq!(
+            (durable_lsn, checksum),
+            (0, 0),
+            "a durable LSN without a valid checksum must be all zeros"
+        );
     }
     Ring { epoch, durable_lsn, data: &bytes[HEADER..] }
 }
@@ -153,7 +165,11 @@ fn assert_no_valid_fragment(label: &str, epoch: u64, bytes: &[u8], lsn: impl Fn(
     for at in 0..bytes.len() {
         // A fragment can start only where the type byte is valid.
         if bytes.get(at + 6).is_some_and(|kind| (1..=7).contains(kind)) {
-            assert_eq!(decode_fragment(epoch, lsn(at), &bytes[at..]), None, "{label}: unexpected valid fragment at offset {at}");
+            assert_eq!(
+                decode_fragment(epoch, lsn(at), &bytes[at..]),
+                None,
+                "{label}: unexpected valid fragment at offset {at}"
+            );
         }
     }
 }
@@ -166,12 +182,16 @@ pub fn decode(files: &Files, epoch: u64, start: u64, manifest_durable_lsn: u64) 
     for (name, bytes) in files {
         if let Some(slot) = name.strip_suffix(".wal") {
             let found = decode_segment(slot.parse().unwrap(), bytes);
-            assert!(found.is_some() || bytes.iter().all(|&byte| byte == 0), "{name}: a segment without a header must be all zeros");
+            assert!(
+                found.is_some() || bytes.iter().all(|&byte| byte == 0),
+                "{name}: a segment without a header must be all zeros"
+            );
             segments.extend(found);
         }
     }
     let ring_file = files.get("RING").map(|bytes| decode_ring(bytes));
-    summary.durable_lsn = ring_file.as_ref().map_or(0, |ring| ring.durable_lsn).max(manifest_durable_lsn);
+    summary.durable_lsn =
+        ring_file.as_ref().map_or(0, |ring| ring.durable_lsn).max(manifest_durable_lsn);
     let ring_file = ring_file.filter(|ring| ring.epoch == epoch);
     let (mut current, old): (Vec<_>, Vec<_>) =
         segments.into_iter().partition(|segment| segment.epoch == epoch);
@@ -190,12 +210,17 @@ pub fn decode(files: &Files, epoch: u64, start: u64, manifest_durable_lsn: u64) 
         let Some((kind, payload)) = found else { break };
         summary.fragments[usize::from(kind)] += 1;
         let cancelled = kind == 7;
-        complete.take().filter(|_| !cancelled).iter().for_each(|r| decode_operations(r, &mut summary.entries));
+        complete
+            .take()
+            .filter(|_| !cancelled)
+            .iter()
+            .for_each(|r| decode_operations(r, &mut summary.entries));
         match kind {
             1 => (record, complete) = (None, Some(payload.to_vec())),
             2 => record = Some(payload.to_vec()),
             3 | 4 => {
-                let mut bytes = record.take().expect("a middle or last fragment must follow a first fragment");
+                let mut bytes =
+                    record.take().expect("a middle or last fragment must follow a first fragment");
                 bytes.extend_from_slice(payload);
                 if kind == 3 { record = Some(bytes) } else { complete = Some(bytes) }
             }
@@ -213,7 +238,11 @@ pub fn decode(files: &Files, epoch: u64, start: u64, manifest_durable_lsn: u64) 
         lsn = next;
     }
     complete.iter().for_each(|bytes| decode_operations(bytes, &mut summary.entries));
-    assert!(lsn >= summary.durable_lsn, "the WAL ends at {lsn}, before its durable LSN {}", summary.durable_lsn);
+    assert!(
+        lsn >= summary.durable_lsn,
+        "the WAL ends at {lsn}, before its durable LSN {}",
+        summary.durable_lsn
+    );
     summary.end = lsn;
     check_all_bytes(&current, ring_file.as_ref(), epoch, start, &canonical);
     summary
@@ -260,7 +289,11 @@ fn check_all_bytes(
     let live = start.max(end.saturating_sub(capacity))..end;
     for lsn in live.clone() {
         let byte = canonical[(lsn - start) as usize];
-        assert_eq!(ring.data[(lsn % capacity) as usize], byte, "the ring buffer differs at LSN {lsn}");
+        assert_eq!(
+            ring.data[(lsn % capacity) as usize],
+            byte,
+            "the ring buffer differs at LSN {lsn}"
+        );
     }
     // The rest of the ring buffer must hold no fragment that would be valid after the WAL's end.
     let unused_bytes = capacity - (live.end - live.start);

@@ -42,9 +42,7 @@ pub enum Error {
         found: u32,
     },
     /// A node id appears twice in the node list, which could put two replicas on one node.
-    #[error(
-        "node {node} is listed twice; give each node its own id, and never reuse an id"
-    )]
+    #[error("node {node} is listed twice; give each node its own id, and never reuse an id")]
     NodeTwice {
         /// The duplicate id.
         node: NodeId,
@@ -70,9 +68,7 @@ pub enum Error {
         name: String,
     },
     /// A keyspace with this name already exists.
-    #[error(
-        "keyspace {name:?} already exists; creating it again cannot change its settings"
-    )]
+    #[error("keyspace {name:?} already exists; creating it again cannot change its settings")]
     KeyspaceExists {
         /// The duplicate name.
         name: String,

@@ -1,8 +1,8 @@
 //! Basic types and utilities that the rest of the crate uses: ids, tokens, timestamps, errors and
 //! encoding.
 
-pub(crate) mod budget;
 pub(crate) mod arena;
+pub(crate) mod budget;
 pub mod coding;
 pub mod error;
 pub mod id_map;

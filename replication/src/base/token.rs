@@ -48,8 +48,7 @@ impl Tablets {
     /// [`Error::InvalidSetting`] unless `count` is a power of two from 1 to [`TABLET_COUNT_MAX`].
     pub fn new(count: u32) -> Result<Tablets> {
         if !count.is_power_of_two() || count > TABLET_COUNT_MAX {
-            let detail =
-                format!("must be a power of two up to {TABLET_COUNT_MAX}, got {count}");
+            let detail = format!("must be a power of two up to {TABLET_COUNT_MAX}, got {count}");
             return Err(Error::invalid_setting("tablets", detail));
         }
         Ok(Tablets { count })
@@ -80,7 +79,11 @@ impl Tablets {
     /// # Panics
     /// If the tablet does not exist.
     pub fn tokens(self, tablet: TabletId) -> RangeInclusive<u64> {
-        assert!(tablet.0 < self.count, "tablet {tablet} is out of range for {} tablets", self.count);
+        assert!(
+            tablet.0 < self.count,
+            "tablet {tablet} is out of range for {} tablets",
+            self.count
+        );
         match self.count.trailing_zeros() {
             0 => 0..=u64::MAX,
             bits => {

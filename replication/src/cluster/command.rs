@@ -8,7 +8,7 @@ use super::keyspace::{Keyspace, Settings};
 use super::{Cluster, Phase};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
-use crate::placement::{ReplicationFactor, Node, WEIGHT_MAX};
+use crate::placement::{Node, ReplicationFactor, WEIGHT_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -251,7 +251,13 @@ impl Cluster {
     }
 
     /// Records that `node` has copied the tablet. Late and duplicate reports are ignored.
-    fn record_copied(&mut self, keyspace: KeyspaceId, tablet: TabletId, node: NodeId, since: Epoch) {
+    fn record_copied(
+        &mut self,
+        keyspace: KeyspaceId,
+        tablet: TabletId,
+        node: NodeId,
+        since: Epoch,
+    ) {
         if self.awaits_copy(keyspace, tablet, node, since)
             && let Some(keyspace) = self.keyspaces.get_mut(&keyspace)
         {

@@ -8,7 +8,7 @@
 use super::{Cluster, Keyspace, Settings, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
-use crate::placement::{ReplicationFactor, Node, Placement};
+use crate::placement::{Node, Placement, ReplicationFactor};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +61,8 @@ impl Cluster {
             adopted: diff_map(&base.adopted, &self.adopted),
             keyspaces: dropped.chain(changed).collect(),
         };
-        let mut bytes = postcard::to_extend(&delta, vec![VERSION]).expect("encoding a delta into memory cannot fail");
+        let mut bytes = postcard::to_extend(&delta, vec![VERSION])
+            .expect("encoding a delta into memory cannot fail");
         let checksum = xxh3_64(&bytes);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes

@@ -9,7 +9,7 @@ use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::{Tablets, Token};
-use crate::placement::{ReplicationFactor, Node, Placement, Request, place};
+use crate::placement::{Node, Placement, ReplicationFactor, Request, place};
 use crate::version::Conflict;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -255,7 +255,9 @@ impl Keyspace {
                 };
                 let others = || full_placement.iter().filter(|node| !repaired.contains(node));
                 // Prefer a node in a datacenter that has lost a replica.
-                let lacking = others().find(|node| count_in_datacenter(&repaired, node) < count_in_datacenter(full_placement, node));
+                let lacking = others().find(|node| {
+                    count_in_datacenter(&repaired, node) < count_in_datacenter(full_placement, node)
+                });
                 let Some(new) = lacking.or_else(|| others().next()).copied() else { break };
                 repaired[at] = new;
             }
@@ -273,7 +275,11 @@ impl Keyspace {
     ) -> bool {
         self.moving().any(|tablet| {
             tablet.phase == Phase::Switched
-                && !has_stale_read_quorum(&tablet.old, |node| adopted(node) < tablet.since, &datacenter)
+                && !has_stale_read_quorum(
+                    &tablet.old,
+                    |node| adopted(node) < tablet.since,
+                    &datacenter,
+                )
         })
     }
 
@@ -296,8 +302,11 @@ impl Keyspace {
             match tablet.phase {
                 Phase::Switched => {
                     let since = tablet.since;
-                    let is_readable =
-                        has_stale_read_quorum(&tablet.old, |node| adopted(node) < since, &datacenter);
+                    let is_readable = has_stale_read_quorum(
+                        &tablet.old,
+                        |node| adopted(node) < since,
+                        &datacenter,
+                    );
                     if !is_readable || planted(Bug::SwitchNotFenced) {
                         *tablet = Tablet::settled(std::mem::take(&mut tablet.new), next);
                         is_changed = true;
@@ -324,7 +333,8 @@ impl Keyspace {
                 Phase::Settled => {
                     let (old, new, copied) = (tablet.old.clone(), goal.to_vec(), Vec::new());
                     let moving = Tablet { phase: Phase::Copying, old, new, copied, since: next };
-                    let is_busy = |node| copying.get(&node).is_some_and(|it| *it >= CONCURRENT_COPIES_MAX);
+                    let is_busy =
+                        |node| copying.get(&node).is_some_and(|it| *it >= CONCURRENT_COPIES_MAX);
                     if moving.copying().any(is_busy) {
                         continue;
                     }
@@ -354,7 +364,9 @@ fn has_stale_read_quorum<'a>(
     let count_in_datacenter =
         |set: &[NodeId], node| set.iter().filter(|it| datacenter(**it) == datacenter(node)).count();
     members.len() - serving.len() <= members.len() / 2
-        || serving.iter().any(|node| count_in_datacenter(&serving, *node) > count_in_datacenter(members, *node) / 2)
+        || serving.iter().any(|node| {
+            count_in_datacenter(&serving, *node) > count_in_datacenter(members, *node) / 2
+        })
 }
 
 fn same_nodes(a: &[NodeId], b: &[NodeId]) -> bool {

@@ -43,7 +43,7 @@ mod tests;
 
 pub use command::{Command, Outcome};
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
-pub use tablet::{ReplicaSet, Phase, Tablet};
+pub use tablet::{Phase, ReplicaSet, Tablet};
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -52,6 +52,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ReplicaSet as Members;
 
 /// The cluster state: nodes, keyspaces and tablet placement.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -153,7 +157,9 @@ impl Cluster {
         let cluster: Cluster = postcard::from_bytes(body)
             .map_err(|error| Error::malformed("cluster", error.to_string()))?;
         match cluster.keyspaces.iter().find(|(_, keyspace)| !keyspace.is_valid()) {
-            Some((id, _)) => Err(Error::malformed("cluster", format!("invalid tablets in keyspace {id}"))),
+            Some((id, _)) => {
+                Err(Error::malformed("cluster", format!("invalid tablets in keyspace {id}")))
+            }
             None => Ok(cluster),
         }
     }

@@ -52,7 +52,8 @@ impl Tablet {
     /// Returns whether the tablet satisfies the invariants that commands maintain. Used to validate
     /// decoded data.
     pub(super) fn is_valid(&self) -> bool {
-        let is_distinct = |list: &[NodeId]| (1..list.len()).all(|at| !list[..at].contains(&list[at]));
+        let is_distinct =
+            |list: &[NodeId]| (1..list.len()).all(|at| !list[..at].contains(&list[at]));
         !self.old.is_empty()
             && self.new.is_empty() == (self.phase == Phase::Settled)
             && is_distinct(&self.old)
@@ -84,10 +85,13 @@ impl Tablet {
     pub fn copying(&self) -> impl Iterator<Item = NodeId> + '_ {
         let majority = |set: &[NodeId]| set.len() / 2 + 1;
         let leaving = self.old.iter().filter(|node| !self.new.contains(node)).count();
-        let quorums_overlap = leaving < 2 && majority(&self.old) + majority(&self.new) > self.old.len();
+        let quorums_overlap =
+            leaving < 2 && majority(&self.old) + majority(&self.new) > self.old.len();
         let is_copying = self.phase == Phase::Copying;
         let missing = move |node: &&NodeId| {
-            is_copying && !(quorums_overlap && self.old.contains(node)) && !self.copied.contains(node)
+            is_copying
+                && !(quorums_overlap && self.old.contains(node))
+                && !self.copied.contains(node)
         };
         self.new.iter().filter(missing).copied()
     }

@@ -101,7 +101,10 @@ fn delta_reproduces_the_state() {
             assert!(delta.len() < 200, "{} bytes for one report", delta.len());
         }
         if before.epoch != after.epoch {
-            assert!(after.clone().apply_delta(&delta).is_err(), "a delta was applied to the wrong base");
+            assert!(
+                after.clone().apply_delta(&delta).is_err(),
+                "a delta was applied to the wrong base"
+            );
         }
         delta[2] ^= 1;
         assert!(before.clone().apply_delta(&delta).is_err(), "a corrupt delta was applied");

@@ -3,9 +3,9 @@
 //! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
 //! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
 
-use super::{Response, RequestError};
-use crate::base::budget::Budgets;
+use super::{RequestError, Response};
 use crate::base::arena::BytesArena;
+use crate::base::budget::Budgets;
 use crate::base::coding::put_varint;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::base::time::Timestamp;

@@ -27,16 +27,16 @@
 //! The process can crash at any time. All state outside the store is then lost, and `start` is
 //! called on a new engine.
 
-mod response;
-mod request;
 mod context;
+mod request;
+mod response;
 
-pub use response::{Response, Found, Page, Receipt, RequestError, Value};
+pub use context::{Action, EngineContext, Identity, Now, RequestId, Ticket, Timers};
 pub use request::{
-    ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, Read, Request, VALUE_BYTES_MAX, WRITE_BYTES_MAX,
-    ReadTarget, Write,
+    ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, VALUE_BYTES_MAX,
+    WRITE_BYTES_MAX, Write,
 };
-pub use context::{Action, Identity, Now, RequestId, EngineContext, Ticket, Timers};
+pub use response::{Found, Page, Receipt, RequestError, Response, Value};
 
 pub(crate) use context::put_envelope;
 
@@ -45,6 +45,12 @@ use crate::store::{Reply, StoreError};
 use crate::version::RecordView;
 use bytes::Bytes;
 use std::sync::Arc;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    EngineContext as Scope, ReadTarget as What, RequestError as Refusal, Response as Answer,
+};
 
 /// The optional features that an engine supports.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -99,10 +105,21 @@ pub trait Engine: std::fmt::Debug {
 
     /// Handles a message from this keyspace's engine on another node. `epoch` is the sender's epoch
     /// at the time of sending. Messages may be lost, delayed or duplicated.
-    fn receive(&mut self, scope: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes);
+    fn receive(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        from: NodeId,
+        epoch: Epoch,
+        message: Bytes,
+    );
 
     /// Handles the reply to the [`EngineContext::store`] call that was made with `token`.
-    fn stored(&mut self, scope: &mut EngineContext<'_>, token: u64, reply: Result<Reply, StoreError>);
+    fn stored(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        token: u64,
+        reply: Result<Reply, StoreError>,
+    );
 
     /// Handles the expiry of a timer set with [`EngineContext::wake_after`]. It may be slightly
     /// late.

@@ -3,7 +3,7 @@
 use super::RequestError;
 use crate::base::time::Timestamp;
 use crate::store::{Key, Span};
-use crate::version::{OperationId, CausalContext};
+use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -130,7 +130,10 @@ impl Write {
             return Err(RequestError::invalid("a write without entries is not allowed"));
         };
         if self.entries.len() > ENTRY_COUNT_MAX {
-            let detail = format!("the write has {} entries; the limit is {ENTRY_COUNT_MAX}", self.entries.len());
+            let detail = format!(
+                "the write has {} entries; the limit is {ENTRY_COUNT_MAX}",
+                self.entries.len()
+            );
             return Err(RequestError::invalid(detail));
         }
         let partition = first.key.parts().map(|parts| parts.0);
@@ -143,7 +146,9 @@ impl Write {
             }
             bytes += length;
             if partition.is_none() || entry.key.parts().map(|parts| parts.0) != partition {
-                return Err(RequestError::invalid("all entries of a write must be in one partition"));
+                return Err(RequestError::invalid(
+                    "all entries of a write must be in one partition",
+                ));
             }
             let context_entry_count = entry
                 .seen
@@ -160,7 +165,9 @@ impl Write {
             }
         }
         if bytes > WRITE_BYTES_MAX {
-            let detail = format!("the values of the write total {bytes} bytes; the limit is {WRITE_BYTES_MAX}");
+            let detail = format!(
+                "the values of the write total {bytes} bytes; the limit is {WRITE_BYTES_MAX}"
+            );
             return Err(RequestError::invalid(detail));
         }
         Ok(())
@@ -216,8 +223,11 @@ impl Request {
     pub fn check(&self) -> Result<(), RequestError> {
         match self {
             Request::Write(write) => write.check(),
-            Request::Read(Read { what: ReadTarget::Keys(keys), .. }) if keys.len() > ENTRY_COUNT_MAX => {
-                let detail = format!("the read has {} keys; the limit is {ENTRY_COUNT_MAX}", keys.len());
+            Request::Read(Read { what: ReadTarget::Keys(keys), .. })
+                if keys.len() > ENTRY_COUNT_MAX =>
+            {
+                let detail =
+                    format!("the read has {} keys; the limit is {ENTRY_COUNT_MAX}", keys.len());
                 Err(RequestError::invalid(detail))
             }
             Request::Read(_) => Ok(()),

@@ -11,7 +11,7 @@
 
 use crate::base::time::Timestamp;
 use crate::store::Key;
-use crate::version::{OperationId, SIBLING_COUNT_WARNED, CausalContext};
+use crate::version::{CausalContext, OperationId, SIBLING_COUNT_WARNED};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -150,7 +150,9 @@ pub enum RequestError {
     },
     /// The write is a retry, but its deduplication window has expired: too much time has passed, or
     /// the key has been written too often since. An earlier attempt may have been applied.
-    #[error("the retry is too old to be deduplicated, and an earlier attempt may have been applied; read the key to find out")]
+    #[error(
+        "the retry is too old to be deduplicated, and an earlier attempt may have been applied; read the key to find out"
+    )]
     Forgotten,
     /// The keyspace uses last-writer-wins, and no reachable coordinator has a clock that is
     /// accurate enough to order writes.

@@ -41,7 +41,8 @@ impl CounterHistory {
         let since_us = self.last_tick_us.map_or(0, |last| now_us.saturating_sub(last));
         if since_us > PAUSE_THRESHOLD_US {
             // Requests queued during the previous pause may still be waiting, so add its duration.
-            let before_us = if now_us < self.last_pause.0 + BACKLOG_US { self.last_pause.1 } else { 0 };
+            let before_us =
+                if now_us < self.last_pause.0 + BACKLOG_US { self.last_pause.1 } else { 0 };
             self.last_pause = (now_us, before_us + since_us);
         }
         self.last_tick_us = Some(now_us);
@@ -101,7 +102,10 @@ mod tests {
         let now_us = 99_900_000;
         let before = history.assigned_before(now_us, 3_000_000);
         assert!(before.covers(dot(950)) && !before.covers(dot(960)), "{before:?}");
-        assert!(!history.assigned_before(now_us, 90_000_000).covers(dot(1)), "the history does not reach back 90 s");
+        assert!(
+            !history.assigned_before(now_us, 90_000_000).covers(dot(1)),
+            "the history does not reach back 90 s"
+        );
         // The node pauses for 4 s, which also delays a request that reports an age of 1 s.
         history.tick(now_us + 4_000_000);
         let before = history.assigned_before(now_us + 4_000_000, 1_000_000);

@@ -117,8 +117,12 @@ impl Gossip {
         }
         while let Some(notification) = self.runtime.to_notify() {
             match notification {
-                OwnedNotification::MemberUp(identity) => actions.push(GossipAction::Up(identity.node)),
-                OwnedNotification::MemberDown(identity) => actions.push(GossipAction::Down(identity.node)),
+                OwnedNotification::MemberUp(identity) => {
+                    actions.push(GossipAction::Up(identity.node))
+                }
+                OwnedNotification::MemberDown(identity) => {
+                    actions.push(GossipAction::Down(identity.node))
+                }
                 _ => {}
             }
         }

@@ -16,11 +16,15 @@
 //! a request.
 
 mod clock;
-mod gossip;
 mod counter_history;
+mod gossip;
 mod peers;
 
 pub use clock::{ClusterTime, SKEW_MAX_MS};
-pub use gossip::{Gossip, GossipAction, GossipTimer};
 pub use counter_history::CounterHistory;
+pub use gossip::{Gossip, GossipAction, GossipTimer};
 pub use peers::{HEARTBEAT_US, Heartbeat, Peers};
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::CounterHistory as Moments;

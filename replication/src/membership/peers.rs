@@ -133,8 +133,15 @@ impl Peers {
     /// `process` identifies the sender's process by its first incarnation number, and `sent_us` is
     /// the send time on that process's monotonic clock. Returns `None` if no heartbeat has arrived
     /// from that process, or if one has arrived from a later process.
-    pub fn delay_us(&self, node: NodeId, process: u64, steady_us: u64, sent_us: u64) -> Option<u64> {
-        let [new, old] = self.by_node.get(&node).filter(|peer| peer.process == process)?.min_transit_us;
+    pub fn delay_us(
+        &self,
+        node: NodeId,
+        process: u64,
+        steady_us: u64,
+        sent_us: u64,
+    ) -> Option<u64> {
+        let [new, old] =
+            self.by_node.get(&node).filter(|peer| peer.process == process)?.min_transit_us;
         let quickest = Some(new.min(old)).filter(|quickest| *quickest != i64::MAX)?;
         let transit = (steady_us as i64).wrapping_sub(sent_us as i64);
         Some(u64::try_from(transit.saturating_sub(quickest)).unwrap_or(0))
@@ -143,10 +150,12 @@ impl Peers {
     /// Detects pauses of this node, and excludes them from each peer's silence. Must be called at
     /// least every [`HEARTBEAT_US`].
     pub fn tick(&mut self, steady_us: u64) {
-        let paused_us = steady_us.saturating_sub(self.last_tick_us).saturating_sub(PAUSE_THRESHOLD_US);
+        let paused_us =
+            steady_us.saturating_sub(self.last_tick_us).saturating_sub(PAUSE_THRESHOLD_US);
         if paused_us > 0 {
             for peer in self.by_node.values_mut() {
-                peer.last_heartbeat_us = peer.last_heartbeat_us.saturating_add(paused_us).min(steady_us);
+                peer.last_heartbeat_us =
+                    peer.last_heartbeat_us.saturating_add(paused_us).min(steady_us);
             }
         }
         self.last_tick_us = steady_us;
@@ -346,7 +355,11 @@ mod tests {
         let mut peers = Peers::default();
         for count in 0..seconds * 10 {
             peers.tick(count * HEARTBEAT_US);
-            peers.record_heartbeat(PEER, count * HEARTBEAT_US, beat(1000, 77 + count * HEARTBEAT_US));
+            peers.record_heartbeat(
+                PEER,
+                count * HEARTBEAT_US,
+                beat(1000, 77 + count * HEARTBEAT_US),
+            );
         }
         peers
     }
@@ -426,7 +439,10 @@ mod tests {
         peers.check_clock(0, 1_000_000);
         peers.retain(|node| node == NodeId(2));
         assert!(peers.can_trust_clock(0, 1_000_000), "the local clock was just confirmed");
-        assert!(!peers.can_trust_clock(0, 900_000), "the local clock has jumped since it was confirmed");
+        assert!(
+            !peers.can_trust_clock(0, 900_000),
+            "the local clock has jumped since it was confirmed"
+        );
         assert!(!peers.can_trust_clock(0, 4_600_000 - 2 * SKEW_MAX_MS));
     }
 
@@ -477,7 +493,11 @@ mod tests {
         );
         peers.record_heartbeat(PEER, 10_500_000, Heartbeat { birth: 2, ..beat(1000, 3) });
         assert_eq!(peers.delay_us(PEER, 2, 10_500_100, 103), Some(0));
-        assert_eq!(peers.delay_us(PEER, 1, 10_500_100, 9_000_000), None, "the message is from the previous process");
+        assert_eq!(
+            peers.delay_us(PEER, 1, 10_500_100, 9_000_000),
+            None,
+            "the message is from the previous process"
+        );
         peers.record_heartbeat(PEER, 10_500_200, beat(1000, 9_000_000));
         assert_eq!(peers.delay_us(PEER, 2, 10_500_300, 303), Some(0));
     }

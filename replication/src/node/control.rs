@@ -1,7 +1,7 @@
 //! Control messages, which nodes exchange independently of any keyspace: heartbeats, gossip and the
 //! cluster state.
 
-use super::{HEARTBEAT, GOSSIP, Node};
+use super::{GOSSIP, HEARTBEAT, Node};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{Action, Now, put_envelope};
@@ -25,7 +25,8 @@ impl Node {
     pub(super) fn send_control(&self, to: NodeId, control: &Control, actions: &mut Vec<Action>) {
         let mut bytes = Vec::new();
         put_envelope(&mut bytes, self.cluster.epoch(), KeyspaceId(0));
-        let mut message = postcard::to_extend(control, bytes).expect("encoding into memory cannot fail");
+        let mut message =
+            postcard::to_extend(control, bytes).expect("encoding into memory cannot fail");
         if matches!(control, Control::Heartbeat(_)) {
             self.peers.put_trailer(&mut message);
         }
@@ -67,7 +68,13 @@ impl Node {
     }
 
     /// Sends the cluster state to a peer that is at the outdated `epoch`, if a copy is due.
-    pub(super) fn send_cluster_state(&mut self, now: Now, to: NodeId, epoch: Epoch, actions: &mut Vec<Action>) {
+    pub(super) fn send_cluster_state(
+        &mut self,
+        now: Now,
+        to: NodeId,
+        epoch: Epoch,
+        actions: &mut Vec<Action>,
+    ) {
         if self.lagging_peers.should_send(now.steady_us, to, epoch, self.cluster.tablet_count()) {
             let cluster = Bytes::from(self.cluster.encode());
             self.send_control(to, &Control::Cluster(cluster), actions);

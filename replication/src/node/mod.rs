@@ -25,17 +25,17 @@ mod control;
 mod journal;
 mod lagging_peers;
 
-use crate::base::budget::Budgets;
 use crate::base::arena::BytesArena;
+use crate::base::budget::Budgets;
 use crate::base::coding::take_varint;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::{Cluster, Command, Phase};
 use crate::engine::{
-    Action, DirectReads, Engine, Identity, Level, Now, Read, RequestError, Request, RequestId, EngineContext,
-    Ticket, Timers, Write,
+    Action, DirectReads, Engine, EngineContext, Identity, Level, Now, Read, Request, RequestError,
+    RequestId, Ticket, Timers, Write,
 };
-use crate::membership::{Gossip, GossipTimer, HEARTBEAT_US, CounterHistory, Peers};
+use crate::membership::{CounterHistory, Gossip, GossipTimer, HEARTBEAT_US, Peers};
 use crate::store::{Call, Change, Reply, Span, StoreError, Table};
 use crate::version::Incarnation;
 use bytes::{Buf, Bytes};
@@ -44,6 +44,10 @@ use journal::Journal;
 use lagging_peers::LaggingPeers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{EngineFactory as MakeEngine, create_engine as make_engine};
 
 /// The origin of incarnation numbers, in Unix seconds: the start of 2026. Small numbers keep
 /// records short.
@@ -288,7 +292,9 @@ impl Node {
                 self.on_store_reply(now, token, reply, actions);
             }
             Event::Stored { ticket: Ticket { keyspace: Some(id), token }, reply } => {
-                self.with_engine(now, id, actions, |engine, scope| engine.stored(scope, token, reply));
+                self.with_engine(now, id, actions, |engine, scope| {
+                    engine.stored(scope, token, reply)
+                });
             }
             Event::Cluster(cluster) => self.adopt(now, cluster, actions),
             Event::Time => {}
@@ -301,7 +307,8 @@ impl Node {
                 None => self.wake(now, ticket.token, actions),
             }
         }
-        if self.is_loaded && !self.is_starting_incarnation && self.identity.incarnation().is_none() {
+        if self.is_loaded && !self.is_starting_incarnation && self.identity.incarnation().is_none()
+        {
             // An engine has ended the current incarnation.
             self.start_incarnation(now, actions);
         }
@@ -328,7 +335,9 @@ impl Node {
             return reject(error);
         }
         if matches!(&request, Request::Write(Write { taken: Some(_), .. })) {
-            return reject(RequestError::invalid("the write's `taken` field is reserved for nodes; leave it unset"));
+            return reject(RequestError::invalid(
+                "the write's `taken` field is reserved for nodes; leave it unset",
+            ));
         }
         let Some(engine) = self.engines.get(&keyspace) else {
             let detail = match self.cluster.keyspace(keyspace) {
@@ -350,7 +359,9 @@ impl Node {
             }
         };
         let missing = match level {
-            Level::Linearizable if !capabilities.linearizable => Some("linearizable reads and writes"),
+            Level::Linearizable if !capabilities.linearizable => {
+                Some("linearizable reads and writes")
+            }
             Level::LocalQuorum | Level::EachQuorum if !capabilities.datacenters => {
                 Some("datacenter-aware consistency levels")
             }
@@ -361,8 +372,9 @@ impl Node {
         if let Some(missing) = missing {
             let settings = self.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
             let name = settings.map_or("", |settings| &settings.engine);
-            let detail =
-                format!("the replication engine {name:?} of this keyspace does not support {missing}");
+            let detail = format!(
+                "the replication engine {name:?} of this keyspace does not support {missing}"
+            );
             return reject(RequestError::invalid(detail));
         }
         let retry_ms = self.cluster.keyspace(keyspace).map_or(0, |it| it.settings().retry_ms);
@@ -371,7 +383,9 @@ impl Node {
         // The protocol assumes that no message of a request is in flight for longer than
         // `retry_ms`.
         *timeout_ms = (*timeout_ms).min(retry_ms);
-        self.with_engine(now, keyspace, actions, |engine, scope| engine.request(scope, id, request));
+        self.with_engine(now, keyspace, actions, |engine, scope| {
+            engine.request(scope, id, request)
+        });
     }
 
     fn has_started(&self) -> bool {
@@ -387,7 +401,8 @@ impl Node {
         step: impl FnOnce(&mut dyn Engine, &mut EngineContext<'_>),
     ) {
         let Some(engine) = self.engines.get_mut(&id) else { return };
-        let keyspace = self.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
+        let keyspace =
+            self.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
         let mut scope = EngineContext {
             now,
             node: self.id,
@@ -421,7 +436,8 @@ impl Node {
             return self.receive_control(now, from, epoch, &message[envelope_bytes..], actions);
         }
         if epoch > self.cluster.epoch() {
-            let deferred_bytes: usize = self.deferred.iter().map(|(_, message)| message.len()).sum();
+            let deferred_bytes: usize =
+                self.deferred.iter().map(|(_, message)| message.len()).sum();
             if self.deferred.len() < DEFERRED_COUNT_MAX && deferred_bytes < DEFERRED_BYTES_MAX {
                 self.deferred.push_back((from, message));
             }
@@ -455,7 +471,8 @@ impl Node {
             return;
         }
         let dropped = self.cluster.keyspaces().map(|(id, _)| id);
-        let dropped: Vec<KeyspaceId> = dropped.filter(|id| cluster.keyspace(*id).is_err()).collect();
+        let dropped: Vec<KeyspaceId> =
+            dropped.filter(|id| cluster.keyspace(*id).is_err()).collect();
         for id in dropped {
             self.with_engine(now, id, actions, |engine, scope| engine.dropped(scope));
             self.engines.remove(&id);
@@ -500,15 +517,17 @@ impl Node {
             changes.extend(saved.map(|span| Change::DeleteSpan(Table::System, span)));
         }
         let (epoch, is_synced) = (self.cluster.epoch(), self.cluster.is_moving());
-        self.pending_save = Some(PendingSave { epoch, is_synced, dropped_count: self.dropped.len() });
+        self.pending_save =
+            Some(PendingSave { epoch, is_synced, dropped_count: self.dropped.len() });
         self.call_store(SAVE, Call::Write { changes, is_synced }, actions);
     }
 
     /// Creates and starts an engine for each keyspace that has none.
     fn start_new_engines(&mut self, now: Now, actions: &mut Vec<Action>) {
         let new = self.cluster.keyspaces().filter(|(id, _)| !self.engines.contains_key(id));
-        let new =
-            new.filter_map(|(id, keyspace)| Some((id, (self.engine_factory)(&keyspace.settings().engine)?)));
+        let new = new.filter_map(|(id, keyspace)| {
+            Some((id, (self.engine_factory)(&keyspace.settings().engine)?))
+        });
         let new: Vec<(KeyspaceId, Box<dyn Engine + Send>)> = new.collect();
         for (id, engine) in new {
             self.engines.insert(id, engine);
@@ -533,7 +552,10 @@ impl Node {
     /// serve reads of a tablet whose writes now go elsewhere.
     fn report_epoch(&mut self, actions: &mut Vec<Action>) {
         if self.is_adoption_awaited(self.synced_epoch) {
-            actions.push(Action::Propose(Command::Adopted { node: self.id, epoch: self.synced_epoch }));
+            actions.push(Action::Propose(Command::Adopted {
+                node: self.id,
+                epoch: self.synced_epoch,
+            }));
         }
     }
 
@@ -555,7 +577,8 @@ impl Node {
     ) {
         match (token, reply) {
             (LOAD, Ok(Reply::Values(values))) => {
-                let decode_u64 = |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
+                let decode_u64 =
+                    |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
                 self.incarnation_number = values.iter().flatten().find_map(decode_u64).unwrap_or(0);
                 self.call_store(LOAD, Journal::load_call(), actions);
             }
@@ -580,7 +603,9 @@ impl Node {
             }
             (INCARNATION, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, INCARNATION),
             (SAVE, reply) => {
-                let Some(PendingSave { epoch, is_synced, dropped_count }) = self.pending_save.take() else {
+                let Some(PendingSave { epoch, is_synced, dropped_count }) =
+                    self.pending_save.take()
+                else {
                     return;
                 };
                 // Do not wait for a full disk: it gains space only when tablets migrate away, which

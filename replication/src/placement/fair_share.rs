@@ -193,7 +193,7 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
-    use super::super::zones::{ReplicationFactor, Node};
+    use super::super::zones::{Node, ReplicationFactor};
     use super::*;
     use crate::base::ids::NodeId;
 

@@ -135,7 +135,10 @@ impl Network {
                         continue;
                     }
                     let reduced = self.reduced_cost(vertex, edge);
-                    debug_assert!(reduced >= 0, "the potentials must keep reduced costs non-negative");
+                    debug_assert!(
+                        reduced >= 0,
+                        "the potentials must keep reduced costs non-negative"
+                    );
                     let through = distance as i32 + reduced;
                     if through < distances[head] {
                         distances[head] = through;

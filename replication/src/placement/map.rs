@@ -66,7 +66,10 @@ impl Placement {
         for (tablet, list) in replicas.chunks_exact(usize::from(replica_count)).enumerate() {
             let is_duplicate = |at: &usize| list[..*at].contains(&list[*at]);
             if let Some(at) = (1..list.len()).find(is_duplicate) {
-                return invalid(format!("node {} appears twice in the list of t{tablet}", list[at]));
+                return invalid(format!(
+                    "node {} appears twice in the list of t{tablet}",
+                    list[at]
+                ));
             }
         }
         Ok(Placement { tablets, replica_count, replicas })

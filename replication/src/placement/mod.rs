@@ -94,12 +94,16 @@ mod zones;
 
 pub use map::Placement;
 pub use shares::{Share, Shares};
-pub use zones::{ReplicationFactor, NODE_COUNT_MAX, Node, REPLICA_COUNT_MAX, WEIGHT_MAX};
+pub use zones::{NODE_COUNT_MAX, Node, REPLICA_COUNT_MAX, ReplicationFactor, WEIGHT_MAX};
 
 use crate::base::error::{Error, Result};
 use crate::base::ids::NodeId;
 use crate::base::token::Tablets;
 use zones::Zones;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ReplicationFactor as Factor;
 
 /// Maximum value of tablets x nodes. Computing a placement takes about 40 bytes per such pair.
 pub const PAIR_COUNT_MAX: u64 = 1 << 24;
@@ -136,9 +140,8 @@ pub fn place(request: &Request<'_>) -> Result<Placement> {
     let tablet_count = request.tablets.count();
     let held_count = request.holders.len();
     if held_count != 0 && held_count != tablet_count as usize {
-        let detail = format!(
-            "cannot change the number of tablets from {held_count} to {tablet_count}"
-        );
+        let detail =
+            format!("cannot change the number of tablets from {held_count} to {tablet_count}");
         return Err(Error::invalid_setting("tablets", detail));
     }
     let pairs = zones.nodes.len() as u64 * u64::from(tablet_count);

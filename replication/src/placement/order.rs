@@ -10,7 +10,7 @@
 //! Among those, the minimum-cost flow keeps the most replicas in their previous position, because a
 //! change of leader causes a pause. Earlier positions take priority.
 
-use super::assign::{tablet_hash, shuffled_tablets};
+use super::assign::{shuffled_tablets, tablet_hash};
 use super::flow::Network;
 use super::zones::Zones;
 use crate::base::ids::{NodeId, TabletId};

@@ -2,7 +2,7 @@
 
 use super::fair_share::fair_shares;
 use super::map::Placement;
-use super::zones::{ReplicationFactor, Node, Zones};
+use super::zones::{Node, ReplicationFactor, Zones};
 use crate::base::error::Result;
 use crate::base::ids::NodeId;
 use std::collections::HashMap;

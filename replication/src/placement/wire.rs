@@ -63,7 +63,8 @@ impl Placement {
     pub fn encode(&self) -> Result<Vec<u8>> {
         let nodes = self.nodes();
         if nodes.len() > 1 << 16 {
-            let detail = format!("the placement uses {} nodes; at most 65536 can be encoded", nodes.len());
+            let detail =
+                format!("the placement uses {} nodes; at most 65536 can be encoded", nodes.len());
             return Err(Error::invalid_setting("nodes", detail));
         }
         let width = usize::from(self.replica_count());
@@ -106,7 +107,10 @@ impl Placement {
             return Err(malformed("bad magic number"));
         }
         if u16_at(4) != VERSION {
-            let detail = format!("unsupported format version {}, expected {VERSION}; upgrade this node", u16_at(4));
+            let detail = format!(
+                "unsupported format version {}, expected {VERSION}; upgrade this node",
+                u16_at(4)
+            );
             return Err(malformed(detail));
         }
         if u64::from_le_bytes(*checksum) != xxh3_64(body) {
@@ -116,7 +120,8 @@ impl Placement {
         let tablets = Tablets::new(u32_at(8)).map_err(|error| malformed(error.to_string()))?;
         let node_count = u32_at(12);
         if replica_count == 0 || replica_count > REPLICA_COUNT_MAX || node_count > 1 << 16 {
-            let detail = format!("counts out of range: {replica_count} replicas on {node_count} nodes");
+            let detail =
+                format!("counts out of range: {replica_count} replicas on {node_count} nodes");
             return Err(malformed(detail));
         }
         let slots = u64::from(tablets.count()) * u64::from(replica_count);
@@ -153,7 +158,10 @@ fn lists(bytes: &[u8], nodes: &[NodeId]) -> Result<Vec<NodeId>> {
     for index in indices {
         let index = usize::from(u16::from_le_bytes(*index));
         let Some(&node) = nodes.get(index) else {
-            return Err(malformed(format!("node index {index} is out of range for {} nodes", nodes.len())));
+            return Err(malformed(format!(
+                "node index {index} is out of range for {} nodes",
+                nodes.len()
+            )));
         };
         used[index] = true;
         replicas.push(node);

@@ -161,7 +161,10 @@ fn even_bounds(sizes: &[u32], total: Bounds) -> Vec<Bounds> {
     // next level.
     let level = (0..=largest).rev().find(|&level| at_level(level) <= total.low).unwrap_or(0);
     let next = if at_level(level) == total.high { level } else { level + 1 };
-    sizes.iter().map(|&node_count| Bounds { low: node_count.min(level), high: node_count.min(next) }).collect()
+    sizes
+        .iter()
+        .map(|&node_count| Bounds { low: node_count.min(level), high: node_count.min(next) })
+        .collect()
 }
 
 type Tree<'a> = BTreeMap<&'a str, BTreeMap<&'a str, Vec<&'a Node>>>;
@@ -182,7 +185,10 @@ fn total_factor_bounds(count: u16, tree: &Tree<'_>) -> Result<Vec<Bounds>> {
 
 /// Returns the bounds of each datacenter for [`ReplicationFactor::PerDatacenter`], and removes the
 /// unnamed datacenters from `tree`.
-fn per_datacenter_bounds(counts: &BTreeMap<String, u16>, tree: &mut Tree<'_>) -> Result<Vec<Bounds>> {
+fn per_datacenter_bounds(
+    counts: &BTreeMap<String, u16>,
+    tree: &mut Tree<'_>,
+) -> Result<Vec<Bounds>> {
     for (name, &count) in counts {
         let (wanted, found) = (u32::from(count), tree.get(name.as_str()).map_or(0, node_count));
         if found < wanted {
@@ -205,7 +211,10 @@ fn check_nodes(nodes: &[Node]) -> Result<()> {
         return Err(Error::NodeTwice { node: pair[0] });
     }
     if let Some(node) = nodes.iter().find(|node| node.weight > WEIGHT_MAX) {
-        let detail = format!("node {} has weight {}, but the range is 0 to {WEIGHT_MAX}", node.id, node.weight);
+        let detail = format!(
+            "node {} has weight {}, but the range is 0 to {WEIGHT_MAX}",
+            node.id, node.weight
+        );
         return Err(Error::invalid_setting("weight", detail));
     }
     if !nodes.is_empty() && nodes.iter().all(|node| node.weight == 0) {
@@ -224,7 +233,9 @@ fn check_factor(factor: &ReplicationFactor) -> Result<()> {
     if let ReplicationFactor::PerDatacenter(counts) = factor
         && let Some((name, _)) = counts.iter().find(|(_, count)| **count == 0)
     {
-        return invalid(format!("must not be 0 for datacenter {name}; omit the datacenter instead"));
+        return invalid(format!(
+            "must not be 0 for datacenter {name}; omit the datacenter instead"
+        ));
     }
     Ok(())
 }
@@ -244,7 +255,11 @@ mod tests {
         assert_eq!(bounds(&[4, 4, 4, 4], 3, 3), [(0, 1); 4]);
         assert_eq!(bounds(&[4, 4], 3, 3), [(1, 2), (1, 2)]);
         assert_eq!(bounds(&[9, 1], 5, 5), [(4, 4), (1, 1)], "the small rack is full");
-        assert_eq!(bounds(&[3, 3], 2, 3), [(1, 2), (1, 2)], "the same bounds admit one more replica");
+        assert_eq!(
+            bounds(&[3, 3], 2, 3),
+            [(1, 2), (1, 2)],
+            "the same bounds admit one more replica"
+        );
         assert_eq!(bounds(&[2, 1], 3, 3), [(2, 2), (1, 1)], "all nodes are needed");
     }
 }

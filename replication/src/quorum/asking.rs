@@ -75,7 +75,13 @@ impl Quorum {
     }
 
     /// An answer has come; to a question that is closed it is dropped.
-    pub(super) fn answered(&mut self, scope: &mut EngineContext<'_>, from: NodeId, id: u64, reply: Reply) {
+    pub(super) fn answered(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        from: NodeId,
+        id: u64,
+        reply: Reply,
+    ) {
         if self.questions.open.get(&id).is_none_or(|question| question.to != from) {
             return;
         }

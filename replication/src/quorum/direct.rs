@@ -10,7 +10,7 @@ use super::Quorum;
 use super::replica::lock;
 use crate::base::ids::TabletId;
 use crate::base::token::Tablets;
-use crate::engine::{DirectReads, Level, EngineContext};
+use crate::engine::{DirectReads, EngineContext, Level};
 use crate::store::token_of;
 use crate::version::RecordView;
 use std::fmt;

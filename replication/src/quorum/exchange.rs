@@ -19,7 +19,7 @@ use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::EngineContext;
 use crate::store::{Call, LEAVES_PER_TABLET, Leaf, Reply, Span, StoreError, Table};
-use crate::version::{Watermark, Record};
+use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -380,7 +380,12 @@ impl Quorum {
     }
 
     /// If the sync came too early, the question comes again. A device that fails is not waited for: its tablets have to get away from it.
-    pub(super) fn digest_synced(&mut self, scope: &mut EngineContext<'_>, digest: Digest, is_ok: bool) {
+    pub(super) fn digest_synced(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        digest: Digest,
+        is_ok: bool,
+    ) {
         if self.is_asked_rightly(scope, digest.tablet, digest.epoch)
             && !(is_ok && scope.is_copy_epoch_unsynced(digest.tablet, digest.from))
         {
@@ -413,7 +418,12 @@ impl Quorum {
     }
 
     /// As `is_asked_rightly`, for a floor. A member that still copies has not seen what is under it, but may be asked what it was asked when it was a member before: it would take what it copies for old news.
-    pub(super) fn may_take_floor(&self, scope: &EngineContext<'_>, tablet: TabletId, epoch: Epoch) -> bool {
+    pub(super) fn may_take_floor(
+        &self,
+        scope: &EngineContext<'_>,
+        tablet: TabletId,
+        epoch: Epoch,
+    ) -> bool {
         self.is_asked_rightly(scope, tablet, epoch)
             && scope.members(tablet).read.contains(&scope.node)
     }

@@ -8,7 +8,7 @@ use super::replica::{Mark, Old};
 use crate::base::planted::{Bug, planted};
 use crate::engine::EngineContext;
 use crate::store::{Call, Change, Keys, Leaf, Table, hash_of, token_of};
-use crate::version::{Watermark, Record};
+use crate::version::{Record, Watermark};
 use bytes::Bytes;
 
 /// The steps from the old records of a write to its new ones, which are there `encoded`, too. There are none unless all of them have one value, and had.
@@ -38,7 +38,12 @@ pub(super) fn lead_to(records: &Records, steps: &Steps) -> bool {
 }
 
 /// Has the store take the steps if it holds what they begin with.
-pub(super) fn follow(scope: &EngineContext<'_>, keys: Keys, records: &Records, steps: &Steps) -> Call {
+pub(super) fn follow(
+    scope: &EngineContext<'_>,
+    keys: Keys,
+    records: &Records,
+    steps: &Steps,
+) -> Call {
     let mut changes = Vec::with_capacity(2 * records.len());
     for ((key, record), step) in records.iter().zip(steps) {
         changes.push(Change::Put(Table::Records(scope.id), key.clone(), record.clone()));

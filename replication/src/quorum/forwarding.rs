@@ -8,9 +8,9 @@ use super::{OVER_BUDGET, Origin, Purpose, Quorum, RESEND_US, saved, within_timeo
 use crate::base::budget::Charge;
 use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
-use crate::engine::{Response, Level, Receipt, RequestError, EngineContext, Write};
+use crate::engine::{EngineContext, Level, Receipt, RequestError, Response, Write};
 use crate::store::{Call, Change, Reply, Span, StoreError, Table};
-use crate::version::{OperationId, CausalContext};
+use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -245,7 +245,10 @@ impl Quorum {
                     // This member has not made it, but one that was asked before may have.
                     Response::Refused(refusal)
                         if forwarding.is_unknown
-                            && !matches!(refusal, RequestError::Forgotten | RequestError::Invalid { .. }) =>
+                            && !matches!(
+                                refusal,
+                                RequestError::Forgotten | RequestError::Invalid { .. }
+                            ) =>
                     {
                         Response::Refused(RequestError::Unknown { operation, acknowledged: 0 })
                     }
@@ -356,7 +359,8 @@ impl Quorum {
             *is_under_way = false;
         }
         // What no member takes would be refused for ever.
-        if matches!(answer, Response::Written(_) | Response::Refused(RequestError::Invalid { .. })) {
+        if matches!(answer, Response::Written(_) | Response::Refused(RequestError::Invalid { .. }))
+        {
             self.deferred.tried.remove(&operation);
             let changes = vec![Change::Delete(Table::System, saved::write(scope.id, operation))];
             self.ask_store(scope, Purpose::Nobody, Call::Write { changes, is_synced: false });

@@ -83,7 +83,11 @@ impl Quorum {
     }
 
     /// At the start: for whom are there hints?
-    pub(super) fn load_hinted(&mut self, scope: &mut EngineContext<'_>, reply: Result<Reply, StoreError>) {
+    pub(super) fn load_hinted(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        reply: Result<Reply, StoreError>,
+    ) {
         let Ok(Reply::Page { entries, is_last }) = reply else {
             return self.unread.push(Purpose::HintedNodes);
         };

@@ -7,7 +7,7 @@ use super::replica::tablet_of;
 use super::work::{Concern, Work};
 use crate::base::ids::{Epoch, NodeId};
 use crate::engine::EngineContext;
-use crate::version::{Watermark, Record};
+use crate::version::{Record, Watermark};
 use bytes::Bytes;
 
 impl Quorum {

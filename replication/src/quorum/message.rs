@@ -15,7 +15,7 @@
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
 use crate::base::error::{Error, Result};
 use crate::base::ids::TabletId;
-use crate::engine::{Response, ReadTarget, Write};
+use crate::engine::{ReadTarget, Response, Write};
 use crate::store::Span;
 use crate::version::{Dot, Watermark};
 use bytes::Bytes;
@@ -105,7 +105,13 @@ pub(super) enum Message {
     /// How it ended.
     Forwarded { id: u64, answer: Response },
     /// Records to join. With the sender's floor an empty record says that the key was deleted and forgotten. Of a blind write, which is to replace whatever is there, the sender wants to hear what is.
-    Replicate { id: u64, records: Records, is_synced: bool, floor: Option<Watermark>, is_blind: bool },
+    Replicate {
+        id: u64,
+        records: Records,
+        is_synced: bool,
+        floor: Option<Watermark>,
+        is_blind: bool,
+    },
     /// To `Replicate`, `Follow` and `Leave`. `beside` are the records that hold more than the value of a blind write, without their values; `None` from a replica that has lost some of its own and cannot say.
     Replicated { id: u64, joined: Joined, beside: Option<Records> },
     /// What do you hold?
@@ -120,7 +126,13 @@ pub(super) enum Message {
     Compare { id: u64, span: Span, versions: Vec<(Bytes, u64)> },
     /// To `Compare`: what differs or is missing on your side, and the keys that differ or are missing on mine; up to (and without) `until`. Of the wanted ones
     /// those whose writes are under the floor are not missing but deleted.
-    Compared { id: u64, records: Records, wanted: Vec<Bytes>, until: Option<Bytes>, floor: Watermark },
+    Compared {
+        id: u64,
+        records: Records,
+        wanted: Vec<Bytes>,
+        until: Option<Bytes>,
+        floor: Watermark,
+    },
     /// A round of anti-entropy begins. First forget what is under this floor, then say how far your writes have come.
     Begin { id: u64, tablet: TabletId, floor: Watermark, expired_before_ms: u64 },
     /// To `Begin`. Graves are keys that could be forgotten under a higher floor.

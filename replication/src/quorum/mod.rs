@@ -45,10 +45,11 @@ use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{
-    Response, Capabilities, DirectReads, Engine, Level, RequestError, Request, RequestId, EngineContext,
+    Capabilities, DirectReads, Engine, EngineContext, Level, Request, RequestError, RequestId,
+    Response,
 };
 use crate::store::{Call, Reply, StoreError, Table};
-use crate::version::{Watermark, OperationId};
+use crate::version::{OperationId, Watermark};
 use bytes::Bytes;
 use message::{Joined, Message};
 use replica::{Replica, tablet_of};
@@ -309,7 +310,8 @@ impl Quorum {
         match reply {
             Ok(Reply::Page { entries, is_last }) => {
                 for (key, value) in &entries {
-                    if let (Some(tablet), Ok(floor)) = (saved::tablet_of(key), Watermark::decode(value))
+                    if let (Some(tablet), Ok(floor)) =
+                        (saved::tablet_of(key), Watermark::decode(value))
                     {
                         self.replica.floors.insert(tablet.0.into(), floor);
                     }
@@ -390,14 +392,22 @@ impl Engine for Quorum {
             Request::Read(read) if read.level == Level::Any => {
                 scope.respond_error(
                     id,
-                    RequestError::invalid("level ANY is for writes: a read asks at least one replica"),
+                    RequestError::invalid(
+                        "level ANY is for writes: a read asks at least one replica",
+                    ),
                 );
             }
             Request::Read(read) => self.begin_read(scope, Origin::Client(id), read),
         }
     }
 
-    fn receive(&mut self, scope: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
+    fn receive(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        from: NodeId,
+        epoch: Epoch,
+        message: Bytes,
+    ) {
         // Bytes that are no message come from a newer version or a broken wire; the sender asks again and gives up.
         let Ok(message) = Message::decode(&message) else { return };
         if !self.is_ready() || self.work_count() >= WORK_COUNT_MAX && message.is_question() {
@@ -471,7 +481,12 @@ impl Engine for Quorum {
         }
     }
 
-    fn stored(&mut self, scope: &mut EngineContext<'_>, token: u64, reply: Result<Reply, StoreError>) {
+    fn stored(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        token: u64,
+        reply: Result<Reply, StoreError>,
+    ) {
         if reply == Err(StoreError::Damaged) && !planted(Bug::CorruptionReadAsMissing) {
             let of_job = self.replica.tablet(scope, token);
             let tablet = of_job.or_else(|| self.tablet_of_purpose(self.purposes.get(&token)?));

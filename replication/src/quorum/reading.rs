@@ -16,10 +16,11 @@ use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{
-    Response, Found, Level, PAGE_BYTES_MAX, Page, Read, RequestError, EngineContext, Value, ReadTarget,
+    EngineContext, Found, Level, PAGE_BYTES_MAX, Page, Read, ReadTarget, RequestError, Response,
+    Value,
 };
 use crate::store::{Call, Key, Reply, StoreError, Table};
-use crate::version::{Conflict, Watermark, Record};
+use crate::version::{Conflict, Record, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -255,7 +256,13 @@ impl Quorum {
         self.ask_store(scope, Purpose::Shown { to, id, page }, sync);
     }
 
-    pub(super) fn show(&mut self, scope: &mut EngineContext<'_>, to: NodeId, id: u64, page: Option<Shown>) {
+    pub(super) fn show(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        to: NodeId,
+        id: u64,
+        page: Option<Shown>,
+    ) {
         if to == scope.node {
             self.read_answered(scope, id, to, page);
         } else {
@@ -422,7 +429,12 @@ impl Quorum {
         self.end_read(scope, reading.origin, Ok(page));
     }
 
-    fn end_read(&mut self, scope: &mut EngineContext<'_>, origin: Origin, end: Result<Page, RequestError>) {
+    fn end_read(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        origin: Origin,
+        end: Result<Page, RequestError>,
+    ) {
         match (origin, end) {
             (Origin::Write(id), Err(refusal)) => self.learnt(scope, id, Err(refusal)),
             (origin, Ok(page)) => self.reply(scope, origin, Response::Read(page)),
@@ -538,7 +550,12 @@ fn join(heard: &[Holding], conflict: Conflict) -> Option<(Keyed, Option<Bytes>)>
         match joined.get_mut(key) {
             Some((first, _)) if first == bytes => {}
             Some((_, record)) => {
-                record.merge(&Record::decode(bytes).ok()?, conflict, &Watermark::NONE, &Watermark::NONE);
+                record.merge(
+                    &Record::decode(bytes).ok()?,
+                    conflict,
+                    &Watermark::NONE,
+                    &Watermark::NONE,
+                );
             }
             None => {
                 joined.insert(key.clone(), (bytes.clone(), Record::decode(bytes).ok()?));

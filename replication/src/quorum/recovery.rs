@@ -149,7 +149,11 @@ impl Quorum {
     }
 
     /// Forgets everything about a tablet; the changes that do so in the store.
-    pub(super) fn drop_tablet(&mut self, scope: &EngineContext<'_>, tablet: TabletId) -> Vec<Change> {
+    pub(super) fn drop_tablet(
+        &mut self,
+        scope: &EngineContext<'_>,
+        tablet: TabletId,
+    ) -> Vec<Change> {
         self.replica.floors.remove(&tablet.0.into());
         let span = Span::tablet(scope.keyspace().settings().tablets, tablet);
         let first = Leaf::first(tablet);

@@ -21,9 +21,11 @@ use crate::base::id_map::IdMap;
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
-use crate::engine::{Identity, RequestError, EngineContext, VALUE_BYTES_MAX, Write};
+use crate::engine::{EngineContext, Identity, RequestError, VALUE_BYTES_MAX, Write};
 use crate::store::{Call, Change, Keys, Reply, Span, StoreError, Table};
-use crate::version::{Conflict, Dot, Watermark, Put, Record, SIBLING_COUNT_MAX, CausalContext, Sibling};
+use crate::version::{
+    CausalContext, Conflict, Dot, Put, Record, SIBLING_COUNT_MAX, Sibling, Watermark,
+};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::hash_map::Entry;
@@ -128,7 +130,13 @@ impl Replica {
     }
 
     /// Takes a job, and asks the store under `id`.
-    pub(super) fn begin(&mut self, scope: &mut EngineContext<'_>, id: JobId, concern: Concern, work: Work) {
+    pub(super) fn begin(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        id: JobId,
+        concern: Concern,
+        work: Work,
+    ) {
         let mut keys: Keys = match &work {
             Work::Coordinate { write, .. } => {
                 write.entries.iter().map(|entry| entry.key.stored().clone()).collect()
@@ -260,8 +268,8 @@ impl Replica {
                 job.records.clear();
                 return (None, self.finish(scope, id, Some(StoreError::Damaged)));
             }
-            let is_plain =
-                matches!(record.siblings(), [only] if !only.is_again) && !record.has_unresolved_retries();
+            let is_plain = matches!(record.siblings(), [only] if !only.is_again)
+                && !record.has_unresolved_retries();
             old.push(Old { stored, mark: Mark::of(key, record), is_plain });
         }
         if let Err(refusal) = change(&mut self.floors, &mut self.foreign, scope, job) {
@@ -511,7 +519,8 @@ fn changes(
         } else if old.stored.is_some() {
             changes.push(Change::Delete(records, key.clone()));
         }
-        let is_heard = !(planted(Bug::MerkleUpdateSkipped) && matches!(job.work, Work::Join { .. }));
+        let is_heard =
+            !(planted(Bug::MerkleUpdateSkipped) && matches!(job.work, Work::Join { .. }));
         if before.hash != after.hash && is_heard {
             changes.push(add(scope, key, after.hash.wrapping_sub(before.hash)));
         }
@@ -567,7 +576,8 @@ fn coordinate(
     for entry in &write.entries {
         let Some(at) = find(records, entry.key.stored()) else { continue };
         let record = &mut records[at].1;
-        let is_known = record.find_operation(write.operation).is_some() && !planted(Bug::RetryNotDeduplicated);
+        let is_known =
+            record.find_operation(write.operation).is_some() && !planted(Bug::RetryNotDeduplicated);
         if write.age_ms.is_some() && is_known {
             // Of its records not all have come here.
             record.mark_retried(write.operation);

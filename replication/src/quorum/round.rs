@@ -331,7 +331,12 @@ impl Quorum {
         }
     }
 
-    pub(super) fn round_exchanged(&mut self, scope: &mut EngineContext<'_>, id: u64, is_equal: bool) {
+    pub(super) fn round_exchanged(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        id: u64,
+        is_equal: bool,
+    ) {
         match &self.rounds.current {
             Some(round) if round.id == id && is_equal => self.next_exchange(scope),
             Some(round) if round.id == id => self.end_round(scope, false),

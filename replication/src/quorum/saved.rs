@@ -12,7 +12,7 @@
 
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::store::{Change, Span, Table};
-use crate::version::{Watermark, OperationId};
+use crate::version::{OperationId, Watermark};
 use bytes::Bytes;
 
 const FLOOR: u8 = b'f';

@@ -16,7 +16,7 @@ use crate::base::planted::{Bug, planted};
 use crate::cluster::{Command, Tablet};
 use crate::engine::{EngineContext, ReadTarget};
 use crate::store::{Call, Reply, Span, StoreError, Table};
-use crate::version::{Watermark, Record};
+use crate::version::{Record, Watermark};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Records that are copied together.
@@ -116,7 +116,8 @@ impl Quorum {
                 let others = sources.iter().copied().filter(|node| *node != scope.node);
                 let mut others: Vec<NodeId> = others.collect();
                 others.sort_by_key(|node| !scope.is_in_same_datacenter(*node));
-                let near_count = sources.iter().filter(|node| scope.is_in_same_datacenter(**node)).count();
+                let near_count =
+                    sources.iter().filter(|node| scope.is_in_same_datacenter(**node)).count();
                 let needed = |count: usize| match is_recovering {
                     _ if planted(Bug::CopiedFromOneReplica) => 1,
                     _ if count == 0 => 0,
@@ -201,8 +202,12 @@ impl Quorum {
         let end = copying.rest.take().and_then(|rest| rest.end);
         copying.rest = until.map(|start| Span { start, end });
         copying.is_busy = true;
-        let work =
-            Work::Join { records, encoded: Records::new(), floor: Watermark::NONE, is_synced: false };
+        let work = Work::Join {
+            records,
+            encoded: Records::new(),
+            floor: Watermark::NONE,
+            is_synced: false,
+        };
         self.work(scope, Concern::Copy(id), work);
     }
 
@@ -332,7 +337,12 @@ impl Quorum {
     }
 
     /// The members have everything that this node has: it drops the tablet.
-    pub(super) fn handed_over(&mut self, scope: &mut EngineContext<'_>, tablet: TabletId, is_equal: bool) {
+    pub(super) fn handed_over(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        tablet: TabletId,
+        is_equal: bool,
+    ) {
         let tablets = scope.keyspace().settings().tablets;
         let span = Span::tablet(tablets, tablet);
         let is_in_work = self.replica.is_busy(&span);

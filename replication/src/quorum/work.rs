@@ -6,7 +6,7 @@ use super::round::Burial;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::engine::{RequestError, Write};
-use crate::version::{Dot, Watermark, Record, CausalContext};
+use crate::version::{CausalContext, Dot, Record, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -55,7 +55,9 @@ impl Work {
     /// What comes of it where nothing may be changed now.
     pub(super) fn refuse(&self) -> Done {
         match self {
-            Work::Coordinate { .. } => Done::Refused(RequestError::Overloaded { retry_after_ms: 50 }),
+            Work::Coordinate { .. } => {
+                Done::Refused(RequestError::Overloaded { retry_after_ms: 50 })
+            }
             _ => Done::Stored { joined: Joined::Failed, records: Vec::new() },
         }
     }

@@ -23,8 +23,10 @@ use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
-use crate::engine::{Response, Level, Read, Receipt, RequestError, EngineContext, ReadTarget, Write};
-use crate::version::{Conflict, Dot, OperationId, Record, CausalContext};
+use crate::engine::{
+    EngineContext, Level, Read, ReadTarget, Receipt, RequestError, Response, Write,
+};
+use crate::version::{CausalContext, Conflict, Dot, OperationId, Record};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
@@ -108,7 +110,12 @@ pub(super) fn memory_bytes(write: &Write) -> usize {
 }
 
 impl Quorum {
-    pub(super) fn begin_write(&mut self, scope: &mut EngineContext<'_>, origin: Origin, mut write: Write) {
+    pub(super) fn begin_write(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        origin: Origin,
+        mut write: Write,
+    ) {
         if write.operation == OperationId::NONE {
             write.operation = self.new_operation(scope);
         }
@@ -243,7 +250,8 @@ impl Quorum {
         write: &Write,
         refusal: RequestError,
     ) {
-        let is_last_word = matches!(refusal, RequestError::Forgotten | RequestError::Invalid { .. });
+        let is_last_word =
+            matches!(refusal, RequestError::Forgotten | RequestError::Invalid { .. });
         let refusal = match origin {
             Origin::Client(_) if write.age_ms.is_some() && !is_last_word => {
                 let unknown = RequestError::Unknown { operation: write.operation, acknowledged: 0 };
@@ -280,7 +288,8 @@ impl Quorum {
         let operation = writing.write.operation;
         let found = writing.write.entries.iter().map(|entry| {
             let at = records.binary_search_by(|record| record.0.cmp(entry.key.stored())).ok()?;
-            let record = Some(&records[at].1).filter(|record| record.find_operation(operation).is_some())?;
+            let record =
+                Some(&records[at].1).filter(|record| record.find_operation(operation).is_some())?;
             Some(record.causal_context_for_writer(operation, || entry.seen.clone()))
         });
         let found: Option<Vec<CausalContext>> = found.collect();
@@ -301,8 +310,8 @@ impl Quorum {
     fn name(&mut self, scope: &mut EngineContext<'_>, id: u64, learnt: Vec<(Bytes, Record)>) {
         let Some(writing) = self.writes.get(&id) else { return };
         let write = Arc::clone(&writing.write);
-        let is_here =
-            scope.members(writing.tablet).read.contains(&scope.node) || planted(Bug::IncarnationNotRenewed);
+        let is_here = scope.members(writing.tablet).read.contains(&scope.node)
+            || planted(Bug::IncarnationNotRenewed);
         if !is_here {
             // The tablet has gone while this node learnt what there was.
             drop(write);
@@ -322,7 +331,12 @@ impl Quorum {
     }
 
     /// Has another member take a write that nobody has heard of yet, in the time that is left.
-    fn pass_on(&mut self, scope: &mut EngineContext<'_>, writing: Writing, refusal: Option<RequestError>) {
+    fn pass_on(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        writing: Writing,
+        refusal: Option<RequestError>,
+    ) {
         let Some(origin) = writing.origin else { return };
         let mut write = Arc::unwrap_or_clone(writing.write);
         let left_ms = writing.answer_us.saturating_sub(scope.now.steady_us) / 1000;
@@ -632,7 +646,12 @@ impl Quorum {
     }
 
     /// Tells whoever asked.
-    pub(super) fn reply(&mut self, scope: &mut EngineContext<'_>, origin: Origin, answer: Response) {
+    pub(super) fn reply(
+        &mut self,
+        scope: &mut EngineContext<'_>,
+        origin: Origin,
+        answer: Response,
+    ) {
         match origin {
             Origin::Client(request) => scope.respond(request, answer),
             Origin::Peer(node, id) => scope.send(node, &Message::Forwarded { id, answer }.encode()),

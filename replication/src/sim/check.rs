@@ -5,10 +5,14 @@
 //! replace only values that they have read. [`register`] checks linearizability without a search,
 //! using the zones of Gibbons and Korach ("Testing Shared Memories", 1997).
 
-use super::history::{WorkloadKind, Operation, Outcome, WriteId};
+use super::history::{Operation, Outcome, WorkloadKind, WriteId};
 use crate::engine::Level;
 use crate::membership::SKEW_MAX_MS;
 use std::collections::{BTreeMap, BTreeSet};
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{last_writer_wins as last, overwrites as over, session_order as in_turn};
 
 /// Checks the history of every key.
 ///
@@ -23,7 +27,9 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
         let checked = check_values_were_written(operations).and_then(|()| match discipline {
             WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => values(operations),
             WorkloadKind::Register => register(operations),
-            WorkloadKind::Last => session_order(operations).and_then(|()| last_writer_wins(operations)),
+            WorkloadKind::Last => {
+                session_order(operations).and_then(|()| last_writer_wins(operations))
+            }
             WorkloadKind::Over => session_order(operations).and_then(|()| overwrites(operations)),
             WorkloadKind::Bag | WorkloadKind::Brief => Ok(()),
         });
@@ -125,7 +131,9 @@ pub fn values(operations: &[&Operation]) -> Result<(), String> {
             });
             if let Some(by) = replaced.and_then(|write| write.write) {
                 let at = read.begin_us / 1000;
-                return Err(format!("the read at {at} ms returned value {value}, which write {by} had replaced"));
+                return Err(format!(
+                    "the read at {at} ms returned value {value}, which write {by} had replaced"
+                ));
             }
         }
         let kind = (read.level, read.datacenter);
@@ -147,7 +155,9 @@ pub fn values(operations: &[&Operation]) -> Result<(), String> {
             });
             if !may_be_replaced {
                 let at = read.begin_us / 1000;
-                return Err(format!("the read at {at} ms is missing value {value}, which no write replaced"));
+                return Err(format!(
+                    "the read at {at} ms is missing value {value}, which no write replaced"
+                ));
             }
         }
     }
@@ -207,14 +217,18 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
     for pair in forward.windows(2) {
         if pair[1].low() < pair[0].high() {
             let (a, b) = (pair[0].value, pair[1].value);
-            return Err(format!("values {a} and {b} were each observed both before and after the other"));
+            return Err(format!(
+                "values {a} and {b} were each observed both before and after the other"
+            ));
         }
     }
     for zone in zones.iter().filter(|zone| !zone.is_forward()) {
         let around = forward.iter().find(|it| it.low() < zone.low() && zone.high() < it.high());
         if let Some(around) = around {
             let (a, b) = (zone.value, around.value);
-            return Err(format!("value {a} took effect during an interval in which the register must have held value {b}"));
+            return Err(format!(
+                "value {a} took effect during an interval in which the register must have held value {b}"
+            ));
         }
     }
     Ok(())
@@ -241,7 +255,9 @@ pub fn session_order(operations: &[&Operation]) -> Result<(), String> {
             let found = read.found().into_iter().flatten();
             if let Some(old) = found.copied().find(|value| known.contains(value)) {
                 let (at, by) = (read.begin_us / 1000, write.write.unwrap_or(0));
-                return Err(format!("the read at {at} ms returned value {old}, which write {by} had replaced"));
+                return Err(format!(
+                    "the read at {at} ms returned value {old}, which write {by} had replaced"
+                ));
             }
         }
     }
@@ -268,7 +284,9 @@ pub fn overwrites(operations: &[&Operation]) -> Result<(), String> {
             let Some(id) = value.write.filter(|id| !found.contains(id)) else { continue };
             if writes.iter().find(may_replace).is_none() {
                 let at = read.begin_us / 1000;
-                return Err(format!("the read at {at} ms is missing value {id}, which no write replaced"));
+                return Err(format!(
+                    "the read at {at} ms is missing value {id}, which no write replaced"
+                ));
             }
         }
     }
@@ -303,7 +321,8 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
         };
         let Some(shown) = writes.iter().find(|it| it.write == Some(*value)) else { continue };
         let later = writes.iter().find(|it| {
-            it.begin_us > shown.end_us.saturating_add(CLOCK_DIFFERENCE_MAX_US) && it.end_us < read.begin_us
+            it.begin_us > shown.end_us.saturating_add(CLOCK_DIFFERENCE_MAX_US)
+                && it.end_us < read.begin_us
         });
         if let Some(later) = later.and_then(|it| it.write) {
             let at = read.begin_us / 1000;
@@ -321,11 +340,16 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
 /// # Errors
 /// Describes the lost write.
 pub fn bags(history: &[Operation], found: &BTreeMap<u64, BTreeSet<WriteId>>) -> Result<(), String> {
-    let adds = history.iter().filter(|it| it.discipline == WorkloadKind::Bag && it.is_acknowledged());
+    let adds =
+        history.iter().filter(|it| it.discipline == WorkloadKind::Bag && it.is_acknowledged());
     for operation in adds {
         let Some(value) = operation.write else { continue };
         if !found.get(&operation.key).is_some_and(|values| values.contains(&value)) {
-            return Err(format!("bag {} lost an acknowledged value:\n{}", operation.key, format_operation(operation)));
+            return Err(format!(
+                "bag {} lost an acknowledged value:\n{}",
+                operation.key,
+                format_operation(operation)
+            ));
         }
     }
     Ok(())
@@ -392,12 +416,18 @@ mod tests {
         assert!(passes_values_check(&[first.clone(), read(&[1], 30, 40)]));
         let second = write(2, 50, 60, &[1]);
         assert!(passes_values_check(&[first.clone(), second.clone(), read(&[2], 70, 80)]));
-        assert!(!passes_values_check(&[first.clone(), second.clone(), read(&[1, 2], 70, 80)]), "revived");
+        assert!(
+            !passes_values_check(&[first.clone(), second.clone(), read(&[1, 2], 70, 80)]),
+            "revived"
+        );
         let deletion = Operation { is_deletion: true, ..second };
         assert!(passes_values_check(&[first.clone(), deletion.clone(), read(&[], 70, 80)]));
         assert!(!passes_values_check(&[first, deletion, read(&[1], 70, 80)]), "revived");
         let unknown = write(3, 10, u64::MAX, &[]);
-        assert!(!passes_values_check(&[unknown, read(&[3], 20, 30), read(&[], 40, 50)]), "non-monotonic reads");
+        assert!(
+            !passes_values_check(&[unknown, read(&[3], 20, 30), read(&[], 40, 50)]),
+            "non-monotonic reads"
+        );
     }
 
     #[test]
@@ -409,10 +439,16 @@ mod tests {
         let (first, second) = (write(1, 10, 20, &[]), write(2, 30, 40, &[]));
         let both = [first.clone(), second.clone()];
         assert!(check(&[&both[..], &[read(&[2], 50, 60)]].concat()).is_ok());
-        assert!(check(&[&both[..], &[read(&[1, 2], 50, 60)]].concat()).is_err(), "a replaced value reappeared");
+        assert!(
+            check(&[&both[..], &[read(&[1, 2], 50, 60)]].concat()).is_err(),
+            "a replaced value reappeared"
+        );
         assert!(check(&[&both[..], &[read(&[], 50, 60)]].concat()).is_err(), "lost");
         let others = [first, Operation { client: 1, ..second }];
-        assert!(check(&[&others[..], &[read(&[1, 2], 50, 60)]].concat()).is_ok(), "another client's clock may differ");
+        assert!(
+            check(&[&others[..], &[read(&[1, 2], 50, 60)]].concat()).is_ok(),
+            "another client's clock may differ"
+        );
     }
 
     #[test]
@@ -422,7 +458,10 @@ mod tests {
         let first = write(1, 10, 20, &[]);
         let here = at(local, 0, first.clone());
         assert!(!passes_values_check(&[here.clone(), at(local, 0, read(&[], 30, 40))]), "lost");
-        assert!(passes_values_check(&[here.clone(), at(local, 1, read(&[], 30, 40))]), "the other datacenter may lag");
+        assert!(
+            passes_values_check(&[here.clone(), at(local, 1, read(&[], 30, 40))]),
+            "the other datacenter may lag"
+        );
         assert!(passes_values_check(&[here.clone(), at(Level::Quorum, 0, read(&[], 30, 40))]));
         assert!(!passes_values_check(&[here, at(each, 1, read(&[], 30, 40))]));
         let everywhere = at(each, 0, first);
@@ -430,8 +469,14 @@ mod tests {
         let seen = at(local, 0, read(&[3], 20, 30));
         let unknown = at(each, 0, write(3, 10, u64::MAX, &[]));
         let there = at(local, 1, read(&[], 40, 50));
-        assert!(passes_values_check(&[unknown.clone(), seen.clone(), there]), "the value was read only in another datacenter");
-        assert!(!passes_values_check(&[unknown, seen, at(local, 0, read(&[], 40, 50))]), "non-monotonic reads");
+        assert!(
+            passes_values_check(&[unknown.clone(), seen.clone(), there]),
+            "the value was read only in another datacenter"
+        );
+        assert!(
+            !passes_values_check(&[unknown, seen, at(local, 0, read(&[], 40, 50))]),
+            "non-monotonic reads"
+        );
         let second = at(each, 1, write(2, 50, 60, &[1]));
         let late = at(local, 0, read(&[1], 70, 80));
         assert!(!passes_values_check(&[everywhere, second, late]), "revived");

@@ -3,18 +3,18 @@
 //! Each client sends one request at a time to a random node and times out if no response arrives.
 //! It sometimes retries a write whose outcome is unknown, usually through another node.
 
-use super::targeted_faults::CompletedOperation;
-use super::history::{WorkloadKind, Operation, Outcome, WriteId};
+use super::history::{Operation, Outcome, WorkloadKind, WriteId};
 use super::run::{SimEvent, Simulation};
+use super::targeted_faults::CompletedOperation;
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Response, Entry, Level, PAGE_BYTES_MAX, Read, RequestError, Request, RequestId, VALUE_BYTES_MAX, ReadTarget,
-    Write,
+    Entry, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, RequestError, RequestId, Response,
+    VALUE_BYTES_MAX, Write,
 };
 use crate::node::Event;
 use crate::store::{Key, Span};
-use crate::version::{OperationId, CausalContext};
+use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -146,7 +146,8 @@ impl Simulation<'_> {
         };
         let read = Read { what, level: operation.level, timeout_ms: TIMEOUT_MS };
         let (request, node) = self.send_request(client, &mut operation, Request::Read(read));
-        let pending = PendingRequest { request, node, operation, write: None, then_writes, attempts: 1 };
+        let pending =
+            PendingRequest { request, node, operation, write: None, then_writes, attempts: 1 };
         self.clients[client] = Some(pending);
     }
 
@@ -186,7 +187,8 @@ impl Simulation<'_> {
             taken: None,
             after: self.latest_timestamps.get(&(client, keyspace)).copied().unwrap_or_default(),
         };
-        let (request, node) = self.send_request(client, &mut operation, Request::Write(write.clone()));
+        let (request, node) =
+            self.send_request(client, &mut operation, Request::Write(write.clone()));
         let (write, then_writes) = (Some(write), false);
         let pending = PendingRequest { request, node, operation, write, then_writes, attempts: 1 };
         self.clients[client] = Some(pending);
@@ -207,7 +209,8 @@ impl Simulation<'_> {
         let is_eligible = |node: &NodeId| home.is_none_or(|it| it == self.datacenter(*node) as u64);
         let nodes: Vec<NodeId> = self.machines.keys().copied().filter(is_eligible).collect();
         let preferred = std::mem::take(&mut self.next_targets);
-        let preferred: Vec<NodeId> = preferred.into_iter().filter(|it| nodes.contains(it)).collect();
+        let preferred: Vec<NodeId> =
+            preferred.into_iter().filter(|it| nodes.contains(it)).collect();
         let nodes = if preferred.is_empty() { nodes } else { preferred };
         let node = *self.random.pick(&nodes).expect("the cluster has an eligible node");
         (operation.datacenter, operation.client) = (self.datacenter(node), client);
@@ -260,7 +263,9 @@ impl Simulation<'_> {
         // The causal context of the value that was written or read, to check against the replicas.
         // Deletions are not checked, because tombstones may be purged at any time.
         let seen = match &response {
-            Response::Written(receipt) if !pending.operation.is_deletion && !receipt.is_deferred => {
+            Response::Written(receipt)
+                if !pending.operation.is_deletion && !receipt.is_deferred =>
+            {
                 receipt.seen.first()
             }
             Response::Read(page) => {
@@ -274,12 +279,15 @@ impl Simulation<'_> {
             Response::Written(receipt) => Outcome::Written { is_deferred: receipt.is_deferred },
             Response::Read(page) => {
                 let id = |value: &crate::engine::Value| {
-                    u64::from_le_bytes(value.value[..].try_into().expect("every written value has 8 bytes"))
+                    u64::from_le_bytes(
+                        value.value[..].try_into().expect("every written value has 8 bytes"),
+                    )
                 };
                 // A bag value counts as present only if both keys have it, which checks that the
                 // write was atomic.
                 let sets = page.entries.iter().map(|found| found.values.iter().map(id).collect());
-                let has_only_one_key = pending.operation.discipline == WorkloadKind::Bag && sets.len() == 1;
+                let has_only_one_key =
+                    pending.operation.discipline == WorkloadKind::Bag && sets.len() == 1;
                 let values: Option<BTreeSet<WriteId>> =
                     sets.reduce(|one: BTreeSet<WriteId>, other| &one & &other);
                 let values = values.filter(|_| !has_only_one_key).unwrap_or_default();
@@ -290,7 +298,8 @@ impl Simulation<'_> {
                 Outcome::Read(values)
             }
             Response::Refused(error) => {
-                let is_unknown = matches!(error, RequestError::Unknown { .. } | RequestError::Forgotten);
+                let is_unknown =
+                    matches!(error, RequestError::Unknown { .. } | RequestError::Forgotten);
                 if is_unknown && pending.attempts < 2 && self.random.per_mille(700) {
                     return self.retry(client, pending);
                 }
@@ -351,7 +360,13 @@ impl Simulation<'_> {
     }
 
     /// Starts a write that replaces the values returned by `read`.
-    fn replace(&mut self, client: usize, read: &Operation, saw: &BTreeSet<WriteId>, seen: CausalContext) {
+    fn replace(
+        &mut self,
+        client: usize,
+        read: &Operation,
+        saw: &BTreeSet<WriteId>,
+        seen: CausalContext,
+    ) {
         let operation = Operation {
             saw: saw.clone(),
             begin_us: self.now_us,
@@ -370,7 +385,8 @@ impl Simulation<'_> {
         let age_us = self.now_us - pending.operation.begin_us;
         write.age_ms = Some((age_us / 1000) as u32);
         let request = Request::Write(write.clone());
-        (pending.request, pending.node) = self.send_request(client, &mut pending.operation, request);
+        (pending.request, pending.node) =
+            self.send_request(client, &mut pending.operation, request);
         pending.attempts += 1;
         self.clients[client] = Some(pending);
     }

@@ -1,7 +1,7 @@
 //! Checks that the cluster converges after the faults stop.
 
 use super::clients::key;
-use super::history::{WorkloadKind, Operation, Outcome};
+use super::history::{Operation, Outcome, WorkloadKind};
 use super::run::Simulation;
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::cluster::Phase;
@@ -17,7 +17,10 @@ impl Simulation<'_> {
         for (id, machine) in &self.machines {
             let epoch = machine.node.as_ref().map(|node| node.cluster().epoch());
             if epoch != Some(self.cluster.epoch()) {
-                return Some(format!("{id} is at epoch {epoch:?}, expected {}", self.cluster.epoch()));
+                return Some(format!(
+                    "{id} is at epoch {epoch:?}, expected {}",
+                    self.cluster.epoch()
+                ));
             }
         }
         for (id, keyspace) in self.cluster.keyspaces() {
@@ -65,7 +68,11 @@ impl Simulation<'_> {
         let Some(machine) = self.machines.get(&node) else { return Vec::new() };
         let Some(store) = &machine.store else { return Vec::new() };
         match store.carry_out(&call) {
-            Ok(Reply::Page { entries, .. }) if !machine.corrupt_records.reads_corrupt_record(&call) => entries,
+            Ok(Reply::Page { entries, .. })
+                if !machine.corrupt_records.reads_corrupt_record(&call) =>
+            {
+                entries
+            }
             // Return a placeholder that equals no other replica, so that the cluster does not count
             // as converged.
             _ => vec![(Bytes::from_static(b"damaged"), Bytes::new())],
@@ -96,12 +103,16 @@ impl Simulation<'_> {
                     }
                     other => {
                         let key = key(discipline, number);
-                        return Err(format!("after convergence, a read of {key:?} ended with {other:?}"));
+                        return Err(format!(
+                            "after convergence, a read of {key:?} ended with {other:?}"
+                        ));
                     }
                 }
             }
             if discipline == WorkloadKind::Brief && results.iter().any(|found| !found.is_empty()) {
-                return Err(format!("after convergence, reads returned the expired values {results:?}"));
+                return Err(format!(
+                    "after convergence, reads returned the expired values {results:?}"
+                ));
             }
             if results.len() != 1 {
                 return Err(format!(
@@ -139,7 +150,9 @@ impl Simulation<'_> {
             });
             let stored: BTreeMap<Bytes, u64> = stored.collect();
             if stored != sums {
-                return Some(format!("the Merkle leaf digests of {node} in {id} do not match its records"));
+                return Some(format!(
+                    "the Merkle leaf digests of {node} in {id} do not match its records"
+                ));
             }
         }
         None

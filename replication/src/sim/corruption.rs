@@ -40,11 +40,7 @@ impl CorruptRecords {
     }
 
     /// Executes `call` on `store`, or fails it if it would read a corrupt record.
-    pub(super) fn execute(
-        &mut self,
-        store: &dyn Store,
-        call: &Call,
-    ) -> Result<Reply, StoreError> {
+    pub(super) fn execute(&mut self, store: &dyn Store, call: &Call) -> Result<Reply, StoreError> {
         if self.reads_corrupt_record(call) {
             return Err(StoreError::Damaged);
         }

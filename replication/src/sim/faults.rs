@@ -153,7 +153,11 @@ impl Simulation<'_> {
             Fault::ClockJump => {
                 let hour = 3_600_000i64;
                 let offset = self.random.below(2 * hour as u64) as i64 - hour;
-                self.log_event(|| format!("the clock of {node} jumps by {offset} ms, or is corrected if it was wrong"));
+                self.log_event(|| {
+                    format!(
+                        "the clock of {node} jumps by {offset} ms, or is corrected if it was wrong"
+                    )
+                });
                 self.machines.get_mut(&node).is_some_and(|machine| {
                     machine.wall_offset_ms = if machine.wall_offset_ms == 0 { offset } else { 0 };
                     true
@@ -168,7 +172,9 @@ impl Simulation<'_> {
             Fault::Leave => {
                 let node_info = self.cluster.node(node).cloned();
                 let is_draining = self.change_weight(node, 0);
-                if let Some(node_info) = node_info.filter(|_| is_draining && self.random.per_mille(500)) {
+                if let Some(node_info) =
+                    node_info.filter(|_| is_draining && self.random.per_mille(500))
+                {
                     // Cancel the drain later by restoring the weight.
                     let after = 300_000 + self.random.below(2_500_000);
                     self.schedule(after, SimEvent::Propose(Command::ChangeNode(node_info)));
@@ -214,7 +220,10 @@ impl Simulation<'_> {
         let others_are_healthy = self.machines.iter().all(|(id, machine)| {
             *id == node || machine.store.is_some() && !self.is_recovering(*id)
         });
-        if !is_cluster_stable || !others_are_healthy || self.corrupted_node.is_some_and(|damaged| damaged != node) {
+        if !is_cluster_stable
+            || !others_are_healthy
+            || self.corrupted_node.is_some_and(|damaged| damaged != node)
+        {
             return false;
         }
         self.corrupted_node = Some(node);
@@ -238,7 +247,11 @@ impl Simulation<'_> {
     fn replace_node(&mut self, node: NodeId) -> bool {
         let has_weight = |it: &&Place| it.weight > 0;
         let has_spare_node = self.cluster.nodes().filter(has_weight).count() > 3;
-        if self.cluster.is_moving() || !has_spare_node || self.lost_node.is_some() || self.corrupted_node.is_some() {
+        if self.cluster.is_moving()
+            || !has_spare_node
+            || self.lost_node.is_some()
+            || self.corrupted_node.is_some()
+        {
             return false;
         }
         let datacenter = DATACENTERS[self.datacenter(node)];

@@ -6,7 +6,7 @@ use super::history::Operation;
 use super::run::Simulation;
 use crate::base::ids::NodeId;
 use crate::cluster::Command;
-use crate::engine::{Response, Request, Write};
+use crate::engine::{Request, Response, Write};
 use crate::store::{Call, Change, Key, Table};
 use crate::version::Record;
 
@@ -34,12 +34,18 @@ impl Simulation<'_> {
     }
 
     /// Logs a response for the traced key.
-    pub(super) fn log_response(&mut self, operation: &Operation, node: NodeId, response: &Response) {
+    pub(super) fn log_response(
+        &mut self,
+        operation: &Operation,
+        node: NodeId,
+        response: &Response,
+    ) {
         if self.plan.watch == Some((operation.discipline, operation.key)) {
-            let of =
-                operation.write.map_or("a read".to_owned(), |write| format!("write {write}"));
+            let of = operation.write.map_or("a read".to_owned(), |write| format!("write {write}"));
             let response = match response {
-                Response::Written(receipt) => format!("acknowledged by {} replicas", receipt.replica_count),
+                Response::Written(receipt) => {
+                    format!("acknowledged by {} replicas", receipt.replica_count)
+                }
                 Response::Read(_) => "done".to_owned(),
                 Response::Refused(refusal) => format!("{refusal:?}"),
             };
@@ -70,8 +76,10 @@ impl Simulation<'_> {
                     let record = Record::decode(value);
                     let dots = record.map(|record| {
                         let dots = record.siblings().iter();
-                        dots.map(|it| format!("{} (operation {}, time {})", it.dot, it.operation.0, it.time))
-                            .collect::<Vec<_>>()
+                        dots.map(|it| {
+                            format!("{} (operation {}, time {})", it.dot, it.operation.0, it.time)
+                        })
+                        .collect::<Vec<_>>()
                     });
                     self.log_event(|| format!("{node} stores {dots:?} in {id}{suffix}"));
                 }

@@ -9,8 +9,8 @@ use super::{MemoryStores, Stores};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
-use crate::engine::{Action, Response, Found, Now, Page, Read, Request, RequestId, Value};
-use crate::node::{Event, EngineFactory, Node};
+use crate::engine::{Action, Found, Now, Page, Read, Request, RequestId, Response, Value};
+use crate::node::{EngineFactory, Event, Node};
 use crate::placement::ReplicationFactor;
 use crate::store::{Call, Reply, Store, StoreError, Table};
 use crate::version::{Conflict, RecordView};
@@ -139,7 +139,9 @@ impl MiniCluster {
     /// Creates a keyspace with the given settings.
     pub fn create_with(&mut self, settings: Settings) -> KeyspaceId {
         let created = self.command(&Command::CreateKeyspace(settings));
-        let Outcome::Keyspace(id) = created else { panic!("expected a new keyspace, got {created:?}") };
+        let Outcome::Keyspace(id) = created else {
+            panic!("expected a new keyspace, got {created:?}")
+        };
         self.broadcast_state();
         id
     }
@@ -222,7 +224,10 @@ impl MiniCluster {
         request: impl Into<Request>,
     ) -> RequestId {
         let node = node.into();
-        assert!(self.nodes.contains_key(&node), "cannot send a request to {node}: the node is down");
+        assert!(
+            self.nodes.contains_key(&node),
+            "cannot send a request to {node}: the node is down"
+        );
         self.last_request += 1;
         let (id, request) = (RequestId(self.last_request), request.into());
         if let Request::Read(read) = &request
@@ -330,7 +335,10 @@ impl MiniCluster {
         let mut step_count = 0;
         while let Some((id, action)) = self.pending_actions.pop_front() {
             step_count += 1;
-            assert!(step_count < STEP_COUNT_MAX, "livelock: the nodes keep producing actions without time advancing");
+            assert!(
+                step_count < STEP_COUNT_MAX,
+                "livelock: the nodes keep producing actions without time advancing"
+            );
             match action {
                 Action::Send { to, message } if self.cut.contains(&(id, to)) => {
                     self.held.push((id, to, message));
@@ -350,7 +358,11 @@ impl MiniCluster {
                     }
                 }
                 Action::Answer { request, answer } => {
-                    assert_eq!(self.responses.insert(request, answer), None, "a request received 2 responses");
+                    assert_eq!(
+                        self.responses.insert(request, answer),
+                        None,
+                        "a request received 2 responses"
+                    );
                 }
                 Action::Propose(command) => match &mut self.proposed {
                     Some(proposed) => proposed.push(command),

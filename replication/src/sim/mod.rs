@@ -18,21 +18,21 @@
 //!
 //! For scripted tests without randomness, use [`MiniCluster`].
 
-mod targeted_faults;
 pub mod check;
 mod clients;
+mod convergence;
 mod corruption;
 mod faults;
 mod history;
+mod key_log;
 mod memory;
 mod mini_cluster;
 mod network;
-mod convergence;
 mod run;
-mod key_log;
+mod targeted_faults;
 
 pub use faults::Fault;
-pub use history::{WorkloadKind, Operation, Outcome, WriteId};
+pub use history::{Operation, Outcome, WorkloadKind, WriteId};
 pub use memory::MemoryStores;
 pub use mini_cluster::{MiniCluster, Sent};
 pub use network::NetworkConditions;
@@ -41,6 +41,10 @@ pub use run::{Plan, Report, run};
 use crate::base::ids::NodeId;
 use crate::store::Store;
 use treering_random::Random;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{NetworkConditions as Weather, SimRandom as Chance, WorkloadKind as Discipline};
 
 /// The storage of all nodes in a simulated cluster. It outlives the nodes' processes.
 pub trait Stores {

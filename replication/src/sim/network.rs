@@ -62,7 +62,14 @@ fn kind(message: &[u8]) -> Option<(bool, u8)> {
 impl Network {
     pub(super) fn new(conditions: NetworkConditions, message_age_max_us: u64) -> Network {
         let (cut, slow, cut_from_log) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
-        Network { conditions, message_age_max_us, cut, slow, cut_from_log, samples: BTreeMap::new() }
+        Network {
+            conditions,
+            message_age_max_us,
+            cut,
+            slow,
+            cut_from_log,
+            samples: BTreeMap::new(),
+        }
     }
 
     /// Samples a message for later replay.
@@ -76,7 +83,8 @@ impl Network {
     ) {
         let Some((is_engine_message, variant)) = kind(message) else { return };
         let kind = (to, is_engine_message, variant);
-        let is_old = self.samples.get(&kind).is_none_or(|it| it.0 + self.message_age_max_us / 2 < now_us);
+        let is_old =
+            self.samples.get(&kind).is_none_or(|it| it.0 + self.message_age_max_us / 2 < now_us);
         let is_request = (is_engine_message, variant) == REQUEST;
         if is_old || is_request || random.per_mille(100) {
             self.samples.insert(kind, (now_us, (from, to, message.clone())));
@@ -122,7 +130,12 @@ impl Network {
 
     /// Returns the delay in microseconds of each copy of a message: no copy if it is lost, 2 if it
     /// is duplicated.
-    pub(super) fn delivery_delays(&self, from: NodeId, to: NodeId, random: &mut SimRandom) -> Vec<u64> {
+    pub(super) fn delivery_delays(
+        &self,
+        from: NodeId,
+        to: NodeId,
+        random: &mut SimRandom,
+    ) -> Vec<u64> {
         if self.cut.contains(&(from, to)) || random.per_mille(self.conditions.lost) {
             return Vec::new();
         }

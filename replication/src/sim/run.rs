@@ -1,11 +1,11 @@
 //! The simulator's event loop, which executes a [`Plan`] and produces a [`Report`].
 
-use super::targeted_faults::{CompletedOperation, WITNESSES};
 use super::clients::PendingRequest;
 use super::corruption::CorruptRecords;
 use super::faults::Fault;
-use super::history::{WorkloadKind, Operation, WriteId};
+use super::history::{Operation, WorkloadKind, WriteId};
 use super::network::{Network, NetworkConditions};
+use super::targeted_faults::{CompletedOperation, WITNESSES};
 use super::{SimRandom, Stores, check};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
@@ -244,7 +244,9 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
     let rest_us = simulation.now_us - healed_us;
     simulation.abandon_requests();
     simulation.read_all()?;
-    if let Some(mismatch) = simulation.find_digest_mismatch(&[simulation.siblings_keyspace, simulation.lww_keyspace]) {
+    if let Some(mismatch) =
+        simulation.find_digest_mismatch(&[simulation.siblings_keyspace, simulation.lww_keyspace])
+    {
         return Err(mismatch);
     }
     check::check(&simulation.history)?;
@@ -334,19 +336,23 @@ impl<'a> Simulation<'a> {
 
     /// Advances time to the next event and handles it.
     pub(super) fn process_next_event(&mut self) {
-        let ((at_us, _), event) = self.queue.pop_first().expect("node timers keep the event queue non-empty");
+        let ((at_us, _), event) =
+            self.queue.pop_first().expect("node timers keep the event queue non-empty");
         self.now_us = at_us;
         match event {
-            SimEvent::Deliver(from, to, message) => {
-                self.step(to, Event::Message { from, message })
-            }
+            SimEvent::Deliver(from, to, message) => self.step(to, Event::Message { from, message }),
             SimEvent::Stored(node, process_number, ticket, reply) => {
-                if self.machines.get(&node).is_some_and(|machine| machine.process_number == process_number) {
+                if self
+                    .machines
+                    .get(&node)
+                    .is_some_and(|machine| machine.process_number == process_number)
+                {
                     self.step(node, Event::Stored { ticket, reply });
                 }
             }
             SimEvent::Wake(node, process_number) => {
-                let machine = self.machines.get_mut(&node).filter(|it| it.process_number == process_number);
+                let machine =
+                    self.machines.get_mut(&node).filter(|it| it.process_number == process_number);
                 if let Some(machine) = machine {
                     machine.wake_us = u64::MAX;
                     self.step(node, Event::Time);
@@ -376,7 +382,9 @@ impl<'a> Simulation<'a> {
             let process_number = machine.process_number;
             let later = match event {
                 Event::Message { from, message } => SimEvent::Deliver(from, id, message),
-                Event::Stored { ticket, reply } => SimEvent::Stored(id, process_number, ticket, reply),
+                Event::Stored { ticket, reply } => {
+                    SimEvent::Stored(id, process_number, ticket, reply)
+                }
                 Event::Time => SimEvent::Wake(id, process_number),
                 Event::Cluster(cluster) => SimEvent::Announce(id, Box::new(cluster)),
                 Event::Request { .. } => return,
@@ -431,8 +439,13 @@ impl<'a> Simulation<'a> {
                     // fails the write. If the keys are not cached, it returns their values instead
                     // of writing.
                     Call::WriteIf { table, keys, hashes, .. } if is_full || is_cold => {
-                        match machine.corrupt_records.execute(store, &Call::Read(*table, keys.clone())) {
-                            Ok(Reply::Values(values)) if is_full && matches_hashes(&values, hashes) => {
+                        match machine
+                            .corrupt_records
+                            .execute(store, &Call::Read(*table, keys.clone()))
+                        {
+                            Ok(Reply::Values(values))
+                                if is_full && matches_hashes(&values, hashes) =>
+                            {
                                 (Err(StoreError::NoSpace), 20)
                             }
                             reply => (reply, 200),

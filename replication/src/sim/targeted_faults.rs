@@ -16,13 +16,13 @@
 //! next request happened to reach the right replica.
 
 use super::faults::Fault;
-use super::history::{WorkloadKind, Operation};
+use super::history::{Operation, WorkloadKind};
 use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
 use crate::cluster::{Cluster, Phase};
 use crate::quorum::level::is_reached;
 use crate::store::{Call, Reply, Table};
-use crate::version::{Record, CausalContext};
+use crate::version::{CausalContext, Record};
 use std::collections::BTreeSet;
 
 /// A targeted fault drops the coordinator's messages that would arrive within this time.
@@ -77,7 +77,8 @@ impl Simulation<'_> {
             Some((since, at_us)) if since == epoch => Some((since, at_us)),
             _ => Some((epoch, self.now_us)),
         };
-        let is_epoch_agreed = self.agreed_epoch.is_some_and(|agreed| completed.operation.begin_us > agreed.1);
+        let is_epoch_agreed =
+            self.agreed_epoch.is_some_and(|agreed| completed.operation.begin_us > agreed.1);
         let datacenter = |node| Some(DATACENTERS[self.datacenter(node)]);
         let (level, own) = (completed.operation.level, datacenter(completed.node));
         let mut violation = None;
@@ -95,7 +96,12 @@ impl Simulation<'_> {
     }
 
     /// Checks a response that returned or wrote a value, and may schedule a targeted fault.
-    pub(super) fn inspect_response(&mut self, client: usize, mut completed: CompletedOperation, seen: &CausalContext) {
+    pub(super) fn inspect_response(
+        &mut self,
+        client: usize,
+        mut completed: CompletedOperation,
+        seen: &CausalContext,
+    ) {
         if !self.is_fault_phase || self.plan.ambushes == 0 {
             return;
         }
@@ -235,8 +241,10 @@ impl Simulation<'_> {
         let Ok(keyspace) = before.keyspace(self.siblings_keyspace) else { return };
         let copying = keyspace.tablets().filter(|(_, it)| it.phase() == Phase::Copying);
         let switched = copying.filter(|(tablet, state)| {
-            let now =
-                self.cluster.keyspace(self.siblings_keyspace).map(|it| it.tablet(*tablet).members().read);
+            let now = self
+                .cluster
+                .keyspace(self.siblings_keyspace)
+                .map(|it| it.tablet(*tablet).members().read);
             now.is_ok_and(|now| now == state.members().write[1])
         });
         let Some((tablet, state)) = switched.last() else { return };

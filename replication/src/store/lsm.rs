@@ -6,7 +6,7 @@
 //!
 //! Point reads do not copy values. A returned value pins its block or memtable until it is dropped.
 
-use super::{Call, Change, Reply, Span, Store, StoreError, Table, matches_hashes, hash_of};
+use super::{Call, Change, Reply, Span, Store, StoreError, Table, hash_of, matches_hashes};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -149,7 +149,11 @@ impl LsmStore {
         let [Change::Put(Table::System, key, value)] = changes else { return None };
         let incarnation = decode_incarnation(value).filter(|_| key == INCARNATION_KEY)?;
         let order = Ordering::Relaxed;
-        if self.first_incarnation.compare_exchange(0, incarnation, order, order).is_err_and(|it| it != incarnation) {
+        if self
+            .first_incarnation
+            .compare_exchange(0, incarnation, order, order)
+            .is_err_and(|it| it != incarnation)
+        {
             return None;
         }
         Some(match self.write(changes, true) {
@@ -217,7 +221,9 @@ impl LsmStore {
                 written => written.map(|reply| Progress::Done(Ok(reply))),
             },
             Call::WriteIf { table, keys, hashes, changes } => match self.begin_read(*table, keys) {
-                Ok(Progress::Done(Ok(Reply::Values(values)))) if matches_hashes(&values, hashes) => {
+                Ok(Progress::Done(Ok(Reply::Values(values))))
+                    if matches_hashes(&values, hashes) =>
+                {
                     self.write(changes, false).map(|reply| Progress::Done(Ok(reply)))
                 }
                 read => read,
@@ -448,9 +454,9 @@ impl Store for LsmStore {
         let reply = match call {
             Call::Read(table, keys) => self.read(*table, keys),
             Call::Scan(table, span, bytes_max) => self.scan(*table, span, *bytes_max),
-            Call::Write { changes, is_synced } => {
-                self.write_first_incarnation(changes).unwrap_or_else(|| self.write(changes, *is_synced))
-            }
+            Call::Write { changes, is_synced } => self
+                .write_first_incarnation(changes)
+                .unwrap_or_else(|| self.write(changes, *is_synced)),
             Call::WriteIf { table, keys, hashes, changes } => match self.read(*table, keys) {
                 Ok(Reply::Values(values)) if matches_hashes(&values, hashes) => {
                     self.write(changes, false)

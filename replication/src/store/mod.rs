@@ -28,6 +28,10 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::matches_hashes as are_held;
+
 /// A sorted key-value map within the store, like a column family.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Table {

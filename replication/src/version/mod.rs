@@ -13,18 +13,25 @@
 //! - [`Watermark`]s allow tombstones to be purged without relying on clocks.
 //! - [`OperationId`]s make retries idempotent.
 
-mod version_vector;
 mod dot;
-mod watermark;
-mod record_view;
 mod record;
+mod record_view;
+mod version_vector;
+mod watermark;
 mod wire;
 
-pub use version_vector::VersionVector;
 pub use dot::{Dot, Incarnation, OperationId};
-pub use watermark::Watermark;
-pub use record_view::RecordView;
 pub use record::{
-    RETRIED_COUNT_MAX, Conflict, Put, Record, SUPERSEDED_COUNT_MAX, SIBLING_COUNT_MAX,
-    SIBLING_COUNT_WARNED, CausalContext, Sibling,
+    CausalContext, Conflict, Put, RETRIED_COUNT_MAX, Record, SIBLING_COUNT_MAX,
+    SIBLING_COUNT_WARNED, SUPERSEDED_COUNT_MAX, Sibling,
+};
+pub use record_view::RecordView;
+pub use version_vector::VersionVector;
+pub use watermark::Watermark;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    CausalContext as Seen, RETRIED_COUNT_MAX as AGAIN_COUNT_MAX, RecordView as Glance,
+    SUPERSEDED_COUNT_MAX as SETTLED_COUNT_MAX, VersionVector as Context, Watermark as Floor,
 };

@@ -20,8 +20,8 @@
 //! A deletion is a sibling without a value (a tombstone). It has a timestamp and a dot, and takes
 //! part in conflicts like any write. If it is concurrent with values, reads return only the values.
 
-use super::version_vector::VersionVector;
 use super::dot::{Dot, OperationId};
+use super::version_vector::VersionVector;
 use super::watermark::Watermark;
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
@@ -100,7 +100,8 @@ pub struct CausalContext {
 
 impl CausalContext {
     /// The empty context. A write with it replaces nothing.
-    pub const EMPTY: CausalContext = CausalContext { context: VersionVector::EMPTY, operations: Vec::new() };
+    pub const EMPTY: CausalContext =
+        CausalContext { context: VersionVector::EMPTY, operations: Vec::new() };
 
     fn covers(&self, sibling: &Sibling) -> bool {
         self.context.covers(sibling.dot)
@@ -296,7 +297,13 @@ impl Record {
                 self.context.merge(&seen.context);
                 let Sibling { time, dot, operation: by, .. } = put.sibling;
                 for &operation in seen.operations.iter().filter(|it| !it.is(by)) {
-                    self.insert_superseded(Superseded { time, operation, by, dot, is_retried: false });
+                    self.insert_superseded(Superseded {
+                        time,
+                        operation,
+                        by,
+                        dot,
+                        is_retried: false,
+                    });
                 }
                 self.remove_siblings(|sibling| seen.covers(sibling))
             }
@@ -327,15 +334,23 @@ impl Record {
         if !held.siblings.iter().any(|it| is_own(&it)) {
             return false;
         }
-        let should_remove = |it: &Sibling| !it.operation.is(operation) && it.write_order() < own.write_order();
+        let should_remove =
+            |it: &Sibling| !it.operation.is(operation) && it.write_order() < own.write_order();
         // A dot covers all earlier dots of its incarnation, so skip a dot that would also cover a
         // surviving sibling.
         let covers_survivor = |it: &Sibling| {
-            let survivor = held.siblings.iter().chain(&self.siblings).filter(|survivor| !should_remove(survivor));
-            let mut same = survivor.filter(|survivor| survivor.dot.incarnation == it.dot.incarnation);
+            let survivor = held
+                .siblings
+                .iter()
+                .chain(&self.siblings)
+                .filter(|survivor| !should_remove(survivor));
+            let mut same =
+                survivor.filter(|survivor| survivor.dot.incarnation == it.dot.incarnation);
             same.any(|survivor| survivor.dot.counter < it.dot.counter)
         };
-        let is_new = |it: &&Sibling| !self.context.covers(it.dot) && should_remove(it) && !covers_survivor(it);
+        let is_new = |it: &&Sibling| {
+            !self.context.covers(it.dot) && should_remove(it) && !covers_survivor(it)
+        };
         let mut removed: Siblings = held.siblings.iter().filter(is_new).cloned().collect();
         removed.iter().for_each(|it| self.context.add(it.dot));
         removed.extend(self.remove_siblings(should_remove));
@@ -345,11 +360,18 @@ impl Record {
 
     /// Merges another replica's record for the same key into this one. `own` and `others` are the
     /// two replicas' watermarks for the tablet.
-    pub fn merge(&mut self, other: &Record, conflict: Conflict, own: &Watermark, others: &Watermark) {
+    pub fn merge(
+        &mut self,
+        other: &Record,
+        conflict: Conflict,
+        own: &Watermark,
+        others: &Watermark,
+    ) {
         let have_both = !self.siblings.is_empty() && !other.siblings.is_empty();
         let holds = |dot: Dot| other.siblings.iter().any(|sibling| sibling.dot == dot);
         let replaced_there = |dot: Dot| other.context.covers(dot) || others.covers(dot);
-        let mut removed = self.remove_siblings(|sibling| replaced_there(sibling.dot) && !holds(sibling.dot));
+        let mut removed =
+            self.remove_siblings(|sibling| replaced_there(sibling.dot) && !holds(sibling.dot));
         for sibling in &other.siblings {
             if !self.context.covers(sibling.dot) && !own.covers(sibling.dot) {
                 self.insert(sibling.clone());
@@ -448,7 +470,8 @@ impl Record {
     /// to an unknown operation.
     fn drop_superseded(&mut self, mut candidates: Siblings) -> Option<Sibling> {
         let superseded = &self.superseded;
-        let is_superseded = |it: &Sibling| superseded.iter().any(|by| by.operation.is(it.operation));
+        let is_superseded =
+            |it: &Sibling| superseded.iter().any(|by| by.operation.is(it.operation));
         if self.siblings.iter().any(is_superseded) {
             let all = std::mem::take(&mut self.siblings);
             let (removed, kept): (Siblings, Siblings) = all.into_iter().partition(is_superseded);
@@ -461,7 +484,8 @@ impl Record {
         let mut latest = None;
         for sibling in candidates {
             if self.was_replaced(sibling.operation) {
-                let entries = self.superseded.iter_mut().filter(|it| it.operation.is(sibling.operation));
+                let entries =
+                    self.superseded.iter_mut().filter(|it| it.operation.is(sibling.operation));
                 entries.for_each(|it| it.is_retried |= sibling.is_again);
                 latest.get_or_insert(sibling);
             } else {
@@ -537,7 +561,9 @@ impl Record {
         let unretried_count = self.superseded.iter().filter(|entry| !entry.is_retried).count();
         for _ in SUPERSEDED_COUNT_MAX..unretried_count {
             let earliest = self.superseded.iter().position(|entry| !entry.is_retried);
-            let removed = self.superseded.remove(earliest.expect("the loop evicts fewer entries than it counted"));
+            let removed = self
+                .superseded
+                .remove(earliest.expect("the loop evicts fewer entries than it counted"));
             self.evicted.add(removed.dot);
         }
     }

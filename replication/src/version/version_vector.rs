@@ -29,7 +29,10 @@ impl VersionVector {
 
     /// Returns whether this vector covers every dot that `other` covers.
     pub fn covers_all(&self, other: &VersionVector) -> bool {
-        other.entries.iter().all(|&(incarnation, counter)| self.covers(Dot { incarnation, counter }))
+        other
+            .entries
+            .iter()
+            .all(|&(incarnation, counter)| self.covers(Dot { incarnation, counter }))
     }
 
     /// Adds `dot`, and with it all earlier dots of its incarnation.

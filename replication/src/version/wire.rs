@@ -28,11 +28,11 @@
 //! [`RecordView`] is meant for records from the local store. It checks only the structure, not the
 //! numbers in the version vector and the dots.
 
-use super::version_vector::VersionVector;
 use super::dot::{Dot, Incarnation, OperationId};
-use super::watermark::Watermark;
+use super::record::{Record, SUPERSEDED_COUNT_MAX, Sibling, Superseded};
 use super::record_view::RecordView;
-use super::record::{Record, SUPERSEDED_COUNT_MAX, Superseded, Sibling};
+use super::version_vector::VersionVector;
+use super::watermark::Watermark;
 use crate::base::coding::{
     put_bytes, put_varint, skip_varints, take_bytes, take_u8, take_u64, take_varint,
 };
@@ -151,7 +151,8 @@ impl Record {
         let mut previous = self.superseded_base();
         for entry in self.superseded.iter().rev() {
             let has_by = entry.by != previous.1;
-            let flags = (u8::from(entry.is_retried) * IS_RETRIED) | (u8::from(has_by) * HAS_SUPERSEDED_BY);
+            let flags =
+                (u8::from(entry.is_retried) * IS_RETRIED) | (u8::from(has_by) * HAS_SUPERSEDED_BY);
             bytes.push(flags);
             self.put_dot(entry.dot, bytes);
             put_varint(bytes, previous.0.0.wrapping_sub(entry.time.0));
@@ -210,7 +211,8 @@ impl Record {
         self.superseded.reserve_exact(capacity + usize::from(capacity > 1));
         let mut previous = self.superseded_base();
         for _ in 0..count {
-            let flags = take_u8(rest).filter(|flags| flags & !(IS_RETRIED | HAS_SUPERSEDED_BY) == 0)?;
+            let flags =
+                take_u8(rest).filter(|flags| flags & !(IS_RETRIED | HAS_SUPERSEDED_BY) == 0)?;
             let dot = take_dot(&self.context, rest)?;
             let time = Timestamp(previous.0.0.wrapping_sub(take_varint(rest)?));
             let operation = OperationId(take_u64(rest)?);
@@ -287,7 +289,8 @@ impl<'a> RecordView<'a> {
         take_varint(&mut rest).filter(|count| *count == 1)?;
         let flags = take_u8(&mut rest)?;
         take_varint(&mut rest).and(take_varint(&mut rest))?;
-        let SiblingFields { time, operation, expires, value } = SiblingFields::take(flags, &mut rest)?;
+        let SiblingFields { time, operation, expires, value } =
+            SiblingFields::take(flags, &mut rest)?;
         // Only writes need the remaining fields. Skip them anyway: if they end exactly at the end
         // of the record, the value is complete.
         for _ in 0..take_varint(&mut rest)? {
@@ -359,7 +362,10 @@ fn decode_exact<T>(
         Some(taken) if rest.is_empty() => Ok(taken),
         _ => {
             let at = bytes.len() - rest.len();
-            Err(Error::malformed(what, format!("invalid encoding near byte {at} of {}", bytes.len())))
+            Err(Error::malformed(
+                what,
+                format!("invalid encoding near byte {at} of {}", bytes.len()),
+            ))
         }
     }
 }

@@ -6,7 +6,7 @@ pub(crate) use treering_replication::sim::MiniCluster;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 use treering_replication::engine::{
-    Response, Entry, Level, Page, Read, RequestError, Request, ReadTarget, Write,
+    Entry, Level, Page, Read, ReadTarget, Request, RequestError, Response, Write,
 };
 use treering_replication::placement::Node;
 use treering_replication::store::Key;

@@ -5,10 +5,10 @@ use crate::helpers::{all_values, gauge, get, put, receipt};
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::time::Timestamp;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Response, Entry, Level, Request, ReadTarget, Write};
+use treering_replication::engine::{Entry, Level, ReadTarget, Request, Response, Write};
 use treering_replication::node::create_engine;
 use treering_replication::store::Key;
-use treering_replication::version::{Conflict, Dot, CausalContext};
+use treering_replication::version::{CausalContext, Conflict, Dot};
 
 #[test]
 fn write_replaces_values_that_its_coordinator_missed() {
@@ -108,7 +108,10 @@ fn forged_context_does_not_hide_later_writes() {
         mini.execute(node, keyspace, write(vec![entry], Level::All, true));
     }
     for value in ["elm", "ash"] {
-        while !matches!(mini.execute(1, keyspace, put(&tree, value, Level::All)), Response::Written(_)) {
+        while !matches!(
+            mini.execute(1, keyspace, put(&tree, value, Level::All)),
+            Response::Written(_)
+        ) {
             mini.advance_time(50_000);
         }
         for node in 1..=3 {

@@ -4,12 +4,14 @@ use crate::common::{MiniCluster, entry, key, page, read, write};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
-use treering_replication::engine::{Response, Level, Receipt, Request, ReadTarget, Write};
+use treering_replication::engine::{Level, ReadTarget, Receipt, Request, Response, Write};
 use treering_replication::store::{Call, Key, Reply, Span, Table};
 use treering_replication::version::OperationId;
 
 pub(crate) fn receipt(response: Response) -> Receipt {
-    let Response::Written(receipt) = response else { panic!("expected a write receipt, got {response:?}") };
+    let Response::Written(receipt) = response else {
+        panic!("expected a write receipt, got {response:?}")
+    };
     receipt
 }
 
@@ -48,7 +50,11 @@ pub(crate) fn members(mini: &MiniCluster, keyspace: KeyspaceId, tablet: u32) -> 
 }
 
 /// Generates `count` keys and groups them by their first replica.
-pub(crate) fn keys_by_node(mini: &MiniCluster, keyspace: KeyspaceId, count: u32) -> BTreeMap<u64, Vec<Key>> {
+pub(crate) fn keys_by_node(
+    mini: &MiniCluster,
+    keyspace: KeyspaceId,
+    count: u32,
+) -> BTreeMap<u64, Vec<Key>> {
     let mut keys: BTreeMap<u64, Vec<Key>> = BTreeMap::new();
     for number in 0..count {
         let key = key(&format!("tree {number}"), "");
@@ -59,7 +65,12 @@ pub(crate) fn keys_by_node(mini: &MiniCluster, keyspace: KeyspaceId, count: u32)
 }
 
 /// Scans the store of `node` directly.
-pub(crate) fn entries(mini: &MiniCluster, node: u64, table: Table, span: Span) -> Vec<(Bytes, Bytes)> {
+pub(crate) fn entries(
+    mini: &MiniCluster,
+    node: u64,
+    table: Table,
+    span: Span,
+) -> Vec<(Bytes, Bytes)> {
     let call = Call::Scan(table, span, usize::MAX);
     match mini.nodes[&NodeId(node)].1.carry_out(&call) {
         Ok(Reply::Page { entries, .. }) => entries,

@@ -5,7 +5,7 @@ use crate::helpers::{entries, get, keys_by_node, members, put, receipt};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
-use treering_replication::engine::{Response, Entry, Level, RequestError, Request, Write};
+use treering_replication::engine::{Entry, Level, Request, RequestError, Response, Write};
 use treering_replication::node::create_engine;
 use treering_replication::sim::Stores;
 use treering_replication::store::{Call, Change, Span, Table};
@@ -29,7 +29,11 @@ fn tablet_hint_on_a_non_replica_is_removed_without_fetching_the_tablet() {
     mini.advance_time(10_000_000);
     let everything = Span { start: Bytes::new(), end: None };
     assert_eq!(entries(&mini, non_replica, Table::Records(keyspace), everything), []);
-    assert_eq!(entries(&mini, non_replica, Table::System, Span::prefix(&hint)), [], "the hint must be removed");
+    assert_eq!(
+        entries(&mini, non_replica, Table::System, Span::prefix(&hint)),
+        [],
+        "the hint must be removed"
+    );
 }
 
 #[test]

@@ -53,7 +53,11 @@ fn acknowledgement_from_before_a_replica_set_change_is_ignored() {
     for (from, to, message) in late {
         mini.deliver(from, to, message);
     }
-    assert_eq!(mini.take_response(request), None, "n{silent} has not acknowledged the write in the current epoch");
+    assert_eq!(
+        mini.take_response(request),
+        None,
+        "n{silent} has not acknowledged the write in the current epoch"
+    );
 }
 
 #[test]
@@ -78,7 +82,11 @@ fn write_held_only_by_a_former_replica_survives_tombstone_purging() {
     mini.advance_time(20_000_000);
     let everything = Span { start: Bytes::new(), end: None };
     let records = Table::Records(keyspace);
-    assert_eq!(entries(&mini, leaver, records, everything.clone()), [], "the former replica must have handed over its records");
+    assert_eq!(
+        entries(&mini, leaver, records, everything.clone()),
+        [],
+        "the former replica must have handed over its records"
+    );
     let found = page(mini.execute(old[1], keyspace, get(&only, Level::Quorum)));
     assert_eq!(values(&found), [Some("oak")]);
     // After the handover, the tombstone can be purged.
@@ -109,7 +117,10 @@ fn dropping_a_keyspace_completes_in_flight_requests() {
         mini.broadcast_state();
         mini.advance_time(5_000_000);
         for request in in_flight {
-            assert!(mini.take_response(request).is_some(), "{engine}: {request:?} never received a response");
+            assert!(
+                mini.take_response(request).is_some(),
+                "{engine}: {request:?} never received a response"
+            );
         }
     }
 }
@@ -140,7 +151,10 @@ fn dropped_keyspace_is_removed_from_every_store() {
         };
         all.map(count).filter(|found| found.2 > 0).collect()
     };
-    assert!(remaining(&mini).iter().any(|found| found.1 == Table::System), "the setup must create hints");
+    assert!(
+        remaining(&mini).iter().any(|found| found.1 == Table::System),
+        "the setup must create hints"
+    );
     let fails = |call: &Call| {
         matches!(call, Call::Write { .. } | Call::WriteIf { .. }).then_some(StoreError::NoSpace)
     };

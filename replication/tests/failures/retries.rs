@@ -1,11 +1,11 @@
 //! Write retries. All attempts with the same operation id must count as one write.
 
 use crate::common::{MiniCluster, entry, key, page, write};
-use crate::helpers::{all_values, gauge, get, members, put_with_id, put, receipt};
+use crate::helpers::{all_values, gauge, get, members, put, put_with_id, receipt};
 use treering_replication::base::ids::NodeId;
-use treering_replication::engine::{Response, Entry, Level, RequestError, Request, Write};
+use treering_replication::engine::{Entry, Level, Request, RequestError, Response, Write};
 use treering_replication::node::create_engine;
-use treering_replication::version::{OperationId, CausalContext};
+use treering_replication::version::{CausalContext, OperationId};
 
 #[test]
 fn deduplicated_retry_returns_contexts_in_entry_order() {
@@ -45,7 +45,10 @@ fn outcome_is_unknown_if_one_replica_rejects_and_another_may_have_written() {
     let request = mini.submit(non_replica, keyspace, new());
     mini.advance_time(3_000_000);
     let response = mini.take_response(request);
-    assert!(matches!(response, Some(Response::Refused(RequestError::Unknown { .. }))), "{response:?}");
+    assert!(
+        matches!(response, Some(Response::Refused(RequestError::Unknown { .. }))),
+        "{response:?}"
+    );
 }
 
 #[test]
@@ -232,7 +235,10 @@ fn failed_retry_reports_an_unknown_outcome() {
         mini.advance_time(10_000_000);
         let retry = Write { age_ms: Some(1000), ..first };
         let response = mini.execute(1, keyspace, Request::Write(retry));
-        assert!(matches!(response, Response::Refused(RequestError::Unknown { .. })), "{response:?}");
+        assert!(
+            matches!(response, Response::Refused(RequestError::Unknown { .. })),
+            "{response:?}"
+        );
         mini.cut.clear();
         mini.advance_time(10_000_000);
     }
@@ -245,7 +251,9 @@ fn request_timeout_is_capped_at_the_retry_window() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.partition(&[1], &[2, 3]);
-    let Request::Write(long_write) = put(&key("tree", ""), "oak", Level::All) else { unreachable!() };
+    let Request::Write(long_write) = put(&key("tree", ""), "oak", Level::All) else {
+        unreachable!()
+    };
     let long_write = Request::Write(Write { timeout_ms: u32::MAX, ..long_write });
     let request = mini.submit(1, keyspace, long_write);
     mini.advance_time(61_000_000);

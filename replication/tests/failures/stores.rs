@@ -3,7 +3,7 @@
 use crate::common::{MiniCluster, entry, key, page, values, write};
 use crate::helpers::{all_values, gauge, get, put, receipt};
 use treering_replication::base::ids::NodeId;
-use treering_replication::engine::{Response, Level, RequestError};
+use treering_replication::engine::{Level, RequestError, Response};
 use treering_replication::node::create_engine;
 use treering_replication::store::{Call, StoreError, Table};
 
@@ -49,7 +49,10 @@ fn anti_entropy_resumes_after_a_store_failure() {
     mini.advance_time(5_000_000);
     let before = gauge(&mini, "rounds completed");
     mini.advance_time(5_000_000);
-    assert!(gauge(&mini, "rounds completed") > before + 4, "anti-entropy stalled after {before} rounds");
+    assert!(
+        gauge(&mini, "rounds completed") > before + 4,
+        "anti-entropy stalled after {before} rounds"
+    );
 }
 
 #[test]

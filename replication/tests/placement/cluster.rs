@@ -1,11 +1,13 @@
 //! Generates random clusters and random changes to them.
 
 use std::collections::BTreeMap;
+use treering_random::Random;
 use treering_replication::Error;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::placement::{ReplicationFactor, Node, Placement, Request, Share, Shares, place};
-use treering_random::Random;
+use treering_replication::placement::{
+    Node, Placement, ReplicationFactor, Request, Share, Shares, place,
+};
 
 /// The inputs of a placement, and the parameters for generating more nodes.
 #[derive(Clone, Debug)]
@@ -46,7 +48,9 @@ impl Cluster {
             *sizes.entry(node.datacenter.clone()).or_default() += 1;
         }
         if random.below(2) == 0 {
-            return ReplicationFactor::Total(1 + random.below(5.min(self.nodes.len() as u64)) as u16);
+            return ReplicationFactor::Total(
+                1 + random.below(5.min(self.nodes.len() as u64)) as u16,
+            );
         }
         let mut counts = BTreeMap::new();
         let mut left = 5;
@@ -57,7 +61,11 @@ impl Cluster {
                 counts.insert(name, count);
             }
         }
-        if counts.is_empty() { ReplicationFactor::Total(1) } else { ReplicationFactor::PerDatacenter(counts) }
+        if counts.is_empty() {
+            ReplicationFactor::Total(1)
+        } else {
+            ReplicationFactor::PerDatacenter(counts)
+        }
     }
 
     pub(crate) fn random_weight(random: &mut Random) -> u32 {

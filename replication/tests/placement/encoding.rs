@@ -115,7 +115,9 @@ fn newer_version_and_huge_node_count_are_rejected() {
     let bytes = Placement::from_lists(Tablets::new(1).unwrap(), 1, ids).unwrap().encode().unwrap();
     let mut newer = bytes.clone();
     newer[4] = 2;
-    assert!(malformed(&newer).contains("unsupported format version 2, expected 1; upgrade this node"));
+    assert!(
+        malformed(&newer).contains("unsupported format version 2, expected 1; upgrade this node")
+    );
     let mut huge = bytes;
     huge[12..16].fill(0xff);
     fix_checksum(&mut huge);

@@ -2,19 +2,19 @@
 //! fair shares, minimal copying, replica order, input validation and encoding.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
-mod encoding;
 mod cluster;
+mod encoding;
 mod oracle;
 mod validation;
 
 use cluster::Cluster;
-use treering_random::Random;
 use oracle::{Zones, check_fair, check_placement, copies, could_copy_fewer};
 use std::collections::HashMap;
+use treering_random::Random;
 use treering_replication::Error;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
-use treering_replication::placement::{ReplicationFactor, Node, Placement, Request, Shares, place};
+use treering_replication::placement::{Node, Placement, ReplicationFactor, Request, Shares, place};
 
 #[test]
 fn random_changes_copy_the_minimum_number_of_replicas() {
@@ -128,7 +128,9 @@ fn least_copies(cluster: &Cluster, before: &Placement) -> u32 {
     let width = cluster.factor.replica_count();
     let sets: Vec<Vec<NodeId>> = (0u32..1 << eligible.len())
         .filter(|set| set.count_ones() == width)
-        .map(|set| (0..eligible.len()).filter(|at| set >> at & 1 == 1).map(|at| eligible[at]).collect())
+        .map(|set| {
+            (0..eligible.len()).filter(|at| set >> at & 1 == 1).map(|at| eligible[at]).collect()
+        })
         .filter(|set: &Vec<NodeId>| zones.is_spread(&zones.count(set)))
         .collect();
     let shares = cluster.shares(before);

@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use std::collections::{BTreeSet, HashMap};
 use treering_replication::base::ids::{NodeId, TabletId};
-use treering_replication::placement::{ReplicationFactor, Placement, Share};
+use treering_replication::placement::{Placement, ReplicationFactor, Share};
 
 /// The replica counts of one tablet per datacenter and per rack.
 pub(crate) type Counts = (Vec<usize>, Vec<usize>);
@@ -70,14 +70,16 @@ impl Zones {
         {
             return false;
         }
-        let is_unbalanced = |most: usize, least: usize, room: usize| most >= least + 2 && least < room;
+        let is_unbalanced =
+            |most: usize, least: usize, room: usize| most >= least + 2 && least < room;
         let by_datacenter = (0..datacenters.len()).any(|a| {
             (0..datacenters.len())
                 .any(|b| is_unbalanced(datacenters[a], datacenters[b], self.datacenter_sizes[b]))
         });
         let by_rack = (0..racks.len()).any(|a| {
             (0..racks.len()).any(|b| {
-                self.racks[a].0 == self.racks[b].0 && is_unbalanced(racks[a], racks[b], self.racks[b].1)
+                self.racks[a].0 == self.racks[b].0
+                    && is_unbalanced(racks[a], racks[b], self.racks[b].1)
             })
         });
         !(by_rack || self.exact.is_none() && by_datacenter)
@@ -105,7 +107,10 @@ pub(crate) fn check_placement(cluster: &Cluster, placement: &Placement) {
         }
         let primary_count = held.iter().filter(|(_, place)| *place == 0).count() as u32;
         assert_eq!(primary_count, share.primaries);
-        assert!(primary_count == share.replicas / width || primary_count == share.replicas.div_ceil(width));
+        assert!(
+            primary_count == share.replicas / width
+                || primary_count == share.replicas.div_ceil(width)
+        );
     }
 }
 
@@ -260,7 +265,10 @@ pub(crate) fn check_fair(cluster: &Cluster, shares: &[Share]) -> usize {
         .collect();
     let total: f64 = eligible.iter().map(|share| share.ideal).sum();
     let expected = tablets * f64::from(cluster.factor.replica_count());
-    assert!((total - expected).abs() < 1e-6 * expected, "the shares total {total}, expected {expected}");
+    assert!(
+        (total - expected).abs() < 1e-6 * expected,
+        "the shares total {total}, expected {expected}"
+    );
     let mut blocked = 0;
     for empty in &eligible {
         for full in &eligible {

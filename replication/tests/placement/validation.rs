@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use treering_replication::base::ids::NodeId;
 use treering_replication::base::token::Tablets;
 use treering_replication::placement::{
-    ReplicationFactor, NODE_COUNT_MAX, Node, PAIR_COUNT_MAX, Placement, REPLICA_COUNT_MAX, Request,
+    NODE_COUNT_MAX, Node, PAIR_COUNT_MAX, Placement, REPLICA_COUNT_MAX, ReplicationFactor, Request,
     WEIGHT_MAX, place,
 };
 use treering_replication::{Error, Result};
@@ -30,11 +30,17 @@ fn factor_above_the_node_count_is_rejected() {
     let too_few_nodes = |place: &str, wanted, found| {
         Err(Error::TooFewNodes { place: place.to_owned(), wanted, found })
     };
-    assert_eq!(try_place(&nodes(2), &ReplicationFactor::Total(3)), too_few_nodes("the cluster", 3, 2));
+    assert_eq!(
+        try_place(&nodes(2), &ReplicationFactor::Total(3)),
+        too_few_nodes("the cluster", 3, 2)
+    );
     assert_eq!(try_place(&[], &ReplicationFactor::Total(1)), too_few_nodes("the cluster", 1, 0));
     let mut drained = nodes(3);
     drained[1].weight = 0;
-    assert_eq!(try_place(&drained, &ReplicationFactor::Total(3)), too_few_nodes("the cluster", 3, 2));
+    assert_eq!(
+        try_place(&drained, &ReplicationFactor::Total(3)),
+        too_few_nodes("the cluster", 3, 2)
+    );
     let per = |east, west| {
         let counts = [("east", east), ("west", west)].map(|(name, n)| (name.to_owned(), n));
         ReplicationFactor::PerDatacenter(BTreeMap::from(counts))
@@ -42,17 +48,26 @@ fn factor_above_the_node_count_is_rejected() {
     assert_eq!(try_place(&nodes(3), &per(2, 1)), too_few_nodes("datacenter west", 1, 0));
     assert_eq!(try_place(&nodes(3), &per(4, 1)), too_few_nodes("datacenter east", 4, 3));
     let text = try_place(&nodes(2), &ReplicationFactor::Total(3)).unwrap_err().to_string();
-    assert!(text.contains("the cluster has 2 nodes with a nonzero weight, too few for 3 replicas"), "{text}");
+    assert!(
+        text.contains("the cluster has 2 nodes with a nonzero weight, too few for 3 replicas"),
+        "{text}"
+    );
 }
 
 #[test]
 fn factor_out_of_range_is_rejected() {
     for count in [0, REPLICA_COUNT_MAX + 1] {
         let text = setting(&nodes(30), &ReplicationFactor::Total(count));
-        assert!(text.starts_with(&format!("replication factor: must be 1 to 16, got {count}")), "{text}");
+        assert!(
+            text.starts_with(&format!("replication factor: must be 1 to 16, got {count}")),
+            "{text}"
+        );
     }
     let zero = BTreeMap::from([("east".to_owned(), 2), ("west".to_owned(), 0)]);
-    assert!(setting(&nodes(30), &ReplicationFactor::PerDatacenter(zero)).contains("0 for datacenter west"));
+    assert!(
+        setting(&nodes(30), &ReplicationFactor::PerDatacenter(zero))
+            .contains("0 for datacenter west")
+    );
     let none = ReplicationFactor::PerDatacenter(BTreeMap::new());
     assert!(setting(&nodes(30), &none).starts_with("replication factor: must be 1 to 16, got 0"));
     // A total that overflows 16 bits must not bypass the limit.
@@ -67,15 +82,24 @@ fn invalid_node_list_is_rejected() {
     let mut twice = nodes(3);
     twice[2].id = NodeId(0);
     twice[2].rack = "b".to_owned();
-    assert_eq!(try_place(&twice, &ReplicationFactor::Total(2)), Err(Error::NodeTwice { node: NodeId(0) }));
+    assert_eq!(
+        try_place(&twice, &ReplicationFactor::Total(2)),
+        Err(Error::NodeTwice { node: NodeId(0) })
+    );
     let mut heavy = nodes(3);
     heavy[1].weight = WEIGHT_MAX + 1;
-    assert!(setting(&heavy, &ReplicationFactor::Total(2)).contains("n1 has weight 1000001, but the range is 0 to 1000000"));
+    assert!(
+        setting(&heavy, &ReplicationFactor::Total(2))
+            .contains("n1 has weight 1000001, but the range is 0 to 1000000")
+    );
     let mut empty = nodes(3);
     empty.iter_mut().for_each(|node| node.weight = 0);
     assert!(setting(&empty, &ReplicationFactor::Total(2)).contains("all 3 nodes have weight 0"));
     let too_many = nodes(NODE_COUNT_MAX as u64 + 1);
-    assert!(setting(&too_many, &ReplicationFactor::Total(2)).contains("at most 1024 are supported, got 1025"));
+    assert!(
+        setting(&too_many, &ReplicationFactor::Total(2))
+            .contains("at most 1024 are supported, got 1025")
+    );
 }
 
 #[test]
@@ -95,7 +119,8 @@ fn changing_the_tablet_count_is_rejected() {
 fn oversized_placement_is_rejected() {
     let nodes = nodes(512);
     let tablets = Tablets::new(1 << 16).unwrap();
-    let request = Request { nodes: &nodes, factor: &ReplicationFactor::Total(1), tablets, holders: &[] };
+    let request =
+        Request { nodes: &nodes, factor: &ReplicationFactor::Total(1), tablets, holders: &[] };
     let text = place(&request).unwrap_err().to_string();
     assert!(text.contains(&format!("at most {PAIR_COUNT_MAX}")), "{text}");
 }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use treering_replication::engine::{Response, Page, RequestError, VALUE_BYTES_MAX};
+use treering_replication::engine::{Page, RequestError, Response, VALUE_BYTES_MAX};
 
 /// The fixed cost of an operation.
 const OPERATION_BYTES: usize = 1 << 10;
@@ -113,7 +113,9 @@ impl Window {
                 bytes => old - (old - bytes).div_ceil(8),
             },
             // The results in flight did not fit the replication layer's budget.
-            Response::Refused(RequestError::Overloaded { .. }) => (2 * old + 1).min(VALUE_BYTES_MAX),
+            Response::Refused(RequestError::Overloaded { .. }) => {
+                (2 * old + 1).min(VALUE_BYTES_MAX)
+            }
             _ => old,
         };
         estimate.store(new, Relaxed);

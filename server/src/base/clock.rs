@@ -11,13 +11,19 @@ pub struct Clock {
 
 impl Clock {
     /// Creates a clock whose monotonic time starts now.
-    #[allow(clippy::disallowed_methods, reason = "this is the only module that reads the system clocks")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this is the only module that reads the system clocks"
+    )]
     pub fn start() -> Clock {
         Clock { origin: Instant::now() }
     }
 
     /// Returns the current monotonic and wall-clock times.
-    #[allow(clippy::disallowed_methods, reason = "this is the only module that reads the system clocks")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this is the only module that reads the system clocks"
+    )]
     pub fn now(&self) -> Now {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Now { steady_us: self.elapsed().as_micros() as u64 + 1, wall_us: wall.as_micros() as u64 }

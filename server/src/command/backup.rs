@@ -43,7 +43,9 @@ impl BackupWriter {
             Error::setting("directory", format!("{} already exists; {advice}", path.display()))
         };
         let name = directory.file_name().filter(|_| directory.symlink_metadata().is_err());
-        let mut name = name.ok_or_else(|| already_exists(&directory, "choose a new directory name"))?.to_owned();
+        let mut name = name
+            .ok_or_else(|| already_exists(&directory, "choose a new directory name"))?
+            .to_owned();
         name.push(".partial");
         let partial = directory.with_file_name(name);
         std::fs::DirBuilder::new().mode(0o700).create(&partial).map_err(|error| {

@@ -8,7 +8,7 @@
 use super::compare::Comparison;
 use super::exit::{Exit, Result};
 use super::target::{Effect, Target, failure};
-use super::{backup, render, keyspaces, output};
+use super::{backup, keyspaces, output, render};
 use crate::base::error::Error;
 use crate::base::wire::v1::admin_client::AdminClient;
 use crate::base::wire::v1::{
@@ -292,7 +292,9 @@ impl ClusterCommand {
                 let found = status.keyspaces.iter().find(|it| it.name == keyspace);
                 let found = found.ok_or_else(|| {
                     let names: Vec<&str> = status.keyspaces.iter().map(|it| &it.name[..]).collect();
-                    Exit::Failed.with(format!("keyspace {keyspace:?} does not exist; the keyspaces are {names:?}"))
+                    Exit::Failed.with(format!(
+                        "keyspace {keyspace:?} does not exist; the keyspaces are {names:?}"
+                    ))
                 })?;
                 match target.json {
                     true => output::print_json(&render::keyspace_json(found))?,
@@ -310,8 +312,9 @@ impl ClusterCommand {
                 {
                     // Write on a blocking thread, so that a slow disk does not keep this thread
                     // from responding to the node's keepalive pings.
-                    let write =
-                        tokio::task::spawn_blocking(move || writer.write_chunk(&chunk).map(|()| writer));
+                    let write = tokio::task::spawn_blocking(move || {
+                        writer.write_chunk(&chunk).map(|()| writer)
+                    });
                     writer = write.await.map_err(|error| Error::Refused(error.to_string()))??;
                 }
                 let (bytes, path) = (writer.finish()?, directory.display().to_string());

@@ -137,7 +137,9 @@ impl KvCommand {
                     options: Some(common.write_options()?),
                 };
                 let send = async |channel, request| client(channel).put(request).await;
-                common.print_write_result(common.target.call(Effect::Write, put, send).await?.into_inner())
+                common.print_write_result(
+                    common.target.call(Effect::Write, put, send).await?.into_inner(),
+                )
             }
             KvCommand::Delete { common, key, sort, context } => {
                 let delete = DeleteRequest {
@@ -148,7 +150,9 @@ impl KvCommand {
                     options: Some(common.write_options()?),
                 };
                 let send = async |channel, request| client(channel).delete(request).await;
-                common.print_write_result(common.target.call(Effect::Write, delete, send).await?.into_inner())
+                common.print_write_result(
+                    common.target.call(Effect::Write, delete, send).await?.into_inner(),
+                )
             }
             KvCommand::Scan { common, key, limit, raw } => scan(&common, key, limit, raw).await,
         }
@@ -171,7 +175,9 @@ impl KvOptions {
     fn value(&self, argument: Option<OsString>) -> Result<Bytes> {
         let too_large = || {
             let limit_mib = VALUE_BYTES_MAX >> 20;
-            Exit::Failed.with(format!("the value exceeds the limit of {limit_mib} MiB; split it across several entries"))
+            Exit::Failed.with(format!(
+                "the value exceeds the limit of {limit_mib} MiB; split it across several entries"
+            ))
         };
         let input = argument.map_or_else(read_input, |argument| Ok(argument.into_vec()))?;
         if input.len() > INPUT_BYTES_MAX {
@@ -202,9 +208,13 @@ impl KvOptions {
                 "is_superseded": written.is_superseded,
             }))?;
         } else if written.is_deferred {
-            output::note("no replica is reachable; the node stored the write and will deliver it later");
+            output::note(
+                "no replica is reachable; the node stored the write and will deliver it later",
+            );
         } else if written.is_superseded {
-            output::note("the write was accepted, but a write with a later timestamp supersedes it");
+            output::note(
+                "the write was accepted, but a write with a later timestamp supersedes it",
+            );
         }
         Ok(())
     }

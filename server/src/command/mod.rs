@@ -3,16 +3,16 @@
 //! Doc comments on the clap types in this module and its children are the text of `--help`.
 
 mod backup;
-mod kv;
 mod cluster;
 mod compare;
-mod render;
 mod encoding;
 mod exit;
 mod keyspaces;
+mod kv;
 mod level;
 mod log;
 mod output;
+mod render;
 mod target;
 
 use crate::base::error::Error;
@@ -76,13 +76,13 @@ struct Serve {
     #[arg(long, env = "TREERING_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    given: PartialSettings,
+    overrides: PartialSettings,
 }
 
 impl Serve {
     fn settings(self) -> Result<Settings> {
         let file = self.config.map(|path| PartialSettings::read(&path)).transpose()?;
-        Ok(self.given.or(file.unwrap_or_default()).complete()?)
+        Ok(self.overrides.or(file.unwrap_or_default()).complete()?)
     }
 }
 
@@ -133,7 +133,8 @@ fn generate_token(name: &str, rights: &str) -> Result<()> {
 /// Runs a future to completion on the current thread.
 fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Error::Refused(format!("cannot start the async runtime: {error}")))?;
+    let runtime = runtime
+        .map_err(|error| Error::Refused(format!("cannot start the async runtime: {error}")))?;
     runtime.block_on(work)
 }
 

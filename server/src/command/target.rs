@@ -175,8 +175,8 @@ impl Target {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             let bearer = MetadataValue::try_from(format!("Bearer {}", token.trim()));
-            let bearer = bearer
-                .map_err(|_| Error::setting("token", "contains invalid characters"))?;
+            let bearer =
+                bearer.map_err(|_| Error::setting("token", "contains invalid characters"))?;
             request.metadata_mut().insert("authorization", bearer);
         }
         Ok(request)

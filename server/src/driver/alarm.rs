@@ -45,7 +45,8 @@ impl Alarm {
 
     /// Sleeps until a timer is due. May return early. Only one task may wait at a time.
     pub(super) async fn wait(&self, now: Duration) {
-        let _woken_or_due = tokio::time::timeout(self.schedule_sleep(now), self.wake_early.notified()).await;
+        let _woken_or_due =
+            tokio::time::timeout(self.schedule_sleep(now), self.wake_early.notified()).await;
     }
 
     /// Returns how long to sleep, and records when that sleep ends.

@@ -37,7 +37,10 @@ pub(super) struct CombiningLock<S, I> {
 impl<S, I> CombiningLock<S, I> {
     /// Creates the lock. After each call of `wake_worker`, some thread must call
     /// [`CombiningLock::process_all`] at least once.
-    pub(super) fn new(state: S, wake_worker: impl Fn() + Send + Sync + 'static) -> CombiningLock<S, I> {
+    pub(super) fn new(
+        state: S,
+        wake_worker: impl Fn() + Send + Sync + 'static,
+    ) -> CombiningLock<S, I> {
         let (inbox, state) = (Mutex::default(), Mutex::new((state, VecDeque::new())));
         CombiningLock { inbox, state, wake_worker: Box::new(wake_worker) }
     }

@@ -32,7 +32,8 @@ impl Meta {
     pub(crate) async fn await_served(&self, epoch: Epoch) -> Epoch {
         let mut served = self.served.subscribe();
         // On a timeout the caller sees the older epoch.
-        let _ = timeout(EPOCH_WAIT_MAX, served.wait_for(|it| it.is_none_or(|it| it >= epoch))).await;
+        let _ =
+            timeout(EPOCH_WAIT_MAX, served.wait_for(|it| it.is_none_or(|it| it >= epoch))).await;
         let served = *served.borrow();
         served.unwrap_or_else(|| self.state().cluster.epoch())
     }

@@ -117,7 +117,9 @@ impl Leader {
     /// entry each.
     async fn commit_reports(&self, reports: Vec<Command>) -> Committed {
         if !reports.iter().all(Command::is_report) {
-            return Err(MetaError::Refused("a batched log entry may contain only progress reports".to_owned()));
+            return Err(MetaError::Refused(
+                "a batched log entry may contain only progress reports".to_owned(),
+            ));
         }
         if self.all_support_batches() {
             return self.write(Payload::Reports(reports)).await;

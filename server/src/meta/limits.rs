@@ -179,7 +179,7 @@ mod tests {
     use crate::meta::{Outcome, default_settings};
     use treering_replication::base::ids::{KeyspaceId, NodeId};
     use treering_replication::base::token::Tablets;
-    use treering_replication::placement::{ReplicationFactor, Node};
+    use treering_replication::placement::{Node, ReplicationFactor};
 
     fn add_node(rack: &str, weight: u32) -> Change {
         let (datacenter, rack) = ("dc1".to_owned(), rack.to_owned());

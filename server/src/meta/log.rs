@@ -87,7 +87,9 @@ fn write_error(error: impl std::error::Error + 'static) -> Failure {
 }
 
 fn decode_error(what: &str) -> Failure {
-    let error = AnyError::error(format!("cannot decode the Raft {what}: it is corrupt or was written by a newer version"));
+    let error = AnyError::error(format!(
+        "cannot decode the Raft {what}: it is corrupt or was written by a newer version"
+    ));
     StorageIOError::read_logs(error).into()
 }
 
@@ -107,7 +109,8 @@ impl Log {
         if cursor.seek_for_prev(&key(u64::MAX)).map_err(read_error)?
             && cursor.key().starts_with(ENTRY_PREFIX)
         {
-            let entry: Entry<LogTypes> = decode(cursor.value()).ok_or_else(|| decode_error("log"))?;
+            let entry: Entry<LogTypes> =
+                decode(cursor.value()).ok_or_else(|| decode_error("log"))?;
             return Ok(Some(entry.log_id));
         }
         Ok(None)

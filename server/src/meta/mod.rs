@@ -13,16 +13,16 @@ mod epochs;
 mod leader;
 mod limits;
 mod log;
-mod state_machine;
 mod network;
 mod peers;
 mod reports;
 mod state;
+mod state_machine;
 mod state_store;
 mod voters;
 
 pub use state::{
-    Address, Change, DEFAULT_KEYSPACE, MetaState, Outcome, keyspace_name, default_settings,
+    Address, Change, DEFAULT_KEYSPACE, MetaState, Outcome, default_settings, keyspace_name,
 };
 
 pub(crate) use peers::PROTOCOL;
@@ -36,24 +36,28 @@ use crate::net::hello::hello;
 use addresses::Addresses;
 use bytes::Bytes;
 use leader::{Committed, Leader};
-use log::{Log, DiskFullRetry};
-use state_machine::StateMachine;
+use log::{DiskFullRetry, Log};
 use network::{CALL_TIMEOUT, Network};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 use peers::Peers;
 use serde::{Deserialize, Serialize};
+use state_machine::StateMachine;
+use state_store::StateStore;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use state_store::StateStore;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use treering_lsm::{Db, KeyspaceOptions};
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::cluster::Command;
+
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::default_settings as usual_settings;
 
 openraft::declare_raft_types!(
     /// The openraft types of a log without batched entries, as nodes of protocol 0 read it.
@@ -182,7 +186,8 @@ impl Meta {
         };
         let thread = std::thread::Builder::new().name("treering-meta".to_owned()).spawn(run);
         thread.map_err(|error| error.to_string())?;
-        let raft = raft.await.map_err(|_| "the metadata Raft thread exited during startup".to_owned())?;
+        let raft =
+            raft.await.map_err(|_| "the metadata Raft thread exited during startup".to_owned())?;
         let raft = raft.map_err(|error| error.to_string())?;
         let leader = Leader {
             node,
@@ -299,7 +304,8 @@ impl Meta {
         );
         let (outcome, index) = self.propose_with_retry(Payload::Change(change)).await?;
         self.await_applied(index).await;
-        if is_for_all_nodes && tokio::time::timeout(CHANGE_TIMEOUT, self.await_all_nodes()).await.is_err()
+        if is_for_all_nodes
+            && tokio::time::timeout(CHANGE_TIMEOUT, self.await_all_nodes()).await.is_err()
         {
             tracing::warn!("a keyspace change is committed, but some nodes have not applied it");
         }
@@ -464,7 +470,9 @@ impl Meta {
 
     /// Returns true if this node is the target of `request` and can store what it receives.
     pub(crate) fn accepts(&self, request: &RaftRequest) -> bool {
-        request.target == self.node.0 && request.cluster == self.cluster && !self.disk_retry.is_blocked()
+        request.target == self.node.0
+            && request.cluster == self.cluster
+            && !self.disk_retry.is_blocked()
     }
 
     /// Handles a Raft RPC from another node and returns the encoded result.

@@ -80,9 +80,10 @@ impl Caller {
             request: Some(request),
         });
         request.set_timeout(CALL_TIMEOUT);
-        let call = self.peers.call(self.node, Some(&self.initial_address), |mut client| async move {
-            client.raft(request).await
-        });
+        let call =
+            self.peers.call(self.node, Some(&self.initial_address), |mut client| async move {
+                client.raft(request).await
+            });
         let response = call.await?;
         self.peers.update(self.node, |contact| contact.protocol = response.protocol);
         Ok(response.result)

@@ -70,7 +70,8 @@ impl Peers {
     pub(super) fn channel(&self, node: NodeId, fallback: Option<&str>) -> Result<Channel, Status> {
         let known = self.addresses.get(node).map(|address| address.peer);
         let address = known.or(fallback.map(str::to_owned));
-        let address = address.ok_or_else(|| Status::unavailable("the address of the target node is unknown"))?;
+        let address = address
+            .ok_or_else(|| Status::unavailable("the address of the target node is unknown"))?;
         let mut peers = self.peers.lock();
         let connection = &mut peers.entry(node).or_default().connection;
         if let Some((_, channel)) = connection.as_ref().filter(|(old, _)| *old == address) {

@@ -175,8 +175,11 @@ impl MetaState {
                 self.check_address_unused(address, *replaces)?;
                 let before = self.data_node_count();
                 let (datacenter, rack) = (datacenter.clone(), rack.clone());
-                let node = self.apply_command(&Command::AddNode { weight: *weight, datacenter, rack })?;
-                let Outcome::Node(node) = node else { return Err("internal error: adding a node did not return a node id".to_owned()) };
+                let node =
+                    self.apply_command(&Command::AddNode { weight: *weight, datacenter, rack })?;
+                let Outcome::Node(node) = node else {
+                    return Err("internal error: adding a node did not return a node id".to_owned());
+                };
                 self.addresses.insert(node, address.clone());
                 self.tickets.insert(*ticket, node);
                 self.last_node = node.0;
@@ -202,7 +205,11 @@ impl MetaState {
         }
     }
 
-    fn check_address_unused(&self, address: &Address, except: Option<NodeId>) -> Result<(), String> {
+    fn check_address_unused(
+        &self,
+        address: &Address,
+        except: Option<NodeId>,
+    ) -> Result<(), String> {
         let mut others = self.addresses.iter().filter(|(node, _)| Some(**node) != except);
         match others.find(|(_, other)| other.peer == address.peer) {
             None => Ok(()),
@@ -344,7 +351,11 @@ mod tests {
             state.addresses[&NodeId(node)].clone()
         };
         assert_eq!(move_to(1, address(30, 3)), address(30, 3));
-        assert_eq!(move_to(1, address(40, 2)), address(30, 3), "a stale address replaced a newer one");
+        assert_eq!(
+            move_to(1, address(40, 2)),
+            address(30, 3),
+            "a stale address replaced a newer one"
+        );
         // Two nodes may swap addresses.
         assert_eq!(move_to(2, address(30, 2)), address(30, 2));
         assert_eq!(move_to(1, address(20, 4)), address(20, 4));

@@ -31,7 +31,10 @@ async fn compute<T: Send + 'static>(
     done.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)).into())
 }
 
-fn apply_entries(base: AppliedState, entries: Vec<Entry<LogTypes>>) -> (AppliedState, Vec<Outcome>) {
+fn apply_entries(
+    base: AppliedState,
+    entries: Vec<Entry<LogTypes>>,
+) -> (AppliedState, Vec<Outcome>) {
     let AppliedState { mut last, mut membership, state: old } = base;
     let mut state = MetaState::clone(&old);
     let mut outcomes = Vec::new();
@@ -127,7 +130,9 @@ impl RaftStateMachine<LogTypes> for StateMachine {
     ) -> Result<(), Failure> {
         let state = compute(move || decode::<MetaState>(snapshot.get_ref())).await?;
         let state = state.ok_or_else(|| {
-            let error = AnyError::error("cannot decode the Raft snapshot: it is corrupt or was written by a newer version");
+            let error = AnyError::error(
+                "cannot decode the Raft snapshot: it is corrupt or was written by a newer version",
+            );
             StorageIOError::read_snapshot(Some(meta.signature()), error)
         })?;
         let (last, membership) = (meta.last_log_id, meta.last_membership.clone());

@@ -114,7 +114,11 @@ impl StateStore {
     ///
     /// The write is synced only if a keyspace was created or dropped: after a power failure a node
     /// must not serve a dropped keyspace while it waits for a leader.
-    pub(super) async fn save(&mut self, old: &AppliedState, new: &AppliedState) -> Result<usize, Error> {
+    pub(super) async fn save(
+        &mut self,
+        old: &AppliedState,
+        new: &AppliedState,
+    ) -> Result<usize, Error> {
         let (old_cluster, cluster) = (&old.state.cluster, &new.state.cluster);
         let directory = Directory::of(&new.state);
         let header = Header {
@@ -178,7 +182,8 @@ mod tests {
     use treering_replication::cluster::Command;
 
     fn open(db: &Db) -> (StateStore, AppliedState) {
-        StateStore::load(db.clone(), db.default_keyspace().clone(), DiskFullRetry::default()).unwrap()
+        StateStore::load(db.clone(), db.default_keyspace().clone(), DiskFullRetry::default())
+            .unwrap()
     }
 
     fn after(applied: &AppliedState, command: Command) -> AppliedState {
@@ -229,7 +234,10 @@ mod tests {
         open(&db).0.save(&old, &new).await.unwrap();
         assert_eq!(open(&db).1, new);
         let record = db.default_keyspace().get(CHECKPOINT_KEY).unwrap().unwrap();
-        assert!(decode::<AppliedState>(&record).is_none(), "an older build would read a stale state");
+        assert!(
+            decode::<AppliedState>(&record).is_none(),
+            "an older build would read a stale state"
+        );
     }
 
     #[tokio::test]

@@ -34,7 +34,8 @@ fn choose(nodes: &[&Node], voting: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTre
     let count = count.filter(|count| *count <= nodes.len() && 2 * live_count > *count).max();
     let mut chosen: Vec<&Node> = Vec::new();
     while chosen.len() < count.unwrap_or(0) {
-        let candidates = nodes.iter().filter(|node| !chosen.iter().any(|other| other.id == node.id));
+        let candidates =
+            nodes.iter().filter(|node| !chosen.iter().any(|other| other.id == node.id));
         let best = candidates.min_by_key(|node| {
             let same = |of: fn(&Node) -> (&str, &str)| {
                 chosen.iter().filter(|other| of(other) == of(node)).count()
@@ -83,10 +84,12 @@ impl Voters<'_> {
             self.reconfigure(state).await?;
         }
         let departed = known.into_iter().map(NodeId);
-        let departed = departed.filter(|node| !state.addresses.contains_key(node) && !self.contains(*node));
+        let departed =
+            departed.filter(|node| !state.addresses.contains_key(node) && !self.contains(*node));
         let departed: BTreeSet<u64> = departed.map(|node| node.0).collect();
         if !departed.is_empty() {
-            let removed = self.raft.change_membership(ChangeMembers::RemoveNodes(departed), true).await;
+            let removed =
+                self.raft.change_membership(ChangeMembers::RemoveNodes(departed), true).await;
             removed.map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -176,7 +179,11 @@ mod tests {
                     let chosen = choose(&nodes, &voting, &live);
                     assert!(2 * chosen.intersection(&live).count() > chosen.len());
                     assert!(chosen.difference(&voting).all(|id| live.contains(id)));
-                    assert_eq!(choose(&nodes, &chosen, &live), chosen, "choosing again changed the voters");
+                    assert_eq!(
+                        choose(&nodes, &chosen, &live),
+                        chosen,
+                        "choosing again changed the voters"
+                    );
                 }
             }
         }

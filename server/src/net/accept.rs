@@ -19,6 +19,10 @@ use tokio::sync::mpsc;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{SocketSender as Deal, spawn_receiver as take};
+
 /// A connection is closed if its TLS handshake takes longer than this.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of a serving thread's queue of new connections.
@@ -89,7 +93,9 @@ pub fn spawn_receiver(certificates: Option<Arc<Certificates>>) -> (SocketSender,
                     Ok(Ok(connection)) => {
                         let _ = ready.send(Ok(Connection::Tls(Box::new(connection)))).await;
                     }
-                    Ok(Err(error)) => tracing::debug!(%error, "TLS handshake of an incoming connection failed"),
+                    Ok(Err(error)) => {
+                        tracing::debug!(%error, "TLS handshake of an incoming connection failed")
+                    }
                     Err(_) => tracing::debug!("TLS handshake of an incoming connection timed out"),
                 }
             });

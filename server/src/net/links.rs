@@ -206,7 +206,8 @@ impl Connection {
         };
         if let Some(channel) = channel {
             let (return_sender, returned) = oneshot::channel();
-            let packets = Packets { queue: Some((queue, return_sender)), next: first, payload: None };
+            let packets =
+                Packets { queue: Some((queue, return_sender)), next: first, payload: None };
             let ended = self.call(channel, packets).await;
             tracing::debug!(to = self.address, ?ended, "peer link closed");
             queue = returned.await.ok()?;

@@ -55,10 +55,14 @@ struct Token {
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Denial {
     /// The token is missing or unknown.
-    #[error("this node requires a valid token; send it as `authorization: Bearer TOKEN`, or pass --token")]
+    #[error(
+        "this node requires a valid token; send it as `authorization: Bearer TOKEN`, or pass --token"
+    )]
     Unknown,
     /// The token lacks the required permission.
-    #[error("token {name:?} lacks the required permission ({wanted}); check its entry in the token file")]
+    #[error(
+        "token {name:?} lacks the required permission ({wanted}); check its entry in the token file"
+    )]
     NotAllowed {
         /// The name of the token.
         name: String,

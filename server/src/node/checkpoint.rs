@@ -15,6 +15,10 @@ use std::io::Write;
 use std::path::Path;
 use treering_lsm::Db;
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{create as make, create_atomically as make_whole};
+
 const MARKER_FILE: &str = "COPY";
 const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` refuses to start from this directory while this file exists.\n";
 

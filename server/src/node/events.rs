@@ -16,7 +16,7 @@ use std::time::Duration;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 use treering_replication::membership::SKEW_MAX_MS;
-use treering_replication::placement::{ReplicationFactor, Node};
+use treering_replication::placement::{Node, ReplicationFactor};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has just started reports the absence of a leader only after this long.

@@ -18,6 +18,10 @@ use tonic::Code;
 use treering_lsm::{Db, Keyspace, KeyspaceOptions, ReadOptions, WriteOptions};
 use treering_replication::base::ids::NodeId;
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::random_id as draw;
+
 const KEYSPACE: &str = "identity";
 const KEY: &[u8] = b"identity";
 const ADDRESS_KEY: &[u8] = b"address";
@@ -50,8 +54,8 @@ enum StoredIdentity {
 
 /// Returns a nonzero random number from the operating system, for use as a unique ID.
 pub fn random_id() -> Result<u64> {
-    let value =
-        getrandom::u64().map_err(|error| Error::Refused(format!("cannot generate a random number: {error}")))?;
+    let value = getrandom::u64()
+        .map_err(|error| Error::Refused(format!("cannot generate a random number: {error}")))?;
     Ok(value.max(1))
 }
 
@@ -122,10 +126,12 @@ pub async fn identify(
             save(&StoredIdentity::Known(identity))?;
             Ok(identity)
         }
-        Some(StoredIdentity::Joining { .. }) if settings.join.is_empty() => Err(Error::Refused(format!(
-            "{} belongs to a node that has not finished joining a cluster; restart with --join, or empty the directory to start a new cluster",
-            settings.data.display()
-        ))),
+        Some(StoredIdentity::Joining { .. }) if settings.join.is_empty() => {
+            Err(Error::Refused(format!(
+                "{} belongs to a node that has not finished joining a cluster; restart with --join, or empty the directory to start a new cluster",
+                settings.data.display()
+            )))
+        }
         joining => {
             let ticket = match joining {
                 Some(StoredIdentity::Joining { ticket }) => ticket,
@@ -144,7 +150,8 @@ pub async fn identify(
 /// not hold another application's data.
 fn check_can_bootstrap(db: &Db, identity_keyspace: &Keyspace, settings: &Settings) -> Result<()> {
     if settings.replace.is_some() {
-        let detail = "requires --join, because the node must join the cluster of the node that it replaces";
+        let detail =
+            "requires --join, because the node must join the cluster of the node that it replaces";
         return Err(Error::setting("replace", detail));
     }
     let names = db.keyspace_names();
@@ -216,11 +223,7 @@ async fn join(
 
 /// Sends the join request to each seed in turn. Returns `None` if the cluster is still
 /// bootstrapping.
-async fn try_join(
-    change: Bytes,
-    settings: &Settings,
-    dialer: &Dialer,
-) -> Result<Option<Identity>> {
+async fn try_join(change: Bytes, settings: &Settings, dialer: &Dialer) -> Result<Option<Identity>> {
     let mut errors = Vec::new();
     for seed in &settings.join {
         let other = match hello(dialer, seed, HelloRequest::default()).await {
@@ -262,7 +265,10 @@ async fn try_join(
             _ => errors.push(format!("{seed}: invalid response")),
         }
     }
-    Err(Error::Refused(format!("cannot join the cluster through any --join address: {}", errors.join("; "))))
+    Err(Error::Refused(format!(
+        "cannot join the cluster through any --join address: {}",
+        errors.join("; ")
+    )))
 }
 
 #[cfg(test)]
@@ -271,8 +277,13 @@ mod tests {
 
     #[test]
     fn only_adjacent_minor_versions_are_compatible() {
-        assert!(are_compatible_versions("0.1.0", "0.1.9") && are_compatible_versions("0.1.0", "0.2.0"));
-        assert!(!are_compatible_versions("0.1.0", "0.3.0") && !are_compatible_versions("0.9.0", "1.0.0"));
+        assert!(
+            are_compatible_versions("0.1.0", "0.1.9") && are_compatible_versions("0.1.0", "0.2.0")
+        );
+        assert!(
+            !are_compatible_versions("0.1.0", "0.3.0")
+                && !are_compatible_versions("0.9.0", "1.0.0")
+        );
         assert!(!are_compatible_versions("", "0.1.0"));
     }
 }

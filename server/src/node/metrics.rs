@@ -271,8 +271,16 @@ impl Collector for ScrapeCollector {
                 stats.compaction_write_bytes,
             ),
             ("engine_cache_hits", "Block cache hits", stats.block_cache_hits),
-            ("engine_cache_misses", "Block cache misses, which read the block from its file", stats.block_cache_misses),
-            ("engine_stalls", "Write stalls: writes that were throttled or waited for a memtable flush", stats.stall_count),
+            (
+                "engine_cache_misses",
+                "Block cache misses, which read the block from its file",
+                stats.block_cache_misses,
+            ),
+            (
+                "engine_stalls",
+                "Write stalls: writes that were throttled or waited for a memtable flush",
+                stats.stall_count,
+            ),
             (
                 "admission_rejections",
                 "Requests and connections rejected by admission control",
@@ -287,10 +295,26 @@ impl Collector for ScrapeCollector {
         let (leader, _) = self.meta.leader_and_voters();
         let state = self.meta.state();
         let gauges = [
-            ("admission_in_flight_bytes", "Bytes of admitted requests in flight", in_flight_bytes as u64),
-            ("admission_window_bytes", "Current limit on the bytes of requests in flight", window_bytes as u64),
-            ("engine_memory_bytes", "Bytes of memory used by the storage engine", stats.memory_used),
-            ("engine_debt_bytes", "Compaction debt: bytes of pending compaction work", stats.debt_bytes),
+            (
+                "admission_in_flight_bytes",
+                "Bytes of admitted requests in flight",
+                in_flight_bytes as u64,
+            ),
+            (
+                "admission_window_bytes",
+                "Current limit on the bytes of requests in flight",
+                window_bytes as u64,
+            ),
+            (
+                "engine_memory_bytes",
+                "Bytes of memory used by the storage engine",
+                stats.memory_used,
+            ),
+            (
+                "engine_debt_bytes",
+                "Compaction debt: bytes of pending compaction work",
+                stats.debt_bytes,
+            ),
             (
                 "engine_failed",
                 "1 if the storage engine rejects writes, otherwise 0",
@@ -320,7 +344,8 @@ impl Collector for ScrapeCollector {
         }
         let own = self.driver.inspect(|node| node.id());
         let skew_ms = self.driver.clock_skews_ms().get(&own).copied().unwrap_or(0);
-        let help = "Seconds by which this node's clock is ahead of the cluster time; negative if behind";
+        let help =
+            "Seconds by which this node's clock is ahead of the cluster time; negative if behind";
         let skew =
             encoder.encode_descriptor("clock_skew_seconds", help, None, MetricType::Gauge)?;
         ConstGauge::new(skew_ms as f64 / 1000.0).encode(skew)?;

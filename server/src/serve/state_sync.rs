@@ -5,8 +5,8 @@ use super::RunState;
 use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::net::links::Links;
-use crate::node::names::KeyspaceNames;
-use crate::node::neighbours::{PeerDiscovery, Removed};
+use crate::node::keyspace_names::KeyspaceNames;
+use crate::node::peer_discovery::{PeerDiscovery, Removed};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -54,7 +54,8 @@ impl StateSync {
                 driver.notify(Event::Cluster(state.cluster.clone()));
             }
             // The replication layer may be ahead of the log: peers send it newer states directly.
-            let (cluster, is_ready) = driver.inspect(|node| (node.cluster().clone(), node.is_ready()));
+            let (cluster, is_ready) =
+                driver.inspect(|node| (node.cluster().clone(), node.is_ready()));
             // A node may have moved, or joined, without this node's log knowing it yet.
             let mut addresses = meta.addresses();
             addresses
@@ -98,7 +99,10 @@ impl StateSync {
     ) -> Result<(), Removed> {
         let log_epoch = self.meta.state().cluster.epoch();
         let epoch = || self.driver.inspect(|node| node.cluster().epoch());
-        while timeout(PEER_POLL_INTERVAL, poll_until(|| epoch() >= newest.max(log_epoch))).await.is_err() {
+        while timeout(PEER_POLL_INTERVAL, poll_until(|| epoch() >= newest.max(log_epoch)))
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 epoch = epoch().0,
                 wanted = newest.max(log_epoch).0,

@@ -37,10 +37,16 @@ pub(super) struct Threads {
 impl Threads {
     pub(super) fn start(count: usize) -> Result<Threads> {
         let (runtimes, setup_senders, clients) = (Vec::new(), Vec::new(), Vec::new());
-        let mut threads =
-            Threads { runtimes, setup_senders, clients, peers: Vec::new(), exit_receivers: Vec::new() };
-        let failed =
-            |error: std::io::Error| Error::Refused(format!("cannot spawn a serving thread: {error}"));
+        let mut threads = Threads {
+            runtimes,
+            setup_senders,
+            clients,
+            peers: Vec::new(),
+            exit_receivers: Vec::new(),
+        };
+        let failed = |error: std::io::Error| {
+            Error::Refused(format!("cannot spawn a serving thread: {error}"))
+        };
         for number in 0..count {
             let (setup_sender, setup_receiver) = oneshot::channel::<ThreadSetup>();
             let (exit_sender, exit_receiver) = oneshot::channel();
@@ -56,7 +62,8 @@ impl Threads {
                         return;
                     };
                     let [client_certificates, peer_certificates] = certificates;
-                    let (clients, client_connections) = accept::spawn_receiver(client_certificates.clone());
+                    let (clients, client_connections) =
+                        accept::spawn_receiver(client_certificates.clone());
                     let (peers, peer_connections) = accept::spawn_receiver(peer_certificates);
                     let _ = reply.send((clients, peers));
                     let [client_routes, peer_routes] = services;
@@ -105,9 +112,16 @@ impl Threads {
             let (reply, reply_receiver) = std::sync::mpsc::channel();
             let (services, certificates) = (services.clone(), certificates.clone());
             let (admission, shutdown) = (Arc::clone(admission), shutdown.clone());
-            let _ = setup_sender.send(ThreadSetup { services, certificates, admission, shutdown, reply });
-            let (clients, peers) =
-                reply_receiver.recv().map_err(|_| Error::Refused("a serving thread exited during startup".to_owned()))?;
+            let _ = setup_sender.send(ThreadSetup {
+                services,
+                certificates,
+                admission,
+                shutdown,
+                reply,
+            });
+            let (clients, peers) = reply_receiver
+                .recv()
+                .map_err(|_| Error::Refused("a serving thread exited during startup".to_owned()))?;
             self.clients.push(clients);
             self.peers.push(peers);
         }

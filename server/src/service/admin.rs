@@ -18,10 +18,10 @@ use crate::driver::Driver;
 use crate::meta::{Change, Meta, MetaError, MetaState, default_settings};
 use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
+use crate::node::backup_streamer::BackupStreamer;
 use crate::node::checkpoint;
 use crate::node::health::StorageFault;
-use crate::node::mover::BackupStreamer;
-use crate::node::moves::RebalanceProgress;
+use crate::node::rebalance_progress::RebalanceProgress;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -76,7 +76,10 @@ fn store_failed(cause: impl ToString) -> Status {
     status(error(Code::FailedPrecondition, ErrorReason::StoreFailed, cause.to_string()))
 }
 
-fn factor(replicas: u32, datacenters: HashMap<String, u32>) -> Result<Option<ReplicationFactor>, Status> {
+fn factor(
+    replicas: u32,
+    datacenters: HashMap<String, u32>,
+) -> Result<Option<ReplicationFactor>, Status> {
     // Saturate. Placement rejects an excessive count with a better error message.
     let count = |replicas: u32| u16::try_from(replicas).unwrap_or(u16::MAX);
     match (replicas, datacenters.is_empty()) {
@@ -86,7 +89,9 @@ fn factor(replicas: u32, datacenters: HashMap<String, u32>) -> Result<Option<Rep
             let each = datacenters.into_iter().map(|(name, replicas)| (name, count(replicas)));
             Ok(Some(ReplicationFactor::PerDatacenter(each.collect())))
         }
-        _ => Err(invalid("specify either a total replica count or a count for each datacenter, not both")),
+        _ => Err(invalid(
+            "specify either a total replica count or a count for each datacenter, not both",
+        )),
     }
 }
 
@@ -339,9 +344,7 @@ impl Admin for AdminService {
         if !request.engine.is_empty() {
             if treering_replication::node::create_engine(&request.engine).is_none() {
                 let engine = request.engine;
-                let message = format!(
-                    "unknown replication engine {engine:?}; use quorum or local"
-                );
+                let message = format!("unknown replication engine {engine:?}; use quorum or local");
                 return Err(invalid(message));
             }
             settings.engine = request.engine;

@@ -4,11 +4,11 @@
 //! the length prefix, and does not report when a response has been sent. These routes reserve
 //! memory for both the request and the response.
 
-use super::response::{denied, overloaded, status};
 use super::framing::{self, MessageReader, Next};
 use super::kv::{CallState, KvService, WAIT_MAX};
 use super::outbox::Outbox;
 use super::pipe::PIPE_PATH;
+use super::response::{denied, overloaded, status};
 use super::{operation, request, scan};
 use crate::admission::{Admission, ResponseMemory};
 use crate::base::gate::{Permit, attach};
@@ -104,7 +104,9 @@ impl KvService {
         let wrong_count = || Status::internal("this call requires exactly one request message");
         let message = match reader.next_with_timeout().await? {
             Next::End => return Err(wrong_count()),
-            Next::Burst(burst) if framing::messages(&burst).count() > 1 => return Err(wrong_count()),
+            Next::Burst(burst) if framing::messages(&burst).count() > 1 => {
+                return Err(wrong_count());
+            }
             Next::Burst(burst) => burst.slice(framing::PREFIX_BYTES..),
             Next::Large(bytes) => {
                 let reserved;

@@ -262,7 +262,8 @@ mod tests {
         for ((end, expected), size) in
             ends.into_iter().flat_map(|it| [3, 1000, usize::MAX].map(|size| (it, size)))
         {
-            let mut reader = MessageReader::new(ChunkedBody([&whole, end].concat().into(), size, false), 1000);
+            let mut reader =
+                MessageReader::new(ChunkedBody([&whole, end].concat().into(), size, false), 1000);
             let mut received = Vec::new();
             let code = loop {
                 match reader.next_with_timeout().await {

@@ -12,7 +12,7 @@ use super::{framing, request};
 use crate::base::wire::v1::ReadOptions;
 use crate::driver::{DIRECT_BYTES_MAX, Get};
 use treering_replication::base::coding::{take_bytes, take_varint, varint_front};
-use treering_replication::version::{RecordView, OperationId};
+use treering_replication::version::{OperationId, RecordView};
 
 /// Protobuf wire types, which are the low 3 bits of a field's tag.
 const VARINT: u8 = 0;
@@ -184,8 +184,9 @@ struct OpenField<'a> {
 impl<'a> SliceWriter<'a> {
     #[inline(always)]
     fn take<const BYTES: usize>(&mut self) -> &'a mut [u8; BYTES] {
-        let (front, rest) =
-            std::mem::take(&mut self.0).split_first_chunk_mut().expect("the buffer was sized for the response");
+        let (front, rest) = std::mem::take(&mut self.0)
+            .split_first_chunk_mut()
+            .expect("the buffer was sized for the response");
         self.0 = rest;
         front
     }

@@ -1,9 +1,9 @@
 //! The `Kv` service: checks permissions, admits operations and passes them to the [`Driver`].
 
-use super::response::{self, error, overloaded, status};
 use super::operation::{DeferredProcessing, OperationExt, Timing, check_count};
 use super::peer::header_u64;
 use super::request;
+use super::response::{self, error, overloaded, status};
 use crate::admission::{Admission, Cost, Reservation, ResponseMemory};
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
@@ -20,8 +20,8 @@ use crate::driver::{Driver, Get};
 use crate::meta::keyspace_name;
 use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Right, Tokens};
+use crate::node::keyspace_names::KeyspaceNames;
 use crate::node::metrics::{Method, Metrics};
-use crate::node::names::KeyspaceNames;
 use parking_lot::Mutex;
 use prost::Message;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
-use treering_replication::engine::{Response, RequestError};
-use treering_replication::version::{RecordView, OperationId};
+use treering_replication::engine::{self, RequestError};
+use treering_replication::version::{OperationId, RecordView};
 
 /// Limit on the total size of the results of one `MultiGet`, which must fit in one message.
 const MULTI_GET_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
@@ -148,7 +148,8 @@ impl KvService {
         if header_u64(headers, CLUSTER_HEADER).is_none_or(|expected| expected == self.cluster) {
             return Ok(());
         }
-        let message = "this node belongs to a different cluster; refresh the routing table from another node";
+        let message =
+            "this node belongs to a different cluster; refresh the routing table from another node";
         Err(status(error(Code::FailedPrecondition, ErrorReason::OtherCluster, message)))
     }
 
@@ -214,7 +215,7 @@ impl KvService {
         &self,
         operation: Operation,
         call: &CallState,
-        convert: impl FnOnce(Response) -> Result<T, Error> + Send + 'static,
+        convert: impl FnOnce(engine::Response) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let method = if operation.is_read() { Method::Get } else { Method::Write };
         let started_at = self.metrics.begin();
@@ -252,7 +253,7 @@ impl KvService {
         &self,
         call: &Arc<CallState>,
         bytes_max: usize,
-    ) -> impl FnOnce(Response) -> Result<GetResponse, Error> + Send + 'static {
+    ) -> impl FnOnce(engine::Response) -> Result<GetResponse, Error> + Send + 'static {
         let (call, admission) = (Arc::clone(call), Arc::clone(self.admission()));
         move |response| call.reserve_result(response::get(response)?, bytes_max, &admission)
     }
@@ -281,7 +282,8 @@ impl Kv for KvService {
         if let Some(found) = self.get_directly(&request) {
             return Ok(Response::new(found));
         }
-        self.execute(Operation::Get(request), &call, self.read_converter(&call, MESSAGE_BYTES_MAX)).await
+        self.execute(Operation::Get(request), &call, self.read_converter(&call, MESSAGE_BYTES_MAX))
+            .await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteResponse>, Status> {
@@ -321,7 +323,8 @@ impl Kv for KvService {
             let gets = request.keys.iter().map(|it| Get { key: &it.key, sort: &it.sort, level });
             self.driver.read_directly(keyspace, gets, |index, view| {
                 let found = response::from_view(view);
-                direct[index] = Some(call.reserve_result(found, MULTI_GET_BYTES_MAX, self.admission()));
+                direct[index] =
+                    Some(call.reserve_result(found, MULTI_GET_BYTES_MAX, self.admission()));
             });
         }
         // Queue as many of the remaining keys as the in-flight window allows before stepping the
@@ -344,7 +347,9 @@ impl Kv for KvService {
             waited += admitted.as_ref().map_or(max_wait, |(_, waited)| *waited);
             let get = GetRequest { keyspace: String::new(), key: key.key, sort: key.sort, options };
             let timing = call.timing(timeout_ms, waited);
-            match admitted.and_then(|it| Ok((it.0, self.build_request(Operation::Get(get), timing)?))) {
+            match admitted
+                .and_then(|it| Ok((it.0, self.build_request(Operation::Get(get), timing)?)))
+            {
                 Ok((permit, request)) => {
                     let convert = self.read_converter(&call, MULTI_GET_BYTES_MAX);
                     let callback = move |response| drop(sender.send(convert(response)));

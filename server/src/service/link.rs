@@ -44,7 +44,8 @@ impl PeerService {
             self.driver.receive(from, packet.messages);
             Ok(())
         };
-        let mut reader = MessageReader::new(body, SMALL_BYTES_MAX).with_limit(2 * MESSAGE_BYTES_MAX);
+        let mut reader =
+            MessageReader::new(body, SMALL_BYTES_MAX).with_limit(2 * MESSAGE_BYTES_MAX);
         loop {
             match poll_fn(|context| reader.poll_next(context)).await? {
                 Next::End => return Ok(()),

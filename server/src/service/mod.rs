@@ -1,7 +1,6 @@
 //! A node's gRPC services: `Kv` for clients, `Admin` for operators and `Peer` for other nodes.
 
 mod admin;
-mod response;
 mod calls;
 mod framing;
 mod get_codec;
@@ -12,6 +11,7 @@ mod outbox;
 mod peer;
 mod pipe;
 mod request;
+mod response;
 mod scan;
 
 pub use admin::AdminService;

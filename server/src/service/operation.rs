@@ -4,9 +4,9 @@
 //! Repeated fields are counted before they are decoded, and an operation is measured and admitted
 //! before its keys and causal contexts are built.
 
-use super::response::{error, overloaded};
 use super::kv::KvService;
 use super::request;
+use super::response::{error, overloaded};
 use crate::admission::Cost;
 use crate::base::gate::Permit;
 use crate::base::wire::v1::pipe_request::Operation;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{Response, ENTRY_COUNT_MAX, Request};
+use treering_replication::engine::{ENTRY_COUNT_MAX, Request, Response};
 
 /// A decoded context takes up to this many times its encoded size.
 const CONTEXT_EXPANSION: usize = 8;
@@ -215,7 +215,11 @@ impl KvService {
     }
 
     /// Converts an admitted operation to a request of the replication layer.
-    pub(super) fn build_request(&self, operation: Operation, timing: Timing) -> Result<Request, Error> {
+    pub(super) fn build_request(
+        &self,
+        operation: Operation,
+        timing: Timing,
+    ) -> Result<Request, Error> {
         let mut request = match operation {
             Operation::Get(get) => request::get(&get, timing.timeout_ms),
             Operation::Put(put) => request::put(put, &self.driver, timing.timeout_ms),

@@ -38,7 +38,9 @@ impl PeerService {
     /// Checks that a link is meant for this node, and returns the node that opened it.
     pub(super) fn link_sender(&self, headers: &MetadataMap) -> Result<NodeId, Status> {
         if header_u64(headers, TARGET_HEADER) != Some(self.node.0) {
-            return Err(Status::permission_denied("the link is addressed to a different node, which may have used this address before"));
+            return Err(Status::permission_denied(
+                "the link is addressed to a different node, which may have used this address before",
+            ));
         }
         if header_u64(headers, CLUSTER_HEADER) != Some(self.cluster) {
             return Err(Status::permission_denied("this node belongs to a different cluster"));

@@ -5,13 +5,13 @@
 //! block later operations. The task stops reading while the node is at capacity or the client is
 //! not reading its responses, so HTTP/2 flow control applies backpressure to the client.
 
-use super::response::{self, error, overloaded, status};
 use super::framing::{self, BURST_COUNT_MAX, MessageReader, Next};
 use super::get_codec::{GetEncoder, PipeGet};
 use super::kv::{KvService, draining};
 use super::operation::{self, DeferredProcessing, OperationExt, Timing};
 use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::request;
+use super::response::{self, error, overloaded, status};
 use crate::admission::Cost;
 use crate::base::gate::Permit;
 use crate::base::wire::MESSAGE_BYTES_MAX;
@@ -109,8 +109,7 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
     service.check_cluster(&headers)?;
     let caller = Caller::new(service.tokens.clone(), &headers);
     let caller = caller.map_err(|denial| status(response::denied(&denial)))?;
-    let deadline =
-        request::deadline(&headers).map(|it| service.clock.elapsed().saturating_add(it));
+    let deadline = request::deadline(&headers).map(|it| service.clock.elapsed().saturating_add(it));
     let unsent_bytes_max = UNSENT_BYTES_MAX.min(service.admission().plan.response_bytes / 4);
     let (outbox, response) = Outbox::open(responses, unsent_bytes_max, slot);
     let stream = Arc::new(Stream { service, outbox, deadline });
@@ -281,7 +280,11 @@ impl Reader<'_> {
         Ok(())
     }
 
-    async fn read_large(&mut self, input: &mut MessageReader<Body>, bytes: usize) -> Result<(), Status> {
+    async fn read_large(
+        &mut self,
+        input: &mut MessageReader<Body>,
+        bytes: usize,
+    ) -> Result<(), Status> {
         let service = &self.stream.service;
         let (admission, started_at) = (service.admission(), service.metrics.begin());
         let pool = admission.client_messages.for_size(bytes);
@@ -324,7 +327,9 @@ impl Reader<'_> {
         for gets in gets.chunk_by(|one, next| one.0.has_same_keyspace(&next.0)) {
             let name = str::from_utf8(gets[0].0.keyspace).ok();
             let name = name.filter(|name| self.caller.check(true, name).is_ok());
-            let Some(keyspace) = name.and_then(|it| service.direct_read_keyspace(it)) else { continue };
+            let Some(keyspace) = name.and_then(|it| service.direct_read_keyspace(it)) else {
+                continue;
+            };
             let (mut bytes, mut count) = (GetEncoder::new(gets.len()), 0);
             let reads = gets.iter().map(|(read, _)| read.get);
             service.driver.read_directly(keyspace, reads, |position, view| {
@@ -349,8 +354,20 @@ impl Reader<'_> {
         is_pending
     }
 
-    fn pending(&self, id: u64, is_read: bool, started_at: Duration, memory: Option<Permit>) -> PendingOperation {
-        PendingOperation { stream: Arc::clone(self.stream), id, is_read, started_at, _memory: memory }
+    fn pending(
+        &self,
+        id: u64,
+        is_read: bool,
+        started_at: Duration,
+        memory: Option<Permit>,
+    ) -> PendingOperation {
+        PendingOperation {
+            stream: Arc::clone(self.stream),
+            id,
+            is_read,
+            started_at,
+            _memory: memory,
+        }
     }
 
     /// Decodes, admits and submits one message. `pending_count` counts it and the unexecuted rest
@@ -381,7 +398,8 @@ impl Reader<'_> {
                 None => pending.await_keyspace(operation, cost),
                 Some((keyspace, _)) => match self.admit(cost, pending_count).await {
                     Some(permit) => {
-                        self.deferred.has_queued |= pending.submit(keyspace, operation, (cost, permit));
+                        self.deferred.has_queued |=
+                            pending.submit(keyspace, operation, (cost, permit));
                     }
                     None => {
                         pending.complete(Err(overloaded(service.admission(), "requests in flight")))

@@ -12,9 +12,9 @@ use tonic::Code;
 use tonic::metadata::MetadataMap;
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
-use treering_replication::engine::{Entry, Level, Read, Request, ReadTarget, Write};
+use treering_replication::engine::{Entry, Level, Read, ReadTarget, Request, Write};
 use treering_replication::store::{Key, Span};
-use treering_replication::version::{OperationId, CausalContext};
+use treering_replication::version::{CausalContext, OperationId};
 
 /// The timeout of an operation if the client sets neither a timeout nor a deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,13 +84,11 @@ fn key(key: &[u8], sort: &[u8]) -> Result<Key, Error> {
 }
 
 fn causal_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Error> {
-    let decode = |bytes: &Bytes| {
-        match bytes.is_empty() {
+    let decode = |bytes: &Bytes| match bytes.is_empty() {
         true => Ok(CausalContext::EMPTY),
         false => postcard::from_bytes(bytes).map_err(|_| {
             invalid("invalid causal context; pass back the context bytes of a read unchanged")
         }),
-    }
     };
     context.map(decode).transpose()
 }
@@ -108,7 +106,11 @@ fn expires(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
     Ok(Some(now_ms.saturating_add(ttl_ms)))
 }
 
-fn read(target: ReadTarget, options: Option<&ReadOptions>, timeout_ms: u32) -> Result<Request, Error> {
+fn read(
+    target: ReadTarget,
+    options: Option<&ReadOptions>,
+    timeout_ms: u32,
+) -> Result<Request, Error> {
     let options = options.copied().unwrap_or_default();
     let level = level(options.level, options.replicas)?;
     Ok(Request::Read(Read { what: target, level, timeout_ms }))
@@ -158,7 +160,8 @@ pub(super) fn put(request: PutRequest, driver: &Driver, timeout_ms: u32) -> Resu
 
 /// Converts a delete.
 pub(super) fn delete(request: &DeleteRequest, timeout_ms: u32) -> Result<Request, Error> {
-    let (key, causal_context) = (key(&request.key, &request.sort)?, causal_context(request.context.as_ref())?);
+    let (key, causal_context) =
+        (key(&request.key, &request.sort)?, causal_context(request.context.as_ref())?);
     let entry = Entry { key, value: None, seen: causal_context, expires: None };
     write(vec![entry], request.options.as_ref(), timeout_ms)
 }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
-use treering_replication::engine::{self, Response, Found, Page, Receipt, RequestError};
-use treering_replication::version::{RecordView, CausalContext};
+use treering_replication::engine::{self, Found, Page, Receipt, RequestError, Response};
+use treering_replication::version::{CausalContext, RecordView};
 
 /// The `domain` of the `google.rpc.ErrorInfo` that is attached to errors.
 const DOMAIN: &str = "treering";
@@ -127,7 +127,11 @@ pub(super) fn from_view(view: &RecordView<'_>) -> GetResponse {
 }
 
 fn mismatched_response() -> Error {
-    error(Code::Internal, ErrorReason::Unspecified, "internal error: the response does not match the type of the request")
+    error(
+        Code::Internal,
+        ErrorReason::Unspecified,
+        "internal error: the response does not match the type of the request",
+    )
 }
 
 /// Converts the result of a point read.

@@ -1,10 +1,10 @@
 //! The `Scan` call: reads and streams one page at a time, no faster than the client receives them.
 
-use super::response::{self, denied, overloaded, status};
 use super::framing;
 use super::kv::{KvService, draining};
 use super::outbox::Outbox;
 use super::request;
+use super::response::{self, denied, overloaded, status};
 use crate::admission::{Cost, Reservation, ResponseMemory, page_bytes};
 use crate::base::wire::v1::{
     Error, ErrorReason, ReadOptions, ScanRequest, ScanResponse, scan_response,
@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{Response, Found, Page};
+use treering_replication::engine::{Found, Page, Response};
 use treering_replication::store::Span;
 
 /// A scan reads its next page only while at most this many bytes are unsent: about one page.

@@ -62,7 +62,11 @@ fn closed_pipe_does_not_change_the_exit_code() {
     }
     let full = File::options().write(true).open("/dev/full").unwrap();
     let output = command(&node, &["status"]).stdout(full).output().unwrap();
-    assert_eq!(output.status.code(), Some(4), "write errors other than a closed pipe must fail the command");
+    assert_eq!(
+        output.status.code(),
+        Some(4),
+        "write errors other than a closed pipe must fail the command"
+    );
 }
 
 #[test]

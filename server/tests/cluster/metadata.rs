@@ -305,7 +305,10 @@ fn keyspace_changes_are_visible_on_every_node_when_they_return() {
     for round in 0..30 {
         let (creator, reader) = (&directs[round % 3], &directs[(round + 1 + round / 3) % 3]);
         creator.create("reused", 4).unwrap();
-        assert!(!reader.contains("reused", "key").unwrap(), "a value of the dropped keyspace is visible");
+        assert!(
+            !reader.contains("reused", "key").unwrap(),
+            "a value of the dropped keyspace is visible"
+        );
         for direct in &directs {
             direct.put("reused", "key").unwrap();
         }

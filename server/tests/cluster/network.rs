@@ -29,7 +29,8 @@ impl Network {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = |index| format!("treering-{}-{number}-{index}", std::process::id());
-        let machine = |index| Machine { namespace: name(index), address: format!("10.9.0.{}", index + 1) };
+        let machine =
+            |index| Machine { namespace: name(index), address: format!("10.9.0.{}", index + 1) };
         let network = Network { switch: name(count), machines: (0..count).map(machine).collect() };
         let switch = &network.switch;
         if !ip(&format!("netns add {switch}")) {
@@ -43,7 +44,9 @@ impl Network {
         for (index, Machine { namespace, address }) in network.machines.iter().enumerate() {
             commands.extend([
                 format!("netns add {namespace}"),
-                format!("-n {switch} link add wire{index} type veth peer name wire netns {namespace}"),
+                format!(
+                    "-n {switch} link add wire{index} type veth peer name wire netns {namespace}"
+                ),
                 format!("-n {switch} link set wire{index} master bridge"),
                 format!("-n {switch} link set wire{index} up"),
                 format!("-n {namespace} addr add {address}/24 dev wire"),

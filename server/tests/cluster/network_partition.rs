@@ -1,7 +1,7 @@
 //! Tests a network partition. Each node runs in its own network namespace, which requires root.
 
-use super::node::{Node, wait_until};
 use super::network::Network;
+use super::node::{Node, wait_until};
 
 /// Reads `key` at `QUORUM`, and returns its sorted values and its causal context.
 fn values(node: &Node, key: &str) -> (Vec<String>, String) {
@@ -19,7 +19,8 @@ fn writes_on_both_sides_of_a_partition_are_kept() {
     let Some(network) = Network::new(3) else { return };
     let first = Node::start_on(network.machine(0), &[]);
     let seed = first.peer.clone();
-    let [second, third] = [1, 2].map(|index| Node::start_on(network.machine(index), &["--join", &seed]));
+    let [second, third] =
+        [1, 2].map(|index| Node::start_on(network.machine(index), &["--join", &seed]));
     third.wait_for_rebalancing();
     first.cli_ok(&["put", "ash", "here"]);
     first.cli_ok(&["put", "elm", "here", "--level", "all"]);

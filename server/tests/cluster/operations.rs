@@ -150,7 +150,11 @@ fn change_and_loss_of_the_leader_are_logged_and_shown() {
     let mut third = Node::start(&["--join", &first.peer]);
     log.expect(&["metadata voters: 1, 2, 3"]);
     wait_for_status(&third, "voters: 1, 2, 3");
-    assert_eq!(log.count("keyspace \"default\""), 0, "changes from before the node joined must not be logged");
+    assert_eq!(
+        log.count("keyspace \"default\""),
+        0,
+        "changes from before the node joined must not be logged"
+    );
 
     first.kill();
     let leader = eventually(|| match status_json(&second)["leader"].as_u64().unwrap() {
@@ -365,7 +369,8 @@ fn backup_stream_ends_when_its_token_loses_permission() {
         let error = loop {
             match stream.message().await {
                 Ok(chunk) => {
-                    received_bytes += chunk.expect("the backup must not complete").bytes.len() as u64
+                    received_bytes +=
+                        chunk.expect("the backup must not complete").bytes.len() as u64
                 }
                 Err(error) => break error,
             }

@@ -176,7 +176,8 @@ fn malformed_message_fails_the_stream_after_earlier_responses() {
         let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
         let mut client = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
         let put = PutRequest { key: "oak".into(), ..PutRequest::default() };
-        let requests = [prost::Message::encode_to_vec(&put), vec![0xff]].map(|put| RawPipeRequest { put });
+        let requests =
+            [prost::Message::encode_to_vec(&put), vec![0xff]].map(|put| RawPipeRequest { put });
         let requests = tonic::Request::new(tokio_stream::iter(requests));
         let codec = tonic_prost::ProstCodec::<RawPipeRequest, PipeResponse>::default();
         client.ready().await.unwrap();

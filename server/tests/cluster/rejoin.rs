@@ -1,7 +1,7 @@
 //! Tests nodes that restart after the cluster has removed them, or with new addresses.
 
-use super::three_nodes::start_three_nodes;
 use super::node::{Node, run, wait_until};
+use super::three_nodes::start_three_nodes;
 use std::collections::BTreeSet;
 
 fn status(node: &Node) -> serde_json::Value {

@@ -138,7 +138,11 @@ fn tls_node_joins_and_plaintext_node_is_rejected() {
     ];
     let plaintext_node = run(&[&plain[..], &[data.path().to_str().unwrap()]].concat());
     let error = String::from_utf8(plaintext_node.stderr).unwrap();
-    assert!(!plaintext_node.status.success() && error.contains("cannot join the cluster through any --join address"), "{error}");
+    assert!(
+        !plaintext_node.status.success()
+            && error.contains("cannot join the cluster through any --join address"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -146,7 +150,8 @@ fn peer_port_rejects_a_client_certificate_from_the_same_ca() {
     let directory = tempfile::tempdir().unwrap();
     let (node, _, tls_flags, _) = start_secured_node(&directory);
     let home = directory.path();
-    let [ca, certificate, key] = ["ca.crt", "node.crt", "node.key"].map(|it| path_string(home.join(it)));
+    let [ca, certificate, key] =
+        ["ca.crt", "node.crt", "node.key"].map(|it| path_string(home.join(it)));
     let can_get_status = |tls_flags: &[&str]| {
         let output = run(&[&["status", "--node", &node.peer, "--ca", &ca], tls_flags].concat());
         output.status.success()
@@ -198,7 +203,10 @@ fn metrics_require_read_permission_on_all_keyspaces() {
     };
     let [watcher, shop] = secrets.each_ref().map(String::as_str);
     let metrics = page(watcher);
-    assert!(metrics.starts_with("HTTP/1.1 200") && metrics.contains("treering_uptime"), "{metrics}");
+    assert!(
+        metrics.starts_with("HTTP/1.1 200") && metrics.contains("treering_uptime"),
+        "{metrics}"
+    );
     for typed in ["read_repairs counter", "requests_in_work gauge"] {
         assert!(metrics.contains(&format!("# TYPE treering_replication_{typed}")), "{metrics}");
     }

@@ -74,7 +74,9 @@ fn single_node_restores_from_a_streamed_backup() {
     let path = elsewhere.path().join("monday").display().to_string();
     node.cli_ok(&["put", "oak", "600 years"]);
     node.cli_ok(&["backup", &path]);
-    assert!(node.cli_err(&["backup", &path]).contains("already exists; choose a new directory name"));
+    assert!(
+        node.cli_err(&["backup", &path]).contains("already exists; choose a new directory name")
+    );
     assert_eq!(node.data().join("checkpoints").read_dir().unwrap().count(), 0);
     node.kill();
     node.restore(&path);

@@ -112,7 +112,10 @@ fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
     let output = nodes[1].cli(&["compare", "--json"]).stdout;
     let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
     let mut keyspaces = output["keyspaces"].as_array().unwrap().iter();
-    assert!(keyspaces.any(|it| it["silent"][0].is_object() && it["differ"][0].is_null()), "{output}");
+    assert!(
+        keyspaces.any(|it| it["silent"][0].is_object() && it["differ"][0].is_null()),
+        "{output}"
+    );
     block_on(read_all(addresses, count));
 }
 
@@ -130,7 +133,8 @@ fn last_write_of_a_client_wins_across_coordinators() {
             // Use a different coordinator for each request, and pass it the last timestamp.
             let mut nodes = clients.iter().cycle().skip(number % 3).cloned();
             for text in [Some("one"), Some("two"), Some("three"), None] {
-                let options = WriteOptions { after: last_time, unsynced: true, ..Default::default() };
+                let options =
+                    WriteOptions { after: last_time, unsynced: true, ..Default::default() };
                 let (key, options) = (key.clone(), Some(options));
                 let mut client = nodes.next().unwrap();
                 let written = match text {

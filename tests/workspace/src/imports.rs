@@ -129,7 +129,8 @@ impl Imports {
     /// Returns the references from a top-level module to a later one in `layers`, or to an item
     /// of the crate root, which re-exports the top layer.
     pub fn upward(&self, layers: &[&str]) -> Vec<String> {
-        let rank = |path: &[String]| layers.iter().position(|it| path.first().is_some_and(|p| p == it));
+        let rank =
+            |path: &[String]| layers.iter().position(|it| path.first().is_some_and(|p| p == it));
         let is_upward = |(from, to): &&(ItemPath, ItemPath)| {
             rank(from).is_some_and(|own| rank(to).is_none_or(|used| used > own))
         };

@@ -29,7 +29,7 @@ use treering_lsm::file::manifest::{ManifestWriter, walk as walk_manifest};
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::table_writer::{TableSpec, TableWriter};
 use treering_lsm::file::wal::walk;
-use treering_lsm::file::wal::{WalStart, Wal, WalOptions};
+use treering_lsm::file::wal::{Wal, WalOptions, WalStart};
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::limits::LEVEL_COUNT;
 use treering_lsm::{Error, Result};
@@ -97,7 +97,8 @@ pub(super) fn execute_plan(
 /// which holds the old WAL, and the staging directory inside it.
 pub(crate) fn find_interrupted_repair(database: &Database) -> Result<Option<(PathBuf, PathBuf)>> {
     // A corrupt `CURRENT` cannot be the one that the repair wrote.
-    let current_manifest = walk_manifest::read_current(&database.disk, &database.path).ok().flatten();
+    let current_manifest =
+        walk_manifest::read_current(&database.disk, &database.path).ok().flatten();
     for entry in database.entries()?.iter().filter(|entry| entry.name.starts_with("lost-")) {
         let lost = database.path.join(&entry.name);
         let names = database.disk.list(&lost).map_err(|e| Error::io("list", &lost, e))?;
@@ -158,7 +159,9 @@ fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, Fa
         .map(|number| format!("lost-{number}"))
         .find(|name| taken.iter().all(|entry| entry.name != *name));
     let Some(name) = free else {
-        return Failure::usage(format!("the database already has {LOST_DIRECTORIES_MAX} lost-N directories; remove some and retry"));
+        return Failure::usage(format!(
+            "the database already has {LOST_DIRECTORIES_MAX} lost-N directories; remove some and retry"
+        ));
     };
     let path = database.path.join(name);
     database.disk.create_directory(&path).map_err(|e| Error::io("create", &path, e))?;

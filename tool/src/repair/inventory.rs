@@ -93,7 +93,9 @@ impl Inventory {
                     numbers.push(number);
                 }
                 Some(FileKind::Changes(first)) => changes.push((first, entry.name)),
-                Some(FileKind::Current | FileKind::Temporary) => inventory.replaced.push(entry.name),
+                Some(FileKind::Current | FileKind::Temporary) => {
+                    inventory.replaced.push(entry.name)
+                }
                 _ => {}
             }
         }
@@ -127,7 +129,9 @@ impl Inventory {
         number: FileNumber,
         current: Option<(FileNumber, u64)>,
     ) -> Result<()> {
-        let durable_bytes = current.filter(|(current_number, _)| *current_number == number).map(|(_, durable)| durable);
+        let durable_bytes = current
+            .filter(|(current_number, _)| *current_number == number)
+            .map(|(_, durable)| durable);
         let manifest = match Manifest::read(database, number, durable_bytes) {
             Ok(manifest) => manifest,
             Err(error @ Error::Corruption { .. }) => {
@@ -140,7 +144,11 @@ impl Inventory {
             self.notes.push(report::error_line(corruption));
         }
         let rank = |manifest: &Manifest| {
-            (!manifest.state.keyspaces.is_empty(), manifest.durable_bytes.is_some(), manifest.number)
+            (
+                !manifest.state.keyspaces.is_empty(),
+                manifest.durable_bytes.is_some(),
+                manifest.number,
+            )
         };
         if rank(&manifest).0 && self.base.as_ref().is_none_or(|base| rank(base) < rank(&manifest)) {
             self.base = Some(manifest);
@@ -244,7 +252,8 @@ impl Inventory {
         let unused = self.tables.iter().filter(|table| !used.contains(&table.info.table_id));
         let unused = unused.map(|table| {
             let merged = placement.merges.iter().any(|merge| merge.inputs.contains(&table.info));
-            let reason = if merged { "merged into new tables" } else { "the manifest has removed it" };
+            let reason =
+                if merged { "merged into new tables" } else { "the manifest has removed it" };
             (format!("{:06}.sst", table.info.table_id), reason.to_owned())
         });
         replaced.chain(corrupt).chain(changes).chain(unused).collect()

@@ -20,9 +20,9 @@
 //! have been deleted. It looks like a newer table above the compaction's output. Repair keeps it,
 //! to avoid losing data, and the plan warns that deleted or overwritten entries may reappear.
 
-mod placement;
 pub(crate) mod execute;
 mod inventory;
+mod placement;
 mod wal_plan;
 
 use crate::arguments::Repair;
@@ -30,14 +30,14 @@ use crate::check;
 use crate::database::Database;
 use crate::failure::{Failure, Verdict};
 use crate::report::{self, count};
-use placement::{Placement, place_tables};
 use inventory::Inventory;
-use wal_plan::{WalAction, WalPlan};
+use placement::{Placement, place_tables};
 use serde_json::json;
 use std::io::Write;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
-use treering_lsm::format::edit::{KeyspaceRecord, WalPosition, VersionEdit};
+use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
+use wal_plan::{WalAction, WalPlan};
 
 /// The changes that a repair will make.
 #[derive(Debug)]
@@ -156,7 +156,8 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Failu
 fn keyspaces(inventory: &Inventory, wal: &WalPlan, notes: &mut Vec<String>) -> Vec<KeyspaceRecord> {
     let base = inventory.base.as_ref().map(|base| &base.state.keyspaces);
     let known = base.map_or(0, Vec::len) as u32;
-    let count_from_tables = inventory.tables.iter().map(|table| table.keyspace + 1).max().unwrap_or(0);
+    let count_from_tables =
+        inventory.tables.iter().map(|table| table.keyspace + 1).max().unwrap_or(0);
     let total = known.max(count_from_tables).max(wal.keyspace_count).max(1);
     let record = |id: u32| {
         if let Some(state) = base.and_then(|keyspaces| keyspaces.get(id as usize)) {
@@ -203,7 +204,8 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
     }
     for record in &edit.keyspaces {
         writeln!(out, "keyspace {} \"{}\"", record.id.0, record.name.escape_debug())?;
-        for (_, level, info) in edit.added.iter().filter(|(keyspace, _, _)| *keyspace == record.id) {
+        for (_, level, info) in edit.added.iter().filter(|(keyspace, _, _)| *keyspace == record.id)
+        {
             writeln!(out, "  L{level} {}", report::table_line(info))?;
         }
         for merge in plan.placement.merges.iter().filter(|merge| merge.keyspace == record.id) {

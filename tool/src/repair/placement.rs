@@ -25,7 +25,7 @@
 //! its outputs. The affected tables are then merged into new tables in the last level, keeping the
 //! newest version of each key.
 
-use super::inventory::{Inventory, IntactTable};
+use super::inventory::{IntactTable, Inventory};
 use crate::database::Database;
 use crate::progress::Progress;
 use crate::table::SCAN_OPTIONS;
@@ -190,7 +190,8 @@ fn levels(group: &[&IntactTable], above: &Pairs) -> Option<Vec<u8>> {
     let is_satisfied = |&(upper, lower): &(usize, usize)| {
         !in_l0(upper) || !in_l0(lower) || age(upper) > age(lower)
     };
-    let is_valid = (0..group.len()).all(|i| !in_l0(i) || flushed(i)) && above.iter().all(is_satisfied);
+    let is_valid =
+        (0..group.len()).all(|i| !in_l0(i) || flushed(i)) && above.iter().all(is_satisfied);
     is_valid.then(|| levels.into_iter().map(|level| level as u8).collect())
 }
 

@@ -25,7 +25,7 @@ use crate::report::count;
 use crate::wal::Segment;
 use std::collections::BTreeMap;
 use treering_lsm::file::wal::walk::{self, Gap};
-use treering_lsm::file::wal::{self, WalStart, RecordOrder};
+use treering_lsm::file::wal::{self, RecordOrder, WalStart};
 use treering_lsm::format::batch::BatchReader;
 use treering_lsm::format::edit::WalPosition;
 use treering_lsm::format::log::frame_ceil;
@@ -112,7 +112,8 @@ impl WalPlan {
         let released = walked.holes.iter().filter(|hole| is_recycled(inventory, epoch, hole));
         let released = released.map(|hole| hole.lsns.end).max().unwrap_or(from.lsn);
         let from = WalStart { epoch, lsn: released };
-        let skipped = scanned.iter().filter(|record| record.lsn < released && !record.in_tables).count();
+        let skipped =
+            scanned.iter().filter(|record| record.lsn < released && !record.in_tables).count();
         if skipped > 0 {
             notes.push(format!(
                 "skipping {} before LSN {released}: a later WAL segment was recycled, so they are assumed to have been flushed",
@@ -204,7 +205,8 @@ fn start_candidates(inventory: &Inventory, from: WalStart, scanned: &[RecordSumm
         let needed = scanned.iter().find(|record| !record.in_tables).map(|record| record.lsn);
         let last = needed.unwrap_or(u64::MAX);
         let bases = inventory.wal_files.bases(from.epoch);
-        start_candidates.extend(bases.into_iter().filter(|base| (from.lsn + 1..=last).contains(base)));
+        start_candidates
+            .extend(bases.into_iter().filter(|base| (from.lsn + 1..=last).contains(base)));
     }
     start_candidates.reverse();
     start_candidates

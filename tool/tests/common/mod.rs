@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-pub use treering_random::Random;
 use treering_lsm::{Db, KeyspaceOptions, Options, ReadOptions, WriteOptions};
+pub use treering_random::Random;
 
 /// The expected contents of each keyspace, by name.
 pub type Model = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;

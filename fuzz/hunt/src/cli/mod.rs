@@ -9,10 +9,12 @@ use clap::Parser;
 use progress::Progress;
 use std::process::ExitCode;
 use std::time::Duration;
-use treering_hunt::runner::{Budget, RunResult, Suite, Verdict, save_regression_seed, regression_seeds, run};
-use treering_hunt::suites::{CANARY, SUITES, find};
 use treering_hunt::report::{self, PAGE};
 use treering_hunt::results;
+use treering_hunt::runner::{
+    Budget, RunResult, Suite, Verdict, regression_seeds, run, save_regression_seed,
+};
+use treering_hunt::suites::{CANARY, SUITES, find};
 
 /// The exit code of an inconclusive run: no fault fired, or this machine cannot run the suite.
 const EXIT_INCONCLUSIVE: u8 = 2;
@@ -105,7 +107,8 @@ fn replay_regressions() -> Result<ExitCode, String> {
     let seeds = regression_seeds().map_err(|error| error.to_string())?;
     let mut bad = 0;
     for regression in &seeds {
-        let suite = find(&regression.suite.to_string()).ok_or(format!("a seed file refers to unknown suite {}", regression.suite))?;
+        let suite = find(&regression.suite.to_string())
+            .ok_or(format!("a seed file refers to unknown suite {}", regression.suite))?;
         let budget = Budget { seed: regression.seed, cases: Some(1), jobs: 1, ..Budget::default() };
         let line = run(suite, &budget, &());
         println!("{line}");

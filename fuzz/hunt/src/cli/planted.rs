@@ -37,8 +37,8 @@ mod instrumented {
     use std::process::{Child, Command, ExitCode, Stdio};
     use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
     use std::time::Duration;
-    use treering_hunt::runner::{Budget, Suite, Verdict, run as run_row};
     use treering_hunt::results;
+    use treering_hunt::runner::{Budget, Suite, Verdict, run as run_row};
     use treering_hunt::suites::SUITES;
     use treering_hunt::workload::PLANTED_VARIABLE;
     use treering_lsm::base::planted as engine;
@@ -91,8 +91,7 @@ mod instrumented {
             let control = test_in_child(NO_BUG, arguments)?;
             println!("{control}");
             if !control.contains("caught=no") {
-                return Err("a suite fails with no bug enabled; fix that failure first"
-                    .to_owned());
+                return Err("a suite fails with no bug enabled; fix that failure first".to_owned());
             }
         }
         let mut missed = Vec::new();
@@ -146,7 +145,9 @@ mod instrumented {
                 Err(RecvTimeoutError::Disconnected) => {
                     let status = child.wait().map_err(|error| error.to_string())?;
                     if running == "nothing" {
-                        return Err(format!("the process for {name} exited before running a suite: {status}"));
+                        return Err(format!(
+                            "the process for {name} exited before running a suite: {status}"
+                        ));
                     }
                     return Ok(format!("planted={name} caught=yes {running} how=died"));
                 }

@@ -2,7 +2,7 @@
 
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;
-use treering_hunt::runner::{Budget, Suite, ProgressObserver};
+use treering_hunt::runner::{Budget, ProgressObserver, Suite};
 
 pub(crate) struct Progress {
     bar: ProgressBar,

@@ -1,7 +1,7 @@
 //! Runs the cases of a suite with consecutive seeds, until the budget or the suite is exhausted.
 
-use super::result::{RunResult, Verdict};
 use super::panics::{catch_panic, count as panic_count};
+use super::result::{RunResult, Verdict};
 use super::suite::{CaseStatus, Failure, Suite};
 use super::tally::{RemainingBudget, Tally};
 use std::sync::Mutex;
@@ -57,7 +57,8 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
     // The lowest index for which the suite had no case.
     let exhausted = AtomicU64::new(u64::MAX);
     let unsupported = AtomicBool::new(false);
-    let totals = Mutex::new(Totals { tally: Tally::default(), cases: 0, bad: 0, failures: Vec::new() });
+    let totals =
+        Mutex::new(Totals { tally: Tally::default(), cases: 0, bad: 0, failures: Vec::new() });
     let work = || {
         loop {
             let stop = exhausted.load(Ordering::Relaxed) < u64::MAX
@@ -188,7 +189,8 @@ mod tests {
         });
         let budget = Budget { cases: Some(3), ..Budget::default() };
         assert_eq!(run(&faultless, &budget, &()).verdict, Verdict::Inconclusive);
-        let panics = suite(|seed, _| if seed == 1 { panic!("lost a key") } else { Ok(CaseStatus::Done) });
+        let panics =
+            suite(|seed, _| if seed == 1 { panic!("lost a key") } else { Ok(CaseStatus::Done) });
         let outcome = run(&panics, &budget, &());
         assert_eq!((outcome.verdict, outcome.bad), (Verdict::Failed, 1));
         assert_eq!(outcome.failures[0].0, 1);

@@ -48,7 +48,10 @@ impl Tally {
 
     /// Raises the named counter to at least `value`. The name must start with `max_`.
     pub fn record_max(&mut self, name: &str, value: u64) {
-        debug_assert!(name.starts_with("max_"), "the name must start with max_, or merging would sum it");
+        debug_assert!(
+            name.starts_with("max_"),
+            "the name must start with max_, or merging would sum it"
+        );
         let entry = self.counters.entry(name.to_owned()).or_default();
         *entry = (*entry).max(value);
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
-use treering_replication::sim::{SimRandom, WorkloadKind, Plan, Stores, run as run_plan};
+use treering_replication::sim::{Plan, SimRandom, Stores, WorkloadKind, run as run_plan};
 use treering_replication::store::{Call, LsmStore, Reply, Store, StoreError};
 
 pub(super) const SUITE: Suite = Suite {

@@ -12,10 +12,11 @@
 //! keyspace that has a TTL, a compaction filter and guard keys (keys at which tables are split).
 //! That keyspace is occasionally dropped and recreated.
 
-use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
 use crate::workload::{
-    ScratchDir, Change, History, Map, KEYSPACE_NAMES, ExpiringKeyspace, WritePath, ChangeKind, contents, draw_keyspace_options,
-    random_commit, open, other_options, ingestible_changes, tiny_options,
+    Change, ChangeKind, ExpiringKeyspace, History, KEYSPACE_NAMES, Map, ScratchDir, WritePath,
+    contents, draw_keyspace_options, ingestible_changes, open, other_options, random_commit,
+    tiny_options,
 };
 use std::sync::Arc;
 use treering_lsm::io::sim::{LossModel, SimDisk};
@@ -85,7 +86,8 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     let mut random = Random::scrambled(seed);
     let mut disk = SimDisk::new(seed);
     let (mut history, mut expiring) = (History::default(), ExpiringKeyspace::default());
-    let db = open(&disk, &tiny_options()).map_err(|error| format!("initial open failed: {error}"))?;
+    let db =
+        open(&disk, &tiny_options()).map_err(|error| format!("initial open failed: {error}"))?;
     db.create_keyspace("other", other_options()).map_err(|error| error.to_string())?;
     drop(db);
     let length = if random.one_in(8) { 4_000 } else { 400 };
@@ -118,7 +120,9 @@ fn run_cycle(
         match cycle.execute(kind) {
             Ok(()) => tally.record(kind.counter_name(), 1),
             Err(_) if disk.power_is_cut() => break,
-            Err(failure) => return Err(format!("{kind:?} failed before the power failure: {failure}")),
+            Err(failure) => {
+                return Err(format!("{kind:?} failed before the power failure: {failure}"));
+            }
         }
     }
     tally.fired("cut", u64::from(disk.power_is_cut()));
@@ -127,11 +131,14 @@ fn run_cycle(
         let is_power_failure = !random.one_in(4);
         let model = *random.pick(&LossModel::ALL);
         let seed = random.next_u64();
-        let image = if is_power_failure { disk.after_power_cut(seed, model) } else { disk.after_kill() };
+        let image =
+            if is_power_failure { disk.after_power_cut(seed, model) } else { disk.after_kill() };
         let commits_min = if is_power_failure { history.synced } else { history.acknowledged };
-        let with_context = |failure| format!("power failure: {is_power_failure}, loss model {model:?}: {failure}");
+        let with_context =
+            |failure| format!("power failure: {is_power_failure}, loss model {model:?}: {failure}");
         let (disk, survived) =
-            recover(image, random, (history, expiring), commits_min, is_power_failure, tally).map_err(with_context)?;
+            recover(image, random, (history, expiring), commits_min, is_power_failure, tally)
+                .map_err(with_context)?;
         next = Some((disk, survived));
     }
     drop(db);
@@ -182,8 +189,10 @@ impl Cycle<'_> {
             }
             OperationKind::Compact => self.db.compact().map_err(failed),
             OperationKind::SetOptions => {
-                let keyspace =
-                    self.db.keyspace(KEYSPACE_NAMES[self.random.below(2) as usize]).map_err(failed)?;
+                let keyspace = self
+                    .db
+                    .keyspace(KEYSPACE_NAMES[self.random.below(2) as usize])
+                    .map_err(failed)?;
                 keyspace.set_options(draw_keyspace_options(self.random)).map_err(failed)
             }
             OperationKind::Checkpoint => self.checkpoint(),
@@ -196,7 +205,9 @@ impl Cycle<'_> {
             OperationKind::LargeBatch => self.write(WritePath::LargeBatch).map_err(failed),
             OperationKind::IndexedBatch => self.write(WritePath::IndexedBatch).map_err(failed),
             OperationKind::Transaction => self.write(WritePath::Transaction).map_err(failed),
-            OperationKind::Ingest => self.write(WritePath::Ingest(&ScratchDir::on(self.disk))).map_err(failed),
+            OperationKind::Ingest => {
+                self.write(WritePath::Ingest(&ScratchDir::on(self.disk))).map_err(failed)
+            }
         }
     }
 
@@ -270,8 +281,11 @@ fn recover(
             tally.fired("cut_in_recovery", 1);
         }
         let model = *random.pick(&LossModel::ALL);
-        let next =
-            if is_power_failure { disk.after_power_cut(random.next_u64(), model) } else { disk.after_kill() };
+        let next = if is_power_failure {
+            disk.after_power_cut(random.next_u64(), model)
+        } else {
+            disk.after_kill()
+        };
         drop(opened);
         disk = next;
         tally.checked(1);

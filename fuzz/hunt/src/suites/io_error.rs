@@ -16,10 +16,10 @@
 //! calls of a round: round, round + stride, round + 2 * stride, ...
 //! ```
 
-use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
 use crate::workload::{
-    InjectionKind, ScriptRunner, PreparedWorkload, FaultProbe, CrashKind, Injection, VARIANTS, WORKLOADS, check_reopened, faults_fired,
-    variant,
+    CrashKind, FaultProbe, Injection, InjectionKind, PreparedWorkload, ScriptRunner, VARIANTS,
+    WORKLOADS, check_reopened, faults_fired, variant,
 };
 use treering_lsm::io::sim::LossModel;
 
@@ -84,7 +84,11 @@ fn decode_seed(seed: u64) -> Result<Option<CaseParameters>, Failure> {
 
 /// Returns the indexes of the calls in `round` to which `kind` applies. At any other call the fault
 /// would have no effect, or the same effect as at the next applicable call.
-fn call_indexes(prepared: &PreparedWorkload, kind: InjectionKind, round: usize) -> impl Iterator<Item = usize> {
+fn call_indexes(
+    prepared: &PreparedWorkload,
+    kind: InjectionKind,
+    round: usize,
+) -> impl Iterator<Item = usize> {
     let stride = stride(prepared);
     // The longest workload sets the number of rounds, so shorter ones have empty rounds.
     let end = if round < stride { prepared.trace.len() } else { 0 };
@@ -149,7 +153,9 @@ fn run_with_fault(
     if random.one_in(4) {
         let image = disk.after_power_cut(random.next_u64(), LossModel::DropAll);
         check_reopened(&image, &prepared.options, &player.tracker, CrashKind::PowerCut, false)
-            .map_err(|failure| format!("after a power failure that followed the cleared fault: {failure}"))?;
+            .map_err(|failure| {
+                format!("after a power failure that followed the cleared fault: {failure}")
+            })?;
     }
     match fired {
         0 => tally.record("without_effect", 1),
@@ -174,7 +180,8 @@ mod tests {
     fn seeds_cover_each_call_and_fault_exactly_once() {
         let mut seen = HashSet::new();
         let mut seed = 1;
-        while let Some(CaseParameters { prepared, kind, once, round }) = decode_seed(seed).expect("fault-free run")
+        while let Some(CaseParameters { prepared, kind, once, round }) =
+            decode_seed(seed).expect("fault-free run")
         {
             for index in call_indexes(prepared, kind, round) {
                 let workload_id = std::ptr::from_ref(prepared) as usize;
@@ -182,7 +189,8 @@ mod tests {
             }
             seed += 1;
         }
-        let fault_count = |call| InjectionKind::ALL.iter().filter(|kind| kind.applies_to(call)).count() * 2;
+        let fault_count =
+            |call| InjectionKind::ALL.iter().filter(|kind| kind.applies_to(call)).count() * 2;
         let all = (0..VARIANTS).flat_map(|number| variant(number).expect("fault-free run"));
         let calls = all.flat_map(|prepared| prepared.trace.iter());
         assert_eq!(seen.len(), calls.map(|(call, _)| fault_count(*call)).sum::<usize>());

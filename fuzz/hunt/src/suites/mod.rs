@@ -3,20 +3,20 @@
 //! A suite states one guarantee of the database and tries to violate it. Each case of a suite is
 //! derived from a seed, so a failure can be replayed.
 
-mod clusters;
 mod bit_flip;
-mod io_error;
-mod kill;
+mod clusters;
+mod crash_exhaustive;
 mod crash_random;
 mod fsync_failure;
+mod io_error;
+mod io_uring_contract;
+mod kill;
 mod metamorphic;
+mod misplaced_data;
 mod model;
 mod power_cut;
-mod io_uring_contract;
-mod crash_exhaustive;
 mod soak;
 mod threads;
-mod misplaced_data;
 
 use crate::runner::{CaseStatus, Failure, Suite, Tally};
 use crate::workload::{CHILD_ARGUMENT, init_child};
@@ -71,8 +71,11 @@ const ALIASES: [(&str, &str); 6] = [
 /// Returns the suite with the given number, name or alias.
 pub fn find(selector: &str) -> Option<&'static Suite> {
     let number = selector.parse::<u8>().ok();
-    let name = ALIASES.iter().find(|(alias, _)| *alias == selector).map_or(selector, |&(_, name)| name);
-    std::iter::once(&CANARY).chain(SUITES).find(|suite| Some(suite.number) == number || suite.name == name)
+    let name =
+        ALIASES.iter().find(|(alias, _)| *alias == selector).map_or(selector, |&(_, name)| name);
+    std::iter::once(&CANARY)
+        .chain(SUITES)
+        .find(|suite| Some(suite.number) == number || suite.name == name)
 }
 
 /// Runs a suite's child process task if the command-line arguments select one, and returns its exit

@@ -8,8 +8,8 @@
 //! seed 2, 3 ... runs whole databases under random shuttle schedules derived from the seed
 //! ```
 
-use crate::runner::{CaseStatus, Failure, Suite, Tally};
 use crate::results::fields;
+use crate::runner::{CaseStatus, Failure, Suite, Tally};
 use crate::workload::PLANTED_VARIABLE;
 use std::path::Path;
 use std::process::Command;

@@ -7,11 +7,11 @@
 
 use super::commit_tracker::{CommitTracker, CrashKind};
 use super::consequence::TargetFile;
-use super::script_runner::ScriptRunner;
-use super::probe::{NO_MAPS, FaultProbe};
-use super::script::{ScriptBuilder, Step};
 use super::options::tiny_options;
-use crate::runner::{Random, Failure};
+use super::probe::{FaultProbe, NO_MAPS};
+use super::script::{ScriptBuilder, Step};
+use super::script_runner::ScriptRunner;
+use crate::runner::{Failure, Random};
 use std::fmt;
 use std::sync::OnceLock;
 use treering_lsm::io::sim::{Call, Fault, LossModel, SimDisk};
@@ -77,7 +77,13 @@ pub const WORKLOADS: [Workload; 13] = [
 impl WorkloadPlan {
     fn with_defaults(builder: &mut ScriptBuilder, setup: Vec<Step>) -> WorkloadPlan {
         let steps = builder.take();
-        WorkloadPlan { options: tiny_options(), no_shared_maps: false, initial_state: InitialState::Closed, setup, steps }
+        WorkloadPlan {
+            options: tiny_options(),
+            no_shared_maps: false,
+            initial_state: InitialState::Closed,
+            setup,
+            steps,
+        }
     }
 }
 
@@ -104,7 +110,10 @@ fn creation(builder: &mut ScriptBuilder) -> WorkloadPlan {
     }
     builder.add(Step::Flush);
     builder.add(Step::Close);
-    WorkloadPlan { initial_state: InitialState::Empty, ..WorkloadPlan::with_defaults(builder, Vec::new()) }
+    WorkloadPlan {
+        initial_state: InitialState::Empty,
+        ..WorkloadPlan::with_defaults(builder, Vec::new())
+    }
 }
 
 /// Writes with frequent syncs: half of the commits are synced.
@@ -210,7 +219,10 @@ fn recovery(builder: &mut ScriptBuilder) -> WorkloadPlan {
     builder.scan(true);
     builder.add(Step::Reopen);
     builder.multi_get(6);
-    WorkloadPlan { initial_state: InitialState::Killed, ..WorkloadPlan::with_defaults(builder, setup) }
+    WorkloadPlan {
+        initial_state: InitialState::Killed,
+        ..WorkloadPlan::with_defaults(builder, setup)
+    }
 }
 
 /// Compacts tombstones and old versions while snapshots are taken and released.
@@ -412,7 +424,8 @@ pub fn variant(number: u64) -> Result<&'static [PreparedWorkload], Failure> {
     type All = Result<Vec<PreparedWorkload>, Failure>;
     static VARIANT: [OnceLock<All>; VARIANTS as usize] =
         [const { OnceLock::new() }; VARIANTS as usize];
-    let prepare_all = || WORKLOADS.iter().map(|workload| PreparedWorkload::new(workload, number)).collect();
+    let prepare_all =
+        || WORKLOADS.iter().map(|workload| PreparedWorkload::new(workload, number)).collect();
     match VARIANT[number as usize].get_or_init(prepare_all) {
         Ok(all) => Ok(all),
         Err(failure) => Err(failure.clone()),

@@ -113,7 +113,8 @@ impl Change {
             }
             ChangeKind::DeleteRangeTo(_) => {
                 let inside = map.range(full_key..).map(|(full_key, _)| *full_key);
-                let inside: Vec<_> = inside.take_while(|(at, key)| self.affects(*at, key)).collect();
+                let inside: Vec<_> =
+                    inside.take_while(|(at, key)| self.affects(*at, key)).collect();
                 for full_key in inside {
                     map.remove(&full_key);
                 }
@@ -126,7 +127,9 @@ impl Change {
         keyspace == self.keyspace
             && match &self.kind {
                 ChangeKind::Put(_) | ChangeKind::Merge(_) | ChangeKind::Delete => self.key == key,
-                ChangeKind::DeleteRangeTo(end) => &self.key[..] <= key && (end.is_empty() || key < &end[..]),
+                ChangeKind::DeleteRangeTo(end) => {
+                    &self.key[..] <= key && (end.is_empty() || key < &end[..])
+                }
             }
     }
 
@@ -152,11 +155,11 @@ macro_rules! batches {
     ($($kind:ty),*) => {$(
         impl Batch for $kind {
             fn add(&mut self, change: &Change, keyspace: &Keyspace) -> Result<(), Error> {
-                match &change.what {
-                    What::Put(value) => self.put(keyspace, &change.key, value),
-                    What::Merge(operand) => self.merge(keyspace, &change.key, operand),
-                    What::Delete => self.delete(keyspace, &change.key),
-                    What::DeleteTo(end) => self.delete_range(keyspace, bounds(&change.key, end)),
+                match &change.kind {
+                    ChangeKind::Put(value) => self.put(keyspace, &change.key, value),
+                    ChangeKind::Merge(operand) => self.merge(keyspace, &change.key, operand),
+                    ChangeKind::Delete => self.delete(keyspace, &change.key),
+                    ChangeKind::DeleteRangeTo(end) => self.delete_range(keyspace, bounds(&change.key, end)),
                 }
             }
         }
@@ -182,7 +185,8 @@ mod tests {
             let mut map = MapView::new();
             all.iter().chain([&range]).for_each(|change| change.apply(&mut map));
             let keys: Vec<_> = map.into_keys().collect();
-            let remaining: Vec<_> = remaining.iter().map(|(at, key)| (*at, key.as_bytes())).collect();
+            let remaining: Vec<_> =
+                remaining.iter().map(|(at, key)| (*at, key.as_bytes())).collect();
             assert_eq!(keys, remaining);
         }
     }

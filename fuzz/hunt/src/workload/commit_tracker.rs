@@ -154,7 +154,9 @@ impl CommitTracker {
                 || self.keyspaces_tried.contains(name)
         };
         match names.iter().find(|name| !known(name)) {
-            Some(unexpected) => Err(format!("keyspace {unexpected:?} exists but was never created")),
+            Some(unexpected) => {
+                Err(format!("keyspace {unexpected:?} exists but was never created"))
+            }
             None => Ok(()),
         }
     }
@@ -165,8 +167,11 @@ impl CommitTracker {
     /// Fails if a required commit is lost, a commit is partially applied or out of order, or the
     /// scan returned data that was never written.
     pub fn check(&self, found: &Map, crash: CrashKind) -> Result<usize, Failure> {
-        let included: Vec<bool> =
-            self.entries.iter().map(|entry| found.contains_key(&(0, entry.marker_key.clone()))).collect();
+        let included: Vec<bool> = self
+            .entries
+            .iter()
+            .map(|entry| found.contains_key(&(0, entry.marker_key.clone())))
+            .collect();
         let name = |index: usize| self.entries[index].marker_key.escape_ascii().to_string();
         let all = || self.entries.iter().zip(&included).enumerate();
         let must_survive = |entry: &Entry| match crash {
@@ -175,7 +180,9 @@ impl CommitTracker {
             }
             CrashKind::PowerCut => entry.outcome == CommitOutcome::Durable,
         };
-        if let Some((lost, _)) = all().find(|(_, (entry, present))| must_survive(entry) && !**present) {
+        if let Some((lost, _)) =
+            all().find(|(_, (entry, present))| must_survive(entry) && !**present)
+        {
             return Err(format!("commit {} had to survive but is lost", name(lost)));
         }
         let gap = all().find(|(_, (entry, present))| entry.in_order() && !**present);
@@ -183,7 +190,11 @@ impl CommitTracker {
         if let (Some((gap, _)), Some((last, _))) = (gap, last)
             && gap < last
         {
-            return Err(format!("commit {} is present, but the earlier commit {} is missing", name(last), name(gap)));
+            return Err(format!(
+                "commit {} is present, but the earlier commit {} is missing",
+                name(last),
+                name(gap)
+            ));
         }
         // A failed, invisible commit must not reappear once readers have seen later commits without
         // it.
@@ -194,7 +205,10 @@ impl CommitTracker {
             **present && entry.visible == Some(false) && overtaken(*index)
         });
         if let Some((reappeared, _)) = reappeared {
-            return Err(format!("commit {} failed and was not visible, but has reappeared", name(reappeared)));
+            return Err(format!(
+                "commit {} failed and was not visible, but has reappeared",
+                name(reappeared)
+            ));
         }
         self.compare(found, &included)?;
         Ok(included.iter().filter(|present| **present).count())

@@ -57,7 +57,9 @@ pub(super) fn tolerated_reason(
     match (error.call, error.file) {
         // If the disk is full during an open, the engine deletes the ballast file (reserved space)
         // and retries.
-        _ if kind == InjectionKind::Enospc && opening.contains(&remove_ballast) => Some("opened_anew"),
+        _ if kind == InjectionKind::Enospc && opening.contains(&remove_ballast) => {
+            Some("opened_anew")
+        }
         // The file is orphaned. The next open deletes or reuses it.
         (Call::Remove, _) => Some("remove"),
         // The ballast file is optional.
@@ -116,7 +118,9 @@ pub(super) fn consequence(error: InjectedError, kind: InjectionKind) -> Conseque
         // Failed reads, listings and removals change no state, and background jobs are retried. The
         // engine also works without a memory mapping or a ballast file.
         Call::Read | Call::Remove | Call::FreeBytes | Call::Map | Call::List => Consequence::None,
-        _ if matches!(error.file, Some(FileKind::Table(_) | FileKind::Ballast)) => Consequence::None,
+        _ if matches!(error.file, Some(FileKind::Table(_) | FileKind::Ballast)) => {
+            Consequence::None
+        }
         _ => Consequence::MayPoison,
     }
 }

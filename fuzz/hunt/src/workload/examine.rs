@@ -5,9 +5,9 @@
 //! unchanged.
 
 use super::files::{Files, first_changed};
+use super::fixture::Fixture;
 use super::history::{COUNTER, Map};
 use super::options::{DIRECTORY, KEYSPACE_NAMES, open};
-use super::fixture::Fixture;
 use crate::runner::Failure;
 use std::path::Path;
 use treering_lsm::io::sim::SimDisk;
@@ -98,7 +98,11 @@ pub fn examine(
 ///
 /// # Errors
 /// Fails on wrong data or an unexpected error.
-pub fn examine_open_db(fixture: &Fixture, db: &Db, expected: &Expectations<'_>) -> Result<Examination, Failure> {
+pub fn examine_open_db(
+    fixture: &Fixture,
+    db: &Db,
+    expected: &Expectations<'_>,
+) -> Result<Examination, Failure> {
     let mut errors = ErrorCollector { expected, first_error: None };
     let keyspaces: Vec<(u8, Keyspace)> = expected
         .keyspaces
@@ -139,7 +143,8 @@ pub fn examine_open_db(fixture: &Fixture, db: &Db, expected: &Expectations<'_>) 
         let required = expected.commits_min;
         return Err(format!("found {commits} commits, expected {required} to {all}"));
     }
-    let model = fixture.state(commits).ok_or("the fixture has no state for this number of commits")?;
+    let model =
+        fixture.state(commits).ok_or("the fixture has no state for this number of commits")?;
     let is_subset = |map: &Map| map.iter().all(|(key, value)| model.get(key) == Some(value));
     let is_equal = |map: &Map| {
         let asked = model.iter().filter(|((number, _), _)| expected.keyspaces.contains(number));
@@ -189,7 +194,8 @@ impl ErrorCollector<'_> {
             (Some(()), Some(error)) => Err(format!("verify succeeded, but a read failed: {error}")),
             (Some(()), None) => Ok(Examination::Correct(commits)),
             (None, read_error) => {
-                let report = read_error.or(self.first_error).expect("a failed verify records its error");
+                let report =
+                    read_error.or(self.first_error).expect("a failed verify records its error");
                 Ok(Examination::CorruptionReported(report))
             }
         }
@@ -218,6 +224,7 @@ fn commits_in(map: &Map, expected: &Expectations<'_>) -> Result<usize, Failure> 
     let number = expected.keyspaces.first().copied().unwrap_or(0);
     let Some(value) = map.get(&(number, COUNTER.to_vec())) else { return Ok(0) };
     let text = String::from_utf8_lossy(value);
-    let count: usize = text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;
+    let count: usize =
+        text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;
     Ok(count + 1)
 }

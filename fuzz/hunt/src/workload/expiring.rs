@@ -141,7 +141,9 @@ impl ExpiringKeyspace {
             let key_text = key.escape_ascii();
             let entry = self.entries.get(key).filter(|entry| entry.value == *value);
             let Some(entry) = entry.filter(|entry| entry.commit < commits) else {
-                return Err(format!("{NAME:?} contains {key_text}, which no surviving commit wrote"));
+                return Err(format!(
+                    "{NAME:?} contains {key_text}, which no surviving commit wrote"
+                ));
             };
             if entry.is_dropped == Some(true) {
                 return Err(format!("{key_text} reappeared after its keyspace was dropped"));

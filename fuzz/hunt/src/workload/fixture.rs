@@ -6,7 +6,7 @@ use super::files::{Files, files_of};
 use super::history::{COUNTER, Commit, History, Map};
 use super::options::{KEYSPACE_NAMES, open};
 use super::write_path::WritePath;
-use crate::runner::{Random, Failure};
+use crate::runner::{Failure, Random};
 use std::collections::BTreeSet;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Db, Durability, KeyspaceOptions, Options};

@@ -7,7 +7,7 @@
 use super::change::{Batch, Change, MapView};
 use super::expiring::EXPIRING;
 use super::options::KEYSPACE_NAMES;
-use crate::runner::{Random, Failure};
+use crate::runner::{Failure, Random};
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Error, ReadOptions};
 
@@ -42,7 +42,8 @@ impl History {
     /// [`ExpiringKeyspace`](super::ExpiringKeyspace).
     pub fn state_after(&self, count: usize) -> Map {
         let mut map = MapView::new();
-        let persistent = self.commits[..count].iter().flatten().filter(|it| it.keyspace != EXPIRING);
+        let persistent =
+            self.commits[..count].iter().flatten().filter(|it| it.keyspace != EXPIRING);
         persistent.for_each(|change| change.apply(&mut map));
         map.into_iter().map(|((at, key), value)| ((at, key.to_vec()), value.into_owned())).collect()
     }
@@ -96,7 +97,8 @@ impl History {
 fn commits_in(state: &Map) -> Result<usize, Failure> {
     let Some(value) = state.get(&(0, COUNTER.to_vec())) else { return Ok(0) };
     let text = String::from_utf8_lossy(value);
-    let number: usize = text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;
+    let number: usize =
+        text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;
     Ok(number + 1)
 }
 

@@ -74,7 +74,13 @@ impl InjectionKind {
     /// Returns true if the fault reaches the storage engine as an error. The other kinds must be
     /// retried transparently by the I/O layer, or detected by a checksum.
     pub fn is_error(self) -> bool {
-        matches!(self, InjectionKind::Eio | InjectionKind::Enospc | InjectionKind::Eagain | InjectionKind::Ecanceled)
+        matches!(
+            self,
+            InjectionKind::Eio
+                | InjectionKind::Enospc
+                | InjectionKind::Eagain
+                | InjectionKind::Ecanceled
+        )
     }
 }
 

@@ -29,7 +29,8 @@ impl KeyGenerator {
     /// Replaces the contents of `key` with a random key.
     pub fn draw(&self, random: &mut Random, key: &mut Vec<u8>) {
         key.clear();
-        let number = if random.one_in(4) { random.below(HOT_KEYS) } else { random.below(self.count) };
+        let number =
+            if random.one_in(4) { random.below(HOT_KEYS) } else { random.below(self.count) };
         let draw = random.next_u64();
         match number % 8 {
             _ if draw.is_multiple_of(8192) => longest_key(number % 4, key),

@@ -189,7 +189,8 @@ impl Ledger {
         number: usize,
         outcomes: &mut [Outcome],
     ) -> Result<u64, Failure> {
-        let error = |error: treering_lsm::Error| format!("scan of {}: {error}", KEYSPACE_NAMES[number]);
+        let error =
+            |error: treering_lsm::Error| format!("scan of {}: {error}", KEYSPACE_NAMES[number]);
         let mut range = keyspace.range(.., &ReadOptions::default()).map_err(error)?;
         let mut entry = range.next().transpose().map_err(error)?;
         let mut present = 0;
@@ -211,9 +212,11 @@ impl Ledger {
         }
         match entry {
             None => Ok(present),
-            Some((key, _)) => {
-                Err(format!("{}: unexpected or out-of-order key {}", KEYSPACE_NAMES[number], key.escape_ascii()))
-            }
+            Some((key, _)) => Err(format!(
+                "{}: unexpected or out-of-order key {}",
+                KEYSPACE_NAMES[number],
+                key.escape_ascii()
+            )),
         }
     }
 

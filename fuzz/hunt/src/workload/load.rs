@@ -1,9 +1,9 @@
 //! A mixed workload for one thread, over the keys that it owns in a [`Ledger`]. It issues puts,
 //! deletes, range deletes and batches across both keyspaces, and checks each read immediately.
 
-use super::ledger::{Ledger, KeyId, LedgerLayout};
+use super::ledger::{KeyId, Ledger, LedgerLayout};
 use super::options::KEYSPACE_NAMES;
-use crate::runner::{Random, Failure};
+use crate::runner::{Failure, Random};
 use treering_lsm::{Db, Durability, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 
 /// The maximum number of operations in a batch.
@@ -61,7 +61,8 @@ impl<'a> LoadGenerator<'a> {
         thread: usize,
         random: Random,
     ) -> Result<LoadGenerator<'a>, Error> {
-        let keyspaces = KEYSPACE_NAMES.iter().map(|name| db.keyspace(name)).collect::<Result<_, _>>()?;
+        let keyspaces =
+            KEYSPACE_NAMES.iter().map(|name| db.keyspace(name)).collect::<Result<_, _>>()?;
         Ok(LoadGenerator { ledger, keyspaces, db, thread, random, failed_write: None })
     }
 
@@ -76,8 +77,11 @@ impl<'a> LoadGenerator<'a> {
     /// Fails if a write returns an error.
     pub fn fill(&mut self) -> Result<(), StepError> {
         for key in 0..self.ledger.layout().keys {
-            let key_ids =
-                (0..KEYSPACE_NAMES.len()).map(|keyspace| KeyId { thread: self.thread, keyspace, key });
+            let key_ids = (0..KEYSPACE_NAMES.len()).map(|keyspace| KeyId {
+                thread: self.thread,
+                keyspace,
+                key,
+            });
             let parts = key_ids.map(|key_id| (key_id, self.put_version(key_id))).collect();
             self.write(Operation { parts, is_range: false, durability: Durability::Buffered })?;
         }

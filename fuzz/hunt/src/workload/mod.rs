@@ -1,55 +1,62 @@
 //! Building blocks for the suites: small test databases, workload generators, fault injection, and
 //! models of the expected contents.
 
-mod commit_tracker;
-mod scratch_dir;
+mod catalog;
 mod change;
 mod child;
+mod commit_tracker;
 mod consequence;
 mod examine;
-mod files;
-mod history;
+mod expiring;
 mod ext4_image;
+mod files;
+mod fixture;
+mod history;
+mod injection;
 mod keys;
 mod ledger;
 mod load;
-mod expiring;
-mod script_runner;
+mod options;
+mod orphans;
 mod probe;
 mod range;
 mod reopened;
+mod scratch_dir;
 mod script;
-mod options;
-mod fixture;
-mod orphans;
-mod injection;
-mod write_path;
+mod script_runner;
 mod shared_words;
-mod catalog;
+mod write_path;
 
-pub use commit_tracker::{CommitTracker, MARKER_PREFIX, CommitOutcome, AllowedValues, CrashKind, marker_key};
-pub use scratch_dir::{ScratchDir, ingestible_changes};
-pub use change::{Batch, Change, MapView, ChangeKind, bounds, map_view};
+pub use catalog::{PreparedWorkload, VARIANTS, WORKLOADS, Workload, variant};
+pub use change::{Batch, Change, ChangeKind, MapView, bounds, map_view};
 pub use child::{CHILD_ARGUMENT, Child, ChildExit, PLANTED_VARIABLE, init_child, set_program};
+pub use commit_tracker::{
+    AllowedValues, CommitOutcome, CommitTracker, CrashKind, MARKER_PREFIX, marker_key,
+};
 pub use consequence::{Consequence, InjectedError, TargetFile};
-pub use examine::{Expectations, Examination, OpenBaseline, examine, examine_open_db, is_corruption_of};
-pub use files::{Files, disk_of, files_of, first_changed};
-pub use history::{COUNTER, Commit, History, Map, contents, fill_batch, random_commit, scan, scan_named};
-pub use ext4_image::{Ext4Image, PowerCutMethod, in_private_mounts, external_temp_dir};
-pub use keys::KeyGenerator;
-pub use ledger::{KeyVersions, Ledger, KeyId, LedgerLayout};
-pub use load::{LoadGenerator, StepError};
+pub use examine::{
+    Examination, Expectations, OpenBaseline, examine, examine_open_db, is_corruption_of,
+};
 pub use expiring::ExpiringKeyspace;
-pub use script_runner::ScriptRunner;
+pub use ext4_image::{Ext4Image, PowerCutMethod, external_temp_dir, in_private_mounts};
+pub use files::{Files, disk_of, files_of, first_changed};
+pub use fixture::{Fixture, FixtureSpec, Shutdown};
+pub use history::{
+    COUNTER, Commit, History, Map, contents, fill_batch, random_commit, scan, scan_named,
+};
+pub use injection::{Injection, InjectionKind};
+pub use keys::KeyGenerator;
+pub use ledger::{KeyId, KeyVersions, Ledger, LedgerLayout};
+pub use load::{LoadGenerator, StepError};
+pub use options::{
+    DIRECTORY, KEYSPACE_NAMES, draw_keyspace_options, keyspace_name, open, other_options,
+    tiny_options,
+};
+pub use orphans::check_directory;
 pub use probe::{FaultProbe, faults_fired};
 pub use reopened::check_reopened;
+pub use scratch_dir::{ScratchDir, ingestible_changes};
 pub use script::{SCRIPT_KEYSPACES, ScriptBuilder, Step};
-pub use options::{
-    DIRECTORY, KEYSPACE_NAMES, draw_keyspace_options, keyspace_name, open, other_options, tiny_options,
-};
-pub use fixture::{FixtureSpec, Shutdown, Fixture};
-pub use orphans::check_directory;
-pub use injection::{InjectionKind, Injection};
-pub use write_path::WritePath;
+pub use script_runner::ScriptRunner;
 pub use shared_words::SharedWords;
-pub use catalog::{PreparedWorkload, VARIANTS, WORKLOADS, Workload, variant};
+pub use write_path::WritePath;

@@ -5,7 +5,7 @@
 //! the call and file that each fault hit, and every later access to that file.
 
 use super::consequence::{Consequence, InjectedError, TargetFile, consequence};
-use super::injection::{InjectionKind, Injection};
+use super::injection::{Injection, InjectionKind};
 use crate::runner::Failure;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -49,7 +49,8 @@ impl FaultProbe {
             log.observe(call, target);
             let Some(injection) = injection else { return false };
             let index = index as u64;
-            let due = if injection.once { index == injection.index } else { index >= injection.index };
+            let due =
+                if injection.once { index == injection.index } else { index >= injection.index };
             let injected = due && injection.kind.applies_to(call);
             if injected {
                 log.record_injection(call, target, injection.kind);
@@ -140,7 +141,9 @@ impl CallLog {
         self.worst = self.worst.max(Some(consequence));
         self.injected_errors.push(injected);
         let is_table_sync = matches!(target, Some(FileKind::Table(_))) && call == Call::Sync;
-        if let Some(file) = target.filter(|_| consequence == Consequence::MustPoison || is_table_sync) {
+        if let Some(file) =
+            target.filter(|_| consequence == Consequence::MustPoison || is_table_sync)
+        {
             self.failed.push(file);
         }
     }

@@ -27,7 +27,10 @@ pub(super) fn check_range(
         match found.peek() {
             Some((at, value)) if at == key => {
                 if !choices.iter().any(|choice| choice.as_deref() == Some(&**value)) {
-                    return Err(format!("a scan returned a wrong value for {}", key.escape_ascii()));
+                    return Err(format!(
+                        "a scan returned a wrong value for {}",
+                        key.escape_ascii()
+                    ));
                 }
                 found.next();
             }
@@ -37,7 +40,9 @@ pub(super) fn check_range(
         }
     }
     match found.next() {
-        Some((key, _)) => Err(format!("a scan returned {}, which should not exist", key.escape_ascii())),
+        Some((key, _)) => {
+            Err(format!("a scan returned {}, which should not exist", key.escape_ascii()))
+        }
         None => Ok(()),
     }
 }

@@ -2,8 +2,8 @@
 
 use super::commit_tracker::{CommitTracker, CrashKind};
 use super::history::{Map, scan_named};
-use super::script::SCRIPT_KEYSPACES;
 use super::options::open;
+use super::script::SCRIPT_KEYSPACES;
 use crate::runner::Failure;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Options, ReadOptions, WriteOptions};
@@ -38,11 +38,14 @@ pub fn check_reopened(
     let mut again = scan_all(&db)?;
     let kept = again.remove(&(0, b"~after".to_vec()));
     if kept.is_none() || again != found {
-        return Err("the second recovery changed the recovered contents or lost a synced write".to_owned());
+        return Err(
+            "the second recovery changed the recovered contents or lost a synced write".to_owned()
+        );
     }
     Ok(())
 }
 
 fn scan_all(db: &Db) -> Result<Map, Failure> {
-    scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions::default()).map_err(|error| format!("scan: {error}"))
+    scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions::default())
+        .map_err(|error| format!("scan: {error}"))
 }

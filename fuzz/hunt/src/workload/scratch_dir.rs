@@ -21,7 +21,8 @@ pub struct ScratchDir {
 
 /// Returns the changes that can be ingested: the last put or delete of each key, sorted by key.
 pub fn ingestible_changes(changes: impl IntoIterator<Item = Change>) -> Vec<Change> {
-    let is_ingestible = |change: &Change| matches!(change.kind, ChangeKind::Put(_) | ChangeKind::Delete);
+    let is_ingestible =
+        |change: &Change| matches!(change.kind, ChangeKind::Put(_) | ChangeKind::Delete);
     let changes = changes.into_iter().filter(is_ingestible);
     let last: BTreeMap<Vec<u8>, Change> =
         changes.map(|change| (change.key.clone(), change)).collect();

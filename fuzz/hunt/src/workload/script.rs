@@ -1,8 +1,8 @@
 //! Scripts of database calls. A script is generated in advance, so the calls do not depend on which
 //! faults occur while it runs.
 
-use super::commit_tracker::{MARKER_PREFIX, marker_key};
 use super::change::Change;
+use super::commit_tracker::{MARKER_PREFIX, marker_key};
 use super::history::Commit;
 use super::options::KEYSPACE_NAMES;
 use crate::runner::Random;
@@ -10,7 +10,8 @@ use std::sync::Arc;
 use treering_lsm::Durability;
 
 /// The names of the keyspaces that scripts use, indexed by keyspace number.
-pub const SCRIPT_KEYSPACES: [&str; 6] = [KEYSPACE_NAMES[0], KEYSPACE_NAMES[1], "third", "fourth", "fifth", "sixth"];
+pub const SCRIPT_KEYSPACES: [&str; 6] =
+    [KEYSPACE_NAMES[0], KEYSPACE_NAMES[1], "third", "fourth", "fifth", "sixth"];
 
 /// One database call, or a group of related calls.
 #[derive(Clone, Debug)]

@@ -9,16 +9,16 @@
 //! 4. After a failed write or sync of the WAL or manifest, no write is acknowledged, and that file
 //!    is not written or synced again.
 
-use super::commit_tracker::{CommitTracker, CommitOutcome, AllowedValues, CrashKind, marker_key};
 use super::change::Change;
+use super::commit_tracker::{AllowedValues, CommitOutcome, CommitTracker, CrashKind, marker_key};
 use super::consequence::{Consequence, TargetFile, tolerated_reason};
 use super::files::{Files, files_of};
 use super::history::{Commit, Map, scan_named};
+use super::injection::{Injection, InjectionKind};
+use super::options::{open, other_options};
 use super::probe::{FaultProbe, faults_fired};
 use super::range::check_range;
 use super::script::{SCRIPT_KEYSPACES, Step};
-use super::options::{open, other_options};
-use super::injection::{InjectionKind, Injection};
 use crate::runner::Failure;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -77,8 +77,9 @@ impl<'a> ScriptRunner<'a> {
             tolerated: BTreeMap::new(),
             probe,
             kind: injection.map(|injection| injection.kind),
-            flips_every_read: injection
-                .is_some_and(|injection| injection.kind == InjectionKind::FlipRead && !injection.once),
+            flips_every_read: injection.is_some_and(|injection| {
+                injection.kind == InjectionKind::FlipRead && !injection.once
+            }),
             options,
             snapshots: Vec::new(),
         }
@@ -133,8 +134,10 @@ impl<'a> ScriptRunner<'a> {
                     // the ballast file.
                     let trace = if self.db.is_none() { self.probe.trace() } else { Vec::new() };
                     let opening = trace.get(injected_error.index..).unwrap_or_default();
-                    let reason = tolerated_reason(injected_error, kind, opening)
-                        .ok_or_else(|| format!("{injected_error:?} was not reported to the caller"))?;
+                    let reason =
+                        tolerated_reason(injected_error, kind, opening).ok_or_else(|| {
+                            format!("{injected_error:?} was not reported to the caller")
+                        })?;
                     *self.tolerated.entry(reason).or_default() += 1;
                 }
                 Ok(Some(value))
@@ -157,7 +160,10 @@ impl<'a> ScriptRunner<'a> {
         let is_expected = match (self.kind, root) {
             (None, _) => false,
             // The I/O layer must retry short transfers and interrupted calls.
-            (Some(InjectionKind::ShortRead | InjectionKind::ShortWrite | InjectionKind::Eintr), _) => false,
+            (
+                Some(InjectionKind::ShortRead | InjectionKind::ShortWrite | InjectionKind::Eintr),
+                _,
+            ) => false,
             (Some(InjectionKind::FlipRead), root) => matches!(root, Error::Corruption { .. }),
             (Some(InjectionKind::Enospc), Error::NoSpace { .. }) => true,
             (Some(_), Error::Io { .. }) => true,
@@ -273,7 +279,8 @@ impl<'a> ScriptRunner<'a> {
     fn check_acknowledged(&self) -> Result<(), Failure> {
         match self.probe.consequence() {
             Consequence::MustPoison => {
-                Err("a write was acknowledged after a WAL or manifest write or sync failed".to_owned())
+                Err("a write was acknowledged after a WAL or manifest write or sync failed"
+                    .to_owned())
             }
             Consequence::None | Consequence::MayPoison => Ok(()),
         }
@@ -309,7 +316,11 @@ impl<'a> ScriptRunner<'a> {
             Some(choices) => choices.iter().any(|choice| choice.as_deref() == found.as_deref()),
             None => found.is_none(),
         };
-        if is_allowed { Ok(()) } else { Err(format!("a read of {} returned a wrong value", key.escape_ascii())) }
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(format!("a read of {} returned a wrong value", key.escape_ascii()))
+        }
     }
 
     fn multi_get(&mut self, keyspace: u8, keys: &[Vec<u8>]) -> Result<(), Failure> {
@@ -362,8 +373,15 @@ impl<'a> ScriptRunner<'a> {
                     }
                     Ok(())
                 })?;
-                check_range(&allowed_values, keyspace, &options, false, &found, completed.is_some())
-                    .map_err(|failure| format!("snapshot {index}: {failure}"))?;
+                check_range(
+                    &allowed_values,
+                    keyspace,
+                    &options,
+                    false,
+                    &found,
+                    completed.is_some(),
+                )
+                .map_err(|failure| format!("snapshot {index}: {failure}"))?;
             }
         }
         Ok(())
@@ -412,7 +430,9 @@ impl<'a> ScriptRunner<'a> {
             let before = self.disk.after_kill();
             let (calls, injected) = (self.probe.calls(), self.probe.injected_count());
             let opened = open(self.disk, self.options);
-            let opened = self.check_result(injected, opened).map_err(|failure| format!("open: {failure}"))?;
+            let opened = self
+                .check_result(injected, opened)
+                .map_err(|failure| format!("open: {failure}"))?;
             match opened {
                 Some(db) => {
                     self.db = Some(db);
@@ -457,7 +477,11 @@ impl<'a> ScriptRunner<'a> {
     pub fn contents(&mut self) -> Result<Option<Map>, Failure> {
         // Do not fill the block cache, so that the script's own reads reach the disk.
         self.call(|db| {
-            scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions { fill_cache: false, ..ReadOptions::default() })
+            scan_named(
+                db,
+                &SCRIPT_KEYSPACES,
+                &ReadOptions { fill_cache: false, ..ReadOptions::default() },
+            )
         })
     }
 
@@ -489,7 +513,8 @@ impl<'a> ScriptRunner<'a> {
         let consequence = self.probe.consequence();
         let mut last = None;
         for _ in 0..RESUME_TRIES {
-            let commit = Arc::new(vec![Change::put(0, marker_key(next_number), next_number.to_string())]);
+            let commit =
+                Arc::new(vec![Change::put(0, marker_key(next_number), next_number.to_string())]);
             let mut batch = WriteBatch::new();
             for change in commit.iter() {
                 let added = change.add_to(&mut batch, db.default_keyspace());

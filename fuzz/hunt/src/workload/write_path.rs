@@ -1,9 +1,9 @@
 //! Writes a commit through any of the storage engine's write APIs. All produce the same contents;
 //! they differ only in the durability that success implies.
 
-use super::scratch_dir::ScratchDir;
 use super::history::{Commit, History, fill_batch};
 use super::options::tiny_options;
+use super::scratch_dir::ScratchDir;
 use treering_lsm::{Db, Durability, Error, IngestOptions, Isolation, WriteBatch, WriteOptions};
 
 /// The API through which a commit is written.
@@ -42,14 +42,23 @@ impl WritePath<'_> {
             WritePath::Batch | WritePath::LargeBatch => {
                 db.write(&fill_batch(WriteBatch::new(), db, commit)?, &options)?;
             }
-            WritePath::IndexedBatch => fill_batch(db.indexed_batch(), db, commit)?.write(&options)?,
+            WritePath::IndexedBatch => {
+                fill_batch(db.indexed_batch(), db, commit)?.write(&options)?
+            }
             WritePath::Transaction => {
                 let transaction = db.transaction(Isolation::Serializable);
                 fill_batch(transaction, db, commit)?.commit(&options)?;
             }
             WritePath::Ingest(scratch) => {
-                let (keyspace_options, ingest_options) = (tiny_options().default_keyspace, IngestOptions::default());
-                scratch.ingest(db.default_keyspace(), commit, 1, &keyspace_options, &ingest_options)?;
+                let (keyspace_options, ingest_options) =
+                    (tiny_options().default_keyspace, IngestOptions::default());
+                scratch.ingest(
+                    db.default_keyspace(),
+                    commit,
+                    1,
+                    &keyspace_options,
+                    &ingest_options,
+                )?;
             }
         }
         history.acknowledged = history.commits.len();

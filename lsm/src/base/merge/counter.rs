@@ -53,7 +53,10 @@ impl MergeOperator for Counter {
     ) -> Result<Vec<u8>, String> {
         let numbers = existing.iter().chain(operands).map(|bytes| {
             Counter::value(bytes).ok_or_else(|| {
-                format!("counter values and operands must be 8 bytes long, but this one has {}", bytes.len())
+                format!(
+                    "counter values and operands must be 8 bytes long, but this one has {}",
+                    bytes.len()
+                )
             })
         });
         let mut sum = 0i64;

@@ -248,7 +248,8 @@ pub(crate) fn check(name: &str, preemptions: usize, model: impl Fn() + Send + Sy
     // Write directly to stdout to bypass the test harness's capture. The stress test runner parses
     // these lines.
     let mut out = std::io::stdout();
-    let mut print = |line: String| out.write_all(line.as_bytes()).expect("failed to write to stdout");
+    let mut print =
+        |line: String| out.write_all(line.as_bytes()).expect("failed to write to stdout");
     print(format!("\nloom_model={name} executions={}\n", runs.load(Ordering::Relaxed)));
     if COMPLETE.fetch_add(1, Ordering::Relaxed) + 1 == MODELS {
         print(format!("\nloom_models={MODELS} complete={MODELS}\n"));

@@ -30,7 +30,8 @@ impl DbInner {
             let found = versions.keyspace(name).map(|keyspace| keyspace.record.id);
             let id = found.ok_or_else(|| Error::KeyspaceNotFound { name: name.to_owned() })?;
             if id.0 == 0 {
-                let detail = "the default keyspace cannot be dropped; use delete_range(..) to empty it";
+                let detail =
+                    "the default keyspace cannot be dropped; use delete_range(..) to empty it";
                 return Err(Error::invalid_option("name", detail));
             }
             let edit = VersionEdit { dropped: vec![id], ..VersionEdit::default() };

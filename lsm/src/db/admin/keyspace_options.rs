@@ -78,7 +78,10 @@ impl DbInner {
         };
         edit.keyspaces.push(KeyspaceRecord { options, expires_from, ..old });
         if adds_ttl {
-            edit.time_marks.push(TimeMark { millis: self.expiry_time_millis(&versions), sequence: expires_from });
+            edit.time_marks.push(TimeMark {
+                millis: self.expiry_time_millis(&versions),
+                sequence: expires_from,
+            });
             self.install_with_sequence(expires_from, commit, versions, edit)?;
         } else {
             let change = |view: &ReadState, shapes| ReadState { versions: shapes, ..view.clone() };

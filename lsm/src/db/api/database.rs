@@ -11,7 +11,7 @@ use crate::db::api::write_batch::WriteBatch;
 use crate::db::async_read::GetFuture;
 use crate::db::change_feed::ChangeFeed;
 use crate::db::observability::Timed;
-use crate::db::open::{self, DbHandle, AccessMode};
+use crate::db::open::{self, AccessMode, DbHandle};
 use crate::db::read::ReadOptions;
 use crate::db::snapshot::Snapshot;
 use crate::db::state::{DbInner, Environment};

@@ -83,8 +83,10 @@ impl Db {
     pub fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> Result<Keyspace> {
         options.validate()?;
         if name.is_empty() || name.len() > KEYSPACE_NAME_BYTES_MAX {
-            let detail =
-                format!("the keyspace name is {} bytes long; use 1 to {KEYSPACE_NAME_BYTES_MAX} bytes", name.len());
+            let detail = format!(
+                "the keyspace name is {} bytes long; use 1 to {KEYSPACE_NAME_BYTES_MAX} bytes",
+                name.len()
+            );
             return Err(Error::invalid_option("name", detail));
         }
         let engine = self.engine();
@@ -112,7 +114,10 @@ impl Db {
         let edit = VersionEdit { keyspaces: vec![record], ..VersionEdit::default() };
         versions.apply(&edit).map_err(|error| engine.record_failure(error))?;
         let shapes = versions.versions();
-        engine.current.update(|view| crate::version::read_state::ReadState { versions: shapes, ..view.clone() });
+        engine.current.update(|view| crate::version::read_state::ReadState {
+            versions: shapes,
+            ..view.clone()
+        });
         drop(versions);
         // The keyspace may have a TTL, for which a background thread must schedule expiry.
         engine.schedule.wake();

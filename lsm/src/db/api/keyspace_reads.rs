@@ -163,7 +163,9 @@ impl Keyspace {
     /// ```
     pub fn multi_get_cached(&self, keys: &[&[u8]], options: &ReadOptions) -> Vec<Result<Cached>> {
         let search = |sequence| self.handle.inner.multi_get_cached(self.id, keys, sequence);
-        self.snapshot_sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
+        self.snapshot_sequence(options)
+            .and_then(search)
+            .unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
     /// Like [`multi_get_cached`](Keyspace::multi_get_cached), but lends each value to a callback
@@ -238,7 +240,9 @@ impl Keyspace {
         let search = |sequence| {
             engine.timed(Timed::MultiGet, || engine.multi_get(self.id, keys, sequence, fill_cache))
         };
-        self.snapshot_sequence(options).and_then(search).unwrap_or_else(|error| vec![Err(error); keys.len()])
+        self.snapshot_sequence(options)
+            .and_then(search)
+            .unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
     /// Like [`multi_get`](Keyspace::multi_get), but returns a future. This call submits all the

@@ -112,7 +112,9 @@ impl WriteBatch {
 
     pub(crate) fn check_owner(&self, engine: &DbInner) -> Result<()> {
         match &self.owner {
-            Some(owner) if !Arc::ptr_eq(owner, &engine.identity) => Err(wrong_database_error("batch")),
+            Some(owner) if !Arc::ptr_eq(owner, &engine.identity) => {
+                Err(wrong_database_error("batch"))
+            }
             _ => Ok(()),
         }
     }

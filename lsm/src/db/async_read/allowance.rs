@@ -25,11 +25,16 @@ impl Allowance {
     /// allowance. Only the reactor thread calls this, so the check cannot race with another
     /// increase.
     #[inline]
-    pub(super) fn try_reserve(self: &Arc<Self>, reservation: &mut Option<Reservation>, bytes: usize) -> bool {
+    pub(super) fn try_reserve(
+        self: &Arc<Self>,
+        reservation: &mut Option<Reservation>,
+        bytes: usize,
+    ) -> bool {
         if bytes <= UNCOUNTED_BYTES_MAX {
             return true;
         }
-        let reservation = reservation.get_or_insert_with(|| Reservation { allowance: Arc::clone(self), bytes: 0 });
+        let reservation = reservation
+            .get_or_insert_with(|| Reservation { allowance: Arc::clone(self), bytes: 0 });
         let additional_bytes = bytes.saturating_sub(reservation.bytes);
         if self.used_bytes.load(Ordering::Relaxed) + additional_bytes > self.bytes_max {
             return false;

@@ -21,7 +21,7 @@ use crate::base::error::Error;
 use crate::base::process::Process;
 use crate::base::slice::PinnedSlice;
 use crate::base::sync::{Condvar, Mutex, MutexGuard};
-use crate::db::lookup::{GetResult, SearchOutcome, KeySearch};
+use crate::db::lookup::{GetResult, KeySearch, SearchOutcome};
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::version::read_state::ReadState;
 use std::collections::{HashMap, VecDeque};
@@ -56,7 +56,9 @@ impl DeferredGet {
         loop {
             let block = reader.block(handle, self.fill_cache)?;
             match search.resume(&block, &self.read_state, &self.key)? {
-                SearchOutcome::NeedsBlock(next, next_handle) => (reader, handle) = (next, next_handle),
+                SearchOutcome::NeedsBlock(next, next_handle) => {
+                    (reader, handle) = (next, next_handle)
+                }
                 // Copy a small value, so that it does not pin a large value in the same block.
                 SearchOutcome::Done(Some(value)) if value.len() < block.byte_length() / 4 => {
                     return Ok(Some(PinnedSlice::from(value.to_vec())));

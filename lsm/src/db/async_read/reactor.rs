@@ -34,7 +34,7 @@ use crate::base::sync::{Condvar, Mutex};
 use crate::db::async_read::allowance::{Allowance, Reservation, UNCOUNTED_BYTES_MAX};
 use crate::db::async_read::get_future::Promise;
 use crate::db::async_read::large_reads::{DeferredGet, LargeReads};
-use crate::db::lookup::{SearchOutcome, KeySearch};
+use crate::db::lookup::{KeySearch, SearchOutcome};
 use crate::db::snapshot::Snapshot;
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::frame;
@@ -89,7 +89,8 @@ impl PendingGet {
     /// block, and otherwise fulfills its promise.
     fn resume(mut self, completion: Completion) -> Option<PendingGet> {
         let block = self.reader.complete_read(self.handle, completion, self.fill_cache);
-        let outcome = block.and_then(|block| self.search.resume(&block, &self.read_state, &self.key));
+        let outcome =
+            block.and_then(|block| self.search.resume(&block, &self.read_state, &self.key));
         match outcome {
             Ok(SearchOutcome::Done(found)) => self.promise.fulfill(Ok(found), self.reservation),
             Err(error) => self.promise.fulfill(Err(error), None),
@@ -129,7 +130,8 @@ impl Admission {
         let PendingGet { key, fill_cache, read_state, search, reader, handle, promise, .. } = get;
         let is_last = self.last_read_state.0.as_ptr() == Arc::as_ptr(&read_state);
         let tables = self.last_read_state.1.upgrade().filter(|_| is_last).unwrap_or_else(|| {
-            let (active, keyspace_versions) = (Arc::clone(&self.empty_generation), read_state.versions.clone());
+            let (active, keyspace_versions) =
+                (Arc::clone(&self.empty_generation), read_state.versions.clone());
             Arc::new(ReadState { active, frozen: Vec::new(), versions: keyspace_versions })
         });
         self.last_read_state = (Arc::downgrade(&read_state), Arc::downgrade(&tables));
@@ -278,7 +280,8 @@ fn run(shared: &Shared, disk: &dyn Disk, admission: Admission) {
     let queue = ring.unwrap_or_else(|| disk.queue(QUEUE_DEPTH));
     let slots = (0..QUEUE_DEPTH).map(|_| None).collect();
     let free_slots = (0..QUEUE_DEPTH).collect();
-    let mut in_flight = InFlightReads { queue, doorbell, doorbell_armed: false, slots, free_slots, admission };
+    let mut in_flight =
+        InFlightReads { queue, doorbell, doorbell_armed: false, slots, free_slots, admission };
     let mut ready: VecDeque<PendingGet> = VecDeque::new();
     while in_flight.take_arrivals(shared, &mut ready) {
         in_flight.arm_doorbell();
@@ -336,7 +339,9 @@ impl InFlightReads {
     }
 
     fn arm_doorbell(&mut self) {
-        let Some(doorbell) = self.doorbell.as_ref().filter(|_| !self.doorbell_armed) else { return };
+        let Some(doorbell) = self.doorbell.as_ref().filter(|_| !self.doorbell_armed) else {
+            return;
+        };
         self.doorbell_armed = true;
         self.queue.push(Request {
             token: DOORBELL_TOKEN,
@@ -365,7 +370,8 @@ impl InFlightReads {
             } else {
                 let slot = completion.token as usize;
                 self.free_slots.push(slot);
-                let get = self.slots[slot].take().expect("completion for a slot with no get in flight");
+                let get =
+                    self.slots[slot].take().expect("completion for a slot with no get in flight");
                 let bytes = get.declared_bytes(&completion);
                 let get = self.admission.admit(get, bytes);
                 ready.extend(get.and_then(|get| get.resume(completion)));

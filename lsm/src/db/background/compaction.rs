@@ -15,8 +15,8 @@ use crate::job::counters::JobStats;
 use crate::job::output::remove_all;
 use crate::job::pick::{self, Action, PickContext, Plan};
 use crate::version::keyspace::KeyspaceState;
-use crate::version::set::VersionSet;
 use crate::version::read_state::ReadState;
+use crate::version::set::VersionSet;
 use std::time::Duration;
 
 /// The database is considered idle once there has been no write for this long.
@@ -58,8 +58,11 @@ impl DbInner {
             };
             // A full disk or a shutdown affects all keyspaces, so it does not count against this
             // one.
-            let is_keyspace_error = |error: &Error| !matches!(error, Error::NoSpace { .. } | Error::Closed);
-            state.retry_backoff.record_outcome(plan.keyspace, result.as_ref().is_err_and(is_keyspace_error));
+            let is_keyspace_error =
+                |error: &Error| !matches!(error, Error::NoSpace { .. } | Error::Closed);
+            state
+                .retry_backoff
+                .record_outcome(plan.keyspace, result.as_ref().is_err_and(is_keyspace_error));
         }
         self.schedule.done.notify_all();
         self.schedule.work.notify_all();
@@ -73,7 +76,8 @@ impl DbInner {
         versions: &VersionSet,
         state: &mut ScheduleState,
     ) -> impl Fn(&KeyspaceState) -> PickContext + use<> {
-        let (oldest_snapshot, writes_idle) = (self.snapshots.oldest(), self.allows_idle_compaction(versions, state));
+        let (oldest_snapshot, writes_idle) =
+            (self.snapshots.oldest(), self.allows_idle_compaction(versions, state));
         let reads_active = self.reads_active();
         move |keyspace| {
             let has_slow_scans = keyspace.has_slow_scans;
@@ -109,15 +113,15 @@ impl DbInner {
         let context_for = self.pick_context(&versions, &mut state);
         let plans = versions.keyspaces().iter().filter_map(|keyspace| {
             let (context, id) = (context_for(keyspace), keyspace.record.id);
-            let (urgency, plan) = pick::pick(id, &keyspace.version, &keyspace.record.options, context)?;
+            let (urgency, plan) =
+                pick::pick(id, &keyspace.version, &keyspace.record.options, context)?;
             Some((urgency, id, plan))
         });
         let plan = state.retry_backoff.choose(plans);
         state.is_level0_postponed = plan.is_none()
-            && versions
-                .keyspaces()
-                .iter()
-                .any(|keyspace| pick::scores(&keyspace.version, &keyspace.record.options)[0] >= 1.0);
+            && versions.keyspaces().iter().any(|keyspace| {
+                pick::scores(&keyspace.version, &keyspace.record.options)[0] >= 1.0
+            });
         let plan = plan?;
         if !plan.reserve() {
             return None;
@@ -156,9 +160,12 @@ impl DbInner {
         let skip = planted(Bug::SnapshotsIgnored);
         let snapshots = || if skip { Vec::new() } else { self.snapshots.list() };
         let compacted = compact(&self.jobs, plan, snapshots(), plan.version.filter().cloned())?;
-        let Some(first_filtered_sequence) = compacted.oldest_filtered else { return Ok((compacted, None)) };
+        let Some(first_filtered_sequence) = compacted.oldest_filtered else {
+            return Ok((compacted, None));
+        };
         let snapshot_guard = self.snapshots.block_creation();
-        let no_snapshot_affected = self.snapshots.newest().is_none_or(|newest| newest < first_filtered_sequence);
+        let no_snapshot_affected =
+            self.snapshots.newest().is_none_or(|newest| newest < first_filtered_sequence);
         if no_snapshot_affected || planted(Bug::FilterIgnoresSnapshots) {
             return Ok((compacted, Some(snapshot_guard)));
         }
@@ -213,7 +220,10 @@ impl DbInner {
                 );
             });
         }
-        self.install(&edit, |read_state, keyspace_versions| ReadState { versions: keyspace_versions, ..read_state.clone() })?;
+        self.install(&edit, |read_state, keyspace_versions| ReadState {
+            versions: keyspace_versions,
+            ..read_state.clone()
+        })?;
         drop(snapshot_guard);
         self.counters.add(id, plan.output_level, &work);
         Ok(edit)

@@ -38,8 +38,8 @@ use crate::base::sync::MutexGuard;
 use crate::db::state::DbInner;
 use crate::format::edit::{TimeMark, VersionEdit};
 use crate::format::table_info::TableInfo;
-use crate::version::set::VersionSet;
 use crate::version::read_state::ReadState;
+use crate::version::set::VersionSet;
 use std::time::Duration;
 
 /// The expiry interval is the shortest TTL divided by this.
@@ -103,7 +103,10 @@ impl DbInner {
     /// consumes that number, so that all readers see the tombstone and no commit is assigned the
     /// same number.
     fn install_expiry(&self, edit: VersionEdit) -> Result<()> {
-        let publish = |read_state: &ReadState, keyspace_versions| ReadState { versions: keyspace_versions, ..read_state.clone() };
+        let publish = |read_state: &ReadState, keyspace_versions| ReadState {
+            versions: keyspace_versions,
+            ..read_state.clone()
+        };
         let last = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
         let commit = self.commit.lock();
         let Some(sequence) = last.filter(|&last| last > commit.sequence) else {
@@ -127,7 +130,9 @@ impl DbInner {
             (self.environment.clock.wall().as_millis() as u64, self.environment.clock.now());
         let mut time = self.expiry.clock_reference.lock();
         let lower_bound = match *time {
-            Some((millis, sampled_at)) => millis + now.saturating_sub(sampled_at).as_millis() as u64,
+            Some((millis, sampled_at)) => {
+                millis + now.saturating_sub(sampled_at).as_millis() as u64
+            }
             None => versions.last_time_mark().map_or(0, |mark| mark.millis),
         };
         let millis = wall.max(lower_bound);
@@ -209,7 +214,8 @@ impl DbInner {
                 // A range tombstone hides only entries below its own sequence number. Add 1 to
                 // include the entry at the mark.
                 let tombstone_sequence = sequence + 1;
-                let range = RangeDelete { start: vec![0], end: Vec::new(), sequence: tombstone_sequence };
+                let range =
+                    RangeDelete { start: vec![0], end: Vec::new(), sequence: tombstone_sequence };
                 edit.range_deletes.push((keyspace.record.id, range));
             }
         }

@@ -10,7 +10,7 @@ use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::{FlushBegun, Timed, span};
 use crate::db::state::{CommitState, DbInner, FrozenGeneration, RECHECK_INTERVAL, ScheduleState};
-use crate::format::edit::{WalPosition, VersionEdit};
+use crate::format::edit::{VersionEdit, WalPosition};
 use crate::job::counters::JobStats;
 use crate::job::flush::{FlushResult, flush};
 use crate::version::read_state::ReadState;
@@ -160,8 +160,13 @@ impl DbInner {
         edit.next_file = Some(self.jobs.next_file.load(Ordering::Relaxed));
         self.install(&edit, |read_state, keyspace_versions| {
             let flushed_number = frozen.generation.number();
-            let frozen = read_state.frozen.iter().filter(|generation| generation.number() != flushed_number);
-            ReadState { active: Arc::clone(&read_state.active), frozen: frozen.cloned().collect(), versions: keyspace_versions }
+            let frozen =
+                read_state.frozen.iter().filter(|generation| generation.number() != flushed_number);
+            ReadState {
+                active: Arc::clone(&read_state.active),
+                frozen: frozen.cloned().collect(),
+                versions: keyspace_versions,
+            }
         })?;
         for (id, work) in &work_done {
             self.counters.add(*id, 0, work);
@@ -198,8 +203,9 @@ impl DbInner {
 
     /// Waits until every frozen generation with a number below `target` has been flushed.
     pub(crate) fn wait_until_flushed(&self, target: u64) -> Result<()> {
-        let flushed =
-            |state: &ScheduleState| state.frozen.iter().all(|frozen| frozen.generation.number() >= target);
+        let flushed = |state: &ScheduleState| {
+            state.frozen.iter().all(|frozen| frozen.generation.number() >= target)
+        };
         if self.is_manual() {
             while !flushed(&self.schedule.state.lock()) {
                 if !self.flush_step()? {

@@ -25,7 +25,11 @@ impl DbInner {
                 let versions = self.versions.lock();
                 let context_for = self.pick_context(&versions, &mut self.schedule.state.lock());
                 versions.keyspaces().iter().any(|keyspace| {
-                    pick::needs_compaction(&keyspace.version, &keyspace.record.options, context_for(keyspace))
+                    pick::needs_compaction(
+                        &keyspace.version,
+                        &keyspace.record.options,
+                        context_for(keyspace),
+                    )
                 })
             };
             self.check_writable()?;
@@ -100,7 +104,10 @@ impl DbInner {
             let Some(plan) = plan else { return Ok(()) };
             // Reserve under the `versions` lock, because code that adds tables checks the
             // reservations under that lock.
-            assert!(plan.reserve(), "inputs of an exclusive compaction are reserved by another compaction");
+            assert!(
+                plan.reserve(),
+                "inputs of an exclusive compaction are reserved by another compaction"
+            );
             plan
         };
         self.run_plan(&plan, CompactionReason::Manual)

@@ -61,7 +61,8 @@ impl DbInner {
         self.events.start()?;
         let jobs = job_count(&self.options);
         let db = Arc::clone(self);
-        self.pool.start("treering-flush", Priority::Low, move || db.run_worker(DbInner::flush_step))?;
+        self.pool
+            .start("treering-flush", Priority::Low, move || db.run_worker(DbInner::flush_step))?;
         for index in 1..jobs.max(2) {
             let db = Arc::clone(self);
             self.pool.start(&format!("treering-compact-{index}"), Priority::Lowest, move || {
@@ -99,11 +100,15 @@ impl DbInner {
                         }
                         continue;
                     }
-                    if state.events == events_seen && !state.closing && !self.health.is_disk_full() {
+                    if state.events == events_seen && !state.closing && !self.health.is_disk_full()
+                    {
                         // Use a timeout, because two things send no notification: the last reader
                         // releasing an obsolete table, and new reads that make a postponed L0
                         // compaction urgent.
-                        let interval = expiry.map_or(OBSOLETE_TABLE_CHECK_INTERVAL, |expiry_interval| expiry_interval.min(OBSOLETE_TABLE_CHECK_INTERVAL));
+                        let interval = expiry
+                            .map_or(OBSOLETE_TABLE_CHECK_INTERVAL, |expiry_interval| {
+                                expiry_interval.min(OBSOLETE_TABLE_CHECK_INTERVAL)
+                            });
                         let interval = match state.is_level0_postponed {
                             true => interval.min(read_activity::INTERVAL),
                             false => interval,

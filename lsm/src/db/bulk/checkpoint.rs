@@ -93,9 +93,11 @@ impl DbInner {
         let try_capture = || {
             let versions = self.versions.lock();
             let (before, state) = (versions.ingest_generation(), self.schedule.state.lock());
-            let has_older_unflushed = state.frozen.iter().any(|frozen| frozen.generation.number() < before);
+            let has_older_unflushed =
+                state.frozen.iter().any(|frozen| frozen.generation.number() < before);
             drop(state);
-            let found = (!has_older_unflushed).then(|| (versions.checkpoint(), versions.versions()));
+            let found =
+                (!has_older_unflushed).then(|| (versions.checkpoint(), versions.versions()));
             (before, found)
         };
         if let (_, Some(found)) = try_capture() {

@@ -33,12 +33,14 @@ impl DbInner {
         let (settings, shape) = {
             let versions = self.versions.lock();
             let state = versions.live(keyspace);
-            let state = state.map(|state| (state.record.options.clone(), Arc::clone(&state.version)));
+            let state =
+                state.map(|state| (state.record.options.clone(), Arc::clone(&state.version)));
             state.unwrap_or_default()
         };
         let disk = &self.environment.disk;
         disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
-        let mut files = ExportWriter { engine: self, directory, settings: &settings, finished: Vec::new() };
+        let mut files =
+            ExportWriter { engine: self, directory, settings: &settings, finished: Vec::new() };
         let written = files.write(keyspace, shape.guards(), options);
         if written.is_err() {
             let paths: Vec<&PathBuf> = files.finished.iter().map(|file| &file.path).collect();
@@ -89,8 +91,7 @@ impl ExportWriter<'_> {
     fn create_next_file(&self) -> Result<SstFileWriter> {
         let name = format!("{:06}.sst", self.finished.len() + 1);
         let path = self.directory.join(&name);
-        let created =
-            SstFileWriter::create_on(&self.engine.environment.disk, &path, self.settings);
+        let created = SstFileWriter::create_on(&self.engine.environment.disk, &path, self.settings);
         created.map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == ErrorKind::AlreadyExists => {
                 let detail = format!(

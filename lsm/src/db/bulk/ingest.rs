@@ -86,10 +86,12 @@ impl DbInner {
             sources.iter().try_for_each(|source| self.verify_source(source))?;
         }
         let mut created = Vec::new();
-        let tables = self.link_or_copy_sources(&sources, options.copy, &mut created).inspect_err(|error| {
-            remove_all(&*self.environment.disk, &created);
-            self.record_job_error(error);
-        })?;
+        let tables = self.link_or_copy_sources(&sources, options.copy, &mut created).inspect_err(
+            |error| {
+                remove_all(&*self.environment.disk, &created);
+                self.record_job_error(error);
+            },
+        )?;
         let tables = tables.into_iter().map(|info| (keyspace, info)).collect();
         let external = ExternalTables { tables, ranges: Vec::new(), created_paths: created };
         let edit = self.install_external_tables(external, || Ok::<(), Error>(()))?;
@@ -184,7 +186,8 @@ impl DbInner {
     fn try_hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
         let disk = &self.environment.disk;
         if let Err(error) = disk.hard_link(from, to) {
-            let fallback_errors = [libc::EXDEV, libc::EPERM, libc::EACCES, libc::EOPNOTSUPP, libc::EMLINK];
+            let fallback_errors =
+                [libc::EXDEV, libc::EPERM, libc::EACCES, libc::EOPNOTSUPP, libc::EMLINK];
             return match error.raw_os_error() {
                 Some(code) if fallback_errors.contains(&code) => Ok(false),
                 _ => Err(Error::io("link", from, error)),

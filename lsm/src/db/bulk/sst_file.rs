@@ -163,7 +163,10 @@ impl SstFileWriter {
         }
         let writer = self.writer.as_mut().ok_or(Error::Closed)?;
         if writer.file_bytes() > FILE_BYTES_SOFT_MAX {
-            let detail = format!("the SST file is full at {} bytes; finish it and start a new file", writer.file_bytes());
+            let detail = format!(
+                "the SST file is full at {} bytes; finish it and start a new file",
+                writer.file_bytes()
+            );
             return Err(Error::invalid_option("file", detail));
         }
         writer.add(key, Tag::new(0, kind), value)?;

@@ -39,7 +39,11 @@ pub struct ChangeFeed {
 }
 
 impl ChangeFeed {
-    pub(crate) fn new(handle: Arc<DbHandle>, log: Arc<ChangeLog>, after: u64) -> Result<ChangeFeed> {
+    pub(crate) fn new(
+        handle: Arc<DbHandle>,
+        log: Arc<ChangeLog>,
+        after: u64,
+    ) -> Result<ChangeFeed> {
         let mut feed = ChangeFeed { handle, log, next: after.saturating_add(1), reader: None };
         let visible = feed.handle.inner.current.visible();
         if after > visible {
@@ -130,7 +134,10 @@ impl ChangeFeed {
             }
             let visible = self.handle.inner.current.visible();
             let oldest = oldest.into_iter().chain(self.log.first_after(target)).min();
-            return Err(Error::ChangesGone { wanted: target, oldest: oldest.unwrap_or(visible + 1) });
+            return Err(Error::ChangesGone {
+                wanted: target,
+                oldest: oldest.unwrap_or(visible + 1),
+            });
         }
         Ok(None)
     }

@@ -27,10 +27,15 @@ impl DbInner {
         self.current.update(|read_state| {
             let mut frozen = read_state.frozen.clone();
             frozen.insert(0, Arc::clone(&old));
-            crate::version::read_state::ReadState { active: next, frozen, versions: read_state.versions.clone() }
+            crate::version::read_state::ReadState {
+                active: next,
+                frozen,
+                versions: read_state.versions.clone(),
+            }
         });
         self.events.raise(|| LogSegmentStarted { lsn }.into());
-        self.schedule.add_frozen(FrozenGeneration { generation: old, lsn, since }, &self.write_controller);
+        self.schedule
+            .add_frozen(FrozenGeneration { generation: old, lsn, since }, &self.write_controller);
         self.notify_write_throttle();
         Ok(())
     }
@@ -48,7 +53,10 @@ impl DbInner {
         self.change_log.iter().for_each(|changes| changes.replace(next.number()));
         commit.active = Arc::clone(&next);
         commit.active_since = commit.sequence;
-        self.current.update(|read_state| crate::version::read_state::ReadState { active: next, ..read_state.clone() });
+        self.current.update(|read_state| crate::version::read_state::ReadState {
+            active: next,
+            ..read_state.clone()
+        });
         Ok(())
     }
 

@@ -9,8 +9,8 @@ use crate::file::name;
 use crate::format::change::FrameKind;
 use crate::format::edit::VersionEdit;
 use crate::job::output::remove_all;
+use crate::version::read_state::{ReadState, Versions};
 use crate::version::set::VersionSet;
-use crate::version::read_state::{Versions, ReadState};
 
 impl DbInner {
     /// Writes `edit` to the manifest and publishes the read state that `change` builds. If the disk
@@ -102,7 +102,10 @@ impl DbInner {
     ///
     /// Every edit that persists commits must record it, so that a leftover change file never
     /// appears to extend to the latest commit.
-    pub(crate) fn disabled_change_log_sequence(&self, versions: &VersionSet) -> Option<SequenceNumber> {
+    pub(crate) fn disabled_change_log_sequence(
+        &self,
+        versions: &VersionSet,
+    ) -> Option<SequenceNumber> {
         let was_enabled = self.change_log.is_none() && versions.change_log_sequence() > 0;
         was_enabled.then(|| self.current.visible())
     }
@@ -121,20 +124,28 @@ impl DbInner {
     ) -> Result<()> {
         commit.sequence = sequence;
         edit.last_sequence = edit.last_sequence.max(Some(sequence));
-        let mark_void = |_: &Error| self.change_log.iter().for_each(|changes| changes.append_void(sequence));
+        let mark_void =
+            |_: &Error| self.change_log.iter().for_each(|changes| changes.append_void(sequence));
         let written = self.change_log.as_ref();
-        let written = written.map(|changes| changes.write_standalone(FrameKind::Void, sequence, &[]));
+        let written =
+            written.map(|changes| changes.write_standalone(FrameKind::Void, sequence, &[]));
         let written = written.transpose().inspect_err(mark_void);
         let written = written.inspect_err(|error| self.record_job_error(error))?;
         edit.changes = written.map(|(_, info)| info.last);
-        let publish = |read_state: &ReadState, keyspace_versions| ReadState { versions: keyspace_versions, ..read_state.clone() };
+        let publish = |read_state: &ReadState, keyspace_versions| ReadState {
+            versions: keyspace_versions,
+            ..read_state.clone()
+        };
         let installed = self.install_locked(&mut versions, &edit, publish);
         if let (Err(Error::NoSpace { .. }), Some((first, _))) = (&installed, written) {
             // The manifest was not updated, so the change file is not live.
             remove_all(&*self.environment.disk, &[name::changes(&self.directory, first)]);
         }
         installed.inspect_err(mark_void)?;
-        self.change_log.iter().zip(written).for_each(|(changes, file)| changes.finish_standalone(file));
+        self.change_log
+            .iter()
+            .zip(written)
+            .for_each(|(changes, file)| changes.finish_standalone(file));
         self.current.publish(sequence);
         drop(versions);
         drop(commit);

@@ -11,8 +11,8 @@ use crate::base::slice::PinnedSlice;
 use crate::db::lookup::merge_context::{BaseValue, MergeContext};
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::Block;
-use crate::version::tables::Version;
 use crate::version::read_state::ReadState;
+use crate::version::tables::Version;
 use std::sync::Arc;
 
 /// The result of a get: the value, or `None` if the key does not exist.
@@ -83,14 +83,20 @@ impl KeySearch {
     /// fails. Tables and index partitions are read synchronously.
     pub(crate) fn advance(&mut self, read_state: &ReadState, key: &[u8]) -> Result<SearchOutcome> {
         let (keyspace, hash) = (self.keyspace, self.hash);
-        let Some(version) = read_state.version(keyspace) else { return Ok(SearchOutcome::Done(None)) };
+        let Some(version) = read_state.version(keyspace) else {
+            return Ok(SearchOutcome::Done(None));
+        };
         let merge_context = match &mut self.merge_context {
             Some(merge_context) => merge_context,
             none => {
                 let deleted_below = read_state.covering_sequence(keyspace, key, self.sequence);
                 let merge_context = none.insert(MergeContext::new(self.sequence, deleted_below));
-                if let Some(base) = search_memtables(read_state, keyspace, key, hash, merge_context)? {
-                    return merge_context.finish(version.operator(), key, base).map(SearchOutcome::Done);
+                if let Some(base) =
+                    search_memtables(read_state, keyspace, key, hash, merge_context)?
+                {
+                    return merge_context
+                        .finish(version.operator(), key, base)
+                        .map(SearchOutcome::Done);
                 }
                 merge_context
             }
@@ -99,7 +105,9 @@ impl KeySearch {
         let mut candidates = Candidates { version, key, level, index, deleted_below };
         loop {
             let Some(reader) = candidates.next()? else {
-                return merge_context.finish(version.operator(), key, None).map(SearchOutcome::Done);
+                return merge_context
+                    .finish(version.operator(), key, None)
+                    .map(SearchOutcome::Done);
             };
             (self.level, self.index) = (candidates.level, candidates.index);
             if !reader.may_contain(hash) {
@@ -109,8 +117,12 @@ impl KeySearch {
             let Some(block) = reader.cached(handle) else {
                 return Ok(SearchOutcome::NeedsBlock(Arc::clone(reader), handle));
             };
-            if let Some(base) = merge_context.search_source(|bound| TableReader::find(&block, key, hash, bound))? {
-                return merge_context.finish(version.operator(), key, base).map(SearchOutcome::Done);
+            if let Some(base) =
+                merge_context.search_source(|bound| TableReader::find(&block, key, hash, bound))?
+            {
+                return merge_context
+                    .finish(version.operator(), key, base)
+                    .map(SearchOutcome::Done);
             }
         }
     }
@@ -119,10 +131,15 @@ impl KeySearch {
     ///
     /// # Errors
     /// Fails like [`KeySearch::advance`], or if the block is corrupt.
-    pub(crate) fn resume(&mut self, block: &Arc<Block>, read_state: &ReadState, key: &[u8]) -> Result<SearchOutcome> {
+    pub(crate) fn resume(
+        &mut self,
+        block: &Arc<Block>,
+        read_state: &ReadState,
+        key: &[u8],
+    ) -> Result<SearchOutcome> {
         if let Some(merge_context) = &mut self.merge_context
-            && let Some(base) =
-                merge_context.search_source(|bound| TableReader::find(block, key, self.hash, bound))?
+            && let Some(base) = merge_context
+                .search_source(|bound| TableReader::find(block, key, self.hash, bound))?
         {
             let operator = read_state.version(self.keyspace).and_then(|version| version.operator());
             return merge_context.finish(operator, key, base).map(SearchOutcome::Done);

@@ -10,7 +10,9 @@
 
 use crate::base::error::Result;
 use crate::base::sync::{Condvar, Mutex};
-use crate::db::observability::listener::{Event, EventListener, EventsMissed, WriteThrottle, PENDING_EVENTS_MAX};
+use crate::db::observability::listener::{
+    Event, EventListener, EventsMissed, PENDING_EVENTS_MAX, WriteThrottle,
+};
 use crate::job::pool::{Pool, Priority};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -10,8 +10,9 @@ mod write_counters;
 pub use listener::{
     BackgroundFailed, BackgroundRecovered, Closed, CompactionBegun, CompactionEnded,
     CompactionReason, DiskFull, DiskHasSpace, EventListener, EventTable, EventsMissed, FlushBegun,
-    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, WriteThrottle, WriteThrottleChanged, Poisoned,
-    StallBegun, StallEnded, TableCreated, TableDeleted, PENDING_EVENTS_MAX,
+    FlushEnded, Ingested, Job, LogReleased, LogSegmentStarted, Opened, PENDING_EVENTS_MAX,
+    Poisoned, StallBegun, StallEnded, TableCreated, TableDeleted, WriteThrottle,
+    WriteThrottleChanged,
 };
 
 pub(crate) use event_queue::EventQueue;

@@ -96,7 +96,11 @@ impl DbInner {
         let mut versions = self.versions.lock();
         let time_mark = self.time_mark_edit(&versions);
         let durable_lsn = Some(self.wal.durable_lsn());
-        let edit = VersionEdit { durable_lsn, changes: self.disabled_change_log_sequence(&versions), ..time_mark };
+        let edit = VersionEdit {
+            durable_lsn,
+            changes: self.disabled_change_log_sequence(&versions),
+            ..time_mark
+        };
         if let Err(error) = versions.apply(&edit) {
             let Error::NoSpace { .. } = error else { return Err(error) };
             self.release_ballast_locked();

@@ -45,12 +45,14 @@ pub(super) fn database_exists(
         }
         DirectoryContents::Database => Ok(true),
         DirectoryContents::Empty if mode == AccessMode::ReadOnly => {
-            let detail = "no database exists there, and a read-only open does not create one".to_owned();
+            let detail =
+                "no database exists there, and a read-only open does not create one".to_owned();
             Err(Error::NotADatabase { path: path(), detail })
         }
         DirectoryContents::Empty if !options.create_if_missing => {
             let detail =
-                "no database exists there; check the path, or set create_if_missing to create one".to_owned();
+                "no database exists there; check the path, or set create_if_missing to create one"
+                    .to_owned();
             Err(Error::NotADatabase { path: path(), detail })
         }
         DirectoryContents::Empty => Ok(false),
@@ -61,9 +63,13 @@ pub(super) fn database_exists(
 fn inspect(disk: &Arc<dyn Disk>, directory: &Path) -> Result<DirectoryContents> {
     let names = match disk.list(directory) {
         Ok(names) => names,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(DirectoryContents::Empty),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return Ok(DirectoryContents::Empty);
+        }
         Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => {
-            return Ok(DirectoryContents::Foreign("the path is a file; specify a directory".to_owned()));
+            return Ok(DirectoryContents::Foreign(
+                "the path is a file; specify a directory".to_owned(),
+            ));
         }
         Err(error) => return Err(Error::io("list", directory, error)),
     };
@@ -125,7 +131,9 @@ pub(crate) fn destroy(directory: &Path) -> Result<()> {
             let detail = "no database exists there; check the path".to_owned();
             Err(Error::NotADatabase { path: directory.to_owned(), detail })
         }
-        DirectoryContents::Foreign(detail) => Err(Error::NotADatabase { path: directory.to_owned(), detail }),
+        DirectoryContents::Foreign(detail) => {
+            Err(Error::NotADatabase { path: directory.to_owned(), detail })
+        }
     };
     // Check before locking, because locking creates a file. Then check again under the lock, when
     // no other process can change the directory.
@@ -135,7 +143,9 @@ pub(crate) fn destroy(directory: &Path) -> Result<()> {
     let mut names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     names.retain(|name| !name::is_ignored(name));
     if let Some(foreign) = names.iter().find(|name| name::parse(name).is_none()) {
-        let detail = format!("it also contains {foreign:?}, which is not a Treering file; nothing was removed");
+        let detail = format!(
+            "it also contains {foreign:?}, which is not a Treering file; nothing was removed"
+        );
         return Err(Error::NotADatabase { path: directory.to_owned(), detail });
     }
     // Remove CURRENT and then the lock file last. A crash partway through leaves a database that

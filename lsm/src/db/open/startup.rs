@@ -32,10 +32,12 @@ use crate::db::background::{core_count, job_count};
 use crate::db::observability::{EventQueue, Histograms, Timed, WriteCounters, span};
 use crate::db::open::directory::{AccessMode, database_exists, lock, lock_shared};
 use crate::db::recovery::{
-    RecoveredState, check_tables, deferred, highest_file_number, intact_change_files, replay_into_memory, recover,
+    RecoveredState, check_tables, deferred, highest_file_number, intact_change_files, recover,
+    replay_into_memory,
 };
 use crate::db::state::{
-    Background, ChangeLog, CommitState, DbInner, Environment, ExpiryState, Health, WalHandle, Schedule,
+    Background, ChangeLog, CommitState, DbInner, Environment, ExpiryState, Health, Schedule,
+    WalHandle,
 };
 use crate::format::edit::KeyspaceRecord;
 use crate::io::Disk;
@@ -43,16 +45,16 @@ use crate::io::file_cache::CachingDisk;
 use crate::job::counters::JobCounters;
 use crate::job::cpu_throttle::CpuThrottle;
 use crate::job::output::JobContext;
-use crate::job::write_controller::WriteController;
 use crate::job::pool::Pool;
 use crate::job::read_activity::ReadActivity;
+use crate::job::write_controller::WriteController;
 use crate::mem::arena::ArenaPool;
 use crate::mem::budget::{MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use crate::mem::generation::Generation;
+use crate::version::read_state::{CurrentReadState, ReadState};
 use crate::version::set::VersionSet;
 use crate::version::table::TableContext;
-use crate::version::read_state::{CurrentReadState, ReadState};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -136,22 +138,26 @@ pub(crate) fn open(
         AccessMode::ReadOnly => {
             (replay_into_memory(&jobs, &arenas, &options, &versions, clock)?, Health::read_only())
         }
-        AccessMode::ReadWrite => match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
-            // Defer only if no new manifest is open for writing. Once one is, the old WAL is
-            // invalid.
-            Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {
-                let started = deferred::start(&jobs, &arenas, &options, &versions, clock, &path)?;
-                (started, Health::recovery_deferred(&path))
+        AccessMode::ReadWrite => {
+            match recover(&jobs, &arenas, &options, &mut versions, is_new, clock) {
+                // Defer only if no new manifest is open for writing. Once one is, the old WAL is
+                // invalid.
+                Err(Error::NoSpace { path }) if !is_new && versions.manifest_number().is_none() => {
+                    let started =
+                        deferred::start(&jobs, &arenas, &options, &versions, clock, &path)?;
+                    (started, Health::recovery_deferred(&path))
+                }
+                started => (started?, Health::default()),
             }
-            started => (started?, Health::default()),
-        },
+        }
     };
     let RecoveredState { wal, ring_bytes, epoch, sequence, records, frozen } = started;
 
     // Simplify the range tombstones that WAL replay added.
     versions.prune_ranges(&[]);
     let histograms_enabled = options.histograms;
-    let histograms = histograms_enabled.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
+    let histograms =
+        histograms_enabled.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
     histograms.iter().for_each(|histograms| wal.time_syncs(histograms.get(Timed::WalSync)));
 
     let dropped = versions.keyspaces().iter().filter(|keyspace| keyspace.is_dropped);
@@ -176,12 +182,15 @@ pub(crate) fn open(
         }
         _ => None,
     };
-    let read_state = ReadState { active: Arc::clone(&active), frozen, versions: versions.versions() };
+    let read_state =
+        ReadState { active: Arc::clone(&active), frozen, versions: versions.versions() };
     let db = Arc::new(DbInner {
         identity: Arc::default(),
         directory: directory.to_owned(),
         opened_at: environment.clock.now(),
-        memtable_charge: Mutex::new(budget.charge(MemoryCategory::Memtables, options.memtable_bytes_max())),
+        memtable_charge: Mutex::new(
+            budget.charge(MemoryCategory::Memtables, options.memtable_bytes_max()),
+        ),
         _job_charge: budget.charge(
             MemoryCategory::Jobs,
             ring_bytes
@@ -197,7 +206,12 @@ pub(crate) fn open(
         epoch,
         wal: WalHandle::new(wal),
         change_log,
-        commit: Mutex::new(CommitState { sequence, active, active_since: sequence, dropped_keyspaces }),
+        commit: Mutex::new(CommitState {
+            sequence,
+            active,
+            active_since: sequence,
+            dropped_keyspaces,
+        }),
         current: CurrentReadState::new(read_state, sequence),
         versions: Mutex::new(versions),
         snapshots: Arc::default(),

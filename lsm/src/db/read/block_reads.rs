@@ -55,7 +55,12 @@ impl BlockReads {
 
     /// Requests a block on behalf of a search. Joins the outstanding read of that block if there is
     /// one.
-    pub(super) fn request(&mut self, reader: &Arc<TableReader>, handle: BlockHandle, search: usize) {
+    pub(super) fn request(
+        &mut self,
+        reader: &Arc<TableReader>,
+        handle: BlockHandle,
+        search: usize,
+    ) {
         match self.tokens.entry((Arc::as_ptr(reader), handle)) {
             Entry::Occupied(token) => self.waiters[*token.get()].others.push(search),
             Entry::Vacant(entry) => {

@@ -10,12 +10,12 @@ use crate::db::read::tombstone_runs::TombstoneRun;
 use crate::db::state::DbInner;
 use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
-use crate::version::range_delete_lookup::RangeDeleteLookup;
 use crate::version::level_cursor::LevelCursor;
 use crate::version::merge::MergeCursor;
-use crate::version::tables::Version;
-use crate::version::source::Source;
+use crate::version::range_delete_lookup::RangeDeleteLookup;
 use crate::version::read_state::ReadState;
+use crate::version::source::Source;
+use crate::version::tables::Version;
 use crate::version::visible::VisibleCursor;
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -43,24 +43,32 @@ impl DbInner {
             Some(snapshot) => snapshot.sequence_in(&self.snapshots)?,
             None => visible,
         };
-        let Some(version) = read_state.version(keyspace) else { return Err(self.keyspace_dropped_error(keyspace)) };
+        let Some(version) = read_state.version(keyspace) else {
+            return Err(self.keyspace_dropped_error(keyspace));
+        };
         let sources = sources(&read_state, keyspace, options)?;
         let deleted = RangeDeleteLookup::new(&read_state, keyspace, sequence);
         let operator = version.operator().cloned();
         let (db, histograms) = (Arc::downgrade(self), self.histograms.clone());
         let (options, owns_snapshot) = (options.clone(), false);
-        let origin = CursorOrigin { db, keyspace, options, owns_snapshot, complete_through, histograms };
+        let origin =
+            CursorOrigin { db, keyspace, options, owns_snapshot, complete_through, histograms };
         let (lower, upper) =
             (origin.options.lower_bound.clone(), origin.options.upper_bound.clone());
         let inner = VisibleCursor::new(MergeCursor::new(sources), sequence, lower, upper);
-        let inner = ProcessLocal::new(inner.with_range_deletes(deleted).with_merge_operator(operator));
+        let inner =
+            ProcessLocal::new(inner.with_range_deletes(deleted).with_merge_operator(operator));
         Ok(Cursor { inner, _tables: ProcessLocal::new(Arc::clone(version)), origin })
     }
 }
 
 /// Returns a cursor for every memtable, L0 table and level that may contain keys within the bounds,
 /// newest first.
-fn sources(read_state: &Arc<ReadState>, keyspace: KeyspaceId, options: &ReadOptions) -> Result<Vec<Source>> {
+fn sources(
+    read_state: &Arc<ReadState>,
+    keyspace: KeyspaceId,
+    options: &ReadOptions,
+) -> Result<Vec<Source>> {
     let read_ahead = if options.read_ahead { ReadAhead::Auto } else { ReadAhead::Off };
     let table_options = TableCursorOptions { fill_cache: options.fill_cache, read_ahead };
     let is_bounded = options.lower_bound.is_some() || options.upper_bound.is_some();

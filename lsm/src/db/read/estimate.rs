@@ -27,7 +27,9 @@ impl DbInner {
         self.health.check_open()?;
         let read_state = self.current.state_full();
         let mut sum = Estimate::default();
-        let Some(version) = read_state.version(keyspace) else { return Err(self.keyspace_dropped_error(keyspace)) };
+        let Some(version) = read_state.version(keyspace) else {
+            return Err(self.keyspace_dropped_error(keyspace));
+        };
         for table in version.levels().iter().flat_map(|level| level.tables()) {
             let from = lower.map_or(Ok(0), |key| bytes_below(table, key))?;
             let data_bytes = table.info().tail_offset;

@@ -47,9 +47,13 @@ impl DbInner {
         self.health.check_open()?;
         let (read_state, sequence) = self.current.read(snapshot);
         let hash = key_hash(key);
-        let Some(version) = read_state.version(keyspace) else { return Err(self.keyspace_dropped_error(keyspace)) };
-        let mut merge_context = MergeContext::new(sequence, read_state.covering_sequence(keyspace, key, sequence));
-        if let Some(base) = search_memtables(&read_state, keyspace, key, hash, &mut merge_context)? {
+        let Some(version) = read_state.version(keyspace) else {
+            return Err(self.keyspace_dropped_error(keyspace));
+        };
+        let mut merge_context =
+            MergeContext::new(sequence, read_state.covering_sequence(keyspace, key, sequence));
+        if let Some(base) = search_memtables(&read_state, keyspace, key, hash, &mut merge_context)?
+        {
             return merge_context.finish(version.operator(), key, base);
         }
         let mut candidates = Candidates::new(version, key, merge_context.deleted_below());
@@ -61,7 +65,9 @@ impl DbInner {
                     perf::count(|counts| counts.filter_negatives += 1);
                     continue;
                 }
-                if let Some(base) = merge_context.search_source(|bound| reader.get(key, hash, bound, fill_cache))? {
+                if let Some(base) =
+                    merge_context.search_source(|bound| reader.get(key, hash, bound, fill_cache))?
+                {
                     return merge_context.finish(version.operator(), key, base);
                 }
                 perf::count(|counts| counts.filter_false_positives += 1);
@@ -82,12 +88,18 @@ impl DbInner {
     ) -> Result<Option<KeyLocation>> {
         self.health.check_open()?;
         let (read_state, sequence) = self.current.read(snapshot);
-        let Some(version) = read_state.version(keyspace) else { return Err(self.keyspace_dropped_error(keyspace)) };
+        let Some(version) = read_state.version(keyspace) else {
+            return Err(self.keyspace_dropped_error(keyspace));
+        };
         let deleted_below = read_state.covering_sequence(keyspace, key, sequence);
         for (age, generation) in read_state.generations().enumerate() {
             let found = generation.memtable(keyspace).and_then(|m| m.get(key, sequence));
             if found.is_some_and(|(tag, _)| tag.sequence() >= deleted_below) {
-                return Ok(Some(if age == 0 { KeyLocation::Memtable } else { KeyLocation::Frozen }));
+                return Ok(Some(if age == 0 {
+                    KeyLocation::Memtable
+                } else {
+                    KeyLocation::Frozen
+                }));
             }
         }
         let hash = key_hash(key);

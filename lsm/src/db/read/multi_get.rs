@@ -9,7 +9,7 @@ use crate::base::key::{KeyspaceId, Kind, SequenceNumber};
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
 use crate::db::lookup::{BaseValue, Candidates, MergeContext};
-use crate::db::read::block_reads::{CompletedRead, BlockReads, Waiters};
+use crate::db::read::block_reads::{BlockReads, CompletedRead, Waiters};
 use crate::db::read::get::Cached;
 use crate::db::state::DbInner;
 use crate::file::table_reader::{BlockHandle, TableReader};
@@ -119,14 +119,16 @@ impl DbInner {
         mut on_hit: impl FnMut(usize, IndexHit<'a>),
     ) -> Result<Vec<Search<'a>>> {
         self.health.check_open()?;
-        let version = read_state.version(keyspace).ok_or_else(|| self.keyspace_dropped_error(keyspace))?;
+        let version =
+            read_state.version(keyspace).ok_or_else(|| self.keyspace_dropped_error(keyspace))?;
         let probes = hash_and_filter(read_state, keyspace, keys);
         let group = |first: usize| {
             let group = probes.iter().skip(first).take(PREFETCH_GROUP);
             group.filter_map(|&(hash, generation)| Some((hash, generation?)))
         };
-        let prefetch_slots =
-            |first| group(first).for_each(|(hash, generation)| generation.prefetch_slot(keyspace, hash));
+        let prefetch_slots = |first| {
+            group(first).for_each(|(hash, generation)| generation.prefetch_slot(keyspace, hash))
+        };
         let prefetch = |first| {
             prefetch_slots(first + PREFETCH_GROUP);
             group(first).for_each(|(hash, generation)| generation.prefetch_entry(keyspace, hash));
@@ -139,7 +141,8 @@ impl DbInner {
             if index.is_multiple_of(PREFETCH_GROUP) {
                 prefetch(index + PREFETCH_GROUP);
             }
-            let deleted_below = if has_ranges { read_state.covering_sequence(keyspace, key, sequence) } else { 0 };
+            let deleted_below =
+                if has_ranges { read_state.covering_sequence(keyspace, key, sequence) } else { 0 };
             if let Some(generation) = generation
                 && let Some((tag, value)) = generation.get_indexed(keyspace, key, hash, sequence)
                 && tag.kind() == Kind::Put
@@ -150,8 +153,10 @@ impl DbInner {
                 on_hit(index, IndexHit { memtable, value });
                 continue;
             }
-            let (merge_context, candidates) =
-                (MergeContext::new(sequence, deleted_below), Candidates::new(version, key, deleted_below));
+            let (merge_context, candidates) = (
+                MergeContext::new(sequence, deleted_below),
+                Candidates::new(version, key, deleted_below),
+            );
             let (step, result) = (Step::NextTable, None);
             searches.reserve_exact(keys.len() - index);
             searches.push(Search { index, key, hash, candidates, merge_context, step, result });
@@ -178,7 +183,9 @@ impl DbInner {
             next = stride.end;
             advance_together(&mut searches[stride.clone()]);
             for search_index in stride {
-                let Some((reader, handle)) = searches[search_index].needed_block() else { continue };
+                let Some((reader, handle)) = searches[search_index].needed_block() else {
+                    continue;
+                };
                 reads
                     .get_or_insert_with(|| BlockReads::new(&*self.environment.disk, searches.len()))
                     .request(reader, handle, search_index);
@@ -248,7 +255,8 @@ fn hash_and_filter<'a>(
     });
     let mut probes: Vec<_> = hashed.collect();
     for (hash, newest) in &mut probes {
-        *newest = read_state.generations().find(|generation| generation.may_contain(keyspace, *hash));
+        *newest =
+            read_state.generations().find(|generation| generation.may_contain(keyspace, *hash));
     }
     probes
 }
@@ -271,8 +279,9 @@ fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut
         stride.iter_mut().for_each(|(lookup, _)| lookup.scan_leaf());
         for (lookup, search) in stride.drain(..) {
             // SAFETY: the lookup was created from this memtable.
-            let found =
-                unsafe { search.merge_context.search_memtable(memtable, search.key, lookup.finish()) };
+            let found = unsafe {
+                search.merge_context.search_memtable(memtable, search.key, lookup.finish())
+            };
             search.handle_result(found);
         }
     }
@@ -395,8 +404,9 @@ impl<'a> Search<'a> {
     /// Searches a block for the key, or fails the search if the block could not be read.
     fn search_block(&mut self, block: Result<&Arc<Block>>) {
         let (key, hash, merge_context) = (self.key, self.hash, &mut self.merge_context);
-        let found =
-            block.and_then(|block| merge_context.search_source(|bound| TableReader::find(block, key, hash, bound)));
+        let found = block.and_then(|block| {
+            merge_context.search_source(|bound| TableReader::find(block, key, hash, bound))
+        });
         self.handle_result(found);
     }
 

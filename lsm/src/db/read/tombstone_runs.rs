@@ -50,7 +50,8 @@ impl DbInner {
     /// the tombstone, the next scan writes another.
     #[cold]
     pub(crate) fn cover_tombstone_run(&self, run: &TombstoneRun<'_>) {
-        let threshold = (self.options.write_buffer_bytes() / 1024).clamp(RUN_THRESHOLD_MIN, RUN_THRESHOLD_MAX);
+        let threshold =
+            (self.options.write_buffer_bytes() / 1024).clamp(RUN_THRESHOLD_MIN, RUN_THRESHOLD_MAX);
         if (run.count as u64) < threshold || self.change_log.is_some() {
             return;
         }
@@ -85,7 +86,8 @@ impl DbInner {
         if self.check_writable().is_err() {
             return;
         }
-        let newly_marked = self.versions.try_lock().map(|mut versions| versions.record_slow_scan(keyspace));
+        let newly_marked =
+            self.versions.try_lock().map(|mut versions| versions.record_slow_scan(keyspace));
         let frozen = self.commit.try_lock().is_some_and(|mut commit| {
             let memtable = commit.active.memtable(keyspace);
             let slows_scans = memtable.is_some_and(|memtable| {

@@ -10,15 +10,17 @@ use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;
 use crate::db::observability::Timed;
-use crate::db::recovery::recover::{RecoveredState, intact_change_files, replay_into_memory, recover};
+use crate::db::recovery::recover::{
+    RecoveredState, intact_change_files, recover, replay_into_memory,
+};
 use crate::db::state::DbInner;
 use crate::file::name::{self, FileKind};
 use crate::file::wal::WalOptions;
 use crate::io::{Disk, OpenMode};
 use crate::job::output::JobContext;
 use crate::mem::arena::ArenaPool;
-use crate::version::set::VersionSet;
 use crate::version::read_state::ReadState;
+use crate::version::set::VersionSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -69,7 +71,8 @@ fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
 impl DbInner {
     /// Returns the free space, in bytes, that is required before a deferred recovery is attempted.
     fn deferred_recovery_bytes(&self) -> u64 {
-        let replayed: u64 = self.current.state().generations().map(|generation| generation.data_bytes()).sum();
+        let replayed: u64 =
+            self.current.state().generations().map(|generation| generation.data_bytes()).sum();
         let copies = if self.change_log.is_some() { 2 } else { 1 };
         replayed * copies + self.options.write_buffer_bytes()
     }
@@ -102,20 +105,27 @@ impl DbInner {
             }
             Ok(started)
         });
-        let RecoveredState { wal, epoch, sequence, .. } = recovered.map_err(|error| match error {
-            // The new manifest is already current, so the recovery cannot be repeated.
-            Error::NoSpace { path } if versions.manifest_number().is_some() => {
-                let source = Arc::new(std::io::ErrorKind::StorageFull.into());
-                self.health.poison(Error::Io { operation: "recover", path, source })
-            }
-            error => self.health.poison(error),
-        })?;
+        let RecoveredState { wal, epoch, sequence, .. } =
+            recovered.map_err(|error| match error {
+                // The new manifest is already current, so the recovery cannot be repeated.
+                Error::NoSpace { path } if versions.manifest_number().is_some() => {
+                    let source = Arc::new(std::io::ErrorKind::StorageFull.into());
+                    self.health.poison(Error::Io { operation: "recover", path, source })
+                }
+                error => self.health.poison(error),
+            })?;
         assert_eq!(epoch, self.epoch, "recovery must increase the WAL epoch by exactly 1");
-        self.histograms.iter().for_each(|histograms| wal.time_syncs(histograms.get(Timed::WalSync)));
+        self.histograms
+            .iter()
+            .for_each(|histograms| wal.time_syncs(histograms.get(Timed::WalSync)));
         self.wal.recovered.get_or_init(|| wal);
         // Every existing snapshot sees exactly the recovered state, so none needs an older version.
         let keyspace_versions = versions.versions();
-        self.current.update(|read_state| ReadState { frozen: Vec::new(), versions: keyspace_versions, ..read_state.clone() });
+        self.current.update(|read_state| ReadState {
+            frozen: Vec::new(),
+            versions: keyspace_versions,
+            ..read_state.clone()
+        });
         (commit.sequence, commit.active_since) = (sequence, sequence);
         self.current.publish(sequence);
         self.update_write_throttle(&versions);

@@ -7,4 +7,4 @@ mod recover;
 mod replay;
 
 pub(crate) use orphaned_files::{check_tables, highest_file_number};
-pub(crate) use recover::{RecoveredState, intact_change_files, replay_into_memory, recover};
+pub(crate) use recover::{RecoveredState, intact_change_files, recover, replay_into_memory};

@@ -14,7 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Returns the first sequence number of each change file, in ascending order.
-pub(super) fn list_change_files(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Vec<SequenceNumber>> {
+pub(super) fn list_change_files(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+) -> Result<Vec<SequenceNumber>> {
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     let first = |name: &String| match name::parse(name) {
         Some(FileKind::Changes(first)) => Some(first),
@@ -31,7 +34,8 @@ pub(super) fn remove_change_files_after(
     directory: &Path,
     live_through: SequenceNumber,
 ) -> Result<()> {
-    let obsolete = list_change_files(disk, directory)?.into_iter().filter(|first| *first > live_through);
+    let obsolete =
+        list_change_files(disk, directory)?.into_iter().filter(|first| *first > live_through);
     let paths: Vec<PathBuf> = obsolete.map(|first| name::changes(directory, first)).collect();
     remove_all(&**disk, &paths);
     Ok(())
@@ -50,7 +54,8 @@ pub(crate) fn highest_file_number(disk: &Arc<dyn Disk>, directory: &Path) -> Res
         };
         // Numbering continues from the highest number, so reject one that leaves too little room.
         if number > NUMBER_MAX / NUMBER_SHARE_MAX {
-            let detail = "the file number is implausibly large; move the file out of the database directory";
+            let detail =
+                "the file number is implausibly large; move the file out of the database directory";
             return Err(Error::corruption(&directory.join(name), 0, detail));
         }
         if !is_slot {
@@ -89,8 +94,11 @@ pub(crate) fn check_tables(
 
 fn live_tables(versions: &VersionSet) -> HashSet<FileNumber> {
     let keyspace_versions = versions.versions();
-    let tables =
-        keyspace_versions.iter().flatten().flat_map(|version| version.levels()).flat_map(|level| level.tables());
+    let tables = keyspace_versions
+        .iter()
+        .flatten()
+        .flat_map(|version| version.levels())
+        .flat_map(|level| level.tables());
     tables.map(|table| table.number()).collect()
 }
 
@@ -109,7 +117,8 @@ pub(super) fn remove_orphaned_files(
         Some(FileKind::Temporary) => true,
         _ => false,
     };
-    let paths: Vec<PathBuf> = names.iter().filter(is_orphan).map(|name| directory.join(name)).collect();
+    let paths: Vec<PathBuf> =
+        names.iter().filter(is_orphan).map(|name| directory.join(name)).collect();
     remove_all(&**disk, &paths);
     Ok(())
 }
@@ -126,7 +135,8 @@ pub(super) fn remove_unfinished_tables(disk: &Arc<dyn Disk>, directory: &Path) -
     let referenced: HashSet<u64> = added.map(|(_, _, info)| info.table_id).collect();
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
     let is_unfinished = |name: &&String| matches!(name::parse(name), Some(FileKind::Table(number)) if !referenced.contains(&number.0));
-    let paths: Vec<_> = names.iter().filter(is_unfinished).map(|entry| directory.join(entry)).collect();
+    let paths: Vec<_> =
+        names.iter().filter(is_unfinished).map(|entry| directory.join(entry)).collect();
     remove_all(&**disk, &paths);
     Ok(!paths.is_empty())
 }

@@ -15,7 +15,7 @@ use crate::db::recovery::orphaned_files::{
 use crate::db::recovery::replay::{Replay, SEQUENCE_SKIP, logged_through};
 use crate::db::state::{ChangeBuffer, ChangeFileInfo, scan_change_files};
 use crate::file::name::{self, FileKind};
-use crate::file::wal::{self, WalStart, Recovered, Wal, WalOptions};
+use crate::file::wal::{self, Recovered, Wal, WalOptions, WalStart};
 use crate::format::edit::WalPosition;
 use crate::format::log::LSN_MAX;
 use crate::io::Disk;
@@ -56,8 +56,9 @@ pub(crate) fn recover(
     let live_through = versions.change_log_sequence();
     remove_change_files_after(disk, directory, live_through)?;
     let attempt = |versions: &mut VersionSet| {
-        replay_into_tables(jobs, arenas, options, versions, is_new)
-            .inspect_err(|error| clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through))
+        replay_into_tables(jobs, arenas, options, versions, is_new).inspect_err(|error| {
+            clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through)
+        })
     };
     let ReplayOutcome { manifest, start, sequence, slots, records } = match attempt(versions) {
         Err(error @ Error::NoSpace { .. }) => {
@@ -80,7 +81,14 @@ pub(crate) fn recover(
         remove_change_files_after(disk, directory, 0)?;
     }
     let wal = Wal::create(disk, directory, wal_options, start, &slots)?;
-    Ok(RecoveredState { wal, ring_bytes, epoch: start.epoch, sequence, records, frozen: Vec::new() })
+    Ok(RecoveredState {
+        wal,
+        ring_bytes,
+        epoch: start.epoch,
+        sequence,
+        records,
+        frozen: Vec::new(),
+    })
 }
 
 /// Returns the live change files (those that the manifest covers), after removing corrupt ones.
@@ -90,7 +98,8 @@ pub(crate) fn intact_change_files(
     versions: &VersionSet,
 ) -> Result<BTreeMap<SequenceNumber, ChangeFileInfo>> {
     let first_sequences = list_change_files(disk, directory)?;
-    let files = scan_change_files(disk, directory, &first_sequences, versions.change_log_sequence())?;
+    let files =
+        scan_change_files(disk, directory, &first_sequences, versions.change_log_sequence())?;
     let corrupt = files.corrupt.iter().map(|first| name::changes(directory, *first));
     remove_all(&**disk, &corrupt.collect::<Vec<_>>());
     Ok(files.live)
@@ -166,7 +175,8 @@ fn replay_into_tables(
         wal::recover(disk, directory, start, versions.durable_lsn(), apply)?
     };
     if recovered.max_lsn > LSN_MAX / NUMBER_SHARE_MAX {
-        let detail = format!("the WAL ends at LSN {}, which is implausibly large", recovered.max_lsn);
+        let detail =
+            format!("the WAL ends at LSN {}, which is implausibly large", recovered.max_lsn);
         return Err(Error::corruption(directory, 0, detail));
     }
     let records = replay.records;
@@ -204,13 +214,16 @@ fn clean_up_failed_attempt(
     // `NoSpace` guarantees that the old manifest is still current. See `ManifestWriter::create`.
     let Error::NoSpace { .. } = error else { return };
     let is_new_file = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number) | FileKind::Manifest(number)) => number.0 > highest_file_number,
+        Some(FileKind::Table(number) | FileKind::Manifest(number)) => {
+            number.0 > highest_file_number
+        }
         Some(FileKind::Changes(first)) => first > live_through,
         Some(FileKind::Temporary) => true,
         _ => false,
     };
     // If listing fails, the files remain until the next open.
     let names = disk.list(directory).unwrap_or_default();
-    let paths: Vec<PathBuf> = names.iter().filter(is_new_file).map(|name| directory.join(name)).collect();
+    let paths: Vec<PathBuf> =
+        names.iter().filter(is_new_file).map(|name| directory.join(name)).collect();
     remove_all(&**disk, &paths);
 }

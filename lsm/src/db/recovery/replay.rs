@@ -98,7 +98,8 @@ impl<'a> Replay<'a> {
         if self.records == 0 && self.changes.is_some() && sequence <= self.live_through {
             self.remove_suspect_change_files(sequence)?;
         }
-        let count = if planted(Bug::BatchTruncatedInReplay) && count > 1 { count - 1 } else { count };
+        let count =
+            if planted(Bug::BatchTruncatedInReplay) && count > 1 { count - 1 } else { count };
         let cost = batch_cost(batch, count);
         if self.generation.as_ref().is_some_and(|generation| !generation.has_room(cost)) {
             self.flush()?;
@@ -122,7 +123,8 @@ impl<'a> Replay<'a> {
             changes.push(FrameKind::Batch, sequence, count, &[batch]);
             // This stays `None` if the earlier history is unknown, because a gap then cannot be
             // attributed to a crash.
-            self.logged_through = self.logged_through.map(|logged_through| logged_through.max(last));
+            self.logged_through =
+                self.logged_through.map(|logged_through| logged_through.max(last));
         }
         self.last_sequence = self.last_sequence.max(sequence + u64::from(count) - 1);
         self.records += 1;
@@ -159,7 +161,12 @@ impl<'a> Replay<'a> {
     /// table nor the WAL.
     fn remove_suspect_change_files(&mut self, first: SequenceNumber) -> Result<()> {
         let (disk, directory) = (&self.jobs.disk, &self.jobs.directory);
-        let files = scan_change_files(disk, directory, &list_change_files(disk, directory)?, self.live_through)?;
+        let files = scan_change_files(
+            disk,
+            directory,
+            &list_change_files(disk, directory)?,
+            self.live_through,
+        )?;
         let suspect = files.live.iter().filter(|(_, info)| info.last >= first);
         let paths: Vec<PathBuf> =
             suspect.map(|(first, _)| name::changes(directory, *first)).collect();
@@ -263,6 +270,7 @@ pub(super) fn logged_through(
         return Ok(Some(0));
     }
     let live_through = versions.change_log_sequence();
-    let files = scan_change_files(disk, directory, &list_change_files(disk, directory)?, live_through)?;
+    let files =
+        scan_change_files(disk, directory, &list_change_files(disk, directory)?, live_through)?;
     Ok(files.live.values().any(|info| info.last == live_through).then_some(live_through))
 }

@@ -207,7 +207,10 @@ impl ChangeLog {
     /// Writes the buffer of a generation to a change file. Must be called before the edit that
     /// releases that generation's part of the WAL. Returns the file's first sequence number and its
     /// metadata, or `None` if the buffer is empty.
-    pub(crate) fn write(&self, generation: u64) -> Result<Option<(SequenceNumber, ChangeFileInfo)>> {
+    pub(crate) fn write(
+        &self,
+        generation: u64,
+    ) -> Result<Option<(SequenceNumber, ChangeFileInfo)>> {
         // Leave the buffer in the list, so that feeds can still read it during the write.
         let frozen = {
             let state = self.state.lock();
@@ -220,7 +223,11 @@ impl ChangeLog {
     }
 
     /// Replaces the buffer of a generation with its file, once the flush's edit is durable.
-    pub(crate) fn finish_flush(&self, generation: u64, file: Option<(SequenceNumber, ChangeFileInfo)>) {
+    pub(crate) fn finish_flush(
+        &self,
+        generation: u64,
+        file: Option<(SequenceNumber, ChangeFileInfo)>,
+    ) {
         {
             let mut state = self.state.lock();
             state.files.extend(file);

@@ -18,9 +18,13 @@ mod wal_handle;
 
 pub use environment::{Background, Environment};
 
-pub(crate) use change_log::{ChangeBuffer, ChangeLog, ChangeLookup, ChangeFileInfo, scan_change_files};
+pub(crate) use change_log::{
+    ChangeBuffer, ChangeFileInfo, ChangeLog, ChangeLookup, scan_change_files,
+};
 pub(crate) use expiry_state::ExpiryState;
 pub(crate) use health::Health;
 pub(crate) use inner::{CommitState, DbInner};
-pub(crate) use schedule::{ExclusiveCompactionGuard, FrozenGeneration, RECHECK_INTERVAL, Schedule, ScheduleState};
+pub(crate) use schedule::{
+    ExclusiveCompactionGuard, FrozenGeneration, RECHECK_INTERVAL, Schedule, ScheduleState,
+};
 pub(crate) use wal_handle::WalHandle;

@@ -4,8 +4,8 @@ use crate::base::error::{Error, Result};
 use crate::base::perf;
 use crate::db::observability::{
     BackgroundFailed, BackgroundRecovered, CompactionBegun, CompactionEnded, CompactionReason,
-    DiskFull, DiskHasSpace, EventTable, FlushEnded, Ingested, Job, LogReleased, Opened, WriteThrottle,
-    WriteThrottleChanged, Poisoned, StallBegun, StallEnded, TableCreated, TableDeleted,
+    DiskFull, DiskHasSpace, EventTable, FlushEnded, Ingested, Job, LogReleased, Opened, Poisoned,
+    StallBegun, StallEnded, TableCreated, TableDeleted, WriteThrottle, WriteThrottleChanged,
 };
 use crate::db::state::inner::DbInner;
 use crate::db::state::schedule::FrozenGeneration;
@@ -160,7 +160,8 @@ impl DbInner {
         let throttle = WriteThrottle::from_delay(nanos_per_byte);
         self.events.raise_if(|reported| {
             let before = std::mem::replace(&mut reported.throttle, throttle);
-            (before != throttle).then(|| WriteThrottleChanged { pace: throttle, nanos_per_byte }.into())
+            (before != throttle)
+                .then(|| WriteThrottleChanged { pace: throttle, nanos_per_byte }.into())
         });
     }
 
@@ -171,7 +172,8 @@ impl DbInner {
         }
         match self.health.check() {
             Err(Error::NoSpace { path }) => self.events.raise_if(|reported| {
-                (!std::mem::replace(&mut reported.disk_is_full, true)).then(|| DiskFull { path }.into())
+                (!std::mem::replace(&mut reported.disk_is_full, true))
+                    .then(|| DiskFull { path }.into())
             }),
             Err(Error::Poisoned { cause }) => self.events.raise_if(|reported| {
                 let error = (*cause).clone();

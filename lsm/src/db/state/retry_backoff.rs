@@ -45,12 +45,17 @@ impl RetryBackoff {
         &mut self,
         candidates: impl Iterator<Item = (f64, KeyspaceId, P)>,
     ) -> Option<P> {
-        let is_backing_off = |keyspace| self.0.iter().any(|entry| entry.keyspace == keyspace && entry.skips_left > 0);
-        let candidates = candidates.map(|(urgency, keyspace, plan)| ((!is_backing_off(keyspace), urgency), plan));
+        let is_backing_off = |keyspace| {
+            self.0.iter().any(|entry| entry.keyspace == keyspace && entry.skips_left > 0)
+        };
+        let candidates = candidates
+            .map(|(urgency, keyspace, plan)| ((!is_backing_off(keyspace), urgency), plan));
         let ((is_eligible, _), plan) =
             candidates.max_by(|((a, x), _), ((b, y), _)| a.cmp(b).then(x.total_cmp(y)))?;
         if is_eligible {
-            self.0.iter_mut().for_each(|entry| entry.skips_left = entry.skips_left.saturating_sub(1));
+            self.0
+                .iter_mut()
+                .for_each(|entry| entry.skips_left = entry.skips_left.saturating_sub(1));
         }
         Some(plan)
     }
@@ -71,7 +76,10 @@ mod tests {
             backoff.record_outcome(chosen, chosen == corrupt);
             tries += usize::from(chosen == corrupt);
         }
-        assert!((5..=10).contains(&tries), "the failing compaction was picked {tries} times out of 200");
+        assert!(
+            (5..=10).contains(&tries),
+            "the failing compaction was picked {tries} times out of 200"
+        );
         // It is retried when nothing else is pending, and a success restores its priority.
         assert_eq!(backoff.choose(both().take(1)), Some(corrupt));
         backoff.record_outcome(corrupt, false);

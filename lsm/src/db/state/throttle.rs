@@ -3,8 +3,8 @@
 use crate::base::options::FilterPolicy;
 use crate::base::perf;
 use crate::db::state::inner::DbInner;
-use crate::job::write_controller::Backlog;
 use crate::job::pick;
+use crate::job::write_controller::Backlog;
 use crate::version::set::VersionSet;
 
 impl DbInner {

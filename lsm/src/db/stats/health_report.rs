@@ -173,9 +173,13 @@ impl fmt::Display for HealthReport {
 impl fmt::Display for Degradation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Degradation::DiskFull { path } => write!(f, "disk full while writing {}", path.display()),
+            Degradation::DiskFull { path } => {
+                write!(f, "disk full while writing {}", path.display())
+            }
             Degradation::FlushFailing { error } => write!(f, "flushes are failing: {error}"),
-            Degradation::CompactionFailing { error } => write!(f, "compactions are failing: {error}"),
+            Degradation::CompactionFailing { error } => {
+                write!(f, "compactions are failing: {error}")
+            }
             Degradation::LastMemtable => write!(f, "no spare memtable is free"),
             Degradation::WritersSlowed { nanos_per_byte } => {
                 write!(f, "writes are throttled by {nanos_per_byte:.1} ns/byte")

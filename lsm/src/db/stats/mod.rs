@@ -7,5 +7,5 @@ mod summary;
 
 pub use health_report::{Degradation, HealthReport, HealthState};
 pub use latencies::Latencies;
-pub use level_summary::{LevelSummary, LevelInfo};
+pub use level_summary::{LevelInfo, LevelSummary};
 pub use summary::{KeyspaceStats, LevelStats, Stats};

@@ -174,7 +174,8 @@ impl DbInner {
                 }
             })
             .collect();
-        let work = versions.keyspaces().iter().flat_map(|k| self.counters.for_keyspace(k.record.id));
+        let work =
+            versions.keyspaces().iter().flat_map(|k| self.counters.for_keyspace(k.record.id));
         let (filter_failures, filter_redone) = work.fold((0, 0), |sum, level| {
             (sum.0 + level.filter_failures, sum.1 + level.filter_redone)
         });
@@ -187,7 +188,8 @@ impl DbInner {
         let compacted_levels = || keyspaces.iter().flat_map(|keyspace| &keyspace.levels[1..]);
         let wal = self.wal.stats();
         let (throttled, throttle_count) = self.write_controller.sleep_stats();
-        let stalled = Duration::from_nanos(self.write_counters.stalled_nanos.load(Ordering::Relaxed));
+        let stalled =
+            Duration::from_nanos(self.write_counters.stalled_nanos.load(Ordering::Relaxed));
         let memtable_bytes = self.arenas.resident_bytes() as u64;
         let (flush_error, compaction_error) = self.schedule.errors();
         let cache = &self.tables.cache;
@@ -202,7 +204,9 @@ impl DbInner {
             wal_syncs: wal.syncs,
             flush_bytes,
             flush_count,
-            compaction_read_bytes: compacted_levels().map(|l| l.read_bytes_upper + l.read_bytes_lower).sum(),
+            compaction_read_bytes: compacted_levels()
+                .map(|l| l.read_bytes_upper + l.read_bytes_lower)
+                .sum(),
             compaction_write_bytes: compacted_levels().map(|level| level.write_bytes).sum(),
             compaction_count: compacted_levels().map(|level| level.compactions).sum(),
             change_log_bytes: self.change_log.as_ref().map_or(0, |changes| changes.file_bytes()),
@@ -333,7 +337,14 @@ mod tests {
         db.delete(b"gone").unwrap();
         db.compact().unwrap();
         let with_snapshot = last(&db);
-        assert_eq!((with_snapshot.versions_kept, with_snapshot.tombstones_kept, with_snapshot.keys_dropped), (2, 1, 0));
+        assert_eq!(
+            (
+                with_snapshot.versions_kept,
+                with_snapshot.tombstones_kept,
+                with_snapshot.keys_dropped
+            ),
+            (2, 1, 0)
+        );
         drop(snapshot);
         db.compact().unwrap();
         let after_release = last(&db);

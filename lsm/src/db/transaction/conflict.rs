@@ -14,8 +14,8 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, SequenceNumber, Tag};
 use crate::db::state::DbInner;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
-use crate::version::table::Table;
 use crate::version::read_state::ReadState;
+use crate::version::table::Table;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

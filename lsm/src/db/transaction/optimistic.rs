@@ -277,7 +277,10 @@ impl Transaction {
             return Ok(());
         }
         let _commit = engine.commit.lock();
-        check_keys(&mut ConflictChecker::new(self.snapshot.sequence(), engine), &self.keys_for_update)
+        check_keys(
+            &mut ConflictChecker::new(self.snapshot.sequence(), engine),
+            &self.keys_for_update,
+        )
     }
 
     /// Validates the read and write sets. The caller must hold the commit lock.

@@ -193,7 +193,8 @@ impl Overlay {
         let writes = self.keyspaces.get(&keyspace.id()).filter(|_| !is_empty);
         let from = lower.as_deref().map_or(Bound::Unbounded, Bound::Included);
         let to = upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let buffered = writes.map(|writes| (writes, PeekableEnds::new(writes.keys.range::<[u8], _>((from, to)))));
+        let buffered = writes
+            .map(|writes| (writes, PeekableEnds::new(writes.keys.range::<[u8], _>((from, to)))));
         let operator = merge_operator(keyspace)?;
         Ok(OverlayRange { stored, buffered, operator, done: false })
     }
@@ -205,7 +206,9 @@ impl Overlay {
 
     /// Returns `true` if no writes are buffered.
     pub(crate) fn is_empty(&self) -> bool {
-        self.keyspaces.values().all(|buffered| buffered.keys.is_empty() && buffered.ranges.is_empty())
+        self.keyspaces
+            .values()
+            .all(|buffered| buffered.keys.is_empty() && buffered.ranges.is_empty())
     }
 
     /// Returns all keys that have buffered writes.
@@ -217,7 +220,8 @@ impl Overlay {
     /// Returns all deleted ranges, each with its inclusive start and its exclusive end, if bounded.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (KeyspaceId, &[u8], Option<&[u8]>)> {
         self.keyspaces.iter().flat_map(|(id, buffered)| {
-            buffered.ranges
+            buffered
+                .ranges
                 .iter()
                 .map(|(start, end)| (*id, &start[..], Some(&end[..]).filter(|end| !end.is_empty())))
         })
@@ -251,7 +255,8 @@ impl Overlay {
 fn merge_operator(keyspace: &Keyspace) -> Result<Option<Arc<dyn MergeOperator>>> {
     let engine = &keyspace.handle.inner;
     let view = engine.current.state();
-    let shape = view.version(keyspace.id()).ok_or_else(|| engine.keyspace_dropped_error(keyspace.id()))?;
+    let shape =
+        view.version(keyspace.id()).ok_or_else(|| engine.keyspace_dropped_error(keyspace.id()))?;
     Ok(shape.operator().cloned())
 }
 

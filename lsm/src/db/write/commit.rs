@@ -133,7 +133,11 @@ impl DbInner {
 
     /// Returns an error if the write targets a dropped keyspace.
     #[inline]
-    fn check_not_dropped(&self, commit: &CommitState, is_written: impl Fn(&KeyspaceId) -> bool) -> Result<()> {
+    fn check_not_dropped(
+        &self,
+        commit: &CommitState,
+        is_written: impl Fn(&KeyspaceId) -> bool,
+    ) -> Result<()> {
         let found = commit.dropped_keyspaces.iter().find(|id| is_written(id));
         found.map_or(Ok(()), |id| Err(self.keyspace_dropped_error(*id)))
     }

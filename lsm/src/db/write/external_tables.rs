@@ -15,8 +15,8 @@ use crate::file::name;
 use crate::format::change::{FrameKind, put_ingested};
 use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
-use crate::job::output::remove_all;
 use crate::job::ingest_level::level_for;
+use crate::job::output::remove_all;
 use crate::mem::generation::Generation;
 use crate::version::keyspace::KeyspaceState;
 use crate::version::read_state::ReadState;
@@ -124,7 +124,8 @@ impl DbInner {
             });
             edit.added.push((*id, level as u8, info.clone().with_global_sequence(sequence)));
         }
-        let with_sequence = |range: &RangeDelete| RangeDelete { sequence: range_sequence, ..range.clone() };
+        let with_sequence =
+            |range: &RangeDelete| RangeDelete { sequence: range_sequence, ..range.clone() };
         edit.range_deletes.extend(ranges.iter().map(|(id, range)| (*id, with_sequence(range))));
         versions.record_ingest(next.number());
         let change_file = match &self.change_log {
@@ -140,12 +141,14 @@ impl DbInner {
             None => None,
         };
         let disabled_sequence = || self.disabled_change_log_sequence(&versions).map(|_| sequence);
-        edit.changes = change_file.map(|(_, change_file)| change_file.last).or_else(disabled_sequence);
-        let installed = self.install_locked(&mut versions, &edit, |read_state, keyspace_versions| ReadState {
-            active: Arc::clone(&next),
-            frozen: read_state.frozen.clone(),
-            versions: keyspace_versions,
-        });
+        edit.changes =
+            change_file.map(|(_, change_file)| change_file.last).or_else(disabled_sequence);
+        let installed =
+            self.install_locked(&mut versions, &edit, |read_state, keyspace_versions| ReadState {
+                active: Arc::clone(&next),
+                frozen: read_state.frozen.clone(),
+                versions: keyspace_versions,
+            });
         if let Err(error @ Error::NoSpace { .. }) = installed {
             // The manifest does not record this commit, so the change log must not either.
             let path = change_file.map(|(first, _)| name::changes(&self.directory, first));
@@ -179,7 +182,10 @@ impl DbInner {
 
     /// Freezes the active generation and waits until no memtable overlaps `external`. Returns with
     /// the commit lock held.
-    pub(crate) fn flush_overlapping(&self, external: &ExternalTables) -> Result<MutexGuard<'_, CommitState>> {
+    pub(crate) fn flush_overlapping(
+        &self,
+        external: &ExternalTables,
+    ) -> Result<MutexGuard<'_, CommitState>> {
         // Do most of the flushing before taking the commit lock, so that other writes can continue.
         // With a change log, flush everything: the manifest marks change files as live by a single
         // sequence number, so all older changes must already be in files.
@@ -200,8 +206,12 @@ impl DbInner {
             }
             let mut state = self.schedule.state.lock();
             let mut frozen = state.frozen.iter();
-            let overlaps_memtables = |frozen_generation: &FrozenGeneration| Ok(flushes_all || external.overlaps(&frozen_generation.generation)?);
-            if !frozen.try_fold(false, |found, frozen_generation| Ok::<_, Error>(found || overlaps_memtables(frozen_generation)?))? {
+            let overlaps_memtables = |frozen_generation: &FrozenGeneration| {
+                Ok(flushes_all || external.overlaps(&frozen_generation.generation)?)
+            };
+            if !frozen.try_fold(false, |found, frozen_generation| {
+                Ok::<_, Error>(found || overlaps_memtables(frozen_generation)?)
+            })? {
                 drop(state);
                 return Ok(commit);
             }

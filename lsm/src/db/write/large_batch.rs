@@ -68,22 +68,28 @@ impl DbInner {
         let _caller = self.begin_file_operation()?;
         self.throttle_write(operations.bytes().len());
         let (last, ranges) = last_operations(operations);
-        let written = self.write_batch_tables(&last).inspect_err(|error| self.record_job_error(error))?;
+        let written =
+            self.write_batch_tables(&last).inspect_err(|error| self.record_job_error(error))?;
         drop(last);
         let created_paths = self.table_paths(&written);
         let tables = written.into_iter().map(|(id, info)| (id, mark_as_ingested(info))).collect();
         let ranges =
             ranges.iter().flat_map(|(id, ranges)| ranges.ranges().map(|range| (*id, range)));
         let ranges: Vec<(KeyspaceId, RangeDelete)> = ranges.collect();
-        let edit = self.install_external_tables(ExternalTables { tables, ranges, created_paths }, check)?;
-        self.write_counters.record_write(u64::from(operations.len()), operations.bytes().len() as u64);
+        let edit =
+            self.install_external_tables(ExternalTables { tables, ranges, created_paths }, check)?;
+        self.write_counters
+            .record_write(u64::from(operations.len()), operations.bytes().len() as u64);
         self.notify_large_batch_written(&edit);
         self.events.dispatch_pending();
         Ok(())
     }
 
     /// Writes the entries to tables. On error, removes the tables already written.
-    fn write_batch_tables(&self, last: &[NumberedOperation<'_>]) -> Result<Vec<(KeyspaceId, TableInfo)>> {
+    fn write_batch_tables(
+        &self,
+        last: &[NumberedOperation<'_>],
+    ) -> Result<Vec<(KeyspaceId, TableInfo)>> {
         let keyspaces = self.versions.lock().keyspaces().to_vec();
         let mut tables: Vec<(KeyspaceId, TableInfo)> = Vec::new();
         for entries in last.chunk_by(|a, b| a.keyspace == b.keyspace) {
@@ -135,7 +141,8 @@ fn mark_as_ingested(info: TableInfo) -> TableInfo {
 fn last_operations(operations: &BatchBuilder) -> (Vec<NumberedOperation<'_>>, Ranges) {
     let mut ranges = Ranges::new();
     let mut last: Vec<NumberedOperation<'_>> = Vec::with_capacity(operations.len() as usize);
-    for (index, Operation { kind, keyspace, key, value }) in read_operations(operations).enumerate() {
+    for (index, Operation { kind, keyspace, key, value }) in read_operations(operations).enumerate()
+    {
         let position = index as SequenceNumber + 1;
         match kind {
             // No reader sees a partial batch, so keep only the newest range delete over each key.
@@ -170,7 +177,9 @@ mod tests {
         let mut batch = BatchBuilder::new();
         for i in 0..2000u32 {
             let end = format!("b{i:08}");
-            batch.push_delete_range(KeyspaceId(0), b"a", end.as_bytes()).expect("the range should be valid");
+            batch
+                .push_delete_range(KeyspaceId(0), b"a", end.as_bytes())
+                .expect("the range should be valid");
         }
         let (_, ranges) = last_operations(&batch);
         assert!(ranges[&KeyspaceId(0)].ranges().count() <= 2000);

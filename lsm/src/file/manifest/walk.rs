@@ -78,10 +78,13 @@ pub fn walk(
         offset += RECORD_HEADER_BYTES + payload.len();
     }
     let end = offset as u64;
-    let later_records = (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, &bytes));
+    let later_records =
+        (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, &bytes));
     let durable_end = later_records.map(|record| record.durable).max().unwrap_or(0).max(durable);
     if corruption.is_none() && durable_end > end {
-        let detail = format!("the records end here, but the manifest was durable up to offset {durable_end}");
+        let detail = format!(
+            "the records end here, but the manifest was durable up to offset {durable_end}"
+        );
         corruption = Some(Error::corruption(&path, end, detail));
     }
     if corruption.is_none() && records.iter().all(|record| record.edit.is_none()) {

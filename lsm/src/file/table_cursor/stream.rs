@@ -207,9 +207,9 @@ mod tests {
     use super::*;
     use crate::base::key::{Kind, Tag};
     use crate::base::options::{Compression, FilterPolicy};
-    use treering_random::Random;
     use crate::file::table_reader::tests::{Fixture, random_model, spec};
     use crate::io::{Completion, OpenMode, execute_blocking};
+    use treering_random::Random;
 
     /// Completes the newest request first, as if the older ones were waiting for the disk.
     #[derive(Debug, Default)]
@@ -266,7 +266,10 @@ mod tests {
         for cut in [4 << 10, 50_000, 150_000] {
             file.set_size(last.end() - cut).expect("cut");
             let mut stream = Stream::open(&table, 4 << 10).expect("opens");
-            assert!(stream.read(&table, last).is_err(), "the read should fail with {cut} bytes missing");
+            assert!(
+                stream.read(&table, last).is_err(),
+                "the read should fail with {cut} bytes missing"
+            );
         }
     }
 }

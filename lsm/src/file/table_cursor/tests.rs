@@ -1,9 +1,9 @@
 use super::*;
 use crate::base::key::SEQUENCE_MAX;
 use crate::base::options::{Compression, FilterPolicy};
-use treering_random::Random;
-use crate::file::table_reader::tests::{STRONGEST_COMPRESSION, Fixture, Model, random_model, spec};
+use crate::file::table_reader::tests::{Fixture, Model, STRONGEST_COMPRESSION, random_model, spec};
 use std::cmp::Reverse;
+use treering_random::Random;
 
 type Entry = (Vec<u8>, Tag, Vec<u8>);
 
@@ -23,7 +23,8 @@ fn fixtures() -> Vec<(Model, Fixture, bool)> {
     let mut all = Vec::new();
     for seed in 0..6u64 {
         let model = random_model(&mut Random::new(seed), 1500);
-        let compression = [Compression::None, Compression::Lz4, STRONGEST_COMPRESSION][seed as usize % 3];
+        let compression =
+            [Compression::None, Compression::Lz4, STRONGEST_COMPRESSION][seed as usize % 3];
         let flat_index_max = if seed % 2 == 0 { usize::MAX } else { 400 };
         let fixture = Fixture::new(&model, spec(compression, FilterPolicy::None), flat_index_max);
         all.push((model, fixture, seed % 4 < 2));
@@ -100,7 +101,11 @@ fn seeks_match_the_model() {
                 };
                 // Follow the seek with random steps in both directions.
                 for _ in 0..random.below(30) {
-                    assert_eq!(current_entry(&cursor).as_ref(), at.map(|at| &expected[at]), "seed {seed}");
+                    assert_eq!(
+                        current_entry(&cursor).as_ref(),
+                        at.map(|at| &expected[at]),
+                        "seed {seed}"
+                    );
                     let Some(now) = at else { break };
                     if random.below(3) > 0 {
                         cursor.next().expect("intact");
@@ -110,7 +115,11 @@ fn seeks_match_the_model() {
                         at = now.checked_sub(1);
                     }
                 }
-                assert_eq!(current_entry(&cursor).as_ref(), at.map(|at| &expected[at]), "seed {seed}");
+                assert_eq!(
+                    current_entry(&cursor).as_ref(),
+                    at.map(|at| &expected[at]),
+                    "seed {seed}"
+                );
             }
         }
     }

@@ -105,6 +105,7 @@ impl TableReader {
     /// Charges a block that is about to be allocated, unless the cache can account for it.
     fn charge_block(&self, bytes: usize) -> Charge {
         let budget = self.cache.budget();
-        budget.charge(MemoryCategory::Jobs, if budget.is_cacheable(bytes) { 0 } else { bytes as u64 })
+        budget
+            .charge(MemoryCategory::Jobs, if budget.is_cacheable(bytes) { 0 } else { bytes as u64 })
     }
 }

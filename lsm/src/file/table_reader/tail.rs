@@ -27,7 +27,8 @@ impl Tail {
         let read = read_full(file, origin, &mut bytes)
             .map_err(|error| Error::io("read", file.path(), error))?;
         if read < wanted {
-            let detail = format!("the file ends at offset {}, expected {size}", origin + read as u64);
+            let detail =
+                format!("the file ends at offset {}, expected {size}", origin + read as u64);
             return Err(Error::corruption(file.path(), origin + read as u64, detail));
         }
         bytes.set_length(wanted);
@@ -62,7 +63,9 @@ impl Tail {
         };
         match frame::open(footer.table_id, part.start, stored).map_err(corrupt)? {
             (Compression::None, payload) => Ok(range.start..range.start + payload.len()),
-            (kind, _) => Err(corrupt(format!("a metadata block is unexpectedly compressed with {kind:?}"))),
+            (kind, _) => {
+                Err(corrupt(format!("a metadata block is unexpectedly compressed with {kind:?}")))
+            }
         }
     }
 }

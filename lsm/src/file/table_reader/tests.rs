@@ -3,12 +3,12 @@ use crate::base::cursor::EntryCursor;
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, SEQUENCE_MAX};
 use crate::base::options::FilterPolicy;
-use treering_random::Random;
 use crate::file::table_cursor::ReadAhead;
 use crate::file::table_writer::{TableSpec, TableWriter};
 use crate::io::sim::{Call, LossModel, SimDisk};
 use crate::io::write_full;
 use std::collections::BTreeMap;
+use treering_random::Random;
 
 /// Entries in table order: `Reverse` puts the newest version first.
 pub(crate) type Model = BTreeMap<(Vec<u8>, std::cmp::Reverse<Tag>), Vec<u8>>;

@@ -66,7 +66,9 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
             let partition = table.partition(number)?;
             verifier.verify_index(&partition)?;
             if verifier.last_separator.as_ref() != Some(&table.top_index.separator_key(number)) {
-                let detail = format!("the last separator of index partition {number} does not match the top-level index");
+                let detail = format!(
+                    "the last separator of index partition {number} does not match the top-level index"
+                );
                 return Err(table.corruption(table.top_index.handle(number), detail));
             }
         }
@@ -104,7 +106,8 @@ fn verify_padding(table: &TableReader) -> Result<()> {
     }
     table.with_stored(padding, |stored| match stored.iter().all(|&byte| byte == 0) {
         true => Ok(()),
-        false => Err(table.corruption(padding, "the padding before the tail contains nonzero bytes".to_owned())),
+        false => Err(table
+            .corruption(padding, "the padding before the tail contains nonzero bytes".to_owned())),
     })
 }
 
@@ -113,7 +116,10 @@ impl Verifier<'_> {
         for i in 0..index.count() {
             let handle = index.handle(i);
             if u64::from(handle.offset) != self.end {
-                let detail = format!("block is not contiguous with the previous block, which ends at offset {}", self.end);
+                let detail = format!(
+                    "block is not contiguous with the previous block, which ends at offset {}",
+                    self.end
+                );
                 return Err(self.table.corruption(handle, detail));
             }
             let separator = index.separator_key(i);
@@ -177,7 +183,8 @@ impl Verifier<'_> {
         self.check.blocks += 1;
         // Query the filter last, so that the prefetches above have had time to complete.
         for (index, hash) in self.hashes.drain(..).enumerate() {
-            let corrupt = |what: &str| Err(table.corruption(handle, format!("entry {index}: {what}")));
+            let corrupt =
+                |what: &str| Err(table.corruption(handle, format!("entry {index}: {what}")));
             if !table.may_contain(hash) {
                 return corrupt("key is missing from the filter");
             }

@@ -218,7 +218,10 @@ impl Wal {
         }
         let total = FRAGMENT_HEADER_BYTES + length;
         self.enter_segment(appender);
-        assert!(appender.lsn + total as u64 <= appender.limit, "the caller reserved room in the ring buffer");
+        assert!(
+            appender.lsn + total as u64 <= appender.limit,
+            "the caller reserved room in the ring buffer"
+        );
         // SAFETY: we hold the appender lock and stay below `limit`, which is at most
         // `drained + capacity`. Test: `random_workloads_survive_power_loss_and_kills`.
         let bytes = unsafe { self.ring.bytes_mut(appender.lsn, total) };
@@ -232,7 +235,10 @@ impl Wal {
     fn pad_frame(&self, appender: &mut Appender) {
         let left = frame_remaining(appender.lsn);
         if left < super::FRAME_BYTES {
-            assert!(appender.lsn + left as u64 <= appender.limit, "the caller reserved room in the ring buffer");
+            assert!(
+                appender.lsn + left as u64 <= appender.limit,
+                "the caller reserved room in the ring buffer"
+            );
             // SAFETY: as in `put_fragment`.
             unsafe { self.ring.bytes_mut(appender.lsn, left) }.fill(0);
             appender.lsn += left as u64;

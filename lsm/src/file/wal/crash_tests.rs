@@ -4,9 +4,9 @@
 use super::log::WAL_HEADER_BYTES;
 use super::*;
 use crate::base::clock::ManualClock;
-use treering_random::Random;
 use crate::file::name;
 use crate::io::sim::{Call, Fault, LossModel, SimDisk};
+use treering_random::Random;
 
 const RING_BYTES: u64 = 128 << 10;
 const SEGMENT_BYTES: u64 = 160 << 10;
@@ -133,14 +133,19 @@ fn run(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> 
 /// and be consecutive from `first`, including all those below `least`.
 fn check(disk: &SimDisk, oracle: &Oracle, least: u64) -> Result<(u64, Recovered)> {
     let mut next = oracle.first;
-    let found =
-        recover(&as_dyn_disk(disk), directory(), oracle.start, 0, &mut |sequence, count, batch| {
+    let found = recover(
+        &as_dyn_disk(disk),
+        directory(),
+        oracle.start,
+        0,
+        &mut |sequence, count, batch| {
             assert_eq!(sequence, next, "a record is missing or duplicated");
             assert_eq!(count as usize, batch.len());
             assert!(batch == content(sequence, batch.len()), "wrong contents in record {sequence}");
             next += 1;
             Ok(())
-        })?;
+        },
+    )?;
     assert!(next >= least, "acknowledged records {next}..{least} were lost: {oracle:?}");
     assert!(next <= oracle.attempted.max(oracle.first), "record {next} was never written");
     assert!(found.end_lsn <= found.max_lsn);
@@ -193,7 +198,11 @@ fn random_workloads_survive_power_loss_and_kills() {
                         panic!("seed {seed} generation {generation} {model:?}: {error}")
                     });
                     let again = check(&image, &oracle, next).unwrap();
-                    assert_eq!(again, (next, found.clone()), "a second recovery gave a different result");
+                    assert_eq!(
+                        again,
+                        (next, found.clone()),
+                        "a second recovery gave a different result"
+                    );
                     images += 1;
                     lost += u32::from(next < oracle.appended);
                     torn += u32::from(found.torn_tail);
@@ -215,8 +224,13 @@ fn random_workloads_survive_power_loss_and_kills() {
             disk = image;
         }
     }
-    println!("{images} images, {lost} lost unsynced records, {torn} torn tails, {cuts} power losses");
-    assert!(images > 5000 && lost > 500 && torn > 100 && cuts > 50, "too few faults were exercised");
+    println!(
+        "{images} images, {lost} lost unsynced records, {torn} torn tails, {cuts} power losses"
+    );
+    assert!(
+        images > 5000 && lost > 500 && torn > 100 && cuts > 50,
+        "too few faults were exercised"
+    );
 }
 
 #[test]
@@ -390,13 +404,22 @@ fn bit_flip_is_corruption_below_durable_lsn_and_torn_tail_above() {
             Ok(_) if lsn >= durable => tails += 1,
             // The flipped bit was in the padding at the end of a frame.
             Ok((next, _)) => {
-                assert!(next >= oracle.appended - 2, "corruption at {lsn} was treated as a torn tail");
+                assert!(
+                    next >= oracle.appended - 2,
+                    "corruption at {lsn} was treated as a torn tail"
+                );
                 padding += 1;
             }
             Err(Error::Corruption { path: named, offset: place, .. }) => {
-                assert!(lsn < durable, "a torn tail at {lsn} (durable LSN {durable}) was reported as corruption");
+                assert!(
+                    lsn < durable,
+                    "a torn tail at {lsn} (durable LSN {durable}) was reported as corruption"
+                );
                 assert_eq!(named, path);
-                assert!(place <= offset && offset - place < 8192, "reported offset {place}, actual offset {offset}");
+                assert!(
+                    place <= offset && offset - place < 8192,
+                    "reported offset {place}, actual offset {offset}"
+                );
                 errors += 1;
             }
             Err(error) => panic!("{error}"),
@@ -414,8 +437,13 @@ fn lost_header_or_segment_below_durable_lsn_is_an_error() {
         for bit in (0..72 * 8).step_by(5) {
             let image = disk.after_kill();
             image.flip_bit(&path, bit).unwrap();
-            let found =
-                recover(&as_dyn_disk(&image), directory(), oracle.start, durable, &mut |_, _, _| Ok(()));
+            let found = recover(
+                &as_dyn_disk(&image),
+                directory(),
+                oracle.start,
+                durable,
+                &mut |_, _, _| Ok(()),
+            );
             assert!(
                 matches!(found, Err(Error::Corruption { .. } | Error::NewerFormat { .. })),
                 "slot {slot} bit {bit}: {found:?}"
@@ -423,8 +451,13 @@ fn lost_header_or_segment_below_durable_lsn_is_an_error() {
         }
         let image = disk.after_kill();
         image.remove(&path).unwrap();
-        let found =
-            recover(&as_dyn_disk(&image), directory(), oracle.start, durable, &mut |_, _, _| Ok(()));
+        let found = recover(
+            &as_dyn_disk(&image),
+            directory(),
+            oracle.start,
+            durable,
+            &mut |_, _, _| Ok(()),
+        );
         assert!(matches!(found, Err(Error::Corruption { .. })), "slot {slot}: {found:?}");
     }
 }

@@ -21,7 +21,7 @@
 
 use crate::base::clock::Clock;
 use crate::base::sync::atomic::{AtomicU32, Ordering};
-use crate::base::sync::{Mutex, Futex, thread};
+use crate::base::sync::{Futex, Mutex, thread};
 use std::time::Duration;
 
 /// Maximum time that a leader waits for its group to fill.
@@ -159,7 +159,10 @@ mod tests {
                     for _ in 0..ROUNDS {
                         let mine = appended.fetch_add(1, Ordering::SeqCst) + 1;
                         group.run(&clock, || {
-                            assert!(!busy.swap(true, Ordering::SeqCst), "two writes ran concurrently");
+                            assert!(
+                                !busy.swap(true, Ordering::SeqCst),
+                                "two writes ran concurrently"
+                            );
                             let target = appended.load(Ordering::SeqCst);
                             std::thread::yield_now();
                             durable.store(target, Ordering::SeqCst);

@@ -206,7 +206,8 @@ impl Wal {
     ) -> Result<Wal> {
         let check = |bytes: u64, min: u64, name: &'static str| {
             if bytes < min || !bytes.is_multiple_of(FRAME_BYTES as u64) || bytes > 1 << 31 {
-                let detail = format!("{bytes} bytes is out of range or not a multiple of {FRAME_BYTES}");
+                let detail =
+                    format!("{bytes} bytes is out of range or not a multiple of {FRAME_BYTES}");
                 return Err(Error::invalid_option(name, detail));
             }
             Ok(())

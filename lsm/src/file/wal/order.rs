@@ -21,7 +21,10 @@ impl RecordOrder {
             return Err(format!("invalid sequence number range for {count} operations"));
         }
         if sequence <= self.last {
-            return Err(format!("out of order: the previous record ends at sequence number {}", self.last));
+            return Err(format!(
+                "out of order: the previous record ends at sequence number {}",
+                self.last
+            ));
         }
         self.last = sequence + u64::from(count) - 1;
         Ok(())

@@ -25,8 +25,8 @@ pub mod walk;
 
 use super::WalStart;
 use super::log::{
-    Assembler, FRAGMENT_HEADER_BYTES, FRAME_BYTES, Fragment, FragmentKind, HeaderError,
-    WAL_HEADER_BYTES, Lsn, Record, RingHeader, SegmentHeader, decode_fragment, decode_durable_lsn,
+    Assembler, FRAGMENT_HEADER_BYTES, FRAME_BYTES, Fragment, FragmentKind, HeaderError, Lsn,
+    Record, RingHeader, SegmentHeader, WAL_HEADER_BYTES, decode_durable_lsn, decode_fragment,
     find_durable_lsn, frame_ceil, frame_remaining,
 };
 use crate::base::error::{Error, Result};
@@ -143,7 +143,11 @@ pub fn recover(
     Ok(found)
 }
 
-fn apply_record(record: Option<Record<'_>>, found: &mut Recovered, apply: &mut Apply<'_>) -> Result<()> {
+fn apply_record(
+    record: Option<Record<'_>>,
+    found: &mut Recovered,
+    apply: &mut Apply<'_>,
+) -> Result<()> {
     if let Some(Record { sequence, count, batch }) = record {
         found.records += 1;
         found.bytes += batch.len() as u64;
@@ -222,7 +226,12 @@ struct FragmentReader {
 }
 
 impl FragmentReader {
-    fn open(disk: &dyn Disk, directory: &Path, epoch: u64, mode: OpenMode) -> Result<FragmentReader> {
+    fn open(
+        disk: &dyn Disk,
+        directory: &Path,
+        epoch: u64,
+        mode: OpenMode,
+    ) -> Result<FragmentReader> {
         let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
         let mut source = FragmentReader {
             epoch,
@@ -265,7 +274,9 @@ impl FragmentReader {
             Ok(header) if header.epoch == self.epoch => {
                 self.segments.push(Segment { header, file });
             }
-            Err(HeaderError::NewerFormat(version)) => return Err(newer_format_error(path, version)),
+            Err(HeaderError::NewerFormat(version)) => {
+                return Err(newer_format_error(path, version));
+            }
             Err(HeaderError::Invalid) if !is_zero(&block) => self.unreadable = Some(path),
             Ok(_) | Err(HeaderError::Invalid) => {}
         }
@@ -281,7 +292,9 @@ impl FragmentReader {
         let count = read_full(&*file, 0, &mut block).map_err(failed)?;
         let header = match RingHeader::decode(&block[..count]) {
             Ok(header) => header,
-            Err(HeaderError::NewerFormat(version)) => return Err(newer_format_error(path, version)),
+            Err(HeaderError::NewerFormat(version)) => {
+                return Err(newer_format_error(path, version));
+            }
             Err(HeaderError::Invalid) => return Ok(()),
         };
         if header.epoch > self.epoch {
@@ -349,7 +362,9 @@ impl FragmentReader {
     fn find(&mut self, lsn: Lsn) -> Result<Option<FragmentLocation>> {
         let frame = lsn - lsn % FRAME;
         self.load(frame)?;
-        let whole = self.decode_from(FrameCopy::Segment, lsn).or_else(|| self.decode_from(FrameCopy::Ring, lsn));
+        let whole = self
+            .decode_from(FrameCopy::Segment, lsn)
+            .or_else(|| self.decode_from(FrameCopy::Ring, lsn));
         if whole.is_some() || self.ring.is_empty() {
             return Ok(whole);
         }

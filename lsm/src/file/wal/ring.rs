@@ -12,7 +12,8 @@
 //! returns.
 
 use super::log::{
-    FRAME_BYTES, WAL_HEADER_BYTES, Lsn, DURABLE_LSN_BYTES, DURABLE_LSN_OFFSET, RingHeader, encode_durable_lsn,
+    DURABLE_LSN_BYTES, DURABLE_LSN_OFFSET, FRAME_BYTES, Lsn, RingHeader, WAL_HEADER_BYTES,
+    encode_durable_lsn,
 };
 use crate::base::error::{Error, Result};
 use crate::base::sync::RangeAccess;
@@ -51,8 +52,16 @@ unsafe impl Sync for RingBuffer {}
 
 impl RingBuffer {
     /// Maps the ring buffer file. Falls back to ordinary memory if that fails for any reason.
-    pub(super) fn new(disk: &dyn Disk, directory: &Path, epoch: u64, capacity: usize) -> RingBuffer {
-        assert!(capacity.is_multiple_of(FRAME_BYTES) && capacity > 0, "the capacity must be a positive multiple of the frame size");
+    pub(super) fn new(
+        disk: &dyn Disk,
+        directory: &Path,
+        epoch: u64,
+        capacity: usize,
+    ) -> RingBuffer {
+        assert!(
+            capacity.is_multiple_of(FRAME_BYTES) && capacity > 0,
+            "the capacity must be a positive multiple of the frame size"
+        );
         let length = WAL_HEADER_BYTES + capacity;
         let path = directory.join(name::RING);
         let header = RingHeader { epoch, capacity: capacity as u64 }.encode();
@@ -75,7 +84,15 @@ impl RingBuffer {
             }
         };
         let (access, durable_lsn_access) = (RangeAccess::default(), RangeAccess::default());
-        RingBuffer { memory, mirror, data, capacity: capacity as u64, epoch, access, durable_lsn_access }
+        RingBuffer {
+            memory,
+            mirror,
+            data,
+            capacity: capacity as u64,
+            epoch,
+            access,
+            durable_lsn_access,
+        }
     }
 
     /// Writes the bytes of `range` to the ring buffer file. Returns false if there is no mirror.

@@ -7,7 +7,7 @@
 //! Segment files are recycled, so a file is named by a *slot* number rather than by its position in
 //! the WAL.
 
-use super::log::{WAL_HEADER_BYTES, Lsn, SegmentHeader};
+use super::log::{Lsn, SegmentHeader, WAL_HEADER_BYTES};
 use crate::base::error::{Error, Result};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::Mutex;
@@ -145,7 +145,11 @@ impl SegmentFile {
 
     /// Extends the file with zeros towards `size`, by at most one `buffer` per call. Returns true
     /// once it has reached `size`.
-    pub(super) fn extend_with_zeros(&mut self, size: u64, buffer: &mut AlignedBuffer) -> Result<bool> {
+    pub(super) fn extend_with_zeros(
+        &mut self,
+        size: u64,
+        buffer: &mut AlignedBuffer,
+    ) -> Result<bool> {
         if self.size < size {
             let length = (size - self.size).min(buffer.capacity() as u64) as usize;
             buffer.set_length(length);

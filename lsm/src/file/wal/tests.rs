@@ -1,6 +1,6 @@
 //! WAL tests: concurrency on real files, segment reuse, preallocation and edge cases.
 
-use super::log::{WAL_HEADER_BYTES, SegmentHeader};
+use super::log::{SegmentHeader, WAL_HEADER_BYTES};
 use super::*;
 use crate::base::clock::{ManualClock, SystemClock};
 use crate::file::name;
@@ -19,7 +19,10 @@ fn options(segment_bytes: u64) -> WalOptions {
 fn records(disk: &Arc<dyn Disk>, directory: &Path) -> (BTreeMap<u64, Vec<u8>>, Recovered) {
     let mut records = BTreeMap::new();
     let found = recover(disk, directory, START, 0, &mut |sequence, _, batch| {
-        assert!(records.insert(sequence, batch.to_vec()).is_none(), "record {sequence} was recovered twice");
+        assert!(
+            records.insert(sequence, batch.to_vec()).is_none(),
+            "record {sequence} was recovered twice"
+        );
         Ok(())
     });
     (records, found.unwrap())

@@ -326,7 +326,9 @@ impl Wal {
 
     fn should_preallocate(&self, writer: &Writer) -> bool {
         // Preallocate again once half of the preallocated space is used.
-        let low = |segment: &Segment| segment.slot.size < self.preallocated_size(segment, PREALLOCATE_BYTES / 2);
+        let low = |segment: &Segment| {
+            segment.slot.size < self.preallocated_size(segment, PREALLOCATE_BYTES / 2)
+        };
         writer.segments.back().is_some_and(low) || self.needs_spare(writer)
     }
 
@@ -343,7 +345,10 @@ impl Wal {
             // lock.
             let size = self.preallocated_size(segment, PREALLOCATE_BYTES);
             segment.unsynced |= segment.slot.size < size;
-            let done = segment.slot.extend_with_zeros(size, &mut zeros).map_err(|error| self.handle_write_error(error))?;
+            let done = segment
+                .slot
+                .extend_with_zeros(size, &mut zeros)
+                .map_err(|error| self.handle_write_error(error))?;
             MutexGuard::unlock_fair(writer);
             if done {
                 break;
@@ -355,7 +360,8 @@ impl Wal {
                 return Ok(());
             }
             writer.directory_dirty = true;
-            let slot = SegmentFile::create(&*self.disk, &self.directory, &mut writer.next_slot, true);
+            let slot =
+                SegmentFile::create(&*self.disk, &self.directory, &mut writer.next_slot, true);
             slot.map_err(|error| self.handle_write_error(error))?
         };
         let slot = self.fill_spare(slot, &mut zeros)?;

@@ -21,7 +21,11 @@ pub struct BlockPosition {
 impl BlockPosition {
     /// Moves to entry `index`, which must be less than `block.count()`.
     pub(crate) fn set(&mut self, block: &Block, index: u32) {
-        assert!(index < block.count, "entry {index} is out of range for a block of {} entries", block.count);
+        assert!(
+            index < block.count,
+            "entry {index} is out of range for a block of {} entries",
+            block.count
+        );
         let restart = block.entry(index >> block.restart_shift << block.restart_shift);
         self.restart_at = restart.suffix_at;
         self.kept = 0;

@@ -60,7 +60,9 @@ pub fn open(table_id: u64, offset: u64, stored: &[u8]) -> Result<(Compression, &
     let expected = u32::from_le_bytes(*crc);
     let found = extend(context_seed(table_id, offset), covered);
     if expected != found && !planted(Bug::BlockChecksumSkipped) {
-        return Err(format!("block checksum mismatch: computed {found:08x}, stored {expected:08x}"));
+        return Err(format!(
+            "block checksum mismatch: computed {found:08x}, stored {expected:08x}"
+        ));
     }
     match (compression::from_u8(kind[0]), &kind[1..]) {
         (Some(kind), [0, 0, 0]) => Ok((kind, payload)),

@@ -93,7 +93,10 @@ impl Blocked {
             || lines == 0
             || !(1..=PROBES_MAX).contains(&probes)
         {
-            return Err(format!("invalid blocked filter: {} bytes with {probes} probes", range.len()));
+            return Err(format!(
+                "invalid blocked filter: {} bytes with {probes} probes",
+                range.len()
+            ));
         }
         let lines = u32::try_from(lines).map_err(|_| "blocked filter has more than 2^32 lines")?;
         #[cfg(target_arch = "x86_64")]

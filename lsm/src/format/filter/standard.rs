@@ -37,8 +37,8 @@ impl Standard {
         if bytes.len() <= HEADER_BYTES {
             return Err(format!("standard filter of {} bytes is too short", bytes.len()));
         }
-        let bloom =
-            Bloom::from_slice(bytes).map_err(|error| format!("invalid standard filter: {error}"))?;
+        let bloom = Bloom::from_slice(bytes)
+            .map_err(|error| format!("invalid standard filter: {error}"))?;
         if bloom.number_of_hash_functions() > PROBES_MAX {
             let probes = bloom.number_of_hash_functions();
             return Err(format!("standard filter has too many probes: {probes}"));

@@ -43,7 +43,6 @@ pub(in crate::io) use rule::{FaultRules, Target, flip};
 
 use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use crate::base::clock::{Clock, SystemClock};
-use treering_random::Random;
 use file::FaultFile;
 use parking_lot::Mutex;
 use queue::FaultQueue;
@@ -51,6 +50,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use treering_random::Random;
 
 /// A disk that injects faults into calls to another disk. Clones share the same disk and rules.
 #[derive(Clone)]

@@ -10,7 +10,9 @@
 use super::Shared;
 use super::file::FaultFile;
 use super::rule::{Call, Fault, flip};
-use crate::io::{Completion, Operation, Progress, Queue, Request, execute_blocking, progress, transfer_unit};
+use crate::io::{
+    Completion, Operation, Progress, Queue, Request, execute_blocking, progress, transfer_unit,
+};
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
@@ -46,7 +48,13 @@ pub(super) struct FaultQueue {
 
 impl FaultQueue {
     pub(super) fn new(inner: Box<dyn Queue>, shared: Arc<Shared>) -> FaultQueue {
-        FaultQueue { inner, shared, forwarded: Vec::new(), free_slots: Vec::new(), ready: VecDeque::new() }
+        FaultQueue {
+            inner,
+            shared,
+            forwarded: Vec::new(),
+            free_slots: Vec::new(),
+            ready: VecDeque::new(),
+        }
     }
 
     /// Returns the fault to inject into `request`, and replaces its file with the unwrapped one.
@@ -62,7 +70,8 @@ impl FaultQueue {
             Operation::Read => Call::Read,
             Operation::Write => Call::Write,
         };
-        let fault = self.shared.next_fault_without_delay(file.transfer_target(call, request.buffer.len()));
+        let fault =
+            self.shared.next_fault_without_delay(file.transfer_target(call, request.buffer.len()));
         if let (Some(Fault::Error(code)), Operation::Write) = (fault, request.operation) {
             file.fail_write(code, request.offset, &request.buffer);
         }

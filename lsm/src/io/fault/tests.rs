@@ -67,7 +67,9 @@ fn every_disk_call_can_fail() {
         disk.fail_matching(move |of, _| of == call, libc::EIO, true);
         assert_eq!(run().unwrap_err().raw_os_error(), Some(libc::EIO), "{call:?}");
         assert_eq!(disk.fired_by().of_call(call), 1);
-        run().unwrap_or_else(|error| panic!("{call:?} took effect despite the injected error: {error}"));
+        run().unwrap_or_else(|error| {
+            panic!("{call:?} took effect despite the injected error: {error}")
+        });
     }
 }
 

@@ -10,7 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Opens a file for reading and writing, creating it if needed.
-#[allow(clippy::disallowed_types, reason = "the I/O backend is the only layer that may use std::fs")]
+#[allow(
+    clippy::disallowed_types,
+    reason = "the I/O backend is the only layer that may use std::fs"
+)]
 pub(super) fn open_for_update(path: &Path) -> io::Result<std::fs::File> {
     retry(|| {
         std::fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
@@ -58,7 +61,10 @@ pub(super) struct PosixFile {
 }
 
 impl PosixFile {
-    #[allow(clippy::disallowed_types, reason = "the I/O backend is the only layer that may use std::fs")]
+    #[allow(
+        clippy::disallowed_types,
+        reason = "the I/O backend is the only layer that may use std::fs"
+    )]
     pub(super) fn open(path: &Path, mode: OpenMode) -> io::Result<PosixFile> {
         let open = |direct: bool, exclusive: bool| {
             let mut options = std::fs::OpenOptions::new();

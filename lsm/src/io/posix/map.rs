@@ -94,7 +94,8 @@ impl PosixMap {
         // SAFETY: the range is exactly the mapping created above. Kernels before 5.14 reject this
         // advice; pages then fault in on first access, which is only slower.
         unsafe { libc::madvise(address, length, libc::MADV_POPULATE_WRITE) };
-        let pointer = NonNull::new(address.cast()).expect("mmap without MAP_FIXED never returns null");
+        let pointer =
+            NonNull::new(address.cast()).expect("mmap without MAP_FIXED never returns null");
         Ok(PosixMap { pointer, length })
     }
 }

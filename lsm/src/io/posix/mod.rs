@@ -61,7 +61,10 @@ impl Default for PosixDisk {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "the I/O backend is the only layer that may use std::fs")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the I/O backend is the only layer that may use std::fs"
+)]
 impl Disk for PosixDisk {
     fn name(&self) -> &'static str {
         "posix"

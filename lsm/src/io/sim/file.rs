@@ -2,7 +2,7 @@
 
 use super::inode::SyncState;
 use super::names::FileId;
-use super::state::{Request, State, CallOutcome, errno};
+use super::state::{CallOutcome, Request, State, errno};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::DeviceMutex;
 use crate::io::fault::{Call, Target, flip};
@@ -77,7 +77,12 @@ impl SimFile {
 
     /// Reserves space for a write and returns how many of its bytes fit. Fails with ENOSPC if none
     /// do.
-    fn reserve_for_write(&self, state: &mut State, offset: u64, length: usize) -> io::Result<usize> {
+    fn reserve_for_write(
+        &self,
+        state: &mut State,
+        offset: u64,
+        length: usize,
+    ) -> io::Result<usize> {
         let size = state.inode(self.id).size();
         let growth = (offset + length as u64).saturating_sub(size);
         if state.reserve_space(growth) {

@@ -1,10 +1,12 @@
 //! Crash images: the state of the simulated disk after a process crash or a power cut.
 
-use super::inode::{Change, DataSurvival, Edit, Survival, Inode, MapSurvival, SizeSurvival, SyncState};
+use super::inode::{
+    Change, DataSurvival, Edit, Inode, MapSurvival, SizeSurvival, Survival, SyncState,
+};
 use super::names::{FileId, NameChange};
 use super::state::State;
-use treering_random::Random;
 use std::collections::{BTreeMap, BTreeSet};
+use treering_random::Random;
 
 /// Determines which unsynced changes a power cut loses.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -139,8 +141,9 @@ impl State {
             &mut |inode| {
                 let model = model.pick(&mut random);
                 let map_survival = cut.map_survival(model, &mut random);
-                let mut decide =
-                    |change: &Change, random: &mut Random| cut.change_survival(model, change, random);
+                let mut decide = |change: &Change, random: &mut Random| {
+                    cut.change_survival(model, change, random)
+                };
                 inode.image(&mut decide, map_survival, &mut random)
             },
         )
@@ -151,7 +154,8 @@ impl State {
         self.image(&mut |sequence, _| keep(sequence), &mut |inode| {
             let kept_map = inode.map.as_ref().is_some_and(|map| keep(map.sequence));
             let map_survival = if kept_map { MapSurvival::Kept } else { MapSurvival::Lost };
-            let mut decide = |change: &Change, _: &mut Random| Survival::whole(keep(change.sequence));
+            let mut decide =
+                |change: &Change, _: &mut Random| Survival::whole(keep(change.sequence));
             inode.image(&mut decide, map_survival, &mut unused_random)
         })
     }
@@ -219,7 +223,9 @@ impl State {
         let mut next = self.successor(self.random.clone().next_u64());
         for (_, file) in names.files() {
             if let Some(inode) = self.inodes.get(&file) {
-                next.inodes.entry(file).or_insert_with(|| Inode::with_durable_contents(contents(inode)));
+                next.inodes
+                    .entry(file)
+                    .or_insert_with(|| Inode::with_durable_contents(contents(inode)));
             }
         }
         next.names = names.clone();

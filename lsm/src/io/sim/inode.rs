@@ -13,9 +13,9 @@
 //! - Abandoned: a sync failed while it was pending, and no later sync covers it.
 
 use super::map::MapMemory;
-use treering_random::Random;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use treering_random::Random;
 
 /// The number of older snapshots of a mapping that are kept for building crash images.
 const SNAPSHOT_COUNT_MAX: usize = 2;
@@ -76,8 +76,10 @@ pub(super) struct Survival {
 }
 
 impl Survival {
-    pub(super) const KEPT: Survival = Survival { data: DataSurvival::Kept, size: SizeSurvival::Kept };
-    pub(super) const LOST: Survival = Survival { data: DataSurvival::Lost, size: SizeSurvival::Lost };
+    pub(super) const KEPT: Survival =
+        Survival { data: DataSurvival::Kept, size: SizeSurvival::Kept };
+    pub(super) const LOST: Survival =
+        Survival { data: DataSurvival::Lost, size: SizeSurvival::Lost };
 
     pub(super) fn whole(kept: bool) -> Survival {
         if kept { Survival::KEPT } else { Survival::LOST }
@@ -145,7 +147,13 @@ impl Image {
         self.size = size;
     }
 
-    fn apply_data(&mut self, offset: u64, bytes: &[u8], survival: DataSurvival, random: &mut Random) {
+    fn apply_data(
+        &mut self,
+        offset: u64,
+        bytes: &[u8],
+        survival: DataSurvival,
+        random: &mut Random,
+    ) {
         match survival {
             DataSurvival::Lost => {}
             DataSurvival::Kept => self.put(offset, bytes),
@@ -236,7 +244,13 @@ impl Inode {
         length
     }
 
-    pub(super) fn write(&mut self, sequence: u64, offset: u64, bytes: &[u8], sync_state: SyncState) {
+    pub(super) fn write(
+        &mut self,
+        sequence: u64,
+        offset: u64,
+        bytes: &[u8],
+        sync_state: SyncState,
+    ) {
         if bytes.is_empty() {
             return;
         }

@@ -54,7 +54,7 @@ use file::SimFile;
 use map::SimMap;
 use names::{NameChange, normalize};
 use queue::SimQueue;
-use state::{Request, State, CallOutcome, errno};
+use state::{CallOutcome, Request, State, errno};
 use std::fmt;
 use std::io;
 use std::path::Path;
@@ -348,7 +348,9 @@ impl Disk for SimDisk {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let path = normalize(path);
-        self.run_metadata_call(Call::FreeBytes, &path, |state| Ok(state.free.unwrap_or(FREE_BYTES_UNLIMITED)))
+        self.run_metadata_call(Call::FreeBytes, &path, |state| {
+            Ok(state.free.unwrap_or(FREE_BYTES_UNLIMITED))
+        })
     }
 }
 

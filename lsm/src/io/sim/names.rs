@@ -113,7 +113,8 @@ impl Namespace {
             .directories
             .keys()
             .filter(|child| child.parent() == Some(path) && !child.as_os_str().is_empty());
-        let mut names: Vec<String> = files.keys().cloned().chain(subdirectories.map(|d| name(d))).collect();
+        let mut names: Vec<String> =
+            files.keys().cloned().chain(subdirectories.map(|d| name(d))).collect();
         names.sort();
         Ok(names)
     }

@@ -4,8 +4,8 @@
 //! A request takes effect when it is executed: in `submit`, in `wait`, in `push` when the queue is
 //! full, or on drop. A request that has not executed when the process is killed has no effect.
 
-use treering_random::Random;
 use crate::io::{Completion, Queue, Request, execute_blocking};
+use treering_random::Random;
 
 #[derive(Debug)]
 pub(super) struct SimQueue {

@@ -4,12 +4,12 @@
 use super::inode::{Inode, SyncState};
 use super::map::MapMemory;
 use super::names::{FileId, NameChange, Namespace};
-use treering_random::Random;
 use crate::io::fault::{Call, Fault, FaultKind, FaultRules, Target};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use treering_random::Random;
 
 /// On average, all mappings are snapshotted once per this many calls.
 const SNAPSHOT_ONE_IN: u64 = 64;

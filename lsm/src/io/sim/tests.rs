@@ -139,7 +139,10 @@ fn writes_tear_at_sectors_and_show_old_bytes_or_zeros() {
             torn += u32::from(inner.contains(&1) && inner.contains(&2));
             holes += u32::from(sectors[8192 / sector..].contains(&0));
         }
-        assert!(torn > 20 && holes > 20, "{model:?}: too few torn writes ({torn}) or holes ({holes})");
+        assert!(
+            torn > 20 && holes > 20,
+            "{model:?}: too few torn writes ({torn}) or holes ({holes})"
+        );
         assert!(partial > 20, "{model:?}: too few images with a partially extended size");
         assert!(halves > 20, "{model:?}: too few images in which adjacent sectors differ");
     }

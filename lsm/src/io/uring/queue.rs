@@ -188,7 +188,8 @@ impl<K: Kernel> UringQueue<K> {
 /// Builds the transfer for the remainder of a request.
 fn transfer<K: Kernel>(slot: usize, in_flight: &mut InFlight) -> Transfer {
     let InFlight { request, done } = in_flight;
-    let descriptor = request.file.descriptor().expect("push stages only files that have a descriptor");
+    let descriptor =
+        request.file.descriptor().expect("push stages only files that have a descriptor");
     let offset = request.offset + *done as u64;
     let rest = &mut request.buffer[*done..];
     let length = rest.len().min(K::TRANSFER_BYTES_MAX) as u32;

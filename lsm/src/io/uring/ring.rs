@@ -104,7 +104,8 @@ enum SetupMode {
     Plain,
 }
 
-const SETUP_MODES: [SetupMode; 3] = [SetupMode::DeferTaskrun, SetupMode::CoopTaskrun, SetupMode::Plain];
+const SETUP_MODES: [SetupMode; 3] =
+    [SetupMode::DeferTaskrun, SetupMode::CoopTaskrun, SetupMode::Plain];
 
 /// The index in `SETUP_MODES` of the first mode that this kernel has not rejected.
 static SETUP_MODE_INDEX: AtomicUsize = AtomicUsize::new(0);
@@ -182,7 +183,10 @@ impl Ring {
             match builder.build(entries) {
                 Ok(ring) => {
                     SETUP_MODE_INDEX.store(index, Ordering::Relaxed);
-                    return Ok(Ring { ring: ProcessLocal::new(ring), _count_guard: RingCountGuard::new() });
+                    return Ok(Ring {
+                        ring: ProcessLocal::new(ring),
+                        _count_guard: RingCountGuard::new(),
+                    });
                 }
                 // The kernel does not support these flags.
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => last_error = error,
@@ -244,8 +248,9 @@ impl Kernel for Ring {
         };
         // SAFETY: the caller guarantees that the entry's buffer and file stay valid until its
         // completion.
-        unsafe { self.ring.submission().push(&entry.user_data(slot)) }
-            .expect("the submission queue has room because at most `entries` requests are in flight");
+        unsafe { self.ring.submission().push(&entry.user_data(slot)) }.expect(
+            "the submission queue has room because at most `entries` requests are in flight",
+        );
     }
 
     fn enter_once(&mut self, min_complete: usize) -> io::Result<()> {

@@ -81,6 +81,10 @@ mod tests {
         assert_eq!(take(4000)[..], [7; 4096]);
         assert_eq!(take(1000).capacity(), 1024);
         assert!(take(4097).capacity() >= 4097);
-        assert_eq!(take(usize::MAX).capacity(), 0, "a corrupt block length must not cause a huge allocation");
+        assert_eq!(
+            take(usize::MAX).capacity(),
+            0,
+            "a corrupt block length must not cause a huge allocation"
+        );
     }
 }

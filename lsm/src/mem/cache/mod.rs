@@ -21,19 +21,19 @@
 //! Partitions of large indexes are stored in the same cache, under their own offsets. Tables with
 //! ids of 2^32 or more are not cached.
 
-mod shared_pool;
 mod loads;
+mod local_pool;
 mod oversized;
 mod sets;
-mod local_pool;
+mod shared_pool;
 
 use super::budget::{CapacityListener, MemoryBudget};
 use crate::format::block::Block;
 use crate::format::index::Index;
-use shared_pool::SharedBufferPool;
 use loads::InFlightLoads;
 use oversized::Oversized;
-use sets::{SLOT_BYTES, CacheSets, Value};
+use sets::{CacheSets, SLOT_BYTES, Value};
+use shared_pool::SharedBufferPool;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -166,8 +166,10 @@ impl BlockCache {
     pub(crate) fn make_room(&self, block_count: usize) {
         let capacity = self.capacity();
         let bytes = block_count * allocation_cost(BLOCK_BYTES_TYPICAL as usize);
-        self.sets
-            .shrink(capacity - (bytes as u64).min(capacity / 16), block_count * SWEEPS_PER_BLOCK_MAX);
+        self.sets.shrink(
+            capacity - (bytes as u64).min(capacity / 16),
+            block_count * SWEEPS_PER_BLOCK_MAX,
+        );
         local_pool::prefetch(block_count);
     }
 
@@ -309,7 +311,9 @@ impl std::fmt::Debug for BlockCache {
 fn weigh(value: &Value) -> u64 {
     let bytes = match value {
         Value::Block(block) => {
-            allocation_cost(block.heap_bytes()) + allocation_cost(16 + size_of::<Block>()) + ENTRY_OVERHEAD_BYTES
+            allocation_cost(block.heap_bytes())
+                + allocation_cost(16 + size_of::<Block>())
+                + ENTRY_OVERHEAD_BYTES
         }
         Value::Partition(index) => {
             allocation_cost(index.partition_bytes()) + index.heap_bytes() + ENTRY_OVERHEAD_BYTES
@@ -370,9 +374,17 @@ mod tests {
         fill(1, 4000, 200);
         let (read, length) = (cache.get(1, 199).expect("fits"), block(4000).byte_length());
         remove_table(1);
-        assert_eq!(cache.shared_pool.bytes(), 199 * allocation_cost(length) as u64, "all buffers except the one in use must be pooled");
+        assert_eq!(
+            cache.shared_pool.bytes(),
+            199 * allocation_cost(length) as u64,
+            "all buffers except the one in use must be pooled"
+        );
         let taken = std::thread::scope(|scope| scope.spawn(|| cache.take_buffer(length)).join());
-        assert_eq!(taken.expect("ends").len(), read.byte_length(), "the buffer must come from the pool");
+        assert_eq!(
+            taken.expect("ends").len(),
+            read.byte_length(),
+            "the buffer must come from the pool"
+        );
         // Blocks that are too large to reuse the pooled buffers displace them.
         fill(2, 100_000, 20);
         assert!(cache.shared_pool.bytes() < 200_000);

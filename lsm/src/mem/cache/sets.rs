@@ -74,7 +74,10 @@ impl Value {
             Value::Block(block) => Arc::into_raw(block).expose_provenance() as u64,
             Value::Partition(index) => Arc::into_raw(index).expose_provenance() as u64 | KIND_BIT,
         };
-        assert!(word & !ADDRESS_MASK == 0, "the block cache requires addresses that fit in 48 bits");
+        assert!(
+            word & !ADDRESS_MASK == 0,
+            "the block cache requires addresses that fit in 48 bits"
+        );
         word
     }
 
@@ -139,7 +142,12 @@ impl Set {
             // Unpin and count the use in one step. If the word changed concurrently, only unpin.
             let counted = observed & USES_MASK != USES_MASK
                 && word
-                    .compare_exchange(observed + ONE_PIN, observed + ONE_USE, Ordering::Release, Ordering::Relaxed)
+                    .compare_exchange(
+                        observed + ONE_PIN,
+                        observed + ONE_USE,
+                        Ordering::Release,
+                        Ordering::Relaxed,
+                    )
                     .is_ok();
             if counted {
                 return found;
@@ -395,7 +403,11 @@ impl CacheSets {
 
     /// Evicts the unpinned value with the fewest uses from two full sets. Returns its slot and the
     /// value.
-    fn evict_least_used<'a>(&self, first: &'a Set, second: &'a Set) -> Option<(&'a Set, usize, Value)> {
+    fn evict_least_used<'a>(
+        &self,
+        first: &'a Set,
+        second: &'a Set,
+    ) -> Option<(&'a Set, usize, Value)> {
         let mut best: Option<(u64, &Set, usize, u64)> = None;
         for set in [first, second] {
             for way in 0..WAYS {

@@ -6,7 +6,7 @@
 //! synced write until one succeeds. Every release understands that message.
 
 use crate::base::ids::NodeId;
-use crate::engine::{RequestError, EngineContext};
+use crate::engine::{EngineContext, RequestError};
 use crate::quorum::asking::Topic;
 use crate::quorum::message::{Joined, Message, Records};
 use crate::quorum::work::{Concern, Work};
@@ -103,7 +103,11 @@ impl Quorum {
     }
 
     /// Adds the cause to an unknown outcome that is due to full disks, if `origin` understands it.
-    pub(in crate::quorum) fn blame_full_disks(&self, origin: Origin, refusal: RequestError) -> RequestError {
+    pub(in crate::quorum) fn blame_full_disks(
+        &self,
+        origin: Origin,
+        refusal: RequestError,
+    ) -> RequestError {
         match (origin, refusal) {
             (Origin::Client(_), RequestError::Unknown { operation, acknowledged })
                 if self.forwards.full_disks.is_reported =>

@@ -57,7 +57,11 @@ fn description(arg: &Arg) -> String {
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let rows: String =
         arguments.map(|arg| format!("| {} | {} |\n", spelling(arg), description(arg))).collect();
-    if rows.is_empty() { rows } else { format!("| Argument | Description |\n| --- | --- |\n{rows}\n") }
+    if rows.is_empty() {
+        rows
+    } else {
+        format!("| Argument | Description |\n| --- | --- |\n{rows}\n")
+    }
 }
 
 /// Appends a section for `command` and for each of its subcommands. `shared` has the options that

@@ -5,14 +5,14 @@ use treering_workspace_tests::repository;
 
 /// The top-level modules of each crate, from the bottom layer to the top.
 const LAYERS: [(&str, &str); 3] = [
-    ("lsm", "base io format mem file version job db"),
+    ("lsm", "base io format mem file version job db compat"),
     (
         "replication",
-        "base version placement cluster store membership engine quorum local node sim",
+        "base version placement cluster store membership engine quorum local node sim compat",
     ),
     (
         "server",
-        "base admission net client settings driver meta node service serve command allocator",
+        "base admission net client settings driver meta node service serve command compat allocator",
     ),
 ];
 

@@ -39,7 +39,8 @@ fn metrics_page_lists_what_a_node_exports() {
     };
     let (help, types) = (described("# HELP "), described("# TYPE "));
     assert!(help.len() > 20, "{response}");
-    let mut table = "| Metric | Type | Labels | Description |\n| --- | --- | --- | --- |\n".to_owned();
+    let mut table =
+        "| Metric | Type | Labels | Description |\n| --- | --- | --- | --- |\n".to_owned();
     for (name, help) in help {
         let labels = response.lines().filter_map(|line| {
             let rest = line.strip_prefix(name)?;
@@ -64,8 +65,12 @@ fn evaluate(expression: &str) -> u64 {
 fn limits_page_matches_the_constants() {
     let mut checked_count = 0;
     for row in read(&repository().join("docs/reference/limits.md")).lines() {
-        let ["", item, limit, source, ""] = row.split('|').collect::<Vec<_>>()[..] else { continue };
-        let [_, name, _, directory, _] = source.split('`').collect::<Vec<_>>()[..] else { continue };
+        let ["", item, limit, source, ""] = row.split('|').collect::<Vec<_>>()[..] else {
+            continue;
+        };
+        let [_, name, _, directory, _] = source.split('`').collect::<Vec<_>>()[..] else {
+            continue;
+        };
         let sources: String =
             files(&repository().join(directory), &["rs"]).iter().map(|file| read(file)).collect();
         let definitions: Vec<_> = sources.split(&format!("const {name}: ")).skip(1).collect();

@@ -18,7 +18,7 @@ mod detection;
 mod targets;
 
 use crate::runner::{CaseStatus, Failure, Suite, Tally, take_largest_allocation};
-use crate::workload::{Expectations, Examination, examine, is_corruption_of};
+use crate::workload::{Examination, Expectations, examine, is_corruption_of};
 use detection::must_be_detected;
 use std::sync::Arc;
 use targets::{Kind, Target, case_at, targets};
@@ -39,7 +39,8 @@ const ALLOCATION_BYTES_MAX: u64 = 1 << 30;
 
 fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     let targets = targets()?;
-    let Some((target, shard)) = seed.checked_sub(1).and_then(|index| case_at(targets, index)) else {
+    let Some((target, shard)) = seed.checked_sub(1).and_then(|index| case_at(targets, index))
+    else {
         return Ok(CaseStatus::Exhausted);
     };
     take_largest_allocation();
@@ -48,7 +49,9 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
         flip(target, bit, tally).map_err(with_context)?;
         let largest = take_largest_allocation();
         if largest > ALLOCATION_BYTES_MAX {
-            return Err(with_context(format!("allocated {largest} bytes at once, more than the limit")));
+            return Err(with_context(format!(
+                "allocated {largest} bytes at once, more than the limit"
+            )));
         }
         tally.record_max("max_allocation_bytes", largest);
     }
@@ -88,8 +91,12 @@ fn flip(target: &Target, bit: u64, tally: &mut Tally) -> Result<(), Failure> {
             return Err("neither reads nor verify detected the corruption".to_owned());
         }
         Examination::Correct(_) => tally.record(&format!("harmless_{kind}"), 1),
-        Examination::OpenFailed(_) | Examination::CorruptionReported(_) if target.kind == Kind::Ballast => {
-            return Err("corruption was reported for the ballast file, which is never read".to_owned());
+        Examination::OpenFailed(_) | Examination::CorruptionReported(_)
+            if target.kind == Kind::Ballast =>
+        {
+            return Err(
+                "corruption was reported for the ballast file, which is never read".to_owned()
+            );
         }
         Examination::OpenFailed(_) => tally.record(&format!("refused_{kind}"), 1),
         Examination::CorruptionReported(_) => tally.record(&format!("reported_{kind}"), 1),

@@ -3,8 +3,8 @@
 
 use crate::runner::Failure;
 use crate::workload::{
-    DIRECTORY, Files, OpenBaseline, Map, KEYSPACE_NAMES, FixtureSpec, Shutdown, Fixture, disk_of, files_of, open,
-    other_options, tiny_options,
+    DIRECTORY, Files, Fixture, FixtureSpec, KEYSPACE_NAMES, Map, OpenBaseline, Shutdown, disk_of,
+    files_of, open, other_options, tiny_options,
 };
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -189,16 +189,33 @@ fn table_recipes() -> Vec<(&'static str, FixtureSpec)> {
     vec![
         (
             "compressed",
-            FixtureSpec { value_bytes_end: 300, commits: 60, flush_every: 25, ..compressed.clone() },
+            FixtureSpec {
+                value_bytes_end: 300,
+                commits: 60,
+                flush_every: 25,
+                ..compressed.clone()
+            },
         ),
         ("uncompressed", FixtureSpec { commits: 60, flush_every: 25, ..uncompressed.clone() }),
         (
             "large-values",
-            FixtureSpec { value_bytes_end: 4_000, keys: 4, commits: 12, flush_every: 5, ..uncompressed },
+            FixtureSpec {
+                value_bytes_end: 4_000,
+                keys: 4,
+                commits: 12,
+                flush_every: 5,
+                ..uncompressed
+            },
         ),
         (
             "large-compressed",
-            FixtureSpec { value_bytes_end: 9_000, keys: 6, commits: 20, flush_every: 9, ..compressed },
+            FixtureSpec {
+                value_bytes_end: 9_000,
+                keys: 6,
+                commits: 20,
+                flush_every: 9,
+                ..compressed
+            },
         ),
     ]
 }
@@ -206,14 +223,19 @@ fn table_recipes() -> Vec<(&'static str, FixtureSpec)> {
 /// Builds a database whose default keyspace is a single table with a partitioned (two-level) index.
 /// Normally only large tables have one.
 fn partitioned() -> Result<Fixture, Failure> {
-    let mut specimen = Fixture::create(&FixtureSpec { shutdown: Shutdown::Flushed, commits: 80, ..recipe() })?;
+    let mut specimen =
+        Fixture::create(&FixtureSpec { shutdown: Shutdown::Flushed, commits: 80, ..recipe() })?;
     let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
-    let all = specimen.state(specimen.commits()).ok_or("the expected final state of the closed database is missing")?;
+    let all = specimen
+        .state(specimen.commits())
+        .ok_or("the expected final state of the closed database is missing")?;
     replace_table(&disk, all, &specimen.options.default_keyspace)
         .map_err(|error| format!("cannot write the table with a partitioned index: {error}"))?;
-    let db = open(&disk, &specimen.options).map_err(|error| format!("cannot open the database with a partitioned index: {error}"))?;
+    let db = open(&disk, &specimen.options)
+        .map_err(|error| format!("cannot open the database with a partitioned index: {error}"))?;
     // The open above deleted the replaced tables.
-    db.close().map_err(|error| format!("cannot close the database with a partitioned index: {error}"))?;
+    db.close()
+        .map_err(|error| format!("cannot close the database with a partitioned index: {error}"))?;
     specimen.files = files_of(&disk).map_err(|error| error.to_string())?;
     Ok(specimen)
 }

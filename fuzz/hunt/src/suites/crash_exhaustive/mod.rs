@@ -17,13 +17,13 @@
 
 mod scenario;
 
-use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
 use crate::workload::{ExpiringKeyspace, contents, open, other_options, tiny_options};
+use scenario::{ExpectedState, Scenario};
 use std::collections::HashSet;
 use std::sync::OnceLock;
 use treering_lsm::WriteOptions;
 use treering_lsm::io::sim::{LossModel, SimDisk};
-use scenario::{ExpectedState, Scenario};
 
 pub(super) const SUITE: Suite = Suite {
     number: 1,
@@ -135,10 +135,12 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     let mut seen = HashSet::new();
     for index in 0..count {
         let disk = base();
-        let expected = run_until_power_failure(&disk, &steps, start + index).map_err(with_context)?;
+        let expected =
+            run_until_power_failure(&disk, &steps, start + index).map_err(with_context)?;
         tally.fired("cut", u64::from(disk.power_is_cut()));
-        check_images(&disk, &expected, seed ^ (index << 32), &mut seen, tally)
-            .map_err(|failure| with_context(format!("power failure at I/O {index} of {count}: {failure}")))?;
+        check_images(&disk, &expected, seed ^ (index << 32), &mut seen, tally).map_err(
+            |failure| with_context(format!("power failure at I/O {index} of {count}: {failure}")),
+        )?;
     }
     tally.record(&format!("worlds_of_{}", steps.len()), 1);
     Ok(CaseStatus::Done)
@@ -149,7 +151,8 @@ fn base() -> SimDisk {
     static BASE: OnceLock<SimDisk> = OnceLock::new();
     let base = BASE.get_or_init(|| {
         let disk = SimDisk::new(1);
-        let db = open(&disk, &tiny_options()).expect("opening a database on an empty disk succeeds");
+        let db =
+            open(&disk, &tiny_options()).expect("opening a database on an empty disk succeeds");
         db.create_keyspace("other", other_options()).expect("the keyspace does not exist yet");
         ExpiringKeyspace::default().create(&db).expect("the keyspace does not exist yet");
         db.close().expect("no fault has been injected yet");
@@ -162,7 +165,9 @@ fn base() -> SimDisk {
 fn run_without_faults(disk: &SimDisk, steps: &[Step]) -> Result<(), Failure> {
     let mut scenario = Scenario::open(disk).map_err(|error| format!("open failed: {error}"))?;
     for step in steps {
-        scenario.step(*step).map_err(|error| format!("{step:?} failed without a power failure: {error}"))?;
+        scenario
+            .step(*step)
+            .map_err(|error| format!("{step:?} failed without a power failure: {error}"))?;
         scenario.check().map_err(|failure| format!("after {step:?}: {failure}"))?;
     }
     Ok(())
@@ -170,7 +175,11 @@ fn run_without_faults(disk: &SimDisk, steps: &[Step]) -> Result<(), Failure> {
 
 /// Runs the sequence with a power failure at I/O call `index`. Returns what had been attempted and
 /// acknowledged by then.
-fn run_until_power_failure(disk: &SimDisk, steps: &[Step], index: u64) -> Result<ExpectedState, Failure> {
+fn run_until_power_failure(
+    disk: &SimDisk,
+    steps: &[Step],
+    index: u64,
+) -> Result<ExpectedState, Failure> {
     disk.cut_power_at(index);
     let Ok(mut scenario) = Scenario::open(disk) else { return Ok(ExpectedState::default()) };
     for step in steps {
@@ -195,8 +204,12 @@ fn check_images(
     let history = &expected.history;
     let mut random = Random::scrambled(seed);
     let mut check = |image: SimDisk, commits_min: usize, describe_image: &dyn Fn() -> String| {
-        let is_new =
-            seen.insert((image.fingerprint(), commits_min, history.commits.len(), expected.completed_count()));
+        let is_new = seen.insert((
+            image.fingerprint(),
+            commits_min,
+            history.commits.len(),
+            expected.completed_count(),
+        ));
         if !is_new {
             tally.record("equal_images", 1);
             return Ok(());
@@ -238,7 +251,12 @@ fn check_images(
     Ok(())
 }
 
-fn check_image(image: SimDisk, expected: &ExpectedState, commits_min: usize, write_again: bool) -> Result<(), Failure> {
+fn check_image(
+    image: SimDisk,
+    expected: &ExpectedState,
+    commits_min: usize,
+    write_again: bool,
+) -> Result<(), Failure> {
     expected.check_checkpoints(&image)?;
     let db = expected.expiring.open(&image).map_err(|error| format!("recovery failed: {error}"))?;
     let found = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
@@ -253,8 +271,11 @@ fn check_image(image: SimDisk, expected: &ExpectedState, commits_min: usize, wri
         put.map_err(|error| format!("a write after recovery failed: {error}"))?;
         drop(db);
         let image = image.after_power_cut(1, LossModel::DropAll);
-        let db = open(&image, &tiny_options()).map_err(|error| format!("the second recovery failed: {error}"))?;
-        let kept = db.get(b"after").map_err(|error| format!("a get after the second recovery failed: {error}"))?;
+        let db = open(&image, &tiny_options())
+            .map_err(|error| format!("the second recovery failed: {error}"))?;
+        let kept = db
+            .get(b"after")
+            .map_err(|error| format!("a get after the second recovery failed: {error}"))?;
         if kept.as_deref() != Some(b"1") {
             return Err("a Sync write after recovery was lost in the next power failure".to_owned());
         }
@@ -269,8 +290,9 @@ mod tests {
     #[test]
     fn each_sequence_has_exactly_one_seed() {
         let count = (1..=LENGTH_MAX).map(|length| (STEPS.len() as u64).pow(length)).sum::<u64>();
-        let all: HashSet<String> =
-            (1..=count).map(|seed| format!("{:?}", sequence(seed).expect("the seed is in range"))).collect();
+        let all: HashSet<String> = (1..=count)
+            .map(|seed| format!("{:?}", sequence(seed).expect("the seed is in range")))
+            .collect();
         assert_eq!(all.len() as u64, count);
         assert!(sequence(0).is_none() && sequence(count + 1).is_none());
     }

@@ -4,7 +4,8 @@
 use super::Step;
 use crate::runner::Failure;
 use crate::workload::{
-    ScratchDir, COUNTER, Change, Commit, History, Map, ExpiringKeyspace, WritePath, contents, scan, tiny_options,
+    COUNTER, Change, Commit, ExpiringKeyspace, History, Map, ScratchDir, WritePath, contents, scan,
+    tiny_options,
 };
 use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
@@ -34,7 +35,8 @@ impl ExpectedState {
     /// Returns the number of checkpoints and option changes that succeeded and must therefore
     /// survive.
     pub(super) fn completed_count(&self) -> usize {
-        self.checkpoints.iter().filter(|checkpoint| checkpoint.is_complete).count() + self.options_set as usize
+        self.checkpoints.iter().filter(|checkpoint| checkpoint.is_complete).count()
+            + self.options_set as usize
     }
 
     /// Checks that each completed checkpoint contains exactly the commits before it. An interrupted
@@ -48,7 +50,9 @@ impl ExpectedState {
             };
             let found = found.map_err(|error| format!("{directory}: {error}"))?;
             if found != self.history.state_after(*commits) {
-                return Err(format!("checkpoint {directory} does not match the first {commits} commits"));
+                return Err(format!(
+                    "checkpoint {directory} does not match the first {commits} commits"
+                ));
             }
         }
         Ok(())
@@ -112,7 +116,8 @@ impl<'a> Scenario<'a> {
             }
             Step::LargePut => self.write(vec![put(0, "b", 9_000)], buffered),
             Step::Merge => {
-                let commit = (0..2).map(|keyspace| Change::merge(keyspace, "a", format!("+{number}")));
+                let commit =
+                    (0..2).map(|keyspace| Change::merge(keyspace, "a", format!("+{number}")));
                 self.write_with(WritePath::IndexedBatch, commit.collect(), buffered)
             }
             Step::LargeBatch => {
@@ -166,8 +171,13 @@ impl<'a> Scenario<'a> {
             }
             Step::Checkpoint => {
                 let directory = format!("/copy {}", self.expected.checkpoints.len());
-                self.expected.checkpoints.push(Checkpoint { directory, commits: number, is_complete: false });
-                let checkpoint = self.expected.checkpoints.last_mut().expect("a checkpoint was just pushed");
+                self.expected.checkpoints.push(Checkpoint {
+                    directory,
+                    commits: number,
+                    is_complete: false,
+                });
+                let checkpoint =
+                    self.expected.checkpoints.last_mut().expect("a checkpoint was just pushed");
                 self.db.checkpoint(&checkpoint.directory)?;
                 checkpoint.is_complete = true;
                 Ok(())
@@ -213,9 +223,13 @@ impl<'a> Scenario<'a> {
         for (snapshot, state) in &self.snapshots {
             let options =
                 ReadOptions { snapshot: Some(snapshot.clone()), ..ReadOptions::default() };
-            let found = scan(&self.db, &options).map_err(|error| format!("scan at a snapshot failed: {error}"))?;
+            let found = scan(&self.db, &options)
+                .map_err(|error| format!("scan at a snapshot failed: {error}"))?;
             if found != *state {
-                return Err(format!("the contents of the snapshot at sequence number {} changed", snapshot.sequence()));
+                return Err(format!(
+                    "the contents of the snapshot at sequence number {} changed",
+                    snapshot.sequence()
+                ));
             }
         }
         self.expected.expiring.check(&self.db, history.commits.len())?;

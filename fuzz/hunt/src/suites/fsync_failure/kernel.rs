@@ -6,9 +6,10 @@
 //! ```
 
 use super::thin_disk::ThinDisk;
-use crate::runner::{Random, Failure, Tally};
+use crate::runner::{Failure, Random, Tally};
 use crate::workload::{
-    CommitTracker, Change, Commit, SCRIPT_KEYSPACES, Map, CommitOutcome, CrashKind, in_private_mounts, marker_key, scan_named,
+    Change, Commit, CommitOutcome, CommitTracker, CrashKind, Map, SCRIPT_KEYSPACES,
+    in_private_mounts, marker_key, scan_named,
 };
 use std::sync::Arc;
 use treering_lsm::{
@@ -50,7 +51,8 @@ fn open(disk: &ThinDisk, io: IoChoice) -> Result<Db, Error> {
 }
 
 fn scan_all(db: &Db) -> Result<Map, Failure> {
-    scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions::default()).map_err(|error| format!("scan failed: {error}"))
+    scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions::default())
+        .map_err(|error| format!("scan failed: {error}"))
 }
 
 /// Issues random writes and records the outcome of each.
@@ -125,7 +127,10 @@ fn run_case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Fai
     }
     let found = scan_all(&db).map_err(|failure| format!("before closing: {failure}"))?;
     writer.account.record_visible(&found);
-    writer.account.check(&found, CrashKind::Kill).map_err(|failure| format!("before closing: {failure}"))?;
+    writer
+        .account
+        .check(&found, CrashKind::Kill)
+        .map_err(|failure| format!("before closing: {failure}"))?;
     let disk_error = |error| format!("cannot reconfigure the disk: {error}");
     if cut_immediately {
         disk.cut_power(|| drop(db)).map_err(disk_error)?;
@@ -135,9 +140,13 @@ fn run_case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Fai
         reopen_and_write(disk, io, &mut writer, tally)?;
     }
     tally.fired("kernel_cut", 1);
-    let db = open(disk, io).map_err(|error| format!("recovery after the power failure failed: {error}"))?;
+    let db = open(disk, io)
+        .map_err(|error| format!("recovery after the power failure failed: {error}"))?;
     let found = scan_all(&db).map_err(|failure| format!("after the power failure: {failure}"))?;
-    writer.account.check(&found, CrashKind::PowerCut).map_err(|failure| format!("after the power failure: {failure}"))?;
+    writer
+        .account
+        .check(&found, CrashKind::PowerCut)
+        .map_err(|failure| format!("after the power failure: {failure}"))?;
     db.verify().map_err(|error| format!("verify failed: {error}"))?;
     db.close().map_err(|error| format!("close failed: {error}"))?;
     tally.checked(1);
@@ -163,7 +172,8 @@ fn reopen_and_write(
         }
         Err(error) => return Err(format!("reopening without a remount failed: {error}")),
     };
-    let found = scan_all(&db).map_err(|failure| format!("after reopening without a remount: {failure}"))?;
+    let found =
+        scan_all(&db).map_err(|failure| format!("after reopening without a remount: {failure}"))?;
     writer
         .account
         .check(&found, CrashKind::Kill)

@@ -10,10 +10,10 @@
 //! After a process crash or a close, the second run can read data that the first run failed to
 //! sync. Any data that is visible once the database has reopened must survive the power failure.
 
-use crate::runner::{Random, Failure, Tally};
+use crate::runner::{Failure, Random, Tally};
 use crate::workload::{
-    CommitTracker, InjectionKind, ScriptRunner, PreparedWorkload, FaultProbe, CrashKind, ScriptBuilder, Step, Injection, TargetFile, VARIANTS,
-    WORKLOADS, check_reopened, variant,
+    CommitTracker, CrashKind, FaultProbe, Injection, InjectionKind, PreparedWorkload,
+    ScriptBuilder, ScriptRunner, Step, TargetFile, VARIANTS, WORKLOADS, check_reopened, variant,
 };
 use treering_lsm::file::name::FileKind;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
@@ -27,8 +27,9 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
     let mut random = Random::scrambled(seed);
     let workloads = WORKLOADS.len() as u64;
     let prepared = &variant(seed / workloads % VARIANTS)?[(seed % workloads) as usize];
-    let syncs: Vec<usize> =
-        (0..prepared.trace.len()).filter(|&call_index| makes_durable(prepared.trace[call_index].0)).collect();
+    let syncs: Vec<usize> = (0..prepared.trace.len())
+        .filter(|&call_index| makes_durable(prepared.trace[call_index].0))
+        .collect();
     let index = syncs[(seed / workloads / VARIANTS) as usize % syncs.len()];
     let (call, file) = prepared.trace[index];
     let with_context =
@@ -83,8 +84,14 @@ fn first_run(
         tally.fired("cut", 1);
         let model = *random.pick(&LossModel::ALL);
         let image = disk.after_power_cut(random.next_u64(), model);
-        check_reopened(&image.after_kill(), &prepared.options, &player.tracker, CrashKind::PowerCut, true)
-            .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
+        check_reopened(
+            &image.after_kill(),
+            &prepared.options,
+            &player.tracker,
+            CrashKind::PowerCut,
+            true,
+        )
+        .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
         // Writes that were acknowledged but not synced may be missing in the second run.
         return Ok((image, player.tracker.after_power_cut()));
     }
@@ -123,6 +130,12 @@ fn second_run(
     tally.fired("cut", u64::from(disk.power_is_cut()));
     let model = *random.pick(&LossModel::ALL);
     let image = disk.after_power_cut(random.next_u64(), model);
-    check_reopened(&image, &prepared.options, &player.tracker, CrashKind::PowerCut, random.one_in(2))
-        .map_err(|failure| format!("second run, after a power failure ({model:?}): {failure}"))
+    check_reopened(
+        &image,
+        &prepared.options,
+        &player.tracker,
+        CrashKind::PowerCut,
+        random.one_in(2),
+    )
+    .map_err(|failure| format!("second run, after a power failure ({model:?}): {failure}"))
 }

@@ -1,9 +1,9 @@
 //! The child process of the `kill` suite. It opens the database, verifies it against the ledger,
 //! and writes until the parent kills it.
 
-use super::{WRITING, OPEN, OPENING, io, ledger, options, plan};
+use super::{OPEN, OPENING, WRITING, io, ledger, options, plan};
 use crate::runner::Random;
-use crate::workload::{ChildExit, Ledger, LoadGenerator, KEYSPACE_NAMES, StepError, other_options};
+use crate::workload::{ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, other_options};
 use std::convert::Infallible;
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,14 +24,16 @@ pub(in crate::suites) fn run(arguments: &[String]) -> ExitCode {
 }
 
 fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
-    let invalid_arguments = || ChildExit::TestFailure(format!("invalid child arguments: {arguments:?}"));
+    let invalid_arguments =
+        || ChildExit::TestFailure(format!("invalid child arguments: {arguments:?}"));
     let [directory, seed, cycle] = arguments else { return Err(invalid_arguments()) };
     let number = |text: &String| text.parse::<u64>().map_err(|_| invalid_arguments());
     let (seed, cycle) = (number(seed)?, number(cycle)?);
     let directory = Path::new(directory);
     let ledger = ledger(directory, plan(seed)).map_err(ChildExit::TestFailure)?;
     ledger.state().store(OPENING, Ordering::Release);
-    let db = Db::open(directory.join("db"), options(seed, io(cycle))).map_err(ChildExit::from_error)?;
+    let db =
+        Db::open(directory.join("db"), options(seed, io(cycle))).map_err(ChildExit::from_error)?;
     ledger.state().store(OPEN, Ordering::Release);
     create_keyspaces(&db).map_err(ChildExit::from_error)?;
     ledger.verify(&db).map_err(ChildExit::TestFailure)?;
@@ -51,7 +53,12 @@ pub(super) fn create_keyspaces(db: &Db) -> Result<(), Error> {
 
 /// Runs the writer threads and a maintenance thread until one of them fails, then exits the
 /// process. With `retry_when_full`, the threads retry after an out-of-space error.
-pub(in crate::suites) fn write_until_killed(db: &Db, ledger: &Ledger, seed: u64, retry_when_full: bool) -> ChildExit {
+pub(in crate::suites) fn write_until_killed(
+    db: &Db,
+    ledger: &Ledger,
+    seed: u64,
+    retry_when_full: bool,
+) -> ChildExit {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         for thread in 0..ledger.layout().threads {
@@ -61,13 +68,21 @@ pub(in crate::suites) fn write_until_killed(db: &Db, ledger: &Ledger, seed: u64,
                 sender.send(write(db, ledger, thread, random, retry_when_full))
             });
         }
-        scope.spawn(move || sender.send(run_maintenance(db, Random::scrambled(!seed), retry_when_full)));
+        scope.spawn(move || {
+            sender.send(run_maintenance(db, Random::scrambled(!seed), retry_when_full))
+        });
         let end = receiver.recv().expect("a thread sends its result before it exits");
         std::process::exit(i32::from(end.report()))
     })
 }
 
-fn write(db: &Db, ledger: &Ledger, thread: usize, random: Random, retry_when_full: bool) -> ChildExit {
+fn write(
+    db: &Db,
+    ledger: &Ledger,
+    thread: usize,
+    random: Random,
+    retry_when_full: bool,
+) -> ChildExit {
     let mut load = match LoadGenerator::new(db, ledger, thread, random) {
         Ok(load) => load,
         Err(error) => return ChildExit::from_error(error),

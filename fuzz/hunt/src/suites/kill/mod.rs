@@ -12,7 +12,7 @@ mod child;
 
 pub(super) use child::{run as child, write_until_killed};
 
-use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
 use crate::workload::{Child, Ledger, LedgerLayout, check_directory};
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -74,7 +74,8 @@ fn io(cycle: u64) -> IoChoice {
 
 fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     let directory = tempfile::Builder::new().prefix("treering-hunt-").tempdir();
-    let directory = directory.map_err(|error| format!("cannot create a temporary directory: {error}"))?;
+    let directory =
+        directory.map_err(|error| format!("cannot create a temporary directory: {error}"))?;
     let mut random = Random::scrambled(seed);
     for cycle in 0..CYCLES {
         run_cycle(seed, cycle, directory.path(), &mut random, tally)
@@ -85,10 +86,12 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     let db = Db::open(&path, options(seed, io(CYCLES)));
     let db = db.map_err(|error| format!("final open failed: {error}"))?;
     child::create_keyspaces(&db).map_err(|error| error.to_string())?;
-    let key_count = ledger.verify(&db).map_err(|failure| format!("after the final open: {failure}"))?;
+    let key_count =
+        ledger.verify(&db).map_err(|failure| format!("after the final open: {failure}"))?;
     tally.record("keys", key_count);
     db.verify().map_err(|error| format!("verify failed: {error}"))?;
-    db.wait_for_compactions().map_err(|error| format!("waiting for compactions failed: {error}"))?;
+    db.wait_for_compactions()
+        .map_err(|error| format!("waiting for compactions failed: {error}"))?;
     let stats = db.stats();
     db.close().map_err(|error| format!("close failed: {error}"))?;
     check_directory(&path, &stats)?;
@@ -96,7 +99,8 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
 }
 
 pub(super) fn ledger(directory: &Path, plan: LedgerLayout) -> Result<Ledger, Failure> {
-    Ledger::open(&directory.join("ledger"), plan).map_err(|error| format!("cannot open the ledger: {error}"))
+    Ledger::open(&directory.join("ledger"), plan)
+        .map_err(|error| format!("cannot open the ledger: {error}"))
 }
 
 /// Runs one crash cycle: starts a child and kills it after a random delay.

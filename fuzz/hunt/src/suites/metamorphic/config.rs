@@ -97,8 +97,9 @@ impl Config {
     }
 
     fn filter_all(&mut self) {
-        let filter =
-            |keyspace_index| -> (String, Arc<dyn CompactionFilter>) { (keyspace_name(keyspace_index), Arc::new(KeepAll)) };
+        let filter = |keyspace_index| -> (String, Arc<dyn CompactionFilter>) {
+            (keyspace_name(keyspace_index), Arc::new(KeepAll))
+        };
         self.options.compaction_filters.extend((0..FILTERED_KEYSPACES).map(filter));
     }
 
@@ -175,7 +176,9 @@ const FIXED: [Variation; 45] = [
         s.options.durability = Durability::Sync;
         s.options.direct_io = true;
     }),
-    ("no cache filling, no read ahead", |s| (s.no_fill_cache_one_in, s.no_read_ahead_one_in) = (1, 1)),
+    ("no cache filling, no read ahead", |s| {
+        (s.no_fill_cache_one_in, s.no_read_ahead_one_in) = (1, 1)
+    }),
     ("threads", |s| {
         s.backend = Backend::SimThreads;
         s.shutdowns = vec![Shutdown::Close, Shutdown::Kill];
@@ -236,7 +239,8 @@ pub(super) fn random_config(random: &mut Random) -> Config {
     }
     config.no_fill_cache_one_in = random_one_in(random, 3);
     config.no_read_ahead_one_in = random_one_in(random, 3);
-    let shutdowns = [&[][..], &[Shutdown::Close], &[Shutdown::Kill], &[Shutdown::Close, Shutdown::Kill]];
+    let shutdowns =
+        [&[][..], &[Shutdown::Close], &[Shutdown::Kill], &[Shutdown::Close, Shutdown::Kill]];
     config.shutdowns = random.pick(&shutdowns).to_vec();
     // `Durability::None` loses writes on a restart, so use it only if there are no restarts.
     let modes = [Durability::Buffered, Durability::Sync, Durability::None];

@@ -1,11 +1,11 @@
 //! Checks determinism by running the same list twice under the same configuration. Both runs must
 //! issue identical I/O, including up to a power failure and during the recovery from it.
 
-use super::perturb::contents;
-use super::operations::Step;
-use super::runner::{RunOptions, run_list};
 use super::config::Config;
-use crate::runner::{Random, Failure, Tally};
+use super::operations::Step;
+use super::perturb::contents;
+use super::runner::{RunOptions, run_list};
+use crate::runner::{Failure, Random, Tally};
 use crate::workload::open;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 
@@ -31,8 +31,11 @@ pub(super) fn check(
             let index = random.below(sessions[session].1);
             let loss = (random.next_u64(), *random.pick(&LossModel::ALL));
             let cut = Some(((session, index), loss));
-            compare_two_runs(list, config, cut, tally)
-                .map_err(|failure| with_context(format!("power failure in session {session} at I/O {index}: {failure}")))?;
+            compare_two_runs(list, config, cut, tally).map_err(|failure| {
+                with_context(format!(
+                    "power failure in session {session} at I/O {index}: {failure}"
+                ))
+            })?;
         }
     }
     Ok(())
@@ -66,7 +69,9 @@ fn compare_two_runs(
             second.traces.get(session)
         ));
     }
-    if let (Some((_, loss)), Some(left), Some(right)) = (cut, &first.crashed_disk, &second.crashed_disk) {
+    if let (Some((_, loss)), Some(left), Some(right)) =
+        (cut, &first.crashed_disk, &second.crashed_disk)
+    {
         tally.fired("cut", 1);
         let left = recover(&left.after_power_cut(loss.0, loss.1), config)?;
         let right = recover(&right.after_power_cut(loss.0, loss.1), config)?;

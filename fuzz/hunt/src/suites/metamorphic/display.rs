@@ -1,7 +1,7 @@
 //! Formats operations for failure messages. Keys are escaped and truncated, and values are shown by
 //! length.
 
-use super::operations::{Access, ReadTarget, Operation};
+use super::operations::{Access, Operation, ReadTarget};
 use crate::workload::{Change, ChangeKind};
 use std::fmt;
 use std::ops::Bound;
@@ -10,10 +10,16 @@ impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = |key: &[u8]| key[..key.len().min(60)].escape_ascii().to_string();
         let write = |Change { keyspace, key: name, kind }: &Change| match kind {
-            ChangeKind::Put(value) => format!("put {keyspace}:{} ({} bytes)", key(name), value.len()),
-            ChangeKind::Merge(operand) => format!("merge {keyspace}:{} {}", key(name), key(operand)),
+            ChangeKind::Put(value) => {
+                format!("put {keyspace}:{} ({} bytes)", key(name), value.len())
+            }
+            ChangeKind::Merge(operand) => {
+                format!("merge {keyspace}:{} {}", key(name), key(operand))
+            }
             ChangeKind::Delete => format!("delete {keyspace}:{}", key(name)),
-            ChangeKind::DeleteRangeTo(end) => format!("delete {keyspace}:{} to {}", key(name), key(end)),
+            ChangeKind::DeleteRangeTo(end) => {
+                format!("delete {keyspace}:{} to {}", key(name), key(end))
+            }
         };
         let read_target = |read_target: &ReadTarget| match read_target.slot {
             Some(slot) => format!("{} at snapshot {slot}", read_target.keyspace_index),
@@ -27,7 +33,9 @@ impl fmt::Display for Operation {
         let access = |access: &Access| match access {
             Access::Write(change) => write(change),
             Access::Get(keyspace_index, name) => format!("get {keyspace_index}:{}", key(name)),
-            Access::Range(keyspace_index, (start, end)) => format!("range {keyspace_index}:{} to {}", key(start), key(end)),
+            Access::Range(keyspace_index, (start, end)) => {
+                format!("range {keyspace_index}:{} to {}", key(start), key(end))
+            }
         };
         let all = |accesses: &[Access]| accesses.iter().map(access).collect::<Vec<_>>();
         match self {
@@ -41,10 +49,20 @@ impl fmt::Display for Operation {
             }
             Operation::Commit(number) => write!(f, "commit {number}"),
             Operation::Ingest(keyspace_index, writes) => {
-                write!(f, "ingest {keyspace_index}: {:?}", writes.iter().map(write).collect::<Vec<_>>())
+                write!(
+                    f,
+                    "ingest {keyspace_index}: {:?}",
+                    writes.iter().map(write).collect::<Vec<_>>()
+                )
             }
             Operation::ExportAndIngest(target, (start, end), to) => {
-                write!(f, "ingest {to}: exported {} {} to {}", read_target(target), key(start), key(end))
+                write!(
+                    f,
+                    "ingest {to}: exported {} {} to {}",
+                    read_target(target),
+                    key(start),
+                    key(end)
+                )
             }
             Operation::Get(target, name) => write!(f, "get {}:{}", read_target(target), key(name)),
             Operation::MultiGet(target, names) => {
@@ -54,7 +72,9 @@ impl fmt::Display for Operation {
             Operation::Range(target, (low, high), ends) => {
                 write!(f, "range {} {} {} {ends:?}", read_target(target), bound(low), bound(high))
             }
-            Operation::Prefix(target, prefix) => write!(f, "prefix {}:{}", read_target(target), key(prefix)),
+            Operation::Prefix(target, prefix) => {
+                write!(f, "prefix {}:{}", read_target(target), key(prefix))
+            }
             Operation::Cursor(target, (low, high), moves) => {
                 let bounds = [low, high].map(|bound| bound.as_deref().map(key));
                 write!(f, "cursor {} {bounds:?} {moves:?}", read_target(target))
@@ -64,7 +84,9 @@ impl fmt::Display for Operation {
             Operation::Release(slot) => write!(f, "release {slot}"),
             Operation::CreateKeyspace => f.write_str("create a keyspace"),
             Operation::DropKeyspace => f.write_str("drop a keyspace"),
-            Operation::SetOptions(keyspace_index, options) => write!(f, "set options of {keyspace_index}: {options:?}"),
+            Operation::SetOptions(keyspace_index, options) => {
+                write!(f, "set options of {keyspace_index}: {options:?}")
+            }
             Operation::EndPhase => f.write_str("end of phase"),
         }
     }

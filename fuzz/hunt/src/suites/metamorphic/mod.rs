@@ -13,20 +13,20 @@
 //! The output of each step is hashed and compared. A list that shows a difference is reduced to a
 //! shorter one before it is reported.
 
-mod transactions;
-mod perturb;
-mod operations;
-mod runner;
-mod reduce;
 mod config;
-mod display;
 mod determinism;
+mod display;
+mod operations;
+mod perturb;
+mod reduce;
+mod runner;
+mod transactions;
 
-use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
-use operations::{Step, generate_list};
-use runner::{Outcome, RunOptions, run_list};
-use reduce::reduce;
+use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
 use config::{Backend, Config};
+use operations::{Step, generate_list};
+use reduce::reduce;
+use runner::{Outcome, RunOptions, run_list};
 use treering_lsm::{Environment, IoChoice};
 
 pub(super) const SUITE: Suite = Suite {
@@ -62,7 +62,8 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
             continue;
         }
         let outcome = run_list(&list, config, RunOptions::default());
-        if outcome.as_ref().map_or(true, |outcome| outcome.output_hashes != expected.output_hashes) {
+        if outcome.as_ref().map_or(true, |outcome| outcome.output_hashes != expected.output_hashes)
+        {
             return Err(report(&list, baseline, config));
         }
         let outcome = outcome?;

@@ -5,7 +5,9 @@
 //! a configuration may close or crash the database there.
 
 use crate::runner::Random;
-use crate::workload::{Change, KeyGenerator, ChangeKind, draw_keyspace_options, ingestible_changes};
+use crate::workload::{
+    Change, ChangeKind, KeyGenerator, draw_keyspace_options, ingestible_changes,
+};
 use std::ops::Bound;
 use treering_lsm::{Append, Counter, KeyspaceOptions};
 
@@ -111,10 +113,12 @@ pub(super) fn generate_list(random: &mut Random) -> Vec<Step> {
     let count = *random.pick(&[20, 200, 1_000, 3_000]);
     let bytes = *random.pick(&[30, 200]);
     let phase_length = *random.pick(&[50, 200, 1_000]);
-    let mut generator = Generator { random, keys: KeyGenerator::new(count, bytes), keyspaces: 1, phase_length };
+    let mut generator =
+        Generator { random, keys: KeyGenerator::new(count, bytes), keyspaces: 1, phase_length };
     let mut operations: Vec<Operation> = (0..length).map(|_| generator.operation()).collect();
     operations.push(Operation::EndPhase);
-    let all = (0..generator.keyspaces).map(|keyspace_index| Operation::FullScan(ReadTarget { keyspace_index, slot: None }));
+    let all = (0..generator.keyspaces)
+        .map(|keyspace_index| Operation::FullScan(ReadTarget { keyspace_index, slot: None }));
     operations.extend(all);
     let steps = operations.into_iter().enumerate();
     steps.map(|(id, operation)| Step { id: id as u64, operation }).collect()
@@ -191,14 +195,19 @@ impl Generator<'_> {
             0 | 1 => self.large_batch(),
             2..=4 => {
                 let keyspace_index = self.keyspace();
-                let changes = (0..self.random.below(INGESTED_MAX)).map(|_| self.write_to(keyspace_index));
+                let changes =
+                    (0..self.random.below(INGESTED_MAX)).map(|_| self.write_to(keyspace_index));
                 let is_valid = |change: &Change| !change.key.is_empty();
                 Operation::Ingest(keyspace_index, ingestible_changes(changes.filter(is_valid)))
             }
             5 | 6 => {
                 let (from, to) = (self.read_target(), self.keyspace());
                 // Counter values may only be ingested into a counter keyspace.
-                let to = if has_counters(from.keyspace_index) || has_counters(to) { from.keyspace_index } else { to };
+                let to = if has_counters(from.keyspace_index) || has_counters(to) {
+                    from.keyspace_index
+                } else {
+                    to
+                };
                 Operation::ExportAndIngest(from, self.keys.range(self.random), to)
             }
             _ => {

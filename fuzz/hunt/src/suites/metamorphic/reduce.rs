@@ -32,6 +32,9 @@ mod tests {
     fn reduced_list_is_short_and_still_fails() {
         let list: Vec<u32> = (0..1000).collect();
         let reduced = reduce(list, |list| list.contains(&13) && list.contains(&14));
-        assert!(reduced.contains(&13) && reduced.contains(&14) && reduced.len() < 10, "{reduced:?}");
+        assert!(
+            reduced.contains(&13) && reduced.contains(&14) && reduced.len() < 10,
+            "{reduced:?}"
+        );
     }
 }

@@ -3,10 +3,12 @@
 //! A session lasts from opening the database until it is closed or crashes. One run can have
 //! several sessions.
 
-use super::operations::{ReadTarget, CursorMove, Operation, Step, TRANSACTION_SLOTS, merge_operator_of};
-use super::config::{Backend, Shutdown, Config};
+use super::config::{Backend, Config, Shutdown};
+use super::operations::{
+    CursorMove, Operation, ReadTarget, Step, TRANSACTION_SLOTS, merge_operator_of,
+};
 use crate::runner::{Failure, panic_count};
-use crate::workload::{ScratchDir, Change, ChangeKind, bounds, keyspace_name, tiny_options};
+use crate::workload::{Change, ChangeKind, ScratchDir, bounds, keyspace_name, tiny_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -74,7 +76,11 @@ pub(super) struct Runner<'a> {
 /// # Errors
 /// Fails if the engine returns an error that the list does not provoke, if `verify` finds
 /// corruption, or if a background thread panics.
-pub(super) fn run_list(list: &[Step], config: &Config, run_options: RunOptions) -> Result<Outcome, Failure> {
+pub(super) fn run_list(
+    list: &[Step],
+    config: &Config,
+    run_options: RunOptions,
+) -> Result<Outcome, Failure> {
     let panics = panic_count();
     let mut runner = Runner::new(config, run_options)?;
     let result = runner.run_steps(list);
@@ -99,7 +105,10 @@ impl<'a> Runner<'a> {
             Backend::Sim | Backend::SimThreads => Storage::Sim(SimDisk::new(config.seed)),
             Backend::Files(_) => {
                 let directory = tempfile::tempdir();
-                Storage::Files(directory.map_err(|error| format!("cannot create a temporary directory: {error}"))?)
+                Storage::Files(
+                    directory
+                        .map_err(|error| format!("cannot create a temporary directory: {error}"))?,
+                )
             }
         };
         let outcome = Outcome {
@@ -131,7 +140,11 @@ impl<'a> Runner<'a> {
         options.default_keyspace = self.options_of(0);
         if let Storage::Sim(disk) = &self.storage {
             let session = self.outcome.traces.len();
-            if let Some((_, index)) = self.run_options.power_failure.filter(|(failing_session, _)| *failing_session == session) {
+            if let Some((_, index)) = self
+                .run_options
+                .power_failure
+                .filter(|(failing_session, _)| *failing_session == session)
+            {
                 disk.cut_power_at(index);
             }
         }
@@ -174,7 +187,11 @@ impl<'a> Runner<'a> {
     /// requires.
     fn options_of(&self, keyspace_index: usize) -> KeyspaceOptions {
         let config = self.config;
-        let options = if keyspace_index == 0 { &config.options.default_keyspace } else { &config.keyspace_options };
+        let options = if keyspace_index == 0 {
+            &config.options.default_keyspace
+        } else {
+            &config.keyspace_options
+        };
         let mut options = options.clone();
         options.merge_operator = Some(merge_operator_of(keyspace_index).to_owned());
         options
@@ -215,24 +232,41 @@ impl<'a> Runner<'a> {
             Operation::Transaction(number, accesses) => self.transaction(*number, accesses),
             Operation::Commit(number) => self.commit(*number),
             Operation::Ingest(keyspace_index, changes) => {
-                let (table_options, ingest_options) = (tiny_options().default_keyspace, IngestOptions::default());
-                self.scratch_directory()?.ingest(self.keyspace(*keyspace_index), changes, INGESTED_FILES, &table_options, &ingest_options)
+                let (table_options, ingest_options) =
+                    (tiny_options().default_keyspace, IngestOptions::default());
+                self.scratch_directory()?.ingest(
+                    self.keyspace(*keyspace_index),
+                    changes,
+                    INGESTED_FILES,
+                    &table_options,
+                    &ingest_options,
+                )
             }
             Operation::ExportAndIngest(target, (start, end), to) => {
-                let (from, options) = (self.keyspace(target.keyspace_index), self.options(*target, id));
+                let (from, options) =
+                    (self.keyspace(target.keyspace_index), self.options(*target, id));
                 let scratch = self.scratch_directory()?;
-                let count = scratch.export_and_ingest(from, bounds(start, end), &options, self.keyspace(*to))?;
+                let count = scratch.export_and_ingest(
+                    from,
+                    bounds(start, end),
+                    &options,
+                    self.keyspace(*to),
+                )?;
                 self.output.extend_from_slice(&count.to_le_bytes());
                 Ok(())
             }
             Operation::Get(target, key) => {
-                let found = self.keyspace(target.keyspace_index).get_with(key, &self.options(*target, id))?;
+                let found = self
+                    .keyspace(target.keyspace_index)
+                    .get_with(key, &self.options(*target, id))?;
                 self.record_value(found.as_ref());
                 Ok(())
             }
             Operation::MultiGet(target, keys) => {
                 let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-                let found = self.keyspace(target.keyspace_index).multi_get(&slices, &self.options(*target, id));
+                let found = self
+                    .keyspace(target.keyspace_index)
+                    .multi_get(&slices, &self.options(*target, id));
                 found.into_iter().try_for_each(|found| {
                     self.record_value(found?.as_ref());
                     Ok(())
@@ -240,7 +274,9 @@ impl<'a> Runner<'a> {
             }
             Operation::Range(target, (low, high), ends) => {
                 let bounds = (as_slice(low), as_slice(high));
-                let mut range = self.keyspace(target.keyspace_index).range(bounds, &self.options(*target, id))?;
+                let mut range = self
+                    .keyspace(target.keyspace_index)
+                    .range(bounds, &self.options(*target, id))?;
                 for front in ends {
                     let entry = if *front { range.next() } else { range.next_back() };
                     self.record_entry(entry.transpose()?);
@@ -248,7 +284,9 @@ impl<'a> Runner<'a> {
                 Ok(())
             }
             Operation::Prefix(target, prefix) => {
-                let range = self.keyspace(target.keyspace_index).prefix(prefix, &self.options(*target, id))?;
+                let range = self
+                    .keyspace(target.keyspace_index)
+                    .prefix(prefix, &self.options(*target, id))?;
                 range.take(PREFIX_MAX).try_for_each(|entry| {
                     self.record_entry(Some(entry?));
                     Ok(())
@@ -276,7 +314,10 @@ impl<'a> Runner<'a> {
             }
             Operation::CreateKeyspace => {
                 let keyspace_index = self.keyspaces.len();
-                let created = self.db().create_keyspace(&keyspace_name(keyspace_index), self.options_of(keyspace_index))?;
+                let created = self.db().create_keyspace(
+                    &keyspace_name(keyspace_index),
+                    self.options_of(keyspace_index),
+                )?;
                 self.keyspaces.push(created);
                 Ok(())
             }

@@ -75,7 +75,11 @@ impl Runner<'_> {
         Ok(())
     }
 
-    fn apply_accesses(&mut self, batch: &mut impl ReadableBatch, accesses: &[Access]) -> Result<(), Error> {
+    fn apply_accesses(
+        &mut self,
+        batch: &mut impl ReadableBatch,
+        accesses: &[Access],
+    ) -> Result<(), Error> {
         for access in accesses {
             match access {
                 Access::Write(change) => {
@@ -87,7 +91,8 @@ impl Runner<'_> {
                     self.record_value(found.as_ref());
                 }
                 Access::Range(keyspace_index, (start, end)) => {
-                    let mut range = batch.entries(self.keyspace(*keyspace_index), bounds(start, end))?;
+                    let mut range =
+                        batch.entries(self.keyspace(*keyspace_index), bounds(start, end))?;
                     self.record_entry(range.next_back().transpose()?);
                     for entry in range.take(RANGE_MAX) {
                         self.record_entry(Some(entry?));

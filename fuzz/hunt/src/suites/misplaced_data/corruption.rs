@@ -112,8 +112,12 @@ impl Corruption {
     /// Applies the corruption to `files`.
     pub(super) fn apply(&self, specimen: &Fixture, files: &mut Files) {
         match self {
-            Corruption::Truncate { file, length } => edit(files, file, |bytes| bytes.truncate(*length)),
-            Corruption::Zero { file, range } => edit(files, file, |bytes| bytes[range.clone()].fill(0)),
+            Corruption::Truncate { file, length } => {
+                edit(files, file, |bytes| bytes.truncate(*length))
+            }
+            Corruption::Zero { file, range } => {
+                edit(files, file, |bytes| bytes[range.clone()].fill(0))
+            }
             Corruption::CopyRange { file, range, to } => {
                 edit(files, file, |bytes| bytes.copy_within(range.clone(), *to));
             }

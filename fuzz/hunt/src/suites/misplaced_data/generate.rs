@@ -1,7 +1,7 @@
 //! Generates the list of corruptions to test on one database.
 
-use super::layout::{data_blocks, fragments, table_boundaries};
 use super::corruption::{Corruption, Extension};
+use super::layout::{data_blocks, fragments, table_boundaries};
 use crate::runner::Random;
 use crate::workload::Fixture;
 use std::collections::BTreeSet;
@@ -59,8 +59,12 @@ fn add_truncations(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<
         boundaries.extend((0..bytes.len()).step_by(SECTOR_SIZES[1]));
         let stride = boundaries.len().div_ceil(TRUNCATIONS).max(1);
         // Also truncate one byte before and one byte after each boundary.
-        lengths
-            .extend(boundaries.iter().step_by(stride).flat_map(|&offset| offset.saturating_sub(1)..offset + 2));
+        lengths.extend(
+            boundaries
+                .iter()
+                .step_by(stride)
+                .flat_map(|&offset| offset.saturating_sub(1)..offset + 2),
+        );
         lengths.extend((0..TRUNCATIONS).map(|_| random.below(bytes.len() as u64) as usize));
     }
     let truncate = |length| Corruption::Truncate { file: file.to_owned(), length };
@@ -69,11 +73,17 @@ fn add_truncations(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<
 
 /// Returns the sectors that contain a nonzero byte.
 fn nonzero_sectors(bytes: &[u8], size: usize) -> Vec<Range<usize>> {
-    let sectors = (0..bytes.len()).step_by(size).map(|offset| offset..(offset + size).min(bytes.len()));
+    let sectors =
+        (0..bytes.len()).step_by(size).map(|offset| offset..(offset + size).min(bytes.len()));
     sectors.filter(|sector| bytes[sector.clone()].iter().any(|&byte| byte != 0)).collect()
 }
 
-fn add_sector_corruptions(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Corruption>) {
+fn add_sector_corruptions(
+    file: &str,
+    bytes: &[u8],
+    random: &mut Random,
+    all: &mut Vec<Corruption>,
+) {
     let file = || file.to_owned();
     for size in SECTOR_SIZES {
         let nonzero = nonzero_sectors(bytes, size);
@@ -148,7 +158,12 @@ fn add_block_swaps(specimen: &Fixture, random: &mut Random, all: &mut Vec<Corrup
     for _ in 0..PAIRS * u64::from(blocks.len() > 1) {
         let ((from, source), (file, target)) = (random.pick(&blocks), random.pick(&blocks));
         let (range, to) = (random.pick(source).clone(), random.pick(target).start);
-        all.push(Corruption::CopyFromFile { from: (*from).clone(), range, file: (*file).clone(), to });
+        all.push(Corruption::CopyFromFile {
+            from: (*from).clone(),
+            range,
+            file: (*file).clone(),
+            to,
+        });
     }
 }
 

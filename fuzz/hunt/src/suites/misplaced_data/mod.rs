@@ -13,14 +13,14 @@
 //! seed = 1 + block * 400 + slice * 50 + database
 //! ```
 
-mod layout;
 mod corruption;
 mod generate;
+mod layout;
 
-use crate::runner::{CaseStatus, Random, Failure, Suite, Tally, take_largest_allocation};
+use crate::runner::{CaseStatus, Failure, Random, Suite, Tally, take_largest_allocation};
 use crate::workload::{
-    Expectations, Examination, COUNTER, Files, OpenBaseline, Map, FixtureSpec, Shutdown, Fixture, contents, disk_of,
-    examine, is_corruption_of, open, other_options, tiny_options,
+    COUNTER, Examination, Expectations, Files, Fixture, FixtureSpec, Map, OpenBaseline, Shutdown,
+    contents, disk_of, examine, is_corruption_of, open, other_options, tiny_options,
 };
 use corruption::Corruption;
 use generate::corruptions;
@@ -56,8 +56,8 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     let recipe = random_recipe(database, &mut random);
     let specimen = Fixture::create(&recipe)?;
     let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
-    let intact =
-        open(&disk, &specimen.options).map_err(|error| format!("cannot open the intact database: {error}"))?;
+    let intact = open(&disk, &specimen.options)
+        .map_err(|error| format!("cannot open the intact database: {error}"))?;
     let known = OpenBaseline { trace: disk.trace(), commits: specimen.commits() };
     drop(intact);
     let all = corruptions(&specimen, &mut random);
@@ -69,11 +69,15 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
             tally.record("without_effect", 1);
             continue;
         }
-        let with_context = |failure| format!("{corruption} on a database in state {:?}: {failure}", recipe.shutdown);
+        let with_context = |failure| {
+            format!("{corruption} on a database in state {:?}: {failure}", recipe.shutdown)
+        };
         check(&specimen, &files, corruption, known, &mut random, tally).map_err(with_context)?;
         let largest = take_largest_allocation();
         if largest > ALLOCATION_BYTES_MAX {
-            return Err(with_context(format!("allocated {largest} bytes at once, more than the limit")));
+            return Err(with_context(format!(
+                "allocated {largest} bytes at once, more than the limit"
+            )));
         }
         tally.record_max("max_allocation_bytes", largest);
     }
@@ -108,7 +112,12 @@ fn random_recipe(seed: u64, random: &mut Random) -> FixtureSpec {
         flush_every: if long { 30 } else { *random.pick(&[0, 15, 40, 90]) },
         sync_one_in: *random.pick(&[0, 3, 20]),
         earlier_runs: random.below(4) as usize,
-        shutdown: *random.pick(&[Shutdown::Closed, Shutdown::Killed, Shutdown::Killed, Shutdown::Flushed]),
+        shutdown: *random.pick(&[
+            Shutdown::Closed,
+            Shutdown::Killed,
+            Shutdown::Killed,
+            Shutdown::Flushed,
+        ]),
     }
 }
 
@@ -154,7 +163,9 @@ fn check(
             tally.record("right", 1);
             tally.record("shorter_log", u64::from(commits < specimen.commits()));
             if random.one_in(WRITE_AFTER_RECOVERY_ONE_IN) {
-                let recovered = specimen.state(commits).ok_or("no expected state exists for the recovered number of commits")?;
+                let recovered = specimen
+                    .state(commits)
+                    .ok_or("no expected state exists for the recovered number of commits")?;
                 check_write_after_recovery(specimen, &disk, recovered)?;
                 tally.record("lived_on", 1);
             }
@@ -179,7 +190,11 @@ fn may_blame(modified: &str, name: &str) -> bool {
 
 /// Checks that data discarded by recovery does not reappear. After one more write and a process
 /// crash, the database must hold exactly `recovered` plus that write.
-fn check_write_after_recovery(specimen: &Fixture, disk: &SimDisk, recovered: &Map) -> Result<(), Failure> {
+fn check_write_after_recovery(
+    specimen: &Fixture,
+    disk: &SimDisk,
+    recovered: &Map,
+) -> Result<(), Failure> {
     let disk = disk.after_kill();
     let with_context = |error: Error| format!("after recovery: {error}");
     let db = open(&disk, &specimen.options).map_err(with_context)?;

@@ -6,9 +6,9 @@
 //! takes effect, atomically and for all later readers. The log is applied to the oracle after each
 //! piece of background work, which keeps the oracle exact.
 
-use super::oracle::Oracle;
 use super::harness::Harness;
-use crate::runner::{Random, Failure};
+use super::oracle::Oracle;
+use crate::runner::{Failure, Random};
 use std::sync::{Arc, Mutex, PoisonError};
 use treering_lsm::{CompactionFilter, FilterEntry, FilterVerdict};
 
@@ -85,7 +85,10 @@ impl Harness {
     /// open.
     pub(super) fn check_filtered(&self) -> Result<(), Failure> {
         let filtered = self.filters.iter().zip(0..self.keyspaces.len());
-        let mut filtered = filtered.filter_map(|(filter, keyspace_index)| filter.as_ref().map(|_| keyspace_index));
-        filtered.try_for_each(|keyspace_index| Oracle::check_filter_applied(&self.oracle, keyspace_index))
+        let mut filtered =
+            filtered.filter_map(|(filter, keyspace_index)| filter.as_ref().map(|_| keyspace_index));
+        filtered.try_for_each(|keyspace_index| {
+            Oracle::check_filter_applied(&self.oracle, keyspace_index)
+        })
     }
 }

@@ -1,8 +1,8 @@
 //! Moves a cursor randomly and checks each position against the oracle.
 
-use super::oracle::{Oracle, Time, format_bytes};
 use super::harness::unexpected_error;
-use crate::runner::{Random, Failure};
+use super::oracle::{Oracle, Time, format_bytes};
+use crate::runner::{Failure, Random};
 use crate::workload::KeyGenerator;
 use std::ops::Bound;
 use treering_lsm::{Cursor, Error, Keyspace, ReadOptions};
@@ -65,8 +65,11 @@ impl CheckedCursor {
         let mut target = Vec::new();
         let direction = if random.one_in(2) { Move::Next } else { Move::Prev };
         for index in 0..moves {
-            let roll =
-                if index == 0 && self.position.is_none() { random.below(6) } else { random.below(24) };
+            let roll = if index == 0 && self.position.is_none() {
+                random.below(6)
+            } else {
+                random.below(24)
+            };
             let mut step = match roll {
                 0 => Move::First,
                 1 => Move::Last,

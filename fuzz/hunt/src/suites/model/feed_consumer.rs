@@ -8,8 +8,8 @@
 //! A feed may also reject a position inside the range of sequence numbers that an earlier crash
 //! affected. It cannot know that the consumer read those commits after the crash.
 
-use super::oracle::{Entries, Time};
 use super::harness::{Harness, unexpected_error};
+use super::oracle::{Entries, Time};
 use crate::runner::Failure;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,7 +20,8 @@ const COMMITS_MAX: u64 = 200;
 /// A change log size so large that no change is ever discarded.
 const UNLIMITED_LOG_BYTES: u64 = 1 << 30;
 /// The values that a case chooses from for `Options::change_log_bytes`.
-pub(super) const CHANGE_LOG_SIZES: [u64; 4] = [0, 64 << 10, UNLIMITED_LOG_BYTES, UNLIMITED_LOG_BYTES];
+pub(super) const CHANGE_LOG_SIZES: [u64; 4] =
+    [0, 64 << 10, UNLIMITED_LOG_BYTES, UNLIMITED_LOG_BYTES];
 
 /// A change feed consumer and its copy of the database.
 #[derive(Debug, Default)]
@@ -51,7 +52,10 @@ impl FeedConsumer {
     fn apply(&mut self, set: &ChangeSet, db: &Db) -> Result<(), Failure> {
         if set.first() <= self.last_sequence {
             let (first, last) = (set.first(), set.last());
-            return Err(format!("the feed returned sequence numbers {first} to {last} after {}", self.last_sequence));
+            return Err(format!(
+                "the feed returned sequence numbers {first} to {last} after {}",
+                self.last_sequence
+            ));
         }
         self.last_sequence = set.last();
         for change in set.changes() {
@@ -73,12 +77,15 @@ impl FeedConsumer {
                 }
                 Change::Ingest { keyspace, smallest, largest } => {
                     let target = db.keyspace_names().into_iter().map(|name| db.keyspace(&name));
-                    let target = target.filter_map(Result::ok).find(|target| target.id() == keyspace);
+                    let target =
+                        target.filter_map(Result::ok).find(|target| target.id() == keyspace);
                     let Some(target) = target else { continue };
                     let bounds = (Bound::Included(smallest), Bound::Included(largest));
                     let copy = self.copy.entry(keyspace.0).or_default();
                     copy.retain(|key, _| &key[..] < smallest || &key[..] > largest);
-                    for entry in target.range(bounds, &ReadOptions::default()).map_err(unexpected_error)? {
+                    for entry in
+                        target.range(bounds, &ReadOptions::default()).map_err(unexpected_error)?
+                    {
                         let (key, value) = entry.map_err(unexpected_error)?;
                         copy.insert(key, value.to_vec());
                     }
@@ -112,7 +119,11 @@ impl Harness {
         result
     }
 
-    fn advance_consumer(&mut self, consumer: &mut FeedConsumer, commits: u64) -> Result<(), Failure> {
+    fn advance_consumer(
+        &mut self,
+        consumer: &mut FeedConsumer,
+        commits: u64,
+    ) -> Result<(), Failure> {
         if !consumer.is_valid {
             return self.resynchronize(consumer);
         }
@@ -146,11 +157,14 @@ impl Harness {
         let empty = Entries::new();
         // The feed reports neither expiry nor the effects of compaction filters. The oracle accepts
         // expired entries in the copy, and keyspaces with a filter are skipped.
-        let unfiltered = |(keyspace_index, _): &(usize, &Keyspace)| self.filters[*keyspace_index].is_none();
+        let unfiltered =
+            |(keyspace_index, _): &(usize, &Keyspace)| self.filters[*keyspace_index].is_none();
         for (keyspace_index, keyspace) in self.keyspaces.iter().enumerate().filter(unfiltered) {
             let copy = consumer.copy.get(&keyspace.id().0).unwrap_or(&empty);
             let checked = self.oracle.check(keyspace_index, copy, self.oracle.now());
-            checked.map_err(|failure| format!("change feed copy at sequence number {}: {failure}", consumer.last_sequence))?;
+            checked.map_err(|failure| {
+                format!("change feed copy at sequence number {}: {failure}", consumer.last_sequence)
+            })?;
         }
         Ok(())
     }
@@ -159,7 +173,10 @@ impl Harness {
     /// is small or a crash affected the consumer's position.
     fn handle_changes_gone(&mut self, consumer: &mut FeedConsumer) -> Result<(), Failure> {
         if self.change_log_bytes() >= UNLIMITED_LOG_BYTES && !consumer.may_be_rejected {
-            return Err(format!("the feed unexpectedly lost the changes after sequence number {}", consumer.last_sequence));
+            return Err(format!(
+                "the feed unexpectedly lost the changes after sequence number {}",
+                consumer.last_sequence
+            ));
         }
         self.coverage.note("changes_gone", 1);
         self.resynchronize(consumer)
@@ -195,8 +212,9 @@ impl Harness {
         // survived. The copy distinguishes the two, so it may disagree with the oracle.
         let is_ambiguous = first.is_some() && self.oracle.ttl_model.has_any_ttl();
         if let Some(consumer) = &mut self.feed_consumer {
-            let is_inside =
-                |(first, next): (Time, u64)| first <= consumer.time && consumer.last_sequence < next;
+            let is_inside = |(first, next): (Time, u64)| {
+                first <= consumer.time && consumer.last_sequence < next
+            };
             consumer.may_be_rejected |= consumer.loss.is_some_and(is_inside);
             consumer.loss = first.map(|first| (first, u64::MAX)).or(consumer.loss);
             consumer.feed = None;

@@ -2,14 +2,16 @@
 //! operations that manage the database: keyspace and option changes, background work, snapshots and
 //! restarts. Sibling modules add the reads, writes and transactions.
 
-use super::coverage::Coverage;
-use super::feed_consumer::{CHANGE_LOG_SIZES, FeedConsumer};
 use super::compaction_filter::{self, MarkFilter};
+use super::coverage::Coverage;
+use super::cursor::CheckedCursor;
+use super::feed_consumer::{CHANGE_LOG_SIZES, FeedConsumer};
 use super::oracle::{Entries, NOW, Oracle, Time};
 use super::transactions::TrackedTransaction;
-use super::cursor::CheckedCursor;
-use crate::runner::{Random, Failure, Tally};
-use crate::workload::{ScratchDir, DIRECTORY, KeyGenerator, draw_keyspace_options, files_of, keyspace_name};
+use crate::runner::{Failure, Random, Tally};
+use crate::workload::{
+    DIRECTORY, KeyGenerator, ScratchDir, draw_keyspace_options, files_of, keyspace_name,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use treering_lsm::base::clock::Clock as _;
@@ -81,7 +83,9 @@ impl Harness {
         let has_ttls = random.one_in(3);
         for (keyspace_index, filter) in filters.iter().enumerate() {
             let Some(filter) = filter else { continue };
-            options.compaction_filters.push((keyspace_name(keyspace_index), Arc::<MarkFilter>::clone(filter)));
+            options
+                .compaction_filters
+                .push((keyspace_name(keyspace_index), Arc::<MarkFilter>::clone(filter)));
         }
         options.change_log_bytes = *random.pick(&CHANGE_LOG_SIZES);
         let mut harness = Harness {
@@ -189,7 +193,9 @@ impl Harness {
         self.oracle.drop_keyspace();
         match (dropped.get(b"key"), dropped.put(b"key", b"value")) {
             (Err(Error::KeyspaceDropped { .. }), Err(Error::KeyspaceDropped { .. })) => {}
-            other => return Err(format!("a get and a put on a dropped keyspace returned {other:?}")),
+            other => {
+                return Err(format!("a get and a put on a dropped keyspace returned {other:?}"));
+            }
         }
         self.coverage.note("keyspaces_dropped", 1);
         Ok(())
@@ -216,7 +222,10 @@ impl Harness {
     /// immediately. It only determines what may expire later.
     pub(super) fn set_options(&mut self) -> Result<(), Failure> {
         let keyspace_index = self.random_keyspace();
-        let (old, new) = (self.keyspaces[keyspace_index].options().map_err(unexpected_error)?, self.random_options(keyspace_index));
+        let (old, new) = (
+            self.keyspaces[keyspace_index].options().map_err(unexpected_error)?,
+            self.random_options(keyspace_index),
+        );
         let ttl = new.ttl;
         if old.ttl != ttl {
             // The oracle keeps only the contents found after the change. Release all snapshots and
@@ -244,13 +253,18 @@ impl Harness {
     pub(super) fn checkpoint(&mut self) -> Result<(), Failure> {
         let check_copy = |copy: &Db| {
             let keyspaces = copy.keyspace_names().into_iter().map(|name| copy.keyspace(&name));
-            let keyspaces: Vec<Keyspace> = keyspaces.collect::<Result<_, _>>().map_err(unexpected_error)?;
+            let keyspaces: Vec<Keyspace> =
+                keyspaces.collect::<Result<_, _>>().map_err(unexpected_error)?;
             let found = contents(&keyspaces)?;
-            found.iter().enumerate().try_for_each(|(keyspace_index, found)| self.oracle.check(keyspace_index, found, NOW))
+            found.iter().enumerate().try_for_each(|(keyspace_index, found)| {
+                self.oracle.check(keyspace_index, found, NOW)
+            })
         };
         let scratch = ScratchDir::on(&self.disk);
         let result = scratch.checkpoint(self.db(), self.environment(), &self.options, check_copy);
-        result.map_err(unexpected_error)?.map_err(|failure| format!("in the checkpoint: {failure}"))?;
+        result
+            .map_err(unexpected_error)?
+            .map_err(|failure| format!("in the checkpoint: {failure}"))?;
         self.oracle.flush();
         self.coverage.note("checkpoints", 1);
         Ok(())
@@ -334,7 +348,9 @@ impl Harness {
         self.keys.draw(&mut self.random, &mut self.key);
         self.keys.draw(&mut self.random, &mut other);
         let (low, high) = (self.key.clone().min(other.clone()), self.key.clone().max(other));
-        self.keyspaces[keyspace_index].compact_range(Some((&low, &high))).map_err(unexpected_error)?;
+        self.keyspaces[keyspace_index]
+            .compact_range(Some((&low, &high)))
+            .map_err(unexpected_error)?;
         self.oracle.flush();
         self.apply_filter_changes();
         Ok(())
@@ -358,7 +374,9 @@ impl Harness {
     pub(super) fn pin(&mut self) -> Result<(), Failure> {
         let keyspace_index = self.random_keyspace();
         self.keys.draw(&mut self.random, &mut self.key);
-        if let Some(value) = self.keyspaces[keyspace_index].get(&self.key).map_err(unexpected_error)? {
+        if let Some(value) =
+            self.keyspaces[keyspace_index].get(&self.key).map_err(unexpected_error)?
+        {
             let copy = value.to_vec();
             self.pins.push((value, copy));
         }
@@ -404,12 +422,15 @@ impl Harness {
             self.oracle.ttl_model.clock.sleep(Duration::from_secs(seconds));
         }
         self.oracle.ttl_model.reopened(!is_closed);
-        let read_only_contents = self.random.one_in(2).then(|| self.check_read_only()).transpose()?;
+        let read_only_contents =
+            self.random.one_in(2).then(|| self.check_read_only()).transpose()?;
         self.open()?;
         self.update_consumer_after_open();
         let found = self.contents()?;
         if read_only_contents.is_some_and(|read_only_contents| read_only_contents != found) {
-            return Err("a read-write open recovered different contents than a read-only open".to_owned());
+            return Err(
+                "a read-write open recovered different contents than a read-only open".to_owned()
+            );
         }
         self.oracle.check_recovery(&found)?;
         self.coverage.note("recoveries", 1);
@@ -497,7 +518,9 @@ impl Harness {
 fn contents(keyspaces: &[Keyspace]) -> Result<Vec<Entries>, Failure> {
     let scan = |keyspace: &Keyspace| {
         let range = keyspace.range(.., &ReadOptions::default()).map_err(unexpected_error)?;
-        range.map(|entry| entry.map(|(key, value)| (key, value.to_vec())).map_err(unexpected_error)).collect()
+        range
+            .map(|entry| entry.map(|(key, value)| (key, value.to_vec())).map_err(unexpected_error))
+            .collect()
     };
     keyspaces.iter().map(scan).collect()
 }

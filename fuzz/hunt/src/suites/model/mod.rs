@@ -12,19 +12,19 @@
 //! as the levels that served reads, compactions, dropped tombstones and versions kept for
 //! snapshots.
 
-mod coverage;
-mod feed_consumer;
-mod ttl;
 mod compaction_filter;
+mod coverage;
+mod cursor;
+mod feed_consumer;
+mod harness;
 mod oracle;
 mod reads;
 mod span;
 mod transactions;
-mod cursor;
-mod harness;
+mod ttl;
 mod writes;
 
-use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
 use harness::Harness;
 
 pub(super) const SUITE: Suite = Suite {

@@ -15,9 +15,9 @@
 //! `TtlModel`. A change made by a compaction filter is visible to later readers and survives a
 //! crash.
 
-use super::ttl::{WriteTimes, TtlModel};
 use super::compaction_filter::{Filtered, is_unmarked};
 use super::span::Span;
+use super::ttl::{TtlModel, WriteTimes};
 use crate::runner::Failure;
 use crate::workload::{Change, ChangeKind, bounds};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -159,7 +159,8 @@ impl Oracle {
                 ChangeKind::Delete => self.set(keyspace_index, key, None, logged),
                 ChangeKind::DeleteRangeTo(end) => {
                     // Model a range delete as a point delete of every known key in the range.
-                    let inside = self.entries(keyspace_index, bounds(&key, &end)).into_iter().flatten();
+                    let inside =
+                        self.entries(keyspace_index, bounds(&key, &end)).into_iter().flatten();
                     let inside: Vec<_> = inside.map(|(key, _)| key.clone()).collect();
                     inside.into_iter().for_each(|key| self.set(keyspace_index, key, None, logged));
                 }
@@ -203,8 +204,12 @@ impl Oracle {
     /// Fails if a value remains that the filter would remove or replace.
     pub(super) fn check_filter_applied(&self, keyspace_index: usize) -> Result<(), Failure> {
         let newest = |versions: &'_ Vec<Version>| versions.last()?.value_at(NOW).map(is_unmarked);
-        match self.maps[keyspace_index].iter().find(|(_, versions)| newest(versions) == Some(false)) {
-            Some((key, _)) => Err(format!("keyspace {keyspace_index}: the compaction filter was not applied to {}", format_bytes(key))),
+        match self.maps[keyspace_index].iter().find(|(_, versions)| newest(versions) == Some(false))
+        {
+            Some((key, _)) => Err(format!(
+                "keyspace {keyspace_index}: the compaction filter was not applied to {}",
+                format_bytes(key)
+            )),
             None => Ok(()),
         }
     }
@@ -235,7 +240,10 @@ impl Oracle {
 
     /// Returns the value of a key at `time`, ignoring TTL expiry.
     pub(super) fn value_at(&self, keyspace_index: usize, key: &[u8], time: Time) -> Option<&[u8]> {
-        self.maps[keyspace_index].get(key).and_then(|versions| visible_version(versions, time))?.value_at(time)
+        self.maps[keyspace_index]
+            .get(key)
+            .and_then(|versions| visible_version(versions, time))?
+            .value_at(time)
     }
 
     /// Returns the value that a reader at `time` should see, given that it read `found`.
@@ -246,7 +254,12 @@ impl Oracle {
         time: Time,
         found: Option<&[u8]>,
     ) -> Option<&[u8]> {
-        self.expected_from_versions(keyspace_index, self.maps[keyspace_index].get(key)?, time, found)
+        self.expected_from_versions(
+            keyspace_index,
+            self.maps[keyspace_index].get(key)?,
+            time,
+            found,
+        )
     }
 
     fn expected_from_versions<'a>(
@@ -258,7 +271,13 @@ impl Oracle {
     ) -> Option<&'a [u8]> {
         let version = visible_version(versions, time)?;
         let value = version.value_at(time)?;
-        self.ttl_model.visible_value(keyspace_index, value, version.write_times.as_deref(), found, time == NOW)
+        self.ttl_model.visible_value(
+            keyspace_index,
+            value,
+            version.write_times.as_deref(),
+            found,
+            time == NOW,
+        )
     }
 
     /// Returns the expected entries within `bounds` at `time`, given that the reader saw `found`.
@@ -272,7 +291,10 @@ impl Oracle {
         let entries = self.entries(keyspace_index, bounds).into_iter().flatten();
         let visible = |(key, versions): (&Vec<u8>, &Vec<Version>)| {
             let found = found.get(key).map(Vec::as_slice);
-            Some((key.clone(), self.expected_from_versions(keyspace_index, versions, time, found)?.to_vec()))
+            Some((
+                key.clone(),
+                self.expected_from_versions(keyspace_index, versions, time, found)?.to_vec(),
+            ))
         };
         entries.filter_map(visible).collect()
     }
@@ -356,7 +378,10 @@ impl Oracle {
                 newest.value.is_some()
             });
         }
-        found.iter().enumerate().try_for_each(|(keyspace_index, found)| self.check(keyspace_index, found, NOW))
+        found
+            .iter()
+            .enumerate()
+            .try_for_each(|(keyspace_index, found)| self.check(keyspace_index, found, NOW))
     }
 
     /// Changes the TTL of a keyspace and adopts `found` as its contents. The caller must ensure
@@ -381,10 +406,11 @@ impl Oracle {
             };
             let expired_bytes = newest.value_at(NOW).map_or(0, <[u8]>::len) - found.len();
             (newest.value, newest.filtered) = (Some(found.clone()), None);
-            newest.write_times = match newest.write_times.take().filter(|_| had_ttl && ttl.is_some()) {
-                Some(age) => Some(Box::new(age.without_prefix(expired_bytes))),
-                None => written_now.clone(),
-            };
+            newest.write_times =
+                match newest.write_times.take().filter(|_| had_ttl && ttl.is_some()) {
+                    Some(age) => Some(Box::new(age.without_prefix(expired_bytes))),
+                    None => written_now.clone(),
+                };
             true
         });
         Ok(())
@@ -403,9 +429,11 @@ impl Oracle {
             let versions = self.maps[*keyspace_index].get(key).map_or(&[][..], Vec::as_slice);
             let value = found[*keyspace_index].get(key).map(Vec::as_slice);
             let fits = |state: Option<&Version>| {
-                let state =
-                    state.and_then(|state| Some((state.value_at(NOW)?, state.write_times.as_deref())));
-                let visible = |(visible, age)| self.ttl_model.visible_value(*keyspace_index, visible, age, value, false);
+                let state = state
+                    .and_then(|state| Some((state.value_at(NOW)?, state.write_times.as_deref())));
+                let visible = |(visible, age)| {
+                    self.ttl_model.visible_value(*keyspace_index, visible, age, value, false)
+                };
                 state.and_then(visible) == value
             };
             let (durable, at_risk) = versions.split_at(durable_count(versions, self.flushed));
@@ -440,7 +468,12 @@ impl Oracle {
     ///
     /// # Errors
     /// Returns a description of the first difference.
-    pub(super) fn check(&self, keyspace_index: usize, found: &Entries, time: Time) -> Result<(), Failure> {
+    pub(super) fn check(
+        &self,
+        keyspace_index: usize,
+        found: &Entries,
+        time: Time,
+    ) -> Result<(), Failure> {
         let expected = self.maps[keyspace_index].iter().filter_map(|(key, versions)| {
             let found = found.get(key).map(Vec::as_slice);
             Some((key, self.expected_from_versions(keyspace_index, versions, time, found)?))

@@ -1,9 +1,9 @@
 //! The read operations of the `model` suite: point reads, cursors and range scans, with or without
 //! a snapshot.
 
-use super::oracle::{NOW, Time, format_bytes};
 use super::cursor::CheckedCursor;
 use super::harness::{CURSORS_MAX, Harness, unexpected_error};
+use super::oracle::{NOW, Time, format_bytes};
 use crate::runner::Failure;
 use std::ops::Bound;
 use treering_lsm::ReadOptions;
@@ -46,7 +46,8 @@ impl Harness {
         self.keys.draw(&mut self.random, &mut self.key);
         let keyspace = &self.keyspaces[keyspace_index];
         let found = keyspace.get_with(&self.key, &options).map_err(unexpected_error)?;
-        let expected = self.oracle.expected_value(keyspace_index, &self.key, time, found.as_deref());
+        let expected =
+            self.oracle.expected_value(keyspace_index, &self.key, time, found.as_deref());
         if found.as_deref() != expected {
             return Err(mismatch(keyspace_index, &self.key, time, found.as_deref(), expected));
         }
@@ -67,7 +68,11 @@ impl Harness {
         let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
         let found = self.keyspaces[keyspace_index].multi_get(&slices, &options);
         if found.len() != keys.len() {
-            return Err(format!("multi_get returned {} results for {} keys", found.len(), keys.len()));
+            return Err(format!(
+                "multi_get returned {} results for {} keys",
+                found.len(),
+                keys.len()
+            ));
         }
         for (key, found) in keys.iter().zip(found) {
             let found = found.map_err(unexpected_error)?;
@@ -92,7 +97,9 @@ impl Harness {
         }
         options.lower_bound = self.random.one_in(3).then_some(low);
         options.upper_bound = self.random.one_in(3).then_some(high);
-        let mut cursor = CheckedCursor::new(&self.keyspaces[keyspace_index], keyspace_index, time, options).map_err(unexpected_error)?;
+        let mut cursor =
+            CheckedCursor::new(&self.keyspaces[keyspace_index], keyspace_index, time, options)
+                .map_err(unexpected_error)?;
         let moves = self.random.below(MOVES_MAX);
         cursor.move_randomly(moves, &mut self.random, &self.keys, &self.oracle)?;
         self.operations += moves;

@@ -28,7 +28,9 @@ impl Span {
         let keyspace_index = usize::from(change.keyspace);
         match &change.kind {
             ChangeKind::DeleteRangeTo(end) => Span::range(keyspace_index, &change.key, end),
-            ChangeKind::Put(_) | ChangeKind::Merge(_) | ChangeKind::Delete => Span::key(keyspace_index, &change.key),
+            ChangeKind::Put(_) | ChangeKind::Merge(_) | ChangeKind::Delete => {
+                Span::key(keyspace_index, &change.key)
+            }
         }
     }
 

@@ -5,9 +5,9 @@
 //! and the key spans that it depends on. The commit must conflict exactly when a later commit has
 //! changed a key in one of those spans.
 
+use super::harness::{Harness, unexpected_error};
 use super::oracle::{Entries, Time, format_bytes};
 use super::span::Span;
-use super::harness::{Harness, unexpected_error};
 use crate::runner::Failure;
 use crate::workload::{Change, ChangeKind, bounds};
 use treering_lsm::{Error, Isolation, Transaction, WriteOptions};
@@ -46,7 +46,10 @@ impl TrackedTransaction {
     /// Returns true if the transaction's writes determine the value of `key`, regardless of the
     /// stored value.
     fn overwrites(&self, keyspace_index: usize, key: &[u8]) -> bool {
-        let is_merged = self.merged.iter().any(|(merged_keyspace, merged)| *merged_keyspace == keyspace_index && merged == key);
+        let is_merged = self
+            .merged
+            .iter()
+            .any(|(merged_keyspace, merged)| *merged_keyspace == keyspace_index && merged == key);
         self.own(keyspace_index, key).is_some() && !is_merged
     }
 
@@ -65,7 +68,8 @@ impl Harness {
     /// Picks an open or new transaction and runs a few operations in it. Then commits it, rolls it
     /// back or leaves it open.
     pub(super) fn transaction(&mut self) -> Result<(), Failure> {
-        if self.transactions.is_empty() || (self.transactions.len() < TRANSACTIONS_MAX && self.random.one_in(2))
+        if self.transactions.is_empty()
+            || (self.transactions.len() < TRANSACTIONS_MAX && self.random.one_in(2))
         {
             self.begin();
         }
@@ -100,7 +104,10 @@ impl Harness {
         self.watch_transactions();
     }
 
-    fn run_transaction_operation(&mut self, tracked: &mut TrackedTransaction) -> Result<(), Failure> {
+    fn run_transaction_operation(
+        &mut self,
+        tracked: &mut TrackedTransaction,
+    ) -> Result<(), Failure> {
         let keyspace_index = self.random_keyspace();
         let keyspace = self.keyspaces[keyspace_index].clone();
         self.keys.draw(&mut self.random, &mut self.key);
@@ -111,12 +118,16 @@ impl Harness {
             6..10 => {
                 let value = self.keys.value(&mut self.random);
                 transaction.put(&keyspace, &self.key, &value).map_err(unexpected_error)?;
-                tracked.merged.retain(|(merged_keyspace, key)| *merged_keyspace != keyspace_index || *key != self.key);
+                tracked.merged.retain(|(merged_keyspace, key)| {
+                    *merged_keyspace != keyspace_index || *key != self.key
+                });
                 tracked.own.push(Change::put(keyspace_index as u8, &self.key[..], value));
             }
             10..13 => {
                 transaction.delete(&keyspace, &self.key).map_err(unexpected_error)?;
-                tracked.merged.retain(|(merged_keyspace, key)| *merged_keyspace != keyspace_index || *key != self.key);
+                tracked.merged.retain(|(merged_keyspace, key)| {
+                    *merged_keyspace != keyspace_index || *key != self.key
+                });
                 tracked.own.push(Change::delete(keyspace_index as u8, &self.key[..]));
             }
             13 => {
@@ -126,8 +137,12 @@ impl Harness {
                     return Ok(());
                 }
                 let ChangeKind::DeleteRangeTo(end) = &change.kind else { return Ok(()) };
-                transaction.delete_range(&keyspace, bounds(&change.key, end)).map_err(unexpected_error)?;
-                tracked.merged.retain(|(merged_keyspace, key)| !change.affects(*merged_keyspace as u8, key));
+                transaction
+                    .delete_range(&keyspace, bounds(&change.key, end))
+                    .map_err(unexpected_error)?;
+                tracked
+                    .merged
+                    .retain(|(merged_keyspace, key)| !change.affects(*merged_keyspace as u8, key));
                 tracked.own.push(change);
             }
             // Skip the merge, because the stored value could expire at any time and make the result
@@ -135,12 +150,16 @@ impl Harness {
             _ if self.oracle.ttl_model.has_ttl(keyspace_index) => {}
             _ => {
                 let operand = format!("~{}", self.random.below(1000)).into_bytes();
-                let before = self.expected_in_transaction(tracked, keyspace_index, None).unwrap_or_default();
+                let before =
+                    self.expected_in_transaction(tracked, keyspace_index, None).unwrap_or_default();
                 if before.len() + operand.len() > MERGED_BYTES_MAX {
                     return Ok(());
                 }
                 let is_overwritten = tracked.overwrites(keyspace_index, &self.key);
-                tracked.transaction.merge(&keyspace, &self.key, &operand).map_err(unexpected_error)?;
+                tracked
+                    .transaction
+                    .merge(&keyspace, &self.key, &operand)
+                    .map_err(unexpected_error)?;
                 if !is_overwritten {
                     tracked.merged.push((keyspace_index, self.key.clone()));
                 }
@@ -152,16 +171,30 @@ impl Harness {
     }
 
     /// Returns the value that the transaction should read for `self.key`.
-    fn expected_in_transaction(&self, tracked: &TrackedTransaction, keyspace_index: usize, found: Option<&[u8]>) -> Option<Vec<u8>> {
+    fn expected_in_transaction(
+        &self,
+        tracked: &TrackedTransaction,
+        keyspace_index: usize,
+        found: Option<&[u8]>,
+    ) -> Option<Vec<u8>> {
         match tracked.own(keyspace_index, &self.key).map(|change| &change.kind) {
             Some(ChangeKind::Put(value)) => Some(value.clone()),
             Some(ChangeKind::Delete | ChangeKind::DeleteRangeTo(_)) => None,
-            Some(ChangeKind::Merge(_)) => unreachable!("merges are stored as puts of the merged value"),
-            None => self.oracle.expected_value(keyspace_index, &self.key, tracked.snapshot_time, found).map(<[u8]>::to_vec),
+            Some(ChangeKind::Merge(_)) => {
+                unreachable!("merges are stored as puts of the merged value")
+            }
+            None => self
+                .oracle
+                .expected_value(keyspace_index, &self.key, tracked.snapshot_time, found)
+                .map(<[u8]>::to_vec),
         }
     }
 
-    fn get_in_transaction(&mut self, tracked: &mut TrackedTransaction, keyspace_index: usize) -> Result<(), Failure> {
+    fn get_in_transaction(
+        &mut self,
+        tracked: &mut TrackedTransaction,
+        keyspace_index: usize,
+    ) -> Result<(), Failure> {
         let (keyspace, key) = (&self.keyspaces[keyspace_index], &self.key);
         let is_guarded = self.random.one_in(3);
         let found = match is_guarded {
@@ -171,24 +204,36 @@ impl Harness {
         let found = found.map_err(unexpected_error)?;
         let expected = self.expected_in_transaction(tracked, keyspace_index, found.as_deref());
         if found.as_deref() != expected.as_deref() {
-            let (found, expected) = (found.as_deref().map(format_bytes), expected.as_deref().map(format_bytes));
+            let (found, expected) =
+                (found.as_deref().map(format_bytes), expected.as_deref().map(format_bytes));
             let key = format_bytes(key);
-            return Err(format!("key {key} in a transaction: found {found:?}, expected {expected:?}"));
+            return Err(format!(
+                "key {key} in a transaction: found {found:?}, expected {expected:?}"
+            ));
         }
         if !tracked.overwrites(keyspace_index, key) {
             match (is_guarded, tracked.isolation) {
                 (true, _) => tracked.guarded.push(Span::key(keyspace_index, key)),
-                (false, Isolation::Serializable) => tracked.read.push(Span::key(keyspace_index, key)),
+                (false, Isolation::Serializable) => {
+                    tracked.read.push(Span::key(keyspace_index, key))
+                }
                 (false, Isolation::Snapshot) => {}
             }
         }
         Ok(())
     }
 
-    fn range_in_transaction(&mut self, tracked: &mut TrackedTransaction, keyspace_index: usize) -> Result<(), Failure> {
+    fn range_in_transaction(
+        &mut self,
+        tracked: &mut TrackedTransaction,
+        keyspace_index: usize,
+    ) -> Result<(), Failure> {
         let (start, end) = self.keys.range(&mut self.random);
         let range = bounds(&start, &end);
-        let found = tracked.transaction.range(&self.keyspaces[keyspace_index], range).map_err(unexpected_error)?;
+        let found = tracked
+            .transaction
+            .range(&self.keyspaces[keyspace_index], range)
+            .map_err(unexpected_error)?;
         let backward = self.random.one_in(2);
         let found: Result<Vec<_>, _> = match backward {
             true => found.rev().take(RANGE_MAX).collect(),
@@ -197,11 +242,15 @@ impl Harness {
         let found = found.map_err(unexpected_error)?;
         let found: Vec<_> = found.into_iter().map(|(key, value)| (key, value.to_vec())).collect();
         let seen: Entries = found.iter().cloned().collect();
-        let mut expected: Entries = self.oracle.all_in(keyspace_index, tracked.snapshot_time, range, &seen);
-        for change in tracked.own.iter().filter(|change| usize::from(change.keyspace) == keyspace_index) {
+        let mut expected: Entries =
+            self.oracle.all_in(keyspace_index, tracked.snapshot_time, range, &seen);
+        for change in
+            tracked.own.iter().filter(|change| usize::from(change.keyspace) == keyspace_index)
+        {
             expected.retain(|key, _| !change.affects(keyspace_index as u8, key));
             let is_inside = Change::delete_range(keyspace_index as u8, &start[..], &end[..]);
-            if let (ChangeKind::Put(value), true) = (&change.kind, is_inside.affects(keyspace_index as u8, &change.key))
+            if let (ChangeKind::Put(value), true) =
+                (&change.kind, is_inside.affects(keyspace_index as u8, &change.key))
             {
                 expected.insert(change.key.clone(), value.clone());
             }
@@ -212,12 +261,16 @@ impl Harness {
         };
         if found.len() != expected.len().min(RANGE_MAX) {
             let counts = (found.len(), expected.len());
-            return Err(format!("a range in a transaction has the wrong length; (found, expected) = {counts:?}"));
+            return Err(format!(
+                "a range in a transaction has the wrong length; (found, expected) = {counts:?}"
+            ));
         }
         for (found, expected) in found.into_iter().zip(expected) {
             if (&found.0, &found.1) != expected {
                 let (key, expected) = (format_bytes(&found.0), format_bytes(expected.0));
-                return Err(format!("a range in a transaction returned a wrong entry: found key {key}, expected key {expected}"));
+                return Err(format!(
+                    "a range in a transaction returned a wrong entry: found key {key}, expected key {expected}"
+                ));
             }
         }
         if tracked.isolation == Isolation::Serializable {
@@ -229,11 +282,16 @@ impl Harness {
     fn commit(&mut self, tracked: TrackedTransaction) -> Result<(), Failure> {
         self.oracle.unpin(tracked.snapshot_time);
         // The result of a merge must not depend on a write that a crash may lose.
-        if tracked.merged.iter().any(|(keyspace_index, key)| self.oracle.has_unlogged_write(*keyspace_index, key)) {
+        if tracked
+            .merged
+            .iter()
+            .any(|(keyspace_index, key)| self.oracle.has_unlogged_write(*keyspace_index, key))
+        {
             self.flush()?;
         }
         let dependencies = tracked.conflict_spans();
-        let is_dependency = |span: &&Span| dependencies.iter().any(|dependencies| dependencies.overlaps(span));
+        let is_dependency =
+            |span: &&Span| dependencies.iter().any(|dependencies| dependencies.overlaps(span));
         let changed = self.oracle.changed_after(tracked.snapshot_time).find(is_dependency).cloned();
         let (options, logged) = self.durability();
         match (tracked.transaction.commit(&options), changed) {
@@ -245,35 +303,48 @@ impl Harness {
                 Ok(())
             }
             (Err(Error::Conflict { keyspace, key }), changed) => {
-                let keyspace_index = self.keyspaces.iter().position(|known| known.name() == keyspace);
+                let keyspace_index =
+                    self.keyspaces.iter().position(|known| known.name() == keyspace);
                 // An entry that expired since the snapshot counts as changed.
-                let expires = keyspace_index.is_some_and(|keyspace_index| self.oracle.ttl_model.has_ttl(keyspace_index));
+                let expires = keyspace_index
+                    .is_some_and(|keyspace_index| self.oracle.ttl_model.has_ttl(keyspace_index));
                 if changed.is_none() && !expires {
-                    return Err(format!("the commit reported a conflict on {}, but no key that it depends on changed", format_bytes(&key)));
+                    return Err(format!(
+                        "the commit reported a conflict on {}, but no key that it depends on changed",
+                        format_bytes(&key)
+                    ));
                 }
                 let reported = Span::key(keyspace_index.unwrap_or(usize::MAX), &key);
                 let mut changed = self.oracle.changed_after(tracked.snapshot_time);
                 let is_changed = expires || changed.any(|span| span.overlaps(&reported));
                 if !is_dependency(&&reported) || !is_changed {
-                    return Err(format!("the commit reported a conflict on {}, which is not a conflicting key", format_bytes(&key)));
+                    return Err(format!(
+                        "the commit reported a conflict on {}, which is not a conflicting key",
+                        format_bytes(&key)
+                    ));
                 }
                 self.coverage.note("conflicts", 1);
                 Ok(())
             }
-            (Ok(()), Some(span)) => {
-                Err(format!("a {:?} transaction committed despite a conflicting change to {span:?}", tracked.isolation))
-            }
+            (Ok(()), Some(span)) => Err(format!(
+                "a {:?} transaction committed despite a conflicting change to {span:?}",
+                tracked.isolation
+            )),
             (Err(error), _) => Err(format!("a transaction failed to commit: {error}")),
         }
     }
 
     /// Ends the transactions that used a dropped keyspace, and checks that those which depend on it
     /// fail to commit.
-    pub(super) fn check_transactions_after_drop(&mut self, keyspace_index: usize) -> Result<(), Failure> {
+    pub(super) fn check_transactions_after_drop(
+        &mut self,
+        keyspace_index: usize,
+    ) -> Result<(), Failure> {
         let is_in_keyspace = |span: &Span| span.keyspace == keyspace_index;
-        let (ended, remaining): (Vec<_>, Vec<_>) = std::mem::take(&mut self.transactions)
-            .into_iter()
-            .partition(|tracked| tracked.read.iter().chain(&tracked.conflict_spans()).any(is_in_keyspace));
+        let (ended, remaining): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.transactions).into_iter().partition(|tracked| {
+                tracked.read.iter().chain(&tracked.conflict_spans()).any(is_in_keyspace)
+            });
         self.transactions = remaining;
         for tracked in ended {
             self.oracle.unpin(tracked.snapshot_time);
@@ -282,7 +353,11 @@ impl Harness {
             }
             match tracked.transaction.commit(&WriteOptions::default()) {
                 Err(Error::Conflict { .. } | Error::KeyspaceDropped { .. }) => {}
-                other => return Err(format!("a commit that depends on a dropped keyspace returned {other:?}")),
+                other => {
+                    return Err(format!(
+                        "a commit that depends on a dropped keyspace returned {other:?}"
+                    ));
+                }
             }
         }
         self.watch_transactions();

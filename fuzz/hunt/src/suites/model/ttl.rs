@@ -131,7 +131,8 @@ mod tests {
         let at = |second| Duration::from_secs(second);
         let age = WriteTimes::new(at(1)).merged(3, at(5));
         let left = |model: &TtlModel, found: Option<&str>, is_latest| {
-            let left = model.visible_value(0, b"onetwo", Some(&age), found.map(str::as_bytes), is_latest);
+            let left =
+                model.visible_value(0, b"onetwo", Some(&age), found.map(str::as_bytes), is_latest);
             left.map(|left| String::from_utf8(left.to_vec()).unwrap())
         };
         let whole = Some("onetwo".to_owned());

@@ -3,7 +3,7 @@
 
 use super::harness::{Harness, unexpected_error};
 use crate::runner::Failure;
-use crate::workload::{ScratchDir, Change, bounds, draw_keyspace_options, ingestible_changes};
+use crate::workload::{Change, ScratchDir, bounds, draw_keyspace_options, ingestible_changes};
 use treering_lsm::limits::KEY_BYTES_MAX;
 use treering_lsm::{Durability, Error, IngestOptions, WriteOptions};
 
@@ -30,7 +30,9 @@ impl Harness {
         let (keyspace_index, (options, logged)) = (self.random_keyspace(), self.durability());
         self.keys.draw(&mut self.random, &mut self.key);
         let value = self.keys.value(&mut self.random);
-        self.keyspaces[keyspace_index].put_with(&self.key, &value, &options).map_err(unexpected_error)?;
+        self.keyspaces[keyspace_index]
+            .put_with(&self.key, &value, &options)
+            .map_err(unexpected_error)?;
         self.oracle.write([Change::put(keyspace_index as u8, &self.key[..], value)], logged);
         Ok(())
     }
@@ -38,7 +40,9 @@ impl Harness {
     pub(super) fn delete(&mut self) -> Result<(), Failure> {
         let (keyspace_index, (options, logged)) = (self.random_keyspace(), self.durability());
         self.keys.draw(&mut self.random, &mut self.key);
-        self.keyspaces[keyspace_index].delete_with(&self.key, &options).map_err(unexpected_error)?;
+        self.keyspaces[keyspace_index]
+            .delete_with(&self.key, &options)
+            .map_err(unexpected_error)?;
         self.oracle.write([Change::delete(keyspace_index as u8, &self.key[..])], logged);
         Ok(())
     }
@@ -46,7 +50,9 @@ impl Harness {
     pub(super) fn delete_range(&mut self) -> Result<(), Failure> {
         let (keyspace_index, (options, logged)) = (self.random_keyspace(), self.durability());
         let (start, end) = self.keys.range(&mut self.random);
-        self.keyspaces[keyspace_index].delete_range_with(bounds(&start, &end), &options).map_err(unexpected_error)?;
+        self.keyspaces[keyspace_index]
+            .delete_range_with(bounds(&start, &end), &options)
+            .map_err(unexpected_error)?;
         self.oracle.write([Change::delete_range(keyspace_index as u8, start, end)], logged);
         self.coverage.note("ranges_deleted", 1);
         Ok(())
@@ -61,7 +67,8 @@ impl Harness {
             self.flush()?;
         }
         let operand = format!("+{}", self.random.below(1000)).into_bytes();
-        let before = self.oracle.value_at(keyspace_index, &self.key, self.oracle.now()).unwrap_or_default();
+        let before =
+            self.oracle.value_at(keyspace_index, &self.key, self.oracle.now()).unwrap_or_default();
         if before.len() > MERGED_BYTES_MAX {
             return self.delete();
         }
@@ -75,7 +82,8 @@ impl Harness {
     pub(super) fn ingest(&mut self) -> Result<(), Failure> {
         let keyspace_index = self.random_keyspace();
         let count = 1 + self.random.below(INGESTED_MAX);
-        let changes = ingestible_changes((0..count).map(|_| self.random_change(keyspace_index as u8, None)));
+        let changes =
+            ingestible_changes((0..count).map(|_| self.random_change(keyspace_index as u8, None)));
         let files = 1 + self.random.below(3) as usize;
         let table_options = draw_keyspace_options(&mut self.random);
         // The feed consumer reads ingested data from the database when it sees the ingest. Drain
@@ -83,8 +91,13 @@ impl Harness {
         self.drain_feed()?;
         let mut options = IngestOptions::default();
         (options.verify, options.copy) = (self.random.one_in(2), self.random.one_in(3));
-        let ingested =
-            ScratchDir::on(&self.disk).ingest(&self.keyspaces[keyspace_index], &changes, files, &table_options, &options);
+        let ingested = ScratchDir::on(&self.disk).ingest(
+            &self.keyspaces[keyspace_index],
+            &changes,
+            files,
+            &table_options,
+            &options,
+        );
         ingested.map_err(unexpected_error)?;
         if !changes.is_empty() {
             self.oracle.write(changes, true);
@@ -105,7 +118,9 @@ impl Harness {
         while self.batch.bytes() < target_bytes {
             let keyspace_index = self.random_keyspace();
             let change = self.random_change(keyspace_index as u8, changes.last());
-            change.add_to(&mut self.batch, &self.keyspaces[keyspace_index]).map_err(unexpected_error)?;
+            change
+                .add_to(&mut self.batch, &self.keyspaces[keyspace_index])
+                .map_err(unexpected_error)?;
             changes.push(change);
         }
         self.db().write(&self.batch, &options).map_err(unexpected_error)?;
@@ -121,7 +136,9 @@ impl Harness {
         for _ in 0..self.random.below(BATCH_MAX + 1) {
             let keyspace_index = self.random_keyspace();
             let change = self.random_change(keyspace_index as u8, changes.last());
-            change.add_to(&mut self.batch, &self.keyspaces[keyspace_index]).map_err(unexpected_error)?;
+            change
+                .add_to(&mut self.batch, &self.keyspaces[keyspace_index])
+                .map_err(unexpected_error)?;
             changes.push(change);
         }
         self.db().write(&self.batch, &options).map_err(unexpected_error)?;
@@ -164,7 +181,10 @@ impl Harness {
         };
         match result {
             Err(Error::KeyTooLarge { length, .. }) if length == key.len() => Ok(()),
-            other => Err(format!("a write with an invalid key of {} bytes returned {other:?}", key.len())),
+            other => Err(format!(
+                "a write with an invalid key of {} bytes returned {other:?}",
+                key.len()
+            )),
         }
     }
 }

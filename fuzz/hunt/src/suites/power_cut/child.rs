@@ -1,10 +1,12 @@
 //! The child process of the `power-cut` suite. It opens the database and runs the workload until
 //! the file system fails.
 
-use super::writers::{WriterProgress, CommitGenerator, word_count};
-use super::{OPEN, OPENING, HEADER_WORDS, io, options};
+use super::writers::{CommitGenerator, WriterProgress, word_count};
+use super::{HEADER_WORDS, OPEN, OPENING, io, options};
 use crate::runner::Random;
-use crate::workload::{ChildExit, KEYSPACE_NAMES, SharedWords, contents, fill_batch, other_options};
+use crate::workload::{
+    ChildExit, KEYSPACE_NAMES, SharedWords, contents, fill_batch, other_options,
+};
 use std::convert::Infallible;
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,7 +26,8 @@ pub(in crate::suites) fn run(arguments: &[String]) -> ExitCode {
 }
 
 fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
-    let invalid_arguments = || ChildExit::TestFailure(format!("invalid child arguments: {arguments:?}"));
+    let invalid_arguments =
+        || ChildExit::TestFailure(format!("invalid child arguments: {arguments:?}"));
     let [outside, seed, cycle, writers, mode] = arguments else { return Err(invalid_arguments()) };
     let number = |text: &String| text.parse::<u64>().map_err(|_| invalid_arguments());
     let (seed, cycle, writers) = (number(seed)?, number(cycle)?, number(writers)? as usize);
@@ -32,7 +35,8 @@ fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
     let shared = SharedWords::open(&outside.join("words"), HEADER_WORDS + word_count(writers))
         .map_err(|error| ChildExit::TestFailure(error.to_string()))?;
     shared[0].store(OPENING, Ordering::Release);
-    let db = Db::open(outside.join("mount/db"), options(seed, io(cycle))).map_err(ChildExit::from_error)?;
+    let db = Db::open(outside.join("mount/db"), options(seed, io(cycle)))
+        .map_err(ChildExit::from_error)?;
     if let Err(Error::KeyspaceNotFound { .. }) = db.keyspace(KEYSPACE_NAMES[1]) {
         db.create_keyspace(KEYSPACE_NAMES[1], other_options()).map_err(ChildExit::from_error)?;
     }
@@ -60,7 +64,11 @@ fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
 }
 
 /// Writes commits until one fails.
-fn write(db: &Db, mut script: CommitGenerator, mut progress: WriterProgress<'_>) -> Result<(), Error> {
+fn write(
+    db: &Db,
+    mut script: CommitGenerator,
+    mut progress: WriterProgress<'_>,
+) -> Result<(), Error> {
     loop {
         let (commit, durability) = script.next_commit();
         let commit = progress.begin_commit(commit);

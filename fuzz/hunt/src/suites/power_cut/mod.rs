@@ -18,9 +18,10 @@ mod writers;
 
 pub(super) use child::run as child;
 
-use crate::runner::{CaseStatus, Random, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
 use crate::workload::{
-    Child, Ext4Image, Map, PowerCutMethod, SharedWords, contents, in_private_mounts, external_temp_dir,
+    Child, Ext4Image, Map, PowerCutMethod, SharedWords, contents, external_temp_dir,
+    in_private_mounts,
 };
 use std::fs;
 use std::path::Path;
@@ -50,7 +51,8 @@ pub(super) const TASK: &str = "power-cut";
 /// The two groups of power failure methods. A case uses only one group, because `FS_IOC_SHUTDOWN`
 /// can corrupt ext4 itself and that must never excuse a failure after a device stop.
 const DEVICE_FAILURES: &[PowerCutMethod] = &[PowerCutMethod::DeviceStopped];
-const FILE_SYSTEM_FAILURES: &[PowerCutMethod] = &[PowerCutMethod::JournalFlushed, PowerCutMethod::JournalLost];
+const FILE_SYSTEM_FAILURES: &[PowerCutMethod] =
+    &[PowerCutMethod::JournalFlushed, PowerCutMethod::JournalLost];
 
 /// The number of crash cycles per case.
 const CYCLES: u64 = 12;
@@ -83,14 +85,17 @@ fn io(cycle: u64) -> IoChoice {
 }
 
 fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
-    let outside = external_temp_dir().map_err(|error| format!("cannot create a temporary directory: {error}"))?;
+    let outside = external_temp_dir()
+        .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
     let done = in_private_mounts(|| {
         let mount_point = outside.path().join("mount");
         fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
         let image = match Ext4Image::create(IMAGE_BYTES, &mount_point) {
             Ok(image) => image,
             // An earlier case succeeded, so the machine supports this suite and the error is real.
-            Err(error) if IMAGE_CREATED.load(Ordering::Relaxed) => return Err(format!("cannot create the ext4 image: {error}")),
+            Err(error) if IMAGE_CREATED.load(Ordering::Relaxed) => {
+                return Err(format!("cannot create the ext4 image: {error}"));
+            }
             Err(_) => return Ok(CaseStatus::Unsupported),
         };
         IMAGE_CREATED.store(true, Ordering::Relaxed);
@@ -115,9 +120,19 @@ impl Harness<'_> {
         let mut random = Random::scrambled(seed);
         let methods = if random.one_in(3) { FILE_SYSTEM_FAILURES } else { DEVICE_FAILURES };
         let writers = Writers::new(1 + random.below(3) as usize);
-        let shared = SharedWords::open(&outside.join("words"), HEADER_WORDS + word_count(writers.count()))
-            .map_err(|error| format!("cannot map the shared counters: {error}"))?;
-        Ok(Harness { seed, random, methods, outside, image, shared, writers, clock: SystemClock::new() })
+        let shared =
+            SharedWords::open(&outside.join("words"), HEADER_WORDS + word_count(writers.count()))
+                .map_err(|error| format!("cannot map the shared counters: {error}"))?;
+        Ok(Harness {
+            seed,
+            random,
+            methods,
+            outside,
+            image,
+            shared,
+            writers,
+            clock: SystemClock::new(),
+        })
     }
 
     fn run(mut self, tally: &mut Tally) -> Result<CaseStatus, Failure> {
@@ -131,7 +146,11 @@ impl Harness<'_> {
 
     /// Returns `failure`, unless `FS_IOC_SHUTDOWN` has corrupted ext4 itself. That outcome is
     /// counted but not blamed on the database.
-    fn classify_failure(&mut self, failure: Failure, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+    fn classify_failure(
+        &mut self,
+        failure: Failure,
+        tally: &mut Tally,
+    ) -> Result<CaseStatus, Failure> {
         let excused = self.methods != DEVICE_FAILURES && self.image.is_corrupt().unwrap_or(false);
         if !excused {
             return Err(failure);
@@ -155,7 +174,9 @@ impl Harness<'_> {
         }
         let found = self.recover(cycle)?;
         if reference.is_some_and(|reference| reference != found) {
-            return Err("two recoveries of the same disk state produced different contents".to_owned());
+            return Err(
+                "two recoveries of the same disk state produced different contents".to_owned()
+            );
         }
         self.writers.check(&found, tally)
     }
@@ -174,7 +195,8 @@ impl Harness<'_> {
         let writers = self.writers.count().to_string();
         let path = self.outside.to_string_lossy().into_owned();
         let arguments = [path, seed, cycle, writers, mode.to_owned()];
-        let mut child = Child::start(TASK, arguments).map_err(|error| format!("cannot start the child process: {error}"))?;
+        let mut child = Child::start(TASK, arguments)
+            .map_err(|error| format!("cannot start the child process: {error}"))?;
         self.wait_for(&mut child, if work_micros.is_some() { OPEN } else { OPENING })?;
         let wait = work_micros.unwrap_or_else(|| self.random.below(12_000));
         self.clock.sleep(Duration::from_micros(wait));
@@ -183,7 +205,9 @@ impl Harness<'_> {
         }
         let method = *self.random.pick(self.methods);
         let was_open = self.shared[0].load(Ordering::Acquire) == OPEN;
-        self.image.cut_power(method).map_err(|error| format!("cannot simulate the power failure: {error}"))?;
+        self.image
+            .cut_power(method)
+            .map_err(|error| format!("cannot simulate the power failure: {error}"))?;
         // A `Sync` write acknowledged from now on cannot be durable. Give the child time to expose
         // such a bug.
         self.clock.sleep(Duration::from_micros(self.random.below(2_000)));
@@ -208,7 +232,9 @@ impl Harness<'_> {
                 return child.kill(false);
             }
             if (self.clock.now() - begin).as_secs() > CHILD_SECONDS_MAX {
-                return Err("timed out waiting for the child process to open the database".to_owned());
+                return Err(
+                    "timed out waiting for the child process to open the database".to_owned()
+                );
             }
             self.clock.sleep(Duration::from_micros(100));
         }

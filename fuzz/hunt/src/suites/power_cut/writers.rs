@@ -10,8 +10,8 @@
 //! - Every commit stores how many commits of each writer were acknowledged before it started. If it
 //!   survives, those commits must survive too, because recovery yields a prefix of a single order.
 
-use crate::runner::{Random, Failure, Tally};
-use crate::workload::{Change, Commit, History, Map, ChangeKind, random_commit};
+use crate::runner::{Failure, Random, Tally};
+use crate::workload::{Change, ChangeKind, Commit, History, Map, random_commit};
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_lsm::Durability;
 
@@ -137,7 +137,8 @@ impl Writers {
     /// Starts a cycle by resetting the shared counters to the number of commits that survived so
     /// far.
     pub(super) fn begin(&mut self, words: &[AtomicU64]) {
-        self.commits_at_start = self.histories.iter().map(|history| history.commits.len()).collect();
+        self.commits_at_start =
+            self.histories.iter().map(|history| history.commits.len()).collect();
         for (history, words) in self.histories.iter().zip(words.chunks(WORDS_PER_WRITER)) {
             let count = history.commits.len() as u64;
             for word in [ATTEMPTED, ACKNOWLEDGED, DURABLE] {
@@ -147,10 +148,16 @@ impl Writers {
     }
 
     /// Ends a cycle by regenerating its commits and reading the acknowledged and durable counts.
-    pub(super) fn end(&mut self, seed: u64, cycle: u64, words: &[AtomicU64]) -> Result<(), Failure> {
+    pub(super) fn end(
+        &mut self,
+        seed: u64,
+        cycle: u64,
+        words: &[AtomicU64],
+    ) -> Result<(), Failure> {
         for (writer, history) in self.histories.iter_mut().enumerate() {
-            let word =
-                |index: usize| words[writer * WORDS_PER_WRITER + index].load(Ordering::Acquire) as usize;
+            let word = |index: usize| {
+                words[writer * WORDS_PER_WRITER + index].load(Ordering::Acquire) as usize
+            };
             let mut generator = CommitGenerator::new(seed, cycle, writer, history.commits.len());
             while history.commits.len() < word(ATTEMPTED) {
                 history.commits.push(generator.next_commit().0);
@@ -158,7 +165,9 @@ impl Writers {
             history.acknowledged = word(ACKNOWLEDGED);
             history.synced = word(DURABLE);
             if history.synced > history.commits.len() {
-                return Err(format!("writer {writer} has more durable commits than attempted ones"));
+                return Err(format!(
+                    "writer {writer} has more durable commits than attempted ones"
+                ));
             }
         }
         Ok(())
@@ -170,10 +179,13 @@ impl Writers {
         let mut parts = vec![Map::new(); self.count()];
         for ((keyspace, key), value) in found {
             let writer = key[0].wrapping_sub(b'a') as usize;
-            let part = parts.get_mut(writer).ok_or_else(|| format!("found key {key:?}, which belongs to no writer"))?;
+            let part = parts
+                .get_mut(writer)
+                .ok_or_else(|| format!("found key {key:?}, which belongs to no writer"))?;
             part.insert((*keyspace, key[1..].to_vec()), value.clone());
         }
-        let marks: Vec<_> = parts.iter_mut().map(|part| part.remove(&(0, OBSERVED_KEY.to_vec()))).collect();
+        let marks: Vec<_> =
+            parts.iter_mut().map(|part| part.remove(&(0, OBSERVED_KEY.to_vec()))).collect();
         let mut survived = Vec::new();
         for (writer, part) in parts.iter().enumerate() {
             let history = &mut self.histories[writer];
@@ -206,15 +218,17 @@ impl Writers {
         let Some(mark) = mark else {
             return match survived[writer] {
                 0 => Ok(()),
-                count => {
-                    Err(format!("writer {writer}: {count} commits survived, but the key with their observed counts is missing"))
-                }
+                count => Err(format!(
+                    "writer {writer}: {count} commits survived, but the key with their observed counts is missing"
+                )),
             };
         };
         let text = String::from_utf8_lossy(&mark);
         let numbers: Vec<u64> = text.split(' ').filter_map(|word| word.parse().ok()).collect();
         if numbers.len() != 1 + survived.len() || numbers[0] + 1 != survived[writer] {
-            return Err(format!("writer {writer}: the surviving counts {survived:?} contradict the observed counts {text:?}"));
+            return Err(format!(
+                "writer {writer}: the surviving counts {survived:?} contradict the observed counts {text:?}"
+            ));
         }
         let violator = (0..survived.len()).find(|other| survived[*other] < numbers[1 + other]);
         match violator {

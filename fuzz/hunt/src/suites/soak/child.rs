@@ -10,9 +10,11 @@ use super::filler::Filler;
 use super::resources::{MemorySamples, descriptor_count};
 use super::workers::Workers;
 use super::{KILLED_TASK, LONG_DURATION, Sizes, keyspace_options, options};
-use crate::runner::{Random, Failure, Tally};
+use crate::runner::{Failure, Random, Tally};
 use crate::suites::kill::WRITING;
-use crate::workload::{Child, ChildExit, Ledger, LoadGenerator, KEYSPACE_NAMES, StepError, check_directory};
+use crate::workload::{
+    Child, ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, check_directory,
+};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -124,7 +126,9 @@ impl Soak {
             let load = LoadGenerator::new(&db, ledger, thread, Random::scrambled(0));
             match load.map_err(|error| error.to_string())?.fill() {
                 Ok(()) => Ok(()),
-                Err(StepError::WriteFailed(error)) => Err(format!("the initial load failed: {error}")),
+                Err(StepError::WriteFailed(error)) => {
+                    Err(format!("the initial load failed: {error}"))
+                }
                 Err(StepError::TestFailure(failure)) => Err(failure),
             }
         };
@@ -157,8 +161,12 @@ impl Soak {
         });
         workers.check()?;
         let reserved_bytes = self.image_bytes * FREE_PERCENT / 100;
-        let spare = free_bytes_min.checked_sub(reserved_bytes).ok_or("the disk is too small for this workload")?;
-        self.padding.allocate(spare).map_err(|error| format!("cannot grow the padding file: {error}"))
+        let spare = free_bytes_min
+            .checked_sub(reserved_bytes)
+            .ok_or("the disk is too small for this workload")?;
+        self.padding
+            .allocate(spare)
+            .map_err(|error| format!("cannot grow the padding file: {error}"))
     }
 
     /// Runs one round, as described in the module documentation.
@@ -196,7 +204,8 @@ impl Soak {
     /// resume.
     fn cycle(&mut self, workers: &Workers, tally: &mut Tally) -> Result<(), Failure> {
         let max_ms = if self.is_long() { 8_000 } else { 800 };
-        let until = self.clock.now() + Duration::from_millis(max_ms / 4 + self.random.below(max_ms));
+        let until =
+            self.clock.now() + Duration::from_millis(max_ms / 4 + self.random.below(max_ms));
         while self.clock.now() < until {
             workers.check()?;
             self.clock.sleep(PAUSE);
@@ -235,7 +244,9 @@ impl Soak {
             self.take_free_space()?;
             workers.check()?;
             if self.clock.now() - begin > DISK_FULL_TIMEOUT {
-                return Err(format!("some writer got no out-of-space error within {DISK_FULL_TIMEOUT:?} on a full disk"));
+                return Err(format!(
+                    "some writer got no out-of-space error within {DISK_FULL_TIMEOUT:?} on a full disk"
+                ));
             }
             self.clock.sleep(PAUSE);
         }
@@ -243,7 +254,9 @@ impl Soak {
     }
 
     fn take_free_space(&mut self) -> Result<(), Failure> {
-        self.filler.allocate(u64::MAX).map_err(|error| format!("cannot grow the filler file: {error}"))
+        self.filler
+            .allocate(u64::MAX)
+            .map_err(|error| format!("cannot grow the filler file: {error}"))
     }
 
     fn release_space(&mut self) -> Result<(), Failure> {
@@ -265,7 +278,8 @@ impl Soak {
                 Ok(db) => {
                     tally.record("opened_while_full", 1);
                     let verified = self.ledger.verify(&db);
-                    verified.map_err(|failure| format!("after opening on a full disk: {failure}"))?;
+                    verified
+                        .map_err(|failure| format!("after opening on a full disk: {failure}"))?;
                     match db.close() {
                         Ok(()) | Err(Error::NoSpace { .. }) => {}
                         Err(error) => return Err(format!("close failed on a full disk: {error}")),
@@ -276,7 +290,10 @@ impl Soak {
                     tally.record("open_refused_while_full", 1);
                     let now = self.directory_bytes()?;
                     if now > bytes {
-                        return Err(format!("a failed open grew the directory by {} bytes", now - bytes));
+                        return Err(format!(
+                            "a failed open grew the directory by {} bytes",
+                            now - bytes
+                        ));
                     }
                     bytes = now;
                 }
@@ -284,7 +301,8 @@ impl Soak {
             }
         }
         self.release_space()?;
-        let db = self.open().map_err(|error| format!("open failed after space was freed: {error}"))?;
+        let db =
+            self.open().map_err(|error| format!("open failed after space was freed: {error}"))?;
         Ok(db)
     }
 
@@ -310,7 +328,9 @@ impl Soak {
         if now == first {
             Ok(())
         } else {
-            Err(format!("{now} file descriptors are open after close, but {first} were after the first round"))
+            Err(format!(
+                "{now} file descriptors are open after close, but {first} were after the first round"
+            ))
         }
     }
 
@@ -336,14 +356,17 @@ impl Soak {
         let path = self.outside.to_string_lossy().into_owned();
         let arguments = [path, self.duration.as_secs().to_string(), seed.to_string()];
         let child = Child::start(KILLED_TASK, arguments);
-        let mut child = child.map_err(|error| format!("cannot start the second process: {error}"))?;
+        let mut child =
+            child.map_err(|error| format!("cannot start the second process: {error}"))?;
         let begin = self.clock.now();
         while self.ledger.state().load(Ordering::Acquire) != WRITING {
             if child.has_exited() {
                 return child.kill(false);
             }
             if self.clock.now() - begin > OPEN_TIMEOUT {
-                return Err("timed out waiting for the second process to open the database".to_owned());
+                return Err(
+                    "timed out waiting for the second process to open the database".to_owned()
+                );
             }
             self.clock.sleep(PAUSE);
         }

@@ -21,13 +21,18 @@ pub(super) fn run(tally: &mut Tally) -> Result<(), Failure> {
         let path = entry.map_err(failed)?.path();
         if path.is_dir() {
             for io in [IoChoice::Auto, IoChoice::Posix] {
-                check_golden(&path, io).map_err(|failure| format!("{}: {failure}", path.display()))?;
+                check_golden(&path, io)
+                    .map_err(|failure| format!("{}: {failure}", path.display()))?;
             }
             count += 1;
         }
     }
     tally.record("goldens", count);
-    if count == 0 { Err("no golden databases were found in lsm/tests/golden".to_owned()) } else { Ok(()) }
+    if count == 0 {
+        Err("no golden databases were found in lsm/tests/golden".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
 /// Opens a copy of a golden database twice and compares it with its listing. The first open replays

@@ -21,13 +21,15 @@ pub(in crate::suites) fn run(arguments: &[String]) -> ExitCode {
 }
 
 fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
-    let invalid_arguments = || ChildExit::TestFailure(format!("invalid child arguments: {arguments:?}"));
+    let invalid_arguments =
+        || ChildExit::TestFailure(format!("invalid child arguments: {arguments:?}"));
     let [outside, seconds, seed] = arguments else { return Err(invalid_arguments()) };
     let number = |text: &String| text.parse::<u64>().map_err(|_| invalid_arguments());
     let sizes = Sizes::for_duration(Duration::from_secs(number(seconds)?));
     let outside = Path::new(outside);
     let ledger = Ledger::open(&outside.join("ledger"), sizes.plan);
-    let ledger = ledger.map_err(|error| ChildExit::TestFailure(format!("cannot open the ledger: {error}")))?;
+    let ledger = ledger
+        .map_err(|error| ChildExit::TestFailure(format!("cannot open the ledger: {error}")))?;
     let db = Db::open(outside.join("mount/db"), options()).map_err(ChildExit::from_error)?;
     ledger.state().store(WRITING, Ordering::Release);
     Err(write_until_killed(&db, &ledger, number(seed)?, true))

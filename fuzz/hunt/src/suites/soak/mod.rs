@@ -21,7 +21,7 @@ pub(super) use child::run as child;
 pub(super) use killed_writer::run as killed;
 
 use crate::runner::{CaseStatus, Failure, Suite, Tally};
-use crate::workload::{Child, Ext4Image, LedgerLayout, in_private_mounts, external_temp_dir};
+use crate::workload::{Child, Ext4Image, LedgerLayout, external_temp_dir, in_private_mounts};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -85,11 +85,13 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     golden::run(tally)?;
     let units = tally.remaining.units.map(Duration::from_secs);
     let duration = tally.remaining.time.or(units).unwrap_or(DURATION_MIN).max(DURATION_MIN);
-    let outside = external_temp_dir().map_err(|error| format!("cannot create a temporary directory: {error}"))?;
+    let outside = external_temp_dir()
+        .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
     let done = in_private_mounts(|| {
         let mount_point = outside.path().join("mount");
         fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
-        let Ok(_image) = Ext4Image::create(Sizes::for_duration(duration).image_bytes, &mount_point) else {
+        let Ok(_image) = Ext4Image::create(Sizes::for_duration(duration).image_bytes, &mount_point)
+        else {
             return Ok(CaseStatus::Unsupported);
         };
         soak(seed, duration, outside.path(), tally)
@@ -97,10 +99,16 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     done.unwrap_or(Ok(CaseStatus::Unsupported))
 }
 
-fn soak(seed: u64, duration: Duration, outside: &Path, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn soak(
+    seed: u64,
+    duration: Duration,
+    outside: &Path,
+    tally: &mut Tally,
+) -> Result<CaseStatus, Failure> {
     let path = outside.to_string_lossy().into_owned();
     let child = Child::start(TASK, [path, duration.as_secs().to_string(), seed.to_string()]);
-    let (output, result) = child.map_err(|error| format!("cannot start the child process: {error}"))?.finish();
+    let (output, result) =
+        child.map_err(|error| format!("cannot start the child process: {error}"))?.finish();
     for line in output.lines() {
         let parse_error = || format!("cannot parse the child's output line {line:?}");
         let words: Vec<&str> = line.split(' ').collect();

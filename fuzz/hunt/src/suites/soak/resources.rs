@@ -48,7 +48,10 @@ impl MemorySamples {
         tally.record("rss_first_mb", first >> 10);
         tally.record("rss_last_mb", last >> 10);
         tally.record("rss_samples", self.samples.len() as u64);
-        if check_growth && warm.len() >= SAMPLES_MIN && last * 100 > first * (100 + GROWTH_PERCENT_MAX) {
+        if check_growth
+            && warm.len() >= SAMPLES_MIN
+            && last * 100 > first * (100 + GROWTH_PERCENT_MAX)
+        {
             return Err(format!("resident memory grew from {first} to {last} kB"));
         }
         Ok(())

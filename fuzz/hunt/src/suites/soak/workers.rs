@@ -1,7 +1,7 @@
 //! The worker threads of the `soak` suite. They write to the open database and check what they
 //! read. While the disk is full, they keep reading and retrying their writes.
 
-use crate::runner::{Random, Failure};
+use crate::runner::{Failure, Random};
 use crate::workload::{Ledger, LoadGenerator, StepError};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -67,7 +67,9 @@ impl Workers {
                     self.out_of_space_errors.fetch_add(1, Ordering::Relaxed);
                     self.read_while_full(&mut load)?;
                 }
-                Err(StepError::WriteFailed(error)) => return Err(format!("a write failed: {error}")),
+                Err(StepError::WriteFailed(error)) => {
+                    return Err(format!("a write failed: {error}"));
+                }
                 Err(StepError::TestFailure(failure)) => return Err(failure),
             }
         }
@@ -78,8 +80,12 @@ impl Workers {
         for _ in 0..READS_WHILE_FULL {
             match load.read() {
                 Ok(()) => {}
-                Err(StepError::WriteFailed(error)) => return Err(format!("a read reported a write error: {error}")),
-                Err(StepError::TestFailure(failure)) => return Err(format!("on a full disk: {failure}")),
+                Err(StepError::WriteFailed(error)) => {
+                    return Err(format!("a read reported a write error: {error}"));
+                }
+                Err(StepError::TestFailure(failure)) => {
+                    return Err(format!("on a full disk: {failure}"));
+                }
             }
         }
         self.reads_while_full.fetch_add(READS_WHILE_FULL, Ordering::Relaxed);

@@ -12,7 +12,8 @@
 //! The walk changes nothing on disk.
 
 use super::{
-    Assembler, FRAGMENT_HEADER_BYTES, FragmentKind, Lsn, Record, FragmentReader, frame_ceil, frame_remaining,
+    Assembler, FRAGMENT_HEADER_BYTES, FragmentKind, FragmentReader, Lsn, Record, frame_ceil,
+    frame_remaining,
 };
 use crate::base::error::Result;
 use crate::file::wal::WalStart;
@@ -132,7 +133,12 @@ pub fn walk(
     Ok(WalkResult { holes, end, durable_lsn, unfinished: assembler.has_partial_record() })
 }
 
-fn gap_at(source: &FragmentReader, lsn: Lsn, starts_segment: bool, invalid_content: Option<&'static str>) -> Gap {
+fn gap_at(
+    source: &FragmentReader,
+    lsn: Lsn,
+    starts_segment: bool,
+    invalid_content: Option<&'static str>,
+) -> Gap {
     let position = source.file_position(lsn, starts_segment);
     Gap { lsns: lsn..lsn, path: position.path, offset: position.offset, invalid_content }
 }

@@ -1,6 +1,6 @@
 //! The in-memory file of one request. Its descriptor is meaningful only to the fake ring.
 
-use super::scenario::{TransferResult, Scenario, pattern};
+use super::scenario::{Scenario, TransferResult, pattern};
 use crate::io::{File, Operation};
 use parking_lot::Mutex;
 use std::fmt;
@@ -24,7 +24,11 @@ pub(super) struct FakeFile {
 }
 
 impl FakeFile {
-    pub(super) fn new(scenario: Arc<Mutex<Scenario>>, request_index: usize, unit: usize) -> FakeFile {
+    pub(super) fn new(
+        scenario: Arc<Mutex<Scenario>>,
+        request_index: usize,
+        unit: usize,
+    ) -> FakeFile {
         FakeFile { scenario, request_index, unit }
     }
 
@@ -66,8 +70,12 @@ impl File for FakeFile {
         let scenario = &mut *self.scenario.lock();
         let (pointer, length) = (bytes.as_ptr(), bytes.len());
         let count = self.transfer(scenario, Operation::Write, offset, pointer, length)?;
-        if durable || bytes != pattern(scenario.requests[self.request_index].shift, offset, length) {
-            scenario.report_violation(format!("request {}: wrong data or durability flag in a write", self.request_index));
+        if durable || bytes != pattern(scenario.requests[self.request_index].shift, offset, length)
+        {
+            scenario.report_violation(format!(
+                "request {}: wrong data or durability flag in a write",
+                self.request_index
+            ));
         }
         Ok(count)
     }
@@ -106,7 +114,10 @@ impl Drop for FakeFile {
         let request = &mut scenario.requests[self.request_index];
         request.closed = true;
         if request.in_ring {
-            scenario.report_violation(format!("request {}: file closed while in the ring", self.request_index));
+            scenario.report_violation(format!(
+                "request {}: file closed while in the ring",
+                self.request_index
+            ));
         }
     }
 }

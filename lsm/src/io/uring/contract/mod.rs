@@ -39,10 +39,10 @@ use self::ring::FakeRing;
 use self::scenario::{Expected, RequestState, Scenario, pattern};
 use super::queue::UringQueue;
 use crate::base::limits::IO_ALIGN;
-use treering_random::Random;
 use crate::io::{AlignedBuffer, Completion, Operation, Queue, Request};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
+use treering_random::Random;
 
 /// The maximum number of requests per scenario.
 const REQUEST_COUNT_MAX: u64 = 12;
@@ -186,7 +186,11 @@ impl Driver {
                 self.check_in_flight()?;
             }
             if self.returned < self.files.len() {
-                return Err(format!("only {} of {} requests completed", self.returned, self.files.len()));
+                return Err(format!(
+                    "only {} of {} requests completed",
+                    self.returned,
+                    self.files.len()
+                ));
             }
         }
         if self.returned < self.files.len() {
@@ -203,7 +207,11 @@ impl Driver {
     fn check_in_flight(&mut self) -> Result<(), String> {
         let expected = self.files.len() - self.returned;
         let found = self.queue()?.in_flight();
-        if found == expected { Ok(()) } else { Err(format!("{found} requests in flight, expected {expected}")) }
+        if found == expected {
+            Ok(())
+        } else {
+            Err(format!("{found} requests in flight, expected {expected}"))
+        }
     }
 
     fn push(&mut self) -> Result<(), String> {
@@ -304,7 +312,9 @@ impl Driver {
             let violation = match (request.leaked, held) {
                 (false, true) => "its file is still open",
                 (true, false) => "file closed while in the failed ring",
-                (false, false) if request.in_ring => "still in the ring after the queue was dropped",
+                (false, false) if request.in_ring => {
+                    "still in the ring after the queue was dropped"
+                }
                 (false, false) if !written => "the queue was dropped without executing the write",
                 _ => continue,
             };
@@ -335,7 +345,8 @@ impl Driver {
             return;
         }
         scenario.checks_done = true;
-        let leaked = scenario.requests.iter().zip(&self.files).filter(|(request, _)| request.leaked);
+        let leaked =
+            scenario.requests.iter().zip(&self.files).filter(|(request, _)| request.leaked);
         for (request, file) in leaked {
             // SAFETY: the queue leaked this buffer and its one reference to the file
             // (`check_final_state` verified that both are alive). Nothing else can use them,
@@ -383,7 +394,10 @@ mod tests {
             all.leaked,
             all.dropped,
         ];
-        assert!(counts.iter().all(|count| *count > 100), "some fault kinds fired too rarely: {all:?}");
+        assert!(
+            counts.iter().all(|count| *count > 100),
+            "some fault kinds fired too rarely: {all:?}"
+        );
         assert!(all.requests > 5 * SEEDS && all.transfers > all.requests / 2);
     }
 

@@ -2,7 +2,7 @@
 //! misuse by the queue.
 
 use super::file::descriptor_to_request;
-use super::scenario::{Address, TransferResult, RequestState, Scenario, pattern};
+use super::scenario::{Address, RequestState, Scenario, TransferResult, pattern};
 use crate::base::limits::IO_ALIGN;
 use crate::io::Operation;
 use crate::io::uring::ring::{BUSY_TRIES_MAX, Kernel, Transfer};
@@ -71,7 +71,8 @@ impl Kernel for FakeRing {
         let mut scenario = self.scenario.lock();
         let Transfer { slot, operation, descriptor, offset, pointer, length } = *transfer;
         let (request_index, length) = (descriptor_to_request(descriptor), length as usize);
-        let in_flight = scenario.submission.len() + scenario.kernel.len() + scenario.completion.len();
+        let in_flight =
+            scenario.submission.len() + scenario.kernel.len() + scenario.completion.len();
         let mut taken = scenario.submission.iter().chain(&scenario.kernel).map(|entry| entry.slot);
         let mut waiting = scenario.completion.iter().map(|(slot, _, _)| *slot);
         let violation = if scenario.failure_errno.is_some() {
@@ -97,7 +98,9 @@ impl Kernel for FakeRing {
         match operation {
             Operation::Read => entry.fill(),
             Operation::Write if !entry.is_untouched(&scenario.requests[request_index]) => {
-                scenario.report_violation(format!("request {request_index}: pushed data differs from the caller's data"));
+                scenario.report_violation(format!(
+                    "request {request_index}: pushed data differs from the caller's data"
+                ));
             }
             Operation::Write => {}
         }

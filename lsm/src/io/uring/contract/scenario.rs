@@ -4,10 +4,10 @@
 use super::Outcome;
 use super::ring::Entry;
 use crate::base::limits::IO_ALIGN;
-use treering_random::Random;
 use crate::io::{Operation, STALL_COUNT_MAX};
 use std::collections::VecDeque;
 use std::sync::LazyLock;
+use treering_random::Random;
 
 /// The denominator of all fault probabilities.
 const ODDS_DENOMINATOR: u64 = 256;
@@ -150,7 +150,15 @@ impl FaultOdds {
         let late = [0, 64, 160, 240][random.below(4) as usize];
         let holds_back = random.one_in(4);
         if random.one_in(8) {
-            let (short, zero_length, transient_error, permanent_error, transient_enter_error, partial, ring_failure) = (0, 0, 0, 0, 0, 0, 0);
+            let (
+                short,
+                zero_length,
+                transient_error,
+                permanent_error,
+                transient_enter_error,
+                partial,
+                ring_failure,
+            ) = (0, 0, 0, 0, 0, 0, 0);
             let busy_after = None;
             return FaultOdds {
                 short,
@@ -279,9 +287,16 @@ impl Scenario {
     }
 
     /// Randomly chooses the result of a transfer and records it in the request's state.
-    pub(super) fn choose_result(&mut self, index: usize, offset: u64, length: usize, is_blocking: bool) -> TransferResult {
+    pub(super) fn choose_result(
+        &mut self,
+        index: usize,
+        offset: u64,
+        length: usize,
+        is_blocking: bool,
+    ) -> TransferResult {
         let (short, zero_length) = (self.fault_odds.short, self.fault_odds.zero_length);
-        let (transient_error, permanent_error) = (self.fault_odds.transient_error, self.fault_odds.permanent_error);
+        let (transient_error, permanent_error) =
+            (self.fault_odds.transient_error, self.fault_odds.permanent_error);
         if self.happens(permanent_error) {
             self.outcome.errors += 1;
             // From a blocking call, EAGAIN and ECANCELED reach the caller like any other error.
@@ -312,7 +327,13 @@ impl Scenario {
         } else {
             available
         };
-        TransferResult::Transferred(self.record_transfer(index, offset, count, available, is_blocking))
+        TransferResult::Transferred(self.record_transfer(
+            index,
+            offset,
+            count,
+            available,
+            is_blocking,
+        ))
     }
 
     /// Records a transfer of `count` bytes and returns the count. If blocking calls have stalled
@@ -400,7 +421,10 @@ impl Scenario {
         let entries = self.submission.iter().chain(&self.kernel);
         for entry in entries.filter(|entry| self.requests[entry.request_index].leaked) {
             if !entry.is_untouched(&self.requests[entry.request_index]) {
-                return Err(format!("request {}: buffer modified after the ring failed", entry.request_index));
+                return Err(format!(
+                    "request {}: buffer modified after the ring failed",
+                    entry.request_index
+                ));
             }
         }
         Ok(())

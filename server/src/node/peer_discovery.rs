@@ -14,6 +14,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use treering_replication::base::ids::{Epoch, NodeId};
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::PeerDiscovery as Neighbours;
+
 /// The interval between discovery rounds, which spans several Raft heartbeats.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 

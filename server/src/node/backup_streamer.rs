@@ -23,6 +23,10 @@ use treering_lsm::Db;
 use treering_lsm::base::checksum;
 use treering_lsm::file::name::CURRENT;
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{BackupChunks as Pieces, BackupStreamer as Mover};
+
 /// The size of one read, and of the payload of one response.
 const CHUNK_BYTES: u64 = 1 << 20;
 /// The number of chunks that are read ahead of the client.
@@ -46,8 +50,10 @@ impl BackupStreamer {
     /// Creates a streamer, and removes any checkpoint left by a crash. The temporary checkpoint is
     /// `.backup` in `checkpoints`, a name that operators cannot use for their own checkpoints.
     pub fn new(checkpoints: &Path) -> BackupStreamer {
-        let streamer =
-            BackupStreamer { directory: checkpoints.join(".backup"), running: Arc::new(Semaphore::new(1)) };
+        let streamer = BackupStreamer {
+            directory: checkpoints.join(".backup"),
+            running: Arc::new(Semaphore::new(1)),
+        };
         streamer.remove_checkpoint();
         streamer
     }
@@ -70,8 +76,8 @@ impl BackupStreamer {
             // Release the permit before the stream ends, so that a client can start the next backup
             // as soon as it sees the end.
             drop(permit);
-            if let Err(error) =
-                sent.unwrap_or_else(|_| Err(Error::Refused("the backup thread panicked".to_owned())))
+            if let Err(error) = sent
+                .unwrap_or_else(|_| Err(Error::Refused("the backup thread panicked".to_owned())))
             {
                 tracing::warn!(%error, "backup aborted");
                 error_slot.send(Err(error));
@@ -107,8 +113,9 @@ impl BackupStreamer {
                 let (file, checksum) = (name.clone(), checksum::extend(0, &bytes));
                 let chunk =
                     BackupResponse { file, offset, bytes: bytes.into(), checksum, total_bytes };
-                let client_gone =
-                    |_| Error::Refused("the backup client disconnected or stopped reading".to_owned());
+                let client_gone = |_| {
+                    Error::Refused("the backup client disconnected or stopped reading".to_owned())
+                };
                 sender.send_timeout(Ok(chunk), SEND_TIMEOUT).await.map_err(client_gone)?;
             }
         }

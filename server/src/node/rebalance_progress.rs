@@ -7,6 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use treering_replication::base::ids::KeyspaceId;
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::RebalanceProgress as Moves;
+
 /// The progress of one keyspace since its number of pending moves last increased.
 #[derive(Clone, Copy, Debug)]
 struct KeyspaceProgress {
@@ -24,7 +28,9 @@ impl RebalanceProgress {
     pub fn record(&self, now: Duration, left: impl IntoIterator<Item = (KeyspaceId, usize)>) {
         let mut by_keyspace = self.0.lock();
         let next = left.into_iter().map(|(id, left_count)| match by_keyspace.get(&id) {
-            Some(progress) if left_count <= progress.left_count => (id, KeyspaceProgress { left_count, ..*progress }),
+            Some(progress) if left_count <= progress.left_count => {
+                (id, KeyspaceProgress { left_count, ..*progress })
+            }
             _ => (id, KeyspaceProgress { since: now, initial_count: left_count, left_count }),
         });
         *by_keyspace = next.collect();
@@ -33,8 +39,10 @@ impl RebalanceProgress {
     /// Returns the estimated remaining time, or `None` until the first move completes. The estimate
     /// grows while no move completes.
     pub fn time_left(&self, now: Duration, keyspace: KeyspaceId) -> Option<Duration> {
-        let KeyspaceProgress { since, initial_count, left_count } = *self.0.lock().get(&keyspace)?;
-        let time_per_move = now.saturating_sub(since).checked_div((initial_count - left_count) as u32)?;
+        let KeyspaceProgress { since, initial_count, left_count } =
+            *self.0.lock().get(&keyspace)?;
+        let time_per_move =
+            now.saturating_sub(since).checked_div((initial_count - left_count) as u32)?;
         Some(time_per_move.saturating_mul(left_count as u32))
     }
 }

@@ -10,6 +10,10 @@ use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Cluster;
 
+// Released names, kept for compatibility.
+#[doc(hidden)]
+pub use self::KeyspaceNames as Names;
+
 /// How long to wait for an unknown name. A keyspace that was just created through another node may
 /// not be known here yet.
 const UNKNOWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);

@@ -1,0 +1,92 @@
+//! The released names of methods that have been renamed. They are hidden from the documentation,
+//! and each forwards to its replacement.
+
+use crate::base::wire::peer::{ProposeRequest, ProposeResponse, RaftRequest};
+use crate::driver::Driver;
+use crate::meta::{Address, Meta};
+use crate::node::backup_streamer::{BackupChunks, BackupStreamer};
+use crate::node::peer_discovery::{PeerDiscovery, Removed};
+use crate::node::rebalance_progress::RebalanceProgress;
+use bytes::Bytes;
+use std::io;
+use std::time::Duration;
+use treering_lsm::Db;
+use treering_replication::base::ids::KeyspaceId;
+use treering_replication::engine::{Request, Response};
+use treering_replication::node::{Event, Node};
+
+#[doc(hidden)]
+impl BackupStreamer {
+    pub fn begin(&self, db: Db, is_alone: bool) -> io::Result<Option<BackupChunks>> {
+        self.start(db, is_alone)
+    }
+}
+
+#[doc(hidden)]
+impl Driver {
+    pub fn look<T>(&self, inspect: impl FnOnce(&Node) -> T) -> T {
+        self.inspect(inspect)
+    }
+
+    pub fn put_request(
+        &self,
+        keyspace: KeyspaceId,
+        request: Request,
+        callback: impl FnOnce(Response) + Send + 'static,
+    ) -> bool {
+        self.enqueue_request(keyspace, request, callback)
+    }
+
+    pub async fn ask(&self, keyspace: KeyspaceId, request: Request) -> Response {
+        self.execute(keyspace, request).await
+    }
+
+    pub fn tell(&self, event: Event) {
+        self.notify(event)
+    }
+
+    pub fn take_turn(&self) {
+        self.process_inbox()
+    }
+}
+
+#[doc(hidden)]
+impl Meta {
+    pub fn is_led(&self) -> bool {
+        self.has_leader()
+    }
+
+    pub async fn found(&self, address: &Address) -> Result<(), String> {
+        self.bootstrap(address).await
+    }
+
+    pub async fn take_proposal(&self, request: &ProposeRequest) -> Option<ProposeResponse> {
+        self.handle_proposal(request).await
+    }
+
+    pub async fn take_raft(&self, request: RaftRequest) -> Option<Bytes> {
+        self.handle_raft(request).await
+    }
+
+    pub async fn keep_voters(self) {
+        self.maintain_voters().await
+    }
+}
+
+#[doc(hidden)]
+impl PeerDiscovery {
+    pub async fn greet(&self) -> Result<(), Removed> {
+        self.exchange_addresses().await
+    }
+
+    pub async fn keep(self) -> Removed {
+        self.run().await
+    }
+}
+
+#[doc(hidden)]
+impl RebalanceProgress {
+    pub fn note(&self, now: Duration, left: impl IntoIterator<Item = (KeyspaceId, usize)>) {
+        self.record(now, left)
+    }
+}
