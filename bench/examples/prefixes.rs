@@ -81,7 +81,11 @@ fn main() -> AnyResult<()> {
             let (slow, found) = scan(&without, users, is_present, round)?;
             let (fast, found_with_filter) = scan(&with, users, is_present, round)?;
             if found != found_with_filter || (found == 0) == is_present {
-                return Err(format!("unexpected entry counts: {found} without prefix filters, {found_with_filter} with them").into());
+                return Err(format!(
+                    "unexpected entry counts: {found} without prefix filters, {found_with_filter} \
+                     with them"
+                )
+                .into());
             }
             let label = if is_present { "present" } else { "absent" };
             println!("{label:<20} {slow:>10.2} {fast:>9.2}");

@@ -84,7 +84,9 @@ names! {
     "levelstats" Reads Command "Print the file count and size of each level";
     "memstats" Reads Command "Print memory usage by component";
     "resetstats" Reads Command "Reset the engine's statistics";
-    "verify" Reads Command "Verify all checksums, and check every key and value against the benchmarks that wrote them";
+    "verify" Reads Command
+        "Verify all checksums, and check every key and value against the benchmarks that wrote \
+         them";
     "crc32c" Reads Threads "Checksum 5 GB in blocks of --block_size bytes";
     "compress" Reads Threads "Compress 1 GB in blocks of --block_size bytes";
     "uncompress" Reads Threads "Decompress 1 GB in blocks of --block_size bytes";

@@ -211,7 +211,8 @@ impl Session<'_> {
         let report = verify::verify(self.settings, self.engine()?, is_known.then_some(&runs))?;
         let seconds = start.elapsed().as_secs_f64();
         println!(
-            "verify       : {} keys, {:.1} MB in {seconds:.3} seconds, checksums valid, {} gets match the scan; {}",
+            "verify       : {} keys, {:.1} MB in {seconds:.3} seconds, checksums valid, {} gets \
+             match the scan; {}",
             report.keys,
             report.bytes as f64 / 1048576.0,
             report.gets,

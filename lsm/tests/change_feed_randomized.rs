@@ -197,7 +197,8 @@ impl Consumer {
                     let found = contents(db, &ReadOptions::default());
                     assert!(
                         self.map == found,
-                        "{context}: the consumer's copy at sequence number {} differs from the database",
+                        "{context}: the consumer's copy at sequence number {} differs from the \
+                         database",
                         self.last
                     );
                     self.comparisons += 1;

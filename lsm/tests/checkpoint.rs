@@ -197,7 +197,8 @@ fn checkpoint_under_load_is_a_commit_prefix_and_links_tables() {
     // the call, and every put up to the sequence number that it returned.
     assert!(
         acknowledged_before <= sequence && sequence <= count,
-        "{acknowledged_before} puts acknowledged, sequence number {sequence}, {count} keys in the checkpoint"
+        "{acknowledged_before} puts acknowledged, sequence number {sequence}, {count} keys in the \
+         checkpoint"
     );
     for number in 0..count {
         assert!(copy.get(&key(number)).unwrap().is_some(), "key {number} of {count} is missing");

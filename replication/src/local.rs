@@ -130,7 +130,8 @@ impl Engine for Local {
             && count != 1
         {
             let detail = format!(
-                "the consistency level requires {count} replicas, but the replication engine \"local\" has only 1"
+                "the consistency level requires {count} replicas, but the replication engine \
+                 \"local\" has only 1"
             );
             return scope.respond_error(id, RequestError::invalid(detail));
         }

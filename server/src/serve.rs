@@ -216,7 +216,9 @@ enum RunState {
 impl RunState {
     fn removed_error() -> Error {
         Error::Refused(
-            "this node was removed from the cluster and its data directory cannot be reused; to add it as a new node, start it with an empty data directory and --join".to_owned(),
+            "this node was removed from the cluster and its data directory cannot be reused; to \
+             add it as a new node, start it with an empty data directory and --join"
+                .to_owned(),
         )
     }
 }
@@ -287,7 +289,8 @@ async fn bootstrap_or_register(
     // The leader normally replicates the log to a new node quickly.
     if tokio::time::timeout(METADATA_WARNING_DELAY, states.wait_for(is_registered)).await.is_err() {
         tracing::warn!(
-            "this node has not received the cluster metadata yet; it will start serving once the leader reaches it"
+            "this node has not received the cluster metadata yet; it will start serving once the \
+             leader reaches it"
         );
     }
     let state = match states.wait_for(is_registered).await {
@@ -319,7 +322,9 @@ fn warn_about_ignored_settings(state: &MetaState, identity: Identity, settings: 
         let (datacenter, rack) = (&settings.datacenter, &settings.rack);
         if registered != (datacenter, rack) {
             tracing::warn!(
-                "this node is registered in {}/{}, but its settings specify {datacenter}/{rack}; to move it, run `treering node set-location {} --datacenter {datacenter} --rack {rack}`",
+                "this node is registered in {}/{}, but its settings specify {datacenter}/{rack}; \
+                 to move it, run `treering node set-location {} --datacenter {datacenter} --rack \
+                 {rack}`",
                 registered.0,
                 registered.1,
                 id.0
@@ -331,7 +336,8 @@ fn warn_about_ignored_settings(state: &MetaState, identity: Identity, settings: 
         && state.cluster.node(NodeId(other)).is_some()
     {
         tracing::warn!(
-            "node {other} was not replaced, because this node is already a member of the cluster; if node {other} is permanently dead, run `treering node remove {other} --dead`"
+            "node {other} was not replaced, because this node is already a member of the cluster; \
+             if node {other} is permanently dead, run `treering node remove {other} --dead`"
         );
     }
 }

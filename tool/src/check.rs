@@ -85,7 +85,8 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<V
 pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
     let mut findings = Findings::default();
     if let Some((lost, _)) = find_interrupted_repair(database)? {
-        let detail = "a repair was interrupted and the original WAL is in this directory; run `treering-tool repair` to restore it and start over";
+        let detail = "a repair was interrupted and the original WAL is in this directory; run \
+             `treering-tool repair` to restore it and start over";
         findings.errors.push(Error::corruption(&lost, 0, detail));
     }
     let manifest = match Manifest::read_current(database) {
@@ -147,7 +148,8 @@ fn check_levels(database: &Database, manifest: &Manifest, findings: &mut Finding
         }
         if table.sequence_max > state.last_sequence {
             add_error(format!(
-                "table {} contains sequence number {}, but the manifest's last sequence number is {}",
+                "table {} contains sequence number {}, but the manifest's last sequence number is \
+                 {}",
                 table.table_id, table.sequence_max, state.last_sequence
             ));
         }
@@ -190,7 +192,8 @@ fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(
     if written_for != keyspace && info.ingested.is_none() {
         let path = name::table(&database.path, FileNumber(info.table_id));
         let detail = format!(
-            "the table belongs to keyspace {written_for}, but the manifest lists it in keyspace {keyspace}"
+            "the table belongs to keyspace {written_for}, but the manifest lists it in keyspace \
+             {keyspace}"
         );
         return Err(Error::corruption(&path, info.tail_offset, detail));
     }

@@ -79,7 +79,8 @@ pub(crate) fn options_line(options: &KeyspaceOptions) -> String {
     let compression: Vec<String> =
         options.compression.iter().map(|kind| format!("{kind:?}").to_lowercase()).collect();
     let mut line = format!(
-        "block size {}, compression {}, filter {}, table size {}, level base {}, fanout {}, L0 trigger {}",
+        "block size {}, compression {}, filter {}, table size {}, level base {}, fanout {}, L0 \
+         trigger {}",
         bytes(u64::from(options.block_bytes)),
         compression.join("/"),
         filter(options.filter),

@@ -46,7 +46,8 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     if count == 0 && is_full_scan && limit > 0 && keyspace.id().0 == 0 && !others.is_empty() {
         // Print the hint to stderr, because stdout may be piped to another program.
         eprintln!(
-            "treering-tool: the keyspace \"default\" is empty; use --keyspace to scan another: {others}"
+            "treering-tool: the keyspace \"default\" is empty; use --keyspace to scan another: \
+             {others}"
         );
     }
     drop(keyspace);

@@ -167,9 +167,12 @@ impl ManifestState {
         let count = self.keyspaces.len();
         let state = self.keyspaces.get_mut(keyspace as usize);
         let levels = state.map(|state| &mut state.levels);
-        levels
-            .and_then(|levels| levels.get_mut(usize::from(level)))
-            .ok_or_else(|| format!("the edit refers to L{level} of keyspace {keyspace}, which does not exist (keyspace count: {count})"))
+        levels.and_then(|levels| levels.get_mut(usize::from(level))).ok_or_else(|| {
+            format!(
+                "the edit refers to L{level} of keyspace {keyspace}, which does not exist \
+                 (keyspace count: {count})"
+            )
+        })
     }
 
     /// Returns every table with its keyspace and level.

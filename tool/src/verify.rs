@@ -85,7 +85,8 @@ fn verify(file: &Path) -> Result<String, Failure> {
             Ok("incomplete temporary file; the next open deletes it".to_owned())
         }
         None => Failure::usage(format!(
-            "{} is not a database file name; expected a table (n.sst), a manifest (MANIFEST-n) or a WAL segment (n.wal)",
+            "{} is not a database file name; expected a table (n.sst), a manifest (MANIFEST-n) or \
+             a WAL segment (n.wal)",
             file.display()
         )),
     }

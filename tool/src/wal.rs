@@ -417,7 +417,8 @@ fn print_ending(
     } else if !intact {
         writeln!(
             out,
-            "corrupt at {location}: no valid fragment here, but the WAL was durable up to LSN {durable_lsn}"
+            "corrupt at {location}: no valid fragment here, but the WAL was durable up to LSN \
+             {durable_lsn}"
         )?;
     } else if walked.unfinished || !walked.holes.is_empty() {
         writeln!(
@@ -429,7 +430,8 @@ fn print_ending(
     } else {
         writeln!(
             out,
-            "ends at {location}; the durable LSN is {durable_lsn}, and later records were only buffered"
+            "ends at {location}; the durable LSN is {durable_lsn}, and later records were only \
+             buffered"
         )?;
     }
     for hole in &walked.holes {

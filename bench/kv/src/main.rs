@@ -297,7 +297,8 @@ impl Run {
         let require_found = |is_found: bool, record: u64| match is_found {
             true => Ok(()),
             false => Err(Failure::from(format!(
-                "record {record} was not found; omit --loaded, or pass the --records value that was used for loading"
+                "record {record} was not found; omit --loaded, or pass the --records value that \
+                 was used for loading"
             ))),
         };
         match operation {

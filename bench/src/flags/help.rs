@@ -55,7 +55,8 @@ pub(crate) fn help() -> String {
         fixed.iter().map(String::as_str).collect(),
     );
     text.push_str(
-        "\nThe values shown are the defaults. Unknown flags are an error unless listed in --undefok=a,b.\n",
+        "\nThe values shown are the defaults. Unknown flags are an error unless listed in \
+         --undefok=a,b.\n",
     );
     text
 }

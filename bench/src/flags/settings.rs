@@ -226,7 +226,8 @@ fn check_ranges(flags: &Flags) -> Result<(), String> {
     if flags.seek_missing_prefix && (flags.prefix_size <= 8 || flags.keys_per_prefix == 0) {
         let size = flags.prefix_size;
         return Err(format!(
-            "--prefix_size={size}: --seek_missing_prefix requires a prefix size above 8 and a nonzero --keys_per_prefix"
+            "--prefix_size={size}: --seek_missing_prefix requires a prefix size above 8 and a \
+             nonzero --keys_per_prefix"
         ));
     }
     for (name, ratio) in [
@@ -482,19 +483,22 @@ mod tests {
     #[test]
     fn accepts_flags_from_rocksdb_benchmark_sh() {
         let settings = settings(
-            "--benchmarks=fillseq,stats --use_existing_db=0 --sync=0 --level0_file_num_compaction_trigger=10485760 \
-             --level0_slowdown_writes_trigger=20 --level0_stop_writes_trigger=30 --max_background_jobs=16 \
-             --max_write_buffer_number=8 --undefok=use_blob_cache,blob_cache_size --db=/tmp/x --wal_dir=/tmp/x \
-             --num=100 --key_size=20 --value_size=400 --block_size=8192 --cache_size=17179869184 \
-             --cache_numshardbits=6 --compression_max_dict_bytes=0 --compression_ratio=0.5 --compression_type=zstd \
-             --bytes_per_sync=1048576 --benchmark_write_rate_limit=0 --write_buffer_size=134217728 \
-             --target_file_size_base=134217728 --max_bytes_for_level_base=1073741824 --verify_checksum=1 \
-             --delete_obsolete_files_period_micros=62914560 --max_bytes_for_level_multiplier=8 --statistics=0 \
-             --stats_per_interval=1 --stats_interval_seconds=60 --report_interval_seconds=1 --histogram=1 \
-             --memtablerep=vector --bloom_bits=10 --open_files=-1 --subcompactions=1 --compaction_style=0 \
-             --num_levels=8 --min_level_to_compress=-1 --level_compaction_dynamic_level_bytes=true \
-             --pin_l0_filter_and_index_blocks_in_cache=1 --allow_concurrent_memtable_write=false --disable_wal=1 \
-             --seed=1 --report_file=/tmp/x.csv --merge_operator=\"put\"",
+            "--benchmarks=fillseq,stats --use_existing_db=0 --sync=0 \
+             --level0_file_num_compaction_trigger=10485760 --level0_slowdown_writes_trigger=20 \
+             --level0_stop_writes_trigger=30 --max_background_jobs=16 --max_write_buffer_number=8 \
+             --undefok=use_blob_cache,blob_cache_size --db=/tmp/x --wal_dir=/tmp/x --num=100 \
+             --key_size=20 --value_size=400 --block_size=8192 --cache_size=17179869184 \
+             --cache_numshardbits=6 --compression_max_dict_bytes=0 --compression_ratio=0.5 \
+             --compression_type=zstd --bytes_per_sync=1048576 --benchmark_write_rate_limit=0 \
+             --write_buffer_size=134217728 --target_file_size_base=134217728 \
+             --max_bytes_for_level_base=1073741824 --verify_checksum=1 \
+             --delete_obsolete_files_period_micros=62914560 --max_bytes_for_level_multiplier=8 \
+             --statistics=0 --stats_per_interval=1 --stats_interval_seconds=60 \
+             --report_interval_seconds=1 --histogram=1 --memtablerep=vector --bloom_bits=10 \
+             --open_files=-1 --subcompactions=1 --compaction_style=0 --num_levels=8 \
+             --min_level_to_compress=-1 --level_compaction_dynamic_level_bytes=true \
+             --pin_l0_filter_and_index_blocks_in_cache=1 --allow_concurrent_memtable_write=false \
+             --disable_wal=1 --seed=1 --report_file=/tmp/x.csv --merge_operator=\"put\"",
         )
         .unwrap();
         assert_eq!(settings.tuning.level0_tables, 64);

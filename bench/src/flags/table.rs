@@ -141,22 +141,27 @@ macro_rules! flags {
 }
 
 /// The default `--benchmarks` list. It runs each main workload once and then verifies all data.
-pub(crate) const DEFAULT_BENCHMARKS: &str = "fillseq,fillrandom,overwrite,readrandom,readmissing,multireadrandom,\
-seekrandom,readseq,readreverse,readrandomwriterandom,compact,stats,verify";
+pub(crate) const DEFAULT_BENCHMARKS: &str = "fillseq,fillrandom,overwrite,readrandom,readmissing,multireadrandom,seekrandom,readseq,readreverse,readrandomwriterandom,compact,stats,verify";
 
 flags! {
     "Workload" {
-        benchmarks: String = DEFAULT_BENCHMARKS, "Comma-separated benchmarks to run in order. name[X5] runs one 5 times, name[W2] adds 2 warm-up runs, and name[X5-W2] does both";
+        benchmarks: String = DEFAULT_BENCHMARKS,
+            "Comma-separated benchmarks to run in order. name[X5] runs one 5 times, name[W2] adds \
+             2 warm-up runs, and name[X5-W2] does both";
         num: i64 = 1_000_000, "Number of keys in the database, and the default for --reads, --writes and --deletes";
         reads: i64 = -1, "Read operations per thread; negative means --num";
         writes: i64 = -1, "Write operations per thread; negative means --num";
         deletes: i64 = -1, "Delete operations per thread; negative means --num";
         threads: i32 = 1, "Number of concurrent threads";
-        duration: i32 = 0, "Run time in seconds of the random-order benchmarks; 0 uses the operation count instead";
+        duration: i32 = 0,
+            "Run time in seconds of the random-order benchmarks; 0 uses the operation count \
+             instead";
         ops_between_duration_checks: i32 = 1000, "Operations between clock checks for --duration";
         batch_size: i64 = 1, "Keys per write batch or multireadrandom request";
         seed: i64 = 0, "Random seed; 0 uses the current time";
-        finish_after_writes: bool = false, "Run the background writer for exactly --writes writes instead of stopping it with the readers";
+        finish_after_writes: bool = false,
+            "Run the background writer for exactly --writes writes instead of stopping it with the \
+             readers";
     }
     "Keys and values" {
         key_size: i32 = 16, "Key size in bytes";
@@ -212,13 +217,21 @@ flags! {
         readonly: bool = false, "Use the existing database and reject benchmarks that write";
         sync: bool = false, "Sync every write to disk before it returns";
         disable_wal: bool = false, "Disable the write-ahead log; a crash loses unflushed writes";
-        memory_limit: u64 = 0u64, "Memory limit in bytes for memtables, cache, filters, indexes and background jobs; 0 means --cache_size + --write_buffer_size * max(3, --max_write_buffer_number) + 64 MiB";
+        memory_limit: u64 = 0u64,
+            "Memory limit in bytes for memtables, cache, filters, indexes and background jobs; 0 \
+             means --cache_size + --write_buffer_size * max(3, --max_write_buffer_number) + 64 MiB";
         cache_size: i64 = 8 << 20, "Bytes that the default --memory_limit includes for the block cache";
         write_buffer_size: i64 = 64 << 20, "Memtable size in bytes";
-        max_write_buffer_number: i32 = 2, "Number of memtables; its only effect is that values above 3 raise the default --memory_limit";
+        max_write_buffer_number: i32 = 2,
+            "Number of memtables; its only effect is that values above 3 raise the default \
+             --memory_limit";
         max_background_jobs: i32 = 2, "Maximum number of concurrent flushes and compactions";
-        block_size: i32 = 4096, "Uncompressed data block size in bytes; also the input size for crc32c, compress and uncompress";
-        bloom_bits: i32 = -1, "Bloom filter bits per key; 0 disables filters, and negative uses the engine default of 10";
+        block_size: i32 = 4096,
+            "Uncompressed data block size in bytes; also the input size for crc32c, compress and \
+             uncompress";
+        bloom_bits: i32 = -1,
+            "Bloom filter bits per key; 0 disables filters, and negative uses the engine default \
+             of 10";
         filter_policy: String = "blocked", "Bloom filter type: blocked (one cache line per key) or standard";
         compression_type: String = "lz4", "Block compression: none, lz4 or zstd";
         min_level_to_compress: i32 = -1, "First level to compress; negative compresses all levels";
@@ -244,7 +257,11 @@ flags! {
         progress_reports: bool = true, "Show progress on a terminal";
         slow_usecs: u64 = 1_000_000u64, "Report operations that take at least this many microseconds (with --histogram)";
         confidence_interval_only: bool = false, "Print only the 95% confidence interval between repeated runs";
-        verify_benchmarks: String = "", "The complete --benchmarks list of the earlier process that wrote the data, for verify. readwhilewriting[N123] states that it wrote 123 keys, and fillseq[N?] that the process ended during that benchmark. Separate the lists of several processes with semicolons";
+        verify_benchmarks: String = "",
+            "The complete --benchmarks list of the earlier process that wrote the data, for \
+             verify. readwhilewriting[N123] states that it wrote 123 keys, and fillseq[N?] that \
+             the process ended during that benchmark. Separate the lists of several processes with \
+             semicolons";
     }
 }
 

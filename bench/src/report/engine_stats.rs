@@ -123,7 +123,8 @@ impl StatsFormatter {
             let read = counters.read_upper + counters.read_lower;
             let _ = writeln!(
                 text,
-                "{label} compaction: {:.2} GB write, {:.2} MB/s write, {:.2} GB read, {:.2} MB/s read, {:.1} seconds",
+                "{label} compaction: {:.2} GB write, {:.2} MB/s write, {:.2} GB read, {:.2} MB/s \
+                 read, {:.1} seconds",
                 gb(counters.write),
                 rate(counters.write, seconds),
                 gb(read),
@@ -135,12 +136,11 @@ impl StatsFormatter {
         // slowdown for pending compaction bytes.
         let _ = write!(
             text,
-            "Stalls(count): 0 level0_slowdown, 0 level0_slowdown_with_compaction, 0 level0_numfiles, \
-             0 level0_numfiles_with_compaction, 0 stop for pending_compaction_bytes, \
-             {} slowdown for pending_compaction_bytes, 0 memtable_compaction, 0 memtable_slowdown, \
-             interval {} total count\n\
-             Block cache: usage: {} hits: {} misses: {}\n\
-             Compaction debt: {}\n",
+            "Stalls(count): 0 level0_slowdown, 0 level0_slowdown_with_compaction, 0 \
+             level0_numfiles, 0 level0_numfiles_with_compaction, 0 stop for \
+             pending_compaction_bytes, {} slowdown for pending_compaction_bytes, 0 \
+             memtable_compaction, 0 memtable_slowdown, interval {} total count\nBlock cache: \
+             usage: {} hits: {} misses: {}\nCompaction debt: {}\n",
             stats.stall_count,
             stats.stall_count.saturating_sub(previous.stall_count),
             human_bytes(stats.block_cache_bytes),
@@ -206,9 +206,9 @@ impl WriteStats {
         };
         let _ = write!(
             text,
-            "{label} writes: {} writes, {} keys, ingest: {ingest}, {:.2} MB/s\n\
-             {label} WAL: {} writes, {} syncs, {:.2} writes per sync, written: {:.2} GB, {:.2} MB/s\n\
-             {label} stall: {}, {:.1} percent\n",
+            "{label} writes: {} writes, {} keys, ingest: {ingest}, {:.2} MB/s\n{label} WAL: {} \
+             writes, {} syncs, {:.2} writes per sync, written: {:.2} GB, {:.2} MB/s\n{label} \
+             stall: {}, {:.1} percent\n",
             human_number(self.writes),
             human_number(self.keys),
             self.user as f64 / MB / seconds,
@@ -258,8 +258,9 @@ fn ratio(part: u64, whole: u64) -> f64 {
 
 fn level_header(text: &mut String, keyspace: &str, group: &str) {
     let columns = format!(
-        "{group}    Files   Size     Score Read(GB)  Rn(GB) Rnp1(GB) Write(GB) Wnew(GB) Moved(GB) W-Amp Rd(MB/s) \
-         Wr(MB/s) Comp(sec) CompMergeCPU(sec) Comp(cnt) Avg(sec) KeyIn KeyDrop Rblob(GB) Wblob(GB)"
+        "{group}    Files   Size     Score Read(GB)  Rn(GB) Rnp1(GB) Write(GB) Wnew(GB) Moved(GB) \
+         W-Amp Rd(MB/s) Wr(MB/s) Comp(sec) CompMergeCPU(sec) Comp(cnt) Avg(sec) KeyIn KeyDrop \
+         Rblob(GB) Wblob(GB)"
     );
     let dashes = "-".repeat(columns.len() + 1);
     let _ = write!(text, "\n** Compaction Stats [{keyspace}] **\n{columns}\n{dashes}\n");
@@ -283,8 +284,9 @@ fn level_line(
         if counters.compactions == 0 { 0.0 } else { seconds / counters.compactions as f64 };
     let _ = writeln!(
         text,
-        "{name:>4} {files:6}/{:<3} {:>8} {score:5.1} {:8.1} {:7.1} {:8.1} {:9.1} {new:8.1} {:9.1} {amplification:5.1} \
-         {:8.1} {:8.1} {seconds:9.2} {:17.2} {:9} {average_seconds:8.3} {:>7} {:>6} {:9.1} {:9.1}",
+        "{name:>4} {files:6}/{:<3} {:>8} {score:5.1} {:8.1} {:7.1} {:8.1} {:9.1} {new:8.1} {:9.1} \
+         {amplification:5.1} {:8.1} {:8.1} {seconds:9.2} {:17.2} {:9} {average_seconds:8.3} {:>7} \
+         {:>6} {:9.1} {:9.1}",
         0,
         human_bytes(bytes),
         gb(read),
@@ -393,7 +395,9 @@ mod tests {
         level_line(&mut text, "Sum", 0, 0, 0.0, 0.0, CompactionCounters::default());
         assert_eq!(
             text,
-            " Sum      0/0    0.00 KB   0.0      0.0     0.0      0.0       0.0      0.0       0.0   0.0      0.0      0.0      0.00              0.00         0    0.000       0      0       0.0       0.0\n"
+            " Sum      0/0    0.00 KB   0.0      0.0     0.0      0.0       0.0      0.0       \
+             0.0   0.0      0.0      0.0      0.00              0.00         0    0.000       \
+             0      0       0.0       0.0\n"
         );
         let mut text = String::new();
         level_header(&mut text, "default", "Level");

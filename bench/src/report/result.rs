@@ -118,7 +118,8 @@ mod tests {
     fn result_line_matches_rocksdb() {
         assert_eq!(
             outcome().text("readrandom", false),
-            "readrandom   :       3.000 micros/op 666666 ops/sec 0.030 seconds 20000 operations;   73.8 MB/s (12545 of 20000 found)\n"
+            "readrandom   :       3.000 micros/op 666666 ops/sec 0.030 seconds 20000 operations;   \
+             73.8 MB/s (12545 of 20000 found)\n"
         );
         let bare = BenchmarkResult { bytes: 0, message: String::new(), operations: 0, ..outcome() };
         assert_eq!(

@@ -265,7 +265,8 @@ impl<'a> ThreadStats<'a> {
         let total = now.duration_since(self.start).as_secs_f64();
         let done = self.done - self.last_report_done;
         eprintln!(
-            "{} ... thread {}: ({done},{}) ops and ({:.1},{:.1}) ops/second in ({interval:.6},{total:.6}) seconds",
+            "{} ... thread {}: ({done},{}) ops and ({:.1},{:.1}) ops/second in \
+             ({interval:.6},{total:.6}) seconds",
             local_time::timestamp(),
             self.id,
             self.done,

@@ -230,7 +230,8 @@ fn verify_write_prefix(
     let (writes, mismatch_count) = replay.nearest_prefix(run, &actual);
     if mismatch_count > 0 {
         return Err(format!(
-            "{mismatch_count} keys differ from the closest expected state, which is after {writes} writes of {name}"
+            "{mismatch_count} keys differ from the closest expected state, which is after {writes} \
+             writes of {name}"
         ));
     }
     report.checked = format!(

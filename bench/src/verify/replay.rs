@@ -260,7 +260,8 @@ impl<'a> Replay<'a> {
             && runs.iter().any(|run| run.benchmark.name == "mixgraph")
         {
             return Err(
-                "cannot replay mixgraph with --key_dist_a and no key ranges, because it writes keys outside the range of --num"
+                "cannot replay mixgraph with --key_dist_a and no key ranges, because it writes \
+                 keys outside the range of --num"
                     .to_owned(),
             );
         }
@@ -292,7 +293,8 @@ impl<'a> Replay<'a> {
             if has_unknown_write_count && (i < last || run.writers() > 1) {
                 let name = run.benchmark.name;
                 return Err(format!(
-                    "the write count of {name} is unknown; specify it in --verify_benchmarks as {name}[N123], using the count that the run printed"
+                    "the write count of {name} is unknown; specify it in --verify_benchmarks as \
+                     {name}[N123], using the count that the run printed"
                 ));
             }
         }

@@ -118,7 +118,8 @@ impl AttemptError {
         match self {
             AttemptError::Returned(error) if may_be_applied && !is_definitive(&error) => {
                 let message = format!(
-                    "the write may or may not have been applied, because the outcome of an earlier attempt is unknown; the last attempt failed with: {}",
+                    "the write may or may not have been applied, because the outcome of an earlier \
+                     attempt is unknown; the last attempt failed with: {}",
                     error.message
                 );
                 Error::Refused { reason: ErrorReason::UnknownOutcome, message }

@@ -136,7 +136,8 @@ pub enum Error {
     },
     /// The request exceeds the gRPC message size limit and was not sent. Split it into several.
     #[error(
-        "the request has {bytes} bytes, and the limit is {bytes_max}; split it into smaller requests"
+        "the request has {bytes} bytes, and the limit is {bytes_max}; split it into smaller \
+         requests"
     )]
     TooLarge {
         /// The encoded size of the request.

@@ -44,7 +44,9 @@ pub enum Error {
         source: Arc<io::Error>,
     },
     /// Data on disk is corrupt. Restore the file from a checkpoint or a replica.
-    #[error("corrupt data in {} at offset {offset}: {detail}; restore this file from a checkpoint or replica", path.display())]
+    #[error(
+        "corrupt data in {} at offset {offset}: {detail}; restore this file from a checkpoint or \
+         replica", path.display())]
     Corruption {
         /// The corrupt file.
         path: PathBuf,
@@ -63,7 +65,9 @@ pub enum Error {
         detail: String,
     },
     /// A file was written by a newer release, in a format that this release cannot read.
-    #[error("{} has format version {found}, but this release supports only versions up to {supported}; open it with a newer release", path.display())]
+    #[error(
+        "{} has format version {found}, but this release supports only versions up to {supported}; \
+         open it with a newer release", path.display())]
     NewerFormat {
         /// The unreadable file.
         path: PathBuf,
@@ -73,7 +77,10 @@ pub enum Error {
         supported: u32,
     },
     /// The database is already open, in this process or in another one.
-    #[error("{} is open elsewhere (its lock file is held); close the other handle or use a different directory (within this process, clones, keyspace handles and change feeds also keep the database open)", path.display())]
+    #[error(
+        "{} is open elsewhere (its lock file is held); close the other handle or use a different \
+         directory (within this process, clones, keyspace handles and change feeds also keep the \
+         database open)", path.display())]
     Locked {
         /// The database directory.
         path: PathBuf,
@@ -96,7 +103,8 @@ pub enum Error {
     /// such as a failed write or sync of the WAL or manifest. Reads still work. Reopen the database
     /// to resume writing.
     #[error(
-        "the database stopped accepting writes after an earlier error: {cause}; reopen it to resume writing"
+        "the database stopped accepting writes after an earlier error: {cause}; reopen it to \
+         resume writing"
     )]
     Poisoned {
         /// The error that poisoned the database.
@@ -161,7 +169,8 @@ pub enum Error {
     /// The transaction conflicts with a concurrent commit. None of its writes were applied. Retry
     /// the transaction from the start.
     #[error(
-        "transaction conflict: key {} in keyspace {keyspace:?} was modified after the transaction began; retry the transaction",
+        "transaction conflict: key {} in keyspace {keyspace:?} was modified after the transaction \
+         began; retry the transaction",
         key.escape_ascii()
     )]
     Conflict {
@@ -173,7 +182,8 @@ pub enum Error {
     /// The merge operator failed to compute a key's value. The operands are preserved. Overwrite or
     /// delete the key, or reopen the database with a fixed operator.
     #[error(
-        "merge operator {operator:?} failed on key {}: {detail}; overwrite or delete the key, or reopen the database with a fixed operator",
+        "merge operator {operator:?} failed on key {}: {detail}; overwrite or delete the key, or \
+         reopen the database with a fixed operator",
         key.escape_ascii()
     )]
     Merge {
@@ -206,7 +216,8 @@ pub enum Error {
     Closed,
     /// The handle was inherited through `fork`. Nothing was read or written.
     #[error(
-        "this handle was inherited through fork and works only in the parent process; open a database in the child instead"
+        "this handle was inherited through fork and works only in the parent process; open a \
+         database in the child instead"
     )]
     Forked,
 }
@@ -276,12 +287,14 @@ fn changes_gone_message(wanted: u64, oldest: u64) -> String {
     let advice = "copy the data again from a snapshot or checkpoint and resume the feed from there";
     if wanted > oldest {
         return format!(
-            "sequence number {} is ahead of the database's latest sequence number {}, so it belongs to another database or to commits lost in a power failure; {advice}",
+            "sequence number {} is ahead of the database's latest sequence number {}, so it \
+             belongs to another database or to commits lost in a power failure; {advice}",
             wanted - 1,
             oldest - 1
         );
     }
     format!(
-        "change feed position {wanted} is no longer available (the oldest available position is {oldest}); {advice}, or raise change_log_bytes to retain more changes"
+        "change feed position {wanted} is no longer available (the oldest available position is \
+         {oldest}); {advice}, or raise change_log_bytes to retain more changes"
     )
 }

@@ -35,7 +35,8 @@ impl GuardKeys {
             bytes += key.len();
             if sorted.len() == GUARD_COUNT_MAX || bytes > GUARD_BYTES_MAX {
                 let detail = format!(
-                    "the limit is {GUARD_COUNT_MAX} keys with a total size of {GUARD_BYTES_MAX} bytes; use fewer or shorter guard keys"
+                    "the limit is {GUARD_COUNT_MAX} keys with a total size of {GUARD_BYTES_MAX} \
+                     bytes; use fewer or shorter guard keys"
                 );
                 return Err(Error::invalid_option("guard_keys", detail));
             }

@@ -34,7 +34,9 @@ use std::ops::{
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a range of keys",
     label = "not a range of keys",
-    note = "use a range such as `..`, `from..to`, `from..` or `..=to` with keys of a type such as `&[u8]`, `Vec<u8>` or `&str`; convert unsigned integers to sortable keys with `to_be_bytes()`"
+    note = "use a range such as `..`, `from..to`, `from..` or `..=to` with keys of a type such as \
+         `&[u8]`, `Vec<u8>` or `&str`; convert unsigned integers to sortable keys with \
+         `to_be_bytes()`"
 )]
 pub trait KeyRange {
     /// Returns the start and end bounds.

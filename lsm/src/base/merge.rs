@@ -95,7 +95,8 @@ impl MergeOperators {
             let name = operator.name();
             if name.is_empty() || operators.list.iter().any(|known| known.name() == name) {
                 let detail = format!(
-                    "operator name {name:?} is empty or already in use; give each operator a unique, non-empty name"
+                    "operator name {name:?} is empty or already in use; give each operator a \
+                     unique, non-empty name"
                 );
                 return Err(Error::invalid_option("merge_operators", detail));
             }
@@ -114,7 +115,8 @@ impl MergeOperators {
         found.cloned().map(Some).ok_or_else(|| {
             let known: Vec<&str> = self.list.iter().map(|operator| operator.name()).collect();
             let detail = format!(
-                "a keyspace requires the merge operator {name:?}, which is not registered; add it to Options::merge_operators (available: {})",
+                "a keyspace requires the merge operator {name:?}, which is not registered; add it \
+                 to Options::merge_operators (available: {})",
                 known.join(", ")
             );
             Error::invalid_option("merge_operators", detail)

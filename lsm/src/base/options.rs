@@ -71,7 +71,8 @@ impl Compression {
         }
         let feature = format!("{self:?}").to_lowercase();
         let detail = format!(
-            "{subject} uses {feature} compression, which this build does not support; rebuild with the {feature:?} feature of treering-lsm enabled"
+            "{subject} uses {feature} compression, which this build does not support; rebuild with \
+             the {feature:?} feature of treering-lsm enabled"
         );
         Err(Error::invalid_option("compression", detail))
     }
@@ -280,13 +281,15 @@ impl Options {
         let buffer = self.write_buffer_bytes();
         if !(WRITE_BUFFER_BYTES_MIN..=WRITE_BUFFER_BYTES_MAX).contains(&buffer) {
             let detail = format!(
-                "got {buffer} bytes, but it must be between {WRITE_BUFFER_BYTES_MIN} and {WRITE_BUFFER_BYTES_MAX}"
+                "got {buffer} bytes, but it must be between {WRITE_BUFFER_BYTES_MIN} and \
+                 {WRITE_BUFFER_BYTES_MAX}"
             );
             return Err(Error::invalid_option("write_buffer_bytes", detail));
         }
         if self.memtable_bytes_max() > self.memory_limit {
             let detail = format!(
-                "{MEMTABLE_COUNT_MAX} memtables of {buffer} bytes{} do not fit in memory_limit ({} bytes); lower write_buffer_bytes or raise memory_limit",
+                "{MEMTABLE_COUNT_MAX} memtables of {buffer} bytes{} do not fit in memory_limit ({} \
+                 bytes); lower write_buffer_bytes or raise memory_limit",
                 if self.change_log_bytes > 0 {
                     ", each with a change log buffer of the same size,"
                 } else {

@@ -131,7 +131,8 @@ impl ChangeReader {
             Ok(found) if found == first && read == HEADER_BYTES => {}
             Ok(found) => {
                 let detail = format!(
-                    "change file header has first sequence number {found}, but the file name has {first}"
+                    "change file header has first sequence number {found}, but the file name has \
+                     {first}"
                 );
                 return Err(reader.corruption(0, detail));
             }

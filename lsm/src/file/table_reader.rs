@@ -158,7 +158,8 @@ impl TableReader {
         let fits = info.tail_offset.checked_add(FOOTER_BYTES as u64).is_some_and(|end| end <= size);
         if size != info.file_bytes || size > TABLE_BYTES_MAX || !fits {
             let detail = format!(
-                "the table has {size} bytes, but the manifest records {} bytes with a tail at offset {}",
+                "the table has {size} bytes, but the manifest records {} bytes with a tail at \
+                 offset {}",
                 info.file_bytes, info.tail_offset
             );
             return Err(Error::corruption(path, size, detail));
@@ -167,7 +168,8 @@ impl TableReader {
         let footer = tail.footer(path)?;
         if footer.table_id != info.checksum_context() || footer.tail_offset != info.tail_offset {
             let detail = format!(
-                "found table {} with a tail at offset {}, expected table {} with a tail at offset {}",
+                "found table {} with a tail at offset {}, expected table {} with a tail at offset \
+                 {}",
                 footer.table_id,
                 footer.tail_offset,
                 info.checksum_context(),

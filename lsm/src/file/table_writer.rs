@@ -200,7 +200,8 @@ impl TableWriter {
     #[cold]
     fn out_of_order(&self, key: &[u8]) -> Error {
         let detail = format!(
-            "cannot write key b\"{}\" after b\"{}\": an input table is corrupt; run `treering-tool check` to find it",
+            "cannot write key b\"{}\" after b\"{}\": an input table is corrupt; run `treering-tool \
+             check` to find it",
             key.escape_ascii(),
             self.last_key.escape_ascii()
         );
@@ -417,7 +418,8 @@ fn append_frame(
 #[cold]
 fn versions_too_large() -> Error {
     let detail = format!(
-        "the versions of one key exceed {BLOCK_BYTES_MAX} bytes; release snapshots so that old versions can be dropped"
+        "the versions of one key exceed {BLOCK_BYTES_MAX} bytes; release snapshots so that old \
+         versions can be dropped"
     );
     Error::invalid_option("snapshots", detail)
 }

@@ -145,7 +145,8 @@ impl Block {
         let is_wide_enough = offset_width == 4 || offset_width == 2 && entries_bytes <= 1 << 16;
         if !is_wide_enough || tag_width > 8 || restart_shift > 8 || count == 0 {
             return Err(format!(
-                "invalid block footer: offset width {offset_width}, tag width {tag_width}, restart shift {restart_shift}, {count} entries in {entries_bytes} bytes"
+                "invalid block footer: offset width {offset_width}, tag width {tag_width}, restart \
+                 shift {restart_shift}, {count} entries in {entries_bytes} bytes"
             ));
         }
         let wide_count = u64::from(count);
@@ -305,7 +306,8 @@ impl Block {
             Some(index) => {
                 let found = self.tag(index).sequence();
                 Err(format!(
-                    "block entry {index} of an ingested table has sequence number {found}, expected 0"
+                    "block entry {index} of an ingested table has sequence number {found}, \
+                     expected 0"
                 ))
             }
             None => {

@@ -130,7 +130,8 @@ pub fn check_prefix(context: &str, found: &Map, history: &History, min_commits: 
         let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
         let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
         panic!(
-            "{context}: contents differ from the state after {survived} commits; first missing or wrong key {:?}, first extra key {:?}",
+            "{context}: contents differ from the state after {survived} commits; first missing or \
+             wrong key {:?}, first extra key {:?}",
             wrong.map(|(key, _)| (key.0, key.1.escape_ascii().to_string())),
             extra.map(|(key, _)| (key.0, key.1.escape_ascii().to_string()))
         );

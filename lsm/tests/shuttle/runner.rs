@@ -99,7 +99,8 @@ fn run_schedules(scenario: &Scenario, kind: &str, seed: u64, count: u64) -> (u64
     let failed = result.is_err();
     if failed {
         eprintln!(
-            "scenario {} failed at {kind} schedule {} of seed {seed}; to replay it, set TREERING_WORLD={} and set TREERING_SCHEDULE to the schedule printed above",
+            "scenario {} failed at {kind} schedule {} of seed {seed}; to replay it, set \
+             TREERING_WORLD={} and set TREERING_SCHEDULE to the schedule printed above",
             scenario.name,
             ran.load(Ordering::Relaxed),
             scenario.name

@@ -31,7 +31,8 @@ pub enum Error {
     },
     /// There are too few nodes to put each replica on a different one.
     #[error(
-        "{place} has {found} nodes with a nonzero weight, too few for {wanted} replicas; add nodes, give drained nodes a weight, or lower the replication factor"
+        "{place} has {found} nodes with a nonzero weight, too few for {wanted} replicas; add \
+         nodes, give drained nodes a weight, or lower the replication factor"
     )]
     TooFewNodes {
         /// Where nodes are missing: the whole cluster or one datacenter.
@@ -55,7 +56,8 @@ pub enum Error {
     },
     /// The node cannot be removed because it is still a replica of some tablets.
     #[error(
-        "node {node} still holds data; set its weight to 0 and wait until it is drained, or remove it as dead"
+        "node {node} still holds data; set its weight to 0 and wait until it is drained, or remove \
+         it as dead"
     )]
     NodeHoldsData {
         /// The node that was to be removed.

@@ -220,7 +220,8 @@ impl Keyspace {
         let (least, most) = (widths.clone().min().unwrap_or(0), widths.max().unwrap_or(0));
         if least != most {
             let detail = format!(
-                "the tablets of {:?} have between {least} and {most} replicas; set the factor and wait for rebalancing to finish",
+                "the tablets of {:?} have between {least} and {most} replicas; set the factor and \
+                 wait for rebalancing to finish",
                 self.settings.name
             );
             return Err(Error::invalid_setting("cannot stop rebalancing", detail));

@@ -156,7 +156,8 @@ impl Write {
                 .map_or(0, |seen| seen.operations.len().max(seen.context.last_dots().count()));
             if context_entry_count > CONTEXT_ENTRY_COUNT_MAX {
                 let detail = format!(
-                    "a context has {context_entry_count} entries; the limit is {CONTEXT_ENTRY_COUNT_MAX}, so pass back only contexts that a node returned"
+                    "a context has {context_entry_count} entries; the limit is \
+                     {CONTEXT_ENTRY_COUNT_MAX}, so pass back only contexts that a node returned"
                 );
                 return Err(RequestError::invalid(detail));
             }

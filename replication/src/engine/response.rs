@@ -109,7 +109,8 @@ pub struct Page {
 pub enum RequestError {
     /// The outcome of the write is unknown. It may have been applied, or may be applied later.
     #[error(
-        "the write may or may not have been applied: {acknowledged} replicas acknowledged it in time; read the key to find out, or retry with the same operation id"
+        "the write may or may not have been applied: {acknowledged} replicas acknowledged it in \
+         time; read the key to find out, or retry with the same operation id"
     )]
     Unknown {
         /// The client's id for the write.
@@ -119,7 +120,8 @@ pub enum RequestError {
     },
     /// Too few replicas are reachable for the consistency level.
     #[error(
-        "only {reachable} of {members} replicas are reachable, too few for the consistency level; retry later or use a lower level"
+        "only {reachable} of {members} replicas are reachable, too few for the consistency level; \
+         retry later or use a lower level"
     )]
     Unavailable {
         /// The number of replicas that the coordinating node can reach.
@@ -142,7 +144,8 @@ pub enum RequestError {
     /// The write would leave too many siblings, usually because writers do not pass back causal
     /// contexts.
     #[error(
-        "the key has {count} concurrent values; read it, then pass the returned context with a write that replaces them"
+        "the key has {count} concurrent values; read it, then pass the returned context with a \
+         write that replaces them"
     )]
     TooManySiblings {
         /// The number of siblings.
@@ -151,13 +154,15 @@ pub enum RequestError {
     /// The write is a retry, but its deduplication window has expired: too much time has passed, or
     /// the key has been written too often since. An earlier attempt may have been applied.
     #[error(
-        "the retry is too old to be deduplicated, and an earlier attempt may have been applied; read the key to find out"
+        "the retry is too old to be deduplicated, and an earlier attempt may have been applied; \
+         read the key to find out"
     )]
     Forgotten,
     /// The keyspace uses last-writer-wins, and no reachable coordinator has a clock that is
     /// accurate enough to order writes.
     #[error(
-        "the node's clock is off by {skew_ms} ms, so it rejects writes to this last-writer-wins keyspace; correct the clock"
+        "the node's clock is off by {skew_ms} ms, so it rejects writes to this last-writer-wins \
+         keyspace; correct the clock"
     )]
     ClockSkew {
         /// The difference from the other nodes' clocks. Positive if this clock is behind.
@@ -183,7 +188,8 @@ pub enum RequestError {
     ///
     /// Engines return it only after `reporting_full_disks`, and never send it to other nodes.
     #[error(
-        "no space left on the disks of too many replicas; the write may or may not have been applied: free space or add nodes, then retry with the same operation id"
+        "no space left on the disks of too many replicas; the write may or may not have been \
+         applied: free space or add nodes, then retry with the same operation id"
     )]
     UnknownNoSpace {
         /// The client's id for the write.

@@ -178,7 +178,8 @@ impl fmt::Display for Shares {
                 _ => "drains".to_owned(),
             };
             let row = format!(
-                "{datacenter:<datacenter_width$}  {:<rack_width$}  {:>6}  {:>7}  {:>9}  {:>8}  {:>9.1}{mark}  {error:>6}  {}",
+                "{datacenter:<datacenter_width$}  {:<rack_width$}  {:>6}  {:>7}  {:>9}  {:>8}  \
+                 {:>9.1}{mark}  {error:>6}  {}",
                 if repeated { "" } else { zone.1.as_str() },
                 share.node.id.to_string(),
                 share.node.weight,
@@ -200,7 +201,8 @@ impl fmt::Display for Shares {
         if has_constrained {
             writeln!(
                 f,
-                "* share is not proportional to weight because of zone spreading or the limit of one replica per tablet"
+                "* share is not proportional to weight because of zone spreading or the limit of \
+                 one replica per tablet"
             )?;
         }
         Ok(())

@@ -1,6 +1,8 @@
-//! Questions to other replicas that are asked until they are answered, or until it is no use any more.
+//! Questions to other replicas that are asked until they are answered, or until it is no use any
+//! more.
 //!
-//! For the work behind the scenes, which has time. Requests of clients keep their own times (`writing`, `reading`).
+//! For the work behind the scenes, which has time. Requests of clients keep their own times
+//! (`writing`, `reading`).
 
 use super::exchange::Step;
 use super::message::{Joined, Message, Records};

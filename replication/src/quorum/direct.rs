@@ -1,10 +1,15 @@
-//! Reads that this replica answers alone, beside the node: nobody waits for its steps, and every core takes part.
+//! Reads that this replica answers alone, beside the node: nobody waits for its steps, and every
+//! core takes part.
 //!
-//! A read needs nobody else where one replica is enough for its level: at ONE, or if the tablet has no other member. Whatever the node would look at for it is kept here in atomics, which only steps of the node change. Between two
-//! looks at them the store is read, by any number of threads; the order is what makes that safe:
+//! A read needs nobody else where one replica is enough for its level: at ONE, or if the tablet has
+//! no other member. Whatever the node would look at for it is kept here in atomics, which only
+//! steps of the node change. Between two looks at them the store is read, by any number of threads;
+//! the order is what makes that safe:
 //!
-//! 1. A write that is to be synced is counted before the store gets it, until it is on the device. So whoever has read it and then finds no count has read what no loss of power takes back.
-//! 2. Whatever ends a tablet's time here changes its word before the store drops anything. So whoever finds the same word before and after has read all that was there.
+//! 1. A write that is to be synced is counted before the store gets it, until it is on the device.
+//!    So whoever has read it and then finds no count has read what no loss of power takes back.
+//! 2. Whatever ends a tablet's time here changes its word before the store drops anything. So
+//!    whoever finds the same word before and after has read all that was there.
 
 use super::Quorum;
 use super::replica::lock;
@@ -17,7 +22,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Keys share so many counts: a read whose key shares one with a write in work only takes the longer way.
+/// Keys share so many counts: a read whose key shares one with a write in work only takes the
+/// longer way.
 const COUNT_COUNT: usize = 4096;
 
 /// What may be read of a tablet without asking anybody.
@@ -36,7 +42,8 @@ const ALLOWED_BITS: u32 = 0b11;
 /// Above it: how often that has changed.
 const CHANGE: u32 = 0b100;
 
-/// How many writes were given to the store and may not be on the device, by the locks of their keys, and last of all keys together.
+/// How many writes were given to the store and may not be on the device, by the locks of their
+/// keys, and last of all keys together.
 #[derive(Clone)]
 pub(super) struct Unsynced(Arc<[AtomicU32]>);
 
@@ -69,7 +76,8 @@ impl Unsynced {
         self.0[COUNT_COUNT].fetch_sub(1, Ordering::Release);
     }
 
-    /// False only if no write of the key is counted. While there is none at all, that takes no hash.
+    /// False only if no write of the key is counted. While there is none at all, that takes no
+    /// hash.
     #[inline]
     fn may_have(&self, key: &[u8]) -> bool {
         let is_any = |count: &AtomicU32| count.load(Ordering::Acquire) != 0;

@@ -1,13 +1,19 @@
 //! Two replicas of a tablet find out what differs and make it equal.
 //!
-//! Each leaf of a tablet's Merkle tree has the sum of the version hashes of its records, kept up to date by every write (`replica`). The one who begins compares the sum over all leaves, then over 64 groups of 64, then
-//! over the leaves of the groups that differ; and for these it sends keys and version hashes, so that only records cross which the other side lacks. Three questions tell that two tablets are equal or where they are not
-//! (Merkle 1987; as in Dynamo, 2007, 4.7, but with a sum in place of the inner nodes, which costs one addition a write).
+//! Each leaf of a tablet's Merkle tree has the sum of the version hashes of its records, kept up to
+//! date by every write (`replica`). The one who begins compares the sum over all leaves, then over
+//! 64 groups of 64, then over the leaves of the groups that differ; and for these it sends keys and
+//! version hashes, so that only records cross which the other side lacks. Three questions tell that
+//! two tablets are equal or where they are not (Merkle 1987; as in Dynamo, 2007, 4.7, but with a
+//! sum in place of the inner nodes, which costs one addition a write).
 //!
-//! A floor that goes with records or sums is always the one from *before* these were read: one from after could cover a write that came in between, and would call it deleted.
-//! (No simulated cluster shows the difference: a floor rises only `retry_ms` after all members had everything under it. That wait is for clients, though, and the order of reading has to hold without it.)
+//! A floor that goes with records or sums is always the one from *before* these were read: one from
+//! after could cover a write that came in between, and would call it deleted. (No simulated cluster
+//! shows the difference: a floor rises only `retry_ms` after all members had everything under it.
+//! That wait is for clients, though, and the order of reading has to hold without it.)
 //!
-//! What it promises when it ends well: everything that the other side held when it began is held here, and the other way round; so the floor that the other side had then holds here too.
+//! What it promises when it ends well: everything that the other side held when it began is held
+//! here, and the other way round; so the floor that the other side had then holds here too.
 
 use super::asking::{self, Topic};
 use super::message::{Joined, Message, Records};
@@ -241,7 +247,8 @@ impl Quorum {
                 Err(_) => return self.leaf_failed(scope, id, true),
             }
         }
-        // An empty record under the floor of who has none: what lies under it is gone there, not missing.
+        // An empty record under the floor of who has none: what lies under it is gone there, not
+        // missing.
         records.extend(wanted.into_iter().map(|key| (key, Record::default())));
         let received = received.into_iter().collect();
         let own =
@@ -362,7 +369,8 @@ impl Quorum {
         }
     }
 
-    /// A new member is answered once its move is on the device: a source that forgot the move would take writes behind the copy that are not sent there.
+    /// A new member is answered once its move is on the device: a source that forgot the move would
+    /// take writes behind the copy that are not sent there.
     pub(super) fn take_digest(&mut self, scope: &mut EngineContext<'_>, digest: Digest) {
         let is_possible = digest.firsts.len() <= LEAVES_PER_TABLET as usize;
         if !is_possible || !self.is_asked_rightly(scope, digest.tablet, digest.epoch) {
@@ -379,7 +387,8 @@ impl Quorum {
         }
     }
 
-    /// If the sync came too early, the question comes again. A device that fails is not waited for: its tablets have to get away from it.
+    /// If the sync came too early, the question comes again. A device that fails is not waited for:
+    /// its tablets have to get away from it.
     pub(super) fn digest_synced(
         &mut self,
         scope: &mut EngineContext<'_>,
@@ -417,7 +426,9 @@ impl Quorum {
         }
     }
 
-    /// As `is_asked_rightly`, for a floor. A member that still copies has not seen what is under it, but may be asked what it was asked when it was a member before: it would take what it copies for old news.
+    /// As `is_asked_rightly`, for a floor. A member that still copies has not seen what is under
+    /// it, but may be asked what it was asked when it was a member before: it would take what it
+    /// copies for old news.
     pub(super) fn may_take_floor(
         &self,
         scope: &EngineContext<'_>,

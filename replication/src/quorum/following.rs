@@ -1,7 +1,12 @@
-//! A replica that holds what its coordinator held takes the step that the coordinator took, instead of joining records: its store compares bytes and changes them in one call, and mostly nothing is decoded.
+//! A replica that holds what its coordinator held takes the step that the coordinator took, instead
+//! of joining records: its store compares bytes and changes them in one call, and mostly nothing is
+//! decoded.
 //!
-//! Mostly all replicas of a key hold the same record, byte for byte. So a coordinator sends with the new record a hash of the old one, and what the change does to the leaf's sum and to the graves ([`Step`]). Where the hash is right, that is what joining
-//! would come to; where it is not, or the store must read from the device first, the records are joined. There are no steps where the others may hold something that the coordinator does not know of.
+//! Mostly all replicas of a key hold the same record, byte for byte. So a coordinator sends with
+//! the new record a hash of the old one, and what the change does to the leaf's sum and to the
+//! graves ([`Step`]). Where the hash is right, that is what joining would come to; where it is not,
+//! or the store must read from the device first, the records are joined. There are no steps where
+//! the others may hold something that the coordinator does not know of.
 
 use super::message::{Records, Step, Steps};
 use super::replica::{Mark, Old};
@@ -11,7 +16,8 @@ use crate::store::{Call, Change, Keys, Leaf, Table, hash_of, token_of};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 
-/// The steps from the old records of a write to its new ones, which are there `encoded`, too. There are none unless all of them have one value, and had.
+/// The steps from the old records of a write to its new ones, which are there `encoded`, too. There
+/// are none unless all of them have one value, and had.
 pub(super) fn steps(
     records: &[(Bytes, Record)],
     old: &[Old<'_>],
@@ -27,7 +33,8 @@ pub(super) fn steps(
     (0..old.len()).map(one).collect::<Option<Steps>>().unwrap_or_default()
 }
 
-/// True if they are the steps to these records, whose form is known here: mostly nobody looks into them after this.
+/// True if they are the steps to these records, whose form is known here: mostly nobody looks into
+/// them after this.
 pub(super) fn lead_to(records: &Records, steps: &Steps) -> bool {
     records.len() == steps.len()
         && records.is_sorted_by(|one, next| one.0 < next.0)
@@ -56,7 +63,8 @@ pub(super) fn follow(
     Call::WriteIf { table: Table::Records(scope.id), keys, hashes, changes }
 }
 
-/// True if joining comes to what the steps say, wherever no floor covers the new dots: one that does was made by bytes that were damaged on their way.
+/// True if joining comes to what the steps say, wherever no floor covers the new dots: one that
+/// does was made by bytes that were damaged on their way.
 pub(super) fn follows(
     scope: &EngineContext<'_>,
     old: &[Old<'_>],

@@ -1,6 +1,9 @@
-//! Writes that came to a node which does not hold their tablet: it has a member coordinate them, and another one if that one does not answer.
+//! Writes that came to a node which does not hold their tablet: it has a member coordinate them,
+//! and another one if that one does not answer.
 //!
-//! Under [`Level::Any`] a write that reaches no member at all is kept here, and the client is told so; it gets its dots when a member takes it, which may be hours later. Until then no read finds it.
+//! Under [`Level::Any`] a write that reaches no member at all is kept here, and the client is told
+//! so; it gets its dots when a member takes it, which may be hours later. Until then no read finds
+//! it.
 
 use super::message::Message;
 use super::writing::{age_ms, clock_refusal, memory_bytes};
@@ -73,14 +76,16 @@ pub(super) struct Deferred {
     /// By operation when it was first passed on, and whether it is under way now.
     tried: BTreeMap<OperationId, (u64, bool)>,
     next_us: u64,
-    /// What this look at them has not come to yet; `None` before the beginning. Those that no member takes now must not hide the others.
+    /// What this look at them has not come to yet; `None` before the beginning. Those that no
+    /// member takes now must not hide the others.
     rest: Option<Span>,
     /// One was kept since the store was asked.
     is_new: bool,
 }
 
 impl Quorum {
-    /// Has another member make the write; `refusal` says why not this one, for the case that there is no other.
+    /// Has another member make the write; `refusal` says why not this one, for the case that there
+    /// is no other.
     pub(super) fn forward(
         &mut self,
         scope: &mut EngineContext<'_>,
@@ -121,7 +126,8 @@ impl Quorum {
         let Some(forwarding) = self.forwards.open.get_mut(&id) else { return };
         let first = &forwarding.write.entries[0].key;
         let members = scope.members(scope.keyspace().tablet_of(first.token()));
-        // The coordinator counts the members in its own datacenter: that must be the one that the client has asked.
+        // The coordinator counts the members in its own datacenter: that must be the one that the
+        // client has asked.
         let is_local = forwarding.write.level == Level::LocalQuorum;
         let can_be_asked = |node: &NodeId| {
             *node != scope.node
@@ -151,7 +157,8 @@ impl Quorum {
         }
         let was_asked = !forwarding.tried.is_empty();
         if was_asked && last.is_none() {
-            // All were asked and some may still answer; or from the beginning, the operation id sees to it that this does no harm.
+            // All were asked and some may still answer; or from the beginning, the operation id
+            // sees to it that this does no harm.
             forwarding.tried.clear();
             forwarding.next_us = scope.now.steady_us + NEXT_US;
             return;
@@ -184,7 +191,8 @@ impl Quorum {
         to: u64,
     ) {
         if to != scope.identity.process() && !planted(Bug::DuplicateCoordinated) {
-            // An earlier process has had it, or may have, and has perhaps refused it. That is the last word.
+            // An earlier process has had it, or may have, and has perhaps refused it. That is the
+            // last word.
             let refusal = RequestError::Unknown { operation: write.operation, acknowledged: 0 };
             return self.reply(scope, Origin::Peer(from, id), Response::Refused(refusal));
         }
@@ -283,7 +291,8 @@ impl Quorum {
         }
     }
 
-    /// Keeps a write until a member can be reached. By then others may have written: it must not replace what its client cannot have seen.
+    /// Keeps a write until a member can be reached. By then others may have written: it must not
+    /// replace what its client cannot have seen.
     fn defer(&mut self, scope: &mut EngineContext<'_>, origin: Origin, mut write: Write) {
         if let Some(refusal) = clock_refusal(scope) {
             return self.reply(scope, origin, Response::Refused(refusal));
@@ -338,7 +347,8 @@ impl Quorum {
                 self.deferred.tried.entry(write.operation).or_insert((now, false));
             if !*is_under_way {
                 *is_under_way = true;
-                // It was promised. So when nobody can know any more whether an earlier try was made, it is made once more: better twice than never.
+                // It was promised. So when nobody can know any more whether an earlier try was
+                // made, it is made once more: better twice than never.
                 let age_ms = age_ms(None, *first_us, now);
                 let is_known = age_ms <= scope.keyspace().settings().retry_ms;
                 write.age_ms = (*first_us < now && is_known).then_some(age_ms);

@@ -1,7 +1,10 @@
 //! Hints: what a replica has missed, noted by the one that coordinated the write.
 //!
-//! A hint is a key and no value: what is delivered is the newest record, however often the key was written meanwhile. Hints are bounded by bytes a node; beyond that only the tablet is noted, which is then brought up
-//! to date by an exchange. Neither ever fails a client's write. A hint that is lost (its node dies before it has noted it) is made up for by the next round of anti-entropy.
+//! A hint is a key and no value: what is delivered is the newest record, however often the key was
+//! written meanwhile. Hints are bounded by bytes a node; beyond that only the tablet is noted,
+//! which is then brought up to date by an exchange. Neither ever fails a client's write. A hint
+//! that is lost (its node dies before it has noted it) is made up for by the next round of
+//! anti-entropy.
 
 use super::asking::{self, Topic};
 use super::exchange::Party;
@@ -25,7 +28,8 @@ const KEY_COUNT: usize = 16;
 /// After a delivery that failed.
 const RETRY_US: u64 = 1_000_000;
 
-/// Hints that are delivered together: the keys under which they are noted, and the keys of the records.
+/// Hints that are delivered together: the keys under which they are noted, and the keys of the
+/// records.
 #[derive(Debug)]
 pub(super) struct Page {
     hints: Vec<Bytes>,
@@ -145,7 +149,8 @@ impl Quorum {
             }
             return;
         }
-        // A tablet that has gone elsewhere took along what was missed of it; here there is nothing to compare with, and nothing to be brought.
+        // A tablet that has gone elsewhere took along what was missed of it; here there is nothing
+        // to compare with, and nothing to be brought.
         let is_held = |tablet| {
             let members = scope.members(tablet);
             members.contains(node) && members.contains(scope.node)

@@ -31,7 +31,8 @@ impl Quorum {
         is_member && scope.is_current(tablet, epoch) && !self.recoveries.is_closed(tablet)
     }
 
-    /// Records of another replica with their steps: they are looked into only if this one holds others than it did.
+    /// Records of another replica with their steps: they are looked into only if this one holds
+    /// others than it did.
     pub(super) fn take_steps(
         &mut self,
         scope: &mut EngineContext<'_>,

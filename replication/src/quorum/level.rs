@@ -1,6 +1,7 @@
 //! When a consistency level is reached.
 //!
-//! A pure question over a set of members and what is said of each: who has acknowledged, or who could. While a tablet moves, a write asks it of the old set and of the new one.
+//! A pure question over a set of members and what is said of each: who has acknowledged, or who
+//! could. While a tablet moves, a write asks it of the old set and of the new one.
 
 use crate::base::ids::NodeId;
 use crate::engine::{Level, RequestError};
@@ -18,9 +19,11 @@ pub(super) fn needed(level: Level, count: usize) -> usize {
     }
 }
 
-/// True if those for whom `holds` says yes are enough. `datacenter` tells where a node stands, `own` is where the coordinator does.
+/// True if those for whom `holds` says yes are enough. `datacenter` tells where a node stands,
+/// `own` is where the coordinator does.
 ///
-/// Of a member that is gone for good nobody knows any more where it stood: it counts as a silent one of every datacenter.
+/// Of a member that is gone for good nobody knows any more where it stood: it counts as a silent
+/// one of every datacenter.
 pub(crate) fn is_reached<'a>(
     level: Level,
     members: &[NodeId],
@@ -50,7 +53,8 @@ pub(crate) fn is_reached<'a>(
     }
 }
 
-/// True if those for whom `holds` says yes have a member in common with each majority, so that they know of all that a quorum has taken. Quorums of a datacenter are not asked for here.
+/// True if those for whom `holds` says yes have a member in common with each majority, so that they
+/// know of all that a quorum has taken. Quorums of a datacenter are not asked for here.
 pub(super) fn meets_quorums(
     level: Level,
     members: &[NodeId],

@@ -1,7 +1,8 @@
 //! What the replicas of a quorum keyspace say to each other.
 //!
-//! Each question has an id of the asker; the answer repeats it. Any message may be lost, late or doubled: joining a record twice is joining it once, and an answer to a question that is closed is dropped. Their
-//! first byte says how they are written:
+//! Each question has an id of the asker; the answer repeats it. Any message may be lost, late or
+//! doubled: joining a record twice is joining it once, and an answer to a question that is closed
+//! is dropped. Their first byte says how they are written:
 //!
 //! ```text
 //! 1 | what postcard writes; variants and fields are only ever added at the end
@@ -10,7 +11,8 @@
 //! 4 | id varint | flags u8 | records | for each: before u64, difference u64, graves u8, check u64                                                    Follow
 //! ```
 //!
-//! Those that each write sends are written by hand, so that keys and records are parts of the message and not copies.
+//! Those that each write sends are written by hand, so that keys and records are parts of the
+//! message and not copies.
 
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
 use crate::base::error::{Error, Result};
@@ -42,7 +44,8 @@ const IS_GRAVE: u8 = 2;
 /// Records by stored key, encoded.
 pub(super) type Records = Vec<(Bytes, Bytes)>;
 
-/// How a record has come from the one before it. A replica that holds that one, to the byte, comes to the new one without looking into either.
+/// How a record has come from the one before it. A replica that holds that one, to the byte, comes
+/// to the new one without looking into either.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Step {
     /// A hash of the bytes of the old one.
@@ -100,11 +103,14 @@ pub(super) enum Joined {
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(super) enum Message {
-    /// A client's write for a replica to coordinate, from this process of the sender to this one of the receiver (0 if it was not heard of yet), sent at this time of the sender's steady clock.
+    /// A client's write for a replica to coordinate, from this process of the sender to this one of
+    /// the receiver (0 if it was not heard of yet), sent at this time of the sender's steady clock.
     Forward { id: u64, birth: u64, sent_us: u64, write: Write, to: u64 },
     /// How it ended.
     Forwarded { id: u64, answer: Response },
-    /// Records to join. With the sender's floor an empty record says that the key was deleted and forgotten. Of a blind write, which is to replace whatever is there, the sender wants to hear what is.
+    /// Records to join. With the sender's floor an empty record says that the key was deleted and
+    /// forgotten. Of a blind write, which is to replace whatever is there, the sender wants to hear
+    /// what is.
     Replicate {
         id: u64,
         records: Records,
@@ -112,20 +118,25 @@ pub(super) enum Message {
         floor: Option<Watermark>,
         is_blind: bool,
     },
-    /// To `Replicate`, `Follow` and `Leave`. `beside` are the records that hold more than the value of a blind write, without their values; `None` from a replica that has lost some of its own and cannot say.
+    /// To `Replicate`, `Follow` and `Leave`. `beside` are the records that hold more than the value
+    /// of a blind write, without their values; `None` from a replica that has lost some of its own
+    /// and cannot say.
     Replicated { id: u64, joined: Joined, beside: Option<Records> },
     /// What do you hold?
     Fetch { id: u64, what: ReadTarget },
-    /// To `Fetch`: the records up to (and without) `until`; no `until` means to the end. `None` if it cannot be read, or must not be.
+    /// To `Fetch`: the records up to (and without) `until`; no `until` means to the end. `None` if
+    /// it cannot be read, or must not be.
     Fetched { id: u64, page: Option<(Records, Option<Bytes>)> },
-    /// Sums of the tablet's leaves, each over `width` leaves from one of `firsts` on (counted within the tablet).
+    /// Sums of the tablet's leaves, each over `width` leaves from one of `firsts` on (counted
+    /// within the tablet).
     Digest { id: u64, tablet: TabletId, firsts: Vec<u16>, width: u16 },
     /// To `Digest`, with the floor under which the sums were made.
     Digested { id: u64, sums: Vec<u64>, floor: Watermark },
     /// These are the versions that I hold in a span, all there are.
     Compare { id: u64, span: Span, versions: Vec<(Bytes, u64)> },
-    /// To `Compare`: what differs or is missing on your side, and the keys that differ or are missing on mine; up to (and without) `until`. Of the wanted ones
-    /// those whose writes are under the floor are not missing but deleted.
+    /// To `Compare`: what differs or is missing on your side, and the keys that differ or are
+    /// missing on mine; up to (and without) `until`. Of the wanted ones those whose writes are
+    /// under the floor are not missing but deleted.
     Compared {
         id: u64,
         records: Records,
@@ -133,13 +144,16 @@ pub(super) enum Message {
         until: Option<Bytes>,
         floor: Watermark,
     },
-    /// A round of anti-entropy begins. First forget what is under this floor, then say how far your writes have come.
+    /// A round of anti-entropy begins. First forget what is under this floor, then say how far your
+    /// writes have come.
     Begin { id: u64, tablet: TabletId, floor: Watermark, expired_before_ms: u64 },
     /// To `Begin`. Graves are keys that could be forgotten under a higher floor.
     Begun { id: u64, last: Vec<Dot>, wall_ms: u64, has_graves: bool },
-    /// The round has been through all replicas, and if it says so no other node has anything of the tablet.
+    /// The round has been through all replicas, and if it says so no other node has anything of the
+    /// tablet.
     Raise { tablet: TabletId, floor: Watermark, expired_before_ms: u64, has_all: bool },
-    /// You are no member of this tablet any more: have you handed over everything that you had of it?
+    /// You are no member of this tablet any more: have you handed over everything that you had of
+    /// it?
     Leave { id: u64, tablet: TabletId },
     /// As `Replicate`, each record with its step.
     Follow { id: u64, records: Records, steps: Steps, is_synced: bool, is_blind: bool },

@@ -1,8 +1,10 @@
 //! Floor 7: the replication engine `quorum`.
 //!
-//! Any node takes a request. A write is coordinated by a replica of its tablet, which gives it a dot; the others join what it sends them. A read asks as many replicas as its level says, joins what they hold, and writes the
-//! result back to those that lacked some of it before it answers. What a replica misses comes to it later, in three ways of growing thoroughness: hints, the next read, rounds of anti-entropy. PROTOCOL.md says
-//! what each level promises, message by message.
+//! Any node takes a request. A write is coordinated by a replica of its tablet, which gives it a
+//! dot; the others join what it sends them. A read asks as many replicas as its level says, joins
+//! what they hold, and writes the result back to those that lacked some of it before it answers.
+//! What a replica misses comes to it later, in three ways of growing thoroughness: hints, the next
+//! read, rounds of anti-entropy. PROTOCOL.md says what each level promises, message by message.
 //!
 //! One file a concern; each is a part of [`Quorum`], whose state is here:
 //!
@@ -64,7 +66,8 @@ const SWEEP_US: u64 = 20_000;
 const RESEND_US: u64 = 200_000;
 /// Requests that are in work at once. One takes some kilobytes.
 const REQUEST_COUNT_MAX: usize = 50_000;
-/// Things that the store, or a record, is waited for. With more the others are not served: they ask again, or somebody else, and what they send again would only be more of it.
+/// Things that the store, or a record, is waited for. With more the others are not served: they ask
+/// again, or somebody else, and what they send again would only be more of it.
 const WORK_COUNT_MAX: usize = 100_000;
 /// The token of the sweep.
 const SWEEP: u64 = 0;
@@ -325,7 +328,8 @@ impl Quorum {
                     None => self.load_ended(scope),
                 }
             }
-            // Without floors nothing would tell old news from news: the node does not serve before it has them.
+            // Without floors nothing would tell old news from news: the node does not serve before
+            // it has them.
             _ => self.unread.push(Purpose::Floors),
         }
     }
@@ -370,8 +374,9 @@ impl Engine for Quorum {
     }
 
     fn start(&mut self, scope: &mut EngineContext<'_>) {
-        // Births are seconds apart, or the process was short: no name of a message comes again, and no late answer is taken for that to another question. `tests/restarts.rs` sees it where it is not so; the simulator
-        // needs more than some hundred clusters for that.
+        // Births are seconds apart, or the process was short: no name of a message comes again, and
+        // no late answer is taken for that to another question. `tests/restarts.rs` sees it where
+        // it is not so; the simulator needs more than some hundred clusters for that.
         self.last_id = scope.identity.process() << 24;
         self.starting = 3;
         self.open_direct_reads(scope);
@@ -408,7 +413,8 @@ impl Engine for Quorum {
         epoch: Epoch,
         message: Bytes,
     ) {
-        // Bytes that are no message come from a newer version or a broken wire; the sender asks again and gives up.
+        // Bytes that are no message come from a newer version or a broken wire; the sender asks
+        // again and gives up.
         let Ok(message) = Message::decode(&message) else { return };
         if !self.is_ready() || self.work_count() >= WORK_COUNT_MAX && message.is_question() {
             return;

@@ -1,10 +1,15 @@
-//! Reads: as many replicas as the level needs are asked, their records joined, and the result written back to those that lack some of it before the client hears it.
+//! Reads: as many replicas as the level needs are asked, their records joined, and the result
+//! written back to those that lack some of it before the client hears it.
 //!
-//! Writing back first is what makes reads monotonic: a value that was seen once is held by a majority, which every later read of a majority meets (Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in
-//! Message-Passing Systems", 1995). Whoever holds the result counts, also a replica that was not asked at first; so one that cannot write does not fail reads.
+//! Writing back first is what makes reads monotonic: a value that was seen once is held by a
+//! majority, which every later read of a majority meets (Attiya, Bar-Noy and Dolev, "Sharing Memory
+//! Robustly in Message-Passing Systems", 1995). Whoever holds the result counts, also a replica
+//! that was not asked at first; so one that cannot write does not fail reads.
 //!
-//! While a tablet moves, the next read may ask the other set of members: those who have not heard of a switch still read from the old ones, and new ones may have copied before the value came. So what a read shows must be held by so
-//! many of both sets, as what a write has written. It mostly is, for most members are in both.
+//! While a tablet moves, the next read may ask the other set of members: those who have not heard
+//! of a switch still read from the old ones, and new ones may have copied before the value came. So
+//! what a read shows must be held by so many of both sets, as what a write has written. It mostly
+//! is, for most members are in both.
 
 use super::level;
 use super::message::{Joined, Message, Records};
@@ -236,7 +241,8 @@ impl Quorum {
         self.ask_store(scope, Purpose::Fetch { to: from, id, keys, tablet }, call);
     }
 
-    /// Shows what is stored here, once it is on the device: a value that was read counts as held by whoever has shown it, and must not go with the power.
+    /// Shows what is stored here, once it is on the device: a value that was read counts as held by
+    /// whoever has shown it, and must not go with the power.
     pub(super) fn show_synced(
         &mut self,
         scope: &mut EngineContext<'_>,
@@ -283,7 +289,8 @@ impl Quorum {
             return;
         }
         let Some((records, until)) = page else {
-            // Damaged, or its store has failed: the others have it. It is not asked again at once, or two such replicas would answer for as long as there is time.
+            // Damaged, or its store has failed: the others have it. It is not asked again at once,
+            // or two such replicas would answer for as long as there is time.
             return self.ask_replicas(scope, id, Whom::Others);
         };
         reading.heard.push(Holding { node, records, until });
@@ -307,7 +314,8 @@ impl Quorum {
         let Some(reading) = self.reads.get_mut(&id) else { return };
         let conflict = scope.keyspace().settings().conflict;
         let Some((joined, until)) = join(&reading.heard, conflict) else {
-            // A record that cannot be decoded passed the checksums of its replica: nothing here can mend that.
+            // A record that cannot be decoded passed the checksums of its replica: nothing here can
+            // mend that.
             let refusal = RequestError::StoreFailed { detail: "a record is damaged".to_owned() };
             let origin = reading.origin;
             self.reads.remove(&id);

@@ -1,10 +1,15 @@
 //! A replica that finds damaged records begins its tablet anew, out of the others.
 //!
-//! A record that cannot be read may have been the only one with a write that this replica has acknowledged, or have held deletions of values that others still have; so it cannot be replaced by whatever some other replica holds, and
-//! least of all be taken for absent. The replica drops the whole tablet, ends its life (its dots may be known elsewhere and not here any more), and copies from so many others that every
-//! acknowledged write is among what they have: of n replicas n - majority + 1. Until then it takes writes, but answers no read and no exchange, and coordinates nothing. It remembers that across restarts.
+//! A record that cannot be read may have been the only one with a write that this replica has
+//! acknowledged, or have held deletions of values that others still have; so it cannot be replaced
+//! by whatever some other replica holds, and least of all be taken for absent. The replica drops
+//! the whole tablet, ends its life (its dots may be known elsewhere and not here any more), and
+//! copies from so many others that every acknowledged write is among what they have: of n replicas
+//! n - majority + 1. Until then it takes writes, but answers no read and no exchange, and
+//! coordinates nothing. It remembers that across restarts.
 //!
-//! Ganesan and others found a single damaged block to lose or spread wrong data in eight of eight systems ("Redundancy Does Not Imply Fault Tolerance", FAST 2017).
+//! Ganesan and others found a single damaged block to lose or spread wrong data in eight of eight
+//! systems ("Redundancy Does Not Imply Fault Tolerance", FAST 2017).
 //!
 //! Where there is no other replica nothing is dropped, and requests say what is wrong.
 

@@ -1,7 +1,10 @@
 //! Whether a message was heard before: the window of IPsec (RFC 4303, 3.4.3).
 //!
-//! A write that is passed on is coordinated when it arrives; arriving once more, much later, it would be a new write with an old value. Its operation id prevents that only as long as the record
-//! remembers it. So each sender numbers what it passes on, and the receiver remembers the last [`WINDOW`] numbers of each. What is older than that is refused: the sender tries again, and says so.
+//! A write that is passed on is coordinated when it arrives; arriving once more, much later, it
+//! would be a new write with an old value. Its operation id prevents that only as long as the
+//! record remembers it. So each sender numbers what it passes on, and the receiver remembers the
+//! last [`WINDOW`] numbers of each. What is older than that is refused: the sender tries again, and
+//! says so.
 
 /// Numbers that are remembered.
 const WINDOW: u64 = 4096;

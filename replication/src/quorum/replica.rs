@@ -1,14 +1,20 @@
 //! The replica's side: what changes the records that this node stores.
 //!
-//! A change reads the records of its keys, computes new ones, and writes these together with what follows from them (the leaf's sum, the grave) in one batch. Between reading and writing nobody else may change the same
-//! keys, so each job locks them. A job gets all its locks at once, in the order of arrival, so two jobs never wait for each other. It gives them back when the store has made the change, and does not keep them until that is on the
-//! device: what comes next in the log is there no sooner, and a key that everybody writes would be written once for each sync. Whoever reads the key at a level that promises something waits for that
-//! ([`Replica::is_unsynced`]).
+//! A change reads the records of its keys, computes new ones, and writes these together with what
+//! follows from them (the leaf's sum, the grave) in one batch. Between reading and writing nobody
+//! else may change the same keys, so each job locks them. A job gets all its locks at once, in the
+//! order of arrival, so two jobs never wait for each other. It gives them back when the store has
+//! made the change, and does not keep them until that is on the device: what comes next in the log
+//! is there no sooner, and a key that everybody writes would be written once for each sync. Whoever
+//! reads the key at a level that promises something waits for that ([`Replica::is_unsynced`]).
 //!
 //! Invariants:
-//! 1. The sum of a leaf is that of the version hashes of its records, always: both change in one write.
-//! 2. A dot leaves this node (in a message or an answer) only after the record under which it was made has been given to the store. If that write fails, the node's life ends
-//!    ([`Identity::end`](crate::engine::Identity::end)): the dot may be known elsewhere and not here, and the next one of that life would claim to have seen it.
+//! 1. The sum of a leaf is that of the version hashes of its records, always: both change in one
+//!    write.
+//! 2. A dot leaves this node (in a message or an answer) only after the record under which it was
+//!    made has been given to the store. If that write fails, the node's life ends
+//!    ([`Identity::end`](crate::engine::Identity::end)): the dot may be known elsewhere and not
+//!    here, and the next one of that life would claim to have seen it.
 
 use super::OVER_BUDGET;
 use super::direct::Unsynced;
@@ -44,7 +50,8 @@ struct Job {
     work: Work,
     /// Rising, each once.
     keys: Keys,
-    /// Hashes of the keys, each once. Keys that share one wait for each other without need, and that is all.
+    /// Hashes of the keys, each once. Keys that share one wait for each other without need, and
+    /// that is all.
     locks: SmallVec<[u64; 1]>,
     /// Locks that others hold. Once the change is made it holds none itself.
     missing: usize,
@@ -90,18 +97,21 @@ pub(super) struct Replica {
     jobs: IdMap<Job>,
     /// Locks that a job has, each with the jobs that want it next.
     locks: IdMap<VecDeque<JobId>>,
-    /// Locks of jobs whose changes were given to the store and are not synced, with how many there are.
+    /// Locks of jobs whose changes were given to the store and are not synced, with how many there
+    /// are.
     unsynced: IdMap<u32>,
     /// The same for threads that read beside the node.
     pub(super) unsynced_counts: Unsynced,
-    /// Those of them whose sync has failed, and the last job that had begun by then: the next sync that goes well is for them, too.
+    /// Those of them whose sync has failed, and the last job that had begun by then: the next sync
+    /// that goes well is for them, too.
     unkept: Vec<(JobId, u64)>,
     last_job: JobId,
     /// By the number of their tablet: looked at for each record.
     pub(super) floors: IdMap<Watermark>,
     /// Dots of jobs that the store does not have yet, rising as they were given out.
     unsettled: VecDeque<Dot>,
-    /// Writes of nodes that are no members any more, as far as graves have them: what keeps these from being forgotten.
+    /// Writes of nodes that are no members any more, as far as graves have them: what keeps these
+    /// from being forgotten.
     pub(super) foreign: BTreeMap<TabletId, Watermark>,
 }
 
@@ -204,7 +214,8 @@ impl Replica {
         scope.store(id, call);
     }
 
-    /// The store has answered a job. What came of it: a coordinated write is named first and done later, or both at once if it changes nothing.
+    /// The store has answered a job. What came of it: a coordinated write is named first and done
+    /// later, or both at once if it changes nothing.
     pub(super) fn stored(
         &mut self,
         scope: &mut EngineContext<'_>,
@@ -285,7 +296,8 @@ impl Replica {
                 };
                 let records: Records = job.records.iter().map(encode).collect();
                 let changes = changes(&self.floors, scope, job, &old, &marks, &records);
-                // Others are to look for themselves if a first try may have reached them, or if this one has learnt something.
+                // Others are to look for themselves if a first try may have reached them, or if
+                // this one has learnt something.
                 let is_new = learnt.is_empty() && write.age_ms.is_none();
                 let steps =
                     if is_new { steps(&job.records, &old, &marks, &records) } else { Steps::new() };
@@ -327,7 +339,8 @@ impl Replica {
         self.unlock(scope, &locks);
     }
 
-    /// The store is given the changes of a job. If that is to be synced, what it shows from now on may not be on the device.
+    /// The store is given the changes of a job. If that is to be synced, what it shows from now on
+    /// may not be on the device.
     fn count(&mut self, id: JobId) {
         let job = self.jobs.get_mut(&id).filter(|job| job.is_synced && !job.is_counted);
         let Some(job) = job else { return };
@@ -480,7 +493,8 @@ fn change(
     Ok(())
 }
 
-/// What the store is to change so that it holds the records of the job, which have these marks, instead of the old ones. `encoded` are these records if somebody has encoded them.
+/// What the store is to change so that it holds the records of the job, which have these marks,
+/// instead of the old ones. `encoded` are these records if somebody has encoded them.
 fn changes(
     floors: &IdMap<Watermark>,
     scope: &mut EngineContext<'_>,
@@ -593,7 +607,8 @@ fn coordinate(
             ));
         }
         if record.context().covers(dot) {
-            // Somebody has passed back such a context elsewhere. Under this name the write would be taken for one that was replaced; in the next life it has another.
+            // Somebody has passed back such a context elsewhere. Under this name the write would be
+            // taken for one that was replaced; in the next life it has another.
             scope.identity.end();
             return Err(RequestError::Overloaded { retry_after_ms: 50 });
         }
@@ -605,7 +620,8 @@ fn coordinate(
         let is_again = write.age_ms.is_some();
         let sibling = Sibling { dot, time, operation, is_again, expires, value };
         record.put(Put { sibling, seen: entry.seen.clone() }, conflict);
-        // By bytes too: what several replicas took without knowing of each other has to fit one value of the store.
+        // By bytes too: what several replicas took without knowing of each other has to fit one
+        // value of the store.
         let siblings = record.siblings();
         let bytes =
             siblings.iter().filter_map(|it| it.value.as_ref()).map(Bytes::len).sum::<usize>();
@@ -636,7 +652,8 @@ pub(super) fn hash(key: &[u8], record: &Record) -> u64 {
     if record.is_empty() { 0 } else { record.version_hash(key) }
 }
 
-/// True if the record, or some of what it remembers, may be forgotten one day without another write.
+/// True if the record, or some of what it remembers, may be forgotten one day without another
+/// write.
 fn is_grave(record: &Record) -> bool {
     !record.is_empty()
         && (record.has_unresolved_retries()

@@ -1,4 +1,5 @@
-//! Rounds of anti-entropy: all replicas of a tablet are made equal, and after that what was deleted can be forgotten.
+//! Rounds of anti-entropy: all replicas of a tablet are made equal, and after that what was deleted
+//! can be forgotten.
 //!
 //! ```text
 //! Begin     every replica says up to which of its own writes it has stored everything        F = these dots
@@ -9,10 +10,13 @@
 //! Raise     every replica raises its floor to F and forgets the deletions under it
 //! ```
 //!
-//! No clock decides when a deletion may go, so none can bring a deleted key back: neither a replica that was away for a month, for then no round was complete, nor a message that was under way as long (it is
-//! under the floor). A tablet is led by the first of its members that can be reached. Where one cannot, the others are made equal all the same, and the floor stays.
+//! No clock decides when a deletion may go, so none can bring a deleted key back: neither a replica
+//! that was away for a month, for then no round was complete, nor a message that was under way as
+//! long (it is under the floor). A tablet is led by the first of its members that can be reached.
+//! Where one cannot, the others are made equal all the same, and the floor stays.
 //!
-//! One tablet at a time, each as soon as it is its turn: what this costs when nothing differs is three short messages and a look at 4096 sums a replica.
+//! One tablet at a time, each as soon as it is its turn: what this costs when nothing differs is
+//! three short messages and a look at 4096 sums a replica.
 
 use super::asking::{self, Topic};
 use super::exchange::Party;
@@ -32,7 +36,8 @@ const PAUSE_US: u64 = 100_000;
 /// Graves that are looked at together.
 const PAGE_BYTES: usize = 4 << 10;
 
-/// A walk over the graves of a tablet. There is one at a time of each: it may take longer than those who wait for it have patience, and then they ask again.
+/// A walk over the graves of a tablet. There is one at a time of each: it may take longer than
+/// those who wait for it have patience, and then they ask again.
 #[derive(Clone, Debug)]
 pub(super) struct Burial {
     pub(super) tablet: TabletId,
@@ -91,7 +96,8 @@ pub(super) struct Rounds {
     verified: BTreeMap<TabletId, (u64, u64)>,
     /// When each tablet whose rounds begin here was last equal on all members, or came here.
     equal_us: BTreeMap<TabletId, u64>,
-    /// Since when each tablet has had the members that it has, where no other node had anything of it any more: none will get anything.
+    /// Since when each tablet has had the members that it has, where no other node had anything of
+    /// it any more: none will get anything.
     left: BTreeMap<TabletId, Epoch>,
     /// Floors that are proven, and wait until nobody tries a write again that is under them.
     proven: BTreeMap<TabletId, Proven>,
@@ -156,7 +162,8 @@ impl Quorum {
         let others: Vec<NodeId> = others.collect();
         let reachable: Vec<NodeId> =
             others.iter().copied().filter(|node| scope.is_reachable(*node)).collect();
-        // Of all, not of all that can be reached: a floor would have one that was away call deleted what it has missed. Hints mostly come first, which hides that, but they may be lost.
+        // Of all, not of all that can be reached: a floor would have one that was away call deleted
+        // what it has missed. Hints mostly come first, which hides that, but they may be lost.
         let is_full = reachable.len() == others.len();
         let mut path = reachable.clone();
         if is_full {
@@ -197,7 +204,8 @@ impl Quorum {
         }
     }
 
-    /// Another node begins a round: it is answered when the graves under its floor are gone, so that trees differ only where something else does.
+    /// Another node begins a round: it is answered when the graves under its floor are gone, so
+    /// that trees differ only where something else does.
     #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn take_begin(
         &mut self,
@@ -235,12 +243,14 @@ impl Quorum {
         }
     }
 
-    /// Nodes that are members no more may be the only ones to have some of their writes. Until they have handed them over, nothing that they wrote counts as seen by all.
+    /// Nodes that are members no more may be the only ones to have some of their writes. Until they
+    /// have handed them over, nothing that they wrote counts as seen by all.
     fn ask_leavers(&mut self, scope: &mut EngineContext<'_>) {
         let Some(round) = &mut self.rounds.current else { return };
         let (id, tablet, members) = (round.id, round.tablet, scope.members(round.tablet));
         let writes = |node| round.floor.dots().any(|dot| dot.incarnation.node == node);
-        // Where something is to be forgotten, others may still know it, too. Who is gone for good is waited for by nobody.
+        // Where something is to be forgotten, others may still know it, too. Who is gone for good
+        // is waited for by nobody.
         let others = scope.cluster.nodes().map(|node| node.id);
         let is_asked = round.has_graves
             && !self.rounds.proven.contains_key(&tablet)
@@ -468,7 +478,8 @@ impl Quorum {
         reply: Result<Reply, StoreError>,
     ) {
         let Ok(Reply::Page { entries, is_last }) = reply else {
-            // Others ask again. A round of this node would wait for ever, and all that come after it.
+            // Others ask again. A round of this node would wait for ever, and all that come after
+            // it.
             let wanted = self.rounds.burials.remove(&burial.tablet).unwrap_or_default();
             if let Some(round) = wanted.asked_by.get(&scope.node) {
                 self.round_begun(scope, *round, None);

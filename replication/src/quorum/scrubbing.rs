@@ -1,6 +1,7 @@
 //! Reads what nobody asks for, so that damage is found while others still have what was lost.
 //!
-//! A page at a time, tablet after tablet, round and round. Damage is then dealt with as anywhere else (`recovery`).
+//! A page at a time, tablet after tablet, round and round. Damage is then dealt with as anywhere
+//! else (`recovery`).
 
 use super::{Purpose, Quorum};
 use crate::base::ids::TabletId;

@@ -1,10 +1,14 @@
 //! Tablets that come and go.
 //!
-//! A new member copies the records of one old member in large pages, then makes itself equal to every old member that answers, and at least to a majority of them and of those in its own datacenter, by exchanges, which
-//! cost little where the copy was good. A majority, because an acknowledged write may be missing on any one member. All old members serve nothing to those who do not know of the move, so nothing is added behind the copy but what is
-//! also sent here. Then it tells the cluster.
+//! A new member copies the records of one old member in large pages, then makes itself equal to
+//! every old member that answers, and at least to a majority of them and of those in its own
+//! datacenter, by exchanges, which cost little where the copy was good. A majority, because an
+//! acknowledged write may be missing on any one member. All old members serve nothing to those who
+//! do not know of the move, so nothing is added behind the copy but what is also sent here. Then it
+//! tells the cluster.
 //!
-//! A member that is none any more hands what it has to one that is, and drops the tablet. That matters for writes that only it had acknowledged; the others do not need it.
+//! A member that is none any more hands what it has to one that is, and drops the tablet. That
+//! matters for writes that only it had acknowledged; the others do not need it.
 
 use super::asking::{self, Topic};
 use super::exchange::Party;
@@ -23,7 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const PAGE_BYTES: u32 = 256 << 10;
 /// After a step that failed, and between two reports of the same success.
 const RETRY_US: u64 = 500_000;
-/// A source with which so many exchanges have failed is not waited for, if the others are enough: a node whose device hangs can still be reached.
+/// A source with which so many exchanges have failed is not waited for, if the others are enough: a
+/// node whose device hangs can still be reached.
 const FAILURE_COUNT_MAX: u64 = 3;
 
 #[derive(Debug)]
@@ -35,7 +40,8 @@ struct Copying {
     sources: Vec<NodeId>,
     /// So many of them, together, have every acknowledged write.
     needed: usize,
-    /// And so many of those in this node's datacenter every write that a quorum there has acknowledged.
+    /// And so many of those in this node's datacenter every write that a quorum there has
+    /// acknowledged.
     needed_near: usize,
     /// What is left to be copied in bulk; `None` at the end.
     rest: Option<Span>,
@@ -55,7 +61,8 @@ pub(super) struct Transfers {
     /// Tablets that were handed over in this life, with writes that it had named.
     left: BTreeSet<TabletId>,
     leaving: Option<TabletId>,
-    /// The last one that was looked through: one that cannot be handed over does not hold up the others.
+    /// The last one that was looked through: one that cannot be handed over does not hold up the
+    /// others.
     last: Option<TabletId>,
     next_us: u64,
 }
@@ -96,7 +103,8 @@ impl Quorum {
             if members.contains(scope.node) {
                 self.transfers.clean.remove(&id);
                 if self.transfers.left.contains(&id) {
-                    // It comes back, and may lack some of what this life has named: no later write of this life may be taken for one that has seen all before it.
+                    // It comes back, and may lack some of what this life has named: no later write
+                    // of this life may be taken for one that has seen all before it.
                     self.transfers.left.clear();
                     if !planted(Bug::IncarnationNotRenewed) {
                         scope.identity.end();

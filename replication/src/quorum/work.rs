@@ -13,16 +13,19 @@ use std::sync::Arc;
 /// What is to be done with some records.
 #[derive(Debug)]
 pub(super) enum Work {
-    /// A client's write gets its dots here. What a majority held before is joined first, if that was asked for.
+    /// A client's write gets its dots here. What a majority held before is joined first, if that
+    /// was asked for.
     Coordinate {
         write: Arc<Write>,
         learnt: Vec<(Bytes, Record)>,
         /// When it came to this node: its age counts from here on.
         began_us: u64,
-        /// Later it gets no dots: its client was told that nobody knows, and may have tried it again elsewhere; or what was learnt is old by now.
+        /// Later it gets no dots: its client was told that nobody knows, and may have tried it
+        /// again elsewhere; or what was learnt is old by now.
         until_us: u64,
     },
-    /// Records of another replica, with its floor if it has sent one. `encoded` are the same as they came, or nothing.
+    /// Records of another replica, with its floor if it has sent one. `encoded` are the same as
+    /// they came, or nothing.
     Join { records: Vec<(Bytes, Record)>, encoded: Records, floor: Watermark, is_synced: bool },
     /// As `Join`, of a coordinator who says what its records have come from.
     Follow { records: Records, steps: Steps, is_synced: bool },
@@ -30,7 +33,8 @@ pub(super) enum Work {
     Forget {
         keys: Vec<Bytes>,
         expired_before_ms: u64,
-        /// Every node that ever had something of the tablet has handed it over: no names are on their way but under the floor.
+        /// Every node that ever had something of the tablet has handed it over: no names are on
+        /// their way but under the floor.
         settles_names: bool,
     },
 }

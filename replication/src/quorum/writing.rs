@@ -5,11 +5,15 @@
 //!        └────── Replicate ──► replica  join, store ──► Replicated ──► level reached? answer
 //! ```
 //!
-//! A write whose client has not said what it replaces is to replace whatever is there ("blind"), and its coordinator may lack some of that. So the others say what they hold beside it; if that is anything earlier, the write is sent
-//! once more, with a context that covers it, before the client hears of it. Whatever a majority had before it began is replaced then, for one of those who answer has it.
+//! A write whose client has not said what it replaces is to replace whatever is there ("blind"),
+//! and its coordinator may lack some of that. So the others say what they hold beside it; if that
+//! is anything earlier, the write is sent once more, with a context that covers it, before the
+//! client hears of it. Whatever a majority had before it began is replaced then, for one of those
+//! who answer has it.
 //!
-//! The others are sent the record as soon as this replica's store was asked to keep it, not after it has; so both devices work at once. A write goes on after its client was answered, and after the client has
-//! gone, until every replica has it or is known to have missed it.
+//! The others are sent the record as soon as this replica's store was asked to keep it, not after
+//! it has; so both devices work at once. A write goes on after its client was answered, and after
+//! the client has gone, until every replica has it or is known to have missed it.
 
 mod full_disks;
 
@@ -125,7 +129,8 @@ impl Quorum {
         if let Some(refusal) = refused {
             return self.reply(scope, origin, Response::Refused(refusal));
         }
-        // A member that still copies lacks writes that it may have named itself, when it was a member before.
+        // A member that still copies lacks writes that it may have named itself, when it was a
+        // member before.
         let is_named_here = match planted(Bug::IncarnationNotRenewed) {
             true => members.contains(scope.node),
             false => members.read.contains(&scope.node) && !self.recoveries.contains(tablet),
@@ -158,7 +163,8 @@ impl Quorum {
         let id = self.next_id();
         let now = scope.now.steady_us;
         let learns_at = learns_at(&write, members.read.len());
-        // Where the last writer wins nothing stands beside it; a linearizable one has learnt what there is.
+        // Where the last writer wins nothing stands beside it; a linearizable one has learnt what
+        // there is.
         let is_blind = scope.keyspace().settings().conflict == Conflict::Siblings
             && write.level != Level::Linearizable
             && write.entries.iter().any(|entry| entry.seen.is_none())
@@ -215,7 +221,8 @@ impl Quorum {
         Ok(())
     }
 
-    /// A name for a write whose client gave it none, so that this node can try it again through another replica.
+    /// A name for a write whose client gave it none, so that this node can try it again through
+    /// another replica.
     fn new_operation(&mut self, scope: &EngineContext<'_>) -> OperationId {
         let text = [u64::from(scope.id.0), scope.node.0, self.next_id()];
         OperationId(xxh3_64(text.map(u64::to_le_bytes).as_flattened()).max(1))
@@ -242,7 +249,8 @@ impl Quorum {
         }
     }
 
-    /// Refuses a try of a write. If it is not the first one, that does not say that the write was not made.
+    /// Refuses a try of a write. If it is not the first one, that does not say that the write was
+    /// not made.
     pub(super) fn refuse_write(
         &mut self,
         scope: &mut EngineContext<'_>,
@@ -266,15 +274,17 @@ impl Quorum {
         self.reply(scope, origin, Response::Refused(refusal));
     }
 
-    /// True for a linearizable write that was tried before. It must not be made by two coordinators: what comes between them would see it twice. So it either was made, or nobody can
-    /// say whether it will be.
+    /// True for a linearizable write that was tried before. It must not be made by two
+    /// coordinators: what comes between them would see it twice. So it either was made, or nobody
+    /// can say whether it will be.
     pub(super) fn is_lookup(&self, id: u64) -> bool {
         let write = self.writes.get(&id).map(|writing| &writing.write);
         write.is_some_and(|write| write.level == Level::Linearizable && write.age_ms.is_some())
             && !planted(Bug::RetryNotDeduplicated)
     }
 
-    /// Who holds what a lookup has found. If the write is to be on the device, a read has made sure of that.
+    /// Who holds what a lookup has found. If the write is to be on the device, a read has made sure
+    /// of that.
     pub(super) fn found_held(&mut self, id: u64, holders: &[NodeId]) {
         if let Some(writing) = self.writes.get_mut(&id) {
             let is_synced = writing.write.is_synced;
@@ -352,7 +362,8 @@ impl Quorum {
             Done::Stored { joined: Joined::Failed | Joined::NoSpace, .. }
                 if self.writes.get(&id).is_some_and(|writing| writing.records.is_empty()) =>
             {
-                // What was there could not be read, so nobody has heard of it: another member may take it.
+                // What was there could not be read, so nobody has heard of it: another member may
+                // take it.
                 let Some(writing) = self.writes.remove(&id) else { return };
                 let detail = "the record of the key could not be read".to_owned();
                 self.pass_on(scope, writing, Some(RequestError::StoreFailed { detail }));
@@ -410,7 +421,8 @@ impl Quorum {
         writing.resend_us = scope.now.steady_us + RESEND_US + delay_us;
     }
 
-    /// True if this answer came from a node that knew the members as they are now: one that knew others may have left since, dropped the tablet, and come back.
+    /// True if this answer came from a node that knew the members as they are now: one that knew
+    /// others may have left since, dropped the tablet, and come back.
     pub(super) fn is_answer_current(&self, id: u64, epoch: Epoch) -> bool {
         self.writes.get(&id).is_some_and(|writing| writing.since <= epoch)
     }
@@ -453,7 +465,8 @@ impl Quorum {
         self.settle_write(scope, id);
     }
 
-    /// Answers the client if the level is reached or cannot be, and ends the write when nobody is left to hear from.
+    /// Answers the client if the level is reached or cannot be, and ends the write when nobody is
+    /// left to hear from.
     fn settle_write(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(writing) = self.writes.get_mut(&id) else { return };
         let members = scope.members(writing.tablet);
@@ -515,7 +528,8 @@ impl Quorum {
         writing.is_some_and(|writing| writing.failed.iter().any(|node| self.is_disk_full(*node)))
     }
 
-    /// The write has other records now, which nobody has. It goes on under another name: what is still said of the old ones does not count.
+    /// The write has other records now, which nobody has. It goes on under another name: what is
+    /// still said of the old ones does not count.
     fn send_anew(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(mut writing) = self.writes.remove(&id) else { return };
         writing.holders.clear();
@@ -584,7 +598,8 @@ impl Quorum {
         }
     }
 
-    /// If the tablet has other members than when the write began, all of them are asked anew: one who had it may have left and come back.
+    /// If the tablet has other members than when the write began, all of them are asked anew: one
+    /// who had it may have left and come back.
     fn replan_write(&mut self, scope: &mut EngineContext<'_>, id: u64) {
         let Some(writing) = self.writes.get_mut(&id) else { return };
         let members = scope.members(writing.tablet);
@@ -598,7 +613,8 @@ impl Quorum {
             self.store_again(scope, id);
             self.send_write(scope, id);
         } else if writing.origin.is_some() {
-            // It was named while this node was a member, and is told to those who are members now. Another one could only name it again, if it still knew whether it was made.
+            // It was named while this node was a member, and is told to those who are members now.
+            // Another one could only name it again, if it still knew whether it was made.
             self.send_write(scope, id);
         } else {
             // What was acknowledged is handed over with the tablet.
@@ -619,7 +635,8 @@ impl Quorum {
         self.work(scope, Concern::Write(id), work);
     }
 
-    /// This replica drops what it has of a tablet: it does not count for writes that are under way any more.
+    /// This replica drops what it has of a tablet: it does not count for writes that are under way
+    /// any more.
     pub(super) fn lose_writes(&mut self, scope: &EngineContext<'_>, tablet: TabletId) {
         for writing in self.writes.values_mut().filter(|writing| writing.tablet == tablet) {
             writing.holders.retain(|holder| holder.0 != scope.node);
@@ -638,7 +655,8 @@ impl Quorum {
         lost.into_iter().for_each(|id| self.store_again(scope, id));
     }
 
-    /// The first dot of this node that it does not have itself, as its store has refused the write, while others may still get it.
+    /// The first dot of this node that it does not have itself, as its store has refused the write,
+    /// while others may still get it.
     pub(super) fn first_dot_elsewhere(&self, own: NodeId) -> Option<Dot> {
         let writes = self.writes.values();
         let lacking = writes.filter(|it| it.holders.iter().all(|holder| holder.0 != own));
@@ -695,10 +713,12 @@ fn replaces_more(writing: &mut Writing) -> bool {
 /// The level at which a write first asks what there is.
 fn learns_at(write: &Write, member_count: usize) -> Option<Level> {
     match write.level {
-        // It must be later than any that has ended, wherever that was written. One that was tried before is only looked for.
+        // It must be later than any that has ended, wherever that was written. One that was tried
+        // before is only looked for.
         Level::Linearizable => (!planted(Bug::ReadPhaseSkipped)).then_some(Level::Linearizable),
         _ if write.age_ms.is_none() || planted(Bug::RetryNotDeduplicated) => None,
-        // One that was tried before may have been made, and replaced by so many others that only those who have seen them can say that it is forgotten.
+        // One that was tried before may have been made, and replaced by so many others that only
+        // those who have seen them can say that it is forgotten.
         Level::LocalQuorum | Level::EachQuorum => Some(write.level),
         level => (level::needed(level, member_count) > member_count / 2).then_some(Level::Quorum),
     }

@@ -227,7 +227,8 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
         if let Some(around) = around {
             let (a, b) = (zone.value, around.value);
             return Err(format!(
-                "value {a} took effect during an interval in which the register must have held value {b}"
+                "value {a} took effect during an interval in which the register must have held \
+                 value {b}"
             ));
         }
     }
@@ -313,7 +314,8 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
                 Some(lost) => {
                     let at = read.begin_us / 1000;
                     return Err(format!(
-                        "the read at {at} ms returned no value, although write {lost} had been acknowledged"
+                        "the read at {at} ms returned no value, although write {lost} had been \
+                         acknowledged"
                     ));
                 }
                 None => continue,
@@ -327,7 +329,8 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
         if let Some(later) = later.and_then(|it| it.write) {
             let at = read.begin_us / 1000;
             return Err(format!(
-                "the read at {at} ms returned value {value}, although the later write {later} had been acknowledged"
+                "the read at {at} ms returned value {value}, although the later write {later} had \
+                 been acknowledged"
             ));
         }
     }

@@ -86,7 +86,8 @@ impl Simulation<'_> {
             if !is_reached(level, set, datacenter, own, |node| !completed.lacking.contains(&node)) {
                 let at = self.now_us / 1000;
                 let what = format!(
-                    "{discipline:?} {number}: the response of {} at {at} ms ({:?}) is backed by too few of the replicas {set:?}: {:?} lack the data",
+                    "{discipline:?} {number}: the response of {} at {at} ms ({:?}) is backed by \
+                     too few of the replicas {set:?}: {:?} lack the data",
                     completed.node, completed.operation.outcome, completed.lacking
                 );
                 violation = Some(what);

@@ -51,7 +51,8 @@ impl Key {
         let length = partition.len() + sort.len();
         if partition.is_empty() || length > KEY_BYTES_MAX {
             let detail = format!(
-                "the partition key has {} bytes and the sort key {}; the partition key must not be empty, and the limit for both together is {KEY_BYTES_MAX}",
+                "the partition key has {} bytes and the sort key {}; the partition key must not be \
+                 empty, and the limit for both together is {KEY_BYTES_MAX}",
                 partition.len(),
                 sort.len()
             );

@@ -28,7 +28,8 @@ pub enum Error {
     },
     /// The node cannot listen on an address, typically because it is in use or is not local.
     #[error(
-        "cannot listen on {address}: {source}; another node may be running there, so choose other ports with the --listen and --peer-listen flags of `treering serve`"
+        "cannot listen on {address}: {source}; another node may be running there, so choose other \
+         ports with the --listen and --peer-listen flags of `treering serve`"
     )]
     Listen {
         /// The address to listen on.

@@ -281,7 +281,8 @@ impl ClusterCommand {
                     return match comparison.is_equal() {
                         true => Ok(()),
                         false => Err(Exit::Negative.with(
-                            "some replicas differ or are unreachable; anti-entropy repair fixes differences once all nodes are up (use --wait to wait for it)",
+                            "some replicas differ or are unreachable; anti-entropy repair fixes \
+                             differences once all nodes are up (use --wait to wait for it)",
                         )),
                     };
                 }

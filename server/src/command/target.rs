@@ -149,7 +149,8 @@ impl Target {
         }
         Err(rejection.unwrap_or_else(|| {
             Exit::Unreachable.with(format!(
-                "cannot reach any node: {}; start one with `treering serve`, or specify another with --node HOST:PORT",
+                "cannot reach any node: {}; start one with `treering serve`, or specify another \
+                 with --node HOST:PORT",
                 unreachable.join(", ")
             ))
         }))
@@ -207,7 +208,8 @@ pub(super) fn failure(status: &Status, effect: Effect) -> Failure {
     let exit = match (status.code(), reason.as_deref()) {
         (Code::Unimplemented, _) if status.message().is_empty() => {
             return Exit::Failed.with(
-                "the server does not support this command; check that --node is a client port (default 4200) and not a peer port (default 4201)",
+                "the server does not support this command; check that --node is a client port \
+                 (default 4200) and not a peer port (default 4201)",
             );
         }
         (_, Some("UNKNOWN_OUTCOME" | "FORGOTTEN"))

@@ -50,7 +50,8 @@ impl DiskFullRetry {
                 Err(Error::NoSpace { .. }) => {
                     if !self.0.swap(true, Ordering::Relaxed) {
                         tracing::warn!(
-                            "the disk is full; writes to the metadata log are blocked until space is freed"
+                            "the disk is full; writes to the metadata log are blocked until space \
+                             is freed"
                         );
                     }
                     tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;

@@ -130,7 +130,8 @@ pub enum MetaError {
     Refused(String),
     /// No leader is reachable, usually because a majority of the voters is down.
     #[error(
-        "no metadata leader is reachable, and cluster changes require a majority of the voters; check which nodes are down, then retry"
+        "no metadata leader is reachable, and cluster changes require a majority of the voters; \
+         check which nodes are down, then retry"
     )]
     NoLeader,
 }
@@ -432,7 +433,8 @@ impl Meta {
         match hello(&self.dialer, &address, HelloRequest::default()).await {
             Ok(response) if (response.node, response.cluster) == (node.0, self.cluster) => {
                 Err(MetaError::Refused(format!(
-                    "node {} is not dead: it responds at {address}; check the node id, or else drain the node or stop it permanently first",
+                    "node {} is not dead: it responds at {address}; check the node id, or else \
+                     drain the node or stop it permanently first",
                     node.0
                 )))
             }

@@ -214,7 +214,8 @@ impl MetaState {
         match others.find(|(_, other)| other.peer == address.peer) {
             None => Ok(()),
             Some((node, _)) => Err(format!(
-                "address {} belongs to node {node}; start that node with its own data directory or, if its data is permanently lost, start the new node with --replace {}",
+                "address {} belongs to node {node}; start that node with its own data directory \
+                 or, if its data is permanently lost, start the new node with --replace {}",
                 address.peer, node.0
             )),
         }

@@ -20,7 +20,9 @@ pub(crate) async fn hello(
     match response {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            Err("this is a client port; use the node's peer port, which is usually the next port number".to_owned())
+            Err("this is a client port; use the node's peer port, which is usually the next port \
+                 number"
+                .to_owned())
         }
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err(format!("no response within {} s", HELLO_TIMEOUT.as_secs())),

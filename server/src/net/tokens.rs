@@ -56,7 +56,8 @@ struct Token {
 pub enum Denial {
     /// The token is missing or unknown.
     #[error(
-        "this node requires a valid token; send it as `authorization: Bearer TOKEN`, or pass --token"
+        "this node requires a valid token; send it as `authorization: Bearer TOKEN`, or pass \
+         --token"
     )]
     Unknown,
     /// The token lacks the required permission.
@@ -99,7 +100,8 @@ fn parse(path: &Path) -> Result<HashMap<[u8; 32], Arc<Token>>> {
             bytes.filter(|_| token.sha256.len() == 64).and_then(|it| <[u8; 32]>::try_from(it).ok());
         let hash = hash.ok_or_else(|| {
             invalid(format!(
-                "the sha256 of token {:?} must be 64 hexadecimal digits; generate it with `treering token`",
+                "the sha256 of token {:?} must be 64 hexadecimal digits; generate it with \
+                 `treering token`",
                 token.name
             ))
         })?;

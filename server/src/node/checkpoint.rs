@@ -20,7 +20,8 @@ use treering_lsm::Db;
 pub use self::{create as make, create_atomically as make_whole};
 
 const MARKER_FILE: &str = "COPY";
-const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` refuses to start from this directory while this file exists.\n";
+const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` refuses to start from \
+     this directory while this file exists.\n";
 
 /// Creates a durable checkpoint in `directory`, and adds the marker file unless `is_alone`, which
 /// means a single-node cluster. A crash can leave the checkpoint without its marker.
@@ -84,7 +85,10 @@ pub fn check_unmarked(directory: &Path) -> Result<()> {
         return Ok(());
     }
     Err(Error::Refused(format!(
-        "{} is a copy of one node of a multi-node cluster and lacks the writes acknowledged since it was taken; start with an empty data directory, --join and --replace to rebuild the node from its peers. Only if all other nodes are lost too, delete {} to start from this copy",
+        "{} is a copy of one node of a multi-node cluster and lacks the writes acknowledged since \
+         it was taken; start with an empty data directory, --join and --replace to rebuild the \
+         node from its peers. Only if all other nodes are lost too, delete {} to start from this \
+         copy",
         directory.display(),
         mark.display()
     )))

@@ -96,7 +96,9 @@ pub async fn identify(
     let stored = stored.map(|bytes| {
         postcard::from_bytes::<StoredIdentity>(&bytes).map_err(|_| {
             Error::Refused(
-                "the node identity in the data directory was written by a newer version of Treering; start the node with that version".to_owned(),
+                "the node identity in the data directory was written by a newer version of \
+                 Treering; start the node with that version"
+                    .to_owned(),
             )
         })
     });
@@ -128,7 +130,8 @@ pub async fn identify(
         }
         Some(StoredIdentity::Joining { .. }) if settings.join.is_empty() => {
             Err(Error::Refused(format!(
-                "{} belongs to a node that has not finished joining a cluster; restart with --join, or empty the directory to start a new cluster",
+                "{} belongs to a node that has not finished joining a cluster; restart with \
+                 --join, or empty the directory to start a new cluster",
                 settings.data.display()
             )))
         }
@@ -160,7 +163,8 @@ fn check_can_bootstrap(db: &Db, identity_keyspace: &Keyspace, settings: &Setting
     let is_used = entries.is_ok_and(|mut entries| entries.next().is_some());
     if names.iter().any(is_foreign) || is_used {
         return Err(Error::Refused(format!(
-            "{} contains a database that was not created by a Treering server; choose another directory with --data",
+            "{} contains a database that was not created by a Treering server; choose another \
+             directory with --data",
             settings.data.display()
         )));
     }
@@ -182,7 +186,8 @@ pub async fn check_cluster(identity: Identity, settings: &Settings, dialer: &Dia
             && other.cluster != identity.cluster
         {
             return Err(Error::Refused(format!(
-                "{} belongs to a different cluster than {:?}, the cluster of {seed}; choose an empty directory with --data, or omit --join",
+                "{} belongs to a different cluster than {:?}, the cluster of {seed}; choose an \
+                 empty directory with --data, or omit --join",
                 settings.data.display(),
                 other.cluster_name
             )));
@@ -217,7 +222,8 @@ async fn join(
         }
     }
     Err(Error::Refused(
-        "cannot join the cluster: its first node is still bootstrapping; check that node's log and try again".to_owned(),
+        "cannot join the cluster: its first node is still bootstrapping; check that node's log and \
+         try again".to_owned(),
     ))
 }
 
@@ -235,7 +241,8 @@ async fn try_join(change: Bytes, settings: &Settings, dialer: &Dialer) -> Result
         };
         if !are_compatible_versions(&other.version, env!("CARGO_PKG_VERSION")) {
             return Err(Error::Refused(format!(
-                "{seed} runs version {} and this node runs {}; the nodes of a cluster must run the same minor version or adjacent ones",
+                "{seed} runs version {} and this node runs {}; the nodes of a cluster must run the \
+                 same minor version or adjacent ones",
                 other.version,
                 env!("CARGO_PKG_VERSION")
             )));

@@ -152,9 +152,16 @@ impl Metrics {
         let histogram =
             |name, outcome| family.get_or_create(&[("method", name), ("outcome", outcome)]).clone();
         let calls = METHODS.map(|(_, name)| ["ok", "error"].map(|it| histogram(name, it))).to_vec();
-        registry.register_with_unit("call", "Latency of client requests in seconds, by method and outcome; scans are timed per page", Unit::Seconds, family);
+        registry.register_with_unit(
+            "call",
+            "Latency of client requests in seconds, by method and outcome; scans are timed per \
+             page",
+            Unit::Seconds,
+            family,
+        );
         let pipe_direct_reads = Counter::default();
-        let help = "Reads on Pipe streams that were served directly from memory; these are not included in treering_call_seconds";
+        let help = "Reads on Pipe streams that were served directly from memory; these are not included \
+             in treering_call_seconds";
         registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
         registry.register_collector(Box::new(ScrapeCollector { driver, meta, clock }));
         Metrics { registry, calls, pipe_direct_reads, clock }
@@ -377,7 +384,8 @@ impl Collector for ScrapeCollector {
         }
         let mut family = encoder.encode_descriptor(
             "replication_oldest_tablet_not_verified_seconds",
-            "Longest time in seconds since a repair round found a tablet equal on all replicas, among the tablets whose repair this node leads",
+            "Longest time in seconds since a repair round found a tablet equal on all replicas, \
+             among the tablets whose repair this node leads",
             None,
             MetricType::Gauge,
         )?;

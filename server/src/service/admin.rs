@@ -433,7 +433,8 @@ impl Admin for AdminService {
             && !name.starts_with('.');
         if !is_valid {
             return Err(invalid(format!(
-                "invalid checkpoint name {name:?}; use 1 to 100 ASCII letters, digits, '-', '_' or '.', and do not start with '.'"
+                "invalid checkpoint name {name:?}; use 1 to 100 ASCII letters, digits, '-', '_' or \
+                 '.', and do not start with '.'"
             )));
         }
         let (store, path) = (Arc::clone(self.driver.store()), self.checkpoints.join(name));

@@ -188,7 +188,8 @@ impl KvService {
             }
             let name: String = name.chars().take(QUOTED_NAME_LENGTH_MAX).collect();
             let message = format!(
-                "keyspace {name:?} does not exist; check the name, or run `treering keyspace create`"
+                "keyspace {name:?} does not exist; check the name, or run `treering keyspace \
+                 create`"
             );
             error(Code::NotFound, ErrorReason::NoSuchKeyspace, message)
         })
@@ -261,7 +262,8 @@ impl KvService {
 
 fn multi_get_too_large() -> Error {
     let message = format!(
-        "the values of the requested keys exceed {} MiB in total; request this key in a separate call",
+        "the values of the requested keys exceed {} MiB in total; request this key in a separate \
+         call",
         MULTI_GET_BYTES_MAX >> 20
     );
     let error = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);

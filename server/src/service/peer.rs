@@ -39,7 +39,8 @@ impl PeerService {
     pub(super) fn link_sender(&self, headers: &MetadataMap) -> Result<NodeId, Status> {
         if header_u64(headers, TARGET_HEADER) != Some(self.node.0) {
             return Err(Status::permission_denied(
-                "the link is addressed to a different node, which may have used this address before",
+                "the link is addressed to a different node, which may have used this address \
+                 before",
             ));
         }
         if header_u64(headers, CLUSTER_HEADER) != Some(self.cluster) {
@@ -55,7 +56,8 @@ pub(super) fn header_u64(headers: &MetadataMap, name: &str) -> Option<u64> {
 
 fn undecodable() -> Status {
     Status::invalid_argument(
-        "cannot decode the peer message; all nodes of a cluster must run the same or adjacent minor versions",
+        "cannot decode the peer message; all nodes of a cluster must run the same or adjacent \
+         minor versions",
     )
 }
 

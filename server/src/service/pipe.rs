@@ -440,6 +440,7 @@ fn id_of(head: &[u8], bytes: usize) -> Option<u64> {
 }
 
 fn unknown_operation() -> Error {
-    let message = "the request has no operation that this node supports; the client may be newer than the server";
+    let message = "the request has no operation that this node supports; the client may be newer than the \
+         server";
     error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }

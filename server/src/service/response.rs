@@ -38,7 +38,8 @@ pub(super) fn overloaded(admission: &Admission, limit: &str) -> Error {
 /// Returns the error for a key whose siblings do not fit in one response.
 pub(super) fn too_many_siblings(bytes: usize) -> Error {
     let message = format!(
-        "the values of this key total {bytes} bytes, which exceeds the response size limit; overwrite the key to replace them"
+        "the values of this key total {bytes} bytes, which exceeds the response size limit; \
+         overwrite the key to replace them"
     );
     error(Code::FailedPrecondition, ErrorReason::TooManySiblings, message)
 }

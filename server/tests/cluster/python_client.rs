@@ -10,7 +10,8 @@ fn python_client_can_use_kv_reflection_and_health_services() {
     let has_modules = Command::new("python3").args(["-c", modules]).output();
     if !has_modules.is_ok_and(|output| output.status.success()) {
         eprintln!(
-            "skipped: requires python3 with grpcio, grpcio-tools, grpcio-reflection and grpcio-health-checking"
+            "skipped: requires python3 with grpcio, grpcio-tools, grpcio-reflection and \
+             grpcio-health-checking"
         );
         return;
     }

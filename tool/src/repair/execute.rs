@@ -160,7 +160,8 @@ fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, Fa
         .find(|name| taken.iter().all(|entry| entry.name != *name));
     let Some(name) = free else {
         return Failure::usage(format!(
-            "the database already has {LOST_DIRECTORIES_MAX} lost-N directories; remove some and retry"
+            "the database already has {LOST_DIRECTORIES_MAX} lost-N directories; remove some and \
+             retry"
         ));
     };
     let path = database.path.join(name);

@@ -180,7 +180,10 @@ impl Inventory {
                 match known {
                     Some((keyspace, _)) => properties.keyspace = keyspace,
                     None if has_global_sequence(&properties) && !is_removed => {
-                        let detail = "the table was ingested or written by a batch larger than a memtable, and no manifest records its keyspace and sequence number; the file is intact, so ingest it again";
+                        let detail =
+                            "the table was ingested or written by a batch larger than a memtable, \
+                             and no manifest records its keyspace and sequence number; the file is \
+                             intact, so ingest it again";
                         return Err(Error::corruption(&path_of(number), 0, detail));
                     }
                     None => {}

@@ -61,7 +61,8 @@ pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result
     if let Some((lost, staging)) = execute::find_interrupted_repair(&database)? {
         if arguments.dry_run {
             return Failure::usage(format!(
-                "an earlier repair was interrupted; run without --dry-run to restore the WAL from {} and start over",
+                "an earlier repair was interrupted; run without --dry-run to restore the WAL from \
+                 {} and start over",
                 lost.display()
             ));
         }
@@ -139,7 +140,9 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Failu
         // A lost edit may have removed a range delete, and restoring it could hide newer entries.
         edit.range_deletes.clear();
         notes.push(
-            "range deletes are stored in the manifest, which is incomplete or missing; those not yet applied to the tables are lost, and the entries they deleted may reappear".to_owned(),
+            "range deletes are stored in the manifest, which is incomplete or missing; those not \
+             yet applied to the tables are lost, and the entries they deleted may reappear"
+                .to_owned(),
         );
     }
     edit.added = placement.placed.clone();
@@ -165,7 +168,8 @@ fn keyspaces(inventory: &Inventory, wal: &WalPlan, notes: &mut Vec<String>) -> V
         }
         let name = if id == 0 { "default".to_owned() } else { format!("recovered-{id}") };
         notes.push(format!(
-            "keyspace {id} is not in any manifest; it is named {name:?} and its options are inferred from its tables"
+            "keyspace {id} is not in any manifest; it is named {name:?} and its options are \
+             inferred from its tables"
         ));
         KeyspaceRecord {
             id: KeyspaceId(id),

@@ -78,7 +78,9 @@ pub(super) fn place_tables(
             for (left, right) in duplicates {
                 let (left, right) = (group[left].info.table_id, group[right].info.table_id);
                 notes.push(format!(
-                    "tables {left} and {right} contain duplicate entries, so one is the output of a possibly unfinished compaction of the other; both are kept, and deleted or overwritten entries may reappear"
+                    "tables {left} and {right} contain duplicate entries, so one is the output of \
+                     a possibly unfinished compaction of the other; both are kept, and deleted or \
+                     overwritten entries may reappear"
                 ));
             }
             let keyspace = KeyspaceId(id);

@@ -116,7 +116,8 @@ impl WalPlan {
             scanned.iter().filter(|record| record.lsn < released && !record.in_tables).count();
         if skipped > 0 {
             notes.push(format!(
-                "skipping {} before LSN {released}: a later WAL segment was recycled, so they are assumed to have been flushed",
+                "skipping {} before LSN {released}: a later WAL segment was recycled, so they are \
+                 assumed to have been flushed",
                 count(skipped as u64, "record")
             ));
         }
@@ -144,7 +145,8 @@ impl WalPlan {
         let holes = walked.holes.iter().filter(|hole| hole.lsns.start >= released);
         for gap in holes.chain([&walked.end]) {
             notes.push(format!(
-                "the WAL is unreadable at LSN {} ({} at offset {}); any records at that position are lost",
+                "the WAL is unreadable at LSN {} ({} at offset {}); any records at that position \
+                 are lost",
                 gap.lsns.start,
                 gap.path.display(),
                 gap.offset

@@ -23,8 +23,8 @@ pub(crate) enum Command {
     /// List the suites and their guarantees.
     List,
     /// Replay every seed that has failed in the past.
-    #[command(name = "regressions", alias = "kept")]
-    Kept,
+    #[command(alias = "kept")]
+    Regressions,
     /// Check that failures are detected, by running a suite that always fails.
     Canary,
     /// Enable each planted bug in turn and report which suite catches it.
@@ -35,7 +35,7 @@ pub(crate) enum Command {
     Report(ReportArguments),
     /// SUITE [--seed S] [--secs N | --n N]: run a suite by number or name. See `hunt 2 --help`.
     #[command(external_subcommand)]
-    Row(Vec<String>),
+    Suite(Vec<String>),
 }
 
 #[derive(Args, Debug)]
@@ -91,7 +91,7 @@ struct SuiteCommandLine {
 pub(crate) struct SuiteArguments {
     /// Number or name of the suite.
     #[arg(value_name = "SUITE")]
-    pub(crate) row: String,
+    pub(crate) suite: String,
     /// First seed. Later cases use consecutive seeds.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,

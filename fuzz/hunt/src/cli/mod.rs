@@ -23,12 +23,12 @@ pub(crate) fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match arguments.command {
         Command::List => list(),
-        Command::Kept => replay_regressions(),
+        Command::Regressions => replay_regressions(),
         Command::Canary => canary(),
         Command::Planted(arguments) => planted::run(&arguments),
         Command::Record => record(),
         Command::Report(arguments) => write_report(arguments.check),
-        Command::Row(args) => match SuiteArguments::from_args(&args) {
+        Command::Suite(args) => match SuiteArguments::from_args(&args) {
             Ok(arguments) => run_suite(&arguments),
             Err(error) => error.exit(),
         },
@@ -50,8 +50,8 @@ fn list() -> Result<ExitCode, String> {
 }
 
 fn run_suite(arguments: &SuiteArguments) -> Result<ExitCode, String> {
-    let suite = find(&arguments.row).ok_or_else(|| {
-        format!("unknown suite {:?}; run `hunt list` to see all suites", arguments.row)
+    let suite = find(&arguments.suite).ok_or_else(|| {
+        format!("unknown suite {:?}; run `hunt list` to see all suites", arguments.suite)
     })?;
     let limited = arguments.n.is_some() || arguments.secs.is_some();
     let budget = Budget {

@@ -228,7 +228,8 @@ impl CommitTracker {
         let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
         let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
         Err(format!(
-            "contents do not match the surviving commits: first wrong or missing key {:?}, first extra key {:?}",
+            "contents do not match the surviving commits: first wrong or missing key {:?}, first \
+             extra key {:?}",
             wrong.map(|(key, _)| show(key)),
             extra.map(|(key, _)| show(key)),
         ))

@@ -68,7 +68,8 @@ impl History {
             let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
             let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
             return Err(format!(
-                "contents do not match the state after {survived} commits: first wrong or missing key {:?}, first extra key {:?}",
+                "contents do not match the state after {survived} commits: first wrong or missing \
+                 key {:?}, first extra key {:?}",
                 wrong.map(|(key, _)| show(key)),
                 extra.map(|(key, _)| show(key)),
             ));

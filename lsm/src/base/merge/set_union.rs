@@ -57,7 +57,8 @@ impl MergeOperator for SetUnion {
                 let length = rest.len();
                 elements.push(take_prefixed(&mut rest).ok_or_else(|| {
                     format!(
-                        "the encoded set of {} bytes has a truncated element in its last {length} bytes",
+                        "the encoded set of {} bytes has a truncated element in its last {length} \
+                         bytes",
                         set.len()
                     )
                 })?);

@@ -58,7 +58,8 @@ impl DbInner {
         if options.merge_operator != old.options.merge_operator {
             let operator = old.options.merge_operator.as_deref().unwrap_or("none");
             let detail = format!(
-                "the merge operator (currently {operator}) cannot be changed, because stored operands depend on it; copy the data to a new keyspace instead"
+                "the merge operator (currently {operator}) cannot be changed, because stored \
+                 operands depend on it; copy the data to a new keyspace instead"
             );
             return Err(Error::invalid_option("merge_operator", detail));
         }

@@ -340,7 +340,8 @@ impl Db {
         }
         let log = engine.change_log.as_ref().ok_or_else(|| {
             let detail =
-                "the change log is disabled; set this option above 0 and open the database for writing";
+                "the change log is disabled; set this option above 0 and open the database for \
+                 writing";
             Error::invalid_option("change_log_bytes", detail)
         })?;
         ChangeFeed::new(Arc::clone(&self.default.handle), Arc::clone(log), after)

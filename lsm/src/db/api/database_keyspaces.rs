@@ -105,7 +105,8 @@ impl Db {
         }
         if versions.keyspaces().len() >= KEYSPACE_COUNT_MAX {
             let detail = format!(
-                "the limit of {KEYSPACE_COUNT_MAX} keyspaces per database, counting dropped ones, has been reached; use a new database"
+                "the limit of {KEYSPACE_COUNT_MAX} keyspaces per database, counting dropped ones, \
+                 has been reached; use a new database"
             );
             return Err(Error::invalid_option("name", detail));
         }

@@ -123,7 +123,8 @@ impl WriteBatch {
 #[cold]
 pub(crate) fn wrong_database_error(kind: &'static str) -> Error {
     let detail = format!(
-        "the keyspace belongs to another database or to an earlier open of this one; create a new {kind} with keyspace handles from this database"
+        "the keyspace belongs to another database or to an earlier open of this one; create a new \
+         {kind} with keyspace handles from this database"
     );
     Error::invalid_option(kind, detail)
 }

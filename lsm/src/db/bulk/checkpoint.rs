@@ -140,7 +140,8 @@ fn link_error(to: &Path, error: std::io::Error) -> Error {
     match error.raw_os_error() {
         Some(libc::EXDEV) => {
             let detail = format!(
-                "cannot create the hard link {} on a different file system; use a directory on the database's file system",
+                "cannot create the hard link {} on a different file system; use a directory on the \
+                 database's file system",
                 to.display()
             );
             Error::invalid_option("directory", detail)

@@ -95,7 +95,8 @@ impl ExportWriter<'_> {
         created.map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == ErrorKind::AlreadyExists => {
                 let detail = format!(
-                    "the export directory {} already contains {name:?}; remove the file or use another directory",
+                    "the export directory {} already contains {name:?}; remove the file or use \
+                     another directory",
                     self.directory.display()
                 );
                 Error::invalid_option("directory", detail)

@@ -109,7 +109,8 @@ impl DbInner {
         let source = |path: &PathBuf| {
             if !TableReader::is_table(disk, path)? {
                 let detail = format!(
-                    "{} is not an SST file or is truncated; ingest files created by SstFileWriter or Keyspace::export",
+                    "{} is not an SST file or is truncated; ingest files created by SstFileWriter \
+                     or Keyspace::export",
                     path.display()
                 );
                 return Err(Error::invalid_option("files", detail));
@@ -120,7 +121,8 @@ impl DbInner {
             // its manifest, and ingesting it would resurrect the deleted keys.
             if info.sequence_max != 0 || info.applied != 0 || info.entry_count == 0 {
                 let detail = format!(
-                    "{} is a table file from a database directory; ingest files created by SstFileWriter or Keyspace::export",
+                    "{} is a table file from a database directory; ingest files created by \
+                     SstFileWriter or Keyspace::export",
                     path.display()
                 );
                 return Err(Error::invalid_option("files", detail));
@@ -133,7 +135,8 @@ impl DbInner {
             None => Ok(sources),
             Some(pair) => {
                 let detail = format!(
-                    "the key ranges of {} and {} overlap; ingest them in separate calls, oldest first",
+                    "the key ranges of {} and {} overlap; ingest them in separate calls, oldest \
+                     first",
                     pair[0].path.display(),
                     pair[1].path.display()
                 );

@@ -155,7 +155,8 @@ impl SstFileWriter {
         }
         if key <= &self.last_key[..] {
             let detail = format!(
-                "key b\"{}\" does not come after b\"{}\"; add keys in ascending order, without duplicates",
+                "key b\"{}\" does not come after b\"{}\"; add keys in ascending order, without \
+                 duplicates",
                 key.escape_ascii(),
                 self.last_key.escape_ascii()
             );

@@ -84,7 +84,9 @@ fn inspect(disk: &Arc<dyn Disk>, directory: &Path) -> Result<DirectoryContents> 
             Some(FileKind::InfoLog) => {}
             Some(_) => {
                 return Ok(DirectoryContents::Foreign(format!(
-                    "{name} exists but CURRENT is missing; run `treering-tool repair` to rebuild CURRENT, or, if this is an interrupted checkpoint, create the checkpoint again"
+                    "{name} exists but CURRENT is missing; run `treering-tool repair` to rebuild \
+                     CURRENT, or, if this is an interrupted checkpoint, create the checkpoint \
+                     again"
                 )));
             }
             None => {

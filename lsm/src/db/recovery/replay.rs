@@ -188,7 +188,8 @@ impl<'a> Replay<'a> {
             let bytes: u64 = self.in_memory.iter().map(|kept| kept.used() as u64).sum();
             if bytes > bytes_max {
                 let detail = format!(
-                    "{bytes_max} bytes is too small to hold the unflushed contents of the WAL; raise the limit, or open the database for writing once to flush them"
+                    "{bytes_max} bytes is too small to hold the unflushed contents of the WAL; \
+                     raise the limit, or open the database for writing once to flush them"
                 );
                 return Err(Error::invalid_option("memory_limit", detail));
             }

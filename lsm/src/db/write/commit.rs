@@ -70,7 +70,8 @@ impl DbInner {
             Some(_) => {}
         }
         let detail = format!(
-            "keyspace {:?} has no merge operator; set KeyspaceOptions::merge_operator when you create the keyspace",
+            "keyspace {:?} has no merge operator; set KeyspaceOptions::merge_operator when you \
+             create the keyspace",
             self.keyspace_name(keyspace)
         );
         Err(Error::invalid_option("merge_operator", detail))

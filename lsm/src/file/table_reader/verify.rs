@@ -67,7 +67,8 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
             verifier.verify_index(&partition)?;
             if verifier.last_separator.as_ref() != Some(&table.top_index.separator_key(number)) {
                 let detail = format!(
-                    "the last separator of index partition {number} does not match the top-level index"
+                    "the last separator of index partition {number} does not match the top-level \
+                     index"
                 );
                 return Err(table.corruption(table.top_index.handle(number), detail));
             }

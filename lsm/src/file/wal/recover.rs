@@ -135,7 +135,8 @@ pub fn recover(
     durable_lsn = durable_lsn.max(tail.durable_lsn);
     if durable_lsn > lsn && !planted(Bug::DurableLsnIgnored) {
         let detail = format!(
-            "the WAL ends at LSN {lsn}, but everything below LSN {durable_lsn} was acknowledged as durable"
+            "the WAL ends at LSN {lsn}, but everything below LSN {durable_lsn} was acknowledged as \
+             durable"
         );
         return Err(position.corruption(detail));
     }

@@ -12,7 +12,8 @@ const LAYERS: [(&str, &str); 3] = [
     ),
     (
         "server",
-        "base admission net client settings driver meta node service serve command compat allocator",
+        "base admission net client settings driver meta node service serve command compat \
+         allocator",
     ),
 ];
 

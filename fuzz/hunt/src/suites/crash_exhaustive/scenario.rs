@@ -66,7 +66,8 @@ impl ExpectedState {
         match (self.options_set..=self.options_attempted).contains(&found) {
             true => Ok(()),
             false => Err(format!(
-                "found the options of change {found}, but {} changes succeeded and {} were attempted",
+                "found the options of change {found}, but {} changes succeeded and {} were \
+                 attempted",
                 self.options_set, self.options_attempted
             )),
         }

@@ -19,7 +19,8 @@ use crate::runner::{CaseStatus, Failure, Suite, Tally};
 pub(super) const SUITE: Suite = Suite {
     number: 6,
     name: "fsync-failure",
-    guarantee: "A failed fsync is never retried, and a later power failure loses no write that was acknowledged as durable",
+    guarantee: "A failed fsync is never retried, and a later power failure loses no write that was \
+         acknowledged as durable",
     unit: "cases",
     ci_cases: 600,
     nightly_units: 5_000,

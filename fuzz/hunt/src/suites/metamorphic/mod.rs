@@ -32,7 +32,8 @@ use treering_lsm::{Environment, IoChoice};
 pub(super) const SUITE: Suite = Suite {
     number: 10,
     name: "metamorphic",
-    guarantee: "Results do not depend on options, background work or restarts, and the same seed produces the same I/O trace",
+    guarantee: "Results do not depend on options, background work or restarts, and the same seed produces \
+         the same I/O trace",
     unit: "databases",
     ci_cases: 2,
     nightly_units: 65_000,
@@ -123,7 +124,8 @@ fn first_difference(a: &Outcome, b: &Outcome) -> Option<usize> {
 fn report(list: &[Step], a: &Config, b: &Config) -> Failure {
     let Some(found) = find_mismatch(list, a, b) else {
         return format!(
-            "{:?} differed from {:?}, but not in a rerun; the cause is probably thread timing\n{b:?}",
+            "{:?} differed from {:?}, but not in a rerun; the cause is probably thread \
+             timing\n{b:?}",
             b.name, a.name
         );
     };

@@ -120,7 +120,8 @@ impl CheckedCursor {
         };
         if found != expected || moved != found.is_some() {
             return Err(format!(
-                "{step:?} {} on a cursor at time {time} (bounds {:?}, {:?}): found {:?}, expected {:?}",
+                "{step:?} {} on a cursor at time {time} (bounds {:?}, {:?}): found {:?}, expected \
+                 {:?}",
                 format_bytes(target),
                 self.lower.as_deref().map(format_bytes),
                 self.upper.as_deref().map(format_bytes),

@@ -460,7 +460,10 @@ impl Oracle {
         }
         latest.ok_or_else(|| {
             let keys = self.unlogged.len();
-            format!("{keys} keys had unlogged writes, but no flush point is consistent with more than {most} of them")
+            format!(
+                "{keys} keys had unlogged writes, but no flush point is consistent with more than \
+                 {most} of them"
+            )
         })
     }
 

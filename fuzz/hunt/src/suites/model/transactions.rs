@@ -269,7 +269,8 @@ impl Harness {
             if (&found.0, &found.1) != expected {
                 let (key, expected) = (format_bytes(&found.0), format_bytes(expected.0));
                 return Err(format!(
-                    "a range in a transaction returned a wrong entry: found key {key}, expected key {expected}"
+                    "a range in a transaction returned a wrong entry: found key {key}, expected \
+                     key {expected}"
                 ));
             }
         }
@@ -310,7 +311,8 @@ impl Harness {
                     .is_some_and(|keyspace_index| self.oracle.ttl_model.has_ttl(keyspace_index));
                 if changed.is_none() && !expires {
                     return Err(format!(
-                        "the commit reported a conflict on {}, but no key that it depends on changed",
+                        "the commit reported a conflict on {}, but no key that it depends on \
+                         changed",
                         format_bytes(&key)
                     ));
                 }

@@ -219,7 +219,8 @@ impl Writers {
             return match survived[writer] {
                 0 => Ok(()),
                 count => Err(format!(
-                    "writer {writer}: {count} commits survived, but the key with their observed counts is missing"
+                    "writer {writer}: {count} commits survived, but the key with their observed \
+                     counts is missing"
                 )),
             };
         };
@@ -227,14 +228,16 @@ impl Writers {
         let numbers: Vec<u64> = text.split(' ').filter_map(|word| word.parse().ok()).collect();
         if numbers.len() != 1 + survived.len() || numbers[0] + 1 != survived[writer] {
             return Err(format!(
-                "writer {writer}: the surviving counts {survived:?} contradict the observed counts {text:?}"
+                "writer {writer}: the surviving counts {survived:?} contradict the observed counts \
+                 {text:?}"
             ));
         }
         let violator = (0..survived.len()).find(|other| survived[*other] < numbers[1 + other]);
         match violator {
             None => Ok(()),
             Some(other) => Err(format!(
-                "commit {} of writer {writer} survived, but earlier acknowledged commits of writer {other} did not: survived {survived:?}, observed {text:?}",
+                "commit {} of writer {writer} survived, but earlier acknowledged commits of writer \
+                 {other} did not: survived {survived:?}, observed {text:?}",
                 numbers[0]
             )),
         }

@@ -227,7 +227,8 @@ impl Soak {
                 let free = self.filler.free_bytes().map_err(|error| error.to_string())?;
                 let used_bytes = self.directory_bytes()?;
                 return Err(format!(
-                    "writers did not resume within {RESUME_TIMEOUT:?}; {free} bytes are free and the database uses {used_bytes}"
+                    "writers did not resume within {RESUME_TIMEOUT:?}; {free} bytes are free and \
+                     the database uses {used_bytes}"
                 ));
             }
             self.clock.sleep(PAUSE);
@@ -245,7 +246,8 @@ impl Soak {
             workers.check()?;
             if self.clock.now() - begin > DISK_FULL_TIMEOUT {
                 return Err(format!(
-                    "some writer got no out-of-space error within {DISK_FULL_TIMEOUT:?} on a full disk"
+                    "some writer got no out-of-space error within {DISK_FULL_TIMEOUT:?} on a full \
+                     disk"
                 ));
             }
             self.clock.sleep(PAUSE);
@@ -329,7 +331,8 @@ impl Soak {
             Ok(())
         } else {
             Err(format!(
-                "{now} file descriptors are open after close, but {first} were after the first round"
+                "{now} file descriptors are open after close, but {first} were after the first \
+                 round"
             ))
         }
     }
