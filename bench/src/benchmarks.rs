@@ -67,16 +67,22 @@ names! {
     "readmissing" Reads Threads "Get --reads random keys that do not exist (one byte longer)";
     "readtocache" Reads One "Read all keys in order with one thread";
     "multireadrandom" Reads Threads "Get random keys in batches of --batch_size";
-    "seekrandom" Reads Threads "Seek to --reads random keys, each with a new iterator and followed by --seek_nexts steps";
+    "seekrandom" Reads Threads
+        "Seek to --reads random keys, each with a new iterator and followed by --seek_nexts steps";
     "newiterator" Reads Threads "Create --reads iterators";
     "deleteseq" Writes Threads "Delete --deletes keys in sequential order";
     "deleterandom" Writes Threads "Delete --deletes random keys";
-    "readwhilewriting" Writes ThreadsAndOne "Run readrandom while an extra thread writes random keys";
-    "readwhilescanning" Reads ThreadsAndOne "Run readrandom while an extra thread scans the database";
-    "seekrandomwhilewriting" Writes ThreadsAndOne "Run seekrandom while an extra thread writes random keys";
-    "readrandomwriterandom" Writes Threads "Get and put random keys; --readwritepercent sets the percentage of gets";
+    "readwhilewriting" Writes ThreadsAndOne
+        "Run readrandom while an extra thread writes random keys";
+    "readwhilescanning" Reads ThreadsAndOne
+        "Run readrandom while an extra thread scans the database";
+    "seekrandomwhilewriting" Writes ThreadsAndOne
+        "Run seekrandom while an extra thread writes random keys";
+    "readrandomwriterandom" Writes Threads
+        "Get and put random keys; --readwritepercent sets the percentage of gets";
     "updaterandom" Writes Threads "Read and then overwrite random keys";
-    "mixgraph" Writes Threads "Mix gets, puts and scans over hot and cold keys; see the Mixgraph flags";
+    "mixgraph" Writes Threads
+        "Mix gets, puts and scans over hot and cold keys; see the Mixgraph flags";
     "compact" Reads Threads "Compact the whole database";
     "flush" Reads Command "Flush the memtables";
     "waitforcompaction" Reads Command "Wait until no compactions are pending";

@@ -28,8 +28,9 @@ trace! {
     compaction_begun CompactionBegun, compaction_ended CompactionEnded, table_created TableCreated,
     table_deleted TableDeleted, log_segment_started LogSegmentStarted, log_released LogReleased,
     stall_begun StallBegun, stall_ended StallEnded, pace_changed WriteThrottleChanged,
-    background_failed BackgroundFailed, background_recovered BackgroundRecovered, disk_full DiskFull,
-    disk_has_space DiskHasSpace, poisoned Poisoned, events_missed EventsMissed,
+    background_failed BackgroundFailed, background_recovered BackgroundRecovered,
+    disk_full DiskFull, disk_has_space DiskHasSpace, poisoned Poisoned,
+    events_missed EventsMissed,
 }
 
 type Lines = Arc<Mutex<Vec<String>>>;

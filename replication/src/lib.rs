@@ -28,7 +28,7 @@
 //! let found = &page.entries[0];
 //! assert_eq!(found.values[0].value, "tea");
 //!
-//! // AdvanceTime the causal context back to replace the value that was read. If two clients do this
+//! // Pass the causal context back to replace the value that was read. If two clients do this
 //! // concurrently, both values are kept as siblings.
 //! let entry = Entry { seen: Some(found.seen.clone()), ..Entry::put(&cart, "tea, milk") };
 //! let response = cluster.ask(NodeId(3), carts, Write::new(vec![entry], Level::Quorum));

@@ -175,7 +175,9 @@ pub async fn serve(
     };
     let mut failure = None;
     tokio::select! {
-        () = stop => tracing::info!("shutting down: rejecting new requests and waiting up to {} s for those in flight", DRAIN_TIMEOUT.as_secs()),
+        () = stop => tracing::info!(
+            "shutting down: rejecting new requests and waiting up to {} s for those in \
+             flight", DRAIN_TIMEOUT.as_secs()),
         _ = run_state_receiver.wait_for(|run_state| *run_state != RunState::Serving) => {}
         Err(error) = startup => failure = Some(error),
         () = reload(hangup, certificates, tokens) => {}
@@ -256,7 +258,8 @@ async fn reload(mut hangup: Signal, certificates: PortCertificates, tokens: Opti
                 Ok(true) => tracing::info!("reloaded the TLS certificates"),
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::error!(%error, "cannot reload the TLS certificates; keeping the previous ones")
+                    tracing::error!(%error,
+                        "cannot reload the TLS certificates; keeping the previous ones")
                 }
             }
         }

@@ -217,8 +217,8 @@ impl PartialSettings {
         let advertise = match self.advertise {
             Some(host) => check_advertise(&host)?,
             None if listen.ip().is_unspecified() => {
-                let detail = "required when listening on a wildcard address; set it to the host name or IP \
-                     address that other nodes use to reach this node";
+                let detail = "required when listening on a wildcard address; set it to the host \
+                    name or IP address that other nodes use to reach this node";
                 return Err(Error::setting("advertise", detail));
             }
             None => host(listen),
@@ -236,9 +236,9 @@ impl PartialSettings {
                     self.tls_peer_ca.ok_or_else(|| Error::setting("tls-peer-ca", needed))?;
                 let (peer_name, client_ca) = (self.tls_peer_name, self.tls_client_ca);
                 if client_ca.is_some() && peer_name.is_none() {
-                    let detail = "required with tls-client-ca, so that a client cannot impersonate a node; \
-                         add a name to all node certificates that no client certificate has, and \
-                         pass it as --tls-peer-name";
+                    let detail = "required with tls-client-ca, so that a client cannot impersonate \
+                        a node; add a name to all node certificates that no client certificate \
+                        has, and pass it as --tls-peer-name";
                     return Err(Error::setting("tls-peer-name", detail));
                 }
                 Some(Tls { certificate, key, peer_ca, peer_name, client_ca })
@@ -250,8 +250,8 @@ impl PartialSettings {
                     ("tls-client-ca", self.tls_client_ca.is_some()),
                 ];
                 if let Some((setting, _)) = dependents.into_iter().find(|(_, is_set)| *is_set) {
-                    let detail = "requires tls-certificate and tls-key; set both to enable TLS, or remove \
-                         this setting";
+                    let detail = "requires tls-certificate and tls-key; set both to enable TLS, or \
+                        remove this setting";
                     return Err(Error::setting(setting, detail));
                 }
                 None

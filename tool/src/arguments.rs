@@ -124,7 +124,8 @@ pub(crate) struct Scan {
     #[arg(long, value_name = "KEY", value_parser = key_text::parse)]
     pub(crate) to: Option<key_text::Key>,
     /// Print only the keys with this prefix
-    #[arg(long, value_name = "KEY", value_parser = key_text::parse, conflicts_with_all = ["from", "to"])]
+    #[arg(long, value_name = "KEY", value_parser = key_text::parse)]
+    #[arg(conflicts_with_all = ["from", "to"])]
     pub(crate) prefix: Option<key_text::Key>,
     /// Maximum number of entries to print
     #[arg(long, value_name = "N")]

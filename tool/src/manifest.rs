@@ -273,7 +273,7 @@ fn json_document(manifest: &Manifest) -> Value {
                 "offset": record.offset,
                 "next_file": edit.next_file,
                 "last_sequence": edit.last_sequence,
-                "log": edit.wal_start.map(|wal_start| json!({ "epoch": wal_start.epoch, "lsn": wal_start.lsn })),
+                "log": edit.wal_start.map(|it| json!({ "epoch": it.epoch, "lsn": it.lsn })),
                 "promised": edit.durable_lsn,
                 "keyspaces": edit.keyspaces.iter()
                     .map(|record| json!({ "id": record.id.0, "name": record.name }))
@@ -291,7 +291,7 @@ fn json_document(manifest: &Manifest) -> Value {
                 "range_deletes": ranges_json(&edit.range_deletes),
                 "range_forgets": ranges_json(&edit.removed_range_deletes),
                 "expired": edit.expired.iter()
-                    .map(|(keyspace, sequence)| json!({ "keyspace": keyspace.0, "sequence": sequence }))
+                    .map(|(id, sequence)| json!({ "keyspace": id.0, "sequence": sequence }))
                     .collect::<Vec<_>>(),
                 "changes": edit.changes,
                 "dropped": edit.dropped.iter().map(|id| id.0).collect::<Vec<_>>(),

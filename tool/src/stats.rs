@@ -117,6 +117,7 @@ fn level_json(totals: &LevelTotals) -> Value {
         "compression_ratio": totals.ratio(),
         "filter_bits_per_key": LevelTotals::mean(totals.filter_bytes * 8, totals.keys),
         "key_bytes_mean": LevelTotals::mean(totals.key_bytes, totals.entries),
-        "value_bytes_mean": LevelTotals::mean(totals.value_bytes, totals.entries - totals.tombstones),
+        "value_bytes_mean":
+            LevelTotals::mean(totals.value_bytes, totals.entries - totals.tombstones),
     })
 }

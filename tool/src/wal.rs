@@ -222,7 +222,8 @@ pub(crate) fn run(
     let intact = is_intact(&walked, durable_lsn);
     if json {
         let ending = json!({
-            "end": ending_json(&walked, durable_lsn, intact), "records": records, "operations": operations
+            "end": ending_json(&walked, durable_lsn, intact),
+            "records": records, "operations": operations
         });
         writeln!(out, "{ending}")?;
     } else {

@@ -343,16 +343,28 @@ fn report(run: &Run, histograms: &Histograms) {
             .iter()
             .map(|(name, histogram)| {
                 let [p50, p99, p999] = percentiles(histogram);
-                let max = histogram.max();
-                ((*name).to_owned(), json!({"count": histogram.len(), "p50_us": p50, "p99_us": p99, "p99.9_us": p999, "max_us": max}))
+                let summary = json!({
+                    "count": histogram.len(),
+                    "p50_us": p50,
+                    "p99_us": p99,
+                    "p99.9_us": p999,
+                    "max_us": histogram.max(),
+                });
+                ((*name).to_owned(), summary)
             })
             .collect();
         let (target, workload) =
             (format!("{:?}", run.settings.target), format!("{:?}", run.workload));
-        println!(
-            "{}",
-            json!({"target": target, "workload": workload, "seconds": seconds, "per_second": total as f64 / seconds, "clients": run.settings.clients, "rate": run.settings.rate, "operations": operations})
-        );
+        let document = json!({
+            "target": target,
+            "workload": workload,
+            "seconds": seconds,
+            "per_second": total as f64 / seconds,
+            "clients": run.settings.clients,
+            "rate": run.settings.rate,
+            "operations": operations,
+        });
+        println!("{document}");
         return;
     }
     println!("workload {:?}: {:.0} operations per second", run.workload, total as f64 / seconds);

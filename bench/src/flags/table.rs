@@ -120,7 +120,11 @@ macro_rules! flags {
 
         impl Flags {
             /// Parses `text` and sets the flag `name`. Returns `None` if there is no such flag.
-            pub(super) fn set(&mut self, name: &str, text: &str) -> Option<Result<(), &'static str>> {
+            pub(super) fn set(
+                &mut self,
+                name: &str,
+                text: &str,
+            ) -> Option<Result<(), &'static str>> {
                 Some(match name {
                     $($(stringify!($name) => {
                         <$type as FlagValue>::parse(text).map(|value| self.$name = value)
@@ -141,14 +145,16 @@ macro_rules! flags {
 }
 
 /// The default `--benchmarks` list. It runs each main workload once and then verifies all data.
-pub(crate) const DEFAULT_BENCHMARKS: &str = "fillseq,fillrandom,overwrite,readrandom,readmissing,multireadrandom,seekrandom,readseq,readreverse,readrandomwriterandom,compact,stats,verify";
+pub(crate) const DEFAULT_BENCHMARKS: &str = "fillseq,fillrandom,overwrite,readrandom,readmissing,\
+    multireadrandom,seekrandom,readseq,readreverse,readrandomwriterandom,compact,stats,verify";
 
 flags! {
     "Workload" {
         benchmarks: String = DEFAULT_BENCHMARKS,
             "Comma-separated benchmarks to run in order. name[X5] runs one 5 times, name[W2] adds \
              2 warm-up runs, and name[X5-W2] does both";
-        num: i64 = 1_000_000, "Number of keys in the database, and the default for --reads, --writes and --deletes";
+        num: i64 = 1_000_000,
+            "Number of keys in the database, and the default for --reads, --writes and --deletes";
         reads: i64 = -1, "Read operations per thread; negative means --num";
         writes: i64 = -1, "Write operations per thread; negative means --num";
         deletes: i64 = -1, "Delete operations per thread; negative means --num";
@@ -168,21 +174,30 @@ flags! {
         prefix_size: i32 = 0, "Key prefix size in bytes; used with --keys_per_prefix";
         keys_per_prefix: i64 = 0, "Number of keys per prefix; 0 disables prefixes";
         value_size: i32 = 100, "Value size in bytes";
-        value_size_distribution_type: String = "fixed", "Value size distribution: fixed, uniform or normal";
+        value_size_distribution_type: String = "fixed",
+            "Value size distribution: fixed, uniform or normal";
         value_size_min: i32 = 100, "Minimum value size for the uniform and normal distributions";
-        value_size_max: i32 = 102_400, "Maximum value size for the uniform and normal distributions";
-        compression_ratio: f64 = 0.5, "Generate values that compress to this fraction of their size";
+        value_size_max: i32 = 102_400,
+            "Maximum value size for the uniform and normal distributions";
+        compression_ratio: f64 = 0.5,
+            "Generate values that compress to this fraction of their size";
     }
     "Reading and seeking" {
-        read_random_exp_range: f64 = 0.0, "Key skew for readrandom and multireadrandom; 0 is uniform";
-        multiread_stride: i64 = 0, "Distance between the keys of a batch; 0 picks each key at random";
+        read_random_exp_range: f64 = 0.0,
+            "Key skew for readrandom and multireadrandom; 0 is uniform";
+        multiread_stride: i64 = 0,
+            "Distance between the keys of a batch; 0 picks each key at random";
         readwritepercent: i32 = 90, "Percentage of reads in readrandomwriterandom";
         seek_nexts: i32 = 0, "Iterator steps after each seek";
         reverse_iterator: bool = false, "Iterate backwards after each seek";
-        max_scan_distance: i64 = 0, "Set an iterator bound this many keys from the seek key; 0 means no bound";
-        seek_missing_prefix: bool = false, "Seek to prefixes that do not exist; requires --prefix_size above 8";
-        benchmark_write_rate_limit: u64 = 0u64, "Write rate limit in bytes per second across all threads; 0 means no limit";
-        benchmark_read_rate_limit: u64 = 0u64, "Read rate limit in operations per second across all threads; 0 means no limit";
+        max_scan_distance: i64 = 0,
+            "Set an iterator bound this many keys from the seek key; 0 means no bound";
+        seek_missing_prefix: bool = false,
+            "Seek to prefixes that do not exist; requires --prefix_size above 8";
+        benchmark_write_rate_limit: u64 = 0u64,
+            "Write rate limit in bytes per second across all threads; 0 means no limit";
+        benchmark_read_rate_limit: u64 = 0u64,
+            "Read rate limit in operations per second across all threads; 0 means no limit";
     }
     "Mixgraph" {
         mix_get_ratio: f64 = 1.0, "Relative weight of gets";
@@ -203,8 +218,10 @@ flags! {
         iter_theta: f64 = 0.0, "Scan lengths: theta of the generalized Pareto distribution";
         iter_k: f64 = 2.517, "Scan lengths: k";
         iter_sigma: f64 = 14.236, "Scan lengths: sigma";
-        sine_mix_rate: bool = false, "Vary the operation rate as a*sin(b*x + c) + d, where x is the elapsed time in seconds";
-        sine_mix_rate_interval_milliseconds: u64 = 10_000u64, "Interval between updates of the sine rate";
+        sine_mix_rate: bool = false,
+            "Vary the operation rate as a*sin(b*x + c) + d, where x is the elapsed time in seconds";
+        sine_mix_rate_interval_milliseconds: u64 = 10_000u64,
+            "Interval between updates of the sine rate";
         sine_mix_rate_noise: f64 = 0.0, "Relative noise applied to the sine rate, from 0 to 1";
         sine_a: f64 = 1.0, "See --sine_mix_rate";
         sine_b: f64 = 1.0, "See --sine_mix_rate";
@@ -212,7 +229,8 @@ flags! {
         sine_d: f64 = 1.0, "See --sine_mix_rate";
     }
     "Database" {
-        db: String = "", "Database directory; empty means a subdirectory of the system's temporary directory";
+        db: String = "",
+            "Database directory; empty means a subdirectory of the system's temporary directory";
         use_existing_db: bool = false, "Use the existing database and skip the fill benchmarks";
         readonly: bool = false, "Use the existing database and reject benchmarks that write";
         sync: bool = false, "Sync every write to disk before it returns";
@@ -220,7 +238,8 @@ flags! {
         memory_limit: u64 = 0u64,
             "Memory limit in bytes for memtables, cache, filters, indexes and background jobs; 0 \
              means --cache_size + --write_buffer_size * max(3, --max_write_buffer_number) + 64 MiB";
-        cache_size: i64 = 8 << 20, "Bytes that the default --memory_limit includes for the block cache";
+        cache_size: i64 = 8 << 20,
+            "Bytes that the default --memory_limit includes for the block cache";
         write_buffer_size: i64 = 64 << 20, "Memtable size in bytes";
         max_write_buffer_number: i32 = 2,
             "Number of memtables; its only effect is that values above 3 raise the default \
@@ -232,14 +251,18 @@ flags! {
         bloom_bits: i32 = -1,
             "Bloom filter bits per key; 0 disables filters, and negative uses the engine default \
              of 10";
-        filter_policy: String = "blocked", "Bloom filter type: blocked (one cache line per key) or standard";
+        filter_policy: String = "blocked",
+            "Bloom filter type: blocked (one cache line per key) or standard";
         compression_type: String = "lz4", "Block compression: none, lz4 or zstd";
         min_level_to_compress: i32 = -1, "First level to compress; negative compresses all levels";
         target_file_size_base: i64 = 64 << 20, "Target SST file size in bytes";
-        max_bytes_for_level_base: u64 = 256u64 << 20, "Target size in bytes of the base level, into which L0 is compacted";
+        max_bytes_for_level_base: u64 = 256u64 << 20,
+            "Target size in bytes of the base level, into which L0 is compacted";
         max_bytes_for_level_multiplier: f64 = 10.0, "Size ratio between adjacent levels";
-        level0_file_num_compaction_trigger: i32 = 4, "Number of L0 files that triggers a compaction";
-        open_files: i32 = -1, "Maximum number of open SST files; negative means half of RLIMIT_NOFILE";
+        level0_file_num_compaction_trigger: i32 = 4,
+            "Number of L0 files that triggers a compaction";
+        open_files: i32 = -1,
+            "Maximum number of open SST files; negative means half of RLIMIT_NOFILE";
         use_direct_reads: bool = false, "Use direct I/O to read and write SST files";
         use_direct_io_for_flush_and_compaction: bool = false, "Same as --use_direct_reads";
         io: String = "auto", "I/O backend: auto, uring or posix";
@@ -248,15 +271,21 @@ flags! {
         histogram: bool = false, "Print latency histograms";
         json: String = "", "Write all results to this file as one JSON document";
         statistics: bool = false, "Print the engine's counters at the end";
-        stats_interval: i64 = 0, "Print a status line every N operations of each thread; 0 shows only terminal progress";
-        stats_interval_seconds: i64 = 0, "Print a status line every N seconds; overrides --stats_interval";
-        stats_per_interval: i32 = 0, "If positive, print engine statistics with each status line of thread 0";
-        report_interval_seconds: i64 = 0, "Write the number of completed operations to --report_file every N seconds";
+        stats_interval: i64 = 0,
+            "Print a status line every N operations of each thread; 0 shows only terminal progress";
+        stats_interval_seconds: i64 = 0,
+            "Print a status line every N seconds; overrides --stats_interval";
+        stats_per_interval: i32 = 0,
+            "If positive, print engine statistics with each status line of thread 0";
+        report_interval_seconds: i64 = 0,
+            "Write the number of completed operations to --report_file every N seconds";
         report_file: String = "report.csv", "CSV output file for --report_interval_seconds";
         report_open_timing: bool = false, "Print the time taken to open the database";
         progress_reports: bool = true, "Show progress on a terminal";
-        slow_usecs: u64 = 1_000_000u64, "Report operations that take at least this many microseconds (with --histogram)";
-        confidence_interval_only: bool = false, "Print only the 95% confidence interval between repeated runs";
+        slow_usecs: u64 = 1_000_000u64,
+            "Report operations that take at least this many microseconds (with --histogram)";
+        confidence_interval_only: bool = false,
+            "Print only the 95% confidence interval between repeated runs";
         verify_benchmarks: String = "",
             "The complete --benchmarks list of the earlier process that wrote the data, for \
              verify. readwhilewriting[N123] states that it wrote 123 keys, and fillseq[N?] that \

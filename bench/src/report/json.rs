@@ -34,8 +34,10 @@ impl JsonReport {
                 latencies.insert(
                     kind.name().to_owned(),
                     json!({
-                        "count": all.len(), "min": all.min(), "mean": all.mean(), "stddev": all.stdev(),
-                        "p50": at(50.0), "p75": at(75.0), "p90": at(90.0), "p95": at(95.0), "p99": at(99.0),
+                        "count": all.len(), "min": all.min(), "mean": all.mean(),
+                        "stddev": all.stdev(),
+                        "p50": at(50.0), "p75": at(75.0), "p90": at(90.0),
+                        "p95": at(95.0), "p99": at(99.0),
                         "p99.9": at(99.9), "p99.99": at(99.99), "max": all.max(),
                     }),
                 );
@@ -85,7 +87,8 @@ impl JsonReport {
             "flags": flags,
             "notes": settings.notes,
             "machine": {
-                "cpus": cpu.count, "cpu_model": cpu.model, "cpu_cache": cpu.cache, "kernel": kernel.trim(),
+                "cpus": cpu.count, "cpu_model": cpu.model, "cpu_cache": cpu.cache,
+                "kernel": kernel.trim(),
                 "optimized": !cfg!(debug_assertions),
             },
             "benchmarks": self.benchmarks,
@@ -108,9 +111,11 @@ fn stats_value(stats: &Stats) -> Value {
                 .iter()
                 .map(|level| {
                     json!({
-                        "level": level.level, "files": level.files, "bytes": level.bytes, "score": level.score,
-                        "compactions": level.compactions, "read_bytes_upper": level.read_bytes_upper,
-                        "read_bytes_lower": level.read_bytes_lower, "write_bytes": level.write_bytes,
+                        "level": level.level, "files": level.files, "bytes": level.bytes,
+                        "score": level.score, "compactions": level.compactions,
+                        "read_bytes_upper": level.read_bytes_upper,
+                        "read_bytes_lower": level.read_bytes_lower,
+                        "write_bytes": level.write_bytes,
                         "moved_bytes": level.moved_bytes, "seconds": level.time.as_secs_f64(),
                         "keys_in": level.keys_in,
                         "keys_dropped": level.keys_dropped,

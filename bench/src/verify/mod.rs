@@ -46,7 +46,9 @@ pub(crate) struct Report {
 impl Report {
     /// Returns the fields for the JSON report.
     pub(crate) fn to_json(&self) -> Value {
-        json!({ "keys": self.keys, "bytes": self.bytes, "gets": self.gets, "checked": self.checked })
+        json!({
+            "keys": self.keys, "bytes": self.bytes, "gets": self.gets, "checked": self.checked
+        })
     }
 }
 

@@ -18,7 +18,8 @@ use treering_lsm::format::compression::{Compressor, decompress};
 
 pub(crate) const TARGET: Target = Target {
     name: "compression",
-    invariant: "a payload is rejected or expands to its declared length, and compressed data round-trips",
+    invariant: "a payload is rejected or expands to its declared length, and compressed data \
+        round-trips",
     run,
     seeds,
 };

@@ -28,7 +28,8 @@ use treering_lsm::{Db, Error, Keyspace, KeyspaceOptions, ReadOptions, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "database",
-    invariant: "a directory opens and reads consistently, or is rejected as corrupt and left unchanged",
+    invariant: "a directory opens and reads consistently, or is rejected as corrupt and left \
+        unchanged",
     run,
     seeds,
 };

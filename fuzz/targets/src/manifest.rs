@@ -28,7 +28,8 @@ use treering_lsm::{Error, Result};
 
 pub(crate) const TARGET: Target = Target {
     name: "manifest",
-    invariant: "CURRENT and a manifest yield edits that round-trip, or an error with the file's path",
+    invariant: "CURRENT and a manifest yield edits that round-trip, or an error with the file's \
+        path",
     run,
     seeds,
 };

@@ -87,14 +87,18 @@ pub enum Error {
     },
     /// The database already exists and
     /// [`Options::error_if_exists`](crate::Options::error_if_exists) is set.
-    #[error("{} already contains a database and error_if_exists is set; use a different directory", path.display())]
+    #[error(
+        "{} already contains a database and error_if_exists is set; use a different \
+         directory", path.display())]
     DatabaseExists {
         /// The database directory.
         path: PathBuf,
     },
     /// The disk is full or the disk quota is exceeded. Reads still work, and the database accepts
     /// writes again automatically once space is available.
-    #[error("no space left on device for {}; free some disk space and writes will resume automatically", path.display())]
+    #[error(
+        "no space left on device for {}; free some disk space and writes will resume \
+         automatically", path.display())]
     NoSpace {
         /// The file that could not be created or extended.
         path: PathBuf,

@@ -114,8 +114,8 @@ impl Snapshot {
         if Arc::ptr_eq(&self.registration.snapshots, snapshots) {
             return Ok(self.registration.sequence);
         }
-        let detail = "the snapshot belongs to another database or to an earlier open of this one; take a \
-             new snapshot";
+        let detail = "the snapshot belongs to another database or to an earlier open of this one; \
+            take a new snapshot";
         Err(Error::invalid_option("snapshot", detail))
     }
 

@@ -344,8 +344,8 @@ fn current(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Current>> {
     match found.filter(|found| text == current_text(*found)) {
         Some(found) => Ok(Some(found)),
         None => {
-            let detail = "invalid CURRENT file, expected \"MANIFEST-n durable=n crc32c=x\" with a valid \
-                 checksum";
+            let detail = "invalid CURRENT file, expected \"MANIFEST-n durable=n crc32c=x\" with a \
+                valid checksum";
             Err(Error::corruption(&path, 0, detail))
         }
     }

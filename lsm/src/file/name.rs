@@ -9,7 +9,7 @@
 //! 000120.chg        change file that begins with sequence number 120
 //! RING              WAL ring buffer: the newest WAL bytes, memory-mapped
 //! BALLAST           reserved space, deleted when the disk is full
-//! MARKER_FILE-000123       empty; its name is the high-water mark (only if one was ever raised)
+//! MARK-000123       empty; its name is the high-water mark (only if one was ever raised)
 //! LOG               text log written by an application (db_bench); unused by the engine
 //! *.tmp             incomplete file; removed at open
 //! ```

@@ -40,7 +40,8 @@ fn on_volume(mount: &str, body: impl FnOnce(&Path)) {
 /// Allocates all free blocks, most of them with `fallocate` to avoid writing them.
 fn fill_disk(root: &Path) {
     let script = "free=$(df --output=avail -B1 . | tail -1)
-                  [ $free -lt 9000000 ] || fallocate -l $((free - 8000000)) .filler || true; sync -f .";
+                  [ $free -lt 9000000 ] || fallocate -l $((free - 8000000)) .filler || true
+                  sync -f .";
     assert!(run_script(script, root));
     let mut file = std::fs::File::create(root.join(".filler2")).unwrap();
     for bytes in [1 << 20, 4096] {

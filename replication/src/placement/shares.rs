@@ -201,8 +201,8 @@ impl fmt::Display for Shares {
         if has_constrained {
             writeln!(
                 f,
-                "* share is not proportional to weight because of zone spreading or the limit of \
-                 one replica per tablet"
+                "* not proportional to weight, because of zone spreading or the limit of one \
+                 replica per tablet"
             )?;
         }
         Ok(())

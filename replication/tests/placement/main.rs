@@ -257,7 +257,7 @@ east        a         n1      100         32        64       64.0*   +0.0%  █�
             b         n2      300         24        48       64.0*  -25.0%  ██████████████████
                       n3        0          8        16        0.0   drains  ██████
 64 tablets x 2 replicas on 3 nodes; largest error 25.0%
-* share is not proportional to weight because of zone spreading or the limit of one replica per tablet
+* not proportional to weight, because of zone spreading or the limit of one replica per tablet
 "
     );
 }

@@ -55,10 +55,14 @@ impl Comparison {
         let keyspaces = self.0.iter().map(|keyspace| {
             let list = |has_mismatch| -> Vec<Value> {
                 let differences = keyspace.differences.iter();
-                differences.filter(|it| it.has_mismatch() == has_mismatch).map(Difference::json).collect()
+                differences
+                    .filter(|it| it.has_mismatch() == has_mismatch)
+                    .map(Difference::json)
+                    .collect()
             };
             let (name, tablets) = (&keyspace.name, keyspace.tablet_count);
-            json!({ "keyspace": name, "tablets": tablets, "differ": list(true), "silent": list(false) })
+            let (differ, silent): (Vec<_>, Vec<_>) = (list(true), list(false));
+            json!({ "keyspace": name, "tablets": tablets, "differ": differ, "silent": silent })
         });
         json!({ "is_equal": self.is_equal(), "keyspaces": keyspaces.collect::<Vec<_>>() })
     }

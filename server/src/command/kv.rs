@@ -124,8 +124,8 @@ impl KvCommand {
                 let ttl = ttl.map(Duration::try_from_secs_f64).transpose();
                 let ttl = ttl.map_err(|error| Error::setting("ttl", error.to_string()))?;
                 if ttl.is_some_and(|ttl| ttl.as_millis() == 0) {
-                    let detail = "must be at least 0.001 (1 millisecond); omit --ttl for a value that does \
-                         not expire";
+                    let detail = "must be at least 0.001 (1 millisecond); omit --ttl for a value \
+                        that does not expire";
                     return Err(Error::setting("ttl", detail).into());
                 }
                 let put = PutRequest {

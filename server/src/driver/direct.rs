@@ -57,7 +57,8 @@ impl Driver {
         self.store.visit_cached(Table::Records(keyspace), &keys, |position, record| {
             let (_, index, level, token) = started[position];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)
-                && let Some(view) = &reads.end(token, keys[position], level, record, now_ms.unwrap_or(0))
+                && let Some(view) =
+                    &reads.end(token, keys[position], level, record, now_ms.unwrap_or(0))
                 // If the cluster time is unknown, a value with a TTL is left to the state machine,
                 // which delays the read until the time is known.
                 && (now_ms.is_some() || view.expires.is_none())

@@ -98,7 +98,8 @@ impl Certificates {
 /// `aws-lc-rs`, would double the time of a clean build.
 #[allow(
     deprecated,
-    reason = "this provider lacks post-quantum algorithms, which node connections do not require yet"
+    reason = "this provider lacks post-quantum algorithms, which node connections do not require \
+        yet"
 )]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())

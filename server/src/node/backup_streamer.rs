@@ -137,7 +137,9 @@ impl BackupStreamer {
         if let Err(error) = std::fs::remove_dir_all(&self.directory)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, "cannot remove the temporary backup directory {}; delete it manually", self.directory.display());
+            tracing::warn!(%error,
+                "cannot remove the temporary backup directory {}; delete it \
+                 manually", self.directory.display());
         }
     }
 }

@@ -20,8 +20,8 @@ use treering_lsm::Db;
 pub use self::{create as make, create_atomically as make_whole};
 
 const MARKER_FILE: &str = "COPY";
-const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` refuses to start from \
-     this directory while this file exists.\n";
+const MARKER_TEXT: &str = "This is a copy of one node of a multi-node cluster. `treering serve` \
+    refuses to start from this directory while this file exists.\n";
 
 /// Creates a durable checkpoint in `directory`, and adds the marker file unless `is_alone`, which
 /// means a single-node cluster. A crash can leave the checkpoint without its marker.

@@ -160,8 +160,8 @@ impl Metrics {
             family,
         );
         let pipe_direct_reads = Counter::default();
-        let help = "Reads on Pipe streams that were served directly from memory; these are not included \
-             in treering_call_seconds";
+        let help = "Reads on Pipe streams that were served directly from memory; these are not \
+            included in treering_call_seconds";
         registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
         registry.register_collector(Box::new(ScrapeCollector { driver, meta, clock }));
         Metrics { registry, calls, pipe_direct_reads, clock }

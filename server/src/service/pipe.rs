@@ -127,7 +127,9 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
             denial = removed => outbox.finish(Err(status(response::denied(&denial)))),
             expired = service.await_deadline(deadline) => outbox.finish(Err(expired)),
             () = outbox.closed() => {}
-            result = reader.read(MessageReader::new(body, SMALL_BYTES_MAX)) => outbox.finish(result),
+            result = reader.read(MessageReader::new(body, SMALL_BYTES_MAX)) => {
+                outbox.finish(result)
+            }
         }
     });
     Ok(response)
@@ -440,7 +442,7 @@ fn id_of(head: &[u8], bytes: usize) -> Option<u64> {
 }
 
 fn unknown_operation() -> Error {
-    let message = "the request has no operation that this node supports; the client may be newer than the \
-         server";
+    let message = "the request has no operation that this node supports; the client may be newer \
+        than the server";
     error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }

@@ -215,7 +215,9 @@ impl Inventory {
         base.walked.corruption.is_none()
             && state.tables().all(|(_, _, info)| exists(info.table_id))
             // A truncated manifest lacks the newest tables or the newest WAL epoch.
-            && self.tables.iter().all(|table| table.info.table_id <= newest || is_uncommitted_output(state, table))
+            && self.tables.iter().all(|table| {
+                table.info.table_id <= newest || is_uncommitted_output(state, table)
+            })
             && self.wal_files.epoch().is_none_or(|epoch| epoch <= state.wal_start.epoch)
     }
 

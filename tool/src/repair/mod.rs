@@ -233,7 +233,9 @@ fn json_document(plan: &Plan, dry_run: bool) -> serde_json::Value {
         "needed": true,
         "dry_run": dry_run,
         "manifest": plan.manifest.0,
-        "log": { "epoch": epoch, "lsn": lsn, "records": plan.wal.records, "fate": plan.wal.describe() },
+        "log": {
+            "epoch": epoch, "lsn": lsn, "records": plan.wal.records, "fate": plan.wal.describe()
+        },
         "keyspaces": plan.edit.keyspaces.iter()
             .map(|record| json!({ "id": record.id.0, "name": record.name }))
             .collect::<Vec<_>>(),

@@ -21,7 +21,7 @@ pub(crate) fn run(arguments: &PlantedArguments) -> Result<ExitCode, String> {
         .env("RUSTFLAGS", "--cfg planted")
         .args(["run", "--quiet", "--profile", "hunt", "-p", "treering-hunt"])
         .args(["--target-dir", "target/planted", "--", "planted"])
-        .args(arguments.words())
+        .args(arguments.args())
         .status()
         .map_err(|error| format!("cannot start cargo: {error}"))?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -19,8 +19,8 @@ use treering_replication::store::{Call, LsmStore, Reply, Store, StoreError};
 pub(super) const SUITE: Suite = Suite {
     number: 14,
     name: "clusters",
-    guarantee: "Node, disk, clock and network faults never lose an acknowledged write, resurrect deleted \
-         data or invent a value, and the cluster converges after they stop",
+    guarantee: "Node, disk, clock and network faults never lose an acknowledged write, resurrect \
+        deleted data or invent a value, and the cluster converges after they stop",
     unit: "clusters",
     ci_cases: 300,
     nightly_units: 20_000,

@@ -25,8 +25,8 @@ use treering_lsm::{Db, Durability, Environment, Error};
 pub(super) const SUITE: Suite = Suite {
     number: 2,
     name: "crash-random",
-    guarantee: "After a crash at a random point of a long workload or of recovery, the database opens and \
-         holds a prefix of its commits that includes every durable one",
+    guarantee: "After a crash at a random point of a long workload or of recovery, the database \
+        opens and holds a prefix of its commits that includes every durable one",
     unit: "images",
     ci_cases: 60,
     nightly_units: 500_000,

@@ -26,8 +26,8 @@ use treering_lsm::io::sim::LossModel;
 pub(super) const SUITE: Suite = Suite {
     number: 5,
     name: "io-error",
-    guarantee: "An error in any I/O call is reported or safely tolerated; no acknowledged write is lost \
-         and no read returns wrong data",
+    guarantee: "An error in any I/O call is reported or safely tolerated; no acknowledged write is \
+        lost and no read returns wrong data",
     unit: "runs",
     ci_cases: CASES_PER_ROUND,
     nightly_units: 280_000,

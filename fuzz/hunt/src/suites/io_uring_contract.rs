@@ -10,8 +10,8 @@ use treering_lsm::io::uring::contract::{self, Outcome};
 pub(super) const SUITE: Suite = Suite {
     number: 12,
     name: "io-uring-contract",
-    guarantee: "Every io_uring request completes exactly once with the correct data, and no buffer is \
-         modified or freed while in flight, or leaked unless the ring fails",
+    guarantee: "Every io_uring request completes exactly once with the correct data, and no buffer \
+        is modified or freed while in flight, or leaked unless the ring fails",
     unit: "worlds",
     ci_cases: 20,
     nightly_units: 2_000_000,

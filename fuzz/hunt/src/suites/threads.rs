@@ -17,8 +17,8 @@ use std::process::Command;
 pub(super) const SUITE: Suite = Suite {
     number: 11,
     name: "threads",
-    guarantee: "No thread interleaving loses a write, exposes a partial batch, deadlocks or fails an \
-         assertion",
+    guarantee: "No thread interleaving loses a write, exposes a partial batch, deadlocks or fails \
+        an assertion",
     unit: "schedules",
     // This suite builds the engine twice, so it is left out of `cargo test` and run separately.
     ci_cases: 0,

@@ -159,7 +159,9 @@ macro_rules! batches {
                     ChangeKind::Put(value) => self.put(keyspace, &change.key, value),
                     ChangeKind::Merge(operand) => self.merge(keyspace, &change.key, operand),
                     ChangeKind::Delete => self.delete(keyspace, &change.key),
-                    ChangeKind::DeleteRangeTo(end) => self.delete_range(keyspace, bounds(&change.key, end)),
+                    ChangeKind::DeleteRangeTo(end) => {
+                        self.delete_range(keyspace, bounds(&change.key, end))
+                    }
                 }
             }
         }

@@ -134,7 +134,10 @@ pub(super) fn remove_unfinished_tables(disk: &Arc<dyn Disk>, directory: &Path) -
     let added = contents.edits.iter().flat_map(|edit| &edit.added);
     let referenced: HashSet<u64> = added.map(|(_, _, info)| info.table_id).collect();
     let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
-    let is_unfinished = |name: &&String| matches!(name::parse(name), Some(FileKind::Table(number)) if !referenced.contains(&number.0));
+    let is_unfinished = |name: &&String| match name::parse(name) {
+        Some(FileKind::Table(number)) => !referenced.contains(&number.0),
+        _ => false,
+    };
     let paths: Vec<_> =
         names.iter().filter(is_unfinished).map(|entry| directory.join(entry)).collect();
     remove_all(&**disk, &paths);

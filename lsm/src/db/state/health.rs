@@ -160,9 +160,8 @@ mod tests {
         health.set_no_space(Path::new("/db"));
         let observed = health.state.load(Ordering::Relaxed);
         health.clear_no_space();
-        assert!(
-            matches!(health.write_error(observed), Error::NoSpace { path } if path == Path::new("/db"))
-        );
+        let error = health.write_error(observed);
+        assert!(matches!(error, Error::NoSpace { path } if path == Path::new("/db")));
         assert!(health.check().is_ok());
     }
 }

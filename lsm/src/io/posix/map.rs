@@ -64,8 +64,8 @@ impl PosixMap {
     pub(super) fn new(path: &Path, length: usize) -> io::Result<PosixMap> {
         let file = open_for_update(path)?;
         if !overwrites_in_place(&file)? {
-            let detail = "shared mappings are unsafe on this file system: a store could fail if the disk is \
-                 full";
+            let detail = "shared mappings are unsafe on this file system: a store could fail if \
+                the disk is full";
             return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
         }
         fill(&file, length as u64)?;

@@ -287,7 +287,8 @@ impl BlockCache {
     fn stripe(&self) -> &CounterStripe {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         thread_local! {
-            static THREAD_STRIPE: usize = NEXT.fetch_add(1, Ordering::Relaxed) as usize % COUNTER_STRIPES;
+            static THREAD_STRIPE: usize =
+                NEXT.fetch_add(1, Ordering::Relaxed) as usize % COUNTER_STRIPES;
         }
         &self.stripes[THREAD_STRIPE.with(|index| *index)]
     }

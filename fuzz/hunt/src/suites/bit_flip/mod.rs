@@ -26,8 +26,8 @@ use targets::{Kind, Target, case_at, targets};
 pub(super) const SUITE: Suite = Suite {
     number: 7,
     name: "bit-flip",
-    guarantee: "A single flipped bit in any file never causes a wrong result: it is either harmless or \
-         reported as corruption of that file",
+    guarantee: "A single flipped bit in any file never causes a wrong result: it is either \
+        harmless or reported as corruption of that file",
     unit: "flips",
     ci_cases: 60,
     nightly_units: 6_000_000,

@@ -28,8 +28,8 @@ use treering_lsm::io::sim::{LossModel, SimDisk};
 pub(super) const SUITE: Suite = Suite {
     number: 1,
     name: "crash-exhaustive",
-    guarantee: "A crash at any I/O call of any short sequence of operations never loses a durable commit, \
-         applies part of a commit or invents data",
+    guarantee: "A crash at any I/O call of any short sequence of operations never loses a durable \
+        commit, applies part of a commit or invents data",
     unit: "images",
     ci_cases: 60,
     nightly_units: 2_000_000,

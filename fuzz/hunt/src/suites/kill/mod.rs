@@ -23,8 +23,8 @@ use treering_lsm::{Db, IoChoice, Options};
 pub(super) const SUITE: Suite = Suite {
     number: 4,
     name: "kill",
-    guarantee: "After SIGKILL, every acknowledged write is present, batches are atomic, and no other data \
-         appears",
+    guarantee: "After SIGKILL, every acknowledged write is present, batches are atomic, and no \
+        other data appears",
     unit: "kills",
     ci_cases: 4,
     nightly_units: 2_000,

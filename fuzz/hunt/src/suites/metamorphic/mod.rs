@@ -32,8 +32,8 @@ use treering_lsm::{Environment, IoChoice};
 pub(super) const SUITE: Suite = Suite {
     number: 10,
     name: "metamorphic",
-    guarantee: "Results do not depend on options, background work or restarts, and the same seed produces \
-         the same I/O trace",
+    guarantee: "Results do not depend on options, background work or restarts, and the same seed \
+        produces the same I/O trace",
     unit: "databases",
     ci_cases: 2,
     nightly_units: 65_000,

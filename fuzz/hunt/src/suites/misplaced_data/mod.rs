@@ -31,8 +31,8 @@ use treering_lsm::{Compression, Error, FilterPolicy};
 pub(super) const SUITE: Suite = Suite {
     number: 8,
     name: "misplaced-data",
-    guarantee: "Misplaced, stale or missing blocks and files cause an error or a correct result, never \
-         wrong data, and a failed open modifies no existing file",
+    guarantee: "Misplaced, stale or missing blocks and files cause an error or a correct result, \
+        never wrong data, and a failed open modifies no existing file",
     unit: "cases",
     ci_cases: 16,
     nightly_units: 200_000,

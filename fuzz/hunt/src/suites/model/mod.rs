@@ -30,8 +30,8 @@ use harness::Harness;
 pub(super) const SUITE: Suite = Suite {
     number: 9,
     name: "model",
-    guarantee: "Every read returns what a multi-version sorted map would return, regardless of flushes, \
-         compactions and restarts",
+    guarantee: "Every read returns what a multi-version sorted map would return, regardless of \
+        flushes, compactions and restarts",
     unit: "operations",
     ci_cases: 24,
     nightly_units: 1_000_000_000,

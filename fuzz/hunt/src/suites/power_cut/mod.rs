@@ -34,8 +34,8 @@ use writers::{Writers, word_count};
 pub(super) const SUITE: Suite = Suite {
     number: 3,
     name: "power-cut",
-    guarantee: "After a power failure on ext4, the database opens and holds a prefix of its commits that \
-         includes every durable one",
+    guarantee: "After a power failure on ext4, the database opens and holds a prefix of its \
+        commits that includes every durable one",
     unit: "cuts",
     ci_cases: 6,
     nightly_units: 10_000,

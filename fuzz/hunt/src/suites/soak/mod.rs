@@ -30,8 +30,8 @@ use treering_lsm::{KeyspaceOptions, Options};
 pub(super) const SUITE: Suite = Suite {
     number: 17,
     name: "soak",
-    guarantee: "A full disk loses no data and writes resume when space is freed; memory, file descriptors \
-         and files do not leak; databases of earlier releases open",
+    guarantee: "A full disk loses no data and writes resume when space is freed; memory, file \
+        descriptors and files do not leak; databases of earlier releases open",
     unit: "seconds",
     ci_cases: 1,
     nightly_units: 10_800,
