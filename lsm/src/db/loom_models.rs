@@ -20,9 +20,9 @@ use crate::mem::arena::ArenaPool;
 use crate::mem::budget::MemoryBudget;
 use crate::mem::cache::BlockCache;
 use crate::mem::generation::Generation;
-use crate::version::read_state::{Current, ReadState};
+use crate::version::read_state::{CurrentReadState, ReadState};
 use crate::version::table::{Table, TableContext};
-use crate::version::version::Version;
+use crate::version::tables::Version;
 use loom::thread;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ fn find(read_state: &ReadState, keyspace: u32, sequence: SequenceNumber) -> Opti
     let keyspace = KeyspaceId(keyspace);
     let hash = key_hash(KEY);
     let mut generations =
-        read_state.generations().filter(|generation| generation.may_hold(keyspace, hash));
+        read_state.generations().filter(|generation| generation.may_contain(keyspace, hash));
     let found = generations.find_map(|generation| {
         let indexed = generation.get_indexed(keyspace, KEY, hash, sequence);
         indexed.or_else(|| generation.memtable(keyspace)?.get(KEY, sequence))
@@ -58,16 +58,16 @@ fn find(read_state: &ReadState, keyspace: u32, sequence: SequenceNumber) -> Opti
     })
 }
 
-fn freeze(current: &Current, next: &Arc<Generation>) {
+fn freeze(current: &CurrentReadState, next: &Arc<Generation>) {
     current.change(|read_state| ReadState {
         active: Arc::clone(next),
         frozen: vec![Arc::clone(&read_state.active)],
-        shapes: Vec::new(),
+        versions: Vec::new(),
     });
 }
 
 /// Fails if any of these bugs is introduced:
-/// - `Current::publish` uses a relaxed store.
+/// - `CurrentReadState::publish` uses a relaxed store.
 /// - A commit is published before it is inserted, or one operation at a time.
 /// - A commit is inserted into a new generation before the read state contains that generation.
 #[test]
@@ -75,8 +75,8 @@ fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
     check("commit", 5, || {
         let first = generation(1, 2);
         let read_state =
-            ReadState { active: Arc::clone(&first), frozen: Vec::new(), shapes: Vec::new() };
-        let current = Arc::new(Current::new(read_state, 0));
+            ReadState { active: Arc::clone(&first), frozen: Vec::new(), versions: Vec::new() };
+        let current = Arc::new(CurrentReadState::new(read_state, 0));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let committer = {
             let (current, acknowledged) = (Arc::clone(&current), Arc::clone(&acknowledged));
@@ -128,15 +128,15 @@ fn flush(frozen: &Generation, snapshots: Vec<SequenceNumber>) -> Arc<Generation>
 /// Fails if any of these bugs is introduced:
 /// - `Snapshots::take` reads the visible sequence number outside its lock.
 /// - A flush lists the snapshots before the last commit of its generation is visible.
-/// - `Current::read` loads the sequence number before the read state.
+/// - `CurrentReadState::read` loads the sequence number before the read state.
 #[test]
 fn loom_flush_keeps_versions_visible_to_readers_and_snapshots() {
     check("snapshot", 4, || {
         let active = generation(1, 1);
         apply(&active, 0, 1);
         let read_state =
-            ReadState { active: Arc::clone(&active), frozen: Vec::new(), shapes: Vec::new() };
-        let current = Arc::new(Current::new(read_state, 1));
+            ReadState { active: Arc::clone(&active), frozen: Vec::new(), versions: Vec::new() };
+        let current = Arc::new(CurrentReadState::new(read_state, 1));
         let snapshots = Arc::new(Snapshots::default());
         let writer = {
             let (current, snapshots) = (Arc::clone(&current), Arc::clone(&snapshots));
@@ -196,7 +196,7 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
             direct: false,
             cache: BlockCache::new(Arc::clone(&budget)),
             budget,
-            graveyard: Mutex::default(),
+            pending_deletions: Mutex::default(),
         });
         let table = |number: u64| {
             disk.open(&name::table(&directory, FileNumber(number)), OpenMode::CREATE)
@@ -211,9 +211,9 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
         let read_state = ReadState {
             active: generation(1, 0),
             frozen: Vec::new(),
-            shapes: vec![Some(Arc::clone(&old))],
+            versions: vec![Some(Arc::clone(&old))],
         };
-        let current = Arc::new(Current::new(read_state, 0));
+        let current = Arc::new(CurrentReadState::new(read_state, 0));
         let compaction = {
             let (current, context, directory) =
                 (Arc::clone(&current), Arc::clone(&context), directory.clone());
@@ -226,7 +226,7 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
                 obsolete.mark_obsolete();
                 drop(obsolete);
                 current.change(|read_state| ReadState {
-                    shapes: vec![Some(Arc::new(version))],
+                    versions: vec![Some(Arc::new(version))],
                     ..read_state.clone()
                 });
                 while context.delete_next_obsolete().is_some() {}

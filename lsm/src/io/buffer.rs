@@ -66,6 +66,7 @@ impl AlignedBuffer {
     /// `pointer` must come from a buffer that [`zeroed`](AlignedBuffer::zeroed) created with the
     /// same `length`. Its capacity must be below `MAPPED_BYTES_MIN`, and no other owner may drop
     /// it.
+    #[cfg(any(test, feature = "sim"))]
     pub(in crate::io) unsafe fn reclaim(pointer: *mut u8, length: usize) -> AlignedBuffer {
         let capacity = length.max(1).next_multiple_of(IO_ALIGN);
         let pointer = NonNull::new(pointer).expect("a buffer pointer is never null");

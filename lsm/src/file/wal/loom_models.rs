@@ -138,7 +138,7 @@ fn loom_durable_lsn_is_not_stored_in_ring_buffer_after_close() {
         }
         wal.close().expect("the disk has space");
         // SAFETY: after `close`, no other thread accesses the ring buffer.
-        unsafe { wal.ring.promise(0) };
+        unsafe { wal.ring.store_durable_lsn(0) };
         syncer.join().expect("the syncer does not panic").expect("the disk has space");
     });
 }
