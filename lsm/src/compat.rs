@@ -1,5 +1,5 @@
-//! The released names of methods that have been renamed. They are hidden from the documentation,
-//! and each forwards to its replacement.
+//! The former names of renamed methods, kept so that existing programs still compile. They are
+//! hidden from the documentation, and each forwards to its replacement.
 
 use crate::db::{HealthReport, Keyspace, LevelInfo, LevelSummary, WriteThrottle};
 

@@ -105,7 +105,7 @@ pub use base::slice::PinnedSlice;
 #[doc(inline)]
 pub use db::*;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{
     KeyLocation as Place, LevelInfo as ShapeLevel, LevelSummary as LevelShape,

@@ -80,8 +80,7 @@
 //!
 //! # Layers
 //!
-//! The modules are listed from the bottom up. Each depends only on those before it, which
-//! `tests/layers.rs` checks.
+//! The modules are listed from the bottom up. Each depends only on those before it.
 //!
 //! | module | contents |
 //! | --- | --- |

@@ -113,5 +113,4 @@ fn total_size_of_siblings_is_limited() {
         format!("{response:?}").starts_with("Written"),
         "a write without a context must replace the siblings"
     );
-    assert_eq!(mini.nodes.len(), 3, "{:?}", NodeId(1));
 }

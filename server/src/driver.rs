@@ -58,7 +58,7 @@ use treering_replication::engine::{
 use treering_replication::node::{Event, Node};
 use treering_replication::store::{Call, LsmStore, Progress, Reply, StoreError};
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::ResponseCallback as Reaction;
 

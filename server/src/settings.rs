@@ -19,7 +19,7 @@ use treering_replication::placement::WEIGHT_MAX;
 
 pub(crate) use memory::available_memory_bytes;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::PartialSettings as Given;
 

@@ -59,7 +59,7 @@ fn find(read_state: &ReadState, keyspace: u32, sequence: SequenceNumber) -> Opti
 }
 
 fn freeze(current: &CurrentReadState, next: &Arc<Generation>) {
-    current.change(|read_state| ReadState {
+    current.update(|read_state| ReadState {
         active: Arc::clone(next),
         frozen: vec![Arc::clone(&read_state.active)],
         versions: Vec::new(),
@@ -146,7 +146,7 @@ fn loom_flush_keeps_versions_visible_to_readers_and_snapshots() {
                 freeze(&current, &generation(2, 1));
                 let flushed = flush(&active, snapshots.list());
                 current
-                    .change(|read_state| ReadState { frozen: vec![flushed], ..read_state.clone() });
+                    .update(|read_state| ReadState { frozen: vec![flushed], ..read_state.clone() });
             })
         };
         let (read_state, sequence) = current.read(None);
@@ -225,7 +225,7 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
                 drop(old);
                 obsolete.mark_obsolete();
                 drop(obsolete);
-                current.change(|read_state| ReadState {
+                current.update(|read_state| ReadState {
                     versions: vec![Some(Arc::new(version))],
                     ..read_state.clone()
                 });
@@ -235,7 +235,7 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
         let read = {
             let (current, context) = (Arc::clone(&current), Arc::clone(&context));
             move || {
-                let read_state = current.read_state();
+                let read_state = current.state();
                 for table in read_state.versions[0]
                     .as_ref()
                     .expect("keyspace 0 should have a version")

@@ -8,7 +8,7 @@
 //! clock or does I/O, so a whole cluster can run deterministically in one thread.
 //!
 //! An engine declares its [`Capabilities`]. The node rejects requests that need an unsupported
-//! feature before they reach the engine. `tests/own_engine.rs` has a minimal custom engine that
+//! feature before they reach the engine. `tests/custom_engine.rs` has a minimal custom engine that
 //! runs on [`MiniCluster`](crate::sim::MiniCluster).
 //!
 //! An engine must:
@@ -46,7 +46,7 @@ use crate::version::RecordView;
 use bytes::Bytes;
 use std::sync::Arc;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{
     EngineContext as Scope, ReadTarget as What, RequestError as Refusal, Response as Answer,

@@ -25,6 +25,6 @@ pub use counter_history::CounterHistory;
 pub use gossip::{Gossip, GossipAction, GossipTimer};
 pub use peers::{HEARTBEAT_US, Heartbeat, Peers};
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::CounterHistory as Moments;

@@ -45,7 +45,7 @@ use lagging_peers::LaggingPeers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{EngineFactory as MakeEngine, create_engine as make_engine};
 

@@ -101,7 +101,7 @@ use crate::base::ids::NodeId;
 use crate::base::token::Tablets;
 use zones::Zones;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::ReplicationFactor as Factor;
 

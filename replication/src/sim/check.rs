@@ -10,7 +10,7 @@ use crate::engine::Level;
 use crate::membership::SKEW_MAX_MS;
 use std::collections::{BTreeMap, BTreeSet};
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{last_writer_wins as last, overwrites as over, session_order as in_turn};
 

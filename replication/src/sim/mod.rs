@@ -42,7 +42,7 @@ use crate::base::ids::NodeId;
 use crate::store::Store;
 use treering_random::Random;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{NetworkConditions as Weather, SimRandom as Chance, WorkloadKind as Discipline};
 

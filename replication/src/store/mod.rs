@@ -28,7 +28,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::matches_hashes as are_held;
 

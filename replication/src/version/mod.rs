@@ -29,7 +29,7 @@ pub use record_view::RecordView;
 pub use version_vector::VersionVector;
 pub use watermark::Watermark;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{
     CausalContext as Seen, RETRIED_COUNT_MAX as AGAIN_COUNT_MAX, RecordView as Glance,

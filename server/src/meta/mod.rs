@@ -55,7 +55,7 @@ use treering_lsm::{Db, KeyspaceOptions};
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::cluster::Command;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::default_settings as usual_settings;
 

@@ -23,7 +23,7 @@ use treering_lsm::Db;
 use treering_lsm::base::checksum;
 use treering_lsm::file::name::CURRENT;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{BackupChunks as Pieces, BackupStreamer as Mover};
 

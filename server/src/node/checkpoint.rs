@@ -15,7 +15,7 @@ use std::io::Write;
 use std::path::Path;
 use treering_lsm::Db;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{create as make, create_atomically as make_whole};
 

@@ -18,7 +18,7 @@ use tonic::Code;
 use treering_lsm::{Db, Keyspace, KeyspaceOptions, ReadOptions, WriteOptions};
 use treering_replication::base::ids::NodeId;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::random_id as draw;
 

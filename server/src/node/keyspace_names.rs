@@ -10,7 +10,7 @@ use treering_replication::base::ids::KeyspaceId;
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Cluster;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::KeyspaceNames as Names;
 

@@ -11,7 +11,7 @@ pub mod metrics;
 pub mod peer_discovery;
 pub mod rebalance_progress;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{
     backup_streamer as mover, keyspace_names as names, peer_discovery as neighbours,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use treering_replication::base::ids::{Epoch, NodeId};
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::PeerDiscovery as Neighbours;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use treering_replication::base::ids::KeyspaceId;
 
-// Released names, kept for compatibility.
+// Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::RebalanceProgress as Moves;
 
