@@ -76,6 +76,30 @@ fn acknowledged_checkpoint_survives_a_power_cut() {
     }
 }
 
+/// Asserts that the checkpoint on `disk` either contains every commit in `history`, or fails to
+/// open and was never acknowledged. Returns true if it opens.
+fn check_complete_or_absent(
+    context: &str,
+    disk: &SimDisk,
+    history: &History,
+    is_acknowledged: bool,
+) -> bool {
+    let mut must_exist = tiny_options();
+    must_exist.create_if_missing = false;
+    let environment = Environment::manual(Arc::new(disk.clone()));
+    match Db::open_in(environment, CHECKPOINT_PATH, must_exist) {
+        Ok(copy) => {
+            check_prefix(context, &contents(&copy), history, history.commits.len());
+            true
+        }
+        Err(Error::NotADatabase { .. }) => {
+            assert!(!is_acknowledged, "{context}: the acknowledged checkpoint is missing");
+            false
+        }
+        Err(other) => panic!("{context}: {other}"),
+    }
+}
+
 #[test]
 fn interrupted_checkpoint_is_complete_or_fails_to_open() {
     // Inject a power cut, and then an error, at every I/O call of a checkpoint. An interrupted
@@ -102,27 +126,11 @@ fn interrupted_checkpoint_is_complete_or_fails_to_open() {
             ] {
                 let db = open(&image, &tiny_options()).unwrap();
                 check_prefix("source", &contents(&db), &history, history.synced);
-                let mut must_exist = tiny_options();
-                must_exist.create_if_missing = false;
-                let environment = Environment::manual(Arc::new(image.clone()));
-                match Db::open_in(environment, CHECKPOINT_PATH, must_exist) {
-                    Ok(copy) => {
-                        check_prefix(
-                            "checkpoint",
-                            &contents(&copy),
-                            &history,
-                            history.commits.len(),
-                        );
-                        complete += 1;
-                    }
-                    Err(Error::NotADatabase { .. }) => {
-                        assert!(
-                            result.is_err(),
-                            "seed {seed} call {at}: the acknowledged checkpoint is missing"
-                        );
-                        absent += 1;
-                    }
-                    Err(other) => panic!("seed {seed} call {at}: {other}"),
+                let context = format!("seed {seed}, power cut at call {at}");
+                if check_complete_or_absent(&context, &image, &history, result.is_ok()) {
+                    complete += 1;
+                } else {
+                    absent += 1;
                 }
             }
         }
@@ -130,10 +138,14 @@ fn interrupted_checkpoint_is_complete_or_fails_to_open() {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let (db, history) = create_filled_db(&disk, &mut random);
             disk.fail_at(at, libc::ENOSPC, true);
-            if db.checkpoint(CHECKPOINT_PATH).is_err() {
+            let result = db.checkpoint(CHECKPOINT_PATH);
+            if result.is_err() {
                 failed += 1;
             }
+            disk.clear_faults();
             assert_eq!(contents(&db), history.state_after(history.commits.len()));
+            let context = format!("seed {seed}, error at call {at}");
+            check_complete_or_absent(&context, &disk, &history, result.is_ok());
         }
     }
     assert!(
