@@ -78,7 +78,7 @@ fn main() -> Result<()> {
 
     db.compact()?;
     println!(
-        "after compaction: {} entries in tables, {} pending range deletes",
+        "after compaction: {} entries in tables, {} range tombstones",
         series.estimate(..)?.entries,
         {
             let stats = db.stats();

@@ -237,6 +237,7 @@ fn unavailable_changes_are_reported_and_never_skipped() {
     db.flush().unwrap();
     while db.step().unwrap() {}
     let gone = slow.next().unwrap_err();
+    // `wanted` is the requested feed position, and `oldest` the oldest available one.
     let Error::ChangesGone { wanted: 2, oldest } = gone else { panic!("{gone}") };
     assert!(
         gone.to_string().contains(&format!("the oldest available position is {oldest})")),

@@ -51,7 +51,7 @@ fn export_single_key(disk: &SimDisk, key: &[u8]) -> Vec<PathBuf> {
     files.into_iter().map(|file| file.path).collect()
 }
 
-/// Returns the first and last sequence number of every commit that the feed returns after `after`.
+/// Returns the first and last sequence number of every commit after `resume_after` in the feed.
 fn read_feed(db: &Db, after: u64) -> Result<Vec<(u64, u64)>> {
     let mut feed = db.changes(after)?;
     let mut found = Vec::new();
@@ -107,6 +107,7 @@ fn disabled_change_log_gap_is_reported_if_old_files_remain() {
     let after = db.snapshot().sequence();
     db.close().unwrap();
     let removal = |call, path: &Path| call == Call::Remove && is_change_file(path);
+    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
     disk.fail_matching(removal, libc::EIO, false);
     let db = open(&disk, &tiny_options()).unwrap();
     db.put(b"b", b"1").unwrap();

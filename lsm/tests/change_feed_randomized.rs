@@ -127,8 +127,8 @@ fn contents(db: &Db, at: &ReadOptions) -> Map {
 struct Consumer {
     map: Map,
     last: u64,
-    /// The copy may contain changes up to this sequence number, which can be greater than `last`.
-    /// This is because ingested ranges are read from the current state of the database.
+    /// The copy may contain changes up to this sequence number, which can be greater than
+    /// `last_sequence`, because ingested ranges are read from the current state of the database.
     read_up_to: u64,
     feed: Option<ChangeFeed>,
     resyncs: u64,
@@ -250,6 +250,7 @@ fn run(seed: u64, has_faults: bool) -> (u64, u64) {
                 let at = move |call: Call, _: &Path| {
                     call != Call::Read && calls_left.fetch_sub(1, Ordering::Relaxed) == 0
                 };
+                // The last argument of `fail_matching` is `once`: if false, the fault repeats.
                 scenario.disk.fail_matching(at, code, true);
             }
             let result = scenario.run_operation(&db, number);

@@ -137,6 +137,7 @@ fn interrupted_checkpoint_is_complete_or_fails_to_open() {
         for at in io_range.0..io_range.1 {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let (db, history) = create_filled_db(&disk, &mut random);
+            // The last argument of `fail_at` is `once`: if false, the fault repeats.
             disk.fail_at(at, libc::ENOSPC, true);
             let result = db.checkpoint(CHECKPOINT_PATH);
             if result.is_err() {

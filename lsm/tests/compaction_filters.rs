@@ -317,7 +317,7 @@ fn no_table_spans_a_guard_key() {
         assert!(levels(&after) < levels(&before), "{before}{after}");
         assert_eq!(
             after.keyspaces[0].range_deletes, 0,
-            "seed {seed}: the range delete only partially covers a table"
+            "seed {seed}: the range tombstone only partially covers a table"
         );
         drop(db);
         let db = open(&disk, &tiny_options()).unwrap();

@@ -1,6 +1,6 @@
 //! Tests specific kinds of bad files: truncated, stale, forged, written by a newer release, or
 //! foreign to the database. Exhaustive bit flips and misplaced writes are covered by the
-//! `every-bit` and `wrong-place` suites of `hunt`, the stress test runner.
+//! `bit-flip` and `misplaced-data` suites of `hunt`, the stress test runner.
 //!
 //! A corrupt database must either return correct data or fail with an error that names the file. A
 //! failed open must leave the existing files unchanged.
@@ -359,8 +359,8 @@ fn newer_format_version_is_reported_and_file_is_unmodified() {
     assert!(rejected >= 5, "only {rejected} files have a format version");
 }
 
-/// Sets the byte at offset `at` after the header of the first unfragmented record in the newest WAL
-/// segment, and recomputes the checksum. Updates both the segment and the WAL ring buffer.
+/// Sets the byte at `position` after the header of the first unfragmented record in the newest
+/// WAL segment, and recomputes the checksum. Updates both the segment and the WAL ring buffer.
 fn forge_record(files: &mut Files, at: usize, byte: u8) {
     let epoch = read_u64(&files["RING"], 16);
     let capacity = read_u64(&files["RING"], 48);
@@ -391,6 +391,7 @@ fn forge_record(files: &mut Files, at: usize, byte: u8) {
 /// A WAL record that this release cannot decode is corruption, even if its checksum is valid.
 #[test]
 fn wal_record_with_unknown_kind_or_keyspace_is_corruption() {
+    // Byte 0 of an operation is its kind, and byte 1 its keyspace id.
     for (at, byte) in [(0, 9), (1, 77)] {
         let mut files = killed_image().files.clone();
         forge_record(&mut files, at, byte);

@@ -72,6 +72,7 @@ fn old_manifest_is_not_appended_to_after_current_is_renamed() {
         Call::SetSize => renamed.load(Ordering::Relaxed) && is_manifest(path),
         _ => false,
     };
+    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
     disk.fail_matching(full, libc::ENOSPC, false);
     let mut acknowledged = Vec::new();
     for round in 0..40 {

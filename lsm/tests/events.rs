@@ -86,6 +86,7 @@ fn same_seed_produces_the_same_events() {
 fn every_table_creation_and_deletion_is_reported() {
     let (disk, mut random) = (SimDisk::new(7), Random::new(7));
     let tables: Arc<Mutex<Vec<(bool, u64)>>> = Arc::default();
+    // Records each event as (whether the table was created, table number).
     struct Tables(Arc<Mutex<Vec<(bool, u64)>>>);
     impl EventListener for Tables {
         fn table_created(&self, event: &TableCreated) {
@@ -220,6 +221,7 @@ fn background_failures_and_recoveries_are_reported_once() {
     let db = open(&disk, Background::Manual, listener);
     db.put(b"oak", b"1").unwrap();
     for _ in 0..2 {
+        // The last argument of `fail_matching` is `once`: if false, the fault repeats.
         disk.fail_matching(|call, path| call == Call::Open && is_table(path), libc::EIO, true);
         assert!(db.flush().is_err());
     }

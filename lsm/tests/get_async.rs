@@ -300,6 +300,7 @@ fn read_error_is_returned_to_the_caller() {
         assert!(issue_gets().iter().all(Result::is_ok));
         // Fail only table reads, because the WAL may still be drained in the background.
         let is_table = |path: &Path| path.extension().is_some_and(|kind| kind == "sst");
+        // The last argument of `fail_matching` is `once`: if false, the fault repeats.
         disk.fail_matching(
             move |call, path| call == Call::Read && is_table(path),
             Fault::Error(5),

@@ -111,6 +111,7 @@ fn failed_compaction_backs_off_unless_a_caller_waits() {
     let fixture = Fixture::new(9);
     let is_table =
         |call, path: &Path| call == Call::Read && path.extension() == Some("sst".as_ref());
+    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
     fixture.disk.fail_matching(is_table, libc::EIO, false);
     let count_attempts = |seconds: u64| {
         let steps = (0..seconds).filter(|_| {

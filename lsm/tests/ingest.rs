@@ -114,8 +114,8 @@ fn create_db(seed: u64) -> (SimDisk, Db) {
 
 #[test]
 fn ingest_behaves_like_an_ordinary_commit() {
-    // Checks guarantee 1 of `db::bulk::ingest` across flushes, compactions, snapshots, reopens and
-    // checkpoints.
+    // An ingest is an ordinary commit (guarantee 1 of `db::bulk::ingest`). Checks this across
+    // flushes, compactions, snapshots, reopens and checkpoints.
     for seed in 0..24 {
         let (disk, mut db) = create_db(seed);
         let (mut random, mut history) = (Random::new(seed), History::default());
@@ -164,8 +164,9 @@ fn ingest_behaves_like_an_ordinary_commit() {
 
 #[test]
 fn power_cut_during_ingest_leaves_a_prefix_of_commits() {
-    // Checks guarantees 2 and 4 of `db::bulk::ingest`. If an ingest survives a power cut, so do the
-    // buffered writes that preceded it.
+    // An acknowledged ingest is durable, and an interrupted one leaves no partial data (guarantees
+    // 2 and 4 of `db::bulk::ingest`). If an ingest survives a power cut, so do the buffered writes
+    // that preceded it.
     let (mut survived, mut absent) = (0, 0);
     for seed in 0..4 {
         let run = |cut: Option<u64>| {
@@ -239,6 +240,7 @@ fn failed_ingest_has_no_effect() {
             run_workload(&db, &mut random, &mut history, 9).unwrap();
             let prepared = prepare(&disk, &mut random, history.commits.len());
             let before = disk.io_count();
+            // The last argument of `fail_at` is `once`: if false, the fault repeats.
             fault.iter().for_each(|at| disk.fail_at(*at, code, true));
             let result = prepared.ingest(&db, &mut history);
             (disk, db, history, before, result, prepared)
@@ -456,8 +458,8 @@ fn non_sst_file_is_not_reported_as_corrupt() {
 
 #[test]
 fn compacted_database_table_is_rejected() {
-    // Range deletes are stored in the manifest, not in tables. Ingesting a database's table would
-    // therefore resurrect deleted keys.
+    // Range tombstones are stored in the manifest, not in tables. Ingesting a database's table
+    // would therefore resurrect deleted keys.
     let (disk, db) = create_db(1);
     for key in [b"a", b"b", b"c"] {
         db.put(key, b"1").unwrap();
@@ -524,8 +526,9 @@ fn ingest_copies_when_hard_link_fails() {
 
 #[test]
 fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
-    // Checks guarantee 1 of `db::bulk::ingest` under concurrency. The writer and the ingester each
-    // store the other's last completed commit in their values, so a reader can check the order.
+    // Readers see a prefix of the commit order (guarantee 1 of `db::bulk::ingest`). The writer and
+    // the ingester each store the other's last completed commit in their values, so a reader can
+    // check the order.
     let directory = tempfile::tempdir().unwrap();
     let mut options = tiny_options();
     options.memory_limit = 8 << 20;
@@ -560,6 +563,7 @@ fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
                     };
                     value.map_or((0, 0), |value| (word(&value, 0), word(&value, 8)))
                 };
+                // Each is (the number of its commit, the other thread's last completed commit).
                 let (b, m, file, file_end) = (value(b"b"), value(b"m"), value(b"a"), value(b"c"));
                 assert_eq!(file, file_end, "an ingest is partially visible");
                 assert!(b.0.max(m.0) >= file.1, "an ingest is visible without an earlier write");
@@ -611,8 +615,8 @@ fn ingest_resolves_symbolic_links() {
 
 #[test]
 fn ingest_flushes_memtable_range_deletes_first() {
-    // A compaction of the ingested files marks all older range deletes as applied to its output. A
-    // range delete that was still in a memtable would then never be applied.
+    // A compaction of the ingested files marks all older range tombstones as applied to its output.
+    // A range tombstone that was still in a memtable would then never be applied.
     let (disk, db) = create_db(1);
     let keyspace = db.default_keyspace();
     db.put(b"old", b"1").unwrap();
@@ -631,7 +635,7 @@ fn ingest_flushes_memtable_range_deletes_first() {
     db.write(&large, &WriteOptions::default()).unwrap();
     assert!(
         db.stats().flush_count > flushes,
-        "the large batch must first flush the memtable's range delete"
+        "the large batch must first flush the memtable's range tombstone"
     );
     db.compact().unwrap();
     assert!(db.get(b"old").unwrap().is_none());

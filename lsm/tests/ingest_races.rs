@@ -181,7 +181,8 @@ fn checkpoint_with_an_ingest_includes_earlier_commits() {
 
 #[test]
 fn range_deleted_keys_stay_deleted_while_a_large_batch_commits() {
-    // A range delete that is not yet visible must not replace an older one that readers still need.
+    // A range tombstone that is not yet visible must not replace an older one that readers still
+    // need.
     let disk = SimDisk::new(1);
     let hooked = HookedDisk::new(&disk, is_new_manifest);
     let db = open_on(&hooked);

@@ -57,6 +57,7 @@ fn health_reports_each_failure_until_it_clears() {
         state => panic!("{state:?}"),
     };
     db.put(b"oak", b"1").unwrap();
+    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
     disk.fail_matching(|call, path| call == Call::Open && is_table(path), libc::EIO, true);
     assert!(db.flush().is_err());
     assert!(matches!(reasons(&db)[..], [Degradation::FlushFailing { error: Error::Io { .. } }]));

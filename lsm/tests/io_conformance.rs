@@ -409,6 +409,7 @@ fn each_injected_fault_affects_one_queued_request() {
             );
             let mut queue = disk.queue(16);
             let inject_faults = |first: u64| {
+                // The last argument of `fail_at` is `once`: if false, the fault repeats.
                 disk.fail_at(first + 10, libc::ENOSPC, true);
                 disk.fail_at(first + 20, Fault::Short, true);
                 disk.fail_at(first + 30, Fault::Flip, true);
@@ -564,8 +565,8 @@ fn queue_falls_back_to_threads_when_io_uring_setup_fails() {
     assert!(text.contains("[[UringQueue(") && text.contains(", PosixQueue"), "{text}");
 }
 
-/// Checks guarantee 4 of the `io` module on real files. A seccomp supervisor fails every second
-/// invocation of each system call with EINTR.
+/// Checks on real files that EINTR is never returned to callers (guarantee 4 of the `io` module). A
+/// seccomp supervisor fails every second invocation of each system call with EINTR.
 #[cfg(target_arch = "x86_64")]
 #[test]
 fn interrupted_system_calls_are_retried() {

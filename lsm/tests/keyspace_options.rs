@@ -266,6 +266,7 @@ fn adding_a_ttl_leaves_no_gap_in_the_change_feed() {
     keyspace.put(b"1", b"").unwrap();
     let is_manifest = |path: &Path| path.to_string_lossy().contains("MANIFEST");
     let full = move |call, path: &Path| call == Call::Write && is_manifest(path);
+    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
     disk.fail_matching(full, libc::ENOSPC, false);
     let rejected = keyspace.set_options(after.clone());
     assert!(matches!(rejected, Err(Error::NoSpace { .. })), "{rejected:?}");

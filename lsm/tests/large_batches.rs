@@ -156,6 +156,7 @@ fn large_batch_is_atomic_across_power_cuts_and_io_errors() {
             *(if found == history.commits.len() { &mut survived } else { &mut absent }) += 1;
         }
         for code in [libc::ENOSPC, libc::EIO] {
+            // The last argument of `fail_at` is `once`: if false, the fault repeats.
             let (disk, db, history, _, result) = run(&|disk| disk.fail_at(at, code, true));
             let count = history.commits.len() - usize::from(result.is_err());
             assert_eq!(contents(&db), history.state_after(count), "call {at}: {result:?}");

@@ -57,8 +57,8 @@ fn options(listing: &Arc<ListOperator>) -> Options {
     options
 }
 
-/// Applies a merge to the model. `kind` is the keyspace's index and selects the operator: 0 is
-/// listing, 1 is counter, 2 is append and 3 is set union.
+/// Applies a merge to the model. `keyspace_index` selects the operator: 0 is `ListOperator`, 1 is
+/// `Counter`, 2 is `Append` and 3 is `SetUnion`.
 fn apply_merge(model: &mut Map, kind: usize, key: Vec<u8>, operand: &[u8]) {
     let old = model.get(&key).map(Vec::as_slice);
     let new = match kind {

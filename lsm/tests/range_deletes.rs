@@ -1,5 +1,8 @@
 //! Tests range deletes against a model, across flushes, compactions, snapshots, crashes and
 //! reopens. Also checks their cost in memory and I/O.
+//!
+//! A range delete is stored as a range tombstone, first in a memtable and after a flush in the
+//! manifest. Unlike in RocksDB, tables contain no range tombstones.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod common;
@@ -205,7 +208,7 @@ fn range_deletes_match_model() {
             );
         }
         let remaining: usize = db.stats().keyspaces.iter().map(|k| k.range_deletes).sum();
-        assert_eq!(remaining, 0, "seed {seed}: range deletes remain after a full compaction");
+        assert_eq!(remaining, 0, "seed {seed}: range tombstones remain after a full compaction");
     }
     assert!(max_ranges > 20, "{max_ranges}");
 }
@@ -323,7 +326,7 @@ fn fully_covered_tables_are_dropped_without_reads() {
     assert_eq!(
         db.stats().keyspaces[0].range_deletes,
         1,
-        "one partially covered table still needs the range delete"
+        "one partially covered table still needs the range tombstone"
     );
     db.compact().unwrap();
     assert_eq!(db.stats().keyspaces[0].range_deletes, 0);
@@ -332,7 +335,7 @@ fn fully_covered_tables_are_dropped_without_reads() {
 #[test]
 fn puts_after_a_range_delete_survive_compaction_and_reopen() {
     // Compaction into the last level zeroes sequence numbers. Such entries must still count as
-    // newer than a range delete that remains in the manifest.
+    // newer than a range tombstone that remains in the manifest.
     for seed in 0..30 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut db = filled_db(&disk, 300);
@@ -371,7 +374,8 @@ fn many_range_deletes_trigger_flushes_and_are_eventually_discarded() {
         db.delete_range(&numbered_key(n)[..]..=&numbered_key(n)[..]).unwrap();
     }
     assert!(db.stats().memtable_bytes < 4 << 20);
-    // Range deletes count towards the memtable's size, although they are stored outside its arena.
+    // Range tombstones count towards the memtable's size, although they are stored outside its
+    // arena.
     assert!(db.stats().flush_count > flushes + 10);
     assert!(contents(&db).is_empty());
     db.flush().unwrap();
@@ -471,8 +475,8 @@ fn scanning_deleted_entries_triggers_their_compaction() {
         db.compact().unwrap();
         for n in 0..6000 {
             if by_range {
-                // Put the covered keys in the same memtable as the range delete and a newer entry,
-                // so that the scan cannot skip that whole source.
+                // Put the covered keys in the same memtable as the range tombstone and a newer
+                // entry, so that the scan cannot skip that whole memtable.
                 db.put(&numbered_key(n), b"w").unwrap();
             } else {
                 db.delete(&numbered_key(n)).unwrap();
@@ -496,7 +500,7 @@ fn scanning_deleted_entries_triggers_their_compaction() {
 
 #[test]
 fn discarded_range_delete_does_not_reappear() {
-    // A discarded range delete must be removed from the manifest before a newer entry's sequence
+    // A discarded range tombstone must be removed from the manifest before a newer entry's sequence
     // number is zeroed. Otherwise it would take effect again when a compaction merges two tables
     // outside the range into one that spans it.
     let disk = SimDisk::new(1);
@@ -520,7 +524,7 @@ fn discarded_range_delete_does_not_reappear() {
     assert_eq!(
         db.stats().keyspaces[0].range_deletes,
         0,
-        "a range delete that overlaps no table must be discarded"
+        "a range tombstone that overlaps no table must be discarded"
     );
     keyspace.put(b"m1", b"precious").unwrap();
     keyspace.flush().unwrap();

@@ -46,7 +46,8 @@ fn filled_db(seed: u64) -> (SimDisk, Db, History) {
 
 #[test]
 fn read_only_open_sees_recovered_state_and_modifies_nothing() {
-    // Checks guarantee 3 of `db::open::startup` after a clean close, a kill and a power cut.
+    // A read-only open modifies and creates no file (guarantee 3 of `db::open::startup`). Checks
+    // this after a clean close, a kill and a power cut.
     for seed in 0..16 {
         let (disk, db, _) = filled_db(seed);
         let killed = disk.after_kill();
@@ -54,6 +55,7 @@ fn read_only_open_sees_recovered_state_and_modifies_nothing() {
         db.close().unwrap();
         for image in [disk, killed, cut] {
             let (before, calls) = (read_all_files(&image), image.io_count());
+            // The last argument of `fail_matching` is `once`: if false, the fault repeats.
             image.fail_matching(|call, _| is_mutation(call), libc::EROFS, false);
             let reader = open_read_only(&image, "/db").unwrap();
             let second = open_read_only(&image, "/db").unwrap();

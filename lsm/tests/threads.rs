@@ -153,6 +153,7 @@ fn background_panic_poisons_the_database_and_wakes_waiters() {
         let disk = SimDisk::new(3);
         let db = open_threaded(&disk, &tiny_options());
         db.put(b"safe", b"1").unwrap();
+        // The last argument of `fail_matching` is `once`: if false, the fault repeats.
         disk.fail_matching(
             move |_, path| {
                 let is_target_name = |name: &str| name.starts_with(thread);
@@ -160,7 +161,7 @@ fn background_panic_poisons_the_database_and_wakes_waiters() {
                 let on_target_thread = on_target_thread && !std::thread::panicking();
                 assert!(
                     !on_target_thread || path.extension().is_none_or(|end| end != "sst"),
-                    "planted"
+                    "injected panic"
                 );
                 false
             },

@@ -156,6 +156,7 @@ fn transaction_scan_ends_at_the_first_read_error() {
             assert!(range.by_ref().take(3).all(|entry| entry.is_ok()));
         }
         let fired = disk.fired();
+        // The last argument of `fail_matching` is `once`: if false, the fault repeats.
         disk.fail_matching(|call, _| call == Call::Read, libc::EIO, false);
         let rest: Vec<_> = range.by_ref().collect();
         disk.clear_faults();

@@ -309,8 +309,8 @@ fn entries_expire_on_time_across_ttl_changes() {
 
 #[test]
 fn expiry_does_not_resurrect_range_deleted_keys() {
-    // An expiry tombstone must not replace a range delete for readers that cannot see the
-    // tombstone.
+    // An expiry tombstone must not replace an ordinary range tombstone for readers that cannot see
+    // the expiry tombstone.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -345,7 +345,8 @@ fn snapshot_does_not_block_expiry_of_an_idle_keyspace() {
 
 #[test]
 fn expiry_before_flush_keeps_range_delete_visible_to_snapshots() {
-    // A table must not record a range delete as applied while that delete is still in a memtable.
+    // A table must not record a range tombstone as applied while that tombstone is still in a
+    // memtable.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -360,6 +361,7 @@ fn expiry_before_flush_keeps_range_delete_visible_to_snapshots() {
     // Fail the pending compaction once, to delay it until after the expiry.
     let is_table = |path: &std::path::Path| path.extension().is_some_and(|e| e == "sst");
     let at_table = move |call, path: &std::path::Path| call == Call::Write && is_table(path);
+    // The last argument of `fail_matching` is `once`: if false, the fault repeats.
     disk.fail_matching(at_table, libc::EIO, true);
     clock.sleep(Duration::from_secs(1));
     assert!(db.step().is_err() && disk.fired() == 1);
@@ -507,7 +509,7 @@ fn assert_no_resurrection(
 #[test]
 fn range_delete_does_not_delay_expiry() {
     // An expiry tombstone has an old sequence number. It must still apply to a table that has
-    // already had a newer range delete applied.
+    // already had a newer range tombstone applied.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -522,7 +524,7 @@ fn range_delete_does_not_delay_expiry() {
 #[test]
 fn expiry_tombstone_is_kept_while_a_table_needs_it() {
     // An expiry tombstone must be kept while any table holds an older entry, regardless of which
-    // range deletes were applied to that table.
+    // range tombstones were applied to that table.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -587,8 +589,8 @@ fn reopen_does_not_reset_the_age_of_recent_writes() {
 
 #[test]
 fn removing_the_ttl_does_not_resurrect_expired_entries() {
-    // An expiry tombstone can be written after range deletes with higher sequence numbers. Recovery
-    // must still distinguish it from an ordinary range delete.
+    // An expiry tombstone can be written after range tombstones with higher sequence numbers.
+    // Recovery must still distinguish it from an ordinary range tombstone.
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
@@ -633,7 +635,7 @@ fn writes_after_ttl_removal_are_not_hidden_by_old_expiry() {
     db.put(b"a", b"1").unwrap();
     db.put(b"x", b"1").unwrap();
     db.compact().unwrap();
-    // Partially cover a table, so that the manifest retains a range delete.
+    // Partially cover a table, so that the manifest retains a range tombstone.
     db.default_keyspace().delete_range("x".."y").unwrap();
     db.flush().unwrap();
     for round in 0..4 {

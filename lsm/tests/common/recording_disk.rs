@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Advice, Completion, Disk, File, Lock, OpenMode, Queue, Request, SharedMap};
 
-/// The I/O recorded since the last call of `RecordingDisk::take`.
+/// The I/O recorded since the last call of `RecordingDisk::take_trace`.
 #[derive(Debug, Default)]
 pub struct IoTrace {
     /// The size in bytes of each read, including reads submitted through a queue.
@@ -160,8 +160,8 @@ impl File for RecordingFile {
 
 impl Queue for RecordingQueue {
     fn push(&mut self, request: Request) {
-        // This assumes that `take` was not called since the queue was created. Only the queues of
-        // background jobs live that long, and these tests run none across a `take`.
+        // This assumes that `take_trace` was not called since the queue was created. Only the
+        // queues of background jobs live that long, and these tests run none across such a call.
         self.trace.lock().unwrap().queues[self.number] += 1;
         self.inner.push(request);
     }

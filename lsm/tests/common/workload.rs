@@ -1,12 +1,13 @@
 //! A random write workload, and a check that a recovered database contains a prefix of its commits.
 //!
-//! In addition to its random operations, every commit writes its own number to the `COUNTER` key of
+//! In addition to its random operations, every commit writes its own number to `COUNTER_KEY` in
 //! both keyspaces ("default" and "other"). That key identifies the prefix that a database contains.
 
 use super::Random;
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Durability, ReadOptions, WriteBatch, WriteOptions};
 
+/// Database contents: a map from (keyspace index, key) to value.
 pub type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 /// The operations of one commit, each as (keyspace index, key, value). `None` is a delete.
 pub type Commit = Vec<(u8, Vec<u8>, Option<Vec<u8>>)>;
@@ -106,14 +107,14 @@ pub fn contents(db: &Db) -> Map {
     map
 }
 
-/// Returns the number of commits that `state` contains, according to its `COUNTER` key.
+/// Returns the number of commits that `state` contains, according to its `COUNTER_KEY`.
 pub fn commits_in(state: &Map) -> usize {
     let counter =
         state.get(&(0, COUNTER.to_vec())).map(|value| String::from_utf8(value.clone()).unwrap());
     counter.map_or(0, |text| text.parse::<usize>().unwrap() + 1)
 }
 
-/// Asserts that `found` is the state after a prefix of `history` with at least `min_commits`
+/// Asserts that `actual` is the state after a prefix of `history` with at least `min_commits`
 /// commits, and returns the length of that prefix. `context` labels the panic message.
 pub fn check_prefix(context: &str, found: &Map, history: &History, min_commits: usize) -> usize {
     let survived = commits_in(found);

@@ -25,7 +25,8 @@ fn open(path: &Path, max_open_files: Option<usize>) -> Db {
     Db::open_in(environment, path, options(max_open_files)).unwrap()
 }
 
-/// Writes `count` keys, each into its own L0 table. Guard keys force the table boundaries.
+/// Writes `count` keys, each into its own L0 table. Guard keys (user-defined keys at which tables
+/// are split) force the table boundaries.
 fn fill(db: &Db, count: usize) {
     db.default_keyspace().set_guard_keys((0..count).map(key)).unwrap();
     (0..count).for_each(|number| db.put(&key(number), &key(number)).unwrap());

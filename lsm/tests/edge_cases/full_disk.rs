@@ -92,6 +92,7 @@ fn fault_at_any_point_of_a_deferred_recovery_loses_nothing() {
     for call in 0..calls {
         for fault in [None, Some(libc::ENOSPC), Some(libc::EIO)] {
             let (disk, db) = start();
+            // The last argument of `fail_at` is `once`: if false, the fault repeats.
             match fault {
                 Some(code) => disk.fail_at(disk.io_count() + call, code, true),
                 None => disk.cut_power_at(disk.io_count() + call),

@@ -75,7 +75,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns the 8 bytes of `key` after the first `skip`, zero-padded, as a big-endian integer.
+/// Returns the 8 bytes of `key` after the first `skip`, zero-padded, as a big-endian integer. The
+/// specification calls this the key's "head".
 pub fn key_head(key: &[u8], skip: usize) -> u64 {
     let mut bytes = [0; 8];
     let rest = &key[skip.min(key.len())..];

@@ -9,14 +9,15 @@ use crate::wal::decode_operations;
 #[derive(Debug, Default)]
 pub struct ChangeFileSummary {
     pub files: usize,
-    /// Frame counts, indexed by kind: 1 batch, 2 ingest, 3 end, 4 lost, 5 void.
+    /// Frame counts, indexed by kind: 1 batch, 2 ingest, 3 end, 4 lost (commits that a crash rolled
+    /// back), 5 void (sequence numbers that no commit used).
     pub frames: [usize; 6],
     /// The operations of all batches.
     pub entries: Vec<Entry>,
 }
 
-/// Decodes and checks the change file whose first sequence number is `first`, and adds its contents
-/// to `summary`.
+/// Decodes and checks the change file that starts at `first_sequence`, and adds its contents to
+/// `summary`.
 pub fn decode_change_file(first: u64, bytes: &[u8], summary: &mut ChangeFileSummary) {
     let mut reader = Reader::new("change file", bytes);
     assert_eq!(reader.take(8), b"TRCHANGE");

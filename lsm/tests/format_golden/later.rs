@@ -14,8 +14,8 @@
 //!
 //! - time marks (which map times to sequence numbers) and a keyspace with a TTL;
 //! - merge operands, both in tables and in the WAL;
-//! - range deletes that are live in the manifest, and one that has been removed from it;
-//! - guard keys and an ingested table;
+//! - range tombstones that are live in the manifest, and one that has been removed from it;
+//! - guard keys (user-defined keys at which tables are split) and an ingested table;
 //! - a dropped keyspace that the WAL still refers to;
 //! - change files with every kind of frame except "lost".
 //!
@@ -90,7 +90,8 @@ fn build_database() -> treering_lsm::Result<(Files, Contents)> {
         clock.sleep(TIME_MARK_DELAY);
         db.step()?;
     }
-    // The compaction applies this range delete to every table, which removes it from the manifest.
+    // The compaction applies this range tombstone to every table, which removes it from the
+    // manifest.
     plain.delete_range(&key(0)[..]..&key(5)[..])?;
     db.compact()?;
     while db.step()? {}

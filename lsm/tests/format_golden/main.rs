@@ -50,10 +50,10 @@ pub type Files = BTreeMap<String, Vec<u8>>;
 /// The visible contents of a database: a map from (keyspace name, key) to value.
 type Contents = BTreeMap<(String, Vec<u8>), Vec<u8>>;
 
-/// A table entry, a WAL operation or a range delete.
+/// A table entry, a WAL operation or a range tombstone.
 ///
-/// `kind` is 0 for a delete, 1 for a put, 2 for a range delete and 3 for a merge operand. A range
-/// delete covers `key..value`, and an empty `value` means no upper bound.
+/// `kind` is 0 for a delete, 1 for a put, 2 for a range tombstone and 3 for a merge operand. A
+/// range tombstone covers `key..value`, and an empty `value` means no upper bound.
 #[derive(Debug)]
 pub struct Entry {
     pub keyspace: u64,
@@ -76,23 +76,23 @@ struct DecodedDatabase {
 }
 
 /// The versions of one key, newest first. Each is paired with the sequence number up to which range
-/// deletes have already been applied to its table.
+/// tombstones have already been applied to its table.
 type Versions<'e> = BTreeMap<Reverse<u64>, (&'e Entry, u64)>;
 
-/// Counts of the range deletes in a database, and of the entries that they cover.
+/// Counts of the range tombstones in a database, and of the entries that they cover.
 #[derive(Debug, Default)]
 struct RangeDeleteCounts {
     in_wal: usize,
     in_manifest: usize,
-    /// Entries hidden by a range delete.
+    /// Entries hidden by a range tombstone.
     hidden: usize,
-    /// Entries that a range delete covers but does not hide, because it has already been applied to
-    /// their table or has been removed from the manifest.
+    /// Entries that a range tombstone covers but does not hide, because it has already been applied
+    /// to their table or has been removed from the manifest.
     exempt: usize,
 }
 
 impl Entry {
-    /// Returns true if this range delete is newer than `other` and contains its key.
+    /// Returns true if this range tombstone is newer than `other` and contains its key.
     fn covers(&self, other: &Entry) -> bool {
         self.sequence > other.sequence && self.contains_key(other)
     }
@@ -280,6 +280,7 @@ fn engine_reads_the_golden_databases() {
             options.io = io;
             options.memory_limit = 4 << 20;
             options.create_if_missing = false;
+            // The first pass recovers from the WAL, and the second reads only tables.
             for _from_wal_then_from_tables in 0..2 {
                 let db = Db::open(&path, options.clone()).unwrap();
                 assert_matches_golden_text(&version, &engine_contents(&db));
@@ -385,9 +386,9 @@ struct FeatureCoverage {
     merged: usize,
     dropped: usize,
     ingested: usize,
-    /// The number of edits that changed keyspace options. `expires_late` counts the manifests with
-    /// a keyspace whose TTL was set after its creation.
+    /// The number of edits that changed keyspace options.
     changed: usize,
+    /// The number of manifests with a keyspace whose TTL was set after its creation.
     expires_late: usize,
     /// Change file frame counts, indexed by kind.
     frames: [usize; 5],

@@ -18,7 +18,7 @@ pub struct TableInfo {
     pub raw_value_bytes: u64,
     pub smallest: Vec<u8>,
     pub largest: Vec<u8>,
-    /// Range deletes up to this sequence number have already been applied to the table.
+    /// Range tombstones up to this sequence number have already been applied to the table.
     pub applied: u64,
     /// For an ingested table: the id with which its file was created, and its assigned sequence
     /// number.
@@ -77,10 +77,12 @@ pub struct Manifest {
     pub wal_start: u64,
     pub durable_lsn: u64,
     pub dropped: BTreeSet<u64>,
+    /// The guard keys (user-defined keys at which tables are split), by keyspace id.
     pub guards: BTreeMap<u64, Vec<Vec<u8>>>,
     pub ranges: Vec<Entry>,
-    /// Removals of range deletes that no table needs any more. Each has the length of `ranges` at
-    /// the time of the removal, and the key range and highest sequence number that it removes.
+    /// Removals of range tombstones that no table needs any more. Each has the length of
+    /// `range_tombstones` at the time of the removal, and the key range and highest sequence number
+    /// that it removes.
     pub removed_ranges: Vec<(usize, Entry)>,
     /// Time marks, as (milliseconds since the Unix epoch, last sequence number written by then).
     pub time_marks: Vec<(u64, u64)>,

@@ -22,10 +22,12 @@ pub struct TableCoverage {
 
 struct Footer {
     partitioned: bool,
+    /// The offset and length of the filter block. The next two fields have the same form.
     filter: (usize, usize),
     index: (usize, usize),
     properties: (usize, usize),
     data_end: usize,
+    /// The start of the table's tail: the filter, index, properties and footer.
     tail: usize,
 }
 
