@@ -3,7 +3,8 @@
 //! If all keys within the bounds share a prefix, a table with a prefix filter of that length can
 //! rule out the whole scan without reading a block.
 
-/// The half-open key range `lower..upper` of a scan. Cursors do not read ahead outside it.
+/// The half-open key range `lower..upper` of a scan. Cursors limit read-ahead to the blocks that
+/// overlap it.
 #[derive(Clone, Debug, Default)]
 pub struct Bounds {
     /// Inclusive lower bound, or `None` if unbounded.

@@ -59,7 +59,7 @@ fn write_to<'a>(
     first: SequenceNumber,
     frames: impl Iterator<Item = Frame<'a>>,
 ) -> Result<u64> {
-    let mut output = Output::create(disk, path, true)?;
+    let mut output = Output::create(disk, path, true)?; // Direct I/O.
     output.append(&encode_header(first))?;
     let (mut last, mut count) = (first, 0);
     for (head, payload) in frames {
@@ -85,7 +85,7 @@ pub struct ChangeReader {
     /// Offset of the next frame.
     offset: u64,
     saw_lost_frame: bool,
-    /// Read buffer: the file's contents starting at `chunk_at`.
+    /// Read buffer: the file's contents starting at `chunk_offset`.
     chunk: Vec<u8>,
     chunk_at: u64,
 }

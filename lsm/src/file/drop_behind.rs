@@ -27,6 +27,7 @@ const RELOAD_BYTES: u64 = 128 << 10;
 pub(crate) struct DropBehind {
     /// Everything before this offset has been evicted.
     dropped: AtomicU64,
+    /// Set by `undo`. Nothing is evicted afterwards.
     is_undone: AtomicBool,
 }
 

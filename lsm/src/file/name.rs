@@ -49,7 +49,7 @@ pub enum FileKind {
     Wal(u64),
     /// `n.chg`, the change file whose first sequence number is n.
     Changes(SequenceNumber),
-    /// `MARKER_FILE-n`, where n is the high-water mark.
+    /// `MARK-n`, where n is the high-water mark.
     Mark(u64),
     /// `LOG`.
     InfoLog,

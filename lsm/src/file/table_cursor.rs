@@ -94,7 +94,8 @@ pub struct TableCursor {
     /// Scratch buffer for the key at which the cursor left a block.
     boundary_key: Vec<u8>,
     has_large_blocks: bool,
-    /// Set while `block` is a placeholder.
+    /// Set while `block` is a placeholder for a large block that was dropped to save memory. See
+    /// the `release` module.
     released: Option<Released>,
     /// Offset of the last released block, and the number of times it was released since the last
     /// seek.

@@ -516,7 +516,7 @@ impl TableReader {
         }
     }
 
-    /// Verifies, decompresses and parses a stored block. Reuses `memory` if it has any capacity.
+    /// Verifies, decompresses and parses a stored block. Reuses `buffer` if it has any capacity.
     pub(crate) fn decode(
         &self,
         handle: BlockHandle,

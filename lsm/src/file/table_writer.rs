@@ -63,7 +63,8 @@ pub struct TableSpec {
     pub level: u8,
     /// Whether to use direct I/O.
     pub direct: bool,
-    /// Every range delete up to this sequence number has already been applied to the added entries.
+    /// Every range tombstone up to this sequence number has already been applied to the added
+    /// entries.
     pub applied: SequenceNumber,
 }
 
@@ -85,7 +86,7 @@ pub struct TableWriter {
     /// Moving average of stored size to uncompressed size, in units of 1/256. Estimates the stored
     /// size of the open block.
     ratio: u64,
-    /// Offset of the last finished block, whose last key is `pending_last`. Its index separator
+    /// Offset of the last finished block, whose last key is `pending_last_key`. Its index separator
     /// needs the first key of the next block.
     pending: Option<u32>,
     pending_last: Vec<u8>,
@@ -99,7 +100,7 @@ pub struct TableWriter {
     /// If set, finished blocks are inserted into this cache.
     cache: Option<Arc<BlockCache>>,
     streamed: Option<StreamedBlock>,
-    /// The open block holds a copy of a huge value.
+    /// The open block holds a copy of a huge value (at least `HUGE_VALUE_BYTES`).
     has_huge_buffer: bool,
     /// Memory budget charge for the buffers of a block with a huge value.
     charge: Option<Charge>,

@@ -24,8 +24,8 @@
 //! last level.
 //!
 //! A point read compares the key's *fingerprint* (one byte of its hash) with 16 entries per SIMD
-//! instruction, then verifies the candidates. A seek binary-searches the *heads* (8 key bytes as an
-//! integer) of the restart points, and then one restart group.
+//! instruction, then verifies the candidates. A seek binary-searches the *heads* (abbreviated keys:
+//! 8 key bytes as an integer) of the restart points, and then one restart group.
 //!
 //! The layout keeps repetitive bytes together for LZ-style compressors. The entry header is placed
 //! between the end of the key and the start of the value, and the block stores suffix lengths,
@@ -279,7 +279,7 @@ impl Block {
             & FIRST_BYTES[entry.suffix_length.min(8) as usize]
     }
 
-    /// Returns true if `entry` sorts after the previous entry, `last`. Both must have the same
+    /// Returns true if `entry` sorts after the previous entry, `previous`. Both must have the same
     /// `shared` length.
     #[inline(never)]
     fn is_after(&self, index: u32, entry: Entry, last: Entry) -> bool {
@@ -288,8 +288,8 @@ impl Block {
         order.then_with(|| self.tag(index - 1).cmp(&self.tag(index))).is_gt()
     }
 
-    /// Returns true if the restart point with `key` sorts after the previous entry, `last`, whose
-    /// restart key is at offset `restart_at`.
+    /// Returns true if the restart point with `key` sorts after the previous entry, `previous`,
+    /// whose restart key is at `restart_offset`.
     fn restart_is_after(&self, index: u32, key: &[u8], restart_at: u32, last: Entry) -> bool {
         let (start, rest) = key.split_at(key.len().min(last.shared as usize));
         let order = start.cmp(self.slice(restart_at, last.shared));
@@ -558,7 +558,7 @@ impl Block {
         self.entry_at(self.offset(index))
     }
 
-    /// Decodes the entry whose header is at offset `at`.
+    /// Decodes the entry whose header is at `offset`.
     #[inline]
     fn entry_at(&self, at: u32) -> Entry {
         let word = self.read_u32(at);
@@ -610,29 +610,29 @@ impl Block {
     #[inline]
     fn read_u32(&self, at: u32) -> u32 {
         debug_assert!(at as usize + 4 <= self.bytes.len());
-        // SAFETY: `at` is the start of a header, offset or tag, which precede the footer. The
-        // footer is longer than 4 bytes (invariant 2).
+        // SAFETY: `offset` is the start of a header, column offset or tag, which precede the
+        // footer. The footer is longer than 4 bytes (invariant 2).
         u32::from_le(unsafe { self.bytes.as_ptr().add(at as usize).cast::<u32>().read_unaligned() })
     }
 
     #[inline]
     fn read_u64(&self, at: u32) -> u64 {
         debug_assert!(at as usize + 8 <= self.bytes.len());
-        // SAFETY: `at` is the start of a suffix, tag or head, which precede the footer. The footer
-        // is longer than 8 bytes (invariant 2).
+        // SAFETY: `offset` is the start of a suffix, tag or head, which precede the footer. The
+        // footer is longer than 8 bytes (invariant 2).
         u64::from_le(unsafe { self.bytes.as_ptr().add(at as usize).cast::<u64>().read_unaligned() })
     }
 
     #[inline]
     fn slice(&self, at: u32, length: u32) -> &[u8] {
         debug_assert!(at as usize + length as usize <= self.bytes.len());
-        // SAFETY: `at` and `length` come from an entry that `parse` found to be in bounds
+        // SAFETY: `offset` and `length` come from an entry that `parse` found to be in bounds
         // (invariant 2). Test: `malformed_block_is_rejected_or_read_in_bounds`.
         unsafe { self.bytes.get_unchecked(at as usize..at as usize + length as usize) }
     }
 }
 
-/// Decodes the entry whose header is at offset `at` and consists of three 1-byte varints, the low
+/// Decodes the entry whose header is at `offset` and consists of three 1-byte varints, the low
 /// bytes of `word`. The suffix offset can wrap around, but `parse` rejects such an entry.
 #[inline]
 fn short_entry(at: u32, word: u32) -> Entry {

@@ -10,7 +10,7 @@
 //!    up early.
 //! 2. Decompression allocates no more than the caller's limit (the table's largest block, from its
 //!    properties), and no more than the payload could expand to. It fails unless the output has
-//!    exactly the stated length.
+//!    exactly the declared length.
 //! 3. Once the buffers have grown, nothing is allocated per block. Each writer owns its compression
 //!    context, and each thread its decompression context.
 //!

@@ -11,10 +11,10 @@
 //! tag 5 table added           keyspace:varint level:u8 table info
 //! tag 6 table removed         keyspace:varint level:u8 number:varint
 //! tag 7 WAL durable LSN       lsn:varint
-//! tag 8 range deleted         keyspace:varint sequence:varint start:prefixed end:prefixed
+//! tag 8 range tombstone added keyspace:varint sequence:varint start:prefixed end:prefixed
 //!                             (an empty end is unbounded)
 //! tag 9 time mark             Unix milliseconds:varint sequence:varint
-//! tag 10 range delete removed same fields as tag 8
+//! tag 10 range tombstone removed (same fields as tag 8)
 //! tag 11 guard keys           keyspace:varint key:prefixed ... (the whole set, ascending)
 //! tag 12 keyspace dropped     id:varint
 //! tag 13 change files valid   sequence:varint
@@ -78,12 +78,12 @@ pub struct VersionEdit {
     pub added: Vec<(KeyspaceId, u8, TableInfo)>,
     /// Removed tables, as (keyspace, level, file number).
     pub removed: Vec<(KeyspaceId, u8, FileNumber)>,
-    /// Range deletes that moved from the WAL to the manifest.
+    /// Range tombstones that moved from the WAL to the manifest.
     pub range_deletes: Vec<(KeyspaceId, RangeDelete)>,
-    /// Range deletes that are no longer needed. Each item removes the range deletes over its keys,
-    /// up to its sequence number. Applied before `range_deletes`.
+    /// Range tombstones that are no longer needed. Each item removes the range tombstones over its
+    /// keys, up to its sequence number. Applied before `range_deletes`.
     pub removed_range_deletes: Vec<(KeyspaceId, RangeDelete)>,
-    /// Sequence number of each keyspace's newest TTL expiry. Range deletes up to that number may
+    /// Sequence number of each keyspace's newest TTL expiry. Range tombstones up to that number may
     /// have been added after newer ones.
     pub expired: Vec<(KeyspaceId, SequenceNumber)>,
     /// New time marks, which TTL expiry uses to map times to sequence numbers.

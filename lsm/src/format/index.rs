@@ -13,10 +13,11 @@
 //! Separator `i` is a short key that is at least every key in block `i`, and less than every key in
 //! block `i + 1`. The on-disk arrays are used in place, so opening a table decodes nothing.
 //!
-//! A search compares *heads* (8 separator bytes as an integer), and reads the separators only if
-//! heads are equal. If the heads grow evenly, as they do for hashes, counters and dates, a linear
-//! model fitted at open predicts the position. The binary search then covers only the window given
-//! by the model's maximum error, which is a few cache lines instead of the whole array.
+//! A search compares *heads* (abbreviated keys: 8 separator bytes as an integer), and reads the
+//! separators only if heads are equal. If the heads grow evenly, as they do for hashes, counters
+//! and dates, a linear model fitted at open predicts the position. The binary search then covers
+//! only the window given by the model's maximum error, which is a few cache lines instead of the
+//! whole array.
 //!
 //! An index of up to [`FLAT_BYTES_MAX`] is *flat*: a single block. A larger one is split into
 //! partitions of about [`PARTITION_BYTES`], which are stored like blocks after the data blocks. A

@@ -278,8 +278,8 @@ impl Assembler {
 }
 
 /// Returns the largest durable LSN among the sync marks in `bytes`, which is all or part of a
-/// frame. Tries every byte offset, because the fragments before a mark may be corrupt. `valid`
-/// verifies the candidate at an offset and returns its durable LSN.
+/// frame. Tries every byte offset, because the fragments before a mark may be corrupt. `verify`
+/// checks the candidate at an offset and returns its durable LSN.
 pub fn find_durable_lsn(bytes: &[u8], valid: impl Fn(usize) -> Option<Lsn>) -> Option<Lsn> {
     const MARK_BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
     const CHUNK: usize = 64;

@@ -42,8 +42,8 @@ pub struct TableInfo {
     pub raw_key_bytes: u64,
     /// Total uncompressed size of the values.
     pub raw_value_bytes: u64,
-    /// Every range delete of the keyspace up to this sequence number has been applied, so none of
-    /// them hides an entry of this table.
+    /// Every range tombstone of the keyspace up to this sequence number has been applied, so none
+    /// of them hides an entry of this table.
     pub applied: u64,
     /// Set if the table was ingested, in which case its file holds no information about this
     /// database.

@@ -35,6 +35,7 @@ impl Doorbell {
 
     /// Wakes the current reader, or makes the next read return immediately.
     pub(crate) fn ring(&self) {
+        // The write can fail only if the counter is full, and then a signal is already pending.
         let _signalled_or_already_pending = self.write_at(0, &1u64.to_ne_bytes(), false);
     }
 }

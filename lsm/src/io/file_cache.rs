@@ -1,12 +1,19 @@
-//! Bounds the number of table files that are open.
+//! A cache of open file descriptors that bounds the number of open table files, like RocksDB's
+//! `max_open_files`.
 //!
-//! [`CachingDisk`] opens tables as [`CachedFile`]s, whose descriptors a [`FileCache`] may close at
-//! any time. The next read reopens the file by its path, so the owner must keep the file from being
-//! unlinked. A read holds a reference to the open file, so a descriptor is never closed under a
-//! read in flight. Reads that hit the block cache do not come here at all.
+//! - [`CachingDisk`] wraps a disk, and returns a [`CachedFile`] when a table is opened for reading.
+//! - [`CachedFile`] is a proxy for the real file. If its descriptor was evicted, the next read
+//!   reopens the file by its path, so the owner must keep the file from being unlinked.
+//! - [`FileCache`] counts the open descriptors and chooses which ones to close.
 //!
-//! Eviction is the clock algorithm: a read only sets a flag, and takes no lock that other files
-//! share. The locks here are never held across I/O, so the model checkers need not see them.
+//! A read holds a reference to the real file, so a descriptor is never closed under a read in
+//! flight. Reads that hit the block cache do not come here at all.
+//!
+//! Eviction uses the CLOCK (second chance) algorithm. A read of an open file only sets that file's
+//! reference bit, and takes no lock that other files share.
+//!
+//! No lock here is held across I/O. The locks can therefore be plain `parking_lot` ones, rather
+//! than the `base::sync` types that loom and shuttle instrument.
 
 use super::{Advice, Disk, File, Lock, OpenMode, Queue, SharedMap, descriptor_limit};
 use crate::base::process::Process;
@@ -18,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// The shared cache may use the soft `RLIMIT_NOFILE` divided by this.
+/// The shared cache's capacity is the soft `RLIMIT_NOFILE` divided by this.
 const LIMIT_DIVISOR: usize = 2;
 
 /// The open files of one database, or of all databases that set no limit of their own.
@@ -26,15 +33,17 @@ const LIMIT_DIVISOR: usize = 2;
 struct FileCache {
     /// The maximum number of open files. `None` derives it from `RLIMIT_NOFILE`.
     capacity: Option<usize>,
-    /// Open files in eviction order. May also contain stale entries for dropped files.
+    /// Open files in eviction order; the front is the CLOCK hand. May also contain stale entries
+    /// for dropped files.
     clock: Mutex<VecDeque<Weak<CachedFile>>>,
     open_count: AtomicUsize,
+    /// The process that created the cache, to detect a fork.
     process: Process,
 }
 
 impl FileCache {
-    /// Returns the cache that databases share. A forked child gets a new one, because the
-    /// parent's may be locked and its files are leaked.
+    /// Returns the cache that databases share. A forked child gets a new one, because the parent's
+    /// may have been locked at the fork, and its files are never closed in the child.
     fn shared() -> Arc<FileCache> {
         static SHARED: AtomicPtr<Arc<FileCache>> = AtomicPtr::new(std::ptr::null_mut());
         loop {
@@ -49,12 +58,12 @@ impl FileCache {
         }
     }
 
-    /// Closes files until at most `target` are open, or all that remain have reads in flight.
+    /// Closes files until at most `target_count` are open, or all others have reads in flight.
     fn shrink_to(&self, target: usize) {
         // Declared first, so that descriptors are closed after the lock is released.
         let mut evicted = Vec::new();
         let mut clock = self.clock.lock();
-        // Make two passes, because the first may only clear `is_used` flags.
+        // Make two passes, because the first may only clear reference bits.
         for _ in 0..2 * clock.len() {
             if self.open_count.load(Ordering::Relaxed) <= target {
                 break;
@@ -102,6 +111,7 @@ impl FileCache {
 
 /// An immutable file that is open only while the cache has room for it.
 struct CachedFile {
+    /// Added to the eviction queue each time the file is opened.
     this: Weak<CachedFile>,
     cache: Arc<FileCache>,
     disk: Arc<dyn Disk>,
@@ -109,8 +119,9 @@ struct CachedFile {
     size: u64,
     direct: bool,
     read_unit: usize,
+    /// The real file, or `None` while it is evicted.
     open: RwLock<Option<Arc<dyn File>>>,
-    /// Set if the file was read since the clock hand last passed it.
+    /// The CLOCK reference bit: set if the file was read since eviction last examined it.
     is_used: AtomicBool,
 }
 
@@ -217,8 +228,9 @@ impl File for CachedFile {
     }
 
     fn pinned(&self) -> Option<Arc<dyn File>> {
-        // If the cache is full, return `None` so that the request uses a blocking read. Deep queues
-        // then cannot exceed the capacity by more than one file per thread.
+        // If the file is closed and the cache is full, return `None`. The request then goes through
+        // `read_at`, which pins the file only for that call. Deep queues therefore cannot exceed
+        // the capacity by more than one file per thread.
         let is_open = self.open.read().is_some();
         (is_open || self.cache.make_room()).then(|| self.pin().ok())?
     }
@@ -233,7 +245,7 @@ pub(crate) struct CachingDisk {
 }
 
 impl CachingDisk {
-    /// Caches the files that `is_cached` selects. Without a `capacity`, uses the shared cache.
+    /// Caches the files that `should_cache` selects. Without a `capacity`, uses the shared cache.
     pub(crate) fn new(
         inner: Arc<dyn Disk>,
         capacity: Option<usize>,
@@ -250,8 +262,8 @@ impl CachingDisk {
 impl Disk for CachingDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         let file = self.cache.open(&*self.inner, path, mode)?;
-        // Simulated files stay out of the shared cache, where other databases could disturb a
-        // deterministic run.
+        // Simulated files, which have no descriptor, stay out of the shared cache, where other
+        // databases could disturb a deterministic run.
         let is_counted = self.cache.capacity.is_some() || file.descriptor().is_some();
         if mode.write || mode.create || !is_counted || !(self.is_cached)(path) {
             return Ok(file);

@@ -226,8 +226,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// Makes sure that the descriptor of the file, if it has one, is valid until the request ends.
-    /// If a cached file cannot be reopened, the transfer tries again and reports the error.
+    /// Keeps the file's descriptor, if it has one, open until the request ends. If a cached file
+    /// cannot be reopened here, the transfer tries again and reports the error.
     pub(crate) fn pin_file(&mut self) {
         if let Some(file) = self.file.pinned() {
             self.file = file;
@@ -300,8 +300,8 @@ pub(crate) fn transfer_unit(file: &dyn File, operation: Operation) -> usize {
     }
 }
 
-/// Decides how to continue a transfer of `length` bytes. `done` bytes were complete before the last
-/// call, which transferred `count` more.
+/// Decides how to continue a transfer of `length` bytes. `transferred` bytes were complete before
+/// the last call, which transferred `count` more.
 ///
 /// Direct I/O can resume only at an aligned offset. A transfer that stopped inside an alignment
 /// unit has therefore either reached the end of the file or must repeat that unit.
@@ -385,7 +385,7 @@ pub fn write_full(file: &dyn File, offset: u64, bytes: &[u8], durable: bool) -> 
     .map(|_all| ())
 }
 
-/// Executes the rest of a request with blocking calls, skipping the first `done` bytes.
+/// Executes the rest of a request with blocking calls, skipping the first `transferred` bytes.
 pub(crate) fn execute_blocking(request: &mut Request, done: usize) -> io::Result<usize> {
     let offset = request.offset + done as u64;
     match request.operation {

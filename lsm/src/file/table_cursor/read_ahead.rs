@@ -17,7 +17,9 @@ pub(super) struct ReadAheadBuffer {
     buffer: Option<AlignedBuffer>,
     /// File offset of the start of `buffer`.
     start: u64,
+    /// Number of consecutive moves to an adjacent block.
     sequential: u32,
+    /// Target size of the last read, which the next one doubles. 0 after a reset.
     next_bytes: u64,
 }
 
@@ -64,8 +66,8 @@ impl ReadAheadBuffer {
         u64::from(handle.offset) <= end && handle.end() >= self.start
     }
 
-    /// Reads the block and the bytes after it (or before it, if `backward`). Does not read ahead
-    /// outside `limits`.
+    /// Reads the block and the bytes after it (or before it, if `backward`). Read-ahead stops at
+    /// `limits`, and the resulting range is then rounded outward to the file's read alignment.
     pub(super) fn fill(
         &mut self,
         table: &TableReader,

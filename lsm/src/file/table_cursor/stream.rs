@@ -46,6 +46,7 @@ pub(in crate::file) struct Stream {
     next: u64,
     /// File offset at which the stream ends.
     end: u64,
+    /// Holds the copy of a block that spans chunks.
     joined: Vec<u8>,
 }
 
@@ -148,7 +149,7 @@ impl Stream {
         buffer.get(at..at + handle.bytes as usize).ok_or_else(|| table.truncation_error(handle))
     }
 
-    /// Submits requests up to offset `needed`, plus read-ahead.
+    /// Submits requests up to offset `needed_end`, plus read-ahead.
     fn request_more(&mut self, needed: u64) {
         let mut pushed = false;
         while self.queue.in_flight() < DEPTH

@@ -19,6 +19,7 @@ fn current_entry(cursor: &TableCursor) -> Option<Entry> {
     })
 }
 
+/// Returns test tables as (expected contents, table, whether to use direct I/O).
 fn fixtures() -> Vec<(Model, Fixture, bool)> {
     let mut all = Vec::new();
     for seed in 0..6u64 {

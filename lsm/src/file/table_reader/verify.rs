@@ -43,6 +43,7 @@ struct Verifier<'a> {
     value_bytes: u64,
     /// Separator of the previous block.
     last_separator: Option<Vec<u8>>,
+    /// End offset of the previous block.
     end: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Writes blocks that contain a huge value.
+//! Writes blocks that contain a huge value, one of at least `HUGE_VALUE_BYTES`.
 //!
 //! Compression needs the whole block in memory, in addition to the source value and the compressed
 //! output. So a value whose samples do not compress is written straight from its source to the

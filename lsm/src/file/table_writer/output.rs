@@ -21,6 +21,7 @@ const DEPTH: usize = 4;
 
 const _: () = assert!(BUFFER_BYTES.is_multiple_of(IO_ALIGN));
 
+/// Appends to a new file. Used for tables, change files and file copies.
 #[derive(Debug)]
 pub(in crate::file) struct Output {
     disk: Arc<dyn Disk>,

@@ -166,7 +166,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Copies a record into the ring buffer. If `fits`, room for the whole record is already
+    /// Copies a record into the ring buffer. If `is_reserved`, room for the whole record is already
     /// reserved. Otherwise room is made for each fragment, and an error leaves an incomplete record
     /// in the WAL.
     #[inline]

@@ -69,6 +69,7 @@ fn content(sequence: u64, length: usize) -> Vec<u8> {
     bytes
 }
 
+/// Returns a random batch length, from 0 to several times the ring buffer size.
 fn length(random: &mut Random) -> usize {
     match random.below(40) {
         0 => (130 + random.below(300)) as usize * 1000,
@@ -130,7 +131,8 @@ fn run(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> 
 }
 
 /// Recovers the WAL and compares it with the oracle. The records must have the expected contents
-/// and be consecutive from `first`, including all those below `least`.
+/// and be consecutive from `first`, including all those below `required_end`. Also returns the
+/// sequence number after the last recovered record.
 fn check(disk: &SimDisk, oracle: &Oracle, least: u64) -> Result<(u64, Recovered)> {
     let mut next = oracle.first;
     let found = recover(
@@ -195,7 +197,7 @@ fn random_workloads_survive_power_loss_and_kills() {
                     let image = disk.after_power_cut(random.next_u64(), model);
                     let checked = check(&image, &oracle, oracle.synced.max(oracle.first));
                     let (next, found) = checked.unwrap_or_else(|error| {
-                        panic!("seed {seed} generation {generation} {model:?}: {error}")
+                        panic!("seed {seed} restart {generation} {model:?}: {error}")
                     });
                     let again = check(&image, &oracle, next).unwrap();
                     assert_eq!(

@@ -42,7 +42,7 @@ struct Queue {
 #[derive(Debug)]
 pub(super) struct SyncGroup {
     queue: Mutex<Queue>,
-    /// Copy of `queue.members` that a waiting leader polls without the lock.
+    /// Copy of `state.member_count` that a waiting leader polls without the lock.
     members: AtomicU32,
     /// Futex words, indexed by the parity of the group id. Each holds the last finished group of
     /// that parity. At most two groups exist (one being written, one open), so a wakeup reaches

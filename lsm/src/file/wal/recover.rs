@@ -218,7 +218,7 @@ struct FragmentReader {
     ring: Vec<u8>,
     /// Durable LSN from the ring buffer's header, or 0.
     durable_lsn: Lsn,
-    /// Read buffer for segments. `window_at` holds the segment's index and the LSN of the first
+    /// Read buffer for segments. `window_start` holds the segment's index and the LSN of the first
     /// byte.
     window: AlignedBuffer,
     window_at: Option<(usize, Lsn)>,
@@ -353,7 +353,7 @@ impl FragmentReader {
     }
 
     /// Returns an upper bound on the LSNs of this epoch. The WAL can extend at most one ring buffer
-    /// lap past `seen` and the last segment.
+    /// lap past `known_end` and the last segment.
     fn lsn_upper_bound(&self, seen: Lsn) -> Lsn {
         let end = self.segments.iter().map(Segment::end).fold(seen, Lsn::max);
         frame_ceil(end + self.ring.len() as u64)
@@ -403,8 +403,8 @@ impl FragmentReader {
         }
     }
 
-    /// Returns the fragment that [`find`](FragmentReader::find) located. `hit` is valid until the
-    /// next `find`.
+    /// Returns the fragment that [`find`](FragmentReader::find) located. `location` is valid until
+    /// the next `find`.
     fn fragment(&self, hit: &FragmentLocation) -> Fragment<'_> {
         let bytes = self.bytes(hit.copy, hit.frame);
         Fragment { kind: hit.kind, payload: &bytes[hit.payload.clone()] }

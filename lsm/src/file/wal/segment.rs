@@ -95,7 +95,8 @@ pub(super) struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Creates a file with the first free slot number from `next` upwards, and advances `next`.
+    /// Creates a file with the first free slot number from `next_slot` upwards, and advances
+    /// `next_slot`.
     pub(super) fn create(
         disk: &dyn Disk,
         directory: &Path,
@@ -171,8 +172,8 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// Assigns `slot` to `span` by writing the segment header. On error, returns the file to the
-    /// caller.
+    /// Assigns `segment_file` to `span` by writing the segment header. On error, returns the file
+    /// to the caller.
     pub(super) fn begin(
         span: SegmentSpan,
         mut slot: SegmentFile,

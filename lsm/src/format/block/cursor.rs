@@ -14,7 +14,7 @@ pub struct BlockPosition {
     /// The assembled key. Used only if the entry shares a prefix with its restart point; otherwise
     /// the key is read from the block.
     key: Vec<u8>,
-    /// Number of leading bytes of `key` that equal the restart key at `restart_at`.
+    /// Number of leading bytes of `key` that equal the restart key at `restart_offset`.
     kept: u32,
 }
 

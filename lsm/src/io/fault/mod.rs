@@ -20,7 +20,7 @@
 //!    that is unaware of the wrapper falls back to a blocking call, which is checked.
 //! 4. The queue keeps the [`Queue`] contract: an error affects only its own request, a short
 //!    transfer is resumed, and every request completes exactly once with its own buffer.
-//! 5. Callers never see EINTR (guarantee 4 of [`io`](super)). The real backends retry on EINTR, so
+//! 5. Callers never see EINTR, as [`io`](super) requires. The real backends retry on EINTR, so
 //!    an injected EINTR counts as fired and the call then proceeds. Injected EAGAIN and ECANCELED
 //!    are returned like any other error: a blocking call on a regular file should never return
 //!    them, so a retry would not help. When an io_uring completion reports them, the `uring`

@@ -39,7 +39,7 @@ fn overwrites_in_place(file: &std::fs::File) -> io::Result<bool> {
     // SAFETY: the call succeeded, so it initialised the value.
     match unsafe { stat.assume_init() }.f_type {
         libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC => Ok(true),
-        // The answer depends on how XFS was formatted, or on the upper layer of an overlay.
+        // Reflink support depends on how XFS was formatted, or on the upper layer of an overlay.
         libc::XFS_SUPER_MAGIC | libc::OVERLAYFS_SUPER_MAGIC => Ok(!supports_reflinks(file)?),
         _ => Ok(false),
     }

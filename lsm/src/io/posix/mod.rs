@@ -72,7 +72,8 @@ impl Disk for PosixDisk {
 
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let path = std::path::absolute(path)?;
-        // The operation that uses the path reports why the rest of it cannot be resolved.
+        // Resolve the longest prefix that exists, and append the rest. If the rest is invalid, the
+        // operation that uses the path reports the error.
         let resolved = path.ancestors().find_map(|ancestor| {
             let mut resolved = std::fs::canonicalize(ancestor).ok()?;
             resolved.extend(path.strip_prefix(ancestor).ok()?);

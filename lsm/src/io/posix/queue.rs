@@ -2,8 +2,8 @@
 //! from a shared list and execute them.
 //!
 //! ```text
-//!   push ──> pending ──> (workers, or the owner in wait) ──> done ──> wait
-//!     └── page cache hit: completed inline ────────────────────┘
+//!   push ──> pending ──> (workers, or the owner in wait) ──> completed ──> wait
+//!     └── page cache hit: completed inline ──────────────────────┘
 //! ```
 
 use super::file::read_cached;
@@ -68,7 +68,7 @@ impl PosixQueue {
         PosixQueue { pool, shared: Arc::default(), depth: depth.max(1) }
     }
 
-    /// Requests workers for the pending requests, except for `kept_by_owner` of them, which the
+    /// Requests workers for the pending requests, except for `owner_share` of them, which the
     /// caller will execute itself.
     fn request_workers(&self, kept_by_owner: usize) {
         let mut state = self.shared.state.lock();

@@ -59,8 +59,8 @@ impl SimFile {
     }
 
     /// Applies the partial effect of a failed write: a random number of leading sectors. A write
-    /// interrupted by a power cut (`cut`) may also be applied in full, and the crash image then
-    /// decides which sectors survive. The data is marked abandoned, as after a failed sync.
+    /// interrupted by a power cut may also be applied in full, and the crash image then decides
+    /// which sectors survive. The data is marked abandoned, as after a failed sync.
     fn write_partially(&self, state: &mut State, offset: u64, bytes: &[u8], cut: bool) {
         let length = if cut && state.random.one_in(2) {
             bytes.len()

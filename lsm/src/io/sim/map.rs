@@ -42,7 +42,7 @@ impl MapMemory {
         let mut at = offset + lead;
         for target in &mut words {
             // SAFETY: the word is in bounds (asserted above). It is aligned because the base is
-            // 4096-aligned and `at` is a multiple of 8.
+            // 4096-aligned and `position` is a multiple of 8.
             let word = unsafe { AtomicU64::from_ptr(self.pointer.add(at).cast()) };
             target.copy_from_slice(&word.load(Ordering::Relaxed).to_ne_bytes());
             at += 8;

@@ -176,7 +176,7 @@ impl SimDisk {
 
     /// Returns the disk after a power cut that keeps exactly the pending changes whose sequence
     /// number `keep` accepts. They are kept whole, including their effect on the file size.
-    /// Together with [`pending`](SimDisk::pending), this lets a small test enumerate every subset.
+    /// Together with [`SimDisk::pending_changes`], this lets a small test enumerate every subset.
     pub fn after_power_cut_keeping(&self, keep: impl Fn(u64) -> bool) -> SimDisk {
         SimDisk::from_state(self.state.lock().after_power_cut_keeping(&keep))
     }

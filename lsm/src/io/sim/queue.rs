@@ -21,7 +21,7 @@ impl SimQueue {
         SimQueue { depth: depth.max(1), random, waiting: Vec::new(), done: Vec::new() }
     }
 
-    /// Executes one randomly chosen waiting request.
+    /// Executes one randomly chosen pending request.
     fn execute_one(&mut self) {
         let index = self.random.below(self.waiting.len() as u64) as usize;
         let mut request = self.waiting.swap_remove(index);

@@ -1,8 +1,16 @@
-//! Randomized tests of the io_uring queue against a fake ring that behaves as badly as a kernel is
+//! Randomized tests of `UringQueue` against a fake io_uring that behaves as badly as a kernel is
 //! allowed to.
 //!
-//! Each seed defines one scenario: a queue over a fake ring, and up to 12 requests, each with its
-//! own in-memory file. The seed selects among these behaviours:
+//! - `Driver` plays the caller: it pushes requests and checks their completions.
+//! - `FakeRing` and `FakeFile` play the kernel: they inject faults and report misuse.
+//! - `Scenario` is the model that they share. It records what each request must return.
+//!
+//! A request is *in the ring* from when the queue pushes its entry until the queue pops its
+//! completion. During that time the kernel may access its buffer and file. If the ring fails, that
+//! time never ends, so the queue must deliberately *leak* both.
+//!
+//! Each seed defines one scenario of up to 12 requests, each with its own in-memory file, and
+//! selects among these faults:
 //! - Late and out-of-order completions, and completions that are held back while more entries are
 //!   submitted.
 //! - Transfers that are short, stop inside an alignment unit, or transfer nothing.
@@ -10,25 +18,28 @@
 //! - EINTR, EBUSY or EAGAIN from `io_uring_enter`, and partial submission.
 //! - A ring that fails permanently, or stays busy forever, with requests in flight.
 //!
-//! The queue is either drained or dropped with requests in flight. The test keeps no strong
-//! reference to a file after pushing its request.
+//! The queue is either drained or dropped with requests in flight. The driver keeps only a weak
+//! reference to each file, so it can observe when the queue closes the file.
 //!
-//! Invariants, each with example bugs that the test detected within 100 seeds when they were
-//! planted:
+//! # Invariants
 //! 1. Every request completes exactly once, with its own token and buffer, and with the data, count
-//!    or error that its transfers produced. Bugs: treating a short write as complete, ECANCELED as
-//!    success or as an error, or 0 bytes as the end of the file; resuming inside an alignment unit;
-//!    returning the wrong token.
-//! 2. A buffer in the ring is not modified, freed or reused. Read buffers keep the ring's fill
-//!    byte, write buffers keep the pushed data, and no new buffer overlaps one in the ring. No file
-//!    in the ring is closed. Bugs: reusing a slot before its completion; storing into a buffer in
-//!    the ring; dropping a request when the ring fails (dropping only its buffer is detected either
-//!    here or as a double free).
+//!    or error that its transfers produced.
+//! 2. The queue does not modify, free or reuse a buffer in the ring, or close a file in the ring.
+//!    Read buffers must keep the ring's fill byte, write buffers must keep the pushed data, and no
+//!    new buffer may overlap one in the ring.
 //! 3. The ring never overflows, is recycled only when empty, and is not used after it has failed.
-//!    Bugs: a depth above the ring's entry count; a `drop` that does not wait; keeping a failed
-//!    ring.
-//! 4. The queue never waits for a completion that cannot arrive. Bug: discarding a completion.
+//! 4. The queue never waits for a completion that cannot arrive.
 //! 5. Buffers are leaked only when the ring fails, and only if they were in the ring.
+//!
+//! # Bugs that the test detects
+//! Each of these was deliberately added to the queue, and was detected within 100 seeds.
+//! - Invariant 1: treating a short write as complete, ECANCELED as success or as an error, or 0
+//!   bytes as the end of the file; resuming inside an alignment unit; returning the wrong token.
+//! - Invariant 2: reusing a slot before its completion; storing into a buffer in the ring; dropping
+//!   a request when the ring fails (dropping only its buffer may instead show as a double free).
+//! - Invariant 3: a depth above the ring's entry count; a `drop` that does not wait; keeping a
+//!   failed ring.
+//! - Invariant 4: discarding a completion.
 
 mod file;
 mod ring;
@@ -148,6 +159,7 @@ struct Driver {
     queue: Option<UringQueue<FakeRing>>,
     random: Random,
     request_count: usize,
+    /// The file of each request pushed so far.
     files: Vec<Weak<FakeFile>>,
     returned: usize,
 }
@@ -274,12 +286,14 @@ impl Driver {
         if std::mem::replace(&mut request.finished, true) {
             return fail("completed twice");
         }
+        // Only a leaked request may complete while the (failed) ring still holds it.
         if request.in_ring != request.leaked {
             return fail("completed while still in the ring");
         }
         if !request.leaked && self.files[index].strong_count() > 0 {
             return fail("completed before its file was released");
         }
+        // A leaked request must return a replacement buffer, and any other its original one.
         let own_buffer = completion.buffer.as_ptr() == request.pointer.0.cast_const();
         if own_buffer == request.leaked || completion.buffer.len() != request.length {
             return fail("completed with the wrong buffer");
@@ -368,8 +382,8 @@ impl Driver {
 mod tests {
     use super::*;
 
-    /// Checks guarantee 1 of the `io` module and all invariants listed in this module's
-    /// documentation.
+    /// Checks that a queued request owns its buffer until it completes, and all invariants listed
+    /// in this module's documentation.
     #[test]
     fn faulty_ring_never_loses_repeats_or_corrupts_a_request() {
         const SEEDS: u64 = 20_000;

@@ -192,7 +192,7 @@ impl Kernel for FakeRing {
     }
 }
 
-/// Executes or fails the submitted entry at index `at`, and posts its completion.
+/// Executes or fails the submitted entry at `position`, and posts its completion.
 fn complete(scenario: &mut Scenario, at: usize) {
     let entry = scenario.kernel.swap_remove(at);
     let (index, slot) = (entry.request_index, entry.slot);

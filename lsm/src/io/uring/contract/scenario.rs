@@ -11,16 +11,16 @@ use treering_random::Random;
 
 /// The denominator of all fault probabilities.
 const ODDS_DENOMINATOR: u64 = 256;
-/// The maximum number of consecutive blocking calls without progress on a file that is not `stuck`.
+/// The maximum number of consecutive blocking calls without progress, unless `is_stuck` is set.
 const BLOCKING_STALLS_MAX: usize = 3;
 
-/// The contents of all files. Each file starts at its own offset (`shift`) in this data.
+/// The contents of all files. Each file starts at its own `pattern_offset` in this data.
 static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut random = Random::new(0);
     (0..1 << 13).flat_map(|_| random.next_u64().to_le_bytes()).collect()
 });
 
-/// Returns the `length` bytes at `offset` of the file with this `shift`.
+/// Returns the `length` bytes at `offset` of the file that starts at `pattern_offset`.
 pub(super) fn pattern(shift: usize, offset: u64, length: usize) -> &'static [u8] {
     let start = shift + offset as usize;
     &PATTERN[start..start + length]
