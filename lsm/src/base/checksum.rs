@@ -16,6 +16,7 @@ pub fn context_checksum(owner: u64, offset: u64, bytes: &[u8]) -> u32 {
 /// Returns the CRC of `owner` and `offset` alone. Add the data with [`extend`].
 #[inline]
 pub fn context_seed(owner: u64, offset: u64) -> u32 {
+    // `planted` is always false except in mutation-testing builds.
     let (owner, offset) =
         if planted(Bug::ChecksumIgnoresLocation) { (0, 0) } else { (owner, offset) };
     let mut context = [0; 16];

@@ -46,18 +46,18 @@ pub trait EntryCursor {
     fn next(&mut self) -> Result<()>;
     /// Moves to the previous entry. Requires a valid cursor.
     fn prev(&mut self) -> Result<()>;
-    /// Skips forward over entries covered by a range delete that ends at `key` (`None` if
-    /// unbounded) and has sequence number `below`.
+    /// Skips forward over entries covered by a range tombstone that ends at `key` (`None` if
+    /// unbounded) and has sequence number `tombstone_sequence`.
     ///
     /// Always advances by at least one entry. May advance as far as the first key at or after
-    /// `key`, provided that every skipped entry is older than `below`. Requires a valid cursor at a
-    /// key less than `key`.
+    /// `key`, provided that every skipped entry is older than the tombstone. Requires a valid
+    /// cursor at a key less than `key`.
     fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
         let _one_step = (key, below);
         self.next()
     }
-    /// Like `next_past`, but skips backward, at most to the last key less than `key`. Requires a
-    /// valid cursor at a key greater than or equal to `key`.
+    /// Like `next_skipping_covered`, but skips backward, at most to the last key less than `key`.
+    /// Requires a valid cursor at a key greater than or equal to `key`.
     fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
         let _one_step = (key, below);
         self.prev()
@@ -89,8 +89,9 @@ pub trait EntryCursor {
     /// Drops the current block if it is large, and keeps the position. Call `load_value` before
     /// reading the value or stepping.
     fn release_value(&mut self) {}
-    /// Returns true if the current entry is not loaded. `key` and `tag` are then only a bound: in
-    /// the direction of the last move, the real entry does not come before it.
+    /// Returns true if the current entry is *released*: its block was dropped, or not read, to save
+    /// memory. `key` and `tag` are then only a bound: in the direction of the last move, the real
+    /// entry does not come before it.
     #[inline]
     fn is_released(&self) -> bool {
         false

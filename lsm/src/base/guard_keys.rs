@@ -1,9 +1,10 @@
 //! Guard keys: user-chosen keys at which flushes and compactions always start a new table.
 //!
 //! The range between two guard keys therefore consists of whole tables, and can be moved, dropped
-//! or exported without touching the tables of neighbouring ranges. Typical ranges are tablets,
-//! tenants or days. The idea comes from the guards that partition the levels of a fragmented LSM
-//! tree (Raju et al., "PebblesDB", SOSP 2017), but here guards only determine table boundaries.
+//! or exported without touching the tables of neighbouring ranges. A range typically holds one
+//! tenant, one day or one tablet (a cluster's unit of replication). The idea comes from the guards
+//! that partition the levels of a fragmented LSM tree (Raju et al., "PebblesDB", SOSP 2017), but
+//! here guards only determine table boundaries.
 
 use crate::base::error::{Error, Result};
 use crate::base::limits::KEY_BYTES_MAX;

@@ -26,8 +26,9 @@ pub enum Kind {
     Delete = 0,
     /// Sets the key to the value.
     Put = 1,
-    /// Deletes the keys from this key (inclusive) to the key stored in the value (exclusive).
-    /// Occurs only in batches: memtables and the manifest store range deletes separately.
+    /// A range delete: deletes the keys from this key (inclusive) to the key stored in the value
+    /// (exclusive). Occurs only in batches. Memtables and the manifest store the resulting range
+    /// tombstone separately from the entries.
     DeleteRange = 2,
     /// A merge operand, applied to the key's previous value by a
     /// [`MergeOperator`](crate::MergeOperator).
@@ -103,8 +104,8 @@ impl Tag {
     }
 }
 
-/// Returns the *head* of `key`: the 8 bytes after the first `skip` bytes, zero-padded, as a
-/// big-endian integer. This is also known as an abbreviated key.
+/// Returns the abbreviated key, or *head* for short: the 8 bytes of `key` after the first
+/// `prefix_len` bytes, zero-padded, as a big-endian integer.
 ///
 /// For keys that share the skipped prefix, unequal heads order the same way as the keys. If the
 /// heads are equal, the caller must compare the full keys.

@@ -152,7 +152,7 @@ pub struct Options {
     pub background_jobs: Option<usize>,
     /// The I/O backend for file access.
     ///
-    /// Default: [`IoChoice::Auto`].
+    /// Default: [`IoBackend::Auto`].
     pub io: IoChoice,
     /// If true, tables are read and written with `O_DIRECT`, bypassing the page cache.
     ///

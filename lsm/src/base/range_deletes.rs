@@ -1,5 +1,5 @@
-//! Fragmented range deletes (range tombstones): a map from each key to the sequence numbers of the
-//! range deletes that cover it.
+//! Fragmented range tombstones: a map from each key to the sequence numbers of the range tombstones
+//! that cover it. A range tombstone is the stored record of a range delete.
 //!
 //! Overlapping ranges are split at each other's bounds into disjoint *fragments*, so a lookup is a
 //! single search in a sorted map:
@@ -14,11 +14,11 @@
 //! range tombstones of each table in the same way, but here one map covers a whole keyspace.
 //!
 //! Guarantees:
-//! 1. [`fragment_at`](RangeDeletes::fragment_at) returns exactly the sequence numbers of the added
-//!    ranges that contain the key, newest first.
-//! 2. Apart from the range deletes that its caller discards, [`prune`](RangeDeletes::prune) does
-//!    not change the result of a read at one of the given snapshots, or of a read that is newer
-//!    than all ranges.
+//! 1. [`fragment_at`](RangeTombstones::fragment_at) returns exactly the sequence numbers of the
+//!    added ranges that contain the key, newest first.
+//! 2. Apart from the range tombstones that its caller discards, [`prune`](RangeTombstones::prune)
+//!    does not change the result of a read at one of the given snapshots, or of a read that is
+//!    newer than all ranges.
 //!
 //! A lookup takes O(log n) time. Adding a range visits every fragment inside it.
 
@@ -37,7 +37,7 @@ fn inside<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8
     (Bound::Included(start), until)
 }
 
-/// A set of range deletes for one keyspace, stored as disjoint fragments.
+/// A set of range tombstones for one keyspace, stored as disjoint fragments.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct RangeDeletes {
     /// Maps the start key of each fragment to its sequence numbers, newest first.
@@ -45,39 +45,39 @@ pub struct RangeDeletes {
     bytes: usize,
 }
 
-/// A key range in which every key is covered by the same range deletes.
+/// A key range in which every key is covered by the same range tombstones.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Fragment<'a> {
     /// Inclusive start key, or `None` if unbounded.
     pub from: Option<&'a [u8]>,
     /// Exclusive end key, or `None` if unbounded.
     pub to: Option<&'a [u8]>,
-    /// Sequence numbers of the covering range deletes, newest first.
+    /// Sequence numbers of the covering range tombstones, newest first.
     pub sequences: &'a [SequenceNumber],
 }
 
 impl Fragment<'_> {
-    /// Returns the sequence number of the newest range delete visible at `snapshot`, or 0 if there
-    /// is none.
+    /// Returns the sequence number of the newest range tombstone visible at `snapshot`, or 0 if
+    /// there is none.
     #[inline]
     pub fn newest(&self, snapshot: SequenceNumber) -> SequenceNumber {
         self.sequences.iter().copied().find(|&sequence| sequence <= snapshot).unwrap_or(0)
     }
 }
 
-/// A single range delete, or a fragment of one.
+/// A single range tombstone, or a fragment of one.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RangeDelete {
     /// Inclusive start key.
     pub start: Vec<u8>,
     /// Exclusive end key. Empty if the range is unbounded.
     pub end: Vec<u8>,
-    /// Sequence number of the range delete.
+    /// Sequence number of the range tombstone.
     pub sequence: SequenceNumber,
 }
 
 impl RangeDeletes {
-    /// Returns true if there are no range deletes.
+    /// Returns true if there are no range tombstones.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.fragments.is_empty()
@@ -93,7 +93,7 @@ impl RangeDeletes {
         self.bytes
     }
 
-    /// Adds a range delete for `start..end`. An empty `end` is unbounded.
+    /// Adds a range tombstone for `start..end`. An empty `end` is unbounded.
     pub fn add(&mut self, start: &[u8], end: &[u8], sequence: SequenceNumber) {
         self.add_superseding(start, end, sequence, SequenceNumber::MAX);
     }
@@ -132,8 +132,8 @@ impl RangeDeletes {
         }
     }
 
-    /// Removes the range deletes with sequence numbers up to and including `sequence` from the keys
-    /// in `start..end`. An empty `end` is unbounded.
+    /// Removes the range tombstones with sequence numbers up to and including `sequence` from the
+    /// keys in `start..end`. An empty `end` is unbounded.
     pub fn remove_up_to(&mut self, start: &[u8], end: &[u8], sequence: SequenceNumber) {
         if self.fragments.is_empty() || (!end.is_empty() && start >= end) {
             return;
@@ -209,7 +209,7 @@ impl RangeDeletes {
         })
     }
 
-    /// Returns the fragments that are covered by at least one range delete.
+    /// Returns the fragments that are covered by at least one range tombstone.
     pub fn fragments(&self) -> impl Iterator<Item = Fragment<'_>> {
         let ends = self.fragments.keys().skip(1).map(|key| Some(&key[..])).chain([None]);
         let fragments = self.fragments.iter().zip(ends);
@@ -218,7 +218,7 @@ impl RangeDeletes {
             .map(|((from, sequences), to)| Fragment { from: Some(from), to, sequences })
     }
 
-    /// Returns one [`RangeDelete`] for each sequence number of each fragment.
+    /// Returns one [`RangeTombstone`] for each sequence number of each fragment.
     pub fn ranges(&self) -> impl Iterator<Item = RangeDelete> {
         self.fragments().flat_map(|fragment| {
             fragment.sequences.iter().map(move |&sequence| RangeDelete {
@@ -229,21 +229,21 @@ impl RangeDeletes {
         })
     }
 
-    /// Returns the sequence number of the newest range delete visible at `snapshot` in any
+    /// Returns the sequence number of the newest range tombstone visible at `snapshot` in any
     /// fragment, or 0 if there is none.
     pub fn newest(&self, snapshot: SequenceNumber) -> SequenceNumber {
         self.fragments().map(|fragment| fragment.newest(snapshot)).max().unwrap_or(0)
     }
 
-    /// Returns true if any key in `smallest..=largest` is covered by a range delete with a sequence
-    /// number greater than `after`.
+    /// Returns true if any key in `smallest..=largest` is covered by a range tombstone with a
+    /// sequence number greater than `newer_than`.
     pub fn any_newer(&self, smallest: &[u8], largest: &[u8], after: SequenceNumber) -> bool {
         self.overlapping(smallest, largest)
             .any(|fragment| fragment.sequences.first().is_some_and(|&newest| newest > after))
     }
 
-    /// Returns the first key in `lower..upper` that is covered by a range delete with a sequence
-    /// number greater than `after`.
+    /// Returns the first key in `lower..upper` that is covered by a range tombstone with a sequence
+    /// number greater than `newer_than`.
     pub fn first_newer(
         &self,
         lower: Option<&[u8]>,
@@ -265,7 +265,7 @@ impl RangeDeletes {
     }
 
     /// Counts the fragments that overlap `smallest..=largest` and have a sequence number greater
-    /// than `after` and at most `upto`.
+    /// than `newer_than` and at most `up_to`.
     pub fn count_between(
         &self,
         smallest: &[u8],
@@ -277,7 +277,8 @@ impl RangeDeletes {
     }
 
     /// Returns the oldest snapshot at which every key in `smallest..=largest` is covered by a range
-    /// delete with a sequence number greater than `after`, or `None` if there is no such snapshot.
+    /// tombstone with a sequence number greater than `newer_than`, or `None` if there is no such
+    /// snapshot.
     pub fn fully_covered_since(
         &self,
         smallest: &[u8],
@@ -286,13 +287,13 @@ impl RangeDeletes {
     ) -> Option<SequenceNumber> {
         let mut needed = 0;
         for fragment in self.overlapping(smallest, largest) {
-            // The fragment is covered from its oldest qualifying range delete onward.
+            // The fragment is covered from its oldest qualifying range tombstone onward.
             needed = needed.max(fragment.sequences.iter().copied().rfind(|&s| s > after)?);
         }
         Some(needed)
     }
 
-    /// Removes the range deletes that no reader needs, and coalesces neighbouring fragments that
+    /// Removes the range tombstones that no reader needs, and coalesces neighbouring fragments that
     /// become equal. `snapshots` must be in ascending order.
     ///
     /// A sequence number is removed from a fragment if the fragment has a newer one with no

@@ -1,4 +1,5 @@
-//! Runs a compaction: merges the input tables of a [`Plan`] into new tables for the output level.
+//! Runs a compaction: merges the input tables of a [`CompactionPlan`] into new tables for the
+//! output level.
 //!
 //! Guarantees:
 //! 1. Input tables are never modified or deleted here. The caller removes them in the same manifest
@@ -76,8 +77,9 @@ pub fn compact(
         retain = retain.preserve_sequences();
     }
     let infos = plan.inputs.iter().map(|(_, table)| table.info());
-    // TTL expiry adds range deletes with sequence numbers older than existing entries. With a TTL,
-    // a table's newest entry therefore does not prove that all older range deletes are known.
+    // TTL expiry adds range tombstones with sequence numbers older than existing entries. With a
+    // TTL, a table's newest entry therefore does not prove that all older range tombstones are
+    // known.
     let known_up_to = match plan.options.ttl {
         None => infos.map(|info| info.sequence_max.max(info.applied)).max().unwrap_or(0),
         Some(_) => infos.map(|info| info.applied).min().unwrap_or(0),
@@ -159,8 +161,9 @@ fn may_exist_below(plan: &Plan, key: &[u8]) -> bool {
     plan.version.levels()[plan.output_level + 1..].iter().any(|level| level.find(key).is_some())
 }
 
-/// Decides where output tables end: at guard keys, at the target table size, and before a table
-/// overlaps too many bytes of the grandparent level (the level below the output level).
+/// Decides where output tables end: at guard keys (user-chosen table boundaries), at the target
+/// table size, and before a table overlaps too many bytes of the grandparent level (the level below
+/// the output level).
 struct OutputSplitter<'a> {
     guards: GuardTracker<'a>,
     grandparents: &'a [Arc<Table>],

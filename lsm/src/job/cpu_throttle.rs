@@ -30,9 +30,9 @@ const CPU_SHARE_MAX: f64 = 0.8;
 /// Duration of one throttling sleep, about 3 times the work done between two pauses. Sleeping only
 /// as long as the deficit would sleep so often that the p99.9 write latency more than doubles.
 pub const THROTTLE_SLEEP: Duration = Duration::from_millis(3);
-/// Maximum credit and (below) maximum deficit, in seconds of CPU time per core. Both are small
-/// compared with a quota period.
+/// Maximum credit, in seconds of CPU time per core. It is small compared with a quota period.
 const CREDIT_MAX: f64 = 0.005;
+/// Maximum deficit, in seconds of CPU time per core. It is small compared with a quota period.
 const DEFICIT_MAX: f64 = 0.01;
 /// While a deficit persists, jobs are throttled only in the first second of each period of this
 /// many seconds.
@@ -60,7 +60,7 @@ impl Drop for ThrottleBypass<'_> {
 #[derive(Debug, Default)]
 struct CpuBudget {
     cores: f64,
-    /// Monotonic time and process CPU time at the last update.
+    /// (Monotonic time, process CPU time) at the last update.
     last: (Duration, Duration),
     /// CPU time used beyond the allowed share, in seconds per core. A negative value is credit.
     deficit: f64,
@@ -132,8 +132,8 @@ mod tests {
             Process { budget, now: Duration::ZERO, cpu: Duration::ZERO }
         }
 
-        /// Runs for `time` while other threads use `others` cores. Returns the fraction of the time
-        /// that the job spent working.
+        /// Runs for `time` while other threads use `other_cores` cores. Returns the fraction of the
+        /// time that the job spent working.
         fn run(&mut self, others: f64, time: Duration) -> f64 {
             let (end, work) = (self.now + time, Duration::from_millis(1));
             let mut worked = Duration::ZERO;

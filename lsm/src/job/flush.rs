@@ -1,7 +1,7 @@
 //! Flushes an immutable memtable to L0.
 //!
-//! Each keyspace's memtable becomes one L0 table, or several if guard keys split it. Its range
-//! deletes are stored in the manifest rather than in a table.
+//! Each keyspace's memtable becomes one L0 table, or several if guard keys (user-chosen table
+//! boundaries) split it. Its range tombstones are stored in the manifest rather than in a table.
 
 use crate::base::error::Result;
 use crate::base::key::{KeyspaceId, SequenceNumber};
@@ -23,7 +23,7 @@ pub struct FlushResult {
     /// The new L0 tables. There is exactly one, unless every entry was dropped or guard keys split
     /// the output.
     pub tables: Vec<TableInfo>,
-    /// The memtable's range deletes, which the caller adds to the manifest.
+    /// The memtable's range tombstones, which the caller adds to the manifest.
     pub range_deletes: Vec<RangeDelete>,
     /// Statistics for the job.
     pub work: JobStats,
@@ -46,6 +46,7 @@ pub fn flush(
     let mut ranges = memtable.ranges();
     let mut all_ranges = RangeDeletes::clone(version.ranges());
     ranges.ranges().for_each(|range| all_ranges.add(&range.start, &range.end, range.sequence));
+    // `false`: the output is not bottommost, because older versions may exist in any level.
     let mut retain = Retain::new(snapshots.clone(), false).with_range_deletes(all_ranges);
     let known_up_to = if options.ttl.is_some() { 0 } else { memtable.newest_sequence() };
     let output = Output::new(context, keyspace, 0, options).warm(context.read_activity.is_active());

@@ -19,6 +19,7 @@ pub fn level_for(
 ) -> usize {
     let overlaps =
         |level: usize| version.level(level).overlapping_tables(smallest, largest).next().is_some();
+    // `planted` is always false except in mutation-testing builds.
     if planted(Bug::IngestTooDeep) && !overlaps(LEVEL_COUNT - 1) {
         return LEVEL_COUNT - 1;
     }

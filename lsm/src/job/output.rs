@@ -93,7 +93,7 @@ impl<'a> Output<'a> {
         self
     }
 
-    /// Records in each output table that all range deletes up to `sequence` have been applied to
+    /// Records in each output table that all range tombstones up to `sequence` have been applied to
     /// it.
     pub fn applied(mut self, sequence: SequenceNumber) -> Output<'a> {
         self.applied = sequence;
@@ -153,6 +153,7 @@ impl<'a> Output<'a> {
     /// Returns an I/O error if a write or sync fails. The tables are then deleted.
     pub fn finish(mut self) -> Result<Vec<TableInfo>> {
         self.finish_table()?;
+        // `planted` is always false except in mutation-testing builds.
         if !self.tables.is_empty() && !planted(Bug::TableDirectorySyncSkipped) {
             let directory = &self.context.directory;
             self.context

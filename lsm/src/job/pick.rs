@@ -19,7 +19,7 @@ use crate::version::table::Table;
 use crate::version::tables::Version;
 use std::sync::Arc;
 
-/// Once a keyspace's range deletes use more memory than this, tables are rewritten just to apply
+/// Once a keyspace's range tombstones use more memory than this, tables are rewritten just to apply
 /// them, so that they can be discarded.
 const RANGE_BYTES_SOFT: usize = 1 << 20;
 
@@ -31,7 +31,7 @@ const DENSE_TOMBSTONES_MIN: u64 = 256;
 /// hurts only reads.
 const WRITE_ONLY_TRIGGER_FACTOR: u32 = 4;
 
-/// Score for dropping tables that are entirely covered by range deletes.
+/// Score for dropping tables that are entirely covered by range tombstones.
 const SCORE_DROP: f64 = 1000.0;
 
 /// What a compaction does with its inputs.
@@ -41,7 +41,7 @@ pub enum Action {
     Merge,
     /// Move the inputs to the output level without reading them (a trivial move).
     Move,
-    /// Drop the inputs, because range deletes cover all of their entries.
+    /// Drop the inputs, because range tombstones cover all of their entries.
     Drop,
 }
 
@@ -207,7 +207,7 @@ pub fn needs_compaction(
                 .any(|(_, table)| version.can_apply_ranges(table, context.oldest_snapshot))
 }
 
-/// Returns true if tables should be rewritten just to apply range deletes.
+/// Returns true if tables should be rewritten just to apply range tombstones.
 fn should_apply_ranges(version: &Version, context: PickContext) -> bool {
     version.ranges().bytes() > if context.has_slow_scans { 0 } else { RANGE_BYTES_SOFT }
 }
@@ -420,7 +420,8 @@ fn can_move(
     if options.compression[level] != options.compression[output] {
         return false;
     }
-    // The compaction filter must see the entries, and tables that span a guard key must be split.
+    // The compaction filter must see the entries, and tables that span a guard key (a user-chosen
+    // table boundary) must be split.
     let spans_guard_key = inputs.iter().any(|(_, table)| spans_guard_key(version, table));
     if version.filter().is_some() || spans_guard_key {
         return false;

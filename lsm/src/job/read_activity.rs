@@ -16,13 +16,13 @@ pub const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct ReadActivity {
     is_active: AtomicBool,
-    /// The block read count and the time at the start of the current measurement interval.
+    /// (Block read count, time) at the start of the current measurement interval.
     last_sample: Mutex<(u64, Duration)>,
 }
 
 impl ReadActivity {
-    /// Updates the state from `reads`, the total number of block reads at time `now`. Returns true
-    /// if reads are active.
+    /// Updates the state from `block_reads`, the total number of block reads at time `now`. Returns
+    /// true if reads are active.
     pub fn update(&self, reads: u64, now: Duration) -> bool {
         let mut last_sample = self.last_sample.lock();
         let elapsed = now.saturating_sub(last_sample.1);

@@ -3,8 +3,8 @@
 //!
 //! Live snapshots divide the sequence numbers into *stripes*, numbered from 0 for the oldest.
 //! Readers can see only the newest version of a key in each stripe, so the older ones are dropped.
-//! So is a version covered by a newer range delete in the same stripe. A tombstone is dropped if it
-//! is visible to every reader and no older version of its key exists in a deeper level.
+//! So is a version covered by a newer range tombstone in the same stripe. A tombstone is dropped if
+//! it is visible to every reader and no older version of its key exists in a deeper level.
 //!
 //! Invariants:
 //! 1. The job does not change the newest visible version of any key, either at the given snapshots
@@ -23,7 +23,7 @@ pub enum Verdict {
     /// Keep the entry with its sequence number set to 0, which takes less space. Every reader sees
     /// the entry, and no older version exists.
     KeepZeroSequence,
-    /// Drop the entry, because a newer version or range delete shadows it for every reader.
+    /// Drop the entry, because a newer version or range tombstone shadows it for every reader.
     DropShadowed,
     /// Drop the entry, a tombstone that every reader sees and that has no older version to shadow.
     DropTombstone,
@@ -32,8 +32,8 @@ pub enum Verdict {
     /// The entry is the put or tombstone that the preceding operands apply to. Drop it unless the
     /// merge fails.
     MergeBase,
-    /// The entry follows operands but is covered by a range delete. Drop it, and merge the operands
-    /// without a base value.
+    /// The entry follows operands but is covered by a range tombstone. Drop it, and merge the
+    /// operands without a base value.
     DropCoveredBase,
 }
 
@@ -44,8 +44,8 @@ pub struct Retain {
     bottommost: bool,
     stripe: usize,
     ranges: RangeDeletes,
-    /// Sequence numbers of the range deletes that cover the current key, newest first. They apply
-    /// up to `covering_end` (exclusive).
+    /// Sequence numbers of the range tombstones that cover the current key, newest first. They
+    /// apply up to `covering_end` (exclusive).
     covering: Vec<SequenceNumber>,
     covering_end: Option<Vec<u8>>,
     is_covering_loaded: bool,
@@ -81,29 +81,31 @@ impl Retain {
 
     /// Returns true if the sequence number of the current value can be set to 0.
     fn can_zero_sequence(&self) -> bool {
-        // A value that is newer than a range delete covering its key must remain newer.
+        // A value that is newer than a range tombstone covering its key must remain newer.
         self.bottommost && self.stripe == 0 && self.covering.is_empty() && !self.preserves_sequences
     }
 
-    /// Sets the range deletes to apply. Entries that they cover are dropped.
+    /// Sets the range tombstones to apply. Entries that they cover are dropped.
     pub fn with_range_deletes(mut self, ranges: RangeDeletes) -> Retain {
         self.ranges = ranges;
         self
     }
 
-    /// Returns the sequence number up to which all range deletes have been applied to the output.
+    /// Returns the sequence number up to which all range tombstones have been applied to the
+    /// output.
     ///
-    /// The caller guarantees that every range delete up to `known_up_to` was passed to
-    /// [`Retain::with_range_deletes`], was already applied to the input, or was discarded as
+    /// The caller guarantees that every range tombstone up to `known_up_to` was passed to
+    /// [`Retain::with_range_tombstones`], was already applied to the input, or was discarded as
     /// unnecessary.
     ///
-    /// The result can exceed the newest range delete that was passed in, because discarded ones
+    /// The result can exceed the newest range tombstone that was passed in, because discarded ones
     /// count as applied. The manifest already records which ones were discarded. Recording it in
     /// the table is a second line of defence: its entries may have had their sequence numbers
-    /// zeroed, and would then look older than such a range delete.
+    /// zeroed, and would then look older than such a range tombstone.
     ///
-    /// A range delete that is newer than the oldest snapshot implies nothing about earlier ones,
-    /// because TTL expiry can add range deletes that are newer than some still held in a memtable.
+    /// A range tombstone that is newer than the oldest snapshot implies nothing about earlier ones,
+    /// because TTL expiry can add range tombstones that are newer than some still held in a
+    /// memtable.
     pub fn applied_up_to(&self, known_up_to: SequenceNumber) -> SequenceNumber {
         let oldest = self.snapshots.first().copied().unwrap_or(SEQUENCE_MAX);
         self.ranges.newest(oldest).max(known_up_to).min(oldest)
@@ -130,6 +132,7 @@ impl Retain {
     /// Returns true if the most recent entry is not visible to any snapshot.
     #[inline]
     pub fn is_newer_than_snapshots(&self) -> bool {
+        // `planted` is always false except in mutation-testing builds.
         self.stripe == self.snapshots.len() || planted(Bug::FilterIgnoresSnapshots)
     }
 
@@ -139,7 +142,7 @@ impl Retain {
         self.snapshots.is_empty()
     }
 
-    /// Updates `covering` for `key`. Keys must be passed in ascending order.
+    /// Updates `covering_sequences` for `key`. Keys must be passed in ascending order.
     fn load_covering_ranges(&mut self, key: &[u8]) {
         if self.is_covering_loaded && self.covering_end.as_ref().is_none_or(|to| key < &to[..]) {
             return;
@@ -176,7 +179,7 @@ impl Retain {
             return Verdict::DropShadowed;
         }
         self.stripe = stripe;
-        // A range delete hides the entry from all readers if it is newer and in the same stripe.
+        // A range tombstone hides the entry from all readers if it is newer and in the same stripe.
         let next_snapshot = self.snapshots.get(stripe).copied().unwrap_or(SEQUENCE_MAX);
         let next_snapshot =
             if planted(Bug::RangeDeleteIgnoresSnapshot) { SEQUENCE_MAX } else { next_snapshot };
@@ -236,9 +239,9 @@ mod tests {
         assert_eq!(decide(&[], b"a", &[5]), [KeepZeroSequence]);
         assert_eq!(decide(&[], b"b", &[5]), [DropShadowed]);
         assert_eq!(decide(&[], b"d", &[5]), [KeepZeroSequence]);
-        // The entry is newer than the range delete, so it must keep its sequence number.
+        // The entry is newer than the range tombstone, so it must keep its sequence number.
         assert_eq!(decide(&[], b"c", &[8, 5, 3]), [Keep, DropShadowed, DropShadowed]);
-        // A snapshot older than the range delete still sees the deleted entry. A newer one does
+        // A snapshot older than the range tombstone still sees the deleted entry. A newer one does
         // not.
         assert_eq!(decide(&[5], b"c", &[8, 5, 3]), [Keep, Keep, DropShadowed]);
         assert_eq!(decide(&[6], b"c", &[8, 5, 3]), [Keep, DropShadowed, DropShadowed]);

@@ -46,7 +46,7 @@ pub struct UserCallbacks<'a> {
 }
 
 /// Reads all entries from `cursor` and writes those that `retain` keeps to `output`. Merge operands
-/// are fully or partially merged where possible. Entry counts are added to `work`.
+/// are fully or partially merged where possible. Entry counts are added to `stats`.
 ///
 /// # Errors
 /// Returns any error from the cursor or the output, or [`Error::Closed`](crate::Error::Closed) if
@@ -81,6 +81,7 @@ pub fn rewrite(
         if !same_key {
             if !operands.is_empty() {
                 let base = retain.nothing_below(|| (hooks.may_exist_below)(&last_key));
+                // `Some(None)` means that the key is known to have no base value.
                 let base = base.then_some(None);
                 finish_operands(retain, output, work, &mut operands, filter, &last_key, base)?;
             }
@@ -93,7 +94,8 @@ pub fn rewrite(
         let stripe = retain.stripe();
         let verdict = retain.decide(key, same_key, tag, || (hooks.may_exist_below)(key));
         if !operands.is_empty() && retain.stripe() != stripe {
-            // A snapshot separates the buffered operands from this entry, so they cannot be merged.
+            // The entry is in another snapshot stripe: a snapshot separates it from the buffered
+            // operands, so they cannot be merged.
             work.record_operands_written(operands.write_unmerged(output, key)?);
         }
         let kept = match verdict {

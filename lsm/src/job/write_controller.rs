@@ -62,6 +62,7 @@ pub fn nanos_per_byte(backlog: &Backlog) -> f64 {
     let fraction =
         |value: f64, soft: f64, hard: f64| ((value - soft) / (hard - soft)).clamp(0.0, 1.0);
     let trigger = backlog.level0_trigger.max(1) as f64;
+    // The soft and hard L0 limits are multiples of the compaction trigger.
     let (soft, hard, merging) = match (backlog.reads_active, backlog.unfiltered_compacting) {
         (false, _) => (12.0, 36.0, 0.0),
         (true, None) => (1.5, 6.0, 0.0),
@@ -108,8 +109,8 @@ impl WriteController {
         self.is_last_memtable.store(is_last, Ordering::Relaxed);
     }
 
-    /// Records that a flush of `bytes` took `time`, and that `waiting` memtables remain to be
-    /// flushed.
+    /// Records that a flush of `bytes` took `time`, and that `immutable_count` memtables remain to
+    /// be flushed.
     pub fn record_flush(&self, bytes: u64, time: Duration, waiting: u64) {
         let picos = time.as_nanos().saturating_mul(1000) / u128::from(bytes.max(1));
         let delay_max = NANOS_PER_BYTE_MAX * 1000.0;
@@ -133,8 +134,8 @@ impl WriteController {
     }
 
     /// Accounts for a write of `bytes`. Returns how long the caller must sleep, or `None` if the
-    /// accumulated delay is below [`SLEEP_MIN`]. `room` returns the free and total bytes of the
-    /// active memtable.
+    /// accumulated delay is below [`SLEEP_MIN`]. `memtable_space` returns the free and total bytes
+    /// of the active memtable.
     #[inline]
     pub fn charge(&self, bytes: u64, room: impl FnOnce() -> (usize, usize)) -> Option<Duration> {
         let delay = self.delay_picos_per_byte();
@@ -237,7 +238,7 @@ mod tests {
         controller.set_waiting_memtables(1);
         assert!(
             controller.delay_nanos_per_byte() > 0.0
-                && controller.charge(1, || panic!("`room` must not be called")).is_none()
+                && controller.charge(1, || panic!("`memtable_space` must not be called")).is_none()
         );
     }
 

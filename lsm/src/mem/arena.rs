@@ -7,7 +7,7 @@
 //!
 //! The pool exists to avoid page faults on the write path. A fault on a huge page zeroes 2 MiB,
 //! which stalls a put for about 220 us. Once resident, however, huge pages are the fastest memory:
-//! copying an entry takes 18 ns, against 54 ns on fresh 4 KiB pages. [`ArenaPool::prepare`]
+//! copying an entry takes 18 ns, against 54 ns on fresh 4 KiB pages. [`ArenaPool::prefault_spare`]
 //! pre-faults an arena in the background.
 //!
 //! ```text
@@ -24,7 +24,7 @@
 //! Invariants:
 //! 1. Memory is not zeroed. A recycled mapping contains data from earlier generations, and no code
 //!    may depend on it.
-//! 2. Only allocated memory is touched, except by `prepare`.
+//! 2. Only allocated memory is touched, except by `prefault_spare`.
 //! 3. Allocation requires a `WriterGuard`, and at most one exists at a time. Creating a second one
 //!    is a programmer error and panics.
 //! 4. Addresses are stable until the arena is dropped.

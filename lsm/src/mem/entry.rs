@@ -97,13 +97,15 @@ impl<'a> Entry<'a> {
     /// Returns the sequence number and kind.
     #[inline]
     pub(super) fn tag(self) -> Tag {
-        // SAFETY: by the contract of `Entry::at`, `self.at` points to a written, immutable entry.
+        // SAFETY: by the contract of `Entry::from_offset`, `self.pointer` points to a written,
+        // immutable entry.
         Tag(unsafe { self.at.cast::<u64>().read() })
     }
 
     #[inline]
     fn lengths(self) -> (usize, usize) {
-        // SAFETY: by the contract of `Entry::at`, `self.at` points to a written, immutable entry.
+        // SAFETY: by the contract of `Entry::from_offset`, `self.pointer` points to a written,
+        // immutable entry.
         let [key, value] = unsafe { self.at.add(8).cast::<[u32; 2]>().read() };
         (key as usize, value as usize)
     }

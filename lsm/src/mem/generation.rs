@@ -24,12 +24,12 @@ pub struct Generation {
     memtables: Vec<Arc<Memtable>>,
     filter: KeyFilter,
     index: KeyIndex,
-    /// The memory used by range deletes in all memtables. Readers check it first, to skip the range
-    /// delete lookup when it is 0.
+    /// The memory used by range tombstones in all memtables. Readers check it first, to skip the
+    /// range tombstone lookup when it is 0.
     range_bytes: AtomicU64,
 }
 
-/// A generation is full when its range deletes exceed its capacity divided by this.
+/// A generation is full when its range tombstones exceed its capacity divided by this.
 const RANGE_DELETE_DIVISOR: u64 = 8;
 
 /// Mixes the keyspace into a key's hash, because all keyspaces share one filter.
@@ -145,13 +145,14 @@ impl Generation {
         Some(())
     }
 
-    /// Returns the memory used by all range deletes, or 0 if there are none.
+    /// Returns the memory used by all range tombstones, or 0 if there are none.
     #[inline]
     pub fn range_bytes(&self) -> u64 {
         self.range_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns true if entries with a total `cost` fit, and range deletes are within their limit.
+    /// Returns true if entries with a total `cost` fit, and range tombstones are within their
+    /// limit.
     #[inline]
     pub fn has_room(&self, cost: usize) -> bool {
         self.capacity() - self.used() >= cost
@@ -197,7 +198,7 @@ impl Generation {
     }
 
     /// Returns the heap bytes used outside the arena: the filter, the hash index, the skiplist
-    /// towers and the range deletes.
+    /// towers and the range tombstones.
     pub fn index_bytes(&self) -> usize {
         let memtables = self.memtables.iter().map(|memtable| memtable.index_bytes());
         self.filter.bytes()

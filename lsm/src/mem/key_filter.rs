@@ -1,6 +1,6 @@
-//! A Bloom filter over the keys in the memtables of one generation. A read of a key that was not
-//! written recently skips the memtables with one CPU cache miss, instead of a skiplist search
-//! (about 300 ns in a 64 MiB memtable).
+//! A Bloom filter over the keys in the memtables of one generation (the memtables of all keyspaces
+//! that are flushed together). A read of a key that was not written recently skips the memtables
+//! with one CPU cache miss, instead of a skiplist search (about 300 ns in a 64 MiB memtable).
 //!
 //! It is a blocked Bloom filter with 64-bit blocks (Putze, Sanders and Singler, Cache-, Hash- and
 //! Space-Efficient Bloom Filters, 2007). All bits of a key are in one word, so a query needs one

@@ -1,6 +1,6 @@
-//! A hash index from a key to its newest entry in a generation's memtables. It lets reads of
-//! recently written keys skip the skiplist search, including the search among the many versions of
-//! a hot key.
+//! A hash index from a key to its newest entry in a generation (the memtables of all keyspaces that
+//! are flushed together). It lets reads of recently written keys skip the skiplist search,
+//! including the search among the many versions of a hot key.
 //!
 //! Each key maps to one bucket of 4 slots, with no chaining. A fifth key evicts the slot with the
 //! oldest entry, and reads of the evicted key fall back to the skiplist. An insert therefore reads

@@ -1,7 +1,7 @@
 //! A leaf of the memtable's unrolled skiplist. It holds up to 128 entries in insertion order.
 //!
-//! Each slot stores an entry's arena offset and its *head*: 8 bytes of its key as an
-//! order-preserving integer, which decides most comparisons without reading the entry.
+//! Each slot stores an entry's arena offset and its *head* (abbreviated key): 8 bytes of its key as
+//! an order-preserving integer, which decides most comparisons without reading the entry.
 //!
 //! ```text
 //!   0           4            8          12            64                 1088                 1600
@@ -66,11 +66,11 @@ const _: () = assert!(size_of::<Leaf>() == 64 + LEAF_SLOTS * 12 || cfg!(loom));
 unsafe impl Sync for Leaf {}
 
 impl Leaf {
-    /// Initialises a leaf at `at` from (head, entry) pairs, which must be in entry order.
+    /// Initialises a leaf at `pointer` from (head, entry) pairs, which must be in entry order.
     ///
     /// # Safety
-    /// `at` must be aligned and valid for a `Leaf`, must not be accessible to any other code yet,
-    /// and must stay valid for `'a`.
+    /// `pointer` must be aligned and valid for a `Leaf`, must not be accessible to any other code
+    /// yet, and must stay valid for `'a`.
     pub(super) unsafe fn create<'a>(
         at: *mut Leaf,
         skip: u32,

@@ -1,5 +1,5 @@
-//! A memtable point lookup in three steps: descend the skiplist towers, scan the leaf, and read the
-//! entry. The leaf scan compares *heads*, which are 8-byte abbreviations of keys.
+//! A memtable point lookup in three steps: descend the towers (skiplist nodes), scan the leaf, and
+//! read the entry. The leaf scan compares *heads*, which are 8-byte abbreviations of keys.
 //!
 //! Each step prefetches the memory that the next step reads. A caller with many keys runs each step
 //! for all of them before starting the next, so that their cache misses overlap (group
@@ -97,8 +97,8 @@ impl<'a, 'k> Lookup<'a, 'k> {
         }
     }
 
-    /// Checks the next tower's separator. If every version in this leaf is too new, that is the
-    /// only place where the next older version can be.
+    /// Checks the next tower's separator (the smallest entry of the next leaf). If every version in
+    /// this leaf is too new, that is the only place where the next older version can be.
     #[inline]
     fn find_in_next_separator(&self) -> Option<Entry<'a>> {
         let next = self.position.next.filter(|next| next.head() == self.target.head)?;

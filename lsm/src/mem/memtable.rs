@@ -1,23 +1,23 @@
 //! The memtable, which holds the unflushed writes of one keyspace.
 //!
-//! It is an unrolled skiplist (`skiplist`) in an [`Arena`], which the keyspaces of one generation
-//! share. One writer at a time inserts, under the commit lock. Readers of entries take no locks and
-//! update no reference counts.
+//! It is an unrolled skiplist (`skiplist`) in an [`Arena`], which the keyspaces of one
+//! [generation](super::generation) share. One writer at a time inserts, under the commit lock.
+//! Entry lookups take no locks and update no reference counts.
 //!
 //! Guarantees:
 //! 1. If `insert` returned true, every `get` and cursor that starts afterwards (in the
 //!    happens-before order) finds the entry.
-//! 2. `insert` returns true whenever `arena.used() + cost(..) <= arena.capacity()`. This also holds
-//!    for each insert of a batch whose costs were summed in advance. If it returns false, nothing
-//!    has changed.
+//! 2. `insert` returns true whenever `arena.used_bytes() + insert_cost(..) <= arena.capacity()`.
+//!    This also holds for each insert of a batch whose costs were summed in advance. If it returns
+//!    false, nothing has changed.
 //! 3. Slices returned by `get` and by cursors stay valid until the last reference to the memtable
 //!    is dropped.
 //!
 //! With a 16-byte key and a 100-byte value, an entry uses about 194 arena bytes for random keys and
 //! 175 for ascending keys, including the space reserved for splits.
 //!
-//! Range deletes are stored separately, in a map behind a lock that readers take only if the map is
-//! not empty.
+//! Range tombstones are stored separately, in a map behind a lock that readers take only if the map
+//! is not empty.
 //!
 //! Entries are never removed: a delete inserts a tombstone. The memtable does not decide which
 //! sequence numbers are visible; each reader supplies its own bound.
@@ -38,7 +38,7 @@ use crate::mem::skiplist::Skiplist;
 /// The sorted in-memory entries of one keyspace.
 pub struct Memtable {
     list: Skiplist,
-    /// Range deletes. They are separate from the entries, because a lookup of any key in a range
+    /// Range tombstones. They are separate from the entries, because a lookup of any key in a range
     /// must find it.
     ranges: RwLock<RangeDeletes>,
     range_bytes: AtomicU64,
@@ -105,12 +105,12 @@ impl Memtable {
     /// Deletes the keys in `start..end`. An empty `end` means no upper bound. The caller must be
     /// the only writer.
     ///
-    /// Where range deletes with sequence numbers of at least `coalesce_from` overlap, only the
+    /// Where range tombstones with sequence numbers of at least `coalesce_from` overlap, only the
     /// newest is kept. The caller must ensure that no reader ever reads at a sequence number
     /// between two of them.
     ///
-    /// Range deletes use heap memory rather than the arena; see
-    /// [`range_bytes`](Memtable::range_bytes).
+    /// Range tombstones use heap memory rather than the arena; see
+    /// [`range_tombstone_bytes`](Memtable::range_tombstone_bytes).
     pub fn delete_range(
         &self,
         start: &[u8],
@@ -124,19 +124,19 @@ impl Memtable {
         self.range_bytes.store(ranges.bytes() as u64, Ordering::Relaxed);
     }
 
-    /// Returns the memory used by range deletes, or 0 if there are none.
+    /// Returns the memory used by range tombstones, or 0 if there are none.
     #[inline]
     pub fn range_bytes(&self) -> u64 {
         self.range_bytes.load(Ordering::Relaxed)
     }
 
-    /// Calls `visit` with the range deletes that cover `key`. They include all that were published
-    /// before the call, and possibly later ones.
+    /// Calls `visit` with the range tombstones that cover `key`. They include all that were
+    /// published before the call, and possibly later ones.
     pub fn range_at<T>(&self, key: &[u8], visit: impl FnOnce(Fragment<'_>) -> T) -> T {
         visit(self.ranges.read().fragment_at(key))
     }
 
-    /// Returns the first key in `lower..upper` that is covered by a range delete with a sequence
+    /// Returns the first key in `lower..upper` that is covered by a range tombstone with a sequence
     /// number above `newer_than`.
     pub fn first_range_newer(
         &self,
@@ -147,12 +147,12 @@ impl Memtable {
         self.ranges.read().first_newer(lower, upper, newer_than)
     }
 
-    /// Returns a copy of the current range deletes.
+    /// Returns a copy of the current range tombstones.
     pub fn ranges(&self) -> RangeDeletes {
         if self.range_bytes() == 0 { RangeDeletes::default() } else { self.ranges.read().clone() }
     }
 
-    /// Returns the sequence number of the newest entry, or 0 if there is none. Range deletes are
+    /// Returns the sequence number of the newest entry, or 0 if there is none. Range tombstones are
     /// not considered.
     #[inline]
     pub fn newest_sequence(&self) -> SequenceNumber {
@@ -183,7 +183,7 @@ impl Memtable {
         self.list.len()
     }
 
-    /// Returns true if there are no entries and no range deletes.
+    /// Returns true if there are no entries and no range tombstones.
     pub fn is_empty(&self) -> bool {
         self.len() == 0 && self.range_bytes() == 0
     }

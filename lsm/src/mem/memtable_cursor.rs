@@ -5,7 +5,8 @@
 //! 1. The cursor moves strictly forward or backward in entry order, even during concurrent inserts.
 //! 2. It visits every entry that was inserted before it was created. It loads a leaf and then the
 //!    next tower (the skiplist node of the following leaf). Entries at or after that tower's
-//!    separator are removed from the copy, because they will be visited in the following leaf.
+//!    separator (its smallest entry) are removed from the copy, because they will be visited in the
+//!    following leaf.
 //! 3. Keys and values point into the arena, which the cursor keeps alive.
 
 use std::sync::Arc;
@@ -28,7 +29,8 @@ const PREFETCH_DISTANCE: usize = 12;
 pub struct MemtableCursor {
     memtable: Arc<Memtable>,
     leaf_position: Option<LeafPosition>,
-    /// The sorted slots of the current leaf. Only the first `count` are valid.
+    /// The sorted slots of the current leaf, each an abbreviated key (*head*) and an entry offset.
+    /// Only the first `count` are valid.
     pairs: Box<[Pair; LEAF_SLOTS]>,
     count: usize,
     /// The current slot. The cursor is valid while this is below `count`.

@@ -129,7 +129,8 @@ fn random_keys_match_model() {
         run(seed, scaled_count(4000), b"", &mut |random| {
             (0..random.below(6)).map(|_| [0, b'a', b'b', 0xff][random.below(4) as usize]).collect()
         });
-        // These keys differ beyond the 8 bytes that a head covers, so their heads are equal.
+        // These keys differ beyond the 8 bytes that an abbreviated key covers, so their abbreviated
+        // keys collide.
         run(seed, scaled_count(4000), b"", &mut |random| {
             let (tenant, user) = (random.below(20), random.below(1000));
             format!("tenant-{tenant:06}/account-of-user-{user:06}").into_bytes()
@@ -262,7 +263,7 @@ fn insert_into_full_arena_fails_without_changes() {
             let (index, tag) = (random.below(3) as usize, Tag::new(step, Kind::Put));
             let fits = arena.used() + Memtable::cost(key.len(), value.len()) <= arena.capacity();
             let before = (arena.used(), tables[index].len(), tables[index].data_bytes());
-            // Guarantee 2: the insert succeeds if and only if its cost fits.
+            // An insert succeeds if and only if its cost fits (guarantee 2 of `memtable`).
             assert_eq!(tables[index].insert(&key, tag, &value), fits);
             if fits {
                 models[index].insert(model_key(&key, tag), value);
@@ -281,8 +282,9 @@ fn insert_into_full_arena_fails_without_changes() {
 
 #[test]
 fn batch_within_its_cost_always_fits() {
-    // Guarantee 2, with a workload that splits every leaf: ascending keys, then out-of-order
-    // inserts into the full leaves until the arena's budget is used up.
+    // A batch whose summed cost fits never runs out of space (guarantee 2 of `memtable`). The
+    // workload splits every leaf: ascending keys, then out-of-order inserts into the full leaves
+    // until the arena's budget is used up.
     for seed in 0..6 {
         let mut random = Random::new(seed);
         let pool = ArenaPool::new(600_000, 0);

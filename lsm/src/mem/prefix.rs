@@ -1,9 +1,9 @@
 //! The prefix that most keys of a memtable share, and the key heads derived from it.
 //!
-//! A key's *head* is the 8 bytes after the prefix, read as a big-endian integer. Comparing heads
-//! decides nearly every key comparison, provided that those are the bytes in which keys differ.
-//! Skipping the common prefix makes inserts of keys like "user000123..." 1.7 times faster. The
-//! prefix is a prediction about future keys.
+//! A key's *head* (abbreviated key) is the 8 bytes after the prefix, read as a big-endian integer.
+//! Comparing heads decides nearly every key comparison, provided that those are the bytes in which
+//! keys differ. Skipping the common prefix makes inserts of keys like "user000123..." 1.7 times
+//! faster. The prefix is a prediction about future keys.
 //!
 //! Invariants:
 //! 1. Heads preserve order: `head(a) < head(b)` implies `a < b`, for all keys and any prefix. A key

@@ -1,6 +1,6 @@
-//! Learns a skiplist's common key prefix, and rebuilds its index (towers and leaves) when the
-//! prefix changes. Slots abbreviate each key to the 8 bytes after the prefix, so a new prefix
-//! requires new slots.
+//! Learns a skiplist's common key prefix, and rebuilds its index (the skiplist nodes, or *towers*,
+//! and their leaves) when the prefix changes. Slots abbreviate each key to its *head*, the 8 bytes
+//! after the prefix, so a new prefix requires new slots.
 //!
 //! This code runs whenever a leaf is full, but rarely does any work: once for the first leaf, and
 //! whenever more than 1/16 of the entries do not match the prefix. A rebuilt index has

@@ -4,7 +4,8 @@
 //! - A *tower* is a skiplist node, with one link per level. Its height is geometric with p = 1/2.
 //! - A tower's *separator* is the smallest entry that its leaf can hold.
 //! - A *leaf* has 128 slots in insertion order. Each slot holds a head and an entry's arena offset.
-//! - A *head* is 8 bytes of a key, taken after the common prefix, as an order-preserving integer.
+//! - A *head* (abbreviated key) is 8 bytes of a key, taken after the common prefix, as an
+//!   order-preserving integer.
 //!
 //! ```text
 //!   level 2   [first]--------------------------------------->[k57]------------------>
@@ -35,9 +36,9 @@
 //!    it therefore also sees the link to the right tower, and follows it for a larger key.
 //! 3. Consequently, a reader finds every entry whose insert happens-before the read, for example
 //!    through the published sequence number. It may or may not find concurrently inserted entries.
-//! 4. An insert succeeds if `used() + insert_bytes(..) <= capacity()`, even if it causes a split.
-//!    Space for splits is reserved in advance: each entry after the 64th in a leaf reserves its
-//!    share of three leaves in the arena (two for a split and one for an extension).
+//! 4. An insert succeeds if `used_bytes() + insert_bytes(..) <= capacity()`, even if it causes a
+//!    split. Space for splits is reserved in advance: each entry after the 64th in a leaf reserves
+//!    its share of three leaves in the arena (two for a split and one for an extension).
 //! 5. The prefix (see `prefix`) is the caller's hint until the first leaf is full, at which point
 //!    it is confirmed or replaced. When more than 1/16 of the entries do not match it, the index is
 //!    rebuilt with a shorter prefix under a new [`Root`]. Readers on the old root still see every
@@ -572,8 +573,8 @@ impl Skiplist {
             before[level] = tower;
         }
         for (level, before) in before.iter().enumerate().take(height) {
-            // SAFETY: `added` has `height` levels. `before` is either the first tower, which has
-            // every level, or was reached on this level or a higher one.
+            // SAFETY: `new_tower` has `height` levels. `previous` is either the first tower, which
+            // has every level, or was reached on this level or a higher one.
             let (link, own) = unsafe { (before.link(level), added.link(level)) };
             own.copy_from(link);
             link.publish(added);

@@ -84,8 +84,8 @@ impl Link {
 
 impl Tower {
     fn header(&self) -> &Header {
-        // SAFETY: only `TowerMemory::tower` creates towers, and they live as long as that memory
-        // (invariant 3). Every holder of a `Tower` keeps the owning list alive.
+        // SAFETY: only `TowerMemory::allocate_tower` creates towers, and they live as long as that
+        // memory (invariant 3). Every holder of a `Tower` keeps the owning list alive.
         unsafe { self.0.as_ref() }
     }
 

@@ -10,7 +10,7 @@ use crate::version::tables::Version;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Range deletes are pruned on every change while there are about this many fragments or fewer.
+/// Range tombstones are pruned on every change while there are about this many fragments or fewer.
 /// With n times as many, they are pruned on every nth change.
 const PRUNE_FRAGMENTS_PER_CHANGE: usize = 4096;
 
@@ -19,16 +19,16 @@ const PRUNE_FRAGMENTS_PER_CHANGE: usize = 4096;
 pub struct KeyspaceState {
     /// The keyspace's id, name and options.
     pub record: KeyspaceRecord,
-    /// The keyspace's current tables and range deletes.
+    /// The keyspace's current tables and range tombstones.
     pub version: Arc<Version>,
     /// True if a scan has skipped a long run of deleted entries since the database was opened.
     pub has_slow_scans: bool,
     /// True if the keyspace was dropped. Its id is kept so that the other ids remain valid indexes,
     /// and its name is kept for error messages.
     pub is_dropped: bool,
-    /// Number of changes since the range deletes were last pruned.
+    /// Number of changes since the range tombstones were last pruned.
     changes_since_prune: usize,
-    /// Sequence number of the newest TTL expiry. Range deletes up to this number may have been
+    /// Sequence number of the newest TTL expiry. Range tombstones up to this number may have been
     /// added after newer ones.
     pub expired: SequenceNumber,
 }
@@ -47,9 +47,9 @@ impl KeyspaceState {
         }
     }
 
-    /// Discards the range deletes that no snapshot or table needs, and appends them to `discarded`.
-    /// `snapshots` must be in ascending order. See
-    /// [`VersionSet::prune_ranges`](super::set::VersionSet::prune_ranges).
+    /// Discards the range tombstones that no snapshot or table needs, and appends them to
+    /// `discarded`. `snapshots` must be in ascending order. See
+    /// [`VersionSet::prune_range_tombstones`](super::set::VersionSet::prune_range_tombstones).
     pub fn prune_ranges(
         &mut self,
         snapshots: &[SequenceNumber],
@@ -69,8 +69,9 @@ impl KeyspaceState {
         let mut ranges = RangeDeletes::clone(version.ranges());
         let mut unneeded: Vec<(KeyspaceId, RangeDelete)> = Vec::new();
         ranges.prune(snapshots, |fragment, sequence| {
-            // Keep range deletes that are newer than a snapshot. The snapshot may belong to a
-            // transaction, which needs them for conflict detection.
+            // Keep range tombstones that are newer than a snapshot. The snapshot may belong to a
+            // transaction, which needs them for conflict detection. `planted` is always false
+            // except in mutation-testing builds.
             let early = planted(Bug::RangeTombstoneDroppedEarly);
             let is_needed = sequence > oldest || is_needed_by_tables(fragment, sequence) && !early;
             let start = fragment.from.unwrap_or_default();
@@ -90,7 +91,7 @@ impl KeyspaceState {
 }
 
 /// Returns the version of keyspace `id` that results from applying `edit` to `old`. `manifest` is
-/// the path for error messages. See [`RangeDeletes::add_superseding`] for `supersede_from`.
+/// the path for error messages. See [`RangeTombstones::add_superseding`] for `supersede_from`.
 ///
 /// # Errors
 /// Returns [`Error::Corruption`](crate::Error::Corruption) if the edit is inconsistent with `old`.

@@ -222,7 +222,7 @@ impl EntryCursor for LevelCursor {
         self.finish_seek(target)
     }
 
-    /// Skips tables that the range delete covers entirely, without opening them.
+    /// Skips tables that the range tombstone covers entirely, without opening them.
     fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
         let tables = self.tables.list();
         let is_old = |table: &Table| table.info().sequence_max < below;

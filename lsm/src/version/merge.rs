@@ -15,11 +15,11 @@
 //!     4 = src 0  5 = src 1    6 = src 2   7 = src 3
 //! ```
 //!
-//! The tree caches the *head* of each source's current key, so most comparisons do not touch the
-//! keys. A head is the 8 bytes that follow a prefix shared by all current keys. The prefix is 2
-//! bytes shorter than their longest common prefix, so that it stays valid for about 65,000 further
-//! keys, and it is recomputed when the merge moves beyond it. For reverse iteration the heads are
-//! inverted, so the same tree finds the largest key.
+//! The tree caches the *head* (abbreviated key) of each source's current key, so most comparisons
+//! do not touch the keys. A head is the 8 bytes that follow a prefix shared by all current keys.
+//! The prefix is 2 bytes shorter than their longest common prefix, so that it stays valid for about
+//! 65,000 further keys, and it is recomputed when the merge moves beyond it. For reverse iteration
+//! the heads are inverted, so the same tree finds the largest key.
 //!
 //! Guarantees:
 //! 1. Entries are returned by user key ascending, then by tag descending. Entries with equal key
@@ -139,7 +139,8 @@ impl<C: EntryCursor> MergeCursor<C> {
         self.settle_all()
     }
 
-    /// Calls [`settle`](Self::settle) if needed, after all sources have moved.
+    /// Calls [`release_idle_and_load_winner`](Self::release_idle_and_load_winner) if needed, after
+    /// all sources have moved.
     #[inline]
     fn settle_all(&mut self) -> Result<()> {
         self.has_released = false;

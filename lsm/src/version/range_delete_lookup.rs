@@ -1,5 +1,5 @@
-//! Range delete lookups for reads. They combine the range deletes of the memtables with those of
-//! the [`Version`].
+//! Range tombstone lookups for reads. They combine the range tombstones of the memtables with those
+//! of the [`Version`].
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::mem::memtable::Memtable;
@@ -8,8 +8,8 @@ use crate::version::tables::Version;
 use std::sync::Arc;
 
 impl ReadState {
-    /// Returns the sequence number of the newest range delete that covers `key` and is visible at
-    /// `snapshot`, or 0 if there is none. Older versions of the key are deleted.
+    /// Returns the sequence number of the newest range tombstone that covers `key` and is visible
+    /// at `snapshot`, or 0 if there is none. Older versions of the key are deleted.
     #[inline]
     pub fn covering_sequence(
         &self,
@@ -24,15 +24,15 @@ impl ReadState {
         }
     }
 
-    /// Returns false only if no published range delete covers any key of `keyspace`.
+    /// Returns false only if no published range tombstone covers any key of `keyspace`.
     #[inline]
     pub fn may_have_ranges(&self, keyspace: KeyspaceId) -> bool {
         self.version(keyspace).is_some_and(|version| !version.ranges().is_empty())
             || self.generations().any(|generation| generation.range_bytes() > 0)
     }
 
-    /// Returns a key in `lower..upper` that is covered by a range delete with a sequence number
-    /// greater than `after`, if there is one.
+    /// Returns a key in `lower..upper` that is covered by a range tombstone with a sequence number
+    /// greater than `newer_than`, if there is one.
     pub fn find_range_deleted_key(
         &self,
         keyspace: KeyspaceId,
@@ -57,7 +57,7 @@ impl ReadState {
     ) -> SequenceNumber {
         let memtables = self.generations().filter_map(|generation| generation.memtable(keyspace));
         let memtables = memtables.filter(|memtable| memtable.range_bytes() > 0);
-        // TTL expiry adds range deletes directly to the version, so one there may be newer than
+        // TTL expiry adds range tombstones directly to the version, so one there may be newer than
         // those in the memtables.
         let in_memory =
             memtables.map(|memtable| memtable.range_at(key, |fragment| fragment.newest(snapshot)));
@@ -68,8 +68,8 @@ impl ReadState {
     }
 }
 
-/// Range delete lookups for a cursor. Caches the last result together with the key range for which
-/// it is valid, so a scan does one lookup per fragment.
+/// Range tombstone lookups for a cursor. Caches the last result together with the key range for
+/// which it is valid, so a scan does one lookup per fragment.
 #[derive(Debug)]
 pub struct RangeDeleteLookup {
     memtables: Vec<Arc<Memtable>>,
@@ -84,8 +84,8 @@ pub struct RangeDeleteLookup {
 }
 
 impl RangeDeleteLookup {
-    /// Creates a lookup for the range deletes of `keyspace` that are visible at `snapshot`. As for
-    /// every read, the read state must have been loaded before the sequence number.
+    /// Creates a lookup for the range tombstones of `keyspace` that are visible at `snapshot`. As
+    /// for every read, the read state must have been loaded before the sequence number.
     pub fn new(
         state: &ReadState,
         keyspace: KeyspaceId,
@@ -98,7 +98,7 @@ impl RangeDeleteLookup {
         RangeDeleteLookup { memtables, version, snapshot, ..RangeDeleteLookup::empty() }
     }
 
-    /// Creates a lookup without any range deletes.
+    /// Creates a lookup without any range tombstones.
     pub fn empty() -> RangeDeleteLookup {
         RangeDeleteLookup {
             memtables: Vec::new(),
@@ -121,13 +121,14 @@ impl RangeDeleteLookup {
         RangeDeleteLookup { version, snapshot, ..RangeDeleteLookup::empty() }
     }
 
-    /// Returns true if there are no range deletes.
+    /// Returns true if there are no range tombstones.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.memtables.is_empty() && self.version.is_none()
     }
 
-    /// Returns the same result as [`ReadState::covering_sequence`], from the cache if possible.
+    /// Returns the same result as [`ReadState::covering_tombstone_sequence`], from the cache if
+    /// possible.
     #[inline]
     pub fn covering_sequence(&mut self, key: &[u8]) -> SequenceNumber {
         if self.is_empty() {

@@ -52,7 +52,7 @@ pub struct CurrentReadState {
 }
 
 impl CurrentReadState {
-    /// Creates the initial state, in which writes up to `visible` can be read.
+    /// Creates the initial state, in which writes up to `visible_sequence` can be read.
     pub fn new(state: ReadState, visible: SequenceNumber) -> CurrentReadState {
         CurrentReadState {
             state: ArcSwap::from_pointee(state),
@@ -88,8 +88,8 @@ impl CurrentReadState {
         self.visible.load(Ordering::Acquire)
     }
 
-    /// Makes the writes up to `last` visible. The caller must hold the commit lock, and `last` must
-    /// not decrease.
+    /// Makes the writes up to `last_sequence` visible. The caller must hold the commit lock, and
+    /// `last_sequence` must not decrease.
     #[inline]
     pub fn publish(&self, last: SequenceNumber) {
         self.visible.store(last, Ordering::Release);

@@ -33,11 +33,8 @@ const READ_DEPTH: usize = 64;
 /// The index of a source and the block that it needs from disk.
 type MissingBlock = (usize, BlockHandle);
 
-/// Moves all sources to `target`. Sources with large blocks may be left released.
-///
-/// # Errors
-/// Fails if a table cannot be opened or a block cannot be read or verified. Every source must then
-/// be repositioned by a seek before it is used.
+/// Moves all sources to `target`. Sources with large blocks may be left released (see
+/// [`EntryCursor::is_released`]).
 pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()> {
     for source in sources.iter_mut() {
         if let Source::Level(level) = source {

@@ -48,12 +48,13 @@ pub struct VersionSet {
     change_log_sequence: SequenceNumber,
     /// Samples that map wall-clock time to sequence numbers for TTL expiry, oldest first.
     time_marks: Vec<TimeMark>,
-    /// Range deletes discarded since the last edit. The next edit records them.
+    /// Range tombstones discarded since the last edit. The next edit records them.
     discarded_ranges: Vec<(KeyspaceId, RangeDelete)>,
-    /// Number of the memtable generation that was started by the most recent ingestion.
-    /// A batch larger than a memtable counts as an ingestion, because it is written to tables.
+    /// Number of the generation (the memtables of all keyspaces that are flushed together) that was
+    /// started by the most recent ingestion. A batch larger than a memtable counts as an ingestion,
+    /// because it is written to tables.
     ingest_generation: u64,
-    /// Memory budget reservation for all range deletes.
+    /// Memory budget reservation for all range tombstones.
     range_charge: Charge,
     is_recovering: bool,
     writer: Option<ManifestWriter>,
@@ -138,13 +139,13 @@ impl VersionSet {
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
         }
-        // TTL expiry writes its range delete at the last expired sequence number plus 1.
+        // TTL expiry writes its range tombstone at the last expired sequence number plus 1.
         let deleted_max = self.last_sequence + 1;
         for keyspace in &self.keyspaces {
             let tables = keyspace.version.levels().iter().flat_map(|level| level.tables());
             let applied = tables.map(|table| table.info().applied).max().unwrap_or(0);
             if keyspace.version.ranges().newest(SEQUENCE_MAX).max(applied) > deleted_max {
-                let detail = "a range delete is newer than the last sequence number".to_owned();
+                let detail = "a range tombstone is newer than the last sequence number".to_owned();
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
             if keyspace.record.expires_from > self.last_sequence {
@@ -328,7 +329,7 @@ impl VersionSet {
             durable_lsn: self.durable_lsn,
             change_log_sequence: self.change_log_sequence,
             time_marks: self.time_marks.clone(),
-            // The snapshot already omits the discarded range deletes.
+            // The snapshot already omits the discarded range tombstones.
             discarded_ranges: Vec::new(),
             ingest_generation: self.ingest_generation,
             range_charge: self
@@ -393,11 +394,11 @@ impl VersionSet {
         Ok(())
     }
 
-    /// Discards the range deletes that no snapshot or table needs. `snapshots` must be in ascending
-    /// order. Keyspaces with very many range deletes are not pruned on every call.
+    /// Discards the range tombstones that no snapshot or table needs. `snapshots` must be in
+    /// ascending order. Keyspaces with very many range tombstones are not pruned on every call.
     ///
-    /// The very next edit must record the discarded range deletes. A compaction that starts now may
-    /// zero the sequence numbers of entries inside a discarded range, and that range would hide
+    /// The very next edit must record the discarded range tombstones. A compaction that starts now
+    /// may zero the sequence numbers of entries inside a discarded range, and that range would hide
     /// them if recovery restored it. The next edit is the earliest that can install such a
     /// compaction's output.
     pub fn prune_ranges(&mut self, snapshots: &[SequenceNumber]) {
@@ -481,7 +482,8 @@ impl VersionSet {
                 .get(index)
                 .map(|keyspace| Arc::clone(&keyspace.version))
                 .unwrap_or_default();
-            // There are no snapshots during recovery, so only the newest range deletes are needed.
+            // There are no snapshots during recovery, so only the newest range tombstones are
+            // needed.
             let supersede_from = if self.is_recovering { 0 } else { SEQUENCE_MAX };
             let (context, manifest) = (&self.context, &self.manifest_path);
             let version = apply_edit(&old, id, edit, supersede_from, context, manifest)?;
@@ -593,8 +595,8 @@ impl VersionSet {
             let ranges = keyspace.version.ranges().ranges();
             edit.range_deletes.extend(ranges.map(|range| (keyspace.record.id, range)));
             if keyspace.expired > 0 && !keyspace.version.ranges().is_empty() {
-                // Record only the sequence number. Adding the expiry as a range delete again would
-                // hide entries whose sequence numbers were zeroed after it was discarded.
+                // Record only the sequence number. Adding the expiry as a range tombstone again
+                // would hide entries whose sequence numbers were zeroed after it was discarded.
                 edit.expired.push((keyspace.record.id, keyspace.expired));
             }
             for (level, tables) in keyspace.version.levels().iter().enumerate() {
@@ -653,6 +655,7 @@ mod tests {
             let seen = renamed.fetch_or(call == Call::Rename, Ordering::Relaxed);
             seen && call == Call::SyncDirectory
         };
+        // `true`: inject the fault only once.
         disk.fail_matching(after_the_rename, libc::EIO, true);
         assert!(set.rewrite(FileNumber(2), &VersionEdit::default()).is_err());
         assert_eq!(disk.fired(), 1);

@@ -1,10 +1,10 @@
-//! Defines [`Version`], the immutable set of tables and range deletes that make up a keyspace at
+//! Defines [`Version`], the immutable set of tables and range tombstones that make up a keyspace at
 //! one point in time.
 //!
 //! Each version edit produces a new version, and readers keep the one that they started with.
-//! Unlike in RocksDB, range deletes belong to the version rather than to individual tables. Each
-//! table records the sequence number up to which range deletes have been *applied* to it, meaning
-//! that the entries they cover were removed.
+//! Unlike in RocksDB, range tombstones belong to the version rather than to individual tables. Each
+//! table records the sequence number up to which range tombstones have been *applied* to it,
+//! meaning that the entries they cover were removed.
 
 use crate::base::compaction_filter::CompactionFilter;
 use crate::base::error::{Error, Result};
@@ -18,7 +18,7 @@ use crate::version::table::Table;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// An immutable snapshot of the levels and range deletes of one keyspace.
+/// An immutable snapshot of the levels and range tombstones of one keyspace.
 #[derive(Clone, Debug)]
 pub struct Version {
     levels: [Level; LEVEL_COUNT],
@@ -35,11 +35,11 @@ pub struct KeyspaceRules {
     pub operator: Option<Arc<dyn MergeOperator>>,
     /// The compaction filter.
     pub filter: Option<Arc<dyn CompactionFilter>>,
-    /// The keys at which tables are always split.
+    /// The guard keys: user-chosen keys at which tables are always split.
     pub guards: GuardKeys,
 }
 
-/// A table whose entries are all covered by range deletes.
+/// A table whose entries are all covered by range tombstones.
 #[derive(Clone, Debug)]
 pub struct CoveredTable {
     /// The table's level.
@@ -76,13 +76,13 @@ impl Version {
         &self.levels[level]
     }
 
-    /// Returns the range deletes that may still cover entries in the tables.
+    /// Returns the range tombstones that may still cover entries in the tables.
     #[inline]
     pub fn ranges(&self) -> &Arc<RangeDeletes> {
         &self.ranges
     }
 
-    /// Returns a copy of this version with its range deletes replaced by `ranges`.
+    /// Returns a copy of this version with its range tombstones replaced by `range_tombstones`.
     pub fn with_ranges(&self, ranges: RangeDeletes) -> Version {
         let (covered, tables_with_unapplied_ranges) = (OnceLock::new(), OnceLock::new());
         Version { ranges: Arc::new(ranges), covered, tables_with_unapplied_ranges, ..self.clone() }
@@ -114,10 +114,11 @@ impl Version {
         Version { rules, ..self.clone() }
     }
 
-    /// Returns true if the range delete `sequence` may still cover a table entry within `fragment`.
+    /// Returns true if the range tombstone `sequence` may still cover a table entry within
+    /// `fragment`.
     ///
-    /// `out_of_order` is true if the range delete may have been added after newer ones. A table's
-    /// `applied` sequence number then does not prove that it was applied.
+    /// `out_of_order` is true if the range tombstone may have been added after newer ones. A
+    /// table's `applied` sequence number then does not prove that it was applied.
     pub fn needs_range_delete(
         &self,
         fragment: Fragment<'_>,
@@ -144,7 +145,7 @@ impl Version {
         })
     }
 
-    /// Returns true if a range delete that has not been applied to `table` may cover one of its
+    /// Returns true if a range tombstone that has not been applied to `table` may cover one of its
     /// entries. `table` must belong to this version.
     pub fn has_unapplied_ranges(&self, table: &Table) -> bool {
         let info = table.info();
@@ -156,16 +157,16 @@ impl Version {
             )
     }
 
-    /// Returns true if rewriting `table` would apply a range delete, given that no snapshot is
-    /// older than `oldest`.
+    /// Returns true if rewriting `table` would apply a range tombstone, given that no snapshot is
+    /// older than `oldest_snapshot`.
     pub fn can_apply_ranges(&self, table: &Table, oldest: SequenceNumber) -> bool {
         let info = table.info();
         let applied_up_to = info.applied.max(info.sequence_min);
         self.ranges.count_between(&info.smallest, &info.largest, applied_up_to, oldest) > 0
     }
 
-    /// Returns the tables that have unapplied range deletes, with their levels. Tables that overlap
-    /// the most fragments come first. The result is computed on the first call and cached.
+    /// Returns the tables that have unapplied range tombstones, with their levels. Tables that
+    /// overlap the most fragments come first. The result is computed on the first call and cached.
     pub fn tables_with_unapplied_ranges(&self) -> &[(usize, Arc<Table>)] {
         self.tables_with_unapplied_ranges.get_or_init(|| {
             let levels = self.levels.iter().enumerate();
@@ -191,8 +192,8 @@ impl Version {
         })
     }
 
-    /// Returns the tables that are entirely covered by range deletes. The result is computed on the
-    /// first call and cached.
+    /// Returns the tables that are entirely covered by range tombstones. The result is computed on
+    /// the first call and cached.
     pub fn covered(&self) -> &[CoveredTable] {
         if self.ranges.is_empty() {
             return &[];
@@ -203,7 +204,7 @@ impl Version {
                 for table in tables.tables() {
                     let info = table.info();
                     // Entries with zeroed sequence numbers are newer than every applied range
-                    // delete.
+                    // tombstone.
                     let zeroed_bound = if info.sequence_min > 0 { 0 } else { info.applied };
                     let newest = info.sequence_max.max(zeroed_bound);
                     let since =

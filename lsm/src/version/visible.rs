@@ -14,14 +14,14 @@
 //!
 //! Guarantees:
 //! 1. The cursor returns exactly the keys in `lower..upper` whose newest version at the snapshot is
-//!    a put or a merge that no newer range delete covers.
+//!    a put or a merge that no newer range tombstone covers.
 //! 2. Iteration stops at the first entry outside the bounds, so tombstones beyond them are not
 //!    scanned.
 //! 3. The cursor steps over at most [`STEPS_MAX`] versions of a key, and skips a longer run with a
 //!    seek. Tombstones of different keys within the bounds must be stepped over one by one. Within
-//!    a range delete, the cursor steps over [`STEPS_MAX`] entries. A source that has nothing newer
-//!    than the range delete then seeks to the end of the range, without opening the tables in
-//!    between.
+//!    a range tombstone, the cursor steps over [`STEPS_MAX`] entries. A source that has nothing
+//!    newer than the range tombstone then seeks to the end of the range, without opening the tables
+//!    in between.
 //! 4. After an error, the cursor is invalid until the next seek.
 
 use crate::base::cursor::EntryCursor;
@@ -102,7 +102,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
         }
     }
 
-    /// Sets the range deletes. The cursor skips the entries that they cover.
+    /// Sets the range tombstones. The cursor skips the entries that they cover.
     pub fn with_range_deletes(mut self, range_deletes: RangeDeleteLookup) -> VisibleCursor<C> {
         self.range_deletes = range_deletes;
         self
@@ -189,6 +189,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     pub fn seek_to_last(&mut self) -> Result<bool> {
         self.state = State::Invalid;
         match &self.upper {
+            // `planted` is always false except in mutation-testing builds.
             Some(_) if planted(Bug::UpperBoundIgnored) => self.inner.seek_to_last()?,
             Some(upper) => self.inner.seek_before(upper)?,
             None => self.inner.seek_to_last()?,
@@ -241,6 +242,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
             State::AfterEntry => self.value = PinnedSlice::empty(),
             State::Invalid => return Ok(false),
         }
+        // `true`: skip the remaining versions of the key that was just returned.
         self.find_forward(true)
     }
 
@@ -263,8 +265,8 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.key.extend_from_slice(self.inner.key());
     }
 
-    /// Moves forward from the inner cursor's position to the first visible entry. If `skip` is
-    /// true, the remaining versions of the saved key are skipped.
+    /// Moves forward from the inner cursor's position to the first visible entry. If
+    /// `skip_saved_key` is true, the remaining versions of the saved key are skipped.
     fn find_forward(&mut self, mut skip: bool) -> Result<bool> {
         // Number of shadowed versions of the saved key stepped over so far.
         let mut steps = 0;
@@ -322,7 +324,8 @@ impl<C: EntryCursor> VisibleCursor<C> {
     }
 
     /// Computes the value of the saved key by reading from its newest visible operand down to its
-    /// base value. Versions older than `deleted_below` are covered by a range delete.
+    /// base value. Versions older than `covering_tombstone_sequence` are covered by a range
+    /// tombstone.
     #[cold]
     fn merge_forward(&mut self, deleted_below: SequenceNumber) -> Result<()> {
         let mut operands = Vec::new();
@@ -356,8 +359,8 @@ impl<C: EntryCursor> VisibleCursor<C> {
             .map(PinnedSlice::from)
     }
 
-    /// Moves forward from an entry covered by the range delete with sequence number
-    /// `deleted_below`.
+    /// Moves forward from an entry covered by the range tombstone with sequence number
+    /// `covering_tombstone_sequence`.
     #[inline(never)]
     fn next_covered(&mut self, deleted_below: SequenceNumber) -> Result<()> {
         self.covered_steps += 1;
@@ -369,8 +372,8 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.inner.next_past(self.range_deletes.span().1, deleted_below)
     }
 
-    /// Moves backward from an entry covered by the range delete with sequence number
-    /// `deleted_below`.
+    /// Moves backward from an entry covered by the range tombstone with sequence number
+    /// `covering_tombstone_sequence`.
     fn prev_covered(&mut self, deleted_below: SequenceNumber) -> Result<()> {
         self.covered_steps += 1;
         if self.covered_steps < STEPS_MAX {

@@ -1,6 +1,6 @@
 //! The block cache. It holds parsed, uncompressed blocks, keyed by table id and offset.
 //!
-//! The cache is a set-associative hash table with lock-free reads (`sets`) plus a list of the loads
+//! The cache is a set-associative hash table with lock-free hits (`sets`) plus a list of the loads
 //! in flight (`loads`). It is a custom implementation because the lookup is the largest part of a
 //! cached point read. A general-purpose cache such as `quick_cache` touches a shared lock, a hash
 //! table and an entry, whereas this one touches one pair of cache lines.

@@ -14,7 +14,7 @@
 //! pointers to entries costs two or three.
 //!
 //! A reader pins the word with one atomic add, rechecks the key, clones the value's `Arc` and
-//! unpins the word. A pinned word is never cleared. Readers take no locks. A thread that inserts or
+//! unpins the word. A pinned word is never cleared. Lookups take no locks. A thread that inserts or
 //! removes a key holds the stripe locks of both of the key's sets.
 //!
 //! Eviction uses CLOCK with a counter. A hit increments `uses`, up to 3. The clock hand decrements
@@ -219,7 +219,7 @@ pub(super) struct CacheSets {
 }
 
 impl CacheSets {
-    /// Creates a table for about `values` values. It has twice as many slots, so that sets are
+    /// Creates a table for about `value_count` values. It has twice as many slots, so that sets are
     /// rarely full.
     pub(super) fn new(values: u64, weigh: fn(&Value) -> u64) -> CacheSets {
         let count = (values / (WAYS as u64 / 2)).clamp(1, SETS_MAX).next_power_of_two();
