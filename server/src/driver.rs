@@ -1,7 +1,8 @@
 //! Runs the replication state machine ([`Node`]) against real storage, network and clocks.
 //!
 //! The state machine does no I/O. The driver feeds it events, and executes the actions that it
-//! returns: store calls, messages to peers, responses to clients and proposals to the metadata log.
+//! returns: requests to the local store, messages to peers, responses to clients and proposals to
+//! the metadata (Raft) log.
 //!
 //! The state machine is guarded by a combining lock. A thread adds its input to an inbox and tries
 //! to take the lock. If it succeeds, it processes the inbox, including the inputs of other threads.
@@ -97,7 +98,8 @@ type Scan = (Ticket, Box<dyn FnOnce() -> Result<Reply, StoreError> + Send>);
 /// clock.
 pub struct Driver {
     node_lock: CombiningLock<DriverState, Input>,
-    /// The direct read handle of each keyspace. Refreshed when the epoch changes.
+    /// The direct read handle of each keyspace. Refreshed when the epoch (the version of the
+    /// cluster metadata) changes.
     direct_reads: RwLock<BTreeMap<KeyspaceId, Arc<dyn DirectReads>>>,
     cluster_time: AtomicClusterTime,
     store: Arc<LsmStore>,
@@ -126,7 +128,7 @@ struct DriverState {
     events: VecDeque<Event>,
     /// Reusable buffer for the state machine's actions. Empty between steps.
     actions: Vec<Action>,
-    /// Store calls that have not been started yet. `tickets[i]` identifies `calls[i]`.
+    /// Store requests that have not been started yet, and their IDs in the same order.
     calls: Vec<Call>,
     tickets: Vec<Ticket>,
     /// Writes that have been applied but not yet passed to the sync thread.
@@ -150,6 +152,7 @@ impl DriverState {
             }
             // One batch can produce more than the links would accept. Drop the excess right away.
             Action::Send { to, message } => {
+                // Copies of one message for several peers share a buffer, which counts once.
                 let is_shared =
                     self.messages.last().is_some_and(|it| it.1.as_ptr() == message.as_ptr());
                 if is_shared || self.message_bytes < message_bytes_max {
@@ -246,6 +249,7 @@ impl Driver {
             received_bytes: AtomicUsize::new(0),
             is_draining: AtomicBool::new(false),
         });
+        // The worker thread of the combining lock.
         let worker_driver = Arc::downgrade(&driver);
         std::thread::Builder::new().name("treering-relief".to_owned()).spawn(move || {
             while let Ok(()) = wakeups.recv() {
@@ -448,11 +452,11 @@ impl Driver {
         std::mem::forget(guard);
     }
 
-    /// Steps the state machine until no store call completes synchronously, and then sends the
+    /// Steps the state machine until no store request completes synchronously, and then sends the
     /// outputs.
     ///
     /// Every event takes its first step before any takes its second. The same code thus runs many
-    /// times in a row, and the store receives similar calls together.
+    /// times in a row, and the store receives similar requests together.
     fn run_batch(&self, state: &mut DriverState) {
         let mut actions = std::mem::take(&mut state.actions);
         while !state.events.is_empty() {
@@ -469,7 +473,7 @@ impl Driver {
         self.send_outputs(state);
     }
 
-    /// Sends the buffered outputs. All store calls that preceded them must have been started.
+    /// Sends the buffered outputs. All store requests that preceded them must have been started.
     ///
     /// The first message wakes the link's sender. Messages that follow immediately share its
     /// packet, whereas later ones would need a packet of their own.
@@ -483,8 +487,8 @@ impl Driver {
             callback(response);
         }
         for command in state.commands.drain(..) {
-            // If the queue is full, the state machine repeats the proposal while it is still
-            // needed.
+            // If the queue is full, the proposal is dropped. The state machine repeats it for as
+            // long as it is needed.
             let _ = self.proposals.try_send(command);
         }
         if !state.unsynced.is_empty() {
@@ -493,7 +497,7 @@ impl Driver {
         }
     }
 
-    /// Starts the buffered store calls. Those that complete immediately become new events.
+    /// Starts the buffered store requests. Those that complete immediately become new events.
     fn start_store_calls(&self, state: &mut DriverState) {
         let started = self.store.begin_all(&state.calls);
         state.calls.clear();

@@ -75,7 +75,9 @@ pub async fn serve(
     let dialer = settings.dialer();
     let advertised = |port| format!("{}:{port}", settings.advertise);
     let [peer, client] = [settings.peer_listen, settings.listen].map(|it| advertised(it.port()));
+    // `moves` is the version of the address, which `identify` sets.
     let mut address = Address { peer, client, moves: 0 };
+    // The incarnation identifies this run of the process.
     let incarnation = identity::random_id()?;
     let identity = identity::identify(&db, &settings, &mut address, &dialer).await?;
     let meta = Meta::start(&db, identity.node, identity.cluster, dialer.clone(), clock)

@@ -1,4 +1,5 @@
-//! Executes operations: route lookup, stream management, retries and hedged reads.
+//! Executes operations: route lookup, stream management, retries and hedged reads. A [`Pipe`] is a
+//! long-lived gRPC stream to one node that multiplexes many operations.
 //!
 //! Futures that are rarely awaited (a route lookup, opening a stream, a hedged read) are boxed. A
 //! future is as large as everything that it may await, and it is moved several times per operation.
@@ -110,7 +111,8 @@ impl AttemptError {
 
     /// Converts the last attempt's failure to the error for the caller. If an earlier attempt of a
     /// write may have been applied, a later rejection does not prove otherwise, so it is reported
-    /// as an unknown outcome.
+    /// as an unknown outcome. `Invalid` and `Forgotten` (the retry is too old to be deduplicated)
+    /// are reported unchanged.
     fn into_final_error(self, may_be_applied: bool) -> Error {
         let is_definitive = |error: &crate::proto::Error| {
             matches!(error.reason(), ErrorReason::Forgotten | ErrorReason::Invalid)
@@ -412,8 +414,8 @@ impl Inner {
         }
         let start = self.clock.elapsed();
         let deadline = start + self.options.timeout;
-        // Read the clock again only after a wait: that takes about 15% of the client's time per
-        // read.
+        // Reading the clock costs about 15% of the client's time per read, so read it again only
+        // after a wait.
         let known = self.routes.lock().get(keyspace).cloned();
         let (routes, mut now) = match known {
             Some((at, routes)) if start < at + ROUTES_TTL => (routes, start),
@@ -474,8 +476,8 @@ impl Inner {
             };
             may_be_applied |= !is_read && last_error.is_outcome_unknown();
             if let AttemptError::OtherCluster(_) = last_error {
-                // This benefits later operations. This one continues with the old table's other
-                // nodes.
+                // The refresh benefits later operations. This operation continues with the other
+                // nodes of the old table.
                 Box::pin(self.refresh_routes(keyspace)).await;
             }
             // Try the next node immediately. Back off only once all nodes have been tried.
@@ -560,7 +562,7 @@ impl Inner {
         Err(last_error)
     }
 
-    /// Waits for a read, and also sends it to `next` if it takes longer than `Options::hedge`.
+    /// Waits for a read, and also sends it to `next_node` if it takes longer than `Options::hedge`.
     ///
     /// Hedging is limited to 1 in [`READS_PER_HEDGE`] reads, so that it adds little load to a
     /// cluster that is slow because it is overloaded.

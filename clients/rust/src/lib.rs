@@ -119,7 +119,9 @@ impl Default for Options {
 /// The error of an operation, returned after the client has stopped retrying.
 ///
 /// A write may have been applied despite [`Error::Unreachable`], or [`Error::Refused`] with the
-/// reason [`ErrorReason::UnknownOutcome`] or [`ErrorReason::Forgotten`]. Read the key to find out.
+/// reason [`ErrorReason::UnknownOutcome`] or [`ErrorReason::Forgotten`] (the retry was too old to
+/// be deduplicated). Read the key to find out.
+///
 /// Calling the method again is a new write, which is not deduplicated against the first.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]

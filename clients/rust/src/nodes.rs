@@ -105,7 +105,7 @@ impl Drop for InFlight<'_> {
 }
 
 impl Node {
-    /// Registers an operation that is sent to this node at the time `since`. See [`InFlight`].
+    /// Registers an operation that is sent to this node at `started_at`. See [`InFlight`].
     pub(super) fn begin(
         &self,
         clock: Clock,
@@ -139,9 +139,9 @@ impl Node {
         )
     }
 
-    /// Returns true if the node is healthy, or if the caller has claimed the probe after its
-    /// backoff expired. Only one operation probes, because the others would all stall along with
-    /// it.
+    /// Returns true if the node is healthy, or if the caller has claimed the probe after the
+    /// backoff expired. Only one operation probes, so that only one stalls if the node is still
+    /// down.
     fn try_claim_first(&self, now: Duration) -> bool {
         let until_us = self.avoided_until_us.load(Ordering::Relaxed);
         if until_us == 0 {

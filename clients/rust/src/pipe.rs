@@ -132,7 +132,7 @@ async fn deliver_responses(mut responses: Streaming<PipeResponse>, pending: Arc<
             let _ = sender.send(outcome);
         }
     }
-    // Dropping the senders fails all pending operations with `Broken`.
+    // Dropping the senders fails all pending operations with `PipeBroken`.
     pending.lock().take();
 }
 

@@ -24,7 +24,9 @@ const PROGRESS_BYTES: usize = 256 << 10;
 /// Tracks the memory of one connection's unsent responses.
 #[derive(Debug)]
 pub(crate) struct ResponseMemory {
+    /// The unsent responses of all connections, bounded by the node's limit.
     node: Arc<Gate>,
+    /// The unsent responses of this connection. It only counts them, and has no limit.
     connection: Arc<Gate>,
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct Gate {
     released: Notify,
 }
 
-/// Bytes taken from a [`Gate`], returned on drop.
+/// Bytes acquired from a [`ByteSemaphore`]. They are released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     gate: Arc<Gate>,
@@ -69,7 +69,7 @@ impl Gate {
         self.acquire_with(|| bytes).await
     }
 
-    /// Like [`Gate::acquire`], for a size that can change during the wait.
+    /// Like [`ByteSemaphore::acquire`], for a size that can change during the wait.
     pub(crate) async fn acquire_with(self: &Arc<Gate>, bytes: impl Fn() -> usize) -> Permit {
         if let Some(permit) = self.try_acquire(bytes()) {
             return permit;
@@ -119,7 +119,7 @@ impl Permit {
         Permit { gate: Arc::clone(&self.gate), bytes }
     }
 
-    /// Takes over the bytes of another permit of the same gate.
+    /// Takes over the bytes of another permit of the same semaphore.
     pub(crate) fn merge(&mut self, mut other: Permit) {
         debug_assert!(Arc::ptr_eq(&self.gate, &other.gate));
         self.bytes += std::mem::take(&mut other.bytes);

@@ -230,6 +230,8 @@ fn client(channel: Channel) -> AdminClient<Channel> {
     AdminClient::new(channel).max_decoding_message_size(crate::base::wire::MESSAGE_BYTES_MAX)
 }
 
+/// Fetches the cluster status. With `at_rest`, the node first waits for rebalancing to finish. With
+/// `with_roots`, the status includes the Merkle root of every tablet replica.
 async fn status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
     let request = StatusRequest { is_local: false, at_rest, with_roots };
     let send = async |channel, request| client(channel).status(request).await;

@@ -1,5 +1,5 @@
-//! The report of `treering compare`: checks that the replicas of each tablet have the same Merkle
-//! root, and renders the result as text or JSON.
+//! The report of `treering compare`: checks that the replicas of each tablet (a token range of a
+//! keyspace) have the same Merkle root, and renders the result as text or JSON.
 
 use crate::base::text::escape;
 use crate::base::wire::v1::{KeyspaceStatus, StatusResponse};

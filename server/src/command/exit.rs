@@ -17,7 +17,7 @@ Exit codes:
 /// The exit code of a failed command. See [`HELP`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Exit {
-    /// A missing key, differing replicas, or a server that failed.
+    /// The command has a negative result (a missing key or differing replicas), or `serve` failed.
     Negative = 1,
     /// The same code as for clap's own errors.
     Usage = 2,

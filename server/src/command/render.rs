@@ -1,5 +1,9 @@
 //! Renders the cluster status as text and as JSON.
 //!
+//! In the status messages, a tablet is a token range of a keyspace, `members` are its replicas, and
+//! a move is its migration to other nodes. `trouble` describes a node's storage fault, if it has
+//! one.
+//!
 //! Names, addresses and error messages come from users and from other nodes, so the text forms
 //! escape them.
 

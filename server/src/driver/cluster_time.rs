@@ -18,7 +18,8 @@ const LOCAL: i64 = i64::MIN + 1;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A [`ClusterTime`] and its uncertainty in milliseconds, which can be read without a lock.
+/// A [`ClusterTime`] that can be read without a lock. Field 0 is the offset in milliseconds, or
+/// [`UNKNOWN`] or [`LOCAL`]. Field 1 is the uncertainty in milliseconds.
 #[derive(Debug)]
 pub(super) struct AtomicClusterTime(AtomicI64, AtomicU64);
 
@@ -58,6 +59,7 @@ impl Driver {
     ///
     /// Returns `None` while a node that has just started waits for its first heartbeats.
     pub fn cluster_time_ms(&self) -> Option<u64> {
+        // `steady_us` is the monotonic clock.
         let Now { steady_us, wall_us } = self.clock.now();
         Some(self.cluster_time.load().wall_us(steady_us, wall_us)? / 1000)
     }

@@ -20,7 +20,7 @@ const COUNTED_BYTES_MIN: usize = 16 << 10;
 
 type StoreResult = Result<Reply, StoreError>;
 
-/// Passes the results of asynchronous store calls to the state machine.
+/// Passes the results of asynchronous store requests to the state machine.
 #[derive(Clone)]
 pub(super) struct ResultSink {
     driver: Weak<Driver>,
@@ -45,7 +45,7 @@ impl ResultSink {
     ) {
         loop {
             self.await_capacity().await;
-            // Polls once. The next wake-up leads back to the check above.
+            // Poll the read once. After the next wake-up, the loop checks the capacity again.
             let mut is_polled = false;
             let polled = poll_fn(|context| match std::mem::replace(&mut is_polled, true) {
                 false => read.as_mut().poll(context).map(Some),

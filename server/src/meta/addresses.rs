@@ -52,6 +52,7 @@ impl Addresses {
     }
 }
 
+// `Place` is the protobuf message for a node's ID and address.
 impl Place {
     pub(super) fn new(node: NodeId, address: Address) -> Place {
         let Address { peer, client, moves } = address;

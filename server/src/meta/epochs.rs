@@ -31,7 +31,7 @@ impl Meta {
     /// Waits briefly until this node serves `epoch`. Returns the epoch that it serves.
     pub(crate) async fn await_served(&self, epoch: Epoch) -> Epoch {
         let mut served = self.served.subscribe();
-        // On a timeout the caller sees the older epoch.
+        // After a timeout, the older epoch is returned.
         let _ =
             timeout(EPOCH_WAIT_MAX, served.wait_for(|it| it.is_none_or(|it| it >= epoch))).await;
         let served = *served.borrow();

@@ -113,8 +113,8 @@ impl Leader {
         }
     }
 
-    /// Commits the reports as one entry if every member can decode that, and otherwise as one
-    /// entry each.
+    /// Commits progress reports of tablet migrations as one entry if every member can decode that,
+    /// and otherwise as one entry each.
     async fn commit_reports(&self, reports: Vec<Command>) -> Committed {
         if !reports.iter().all(Command::is_report) {
             return Err(MetaError::Refused(

@@ -12,7 +12,7 @@ use treering_replication::placement::NODE_COUNT_MAX;
 const KEYSPACE_COUNT_MAX: u64 = 256;
 /// Keyspaces ever created. Each permanently uses 3 of the storage engine's 65,536 keyspace ids.
 const CREATED_KEYSPACE_COUNT_MAX: u64 = 20_000;
-/// Tablets of all keyspaces. Each takes about 150 bytes per copy of the state.
+/// Tablets (token ranges) of all keyspaces. Each takes about 150 bytes per copy of the state.
 const TABLET_COUNT_MAX: u64 = 1 << 17;
 /// The sum of tablets times replication factor over all keyspaces.
 const REPLICA_COUNT_MAX: u64 = 1 << 19;
@@ -53,7 +53,7 @@ pub(super) fn check(state: &MetaState, change: &Change) -> Result<(), String> {
             check_location(cluster, datacenter, rack)?;
             if replaces.is_some() { Ok(()) } else { check_new_node(cluster) }
         }
-        // Retries, which change nothing.
+        // A retried bootstrap (`Found`) or join changes nothing.
         Change::Found { .. } | Change::Join { .. } => Ok(()),
         Change::Readdress { address, .. } => check_address(address),
         Change::Command(Command::AddNode { datacenter, rack, .. }) => {
@@ -97,7 +97,7 @@ fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Result<(), Stri
     check_pairs(settings, cluster.nodes().count() as u64)
 }
 
-/// Checks `added` more replicas of each tablet of a keyspace.
+/// Checks that each tablet of a keyspace can have `added_count` more replicas.
 fn check_replicas(cluster: &Cluster, settings: &Settings, added: u32) -> Result<(), String> {
     // Applying the command rejects an impossible factor with a more precise error.
     if added == 0 || added > u32::from(treering_replication::placement::REPLICA_COUNT_MAX) {

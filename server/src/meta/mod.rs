@@ -1,4 +1,6 @@
-//! Cluster metadata (nodes, keyspaces, tablets and addresses), replicated by a Raft log.
+//! Cluster metadata (nodes, keyspaces, tablets and addresses), replicated by a Raft log. A tablet
+//! is a token range of a keyspace with its own replica set. The epoch is the version of the
+//! metadata.
 //!
 //! An odd number of nodes, at most 5 and spread over racks, are voters. All other nodes are
 //! learners, so every node receives every change. Losing a minority of the voters has no effect.

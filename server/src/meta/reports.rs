@@ -15,7 +15,8 @@ pub(super) async fn receive(queue: &mut mpsc::Receiver<Command>) -> Option<Vec<C
     (queue.recv_many(&mut commands, COMMAND_COUNT_MAX).await > 0).then_some(commands)
 }
 
-/// Returns the newest report on each subject, without those that `cluster` already reflects.
+/// Drops the reports that `cluster` already reflects, and keeps the newest of the rest for each
+/// subject: a tablet that a node has copied, or the epoch that a node has adopted.
 pub(super) fn coalesce(reports: Vec<Command>, cluster: &Cluster) -> Vec<Command> {
     let mut newest: BTreeMap<(NodeId, Option<(KeyspaceId, TabletId)>), Command> = BTreeMap::new();
     for report in reports.into_iter().filter(|report| !cluster.is_redundant(report)) {

@@ -50,7 +50,7 @@ async fn log_health_events(meta: &Meta, driver: Arc<Driver>, clock: Clock) {
     drop(driver);
     while let Some(driver) = weak.upgrade() {
         let meta = meta.clone();
-        // The engine's health report may have to wait for a manifest write.
+        // The storage engine's health report may have to wait for a manifest write.
         let observing = tokio::task::spawn_blocking(move || {
             let health = Health::observe(&meta, &driver);
             (!driver.is_draining()).then_some(health)

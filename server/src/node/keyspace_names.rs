@@ -105,8 +105,8 @@ impl KeyspaceNames {
 
     /// Like [`KeyspaceNames::find`], but waits up to 500 ms for an unknown name to appear.
     pub async fn await_name(&self, name: &str) -> Option<(KeyspaceId, Tablets)> {
-        // Wait on the cache instead of the metadata: the cache is updated only after the
-        // replication layer knows the keyspace too.
+        // Wait on the cache instead of the metadata, because the cache is updated only after the
+        // replication layer has the keyspace too.
         let mut updates = self.updates.subscribe();
         let lookup = async {
             loop {

@@ -172,7 +172,7 @@ impl Metrics {
         self.clock.elapsed()
     }
 
-    /// Records the latency and outcome of a request that started at `started`.
+    /// Records the latency and outcome of a request that started at `started_at`.
     pub fn end(&self, method: Method, started: Duration, is_ok: bool) {
         let latency = self.clock.elapsed().saturating_sub(started);
         self.calls[method as usize][usize::from(!is_ok)].observe(latency.as_secs_f64());

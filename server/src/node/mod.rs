@@ -1,5 +1,17 @@
-//! The components of a node around its replication state machine: identity, peer discovery,
-//! keyspace name lookup, metrics, event logging, checkpoints and backups.
+//! The supporting components of a server node. [`crate::serve`] creates and connects them. The
+//! replication state machine is not here: [`crate::driver`] runs it.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`identity`] | Stores the node and cluster IDs; bootstraps or joins a cluster. |
+//! | [`peer_discovery`] | Finds the addresses of peers while there is no metadata leader. |
+//! | [`keyspace_names`] | Resolves the keyspace names in client requests to IDs. |
+//! | [`checkpoint`] | Creates checkpoints, and prevents unsafe restores from them. |
+//! | [`backup_streamer`] | Streams a checkpoint to `treering backup`. |
+//! | [`metrics`] | Exports Prometheus metrics. |
+//! | [`events`] | Logs the cluster and health changes that concern an operator. |
+//! | `health` | Classifies storage faults and clock skew. |
+//! | [`rebalance_progress`] | Estimates the remaining time of rebalancing. |
 
 pub mod backup_streamer;
 pub mod checkpoint;

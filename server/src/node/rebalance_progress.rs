@@ -1,6 +1,6 @@
-//! Estimates the remaining time of rebalancing from the rate of tablet moves that this node has
-//! observed. The tablets of a keyspace are about equal in size, so the estimate counts tablets
-//! instead of bytes.
+//! Estimates the remaining time of rebalancing from the rate of tablet moves (migrations of a token
+//! range to other nodes) that this node has observed. The tablets of a keyspace are about equal in
+//! size, so the estimate counts tablets instead of bytes.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -24,7 +24,8 @@ struct KeyspaceProgress {
 pub struct RebalanceProgress(Mutex<BTreeMap<KeyspaceId, KeyspaceProgress>>);
 
 impl RebalanceProgress {
-    /// Records the number of pending moves of every keyspace. Keyspaces not in `left` are dropped.
+    /// Records the number of pending moves of every keyspace. Keyspaces that are not in
+    /// `pending_counts` are no longer tracked.
     pub fn record(&self, now: Duration, left: impl IntoIterator<Item = (KeyspaceId, usize)>) {
         let mut by_keyspace = self.0.lock();
         let next = left.into_iter().map(|(id, left_count)| match by_keyspace.get(&id) {

@@ -1,5 +1,5 @@
 //! Propagates the cluster metadata from the Raft log to the replication layer, the peer links and
-//! the keyspace name cache.
+//! the keyspace name cache. The epoch is the version of that metadata.
 
 use super::RunState;
 use crate::driver::Driver;
@@ -56,7 +56,8 @@ impl StateSync {
             // The replication layer may be ahead of the log: peers send it newer states directly.
             let (cluster, is_ready) =
                 driver.inspect(|node| (node.cluster().clone(), node.is_ready()));
-            // A node may have moved, or joined, without this node's log knowing it yet.
+            // Include gossiped addresses: a node may have joined or changed its address before the
+            // change reaches this node's log.
             let mut addresses = meta.addresses();
             addresses
                 .retain(|id, _| state.addresses.contains_key(id) || cluster.node(*id).is_some());
@@ -65,7 +66,7 @@ impl StateSync {
             if is_ready {
                 ready_at = clock.elapsed();
             }
-            // An engine that cannot start must not delay every later keyspace change.
+            // A replication engine that cannot start must not delay every later keyspace change.
             if is_ready || clock.elapsed() - ready_at > ENGINE_START_TIMEOUT {
                 meta.report_served(cluster.epoch());
             }
@@ -90,8 +91,9 @@ impl StateSync {
         }
     }
 
-    /// Waits until this node has reached `newest`, the newest epoch among its reachable peers, and
-    /// then admits client requests. If those peers become unreachable, it stops waiting for them.
+    /// Waits until this node has reached `newest_epoch`, the newest epoch among its reachable
+    /// peers, and then admits client requests. If those peers become unreachable, it stops waiting
+    /// for them.
     pub(super) async fn catch_up(
         &self,
         discovery: &PeerDiscovery,

@@ -1,4 +1,7 @@
 //! The `Admin` gRPC service: cluster status, keyspace and node management, checkpoints and backups.
+//!
+//! A tablet is a token range of a keyspace. In the messages, its `members` are its replicas, and a
+//! move is its migration to other nodes.
 
 mod until_revoked;
 

@@ -40,7 +40,9 @@ type Check = fn(&[u8]) -> Result<(), Error>;
 struct Received<T> {
     request: Request<T>,
     state: Arc<CallState>,
+    /// The call's permit under the limit on open calls.
     slot: Permit,
+    /// The memory reserved for the request message, if it is large.
     message: Option<Permit>,
 }
 

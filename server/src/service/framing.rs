@@ -88,7 +88,8 @@ pub(super) struct MessageReader<B> {
 }
 
 impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B> {
-    /// Creates a reader that reports messages of more than `small_bytes_max` as [`Next::Large`].
+    /// Creates a reader that reports messages of more than `small_bytes_max` as
+    /// [`ReadItem::Large`].
     pub(super) fn new(body: B, small_bytes_max: usize) -> MessageReader<B> {
         let (bytes, message_bytes_max) = (BytesMut::new(), MESSAGE_BYTES_MAX);
         MessageReader { body: Some(body), bytes, failure: None, small_bytes_max, message_bytes_max }
@@ -138,17 +139,17 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
         next.await.unwrap_or_else(|_| Err(too_slow()))
     }
 
-    /// Reads the message reported by [`Next::Large`] into a separate buffer.
+    /// Reads the message reported by [`ReadItem::Large`] into a separate buffer.
     pub(super) async fn read_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
         self.consume(length, length).await
     }
 
-    /// Discards the message reported by [`Next::Large`], and returns its first bytes.
+    /// Discards the message reported by [`ReadItem::Large`], and returns its first bytes.
     pub(super) async fn skip_large(&mut self, length: usize) -> Result<Vec<u8>, Status> {
         self.consume(length, HEAD_BYTES.min(length)).await
     }
 
-    /// Consumes `length` bytes and returns the first `kept_length` of them.
+    /// Consumes `length` bytes and returns the first `output_length` of them.
     async fn consume(&mut self, length: usize, kept_length: usize) -> Result<Vec<u8>, Status> {
         let mut kept = Vec::with_capacity(kept_length);
         let mut remaining = length;
@@ -222,7 +223,8 @@ mod tests {
     use http_body::Frame;
     use tonic::Code;
 
-    /// A body that yields its bytes in chunks of a fixed size, and is pending between chunks.
+    /// A body that yields its bytes in chunks of a fixed size, and is pending between chunks. The
+    /// fields are the remaining bytes, the chunk size, and whether the last poll was ready.
     struct ChunkedBody(Bytes, usize, bool);
 
     impl http_body::Body for ChunkedBody {

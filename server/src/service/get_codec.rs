@@ -85,7 +85,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Encodes the responses to direct reads as framed gRPC messages.
+/// Encodes the responses to direct reads, which the local replica serves from memory, as framed
+/// gRPC messages.
 ///
 /// Each response is written in one pass. Field lengths are filled in afterwards, into 2 reserved
 /// bytes. This is valid because a varint need not have its shortest encoding (Perfetto's protozero
@@ -139,7 +140,7 @@ impl GetEncoder {
             writer.number(3, expires.unwrap_or(0));
             writer.end(sibling);
         }
-        // The causal context, in the same encoding as `response::context`.
+        // The causal context, in the same encoding as `response::encode_context`.
         let context_field = writer.begin(2);
         writer.varint(context.len() as u64);
         writer.put(context);

@@ -1,4 +1,7 @@
 //! The `Kv` service: checks permissions, admits operations and passes them to the [`Driver`].
+//!
+//! A *direct read* is a get that the local replica serves from memory, without going through the
+//! replication state machine.
 
 use super::operation::{DeferredProcessing, OperationExt, Timing, check_count};
 use super::peer::header_u64;

@@ -147,7 +147,7 @@ impl DeferredProcessing<'_> {
         DeferredProcessing { driver, has_queued: false }
     }
 
-    /// Awaits `work`. If it is not ready, first processes the queued requests.
+    /// Awaits `future`. If it is not ready, first processes the queued requests.
     pub(super) async fn wait<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         poll_fn(|context| {

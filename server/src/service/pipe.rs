@@ -261,7 +261,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Stops reading until `work` is done. Returns `None` if too many streams are paused already.
+    /// Stops reading until `future` is ready. Returns `None` if too many streams are paused
+    /// already.
     async fn pause<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let _waiting = self.stream.service.admission().start_waiting(usize::MAX)?;
         Some(self.deferred.wait(work).await)
@@ -314,8 +315,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Serves the gets in `burst` that can bypass the state machine. Returns, for each message,
-    /// whether it still has to be executed.
+    /// Serves the gets in `burst` that the local replica can serve from memory, bypassing the
+    /// replication state machine. Returns, for each message, whether it still has to be executed.
     fn read_directly(&mut self, burst: &[u8]) -> [bool; BURST_COUNT_MAX] {
         let Stream { service, outbox, .. } = &**self.stream;
         let mut is_pending = [false; BURST_COUNT_MAX];

@@ -1,4 +1,8 @@
 //! Validates clients' protobuf requests and converts them to requests of the replication layer.
+//!
+//! [`Entry::seen`] is a write's causal context: it identifies the values that the client has read
+//! and that the write replaces. A [`Span`] is a key range, and a tablet is a token range of a
+//! keyspace.
 
 use super::response::error;
 use crate::base::wire::v1::{
@@ -129,6 +133,7 @@ fn write(
         level: level(options.level, options.replicas)?,
         is_synced: !options.unsynced,
         timeout_ms,
+        // Set only for a deferred write, by the node that stores it for later delivery.
         taken: None,
         after: Timestamp(options.after),
     }))

@@ -1,5 +1,13 @@
-//! Converts the replication layer's responses to protobuf messages, and its errors to gRPC errors
-//! with a machine-readable reason.
+//! Converts the replication layer's responses and errors to those of the gRPC API.
+//!
+//! An error has 3 forms. The replication layer returns a [`RequestError`]. It is converted to the
+//! protobuf message [`Error`], which holds a gRPC code, a machine-readable reason and a retry
+//! delay. `Pipe` and `MultiGet` embed that message in their responses, so that one operation can
+//! fail on its own. A call that fails as a whole converts it to a [`Status`].
+//!
+//! A key can have several concurrent values, called siblings. A causal context (the `seen` field of
+//! the replication layer's types) identifies the values that a client has read. The client passes
+//! it back with a write to replace them.
 
 use crate::admission::Admission;
 use crate::base::wire::v1::{Error, ErrorReason, GetResponse, Value, WriteResponse};
@@ -13,17 +21,18 @@ use treering_replication::version::{CausalContext, RecordView};
 
 /// The `domain` of the `google.rpc.ErrorInfo` that is attached to errors.
 const DOMAIN: &str = "treering";
-/// Initial capacity for an encoded causal context, which usually holds one incarnation and one
-/// operation id.
+/// The initial capacity for an encoded causal context. A typical context covers the writes of one
+/// node and holds one operation ID.
 const CONTEXT_BYTES: usize = 48;
 
-/// Creates an error without a retry delay.
+/// Creates an error without a retry delay. Clients do not retry such an error.
 pub(super) fn error(code: Code, reason: ErrorReason, message: impl Into<String>) -> Error {
     let (code, reason) = (code as i32, reason as i32);
     Error { code, reason, message: message.into(), retry_after_ms: 0 }
 }
 
-/// Counts and returns the rejection of a request because the node has reached `limit`.
+/// Counts a rejection by admission control, and returns the error for it. `limit` names the limit
+/// that the node has reached.
 pub(super) fn overloaded(admission: &Admission, limit: &str) -> Error {
     admission.count_rejection(limit);
     let message = format!(
@@ -44,7 +53,8 @@ pub(super) fn too_many_siblings(bytes: usize) -> Error {
     error(Code::FailedPrecondition, ErrorReason::TooManySiblings, message)
 }
 
-/// Converts an error to a gRPC status, with its reason and retry delay as details.
+/// Converts an error to a gRPC status. The reason and the retry delay become `google.rpc.ErrorInfo`
+/// and `google.rpc.RetryInfo` details.
 pub(super) fn status(error: Error) -> Status {
     let mut details = ErrorDetails::new();
     let reason = error.reason().as_str_name().trim_start_matches("ERROR_REASON_");
@@ -56,9 +66,10 @@ pub(super) fn status(error: Error) -> Status {
     Status::with_error_details(Code::from(error.code), error.message, details)
 }
 
-/// Maps an error of the replication layer to a gRPC code, a reason and a retry delay.
+/// Converts an error of the replication layer, choosing its gRPC code, reason and retry delay.
 pub(super) fn request_error(cause: &RequestError) -> Error {
     let (code, reason, retry_after_ms) = match cause {
+        // The write may or may not have been applied.
         RequestError::Unknown { .. } => (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 50),
         RequestError::UnknownNoSpace { .. } => {
             (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 1000)
@@ -71,6 +82,7 @@ pub(super) fn request_error(cause: &RequestError) -> Error {
         RequestError::TooManySiblings { .. } => {
             (Code::FailedPrecondition, ErrorReason::TooManySiblings, 0)
         }
+        // The retry is too old to be deduplicated.
         RequestError::Forgotten => (Code::Aborted, ErrorReason::Forgotten, 0),
         RequestError::ClockSkew { .. } => (Code::Unavailable, ErrorReason::ClockSkew, 1000),
         RequestError::NoSpace => (Code::ResourceExhausted, ErrorReason::NoSpace, 1000),
@@ -96,12 +108,13 @@ pub(super) fn context(seen: &CausalContext) -> Bytes {
     Bytes::from(bytes.expect("a causal context is serializable"))
 }
 
-/// Converts a value to its protobuf message.
+/// Converts one of a key's values to its protobuf message. An expiry time of 0 means no expiry.
 pub(super) fn value(value: engine::Value) -> Value {
     let expires_ms = value.expires.unwrap_or(0);
     Value { value: value.value, written_ms: value.time.millis(), expires_ms }
 }
 
+/// Converts an entry that was read from `replica_count` replicas.
 fn found(found: Found, replica_count: u8) -> GetResponse {
     GetResponse {
         has_too_many_values: found.has_too_many_values(),
@@ -112,7 +125,7 @@ fn found(found: Found, replica_count: u8) -> GetResponse {
     }
 }
 
-/// Builds the response to a direct read, which only the local replica served.
+/// Builds the response to a direct read, which the local replica served from memory on its own.
 pub(super) fn from_view(view: &RecordView<'_>) -> GetResponse {
     let RecordView { time, expires, .. } = *view;
     let copy = |bytes| value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires });
@@ -135,14 +148,14 @@ fn mismatched_response() -> Error {
     )
 }
 
-/// Converts the result of a point read.
+/// Converts the response to a point read, which is a page with one entry.
 pub(super) fn get(response: Response) -> Result<GetResponse, Error> {
     let page = page(response)?;
     let entry = page.entries.into_iter().next().ok_or_else(mismatched_response)?;
     Ok(found(entry, page.replica_count))
 }
 
-/// Extracts the page from the result of a read or scan.
+/// Extracts the page of entries from the response to a point read or a scan.
 pub(super) fn page(response: Response) -> Result<Page, Error> {
     match response {
         Response::Read(page) => Ok(page),
@@ -151,7 +164,7 @@ pub(super) fn page(response: Response) -> Result<Page, Error> {
     }
 }
 
-/// Converts the result of a write.
+/// Converts the response to a write.
 pub(super) fn write(response: Response) -> Result<WriteResponse, Error> {
     match response {
         Response::Written(receipt) => Ok(written(&receipt)),
@@ -160,6 +173,7 @@ pub(super) fn write(response: Response) -> Result<WriteResponse, Error> {
     }
 }
 
+/// Converts the receipt of a successful write, which has one causal context per written entry.
 fn written(receipt: &Receipt) -> WriteResponse {
     WriteResponse {
         contexts: receipt.seen.iter().map(context).collect(),

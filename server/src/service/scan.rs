@@ -34,7 +34,7 @@ pub(super) struct Scanner {
     service: KvService,
     keyspace: KeyspaceId,
     options: Option<ReadOptions>,
-    /// The rest of the current span, and the spans after it.
+    /// The unread part of the current span (key range), and the spans after it.
     current: Option<Span>,
     spans: Box<dyn Iterator<Item = Span> + Send + Sync>,
     remaining_count: u64,
@@ -50,7 +50,7 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    /// Runs `work` until it completes, the caller loses read permission, or the deadline passes.
+    /// Runs `future` until it completes, the caller loses read permission, or the deadline passes.
     async fn limit(&self, work: impl Future<Output = Result<(), Error>>) -> Result<(), Status> {
         let revoked = async {
             let Some(tokens) = &self.service.tokens else { return std::future::pending().await };
@@ -112,7 +112,7 @@ impl Scanner {
         }
     }
 
-    /// Sends all pages to a caller of the `Kv` trait.
+    /// Sends all pages to a channel, for callers that use the `Kv` trait instead of the HTTP route.
     pub(super) async fn send_to_channel(
         mut self,
         expiry: Expiry,

@@ -65,7 +65,8 @@ fn is_level(text: &str) -> bool {
     text.parse::<LevelFilter>().is_ok()
 }
 
-/// Filters match by prefix, so `treering` selects all three of our crates.
+/// Returns true if `module` belongs to one of [`CRATES`]. Filters match by prefix, so `treering`
+/// selects all 3 Treering crates.
 fn is_known_module(module: &str) -> bool {
     let name = module.split([':', '[']).next().unwrap_or_default();
     CRATES.iter().any(|known| known == &name || known.split('_').next() == Some(name))

@@ -8,7 +8,8 @@ use tonic::codegen::BoxStream;
 
 type Revoked = Pin<Box<dyn Future<Output = Status> + Send>>;
 
-/// Yields the items of a stream until a future resolves, and then the future's error.
+/// Yields the items of a stream until the revocation future resolves, and then that future's error.
+/// The field is `None` once the error has been returned.
 pub(super) struct UntilRevoked<T>(Option<(BoxStream<T>, Revoked)>);
 
 impl<T> UntilRevoked<T> {
@@ -25,8 +26,7 @@ impl<T> Stream for UntilRevoked<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Some((items, revoked)) = &mut self.0 else { return Poll::Ready(None) };
-        // The revocation is checked first, so that items that are already buffered are not sent
-        // either.
+        // Check the revocation first, so that even buffered items are not sent after it.
         let Poll::Ready(denial) = revoked.as_mut().poll(context) else {
             return items.as_mut().poll_next(context);
         };
