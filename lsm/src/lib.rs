@@ -44,8 +44,10 @@
 //!
 //! # Threads
 //!
-//! All handles are `Send + Sync` and cheap to clone. Writers are serialized by one short critical
-//! section, and readers take no lock. A [`Cursor`] is used by one thread at a time.
+//! [`Db`], [`Keyspace`] and [`Snapshot`] are `Send + Sync` and cheap to clone. Writers are
+//! serialized by one short critical section. A get that is served from a memtable or the block
+//! cache takes no lock; a cache miss or the first use of a table does. A [`Cursor`] is used by one
+//! thread at a time.
 //!
 //! # Memory
 //!

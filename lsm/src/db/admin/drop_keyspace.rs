@@ -10,6 +10,8 @@
 //!    and is discarded with it, or is rejected.
 //! 4. The output of a concurrent flush or compaction of the keyspace is discarded by the
 //!    [`VersionSet`](crate::version::set::VersionSet).
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
@@ -29,6 +31,7 @@ impl DbInner {
             let mut versions = self.versions.lock();
             let found = versions.keyspace(name).map(|keyspace| keyspace.record.id);
             let id = found.ok_or_else(|| Error::KeyspaceNotFound { name: name.to_owned() })?;
+            // Id 0 is the default keyspace.
             if id.0 == 0 {
                 let detail =
                     "the default keyspace cannot be dropped; use delete_range(..) to empty it";

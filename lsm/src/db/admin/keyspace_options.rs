@@ -1,4 +1,5 @@
-//! Reads and changes the options and guard keys of a live keyspace.
+//! Reads and changes the options of a live keyspace, and its guard keys (the keys at which its
+//! tables are split).
 //!
 //! Every option except the merge operator can change. Each table records its own block size,
 //! compression, filter and prefix length, so existing tables remain readable. Table and level sizes
@@ -10,11 +11,11 @@
 //! 3. No entry expires earlier than one TTL after it was written, even if the keyspace had no TTL
 //!    at the time.
 //!
-//! Guarantee 3 needs care. Without a TTL, compaction may zero the sequence numbers of entries, and
-//! tables record range deletes up to the last commit as already applied. Adding a TTL therefore
-//! consumes a sequence number, `expires_from`. Expiry ignores time marks (which map times to
-//! sequence numbers) below it, so the range deletes that expiry writes are newer than any that a
-//! table has applied.
+//! The last guarantee needs care. Without a TTL, compaction may zero the sequence numbers of
+//! entries, and tables record range tombstones up to the last commit as already applied. Adding a
+//! TTL therefore consumes a sequence number, `expires_from`. Expiry ignores time marks (which map
+//! times to sequence numbers) below it, so the range tombstones that expiry writes are newer than
+//! any that a table has applied.
 
 use crate::base::error::{Error, Result};
 use crate::base::guard_keys::GuardKeys;
@@ -41,10 +42,12 @@ impl DbInner {
     ) -> Result<()> {
         self.check_process()?;
         options.validate()?;
-        // Guarantee 2: an expiry computed from the old TTL is applied before this change or not at
-        // all.
+        // No entry may expire under the old TTL once this call has returned. With expiry paused, a
+        // run that used the old TTL has either finished or not started.
         let _paused = self.pause_expiry();
         let adds_ttl = options.ttl.is_some() && self.keyspace_options(id)?.ttl.is_none();
+        // With a change log, `install_with_sequence` requires empty memtables. In that
+        // configuration `flush_overlapping` flushes them all, then returns the commit lock.
         let commit = match adds_ttl && self.change_log.is_some() {
             true => self.flush_overlapping(&ExternalTables::default())?,
             false => self.commit.lock(),
@@ -69,8 +72,8 @@ impl DbInner {
         let mut edit = VersionEdit::default();
         let expires_from = match (options.ttl, old.options.ttl) {
             (Some(_), None) => commit.sequence + 1,
-            // The TTL is being removed. Compaction may now zero sequence numbers, but range deletes
-            // from expiry still exist, so record the highest number that they can have.
+            // The TTL is being removed. Compaction may now zero sequence numbers, but range
+            // tombstones from expiry still exist, so record the highest number that they can have.
             (None, Some(_)) => {
                 edit.last_sequence = Some(commit.sequence);
                 commit.sequence

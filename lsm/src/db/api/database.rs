@@ -70,7 +70,7 @@ impl Db {
     /// - [`Error::Corruption`], with the file and offset, if recovery finds corrupt data.
     /// - [`Error::NoSpace`] or [`Error::Io`] if a file operation fails.
     ///
-    /// A failed open leaves the files unchanged, except that it may delete files orphaned by an
+    /// A failed open does not change the database's contents. It may delete files orphaned by an
     /// earlier crash.
     pub fn open(path: impl AsRef<Path>, options: Options) -> Result<Db> {
         let environment = Environment::system(options.io)?;
@@ -258,18 +258,19 @@ impl Db {
     /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be created.
     /// - The errors of [`Db::flush`].
     ///
-    /// On error, the files created so far are removed. [`Db::open`] rejects a checkpoint that a
-    /// crash left incomplete.
+    /// On error, the files created so far are removed. Do not use a checkpoint whose creation a
+    /// crash interrupted. [`Db::open`] rejects it if it is incomplete, unless it has no tables yet,
+    /// in which case it counts as an empty directory.
     ///
     /// # Cost
-    /// One flush, one hard link per table, and 3 syncs. Reads and writes continue meanwhile.
+    /// One flush, one hard link per table, and a few syncs. Reads and writes continue meanwhile.
     ///
     /// # Examples
     ///
     /// ```
     /// use treering_lsm::Db;
-    /// # let home = tempfile::tempdir()?;
-    /// # let (path, copy) = (home.path().join("db"), home.path().join("copy"));
+    /// # let directory = tempfile::tempdir()?;
+    /// # let (path, copy) = (directory.path().join("db"), directory.path().join("copy"));
     /// let db = Db::open(path, Default::default())?;
     /// db.put(b"oak", b"600 years")?;
     /// db.checkpoint(&copy)?;
@@ -321,9 +322,9 @@ impl Db {
     /// let mut options = Options::default();
     /// options.change_log_bytes = 64 << 20;
     /// let db = Db::open(directory.path(), options)?;
-    /// let before = db.snapshot().sequence();
+    /// let start_sequence = db.snapshot().sequence();
     /// db.put(b"oak", b"600 years")?;
-    /// let mut feed = db.changes(before)?;
+    /// let mut feed = db.changes(start_sequence)?;
     /// let commit = feed.next()?.expect("the put was committed");
     /// for change in commit.changes() {
     ///     assert!(matches!(change?, Change::Put { key: b"oak", value: b"600 years", .. }));

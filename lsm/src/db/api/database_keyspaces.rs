@@ -39,8 +39,8 @@ impl Db {
     /// # let db = treering_lsm::Db::open(directory.path(), Default::default())?;
     /// let jobs = db.open_or_create_keyspace("jobs", Default::default())?;
     /// jobs.put(b"1", b"saw")?;
-    /// let again = db.open_or_create_keyspace("jobs", Default::default())?;
-    /// assert_eq!(again.get(b"1")?.as_deref(), Some(&b"saw"[..]));
+    /// let existing = db.open_or_create_keyspace("jobs", Default::default())?;
+    /// assert_eq!(existing.get(b"1")?.as_deref(), Some(&b"saw"[..]));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn open_or_create_keyspace(

@@ -74,9 +74,10 @@ impl Db {
     /// let db = Db::open(directory.path(), Default::default())?;
     /// db.put(b"oak", b"600 years")?;
     /// db.flush()?;
-    /// let (value, cost) = db.measure(|| db.get(b"oak"));
+    /// let (value, perf) = db.measure(|| db.get(b"oak"));
     /// assert!(value?.is_some());
-    /// assert_eq!((cost.memtables_passed, cost.tables_considered, cost.blocks_read), (1, 1, 1));
+    /// // The get skipped one memtable, then read one block from one table.
+    /// assert_eq!((perf.memtables_passed, perf.tables_considered, perf.blocks_read), (1, 1, 1));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn measure<T>(&self, work: impl FnOnce() -> T) -> (T, PerfContext) {
@@ -97,10 +98,10 @@ impl Db {
     /// let db = Db::open(directory.path(), options)?;
     /// db.put(b"oak", b"600 years")?;
     /// db.get(b"oak")?;
-    /// let times = db.histograms().expect("histograms are enabled");
-    /// assert_eq!((times.write.count, times.get.count), (1, 1));
-    /// assert!(times.get.p99 <= times.get.max);
-    /// println!("{times}");
+    /// let latencies = db.histograms().expect("histograms are enabled");
+    /// assert_eq!((latencies.write.count, latencies.get.count), (1, 1));
+    /// assert!(latencies.get.p99 <= latencies.get.max);
+    /// println!("{latencies}");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn histograms(&self) -> Option<Latencies> {

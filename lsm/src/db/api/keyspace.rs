@@ -358,8 +358,8 @@ impl Keyspace {
     ///
     /// ```
     /// use treering_lsm::{Db, IngestOptions, ReadOptions};
-    /// # let home = tempfile::tempdir()?;
-    /// # let path = |name: &str| home.path().join(name);
+    /// # let directory = tempfile::tempdir()?;
+    /// # let path = |name: &str| directory.path().join(name);
     /// let source = Db::open(path("source"), Default::default())?;
     /// let target = Db::open(path("target"), Default::default())?;
     /// source.put(b"oak", b"600 years")?;

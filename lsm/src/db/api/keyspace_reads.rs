@@ -22,6 +22,7 @@ impl Keyspace {
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>> {
         let engine = &self.handle.inner;
+        // No snapshot, and `fill_cache` enabled, as in the default `ReadOptions`.
         engine.timed(Timed::Get, || engine.get(self.id, key, None, true))
     }
 
@@ -122,8 +123,8 @@ impl Keyspace {
     /// # let db = treering_lsm::Db::open(directory.path(), Default::default())?;
     /// let keyspace = db.default_keyspace();
     /// keyspace.put(b"yew", b"2000")?;
-    /// let found = keyspace.get_cached(b"yew", &Default::default())?;
-    /// assert!(matches!(found, Cached::Value(value) if value == b"2000"));
+    /// let result = keyspace.get_cached(b"yew", &Default::default())?;
+    /// assert!(matches!(result, Cached::Value(value) if value == b"2000"));
     /// db.flush()?;
     /// // The key is now in a table, and its block is not cached yet.
     /// assert!(matches!(keyspace.get_cached(b"yew", &Default::default())?, Cached::Unknown));
@@ -155,10 +156,10 @@ impl Keyspace {
     /// db.flush()?;
     /// db.put(b"yew", b"2000")?;
     /// let keyspace = db.default_keyspace();
-    /// let found = keyspace.multi_get_cached(&[b"yew", b"oak", b"ash"], &Default::default());
-    /// assert!(matches!(found[0], Ok(Cached::Value(_))));
-    /// assert!(matches!(found[1], Ok(Cached::Unknown)));
-    /// assert!(matches!(found[2], Ok(Cached::Nothing)));
+    /// let results = keyspace.multi_get_cached(&[b"yew", b"oak", b"ash"], &Default::default());
+    /// assert!(matches!(results[0], Ok(Cached::Value(_))));
+    /// assert!(matches!(results[1], Ok(Cached::Unknown)));
+    /// assert!(matches!(results[2], Ok(Cached::Nothing)));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_cached(&self, keys: &[&[u8]], options: &ReadOptions) -> Vec<Result<Cached>> {
@@ -212,7 +213,7 @@ impl Keyspace {
     }
 
     /// Returns the location of the newest entry for `key`: a memtable or a level. The entry can be
-    /// a tombstone. Returns `None` if the key has no entry or a range delete covers it.
+    /// a tombstone. Returns `None` if the key has no entry or a range tombstone covers it.
     ///
     /// This is a diagnostic, and costs about as much as a get.
     ///
@@ -270,9 +271,9 @@ impl Keyspace {
     /// # }
     /// let keyspace = db.default_keyspace().clone();
     /// keyspace.put(b"yew", b"2000")?;
-    /// let found = block_on(keyspace.multi_get_async(&[b"oak", b"yew"], &Default::default()));
-    /// assert!(matches!(&found[0], Ok(None)));
-    /// assert!(matches!(&found[1], Ok(Some(value)) if value == b"2000"));
+    /// let results = block_on(keyspace.multi_get_async(&[b"oak", b"yew"], &Default::default()));
+    /// assert!(matches!(&results[0], Ok(None)));
+    /// assert!(matches!(&results[1], Ok(Some(value)) if value == b"2000"));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_async(&self, keys: &[&[u8]], options: &ReadOptions) -> MultiGetFuture {

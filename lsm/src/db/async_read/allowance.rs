@@ -1,5 +1,5 @@
-//! Limits the total size of the medium-sized blocks that the reactor has read for futures that have
-//! not been polled yet.
+//! Limits the total size of the medium-sized blocks that the reactor (the I/O thread of
+//! asynchronous gets) has read for futures that have not been polled yet.
 //!
 //! A get that would exceed the allowance does not wait for it. The reactor defers the get to
 //! `large_reads`, as it does for a large block.

@@ -1,4 +1,5 @@
-//! The futures of asynchronous gets, and the promise through which the reactor completes them.
+//! The futures of asynchronous gets, and the promise (the sending half of a one-shot channel)
+//! through which the reactor thread completes them.
 
 use crate::base::error::{Error, Result};
 use crate::base::process::Process;
@@ -18,6 +19,7 @@ use std::task::{Context, Poll, Waker, ready};
 enum Outcome {
     /// The get has finished. The reservation accounts for the block that the result pins.
     Finished(GetResult, Option<Reservation>),
+    /// The get needs a block that the reactor will not read. It continues in `large_reads`.
     Deferred(Box<DeferredGet>),
 }
 
@@ -85,6 +87,7 @@ pub struct GetFuture {
 
 enum State {
     Ready(GetResult),
+    /// Waiting for the reactor. `Process` detects a poll in a forked child, which has no reactor.
     Pending(Arc<Mutex<Slot>>, Process),
     Deferred(Ticket),
     Completed,
@@ -186,7 +189,7 @@ pub struct MultiGetFuture {
     parts: Vec<GetFuture>,
     results: Vec<GetResult>,
     reservations: Vec<Reservation>,
-    /// Gets that the reactor has deferred. They are collected here until all parts have responded.
+    /// Gets that the reactor has deferred. They are collected here until every get has a response.
     deferred: Vec<DeferredGet>,
     /// For each deferred get, its index in `results`.
     deferred_indexes: Vec<usize>,
@@ -216,7 +219,7 @@ impl Future for MultiGetFuture {
     /// Panics if the future is polled again after it has completed, unless it has no keys.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        // All reads were started when this future was created, so polling the parts in order loses
+        // All reads were started when this future was created, so polling the gets in order loses
         // no concurrency and registers only one waker at a time.
         while let Some(part) = this.parts.get_mut(this.results.len()) {
             match ready!(part.poll_outcome(context)) {

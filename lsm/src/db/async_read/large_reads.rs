@@ -1,6 +1,6 @@
 //! Reads large blocks for asynchronous gets, on demand and within a memory budget.
 //!
-//! When a get needs a large block, the reactor hands it back to its future. The future queues it
+//! When a get needs a large block, the reactor thread returns it to its future, which queues it
 //! here the next time it is polled. A dedicated thread serves the queue, so small reads never wait
 //! behind a large one. A result is *unclaimed* until its future returns it. The thread starts a
 //! request only while the total size of the unclaimed results is below the budget.
@@ -273,7 +273,7 @@ impl Ticket {
         let waker = waker.clone();
         let mut guard = self.reads.state.lock();
         let state = &mut *guard;
-        let request = state.requests.get_mut(&self.id).expect("ticket polled after completion");
+        let request = state.requests.get_mut(&self.id).expect("large read polled after completion");
         if state.is_closed || matches!(request.stage, Stage::Ready(_)) {
             let request = self.reads.remove(state, self.id);
             drop(guard);

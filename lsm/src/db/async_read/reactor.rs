@@ -26,8 +26,8 @@
 //! the allowance for medium-sized blocks, is deferred: it is handed back to its future and
 //! continues in `large_reads` once that future is polled.
 //!
-//! In manual mode and under the model checkers there is no reactor, and the calling thread does the
-//! read.
+//! With `Background::Manual`, and under the loom and shuttle model checkers, there is no reactor.
+//! The calling thread then does the read.
 
 use crate::base::error::Result;
 use crate::base::sync::{Condvar, Mutex};
@@ -68,6 +68,7 @@ pub(crate) struct PendingGet {
     pub(crate) handle: BlockHandle,
     pub(crate) promise: Promise,
     pub(crate) reservation: Option<Reservation>,
+    /// Keeps the caller's snapshot alive while the reactor holds the get.
     pub(crate) _snapshot: Option<Snapshot>,
 }
 
@@ -317,7 +318,7 @@ impl InFlightReads {
         QUEUE_DEPTH - self.free_slots.len()
     }
 
-    /// Moves the gets in the inbox to `ready`. If the reactor is idle and has no doorbell, first
+    /// Moves the gets in the inbox to `ready_gets`. If the reactor is idle and has no doorbell, it
     /// blocks until a get arrives. Returns false when the thread should exit.
     fn take_arrivals(&self, shared: &Shared, ready: &mut VecDeque<PendingGet>) -> bool {
         let mut inbox = shared.inbox.lock();
@@ -358,7 +359,7 @@ impl InFlightReads {
     }
 
     /// Waits for one completion, then processes all that are available. Gets that need another
-    /// block are appended to `ready`.
+    /// block are appended to `ready_gets`.
     fn process_completions(&mut self, ready: &mut VecDeque<PendingGet>) {
         loop {
             let Some(completion) = self.queue.wait() else { return };

@@ -1,4 +1,6 @@
 //! Picks the next compaction, runs it and installs its result.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
@@ -48,7 +50,8 @@ impl DbInner {
             state.events += 1;
             state.compaction_error = result.as_ref().err().cloned();
             // Back off exponentially, so that an idle database does not keep retrying a failing
-            // compaction. The delay does not apply while a caller waits for compactions.
+            // compaction. The delay does not apply while a caller waits for compactions. The tuple
+            // is (delay, time at which the delay ends).
             state.idle_backoff = match result {
                 Ok(()) => (Duration::ZERO, Duration::ZERO),
                 Err(_) => {
@@ -89,6 +92,7 @@ impl DbInner {
     /// for compactions, and the disk has room for a second copy of all tables.
     fn allows_idle_compaction(&self, versions: &VersionSet, state: &mut ScheduleState) -> bool {
         let (visible, now) = (self.current.visible(), self.environment.clock.now());
+        // The tuple is (sequence number, time at which it was first observed).
         if state.last_commit.0 != visible {
             state.last_commit = (visible, now);
         }

@@ -6,8 +6,8 @@
 //! number has expired. Expiry then adds a range tombstone over all keys to the manifest, as a flush
 //! would. The ordinary range tombstone code hides the entries, drops whole tables and eventually
 //! discards the tombstone. Entries therefore carry no timestamp, reads never consult a clock, and
-//! TTL costs one small manifest record per expiry interval (1/32 of the shortest TTL, between 500
-//! ms and 1 hour).
+//! TTL costs one small manifest record per expiry interval (1/32 of the shortest TTL, between
+//! 500 ms and 1 hour).
 //!
 //! Guarantees:
 //! 1. No entry expires early, even after a crash, unless the wall clock is set ahead. Sequence
@@ -28,6 +28,8 @@
 //! Entries written between the last mark and a crash count as written when the database is
 //! reopened. Entries that exist when a keyspace first gets a TTL (see `admin::keyspace_options`)
 //! count as written at that time.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::Result;
 use crate::base::key::SequenceNumber;
@@ -152,8 +154,9 @@ impl DbInner {
         state.frozen.front().map_or(active, |frozen| frozen.since)
     }
 
-    /// Freezes the active generation if it holds expired entries, because an expiry tombstone may
-    /// only cover entries in tables. Returns true if it froze the generation.
+    /// Freezes the active generation (the memtables that receive writes) if it holds expired
+    /// entries, because an expiry tombstone may only cover entries in tables. Returns true if it
+    /// froze the generation.
     fn freeze_expired(&self, expired: SequenceNumber) -> Result<bool> {
         let mut commit = self.commit.lock();
         let holds_expired = !commit.active.is_empty() && commit.active_since < expired;
@@ -186,8 +189,8 @@ impl DbInner {
         edit
     }
 
-    /// Computes the time mark and the range tombstones to write now. Entries above the sequence
-    /// number `flushed` may still be in memtables, so the tombstones do not cover them.
+    /// Computes the time mark and the range tombstones to write now. Entries above
+    /// `flushed_sequence` may still be in memtables, so the tombstones do not cover them.
     fn plan_expiry(&self, versions: &VersionSet, flushed: SequenceNumber) -> ExpiryPlan {
         let mut edit = self.time_mark_edit(versions);
         let time = self.expiry_time_millis(versions);
@@ -205,14 +208,16 @@ impl DbInner {
                 let newer = || ranges.fully_covered_since(&info.smallest, &info.largest, sequence);
                 !ranges.is_empty() && newer().is_some()
             };
-            // Do not rely on `TableInfo::applied` here. It does not account for a tombstone that is
-            // added now with an older sequence number.
+            // Do not rely on `TableInfo::applied`, the sequence number up to which range tombstones
+            // have been applied to a table. It does not account for a tombstone that is added now
+            // with an older sequence number.
             let mut tables = version.levels().iter().flat_map(|level| level.tables());
             let is_needed = tables
                 .any(|table| table.info().sequence_min <= sequence && !is_hidden(table.info()));
             if sequence > 0 && is_needed {
                 // A range tombstone hides only entries below its own sequence number. Add 1 to
-                // include the entry at the mark.
+                // include the entry at the mark. The range covers all keys: `[0]` is the smallest
+                // key, and an empty end is unbounded.
                 let tombstone_sequence = sequence + 1;
                 let range =
                     RangeDelete { start: vec![0], end: Vec::new(), sequence: tombstone_sequence };

@@ -1,6 +1,8 @@
 //! Flushes frozen generations to L0 tables, and lets callers wait for a flush.
 //!
 //! A generation is the set of memtables, one per keyspace, that are flushed together.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
@@ -101,7 +103,8 @@ impl DbInner {
                 }
                 Err(error) => {
                     state.flush_error = Some(error.clone());
-                    // A full disk does not count: the health state reports it, and it can clear.
+                    // A full disk (a retry-safe error) does not count: the health state reports it,
+                    // and it can clear.
                     let failed = u32::from(!error.is_retry_safe());
                     state.flush_failures = state.flush_failures.saturating_add(failed);
                 }
@@ -201,7 +204,7 @@ impl DbInner {
         self.wait_until_flushed(target)
     }
 
-    /// Waits until every frozen generation with a number below `target` has been flushed.
+    /// Waits until every frozen generation with a number below `generation_limit` has been flushed.
     pub(crate) fn wait_until_flushed(&self, target: u64) -> Result<()> {
         let flushed = |state: &ScheduleState| {
             state.frozen.iter().all(|frozen| frozen.generation.number() >= target)

@@ -1,13 +1,14 @@
 //! The background threads, and how they handle failed jobs.
 //!
-//! One thread flushes, one drains the WAL ring buffer, and the others compact. In manual mode there
-//! are no threads. [`DbInner::step`] runs the same steps in a fixed order, and a writer that finds
-//! no free memtable runs the flush itself.
+//! One thread flushes, one drains the WAL ring buffer, and the others compact. In manual mode
+//! (`Background::Manual`) there are no threads. [`DbInner::step`] runs the same steps in a fixed
+//! order, and a writer that finds no free memtable runs the flush itself.
 //!
 //! A failed job removes its output files and is retried with exponential backoff. The error appears
 //! in the statistics and is returned to callers that wait for the job: `flush`, `compact`, and a
 //! stalled writer once `FLUSH_FAILURES_MAX` flushes in a row have failed. A failed manifest write
-//! or a panic in a background thread poisons the database.
+//! or a panic in a background thread poisons the database, which then rejects writes until it is
+//! reopened.
 
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;

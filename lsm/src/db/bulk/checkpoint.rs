@@ -1,4 +1,5 @@
-//! Checkpoints: openable copies of the database that share its tables through hard links.
+//! Creates checkpoints. A checkpoint is a directory that can be opened as an independent database.
+//! It has its own manifest, hard links to the source database's tables, and no WAL.
 //!
 //! ```text
 //! flush → pin versions → link each table → sync directory → write manifest → write CURRENT
@@ -8,10 +9,14 @@
 //! 1. A checkpoint contains a prefix of the commit order that includes every write acknowledged
 //!    before the call. No batch is split, because a batch belongs to one generation (the memtables
 //!    that are flushed together) and a flush installs a whole generation.
-//! 2. `CURRENT` is written last, after everything that it refers to is durable. A checkpoint
-//!    interrupted by a crash or an error has no `CURRENT`, so opening it fails.
+//! 2. `CURRENT` is written last, after everything that it refers to is durable. After a crash, the
+//!    checkpoint is therefore complete if it has a `CURRENT`. Without one, opening it fails, unless
+//!    it has no tables yet and so counts as an empty directory. After an error, the files created
+//!    so far are removed on a best-effort basis.
 //! 3. The contents of the source database do not change. Tables that a concurrent compaction
 //!    replaces are kept until they have been linked.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
@@ -29,7 +34,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 impl DbInner {
-    /// Implements [`Db::checkpoint`](crate::Db::checkpoint).
+    /// Implements [`Db::checkpoint`](crate::Db::checkpoint). Returns the sequence number of the
+    /// last commit before the call.
     pub(crate) fn checkpoint(&self, directory: &Path) -> Result<SequenceNumber> {
         let _span = span!("checkpoint", directory = %directory.display());
         let disk = &self.environment.disk;
@@ -48,12 +54,14 @@ impl DbInner {
             .flatten()
             .flat_map(|shape| shape.levels())
             .flat_map(|level| level.tables());
+        // The files to remove on error. Each step below runs only if the previous one succeeded.
         let mut created: Vec<PathBuf> = Vec::new();
         let linked = tables.map(|table| table.number()).try_for_each(|number| {
             let from = name::table(&self.directory, number);
             let to = name::table(directory, number);
             disk.hard_link(&from, &to).map_err(|e| link_error(&to, e))?;
             created.push(to);
+            // Stop if the database is closing.
             self.jobs.check_open()
         });
         let number = self.jobs.new_file();
@@ -84,12 +92,16 @@ impl DbInner {
         }
     }
 
-    /// Captures the manifest state at a point when the tables contain a prefix of the commit order.
-    /// The returned versions keep their tables from being unlinked.
+    /// Returns the checkpoint's manifest contents and the matching `Version` of each keyspace,
+    /// captured at a point when the tables contain a prefix of the commit order. Holding the
+    /// versions keeps their tables from being unlinked.
     ///
-    /// A table from an ingest or a large batch can be newer than an unflushed generation. In that
-    /// case this function waits for the generation to be flushed.
+    /// Ingests and large batches bypass the memtables, so their tables can hold a commit while
+    /// earlier commits are still unflushed. A checkpoint of that state would have a gap, so this
+    /// function then waits for those flushes.
     fn capture_commit_prefix(&self) -> Result<(VersionEdit, Versions)> {
+        // Returns the number of the generation that the last ingest or large batch started, and
+        // the captured state if all older generations have been flushed.
         let try_capture = || {
             let versions = self.versions.lock();
             let (before, state) = (versions.ingest_generation(), self.schedule.state.lock());

@@ -35,6 +35,7 @@ impl DbInner {
             let state = versions.live(keyspace);
             let state =
                 state.map(|state| (state.record.options.clone(), Arc::clone(&state.version)));
+            // If the keyspace was dropped, creating the cursor reports the error later.
             state.unwrap_or_default()
         };
         let disk = &self.environment.disk;
@@ -50,8 +51,8 @@ impl DbInner {
     }
 }
 
-/// Writes the files of one export. Starts a new file at each guard key, and when the current file
-/// reaches the keyspace's table size.
+/// Writes the files of one export. Starts a new file at each guard key (a key at which the
+/// keyspace's tables are split), and when the current file reaches the keyspace's table size.
 struct ExportWriter<'a> {
     engine: &'a Arc<DbInner>,
     directory: &'a Path,
@@ -72,6 +73,7 @@ impl ExportWriter<'_> {
         let mut has_entry = cursor.seek_to_first()?;
         while has_entry {
             let mut writer = self.create_next_file()?;
+            // Advance the tracker to the file's first key.
             guards.crosses_guard(cursor.key());
             loop {
                 writer.put(cursor.key(), cursor.value())?;

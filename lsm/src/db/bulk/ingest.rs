@@ -9,16 +9,17 @@
 //! Guarantees:
 //! 1. An ingest is an ordinary commit. A reader or snapshot sees all of it or none of it, and
 //!    always sees a prefix of the commit order. For this reason the new read state also has a new
-//!    active generation of memtables, so that a reader with the old read state sees no later
+//!    active generation (set of memtables), so that a reader with the old read state sees no later
 //!    commit.
 //! 2. On return, the ingest and all earlier logged commits are durable. The WAL is synced before
 //!    the manifest records the ingest's sequence number.
 //! 3. When a file is installed, no memtable contains a key in its key range. This preserves the
-//!    newest-first order of memtables, L0 and deeper levels. No memtable contains a range delete
-//!    for the keyspace either, so every range delete up to the newest entry of any table is in the
-//!    manifest (see [`TableInfo::applied`]).
-//! 4. The source files are not modified. After an error, or a crash before the manifest write, the
-//!    database contains none of their data.
+//!    newest-first order of memtables, L0 and deeper levels. No memtable contains a range tombstone
+//!    for the keyspace either, so every range tombstone up to the newest entry of any table is in
+//!    the manifest (see [`TableInfo::applied`]).
+//! 4. The source files are not modified. After a crash before the manifest write, the database
+//!    contains none of their data. The same holds after an error, unless the manifest write itself
+//!    failed with an unknown outcome.
 //!
 //! Writers are blocked while the commit lock is held. That normally covers one WAL sync and one
 //! manifest sync. It also covers a flush if concurrent writes overlap the files' key ranges.
@@ -117,8 +118,9 @@ impl DbInner {
             }
             let info = TableReader::info_from_file(disk, path)?;
             // Reject tables from a database. A last-level table may have only zero sequence
-            // numbers, so check `applied` too. Range deletes newer than such a table exist only in
-            // its manifest, and ingesting it would resurrect the deleted keys.
+            // numbers, so also check `applied`, the sequence number up to which range tombstones
+            // have been applied to it. Newer range tombstones exist only in its database's
+            // manifest, and ingesting the table would resurrect the keys that they delete.
             if info.sequence_max != 0 || info.applied != 0 || info.entry_count == 0 {
                 let detail = format!(
                     "{} is a table file from a database directory; ingest files created by \
@@ -158,7 +160,7 @@ impl DbInner {
     }
 
     /// Links or copies the files into the database directory and makes them durable. Appends each
-    /// target path to `created`, so that the caller can clean up after an error.
+    /// target path to `created_paths`, so that the caller can clean up after an error.
     fn link_or_copy_sources(
         &self,
         sources: &[Source],
@@ -175,7 +177,7 @@ impl DbInner {
             if must_copy || !self.try_hard_link(path, &target)? {
                 copy(disk, path, &target, || self.jobs.check_open())?;
             }
-            // The sequence number is assigned at commit.
+            // The sequence number is 0 for now. The real one is assigned at commit.
             tables.push(info.clone().ingested_as(number.0, 0));
         }
         let directory = &self.directory;

@@ -52,6 +52,7 @@ impl ChangeFeed {
                 oldest: visible + 1,
             });
         }
+        // `lookup` returns (commit, gap marker, next available sequence number).
         let oldest_valid = match feed.lookup(after)? {
             // The last commit that the consumer saw was lost in a crash.
             (None, Some(head), _) if head.kind == FrameKind::Lost => Some(head.last() + 1),
@@ -115,8 +116,8 @@ impl ChangeFeed {
         self.next
     }
 
-    /// Returns the commit that contains `self.next`, or `None` if the feed has caught up. Advances
-    /// `self.next` past sequence numbers that belong to no commit.
+    /// Returns the commit that contains `self.next`, or `None` if the feed has caught up.
+    /// Advances `self.next` past sequence numbers that belong to no commit.
     fn find_next_commit(&mut self) -> Result<Option<ChangeSet>> {
         while self.next <= self.handle.inner.current.visible() {
             let target = self.next;

@@ -1,4 +1,5 @@
-//! Inserts the operations of a write into the memtables. Commits and WAL replay share this code.
+//! Inserts the operations of a write into a generation, which holds one memtable per keyspace.
+//! Commits and WAL replay share this code.
 
 use crate::base::error::{Error, Result};
 use crate::base::hash::key_hash;
@@ -17,10 +18,10 @@ pub(crate) fn batch_cost(bytes: &[u8], count: u32) -> usize {
     BatchReader::new(bytes, count).map(|item| item.map_or(0, cost)).sum()
 }
 
-/// Inserts the operations of a batch, with sequence numbers starting at `first`.
+/// Inserts the operations of a batch, with sequence numbers starting at `first_sequence`.
 ///
 /// The caller guarantees that no reader, now or later, reads at a point between two sequence
-/// numbers at or above `unseen_from`. Overlapping range tombstones in that span can then replace
+/// numbers at or above `supersede_from`. Overlapping range tombstones in that span can then replace
 /// each other. The same always holds within a batch.
 pub(crate) fn apply_batch(
     generation: &Generation,

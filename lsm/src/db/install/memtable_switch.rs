@@ -11,7 +11,7 @@ use std::sync::Arc;
 impl DbInner {
     /// Freezes the active generation, queues it for a flush and starts a new one. The new
     /// generation has room for `cost` bytes. It has as many memtables as the old one, and at least
-    /// `keyspaces`.
+    /// `memtable_count_min`. Pass 0 for both to get a generation of the normal size.
     pub(crate) fn freeze(
         &self,
         commit: &mut MutexGuard<'_, CommitState>,

@@ -13,8 +13,8 @@ use crate::version::read_state::{ReadState, Versions};
 use crate::version::set::VersionSet;
 
 impl DbInner {
-    /// Writes `edit` to the manifest and publishes the read state that `change` builds. If the disk
-    /// is full, removes the tables that the edit adds.
+    /// Writes `edit` to the manifest and publishes the read state that `build_read_state` returns.
+    /// If the disk is full, removes the tables that the edit adds.
     pub(crate) fn install(
         &self,
         edit: &VersionEdit,
@@ -41,6 +41,7 @@ impl DbInner {
         remove_all(&*self.environment.disk, &discarded.collect::<Vec<_>>());
         let mut applied = versions.apply(edit);
         if let Err(Error::NoSpace { .. }) = applied {
+            // Delete the ballast (a reserve file) to free space, then retry once.
             self.release_ballast();
             applied = versions.apply(edit);
         }

@@ -4,6 +4,8 @@
 //! nearly always determines the result. A merge operand does not: the read continues with older
 //! versions, in the same source and then in older sources, until it reaches a put, a tombstone, a
 //! range tombstone or the end.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
@@ -81,11 +83,11 @@ impl MergeContext {
         self.bound
     }
 
-    /// Like `search_source`, for a memtable. `found` is the memtable's newest version at or below
-    /// the bound.
+    /// Like `search_source`, for a memtable. `newest` is the memtable's newest version at or below
+    /// `sequence_max`.
     ///
     /// # Safety
-    /// The value in `found` must point into `memtable`.
+    /// The value in `newest` must point into `memtable`.
     #[inline]
     pub(crate) unsafe fn search_memtable(
         &mut self,

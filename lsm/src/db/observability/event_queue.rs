@@ -104,7 +104,8 @@ impl EventQueue {
         }
     }
 
-    /// In manual mode, dispatches the pending events on this thread. The caller must hold no lock.
+    /// With `Background::Manual`, dispatches the pending events on this thread. The caller must
+    /// hold no lock.
     pub(crate) fn dispatch_pending(&self) {
         if self.is_manual
             && let Some(listener) = self.listener()

@@ -23,7 +23,7 @@ pub(crate) enum Timed {
 
 const HISTOGRAM_COUNT: usize = Timed::WalSync as usize + 1;
 
-/// The latency histograms of a database, indexed by [`Timed`].
+/// The latency histograms of a database, indexed by [`TimedOperation`].
 #[derive(Debug)]
 pub(crate) struct Histograms {
     clock: Arc<dyn Clock>,

@@ -57,7 +57,8 @@ pub enum CompactionReason {
     LevelSize,
     /// The application requested the compaction.
     Manual,
-    /// Range deletes cover the input tables entirely, so the tables are dropped without being read.
+    /// Range tombstones cover the input tables entirely, so the tables are dropped without being
+    /// read.
     Deleted,
 }
 

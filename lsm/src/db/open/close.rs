@@ -1,4 +1,6 @@
 //! Closes the database, either on request or when its last handle is dropped.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
@@ -56,7 +58,8 @@ impl DbInner {
         self.wait_for_file_operations();
         self.delete_obsolete_tables();
         // Check for a failure last, because a thread may have panicked while exiting. A poisoned
-        // database does no more disk writes, so its unsynced data is not made durable.
+        // database (one whose WAL or manifest has failed) does no more disk writes, so its unsynced
+        // data is not made durable.
         let result = match self.health.failure() {
             // A read-only database has only an in-memory WAL, and must not write the manifest.
             None if is_read_only => Ok(()),
@@ -87,7 +90,8 @@ impl DbInner {
 
     fn close_wal_and_manifest(&self) -> Result<()> {
         if let Err(Error::NoSpace { .. }) = self.wal.sync(self.wal.appended_lsn()) {
-            // Free the ballast to make room. `Wal::close` syncs again, and its result is final.
+            // Delete the ballast (a reserve file) to make room. `Wal::close` syncs again, and its
+            // result is final.
             self.release_ballast_locked();
         }
         self.wal.close()?;

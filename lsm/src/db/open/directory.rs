@@ -107,8 +107,8 @@ pub(super) fn lock(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Box<dyn Loc
     })
 }
 
-/// Takes a shared lock for a read-only open. Returns `None` if there is no lock file, as in a
-/// checkpoint that has never been opened. Does not create the file.
+/// Takes a shared lock for a read-only open. Returns `None` if there is no lock file, as in a copy
+/// of a database that omitted it. Does not create the file.
 pub(super) fn lock_shared(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Box<dyn Lock>>> {
     let path = directory.join(name::LOCK);
     match disk.lock_shared(&path) {

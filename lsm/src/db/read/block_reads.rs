@@ -42,7 +42,7 @@ pub(super) struct CompletedRead {
 }
 
 impl BlockReads {
-    /// Creates an empty set of reads, sized for `searches` searches.
+    /// Creates an empty set of reads, sized for `search_count` searches.
     pub(super) fn new(disk: &dyn Disk, searches: usize) -> BlockReads {
         BlockReads {
             queue: disk.queue(QUEUE_DEPTH.min(searches)),

@@ -207,7 +207,8 @@ impl Cursor {
         self.inner.pin_value()
     }
 
-    /// Triggers tombstone cleanup if the last move skipped many deleted entries. Returns `moved`.
+    /// Triggers tombstone cleanup if the last move skipped many deleted entries. Returns
+    /// `move_result` unchanged.
     #[inline]
     fn check_skipped(&self, moved: Result<bool>) -> Result<bool> {
         if self.inner.skipped() >= SKIPPED_CLEANUP_THRESHOLD

@@ -32,6 +32,7 @@ impl DbInner {
         };
         for table in version.levels().iter().flat_map(|level| level.tables()) {
             let from = lower.map_or(Ok(0), |key| bytes_below(table, key))?;
+            // The data blocks end where the table's tail (its metadata) starts.
             let data_bytes = table.info().tail_offset;
             let to = upper.map_or(Ok(data_bytes), |key| bytes_below(table, key))?;
             let fraction = to.saturating_sub(from) as f64 / data_bytes.max(1) as f64;

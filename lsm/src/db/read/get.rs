@@ -104,6 +104,7 @@ impl DbInner {
         }
         let hash = key_hash(key);
         let mut candidates = Candidates::new(version, key, deleted_below);
+        // The `false` below is `fill_cache`: a diagnostic should not fill the block cache.
         while let Some(reader) = candidates.next()? {
             if reader.may_contain(hash)
                 && let Some((tag, _)) = reader.get(key, hash, sequence, false)?

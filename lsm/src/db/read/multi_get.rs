@@ -2,6 +2,8 @@
 //!
 //! The searches for all keys advance in lockstep, so that their waits overlap: CPU cache misses in
 //! the memtables and cached blocks, and disk reads for blocks that are not cached.
+//!
+//! A generation is the set of memtables, one per keyspace, that are flushed together.
 
 use crate::base::error::{Error, Result};
 use crate::base::hash::key_hash;

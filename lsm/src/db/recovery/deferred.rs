@@ -24,7 +24,7 @@ use crate::version::set::VersionSet;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Replays the WAL into memory. `full_path` is the file that recovery could not write.
+/// Replays the WAL into memory. `no_space_path` is the file that recovery could not write.
 pub(crate) fn start(
     jobs: &JobContext,
     arenas: &Arc<ArenaPool>,
@@ -133,8 +133,9 @@ impl DbInner {
         Ok(())
     }
 
-    /// Leaves the NoSpace state if the disk has room for a memtable and the ballast, first
-    /// completing any deferred recovery. Returns true if the database accepts writes again.
+    /// Leaves the NoSpace state if the disk has room for a memtable and the ballast (a reserve
+    /// file), first completing any deferred recovery. Returns true if the database accepts writes
+    /// again.
     pub(crate) fn try_resume(&self) -> bool {
         let needed = self.options.write_buffer_bytes() * 2;
         let free = self.environment.disk.free_bytes(&self.directory).unwrap_or(0);

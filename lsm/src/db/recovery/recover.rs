@@ -1,5 +1,7 @@
 //! Recovers the WAL: into tables and a new manifest for a writable database, or into memtables only
 //! for a read-only one.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
@@ -36,7 +38,7 @@ pub(crate) struct RecoveredState {
     pub(crate) sequence: SequenceNumber,
     /// The number of commits replayed from the WAL.
     pub(crate) records: u64,
-    /// Replayed generations that were not flushed to tables, newest first.
+    /// Replayed generations (sets of memtables) that were not flushed to tables, newest first.
     pub(crate) frozen: Vec<Arc<Generation>>,
 }
 
@@ -62,7 +64,7 @@ pub(crate) fn recover(
     };
     let ReplayOutcome { manifest, start, sequence, slots, records } = match attempt(versions) {
         Err(error @ Error::NoSpace { .. }) => {
-            // Free the ballast and any unfinished tables, then retry once.
+            // Delete the ballast (a reserve file) and any unfinished tables, then retry once.
             let had_ballast = disk.remove(&directory.join(name::BALLAST)).is_ok();
             let had_orphans = !is_new && remove_unfinished_tables(disk, directory)?;
             if !had_ballast && !had_orphans {

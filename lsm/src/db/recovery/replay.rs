@@ -3,6 +3,8 @@
 //!
 //! Replay does not modify existing tables or the manifest. The files that it creates are orphans
 //! until the manifest that lists them becomes current (see `open::startup`).
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::SequenceNumber;
@@ -38,8 +40,8 @@ pub(super) struct Replay<'a> {
     memtable_bytes: usize,
     keyspaces: Vec<KeyspaceState>,
     generation: Option<Generation>,
-    /// If set, full generations are kept in memory, up to this many bytes, instead of being
-    /// flushed.
+    /// If set, full generations (sets of memtables) are kept in memory, up to this many bytes,
+    /// instead of being flushed.
     pub(super) in_memory_bytes_max: Option<u64>,
     in_memory: Vec<Arc<Generation>>,
     /// The replayed commits that are not in a change file yet. `None` if the change log is
@@ -47,7 +49,7 @@ pub(super) struct Replay<'a> {
     pub(super) changes: Option<ChangeBuffer>,
     /// The sequence number up to which the change log is complete, or `None` if that is unknown.
     pub(super) logged_through: Option<SequenceNumber>,
-    /// True once a gap of lost commits has been recorded in `changes`.
+    /// True once a gap of lost commits has been recorded in `change_buffer`.
     has_gaps: bool,
     /// Change files that start at or below this sequence number are live.
     live_through: SequenceNumber,
@@ -153,7 +155,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Removes the live change files that extend to `first` or beyond, where `first` is the first
+    /// Removes the live change files that extend to `first_sequence` or beyond, which is the first
     /// sequence number in the WAL.
     ///
     /// A completed flush would have moved the start of the WAL past its commits. Such a file
@@ -209,8 +211,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Records any sequence numbers between the end of the change log and `next` as lost in a
-    /// crash.
+    /// Records any sequence numbers between the end of the change log and `next_sequence` as lost
+    /// in a crash.
     fn record_gap(&mut self, next: SequenceNumber) {
         if let (Some(changes), Some(logged_through)) = (&mut self.changes, self.logged_through)
             && next > logged_through + 1

@@ -190,13 +190,13 @@ impl ChangeLog {
         }
     }
 
-    /// Starts a buffer for the new active generation `next`. The previous buffer is kept until its
+    /// Starts a buffer for the new active generation. The previous buffer is kept until its
     /// generation is flushed.
     pub(crate) fn freeze(&self, next: u64) {
         self.state.lock().buffers.push_back(Arc::new(ChangeBuffer::for_generation(next)));
     }
 
-    /// Reassigns the active buffer to generation `next`, which replaces an empty generation that is
+    /// Reassigns the active buffer to `next_generation`, which replaces an empty generation that is
     /// never flushed.
     pub(crate) fn replace(&self, next: u64) {
         if let Some(active) = self.state.lock().buffers.back_mut().and_then(Arc::get_mut) {
@@ -260,6 +260,7 @@ impl ChangeLog {
     pub(crate) fn finish_standalone(&self, file: (SequenceNumber, ChangeFileInfo)) {
         {
             let mut state = self.state.lock();
+            // `file` is (first sequence number, metadata).
             state.files.insert(file.0, file.1);
             if let Some(active) = state.buffers.back_mut().and_then(Arc::get_mut) {
                 active.frames.retain(|(header, _)| header.kind != FrameKind::Void);

@@ -10,6 +10,8 @@
 //! - *Recovery deferred*: like NoSpace, but the disk was already full at open (see
 //!   `recovery::deferred`).
 //! - *Closed*: all operations are rejected.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::planted::{Bug, planted};
@@ -19,6 +21,7 @@ use crate::base::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+// Failures raise the state with `fetch_max`, so a higher value takes precedence.
 const HEALTHY: u8 = 0;
 const READ_ONLY: u8 = 4;
 const NO_SPACE: u8 = 1;

@@ -1,7 +1,8 @@
 //! [`DbInner`], the state that all handles and background threads of one open database share.
 //!
 //! Lock order: `commit`, then `versions`, then the lock that `current` takes to replace the read
-//! state, then `schedule`. Reads take none of these locks.
+//! state, then `schedule`. A successful get takes none of these locks. A scan uses them only to
+//! clean up after it has skipped many tombstones.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};

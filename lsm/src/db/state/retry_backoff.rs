@@ -50,6 +50,7 @@ impl RetryBackoff {
         };
         let candidates = candidates
             .map(|(urgency, keyspace, plan)| ((!is_backing_off(keyspace), urgency), plan));
+        // Compare by (not backing off, urgency).
         let ((is_eligible, _), plan) =
             candidates.max_by(|((a, x), _), ((b, y), _)| a.cmp(b).then(x.total_cmp(y)))?;
         if is_eligible {

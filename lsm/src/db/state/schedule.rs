@@ -1,5 +1,6 @@
-//! The scheduling state of background work: the queue of frozen generations, the running jobs, and
-//! the condition variables on which background threads and callers wait.
+//! The scheduling state of background work: the queue of frozen generations (sets of immutable
+//! memtables that are flushed together), the running jobs, and the condition variables on which
+//! background threads and callers wait.
 
 use crate::base::error::Error;
 use crate::base::key::SequenceNumber;
@@ -75,7 +76,7 @@ pub(crate) struct Schedule {
     pub(crate) work: Condvar,
     /// Wakes waiting callers when a job finishes or fails.
     pub(crate) done: Condvar,
-    /// The mutex for `drain_work`. Its value is true once the WAL thread must exit.
+    /// The mutex for `drain_wakeup`. Its value is true once the WAL thread must exit.
     pub(crate) drain: Mutex<bool>,
     /// Wakes the WAL thread to drain the WAL ring buffer.
     pub(crate) drain_work: Condvar,

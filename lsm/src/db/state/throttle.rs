@@ -14,13 +14,14 @@ impl DbInner {
         let room = || {
             let read_state = self.current.state();
             let capacity = read_state.active.capacity();
-            // In manual mode no flush progresses while a writer sleeps, so slowing down as the
-            // memtable fills would gain nothing.
+            // With `Background::Manual`, no flush progresses while a writer sleeps, so slowing down
+            // as the memtable fills would gain nothing.
             let used = if self.is_manual() { 0 } else { read_state.active.used() };
             (capacity.saturating_sub(used), capacity)
         };
         if let Some(sleep) = self.write_controller.charge(bytes as u64, room) {
             self.environment.clock.sleep(sleep);
+            // `pace_time` is the time spent throttled.
             perf::count(|counts| counts.pace_time += sleep);
         }
     }

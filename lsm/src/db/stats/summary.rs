@@ -67,7 +67,7 @@ pub struct KeyspaceStats {
     /// The statistics of each level, starting with L0.
     pub levels: Vec<LevelStats>,
     /// The number of range tombstone fragments that compaction has yet to apply to tables. Excludes
-    /// range deletes that are still in memtables.
+    /// range tombstones that are still in memtables.
     pub range_deletes: usize,
 }
 

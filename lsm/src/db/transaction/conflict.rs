@@ -1,12 +1,14 @@
 //! Conflict detection for transactions: checks whether a key or range was modified after the
-//! sequence number `since`.
+//! transaction's snapshot.
 //!
 //! Guarantees:
-//! 1. The result is exact as long as the caller holds a snapshot at `since` and the commit lock.
-//!    Compaction neither drops an entry or tombstone that is newer than a live snapshot nor zeroes
-//!    its sequence number, and the lock excludes new commits.
-//! 2. Only tables with entries newer than `since` are opened. A short transaction usually has no
-//!    such tables, so its validation does no I/O.
+//! 1. The result is exact as long as the caller holds that snapshot and the commit lock. Compaction
+//!    neither drops an entry or tombstone that is newer than a live snapshot nor zeroes its
+//!    sequence number, and the lock excludes new commits.
+//! 2. Only tables with entries newer than the snapshot are opened. A short transaction usually has
+//!    no such tables, so its validation does no I/O.
+//!
+//! A generation is the set of memtables, one per keyspace, that are flushed together.
 
 use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
@@ -19,12 +21,12 @@ use crate::version::table::Table;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Finds writes newer than `since` in one read state. Every key of a dropped keyspace counts as
-/// modified.
+/// Finds writes newer than `snapshot_sequence` in one read state. Every key of a dropped keyspace
+/// counts as modified.
 pub(crate) struct ConflictChecker {
     view: Arc<ReadState>,
     since: SequenceNumber,
-    /// The tables with entries newer than `since`, computed lazily for each keyspace.
+    /// The tables with entries newer than the snapshot, computed lazily for each keyspace.
     newer: BTreeMap<KeyspaceId, Vec<Arc<Table>>>,
 }
 
@@ -34,7 +36,7 @@ impl ConflictChecker {
         ConflictChecker { view: engine.current.state_full(), since, newer: BTreeMap::new() }
     }
 
-    /// Returns `true` if a commit after `since` wrote or deleted `key`.
+    /// Returns `true` if a commit after the snapshot wrote or deleted `key`.
     ///
     /// # Errors
     /// Fails if a table cannot be read.
@@ -54,6 +56,7 @@ impl ConflictChecker {
         let since = self.since;
         for table in self.newer_tables(keyspace).iter().filter(|table| table.covers(key)) {
             let reader = table.reader()?;
+            // The `true` is `fill_cache`.
             if reader.may_contain(hash)
                 && let Some((tag, _)) = reader.get(key, hash, SEQUENCE_MAX, true)?
                 && tag.sequence() > since
@@ -64,8 +67,8 @@ impl ConflictChecker {
         Ok(false)
     }
 
-    /// Returns a key in `lower..upper` that a commit after `since` wrote or deleted, if there is
-    /// one. For a range delete, returns the first key of the overlap, whether or not that key
+    /// Returns a key in `lower..upper` that a commit after the snapshot wrote or deleted, if there
+    /// is one. For a range delete, returns the first key of the overlap, whether or not that key
     /// existed.
     ///
     /// # Errors
@@ -117,7 +120,7 @@ impl ConflictChecker {
     }
 }
 
-/// Returns the first key in `lower..upper` that has an entry newer than `since`.
+/// Returns the first key in `lower..upper` that has an entry newer than `snapshot_sequence`.
 fn first_newer(
     cursor: &mut impl EntryCursor,
     lower: Option<&[u8]>,

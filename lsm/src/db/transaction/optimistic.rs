@@ -18,6 +18,8 @@
 //! 5. Writes outside transactions also cause conflicts.
 //!
 //! Pessimistic locking and savepoints are not supported.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;

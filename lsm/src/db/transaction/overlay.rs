@@ -39,7 +39,7 @@ struct KeyWrites {
 }
 
 impl KeyWrites {
-    /// Returns the result of applying these writes to `stored`, the key's value in the database.
+    /// Returns the result of applying these writes to `db_value`, the key's value in the database.
     fn value(
         &self,
         key: &[u8],
@@ -161,8 +161,8 @@ impl Overlay {
         buffered.keys.get(key).map_or_else(|| buffered.hides(key), |key| key.base.is_some())
     }
 
-    /// Returns the result of applying the buffered writes to `stored`, the key's value in the
-    /// database. `stored` is ignored if the overlay shadows the key.
+    /// Returns the result of applying the buffered writes to `db_value`, the key's value in the
+    /// database. `db_value` is ignored if the overlay shadows the key.
     pub(crate) fn value(
         &self,
         keyspace: &Keyspace,
@@ -338,7 +338,7 @@ impl OverlayRange<'_> {
                 (Some(stored), Some((key, _))) if end == End::Front => stored.cmp(key),
                 (Some(stored), Some((key, _))) => stored.cmp(key).reverse(),
             };
-            // The stored entry comes first, so its key has no buffered put, delete or merge.
+            // The database's entry comes first, so its key has no buffered put, delete or merge.
             if order.is_lt() {
                 match self.stored.take(end) {
                     Some(Ok((key, _))) if writes.hides(&key) => continue,

@@ -2,7 +2,7 @@
 //!
 //! One short critical section assigns sequence numbers, copies the record into the WAL ring buffer,
 //! inserts it into the memtables and makes it visible. Commits therefore become visible in sequence
-//! number order, which is also WAL order. An uncontended write involves no queueing, system call or
+//! number order, which is also WAL order. A typical write involves no queueing, system call or
 //! heap allocation. A `Sync` write then waits, outside the critical section, for the group sync
 //! that covers its record. It is visible to readers before it is durable, and is acknowledged only
 //! once it is durable.
@@ -10,9 +10,11 @@
 //! Invariants:
 //! 1. If the WAL rejects a record, no part of it reaches a memtable.
 //! 2. Memtable space is reserved before the WAL append, so the insert cannot fail.
-//! 3. The active generation has a memtable for every keyspace, because the memtable is created
-//!    before the keyspace.
+//! 3. The active generation (the memtables that receive writes) has a memtable for every keyspace,
+//!    because the memtable is created before the keyspace.
 //! 4. A batch is stored in a single generation, so a read state contains all of it or none of it.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, Kind, SEQUENCE_MAX, SequenceNumber, Tag};
@@ -233,8 +235,8 @@ impl DbInner {
         Ok(commit)
     }
 
-    /// Ensures that the active generation, and therefore every later one, has at least `keyspaces`
-    /// memtables.
+    /// Ensures that the active generation, and therefore every later one, has at least
+    /// `memtable_count_min` memtables.
     pub(crate) fn add_memtables(&self, keyspaces: usize) -> Result<()> {
         let mut commit = self.commit.lock();
         loop {

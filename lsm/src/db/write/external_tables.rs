@@ -1,6 +1,10 @@
 //! Commits tables that were written outside the memtables, by an ingest or a large batch.
 //!
-//! The module `bulk::ingest` describes the steps and their guarantees.
+//! The commit first flushes the generations (the memtables of all keyspaces that are flushed
+//! together) that overlap the tables. It then syncs the WAL, writes the tables to the manifest and
+//! starts a new generation. The module `bulk::ingest` lists the guarantees.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::cursor::EntryCursor;
 use crate::base::error::{Error, Result};

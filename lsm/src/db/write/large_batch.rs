@@ -14,6 +14,8 @@
 //!
 //! Batches that contain merges do not take this path, because each operand needs its own sequence
 //! number. They get an oversized memtable instead.
+//!
+//! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
