@@ -1,4 +1,6 @@
-//! Generates the test results page from the lines recorded in `fuzz/results.txt`.
+//! Generates the test results page from the lines recorded in `fuzz/results.txt`. The page covers
+//! the stress suites, the fuzz targets and the planted bugs (deliberate defects for mutation
+//! testing). [`RunResult`](crate::runner::RunResult) produces the lines of the suites.
 
 #![allow(
     clippy::disallowed_methods,
@@ -177,7 +179,7 @@ fn field<'a>(record: &'a Fields, key: &str) -> &'a str {
     record.get(key).map_or("", String::as_str)
 }
 
-/// Returns the record's suite number, or 0 if it has none.
+/// Returns the record's suite number, which is stored under the key `row`, or 0 if it has none.
 fn suite_number(record: &Fields) -> u8 {
     field(record, "row").parse().unwrap_or(0)
 }

@@ -1,7 +1,8 @@
 //! Reads and updates `fuzz/results.txt`, which holds the latest result line for each suite, fuzz
-//! target and planted bug.
+//! target and planted bug (a deliberate defect for mutation testing).
 //!
-//! A recorded line is the run's result line, followed by `commit=` and `machine=` fields.
+//! A recorded line is the run's result line, followed by `commit=` and `machine=` fields. Its
+//! `row=` field is the suite number.
 
 #![allow(
     clippy::disallowed_methods,

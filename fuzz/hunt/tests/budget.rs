@@ -88,7 +88,7 @@ fn every_suite_has_a_test() {
     let text = include_str!("budget.rs");
     for suite in SUITES.iter().filter(|suite| suite.ci_cases > 0) {
         assert!(
-            text.contains(&format!("small(\"{}\")", suite.name)),
+            text.contains(&format!("run_with_ci_budget(\"{}\")", suite.name)),
             "suite {} has no test here",
             suite.name
         );

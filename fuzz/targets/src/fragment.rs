@@ -76,6 +76,7 @@ fn check_fragments(bytes: &[u8], epoch: u64, start: u64) {
             lsn = frame_ceil(lsn);
         }
     }
+    // The input may end in the middle of a record.
     let _may_be_truncated = assembler.take_record(None);
     assert!(recovered <= bytes.len());
 }

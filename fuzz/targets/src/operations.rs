@@ -69,7 +69,8 @@ struct Harness {
     keyspaces: Vec<Keyspace>,
     /// The contents as of the last open, which must survive a power failure.
     base: Maps,
-    /// Commits since `base`, in order. The first `synced` of them must survive a power failure.
+    /// Commits since `base`, in order. The first `synced_count` of them must survive a power
+    /// failure.
     commits: Vec<Vec<Change>>,
     synced: usize,
     /// The expected current contents.

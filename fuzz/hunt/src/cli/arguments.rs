@@ -27,7 +27,7 @@ pub(crate) enum Command {
     Regressions,
     /// Check that failures are detected, by running a suite that always fails.
     Canary,
-    /// Enable each planted bug in turn and report which suite catches it.
+    /// Enable each planted (deliberately injected) bug in turn and report which suite catches it.
     Planted(PlantedArguments),
     /// Add result lines from standard input, such as those of `fuzz/run`, to fuzz/results.txt.
     Record,

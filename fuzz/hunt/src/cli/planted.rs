@@ -1,10 +1,10 @@
-//! `hunt planted`: mutation testing. Enables each planted bug in turn and reports which suite
-//! catches it.
+//! `hunt planted`: mutation testing. Enables each planted bug (a defect deliberately added to the
+//! storage or replication code) in turn, and reports which suite catches it.
 //!
 //! The bugs exist only in builds with `--cfg planted`. A normal `hunt` binary uses cargo to make
 //! such a build in `target/planted` and runs that instead. Each bug is tested in a separate
 //! process, so that no state carries over. If the process hangs or dies, the bug counts as caught
-//! by the suite that was running.
+//! by the suite that was running, except with `--quick`.
 
 use super::arguments::PlantedArguments;
 #[cfg(not(planted))]
@@ -38,11 +38,11 @@ mod instrumented {
     use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
     use std::time::Duration;
     use treering_hunt::results;
-    use treering_hunt::runner::{Budget, Suite, Verdict, run as run_row};
+    use treering_hunt::runner::{Budget, Suite, Verdict, run as run_suite};
     use treering_hunt::suites::SUITES;
     use treering_hunt::workload::PLANTED_VARIABLE;
-    use treering_lsm::base::planted as engine;
-    use treering_replication::base::planted as clusters;
+    use treering_lsm::base::planted as lsm_bugs;
+    use treering_replication::base::planted as replication_bugs;
 
     /// A suite that produces no output for this long past its time budget is considered hung.
     const SILENCE_MAX: Duration = Duration::from_secs(45);
@@ -50,10 +50,10 @@ mod instrumented {
     /// storage engine, and `clusters` runs a fixed number of cases.
     const LONG_SILENCE_MAX: Duration = Duration::from_secs(900);
     /// The `threads` suite, and its first shuttle seed. Seed 1 runs the loom models.
-    const THREADS: u8 = 11;
+    const THREADS_SUITE: u8 = 11;
     const SHUTTLE_SEED: u64 = 2;
     /// The suite that catches the replication bugs.
-    const CLUSTERS: u8 = 14;
+    const CLUSTERS_SUITE: u8 = 14;
     /// The number of clusters to simulate per replication bug. The rarest bugs need several
     /// hundred.
     const CLUSTERS_MAX: u64 = 2000;
@@ -62,7 +62,7 @@ mod instrumented {
     const NO_BUG: &str = "none";
 
     /// The bugs that `--quick` skips. They need a separate build, or take many cases to trigger.
-    const SLOW: [&str; 8] = [
+    const SLOW_BUGS: [&str; 8] = [
         "batch-published-early",
         "drained-before-written",
         "incarnation-not-renewed",
@@ -77,12 +77,12 @@ mod instrumented {
         if let Ok(name) = std::env::var(PLANTED_VARIABLE) {
             return test_in_process(&name, arguments);
         }
-        let chosen = |bug: &&(&str, &str)| {
+        let is_selected = |bug: &&(&str, &str)| {
             arguments.only.as_deref().is_none_or(|only| only == bug.0)
-                && !(arguments.quick && SLOW.contains(&bug.0))
+                && !(arguments.quick && SLOW_BUGS.contains(&bug.0))
         };
-        let all = engine::BUGS.iter().chain(clusters::BUGS);
-        let bugs: Vec<&(&str, &str)> = all.clone().filter(chosen).collect();
+        let all = lsm_bugs::BUGS.iter().chain(replication_bugs::BUGS);
+        let bugs: Vec<&(&str, &str)> = all.clone().filter(is_selected).collect();
         if bugs.is_empty() {
             let names: Vec<&str> = all.map(|(name, _)| *name).collect();
             return Err(format!("no bug was selected; the planted bugs are: {}", names.join(", ")));
@@ -121,7 +121,7 @@ mod instrumented {
             .spawn()
             .map_err(|error| format!("cannot start a process for {name}: {error}"))?;
         let lines = stdout_lines(&mut child);
-        let (threads, clusters) = (format!("row={THREADS} "), format!("row={CLUSTERS} "));
+        let (threads, clusters) = (format!("row={THREADS_SUITE} "), format!("row={CLUSTERS_SUITE} "));
         let mut running = "nothing".to_owned();
         loop {
             // These two suites can run well past the time budget.
@@ -138,8 +138,8 @@ mod instrumented {
                 }
                 Ok(line) => running = line.trim_start_matches("running ").to_owned(),
                 Err(RecvTimeoutError::Timeout) => {
-                    let _may_have_exited = child.kill();
-                    let _reaped = child.wait();
+                    let _kill_result = child.kill();
+                    let _exit_status = child.wait();
                     return Ok(format!("planted={name} caught=yes {running} how=hang"));
                 }
                 Err(RecvTimeoutError::Disconnected) => {
@@ -175,10 +175,10 @@ mod instrumented {
     /// Enables the bug in this process and runs the suites until one fails.
     fn test_in_process(name: &str, arguments: &PlantedArguments) -> Result<ExitCode, String> {
         let bug = (name != NO_BUG).then_some(name);
-        let is_replication_bug = clusters::BUGS.iter().any(|(bug, _)| *bug == name);
+        let is_replication_bug = replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name);
         let is_enabled = match is_replication_bug {
-            true => clusters::wake(bug),
-            false => engine::wake(bug),
+            true => replication_bugs::wake(bug),
+            false => lsm_bugs::wake(bug),
         };
         if !is_enabled {
             return Err(format!("{PLANTED_VARIABLE} is set to unknown bug {name:?}"));
@@ -187,28 +187,28 @@ mod instrumented {
         let mut order: Vec<&Suite> = SUITES.iter().collect();
         order.sort_by_key(|suite| Some(suite.number) != expected);
         // The `threads` suite needs a slow build, so run it only for the bugs that need it.
-        order.retain(|suite| suite.number != THREADS || expected == Some(THREADS));
+        order.retain(|suite| suite.number != THREADS_SUITE || expected == Some(THREADS_SUITE));
         // Single-node suites cannot catch replication bugs.
         order.retain(|suite| !is_replication_bug || Some(suite.number) == expected);
         let mut tried = 0;
         for suite in order {
             println!("running row={} name={}", suite.number, suite.name);
-            let times = if Some(suite.number) == expected { budget_factor(name) } else { 1 };
+            let time_factor = if Some(suite.number) == expected { budget_factor(name) } else { 1 };
             let budget = Budget {
-                seed: if suite.number == THREADS { SHUTTLE_SEED } else { 1 },
+                seed: if suite.number == THREADS_SUITE { SHUTTLE_SEED } else { 1 },
                 cases: match bug {
                     None => Some(4),
                     Some(_) => is_replication_bug.then_some(CLUSTERS_MAX),
                 },
-                time: (!is_replication_bug).then_some(Duration::from_secs(arguments.secs) * times),
+                time: (!is_replication_bug).then_some(Duration::from_secs(arguments.secs) * time_factor),
                 failures: Some(1),
                 ..Budget::default()
             };
-            let line = run_row(suite, &budget, &());
+            let line = run_suite(suite, &budget, &());
             tried += line.cases;
             if line.verdict == Verdict::Failed {
-                let why = line.failures.first().map_or("", |(_, why)| why.as_str());
-                eprintln!("{name}: suite {} ({}): {why}", suite.number, suite.name);
+                let failure = line.failures.first().map_or("", |(_, failure)| failure.as_str());
+                eprintln!("{name}: suite {} ({}): {failure}", suite.number, suite.name);
                 println!(
                     "planted={name} caught=yes row={} name={} cases={} tried={tried} secs={:.1}",
                     suite.number, suite.name, line.cases, line.seconds
@@ -233,11 +233,11 @@ mod instrumented {
         }
     }
 
-    /// Returns the suite that should catch the bug, which is tried first. For most bugs, a wrong
-    /// guess only costs time.
+    /// Returns the number of the suite that should catch the bug, which is tried first. `hunt list`
+    /// shows the numbers. For most bugs, a wrong guess only costs time.
     fn expected_suite(name: &str) -> Option<u8> {
         Some(match name {
-            _ if clusters::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS,
+            _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,
             "failed-sync-retried" => 6,
             "wal-error-ignored" | "manifest-error-ignored" | "no-space-poisons" => 5,
             "short-read-ignored" | "short-write-ignored" | "table-write-error-swallowed" => 5,

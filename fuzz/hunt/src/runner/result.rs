@@ -32,7 +32,7 @@ pub struct RunResult {
     pub suite: u8,
     /// The suite's name.
     pub name: String,
-    /// The unit that `n` counts.
+    /// The unit of [`Counters::units_checked`].
     pub unit: String,
     /// The overall outcome.
     pub verdict: Verdict,

@@ -22,7 +22,7 @@ pub struct Budget {
     pub seed: u64,
     /// The maximum number of cases.
     pub cases: Option<u64>,
-    /// The number of checked units ([`Tally::n`]) after which no new case starts.
+    /// The number of checked units ([`Counters::units_checked`]) after which no new case starts.
     pub units: Option<u64>,
     /// The time after which no new case starts. Running cases are not interrupted.
     pub time: Option<Duration>,

@@ -26,7 +26,7 @@ pub struct Suite {
     pub name: &'static str,
     /// The guarantee that the suite checks.
     pub guarantee: &'static str,
-    /// The unit that `n` counts.
+    /// The unit in which the suite counts its checks, such as disk images or kills.
     pub unit: &'static str,
     /// The number of cases that `cargo test` runs.
     pub ci_cases: u64,
@@ -36,5 +36,5 @@ pub struct Suite {
     pub parallel: bool,
     /// Runs the case for `seed`, which determines all of its random choices. The case fails if it
     /// returns an error or panics.
-    pub run: fn(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure>,
+    pub run: fn(seed: u64, counters: &mut Tally) -> Result<CaseStatus, Failure>,
 }

@@ -61,7 +61,7 @@ impl Tally {
         self.fired.values().sum()
     }
 
-    /// Merges `other` into this tally. Counters named `max_*` take the maximum; all others are
+    /// Merges `other` into these counters. Those named `max_*` take the maximum; all others are
     /// summed.
     pub fn add(&mut self, other: &Tally) {
         self.n += other.n;

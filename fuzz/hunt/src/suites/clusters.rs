@@ -41,11 +41,13 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
     tally.record("operations done", report.done);
     tally.record("messages", report.messages);
     tally.record("message bytes", report.message_bytes);
+    // The time that the cluster took to converge after the faults stopped.
     tally.record_max("max_ms_to_rest", report.rest_us / 1000);
     for (fault, count) in &report.fired {
         tally.fired(fault, *count);
     }
-    // Skip point-in-time gauges, because only counters can be summed across cases.
+    // Skip point-in-time gauges (requests in flight and the age of the oldest item), because only
+    // counters can be summed across cases.
     let is_counter = |name: &&str| !name.ends_with("in work") && !name.starts_with("oldest");
     for (name, count) in report.gauges.iter().filter(|(name, _)| is_counter(name)) {
         tally.record(name, *count);
@@ -59,7 +61,7 @@ struct ClusterDisks {
     disks: BTreeMap<NodeId, SimDisk>,
 }
 
-/// A store that runs one step of background work after each call.
+/// A store that runs one step of background work after each request.
 struct SteppingStore(LsmStore);
 
 fn options() -> Options {
@@ -99,6 +101,7 @@ impl Stores for ClusterDisks {
 impl Store for SteppingStore {
     fn carry_out(&self, call: &Call) -> Result<Reply, StoreError> {
         let reply = self.0.carry_out(call);
+        // The next write reports any error of the background work.
         let _reported_by_next_write = self.0.db().step();
         reply
     }

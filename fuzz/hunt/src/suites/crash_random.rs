@@ -45,7 +45,7 @@ const INGESTED_MAX: u64 = 12;
 /// One in this many commits also writes to the keyspace with a TTL.
 const EXPIRING_ONE_IN: u64 = 3;
 /// A large batch has this many values, which together exceed a memtable. Their keys are chosen from
-/// `LARGE_KEYS` distinct keys.
+/// `LARGE_KEY_COUNT` distinct keys.
 const LARGE_VALUES: usize = 8;
 const LARGE_VALUE_BYTES: usize = 3_000;
 const LARGE_KEYS: u64 = 300;
@@ -143,7 +143,7 @@ fn run_cycle(
         next = Some((disk, survived));
     }
     drop(db);
-    let (disk, survived) = next.expect("`IMAGES` is not zero");
+    let (disk, survived) = next.expect("`IMAGES_PER_CYCLE` is not zero");
     history.rebase(survived);
     expiring.rebase(survived);
     Ok(disk)

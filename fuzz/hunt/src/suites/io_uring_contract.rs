@@ -2,7 +2,7 @@
 //! allowed to.
 //!
 //! `treering_lsm::io::uring::contract` defines the scenarios, the fake ring and the checks. A
-//! scenario takes only microseconds, so each case runs [`SCENARIOS`] of them.
+//! scenario takes only microseconds, so each case runs [`SCENARIOS_PER_CASE`] of them.
 
 use crate::runner::{CaseStatus, Failure, Suite, Tally};
 use treering_lsm::io::uring::contract::{self, Outcome};
@@ -12,14 +12,14 @@ pub(super) const SUITE: Suite = Suite {
     name: "io-uring-contract",
     guarantee: "Every io_uring request completes exactly once with the correct data, and no buffer \
         is modified or freed while in flight, or leaked unless the ring fails",
-    unit: "worlds",
+    unit: "scenarios",
     ci_cases: 20,
     nightly_units: 2_000_000,
     parallel: true,
     run,
 };
 
-/// The number of scenarios per case. Seed `s` runs those starting at `s * SCENARIOS`.
+/// The number of scenarios per case. Seed `s` runs those starting at `s * SCENARIOS_PER_CASE`.
 const SCENARIOS: u64 = 1_000;
 
 fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {

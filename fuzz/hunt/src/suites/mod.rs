@@ -45,7 +45,7 @@ pub const CANARY: Suite = Suite {
     number: 0,
     name: "canary",
     guarantee: "This suite always fails, which shows that failures are reported",
-    unit: "lies",
+    unit: "cases",
     ci_cases: 1,
     nightly_units: 1,
     parallel: false,

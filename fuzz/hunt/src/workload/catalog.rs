@@ -416,7 +416,7 @@ impl PreparedWorkload {
 }
 
 /// Returns all workloads of variant `number`, building them on first use. `number` must be below
-/// [`VARIANTS`].
+/// [`VARIANT_COUNT`].
 ///
 /// # Errors
 /// Returns the errors of [`PreparedWorkload::new`].

@@ -77,11 +77,11 @@ impl Change {
         Change { keyspace, key: start.into(), kind: ChangeKind::DeleteRangeTo(end.into()) }
     }
 
-    /// Generates a random range delete, usually of a few keys. `name` maps the numbers below
-    /// `count` to keys.
+    /// Generates a random range delete, usually of a few keys. `key_name` maps the numbers below
+    /// `key_count` to keys.
     ///
-    /// A range that should have no upper bound ends at `last`, which must sort after all those
-    /// keys. Pass an empty `last` if the keyspace has no later keys to protect.
+    /// A range that should have no upper bound ends at `end_limit`, which must sort after all those
+    /// keys. Pass an empty `end_limit` if the keyspace has no later keys to protect.
     pub fn draw_range(
         random: &mut Random,
         keyspace: u8,
@@ -151,7 +151,7 @@ pub trait Batch {
     fn add(&mut self, change: &Change, keyspace: &Keyspace) -> Result<(), Error>;
 }
 
-macro_rules! batches {
+macro_rules! impl_batch {
     ($($kind:ty),*) => {$(
         impl Batch for $kind {
             fn add(&mut self, change: &Change, keyspace: &Keyspace) -> Result<(), Error> {
@@ -168,7 +168,7 @@ macro_rules! batches {
     )*};
 }
 
-batches!(WriteBatch, IndexedBatch, Transaction);
+impl_batch!(WriteBatch, IndexedBatch, Transaction);
 
 #[cfg(test)]
 mod tests {

@@ -21,7 +21,8 @@ const EXIT_DISK_ERROR: u8 = 10;
 /// The exit code of a child that detected a test failure.
 const EXIT_TEST_FAILURE: u8 = 11;
 
-/// The environment variable that passes the name of the enabled planted bug to child processes.
+/// The environment variable that passes the name of the enabled planted bug (a deliberate defect
+/// for mutation testing) to child processes.
 pub const PLANTED_VARIABLE: &str = "TREERING_PLANTED";
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
@@ -143,6 +144,7 @@ impl Child {
     pub fn finish(&mut self) -> (String, Result<(), Failure>) {
         let mut output = String::new();
         if let Some(mut pipe) = self.process.stdout.take() {
+            // Partial output is still useful.
             let _partial_output_is_fine = pipe.read_to_string(&mut output);
         }
         let result = self.wait().and_then(|(status, stderr)| match status.success() {
@@ -157,6 +159,7 @@ impl Child {
         let status = self.process.wait().map_err(|error| format!("wait: {error}"))?;
         let mut stderr = String::new();
         if let Some(mut pipe) = self.process.stderr.take() {
+            // Partial output is still useful.
             let _partial_output_is_fine = pipe.read_to_string(&mut stderr);
         }
         Ok((status, stderr.trim().to_owned()))
@@ -165,6 +168,7 @@ impl Child {
 
 impl Drop for Child {
     fn drop(&mut self) {
+        // The process may have exited already.
         let _may_have_exited = self.process.kill();
         let _may_have_exited = self.process.wait();
     }

@@ -63,7 +63,8 @@ pub struct CommitTracker {
     base: Arc<Map>,
     entries: Vec<Entry>,
     allowed_values: AllowedValues,
-    /// Keyspaces that must exist. Those in `keyspaces_tried` may exist: their creation failed.
+    /// Keyspaces that must exist. Those in `failed_keyspaces` may exist, although their creation
+    /// failed.
     keyspaces: Vec<String>,
     keyspaces_tried: Vec<String>,
 }
@@ -214,7 +215,7 @@ impl CommitTracker {
         Ok(included.iter().filter(|present| **present).count())
     }
 
-    /// Compares `found` with the result of applying the included commits to the base state.
+    /// Compares `actual` with the result of applying the included commits to the base state.
     fn compare(&self, found: &Map, included: &[bool]) -> Result<(), Failure> {
         let mut expected = map_view(&self.base);
         let present = self.entries.iter().zip(included).filter(|(_, present)| **present);
@@ -235,7 +236,7 @@ impl CommitTracker {
         ))
     }
 
-    /// Records which commits are visible in `found`, a scan of the open database.
+    /// Records which commits are visible in `actual`, a scan of the open database.
     pub fn record_visible(&mut self, found: &Map) {
         for entry in &mut self.entries {
             entry.visible = Some(found.contains_key(&(0, entry.marker_key.clone())));
@@ -288,7 +289,7 @@ impl CommitTracker {
         }
     }
 
-    /// Makes `found`, the contents after a recovery, the new base state. Recovery flushes to
+    /// Makes `actual`, the contents after a recovery, the new base state. Recovery flushes to
     /// tables, so these contents are durable, and all other commits are permanently lost.
     pub fn rebase(&mut self, found: Map, keyspaces: Vec<String>) {
         let one = |value: &Vec<u8>| vec![Some(value.clone())];

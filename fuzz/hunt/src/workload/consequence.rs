@@ -1,6 +1,7 @@
 //! The rules for how the storage engine must react to a failed disk call: which errors it may hide
 //! from the caller, and which must poison the database. A poisoned database rejects all writes
-//! until it is reopened.
+//! until it is reopened. The ballast file is reserved space that the engine frees when the disk is
+//! full.
 
 use super::injection::InjectionKind;
 use treering_lsm::file::name::FileKind;
@@ -46,8 +47,8 @@ pub enum Consequence {
 /// Returns the counter name for the reason why the storage engine may hide this error from the
 /// caller, or `None` if it must report the error.
 ///
-/// If the error occurred while opening the database, `opening` holds the calls from the failed one
-/// onwards. Otherwise it is empty.
+/// If the error occurred while opening the database, `open_calls` holds the calls from the failed
+/// one onwards. Otherwise it is empty.
 pub(super) fn tolerated_reason(
     error: InjectedError,
     kind: InjectionKind,
@@ -55,8 +56,7 @@ pub(super) fn tolerated_reason(
 ) -> Option<&'static str> {
     let remove_ballast = (Call::Remove, Some(FileKind::Ballast));
     match (error.call, error.file) {
-        // If the disk is full during an open, the engine deletes the ballast file (reserved space)
-        // and retries.
+        // If the disk is full during an open, the engine deletes the ballast file and retries.
         _ if kind == InjectionKind::Enospc && opening.contains(&remove_ballast) => {
             Some("opened_anew")
         }

@@ -56,7 +56,7 @@ pub enum Examination {
     Correct(usize),
 }
 
-/// Returns true if `error` reports corruption in a database file whose name satisfies `names`.
+/// Returns true if `error` reports corruption in a database file whose name satisfies `predicate`.
 pub fn is_corruption_of(error: &Error, names: impl Fn(&str) -> bool) -> bool {
     let Error::Corruption { path, .. } = error else { return false };
     path.parent() == Some(Path::new(DIRECTORY))
@@ -132,16 +132,16 @@ pub fn examine_open_db(
         let scanned = scan(*number, keyspace, false, &cold, &mut backward);
         errors.collect(scanned)?;
     }
-    let all = fixture.commits();
-    let commits = match (&errors.first_error, expected.commits_min == all) {
+    let total = fixture.commits();
+    let commits = match (&errors.first_error, expected.commits_min == total) {
         (None, _) => commits_in(&forward, expected)?,
-        (Some(_), true) => all,
+        (Some(_), true) => total,
         // A scan was cut short by an error, so the number of surviving commits is unknown.
-        (Some(_), false) => return errors.finish(db, all),
+        (Some(_), false) => return errors.finish(db, total),
     };
-    if commits < expected.commits_min || commits > all {
+    if commits < expected.commits_min || commits > total {
         let required = expected.commits_min;
-        return Err(format!("found {commits} commits, expected {required} to {all}"));
+        return Err(format!("found {commits} commits, expected {required} to {total}"));
     }
     let model =
         fixture.state(commits).ok_or("the fixture has no state for this number of commits")?;

@@ -89,7 +89,7 @@ impl ExpiringKeyspace {
         Ok(())
     }
 
-    /// Returns a put to include in commit number `commit`. The caller must attempt that commit
+    /// Returns a put to include in commit `commit_number`. The caller must attempt that commit
     /// next.
     pub fn next_change(&mut self, commit: usize) -> Change {
         let key = format!("key{}-{commit:06}", commit % 4).into_bytes();
@@ -122,7 +122,7 @@ impl ExpiringKeyspace {
         self.clock.sleep(TTL / 3 + Duration::from_millis(100));
     }
 
-    /// Checks the keyspace in a database that contains the first `commits` commits.
+    /// Checks the keyspace in a database that contains the first `commit_count` commits.
     ///
     /// # Errors
     /// Fails if an entry is lost, has reappeared after a drop, or was never written.
@@ -182,8 +182,8 @@ impl ExpiringKeyspace {
         }
     }
 
-    /// Updates the model after a recovery that found `commits` commits. Discards lost, dropped and
-    /// long-expired entries.
+    /// Updates the model after a recovery that found `commit_count` commits. Discards lost, dropped
+    /// and long-expired entries.
     pub fn rebase(&mut self, commits: usize) {
         let now = self.clock.now();
         self.entries.retain(|_, entry| {

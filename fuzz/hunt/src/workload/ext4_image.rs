@@ -109,7 +109,7 @@ pub struct Ext4Image {
     /// have lost.
     device: Option<(File, PathBuf)>,
     mount_point: PathBuf,
-    /// True if `memory` has been sealed against writes.
+    /// True if `backing_file` has been sealed against writes.
     stopped: bool,
 }
 
@@ -206,7 +206,8 @@ impl Ext4Image {
         let flags: u32 = match method {
             PowerCutMethod::DeviceStopped => {
                 let seal = libc::F_SEAL_FUTURE_WRITE;
-                // SAFETY: the call takes only integers, and `self.memory` owns the descriptor.
+                // SAFETY: the call takes only integers, and `self.backing_file` owns the
+                // descriptor.
                 check(unsafe { libc::fcntl(self.memory.as_raw_fd(), libc::F_ADD_SEALS, seal) })?;
                 self.stopped = true;
                 return Ok(());

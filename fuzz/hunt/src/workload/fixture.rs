@@ -61,7 +61,7 @@ pub struct Fixture {
     pub options: Options,
     /// The number of commits that WAL corruption must never remove without an error.
     pub synced: usize,
-    /// The contents after each number of commits from `synced` up to the total.
+    /// The contents after each number of commits from `synced_commits` up to the total.
     states: Vec<Map>,
     /// For each keyspace, every key that was written, and next to each a key that never was.
     pub keys: [Vec<Vec<u8>>; KEYSPACE_NAMES.len()],
@@ -142,7 +142,7 @@ impl Fixture {
     }
 }
 
-/// Writes commits until the history has `upto` of them.
+/// Writes commits until the history has `target_count` of them.
 fn fill(
     db: &Db,
     spec: &FixtureSpec,

@@ -48,11 +48,11 @@ impl History {
         map.into_iter().map(|((at, key), value)| ((at, key.to_vec()), value.into_owned())).collect()
     }
 
-    /// Checks that `found` is the state after a prefix of at least `required` commits, and returns
+    /// Checks that `actual` is the state after a prefix of at least `required` commits, and returns
     /// the length of that prefix.
     ///
     /// # Errors
-    /// Fails if a required commit is lost, a commit is partially applied, or `found` contains data
+    /// Fails if a required commit is lost, a commit is partially applied, or `actual` contains data
     /// that was never written.
     pub fn check_prefix(&self, found: &Map, required: usize) -> Result<usize, Failure> {
         let survived = commits_in(found)?;
@@ -77,8 +77,8 @@ impl History {
         Ok(survived)
     }
 
-    /// Truncates the history to the `survived` commits that a recovery found. Recovery flushes them
-    /// to tables, so they are now durable.
+    /// Truncates the history to the `surviving_count` commits that a recovery found. Recovery
+    /// flushes them to tables, so they are now durable.
     pub fn rebase(&mut self, survived: usize) {
         // Collapse the surviving state into the last commit, so that long histories replay quickly.
         let state = self.state_after(survived);

@@ -20,7 +20,7 @@ pub struct KeyGenerator {
 }
 
 impl KeyGenerator {
-    /// Creates a generator for about `count` keys, with values that are mostly at most
+    /// Creates a generator for about `key_count` keys, with values that are mostly at most
     /// `value_bytes` long.
     pub fn new(count: u64, value_bytes: u64) -> KeyGenerator {
         KeyGenerator { count, value_bytes, serial: 0 }

@@ -72,7 +72,7 @@ impl FaultProbe {
         lock(&self.log).calls.clone()
     }
 
-    /// Returns the injected errors, starting at index `from`. Faults that do not fail the call are
+    /// Returns the injected errors, starting at index `start`. Faults that do not fail the call are
     /// not included.
     pub fn injected_errors(&self, from: usize) -> Vec<InjectedError> {
         lock(&self.log).injected_errors[from..].to_vec()

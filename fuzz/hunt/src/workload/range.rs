@@ -4,7 +4,7 @@ use super::commit_tracker::AllowedValues;
 use crate::runner::Failure;
 use treering_lsm::{PinnedSlice, ReadOptions};
 
-/// Checks that `found` holds the first entries of the range in `options`, or the last ones if
+/// Checks that `actual` holds the first entries of the range in `options`, or the last ones if
 /// `reverse`. If `is_complete`, it must hold all of them.
 pub(super) fn check_range(
     allowed_values: &AllowedValues,

@@ -10,8 +10,8 @@ use treering_lsm::{Db, Options, ReadOptions, WriteOptions};
 
 /// Opens `image` and compares its contents with `tracker`.
 ///
-/// If `again` is true, also verifies every table, makes a synced write, cuts the power, and checks
-/// that a second recovery loses nothing.
+/// If `recover_twice` is true, also verifies every table, makes a synced write, cuts the power, and
+/// checks that a second recovery loses nothing.
 ///
 /// # Errors
 /// Fails if the contents are wrong or any database call fails.
@@ -20,13 +20,13 @@ pub fn check_reopened(
     options: &Options,
     tracker: &CommitTracker,
     crash: CrashKind,
-    again: bool,
+    recover_twice: bool,
 ) -> Result<(), Failure> {
     let db = open(image, options).map_err(|error| format!("open: {error}"))?;
     let found = scan_all(&db)?;
     tracker.check(&found, crash)?;
     tracker.check_keyspaces(&db.keyspace_names())?;
-    if !again {
+    if !recover_twice {
         return Ok(());
     }
     db.verify().map_err(|error| format!("verify: {error}"))?;

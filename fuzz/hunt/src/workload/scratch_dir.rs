@@ -41,7 +41,7 @@ impl ScratchDir {
     }
 
     /// Ingests `changes`, which come from [`ingestible_changes`], as one commit. They are split
-    /// over at most `files` SST files, each written with `keyspace_options`.
+    /// over at most `files_max` SST files, each written with `keyspace_options`.
     ///
     /// # Errors
     /// Returns any storage engine error.

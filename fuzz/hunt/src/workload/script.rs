@@ -18,7 +18,8 @@ pub const SCRIPT_KEYSPACES: [&str; 6] =
 pub enum Step {
     /// Writes a batch.
     Write {
-        /// The number of the commit's marker key.
+        /// The number of the commit's marker key, which shows whether the commit was applied. See
+        /// [`CommitTracker`](super::CommitTracker).
         number: usize,
         /// The batch's operations.
         commit: Arc<Commit>,
@@ -122,7 +123,7 @@ impl ScriptBuilder {
         (0..count).map(|_| self.key()).collect()
     }
 
-    /// Appends a commit of `count` random operations and a marker key. One in `deletes` point
+    /// Appends a commit of `count` random operations and a marker key. One in `delete_one_in` point
     /// operations is a delete. Each value is padded by fewer than `value_bytes` bytes.
     pub fn write(&mut self, durability: Durability, count: u64, deletes: u64, value_bytes: u64) {
         let number = self.number;
@@ -153,7 +154,7 @@ impl ScriptBuilder {
         Change::put(keyspace, key, value)
     }
 
-    /// Appends a commit of 1 to 4 small operations. One in `sync` such commits is synced.
+    /// Appends a commit of 1 to 4 small operations. One in `sync_one_in` such commits is synced.
     pub fn write_small(&mut self, sync: u64) {
         let durability =
             if self.random.one_in(sync) { Durability::Sync } else { Durability::Buffered };

@@ -131,7 +131,7 @@ impl<'a> ScriptRunner<'a> {
                 for injected_error in injected {
                     let kind = self.kind.expect("an injected error implies an injection");
                     // With no open database, the call was an open or a close. Only an open deletes
-                    // the ballast file.
+                    // the ballast file (space reserved for a full disk).
                     let trace = if self.db.is_none() { self.probe.trace() } else { Vec::new() };
                     let opening = trace.get(injected_error.index..).unwrap_or_default();
                     let reason =
@@ -275,7 +275,8 @@ impl<'a> ScriptRunner<'a> {
         }
     }
 
-    /// Called after a write is acknowledged. Fails if the database should be poisoned.
+    /// Called after a write is acknowledged. Fails if the database should be poisoned, that is,
+    /// should reject all writes until it is reopened.
     fn check_acknowledged(&self) -> Result<(), Failure> {
         match self.probe.consequence() {
             Consequence::MustPoison => {
@@ -403,7 +404,7 @@ impl<'a> ScriptRunner<'a> {
             Ok(())
         })?;
         let ended = completed.is_some() && forward.len() < MOVES;
-        check_range(self.tracker.allowed_values(), keyspace, &lower, false, &forward, ended)?;
+        check_range(self.tracker.allowed_values(), keyspace, &lower, /* reverse */ false, &forward, ended)?;
         let mut backward = Vec::new();
         let upper = [key, &[0]].concat();
         let upper = ReadOptions { upper_bound: Some(upper), ..ReadOptions::default() };
@@ -418,7 +419,7 @@ impl<'a> ScriptRunner<'a> {
             Ok(())
         })?;
         let ended = completed.is_some() && backward.len() < MOVES;
-        check_range(self.tracker.allowed_values(), keyspace, &upper, true, &backward, ended)
+        check_range(self.tracker.allowed_values(), keyspace, &upper, /* reverse */ true, &backward, ended)
     }
 
     /// Opens the database, retrying once on failure, and checks the recovered contents.
@@ -497,8 +498,8 @@ impl<'a> ScriptRunner<'a> {
     }
 
     /// Checks the open database after the faults have stopped. It must contain every acknowledged
-    /// commit, and must accept or reject writes as the injected errors require. `next_number` is an
-    /// unused marker number.
+    /// commit, and must accept or reject writes as the injected errors require. `marker_number`
+    /// must not be used by any earlier commit.
     ///
     /// # Errors
     /// Fails if an invariant is violated.

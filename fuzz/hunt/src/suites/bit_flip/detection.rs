@@ -15,7 +15,7 @@ pub(super) fn must_be_detected(kind: Kind, length: usize, offset: usize) -> bool
         // A corrupt final mark looks like a torn tail, and losing it drops no edit.
         Kind::Manifest => offset < length - MARK_BYTES,
         // WAL segments and the WAL ring buffer duplicate each other and contain unused bytes. The
-        // ballast file is never read.
+        // ballast file only reserves disk space and is never read.
         Kind::Segment | Kind::Ring | Kind::Ballast => false,
     }
 }

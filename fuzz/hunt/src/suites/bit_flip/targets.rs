@@ -25,7 +25,8 @@ use treering_lsm::{Compression, FilterPolicy, KeyspaceOptions};
 /// The approximate number of bits that one case flips.
 const SHARD_BITS: u64 = 256;
 
-/// The kind of a database file.
+/// The kind of a database file. `Segment` and `Ring` are the WAL's segments and ring buffer file.
+/// `Ballast` reserves space that the engine frees when the disk is full.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Kind {
     Current,
@@ -167,7 +168,7 @@ fn build_targets() -> Result<Vec<Target>, Failure> {
     Ok(all)
 }
 
-/// Returns the recipes of databases in which only tables are corrupted. They cover each compression
+/// Returns the specs of databases in which only tables are corrupted. They cover each compression
 /// type, each filter type and large values.
 fn table_recipes() -> Vec<(&'static str, FixtureSpec)> {
     let with = |compression, filter| {

@@ -143,6 +143,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
             |failure| with_context(format!("power failure at I/O {index} of {count}: {failure}")),
         )?;
     }
+    // Count the sequences by length.
     tally.record(&format!("worlds_of_{}", steps.len()), 1);
     Ok(CaseStatus::Done)
 }

@@ -89,7 +89,7 @@ fn first_run(
             &prepared.options,
             &player.tracker,
             CrashKind::PowerCut,
-            true,
+            /* recover_twice */ true,
         )
         .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
         // Writes that were acknowledged but not synced may be missing in the second run.

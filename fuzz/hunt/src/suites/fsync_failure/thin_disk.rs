@@ -4,7 +4,7 @@
 //! The loop device in Linux 6.18 reports success for a request that its backing file accepted only
 //! in part, so fsync succeeds although the end of the request is lost. No database can tolerate
 //! that. Requests are therefore limited to one page, which succeeds or fails as a whole. The file
-//! system's block size is also one page (see `Image`), so that no request spans two pages.
+//! system's block size is also one page (see [`Ext4Image`]), so that no request spans two pages.
 
 #![allow(
     clippy::disallowed_methods,

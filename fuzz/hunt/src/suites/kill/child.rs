@@ -1,5 +1,5 @@
-//! The child process of the `kill` suite. It opens the database, verifies it against the ledger,
-//! and writes until the parent kills it.
+//! The child process of the `kill` suite. It opens the database, verifies it against the [`Ledger`]
+//! of expected contents, and writes until the parent kills it.
 
 use super::{OPEN, OPENING, WRITING, io, ledger, options, plan};
 use crate::runner::Random;
@@ -38,7 +38,7 @@ fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
     create_keyspaces(&db).map_err(ChildExit::from_error)?;
     ledger.verify(&db).map_err(ChildExit::TestFailure)?;
     ledger.state().store(WRITING, Ordering::Release);
-    Err(write_until_killed(&db, &ledger, seed ^ cycle << 32, false))
+    Err(write_until_killed(&db, &ledger, seed ^ cycle << 32, /* retry_when_full */ false))
 }
 
 /// Creates the second keyspace if it does not exist.

@@ -48,7 +48,7 @@ pub(super) const OPENING: u64 = 1;
 pub(super) const OPEN: u64 = 2;
 pub(super) const WRITING: u64 = 3;
 
-/// Returns the size of the workload. The parent and the child derive the same plan from the seed.
+/// Returns the size of the workload. The parent and the child derive the same layout from the seed.
 fn plan(seed: u64) -> LedgerLayout {
     let mut random = Random::scrambled(seed);
     LedgerLayout {
@@ -130,7 +130,8 @@ fn run_cycle(
         clock.sleep(Duration::from_millis(kill_delay_ms(random)));
     }
     let state = ledger.state().load(Ordering::Acquire);
-    child.kill(false)?;
+    child.kill(/* device_failed */ false)?;
+    // The counter names for `OPENING`, `OPEN` (verifying the ledger) and `WRITING`.
     let stage_names = ["in_open", "in_comparison", "at_work"];
     match (state as usize).checked_sub(1) {
         // The child had not touched the database yet, so this kill does not count.

@@ -1,5 +1,6 @@
 //! The configurations under which a list of operations runs. A configuration selects the database
-//! options, the storage backend, and the extra actions between operations.
+//! options, the storage backend, and the extra actions between operations. The actions include
+//! setting guard keys, which are keys at which tables are split.
 
 use crate::runner::Random;
 use crate::workload::{draw_keyspace_options, keyspace_name, other_options, tiny_options};

@@ -72,6 +72,7 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
         tally.record("operations", list.len() as u64);
         let is_different = outcome.activity != expected.activity;
         tally.fired("worked_differently", u64::from(is_different));
+        // The number of times that the database was opened.
         tally.record("lives", outcome.traces.len() as u64);
         tally.record("databases_on_files", u64::from(matches!(config.backend, Backend::Files(_))));
         tally.record("databases_with_threads", u64::from(!config.is_deterministic()));

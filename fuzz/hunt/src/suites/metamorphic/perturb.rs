@@ -12,7 +12,7 @@ const GUARDS_MAX: u64 = 8;
 const GUARD_KEYS: u64 = 1_000;
 
 impl Runner<'_> {
-    /// Returns a generator that depends only on the configuration and the step `id`. The actions
+    /// Returns a generator that depends only on the configuration and `step_id`. The actions
     /// before a step therefore stay the same when other steps are removed from the list.
     pub(super) fn random(&self, id: u64) -> Random {
         Random::scrambled(self.config.seed.wrapping_mul(1_000_003) ^ id)

@@ -54,7 +54,7 @@ impl CheckedCursor {
         self.time
     }
 
-    /// Performs `moves` random moves, mostly in one direction, and checks each result.
+    /// Performs `move_count` random moves, mostly in one direction, and checks each result.
     pub(super) fn move_randomly(
         &mut self,
         moves: u64,

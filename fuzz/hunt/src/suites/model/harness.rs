@@ -66,7 +66,7 @@ pub(super) struct Harness {
     pub(super) disk: SimDisk,
     db: Option<Db>,
     options: Options,
-    /// Only one in this many `step` operations runs background work, so that a backlog can build
+    /// Only one in this many `BackgroundStep` operations does any work, so that a backlog can build
     /// up.
     step_one_in: u64,
 }
@@ -496,7 +496,7 @@ impl Harness {
         contents(&self.keyspaces)
     }
 
-    /// Runs the final checks and adds the coverage counters to `tally`.
+    /// Runs the final checks and adds the coverage counters to `counters`.
     pub(super) fn finish(&mut self, tally: &mut Tally) -> Result<(), Failure> {
         for (keyspace_index, found) in self.contents()?.iter().enumerate() {
             self.oracle

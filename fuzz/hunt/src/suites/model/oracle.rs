@@ -11,7 +11,7 @@
 //!   a crash with commits 1 and 2 flushed leaves:   a@1  b@2  c@4
 //! ```
 //!
-//! In a keyspace with a TTL, the expected result also depends on what the reader found; see
+//! In a keyspace with a TTL, the expected result also depends on what the reader actually saw; see
 //! `TtlModel`. A change made by a compaction filter is visible to later readers and survives a
 //! crash.
 
@@ -65,11 +65,11 @@ pub(super) struct Oracle {
     pinned: BTreeMap<Time, usize>,
     /// All commits up to this time are known to be flushed.
     flushed: Time,
-    /// The keys that have unlogged writes after `flushed`.
+    /// The keys that have unlogged writes after `flushed_time`.
     unlogged: BTreeSet<(usize, Vec<u8>)>,
     first_unlogged: Option<Time>,
-    /// The start times of open transactions. For conflict detection, `changed` holds the key spans
-    /// written after the oldest of them, in commit order.
+    /// The start times of open transactions. For conflict detection, `changed_spans` holds the key
+    /// spans written after the oldest of them, in commit order.
     watched: BTreeSet<Time>,
     changed: VecDeque<(Time, Span)>,
     pub(super) ttl_model: TtlModel,
@@ -246,7 +246,7 @@ impl Oracle {
             .value_at(time)
     }
 
-    /// Returns the value that a reader at `time` should see, given that it read `found`.
+    /// Returns the value that a reader at `time` should see, given that it read `actual`.
     pub(super) fn expected_value(
         &self,
         keyspace_index: usize,
@@ -280,7 +280,7 @@ impl Oracle {
         )
     }
 
-    /// Returns the expected entries within `bounds` at `time`, given that the reader saw `found`.
+    /// Returns the expected entries within `bounds` at `time`, given that the reader saw `actual`.
     pub(super) fn all_in(
         &self,
         keyspace_index: usize,
@@ -300,7 +300,7 @@ impl Oracle {
     }
 
     /// Returns the first expected entry within `bounds` at `time`, given that the reader saw
-    /// `found`.
+    /// `actual`.
     pub(super) fn first_in(
         &self,
         keyspace_index: usize,
@@ -313,7 +313,7 @@ impl Oracle {
     }
 
     /// Returns the last expected entry within `bounds` at `time`, given that the reader saw
-    /// `found`.
+    /// `actual`.
     pub(super) fn last_in(
         &self,
         keyspace_index: usize,
@@ -384,11 +384,11 @@ impl Oracle {
             .try_for_each(|(keyspace_index, found)| self.check(keyspace_index, found, NOW))
     }
 
-    /// Changes the TTL of a keyspace and adopts `found` as its contents. The caller must ensure
+    /// Changes the TTL of a keyspace and adopts `actual` as its contents. The caller must ensure
     /// that no snapshot is open and that no write can be lost in a crash.
     ///
     /// # Errors
-    /// Fails if `found` is not valid under the old TTL.
+    /// Fails if `actual` is not valid under the old TTL.
     pub(super) fn set_ttl(
         &mut self,
         keyspace_index: usize,
@@ -416,7 +416,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns the latest time such that `found` is consistent with all unlogged writes up to that
+    /// Returns the latest time such that `actual` is consistent with all unlogged writes up to that
     /// time surviving, and all later ones being lost.
     fn last_flushed(&self, found: &[Entries]) -> Result<Time, Failure> {
         if self.unlogged.is_empty() {

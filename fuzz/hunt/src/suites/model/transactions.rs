@@ -31,8 +31,8 @@ pub(super) struct TrackedTransaction {
     own: Vec<Change>,
     /// The keys merged on top of a stored value, which a crash might still lose.
     merged: Vec<(usize, Vec<u8>)>,
-    /// A change to a `guarded` span always causes a conflict. A change to a `read` span causes one
-    /// only if the transaction has writes.
+    /// A change to one of `for_update_spans` (keys read with `get_for_update`) always causes a
+    /// conflict. A change to one of `read_spans` causes one only if the transaction has writes.
     guarded: Vec<Span>,
     read: Vec<Span>,
 }
@@ -292,7 +292,7 @@ impl Harness {
         }
         let dependencies = tracked.conflict_spans();
         let is_dependency =
-            |span: &&Span| dependencies.iter().any(|dependencies| dependencies.overlaps(span));
+            |span: &&Span| dependencies.iter().any(|dependency| dependency.overlaps(span));
         let changed = self.oracle.changed_after(tracked.snapshot_time).find(is_dependency).cloned();
         let (options, logged) = self.durability();
         match (tracked.transaction.commit(&options), changed) {

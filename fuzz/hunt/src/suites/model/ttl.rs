@@ -96,7 +96,7 @@ impl TtlModel {
         self.grace_until = self.grace_until.max(until);
     }
 
-    /// Returns the part of `value` that a reader should see, given that it read `found`.
+    /// Returns the part of `value` that a reader should see, given that it read `actual`.
     /// `is_latest` is true if the reader does not use a snapshot.
     pub(super) fn visible_value<'a>(
         &self,

@@ -202,7 +202,7 @@ impl Harness<'_> {
         let wait = work_micros.unwrap_or_else(|| self.random.below(12_000));
         self.clock.sleep(Duration::from_micros(wait));
         if child.has_exited() {
-            return child.kill(false);
+            return child.kill(/* device_failed */ false);
         }
         let method = *self.random.pick(self.methods);
         let was_open = self.shared[0].load(Ordering::Acquire) == OPEN;
@@ -212,7 +212,7 @@ impl Harness<'_> {
         // A `Sync` write acknowledged from now on cannot be durable. Give the child time to expose
         // such a bug.
         self.clock.sleep(Duration::from_micros(self.random.below(2_000)));
-        child.kill(true)?;
+        child.kill(/* device_failed */ true)?;
         let remounted = self.image.unmount().and_then(|()| self.image.mount());
         remounted.map_err(|error| format!("cannot remount the file system: {error}"))?;
         let kind = match method {
@@ -230,7 +230,7 @@ impl Harness<'_> {
         let begin = self.clock.now();
         while self.shared[0].load(Ordering::Acquire) < state {
             if child.has_exited() {
-                return child.kill(false);
+                return child.kill(/* device_failed */ false);
             }
             if (self.clock.now() - begin).as_secs() > CHILD_SECONDS_MAX {
                 return Err(

@@ -113,7 +113,7 @@ fn prefixed(mut change: Change, writer: usize) -> Change {
     change
 }
 
-/// Returns the number of shared words that `writers` writers need.
+/// Returns the number of shared words that `writer_count` writers need.
 pub(super) fn word_count(writers: usize) -> usize {
     writers * WORDS_PER_WRITER
 }

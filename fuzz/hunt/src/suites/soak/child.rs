@@ -364,7 +364,7 @@ impl Soak {
         let begin = self.clock.now();
         while self.ledger.state().load(Ordering::Acquire) != WRITING {
             if child.has_exited() {
-                return child.kill(false);
+                return child.kill(/* device_failed */ false);
             }
             if self.clock.now() - begin > OPEN_TIMEOUT {
                 return Err(
@@ -381,7 +381,7 @@ impl Soak {
             }
             self.clock.sleep(PAUSE);
         }
-        child.kill(false)?;
+        child.kill(/* device_failed */ false)?;
         self.release_space()?;
         tally.fired("kill", 1);
         Ok(())

@@ -32,5 +32,5 @@ fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
         .map_err(|error| ChildExit::TestFailure(format!("cannot open the ledger: {error}")))?;
     let db = Db::open(outside.join("mount/db"), options()).map_err(ChildExit::from_error)?;
     ledger.state().store(WRITING, Ordering::Release);
-    Err(write_until_killed(&db, &ledger, number(seed)?, true))
+    Err(write_until_killed(&db, &ledger, number(seed)?, /* retry_when_full */ true))
 }
