@@ -1,16 +1,22 @@
-//! What the replicas of a quorum keyspace say to each other.
+//! Messages between the nodes of a quorum keyspace, and their wire format.
 //!
-//! Each question has an id of the asker; the answer repeats it. Any message may be lost, late or doubled: joining a record twice is joining it once, and an answer to a question that is closed is dropped. Their
-//! first byte says how they are written:
+//! A request carries an id chosen by its sender, and the response repeats it. Any message may be
+//! lost, delayed or duplicated. That is safe because merging a record is idempotent and responses
+//! to finished requests are dropped. The first byte selects the encoding:
 //!
 //! ```text
-//! 1 | what postcard writes; variants and fields are only ever added at the end
-//! 2 | id varint | flags u8 | floor: length varint, bytes if flag 2 | records: count varint, each: key, record, both behind their length     Replicate
-//! 3 | id varint | outcome u8 | records if flag 8                                                                                            Replicated
-//! 4 | id varint | flags u8 | records | for each: before u64, difference u64, graves u8, check u64                                                    Follow
+//! 1 | postcard; variants and fields may only be appended
+//! 2 | id varint | flags u8 | watermark if flag 2 | records                      Replicate
+//! 3 | id varint | status u8 | records if flag 8                                 Replicated
+//! 4 | id varint | flags u8 | records | one transition per record                ReplicateIf
+//!
+//! watermark:  length varint | bytes
+//! records:    count varint | for each: length varint | key | length varint | record
+//! transition: old hash u64 | digest delta u64 | tombstone flags u8 | checksum u64
 //! ```
 //!
-//! Those that each write sends are written by hand, so that keys and records are parts of the message and not copies.
+//! The messages on the write path have a custom encoding so that decoded keys and records are
+//! slices of the message instead of copies.
 
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
 use crate::base::error::{Error, Result};
@@ -26,194 +32,240 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const POSTCARD: u8 = 1;
 const REPLICATE: u8 = 2;
 const REPLICATED: u8 = 3;
-const FOLLOW: u8 = 4;
+const REPLICATE_IF: u8 = 4;
 
 const IS_SYNCED: u8 = 1;
-const HAS_FLOOR: u8 = 2;
+const HAS_WATERMARK: u8 = 2;
 const IS_BLIND: u8 = 4;
 const IS_SUPERSEDED: u8 = 2;
 const NO_SPACE: u8 = 4;
 const FAILED: u8 = 5;
-const HAS_BESIDE: u8 = 8;
-const CANNOT_SAY: u8 = 16;
-const WAS_GRAVE: u8 = 1;
-const IS_GRAVE: u8 = 2;
+const HAS_SIBLINGS: u8 = 8;
+const SIBLINGS_UNKNOWN: u8 = 16;
+const WAS_TOMBSTONE: u8 = 1;
+const IS_TOMBSTONE: u8 = 2;
 
-/// Records by stored key, encoded.
-pub(super) type Records = Vec<(Bytes, Bytes)>;
+/// Pairs of stored key and encoded record.
+pub(crate) type Records = Vec<(Bytes, Bytes)>;
 
-/// How a record has come from the one before it. A replica that holds that one, to the byte, comes to the new one without looking into either.
+/// Records in key order, and the key at which the next page starts if there is one.
+pub(crate) type RecordPage = (Records, Option<Bytes>);
+
+/// Describes how a coordinator derived a record from its predecessor. A replica that stores exactly
+/// the predecessor's bytes can apply the change without decoding either record.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) struct Step {
-    /// A hash of the bytes of the old one.
-    pub(super) before: u64,
-    /// What the leaf's sum changes by.
-    pub(super) difference: u64,
-    /// Whether the old one was a grave, and whether the new one is.
-    pub(super) graves: (bool, bool),
-    /// A checksum of all this, the key and the new record: nobody else looks whether it is one.
-    pub(super) check: u64,
+pub(crate) struct Transition {
+    /// Hash of the encoded old record.
+    pub(crate) old_hash: u64,
+    /// The amount to add to the digest of the key's Merkle leaf.
+    pub(crate) digest_delta: u64,
+    /// Whether the old and the new record belong in the tombstone index.
+    pub(crate) tombstones: (bool, bool),
+    /// Checksum of the other fields, the key and the new record. The fast path relies on it instead
+    /// of decoding the record.
+    pub(crate) checksum: u64,
 }
 
-impl Step {
-    /// With its checksum.
-    pub(super) fn new(
-        before: u64,
-        difference: u64,
-        graves: (bool, bool),
+impl Transition {
+    /// Creates the transition to the key and record `to`, and computes its checksum.
+    pub(crate) fn new(
+        old_hash: u64,
+        digest_delta: u64,
+        tombstones: (bool, bool),
         to: &(Bytes, Bytes),
-    ) -> Step {
-        let step = Step { before, difference, graves, check: 0 };
-        Step { check: step.sum(to), ..step }
+    ) -> Transition {
+        let transition = Transition { old_hash, digest_delta, tombstones, checksum: 0 };
+        Transition { checksum: transition.compute_checksum(to), ..transition }
     }
 
-    /// True if it is the step to this key and record.
-    pub(super) fn is_to(&self, to: &(Bytes, Bytes)) -> bool {
-        self.check == self.sum(to)
+    /// Returns true if the checksum matches this key and record.
+    pub(crate) fn matches(&self, to: &(Bytes, Bytes)) -> bool {
+        self.checksum == self.compute_checksum(to)
     }
 
-    fn sum(&self, (key, record): &(Bytes, Bytes)) -> u64 {
-        let graves = u64::from(self.graves.0) * 2 + u64::from(self.graves.1);
-        let numbers = self.before ^ self.difference.rotate_left(17) ^ graves;
+    fn compute_checksum(&self, (key, record): &(Bytes, Bytes)) -> u64 {
+        let tombstones = u64::from(self.tombstones.0) * 2 + u64::from(self.tombstones.1);
+        let numbers = self.old_hash ^ self.digest_delta.rotate_left(17) ^ tombstones;
         xxh3_64_with_seed(record, xxh3_64_with_seed(key, numbers))
     }
 }
 
-/// By record.
-pub(super) type Steps = SmallVec<[Step; 1]>;
+/// One transition per record.
+pub(crate) type Transitions = SmallVec<[Transition; 1]>;
 
-/// What became of records that a replica was sent.
+/// The result of storing records on a replica.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) enum Joined {
-    /// It has them.
-    Yes {
-        /// On the device.
+pub(crate) enum StoreStatus {
+    /// The replica stored the records.
+    Stored {
+        /// The records are synced to disk.
         is_synced: bool,
-        /// But a later writer has won.
+        /// A later write has won under last-writer-wins.
         is_superseded: bool,
     },
-    /// Its disk is full.
+    /// The replica's disk is full.
     NoSpace,
-    /// Its store has failed.
+    /// The replica's store failed.
     Failed,
 }
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub(super) enum Message {
-    /// A client's write for a replica to coordinate, from this process of the sender to this one of the receiver (0 if it was not heard of yet), sent at this time of the sender's steady clock.
-    Forward { id: u64, birth: u64, sent_us: u64, write: Write, to: u64 },
-    /// How it ended.
-    Forwarded { id: u64, answer: Answer },
-    /// Records to join. With the sender's floor an empty record says that the key was deleted and forgotten. Of a blind write, which is to replace whatever is there, the sender wants to hear what is.
-    Replicate { id: u64, records: Records, is_synced: bool, floor: Option<Floor>, is_blind: bool },
-    /// To `Replicate`, `Follow` and `Leave`. `beside` are the records that hold more than the value of a blind write, without their values; `None` from a replica that has lost some of its own and cannot say.
-    Replicated { id: u64, joined: Joined, beside: Option<Records> },
-    /// What do you hold?
-    Fetch { id: u64, what: What },
-    /// To `Fetch`: the records up to (and without) `until`; no `until` means to the end. `None` if it cannot be read, or must not be.
-    Fetched { id: u64, page: Option<(Records, Option<Bytes>)> },
-    /// Sums of the tablet's leaves, each over `width` leaves from one of `firsts` on (counted within the tablet).
+pub(crate) enum Message {
+    /// Asks a replica to coordinate a client's write. `incarnation` and `to` identify the processes
+    /// of the sender and the receiver; `to` is 0 if unknown. `sent_us` is on the sender's monotonic
+    /// clock.
+    Forward { id: u64, incarnation: u64, sent_us: u64, write: Write, to: u64 },
+    /// The response to `Forward`.
+    Forwarded { id: u64, response: Answer },
+    /// Records to merge. Together with the sender's watermark, an empty record means that the key
+    /// was deleted and purged. For a blind write, the response lists the siblings.
+    Replicate {
+        id: u64,
+        records: Records,
+        is_synced: bool,
+        watermark: Option<Floor>,
+        is_blind: bool,
+    },
+    /// The response to `Replicate`, `ReplicateIf` and `CheckHandoff`. `siblings` holds the records
+    /// that have other values besides that of a blind write, with the values removed. It is `None`
+    /// if the replica is rebuilding the tablet and cannot know.
+    Replicated { id: u64, status: StoreStatus, siblings: Option<Records> },
+    /// Reads records from a replica.
+    Fetch { id: u64, target: What },
+    /// The response to `Fetch`, or `None` if the records could not be read.
+    Fetched { id: u64, page: Option<RecordPage> },
+    /// Requests Merkle digests. Each covers `width` leaves, starting at one of `firsts`. Leaves are
+    /// numbered within the tablet.
     Digest { id: u64, tablet: TabletId, firsts: Vec<u16>, width: u16 },
-    /// To `Digest`, with the floor under which the sums were made.
-    Digested { id: u64, sums: Vec<u64>, floor: Floor },
-    /// These are the versions that I hold in a span, all there are.
+    /// The response to `Digest`, with the watermark from before the digests were read.
+    Digests { id: u64, digests: Vec<u64>, watermark: Floor },
+    /// Lists all keys and version hashes that the sender stores in a span.
     Compare { id: u64, span: Span, versions: Vec<(Bytes, u64)> },
-    /// To `Compare`: what differs or is missing on your side, and the keys that differ or are missing on mine; up to (and without) `until`. Of the wanted ones
-    /// those whose writes are under the floor are not missing but deleted.
-    Compared { id: u64, records: Records, wanted: Vec<Bytes>, until: Option<Bytes>, floor: Floor },
-    /// A round of anti-entropy begins. First forget what is under this floor, then say how far your writes have come.
-    Begin { id: u64, tablet: TabletId, floor: Floor, expired_before_ms: u64 },
-    /// To `Begin`. Graves are keys that could be forgotten under a higher floor.
-    Begun { id: u64, last: Vec<Dot>, wall_ms: u64, has_graves: bool },
-    /// The round has been through all replicas, and if it says so no other node has anything of the tablet.
-    Raise { tablet: TabletId, floor: Floor, expired_before_ms: u64, has_all: bool },
-    /// You are no member of this tablet any more: have you handed over everything that you had of it?
-    Leave { id: u64, tablet: TabletId },
-    /// As `Replicate`, each record with its step.
-    Follow { id: u64, records: Records, steps: Steps, is_synced: bool, is_blind: bool },
+    /// The response to `Compare`, covering keys below `until`. `records` differ or are missing at
+    /// the requester. `wanted` keys are missing at the responder; those whose writes are below the
+    /// watermark were purged there.
+    Compared {
+        id: u64,
+        records: Records,
+        wanted: Vec<Bytes>,
+        until: Option<Bytes>,
+        watermark: Floor,
+    },
+    /// Starts a repair round. The replica purges tombstones below the watermark, then reports how
+    /// far its own writes are stored.
+    BeginRound { id: u64, tablet: TabletId, watermark: Floor, expired_before_ms: u64 },
+    /// The response to `BeginRound`. `has_tombstones` is true if a higher watermark could purge
+    /// more keys.
+    RoundBegun { id: u64, last_dots: Vec<Dot>, wall_ms: u64, has_tombstones: bool },
+    /// Announces the watermark that a round established on all replicas. `is_handoff_complete` is
+    /// true if no other node has data of the tablet.
+    RaiseWatermark {
+        tablet: TabletId,
+        watermark: Floor,
+        expired_before_ms: u64,
+        is_handoff_complete: bool,
+    },
+    /// Asks a node outside the replica set whether it has handed off all its data of the tablet.
+    CheckHandoff { id: u64, tablet: TabletId },
+    /// Like `Replicate`, with a transition for each record to allow a conditional write.
+    ReplicateIf {
+        id: u64,
+        records: Records,
+        transitions: Transitions,
+        is_synced: bool,
+        is_blind: bool,
+    },
 }
 
 impl Message {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    /// Returns a `Replicate` that is acknowledged once `records` and all earlier writes are synced.
+    pub(crate) fn replicate_synced(id: u64, records: Records) -> Message {
+        Message::Replicate { id, records, is_synced: true, watermark: None, is_blind: false }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.put(&mut bytes);
+        self.encode_to(&mut bytes);
         bytes
     }
 
-    /// True if it asks for work, false if it answers.
-    pub(super) fn is_question(&self) -> bool {
+    /// Returns true for requests and false for responses.
+    pub(crate) fn is_request(&self) -> bool {
         !matches!(
             self,
             Message::Forwarded { .. }
                 | Message::Replicated { .. }
                 | Message::Fetched { .. }
-                | Message::Digested { .. }
+                | Message::Digests { .. }
                 | Message::Compared { .. }
-                | Message::Begun { .. }
+                | Message::RoundBegun { .. }
         )
     }
 
-    /// Appends it.
-    pub(super) fn put(&self, bytes: &mut Vec<u8>) {
+    /// Appends the encoded message to `bytes`.
+    pub(crate) fn encode_to(&self, bytes: &mut Vec<u8>) {
         match self {
-            Message::Replicate { id, records, is_synced, floor, is_blind } => {
+            Message::Replicate { id, records, is_synced, watermark, is_blind } => {
                 bytes.push(REPLICATE);
                 put_varint(bytes, *id);
-                let flags = [(*is_synced, IS_SYNCED), (floor.is_some(), HAS_FLOOR)];
+                let flags = [(*is_synced, IS_SYNCED), (watermark.is_some(), HAS_WATERMARK)];
                 let flags = flags.into_iter().chain([(*is_blind, IS_BLIND)]);
                 bytes.push(flags.map(|(is_set, flag)| u8::from(is_set) * flag).sum());
-                if let Some(floor) = floor {
-                    put_bytes(bytes, &floor.encode());
+                if let Some(watermark) = watermark {
+                    put_bytes(bytes, &watermark.encode());
                 }
                 put_records(bytes, records);
             }
-            Message::Follow { id, records, steps, is_synced, is_blind } => {
-                bytes.push(FOLLOW);
+            Message::ReplicateIf { id, records, transitions, is_synced, is_blind } => {
+                bytes.push(REPLICATE_IF);
                 put_varint(bytes, *id);
                 bytes.push((u8::from(*is_synced) * IS_SYNCED) | (u8::from(*is_blind) * IS_BLIND));
                 put_records(bytes, records);
-                for Step { before, difference, graves, check } in steps {
-                    let words = [*before, *difference].map(u64::to_le_bytes);
+                for Transition { old_hash, digest_delta, tombstones, checksum } in transitions {
+                    let words = [*old_hash, *digest_delta].map(u64::to_le_bytes);
                     bytes.extend_from_slice(words.as_flattened());
-                    bytes.push((u8::from(graves.0) * WAS_GRAVE) | (u8::from(graves.1) * IS_GRAVE));
-                    bytes.extend_from_slice(&check.to_le_bytes());
+                    bytes.push(
+                        (u8::from(tombstones.0) * WAS_TOMBSTONE)
+                            | (u8::from(tombstones.1) * IS_TOMBSTONE),
+                    );
+                    bytes.extend_from_slice(&checksum.to_le_bytes());
                 }
             }
-            Message::Replicated { id, joined, beside } => {
+            Message::Replicated { id, status, siblings } => {
                 bytes.push(REPLICATED);
                 put_varint(bytes, *id);
-                match beside {
-                    Some(beside) if beside.is_empty() => bytes.push(joined.to_byte()),
-                    Some(beside) => {
-                        bytes.push(joined.to_byte() | HAS_BESIDE);
-                        put_records(bytes, beside);
+                match siblings {
+                    Some(siblings) if siblings.is_empty() => bytes.push(status.to_byte()),
+                    Some(siblings) => {
+                        bytes.push(status.to_byte() | HAS_SIBLINGS);
+                        put_records(bytes, siblings);
                     }
-                    None => bytes.push(joined.to_byte() | CANNOT_SAY),
+                    None => bytes.push(status.to_byte() | SIBLINGS_UNKNOWN),
                 }
             }
             rare => {
                 bytes.push(POSTCARD);
                 let written = postcard::to_extend(rare, std::mem::take(bytes));
-                *bytes = written.expect("a message has nothing that cannot be encoded");
+                *bytes = written.expect("every message can be encoded");
             }
         }
     }
 
-    pub(super) fn decode(bytes: &Bytes) -> Result<Message> {
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Message> {
         let malformed = |detail| Error::malformed("message", detail);
-        let (message, what) = match bytes.split_first() {
+        let (message, kind) = match bytes.split_first() {
             Some((&POSTCARD, rest)) => {
                 return postcard::from_bytes(rest).map_err(|error| malformed(error.to_string()));
             }
-            Some((&REPLICATE, rest)) => (take_replicate(bytes, rest), "records"),
-            Some((&REPLICATED, rest)) => (take_replicated(bytes, rest), "an answer to records"),
-            Some((&FOLLOW, rest)) => (take_follow(bytes, rest), "records with their steps"),
+            Some((&REPLICATE, rest)) => (take_replicate(bytes, rest), "Replicate"),
+            Some((&REPLICATED, rest)) => (take_replicated(bytes, rest), "Replicated"),
+            Some((&REPLICATE_IF, rest)) => (take_replicate_if(bytes, rest), "ReplicateIf"),
             first => {
                 let found = first.map(|first| first.0);
-                return Err(malformed(format!("kind {found:?}, which this node does not know")));
+                return Err(malformed(format!("unknown message kind {found:?}")));
             }
         };
-        message.ok_or_else(|| malformed(format!("{} bytes that should be {what}", bytes.len())))
+        message.ok_or_else(|| malformed(format!("{} bytes are not a valid {kind}", bytes.len())))
     }
 }
 
@@ -225,74 +277,86 @@ fn put_records(bytes: &mut Vec<u8>, records: &Records) {
     }
 }
 
-fn take_records(whole: &Bytes, rest: &mut &[u8]) -> Option<Records> {
+fn take_records(message: &Bytes, rest: &mut &[u8]) -> Option<Records> {
     let count = take_varint(rest)?;
     let mut records = Records::with_capacity(count.min(1) as usize);
     for _ in 0..count {
         let (key, record) = (take_bytes(rest)?, take_bytes(rest)?);
-        records.push((whole.slice_ref(key), whole.slice_ref(record)));
+        records.push((message.slice_ref(key), message.slice_ref(record)));
     }
     Some(records)
 }
 
-fn take_replicate(whole: &Bytes, mut rest: &[u8]) -> Option<Message> {
+fn take_replicate(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let rest = &mut rest;
     let (id, flags) = (take_varint(rest)?, take_u8(rest)?);
-    let floor = match flags & HAS_FLOOR {
+    let watermark = match flags & HAS_WATERMARK {
         0 => None,
         _ => Some(Floor::decode(take_bytes(rest)?).ok()?),
     };
-    let records = take_records(whole, rest)?;
-    let is_whole = rest.is_empty() && flags <= IS_SYNCED | HAS_FLOOR | IS_BLIND;
+    let records = take_records(message, rest)?;
+    let is_valid = rest.is_empty() && flags <= IS_SYNCED | HAS_WATERMARK | IS_BLIND;
     let (is_synced, is_blind) = (flags & IS_SYNCED != 0, flags & IS_BLIND != 0);
-    is_whole.then_some(Message::Replicate { id, records, is_synced, floor, is_blind })
+    is_valid.then_some(Message::Replicate { id, records, is_synced, watermark, is_blind })
 }
 
-fn take_follow(whole: &Bytes, mut rest: &[u8]) -> Option<Message> {
+fn take_replicate_if(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let rest = &mut rest;
     let (id, flags) = (take_varint(rest)?, take_u8(rest)?);
-    let records = take_records(whole, rest)?;
-    let mut steps = Steps::with_capacity(records.len());
+    let records = take_records(message, rest)?;
+    let mut transitions = Transitions::with_capacity(records.len());
     for _ in &records {
-        let (before, difference) = (take_u64(rest)?, take_u64(rest)?);
-        let graves = take_u8(rest).filter(|graves| *graves <= WAS_GRAVE | IS_GRAVE)?;
-        let graves = (graves & WAS_GRAVE != 0, graves & IS_GRAVE != 0);
-        steps.push(Step { before, difference, graves, check: take_u64(rest)? });
+        let (old_hash, digest_delta) = (take_u64(rest)?, take_u64(rest)?);
+        let tombstones =
+            take_u8(rest).filter(|tombstones| *tombstones <= WAS_TOMBSTONE | IS_TOMBSTONE)?;
+        let tombstones = (tombstones & WAS_TOMBSTONE != 0, tombstones & IS_TOMBSTONE != 0);
+        transitions.push(Transition {
+            old_hash,
+            digest_delta,
+            tombstones,
+            checksum: take_u64(rest)?,
+        });
     }
-    let is_whole = rest.is_empty() && flags & !(IS_SYNCED | IS_BLIND) == 0;
+    let is_valid = rest.is_empty() && flags & !(IS_SYNCED | IS_BLIND) == 0;
     let (is_synced, is_blind) = (flags & IS_SYNCED != 0, flags & IS_BLIND != 0);
-    is_whole.then_some(Message::Follow { id, records, steps, is_synced, is_blind })
+    is_valid.then_some(Message::ReplicateIf { id, records, transitions, is_synced, is_blind })
 }
 
-fn take_replicated(whole: &Bytes, mut rest: &[u8]) -> Option<Message> {
+fn take_replicated(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let (id, outcome) = (take_varint(&mut rest)?, take_u8(&mut rest)?);
-    let joined = Joined::from_byte(outcome & !(HAS_BESIDE | CANNOT_SAY))?;
-    let beside = match outcome & (HAS_BESIDE | CANNOT_SAY) {
+    let status = StoreStatus::from_byte(outcome & !(HAS_SIBLINGS | SIBLINGS_UNKNOWN))?;
+    let siblings = match outcome & (HAS_SIBLINGS | SIBLINGS_UNKNOWN) {
         0 => Some(Records::new()),
-        HAS_BESIDE => Some(take_records(whole, &mut rest).filter(|beside| !beside.is_empty())?),
-        CANNOT_SAY => None,
+        HAS_SIBLINGS => {
+            Some(take_records(message, &mut rest).filter(|siblings| !siblings.is_empty())?)
+        }
+        SIBLINGS_UNKNOWN => None,
         _ => return None,
     };
-    rest.is_empty().then_some(Message::Replicated { id, joined, beside })
+    rest.is_empty().then_some(Message::Replicated { id, status, siblings })
 }
 
-impl Joined {
+impl StoreStatus {
+    pub(crate) fn is_stored(self) -> bool {
+        matches!(self, StoreStatus::Stored { .. })
+    }
+
     fn to_byte(self) -> u8 {
         match self {
-            Joined::Yes { is_synced, is_superseded } => {
+            StoreStatus::Stored { is_synced, is_superseded } => {
                 (u8::from(is_synced) * IS_SYNCED) | (u8::from(is_superseded) * IS_SUPERSEDED)
             }
-            Joined::NoSpace => NO_SPACE,
-            Joined::Failed => FAILED,
+            StoreStatus::NoSpace => NO_SPACE,
+            StoreStatus::Failed => FAILED,
         }
     }
 
-    fn from_byte(byte: u8) -> Option<Joined> {
+    fn from_byte(byte: u8) -> Option<StoreStatus> {
         match byte {
-            NO_SPACE => Some(Joined::NoSpace),
-            FAILED => Some(Joined::Failed),
+            NO_SPACE => Some(StoreStatus::NoSpace),
+            FAILED => Some(StoreStatus::Failed),
             _ if byte > IS_SYNCED | IS_SUPERSEDED => None,
-            _ => Some(Joined::Yes {
+            _ => Some(StoreStatus::Stored {
                 is_synced: byte & IS_SYNCED != 0,
                 is_superseded: byte & IS_SUPERSEDED != 0,
             }),
@@ -307,34 +371,41 @@ mod tests {
     use crate::version::Incarnation;
 
     #[test]
-    fn what_is_written_by_hand_comes_back_and_nothing_less_does() {
-        let mut floor = Floor::NONE;
+    fn custom_encodings_round_trip_and_reject_wrong_lengths() {
+        let mut watermark = Floor::NONE;
         let incarnation = Incarnation { node: NodeId(3), birth: 300 };
-        floor.raise(Dot { incarnation, counter: 70_000 });
+        watermark.raise(Dot { incarnation, counter: 70_000 });
         let record = |key: &'static [u8], record: &'static [u8]| {
             (Bytes::from_static(key), Bytes::from_static(record))
         };
         let mut messages = Vec::new();
-        for (floor, is_synced) in [(None, true), (Some(floor), false)] {
+        for (watermark, is_synced) in [(None, true), (Some(watermark), false)] {
             let records = vec![record(b"one", b"first"), record(b"two", b"")];
             let is_blind = !is_synced;
-            messages.push(Message::Replicate { id: 300, records, is_synced, floor, is_blind });
+            messages.push(Message::Replicate { id: 300, records, is_synced, watermark, is_blind });
         }
-        for graves in [(false, true), (true, false)] {
+        for tombstones in [(false, true), (true, false)] {
             let records = vec![record(b"one", b"first"), record(b"two", b"")];
-            let step = |before| Step::new(before, u64::MAX - before, graves, &records[0]);
-            let steps = [7, 8].map(step).into_iter().collect();
-            let (is_synced, is_blind) = graves;
-            messages.push(Message::Follow { id: 300, records, steps, is_synced, is_blind });
+            let transition =
+                |old_hash| Transition::new(old_hash, u64::MAX - old_hash, tombstones, &records[0]);
+            let transitions = [7, 8].map(transition).into_iter().collect();
+            let (is_synced, is_blind) = tombstones;
+            messages.push(Message::ReplicateIf {
+                id: 300,
+                records,
+                transitions,
+                is_synced,
+                is_blind,
+            });
         }
-        for joined in [Joined::NoSpace, Joined::Failed] {
-            messages.push(Message::Replicated { id: 1, joined, beside: None });
+        for status in [StoreStatus::NoSpace, StoreStatus::Failed] {
+            messages.push(Message::Replicated { id: 1, status, siblings: None });
         }
         for flags in 0..4 {
             let (is_synced, is_superseded) = (flags & 1 != 0, flags & 2 != 0);
-            let joined = Joined::Yes { is_synced, is_superseded };
-            let beside = (0..flags).map(|_| record(b"key", b"record")).collect();
-            messages.push(Message::Replicated { id: u64::MAX, joined, beside: Some(beside) });
+            let status = StoreStatus::Stored { is_synced, is_superseded };
+            let siblings = (0..flags).map(|_| record(b"key", b"record")).collect();
+            messages.push(Message::Replicated { id: u64::MAX, status, siblings: Some(siblings) });
         }
         for message in messages {
             let bytes = Bytes::from(message.encode());

@@ -1,0 +1,160 @@
+//! Stores writes at level `ANY` that could reach no replica, and resubmits them later.
+//!
+//! The client is told that its write is deferred. The write gets its dots when a replica accepts
+//! it, which may be hours later. Until then no read finds it.
+
+use crate::engine::{Answer, Level, Receipt, Refusal, RequestId, Scope, Write};
+use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::quorum::system_keys;
+use crate::quorum::timing::{age_ms, clock_error};
+use crate::store::{Call, Change, Reply, Span, Table};
+use crate::version::{OperationId, Seen};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// Pause between two scans of the deferred writes.
+const SCAN_INTERVAL_US: u64 = 1_000_000;
+const PAGE_BYTES: usize = 64 << 10;
+/// The timeout of one attempt to resubmit a write.
+const ATTEMPT_TIMEOUT_MS: u32 = 2000;
+
+/// The continuation of a store call.
+#[derive(Debug)]
+pub(crate) enum DeferredCall {
+    /// Stores a client's write.
+    Put(RequestId, OperationId),
+    /// Reads a page of deferred writes.
+    Scan,
+}
+
+#[derive(Debug)]
+struct Attempts {
+    first_us: u64,
+    is_in_flight: bool,
+}
+
+/// The queue of deferred writes in the system table.
+#[derive(Debug, Default)]
+pub(super) struct DeferredWrites {
+    pub(super) calls: StoreCalls<DeferredCall>,
+    /// A scan from the start found nothing, and nothing was deferred since.
+    is_known_empty: bool,
+    attempts: BTreeMap<OperationId, Attempts>,
+    next_scan_us: u64,
+    /// Where the next scan resumes, or `None` for the start. Resuming keeps writes that no replica
+    /// accepts from blocking the others.
+    rest: Option<Span>,
+    /// A write was stored after the latest scan was issued.
+    has_grown: bool,
+}
+
+impl DeferredWrites {
+    /// Stores a write, and responds to the client when that is done.
+    pub(super) fn defer(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        client: RequestId,
+        mut write: Write,
+    ) {
+        if let Some(error) = clock_error(scope) {
+            return scope.refuse(client, error);
+        }
+        // Fix the timestamp and the context now, so that the write cannot overwrite later ones.
+        write.taken = Some(scope.time_after(write.after));
+        for entry in &mut write.entries {
+            entry.seen.get_or_insert(Seen::NOTHING);
+        }
+        let key = system_keys::deferred_write(scope.id, write.operation);
+        let value = postcard::to_allocvec(&write).expect("every write can be encoded");
+        let changes = vec![Change::Put(Table::System, key, Bytes::from(value))];
+        let call = Call::Write { changes, is_synced: write.is_synced };
+        self.calls.issue(scope, io, DeferredCall::Put(client, write.operation), call);
+    }
+
+    /// Returns the clients whose writes are being stored.
+    pub(super) fn waiting_clients(&self) -> impl Iterator<Item = RequestId> {
+        self.calls.iter().filter_map(|call| match call {
+            DeferredCall::Put(client, _) => Some(*client),
+            DeferredCall::Scan => None,
+        })
+    }
+
+    pub(super) fn tick(&mut self, scope: &mut Scope<'_>, io: &mut Io) {
+        let now_us = scope.now.steady_us;
+        if !self.is_known_empty && self.next_scan_us <= now_us {
+            self.next_scan_us = now_us + SCAN_INTERVAL_US;
+            self.has_grown = false;
+            let span = self.rest.clone().unwrap_or_else(|| system_keys::deferred_writes(scope.id));
+            let call = Call::Scan(Table::System, span, PAGE_BYTES);
+            self.calls.issue(scope, io, DeferredCall::Scan, call);
+        }
+    }
+
+    /// Handles a store reply and returns the writes to resubmit.
+    pub(super) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        call: DeferredCall,
+        reply: StoreResult,
+    ) -> Vec<Write> {
+        match (call, reply) {
+            (DeferredCall::Put(client, _), Ok(_)) => {
+                (self.is_known_empty, self.has_grown) = (false, true);
+                let receipt = Receipt { is_deferred: true, ..Receipt::default() };
+                scope.answer(client, Answer::Written(receipt));
+            }
+            (DeferredCall::Put(client, operation), Err(_)) => {
+                scope.refuse(client, Refusal::Unknown { operation, acknowledged: 0 });
+            }
+            (DeferredCall::Scan, Ok(Reply::Page { entries, is_last })) => {
+                if self.rest.is_none() {
+                    self.is_known_empty = entries.is_empty() && !self.has_grown;
+                }
+                let last = entries.last().filter(|_| !is_last);
+                self.rest = last.map(|(key, _)| system_keys::deferred_writes(scope.id).after(key));
+                let attempt = |(_, value): &(Bytes, Bytes)| self.start_attempt(scope, value);
+                return entries.iter().filter_map(attempt).collect();
+            }
+            // A later tick repeats a failed scan.
+            (DeferredCall::Scan, _) => {}
+        }
+        Vec::new()
+    }
+
+    /// Prepares a stored write for resubmission, unless an attempt is in flight.
+    fn start_attempt(&mut self, scope: &Scope<'_>, stored: &[u8]) -> Option<Write> {
+        let mut write: Write = postcard::from_bytes(stored).ok()?;
+        let now_us = scope.now.steady_us;
+        let first = Attempts { first_us: now_us, is_in_flight: false };
+        let attempts = self.attempts.entry(write.operation).or_insert(first);
+        if std::mem::replace(&mut attempts.is_in_flight, true) {
+            return None;
+        }
+        // The write was acknowledged. Once the deduplication window has expired it is sent as a new
+        // write, because applying it twice is better than losing it.
+        let age_ms = age_ms(None, attempts.first_us, now_us);
+        let is_in_window = age_ms <= scope.keyspace().settings().retry_ms;
+        write.age_ms = (attempts.first_us < now_us && is_in_window).then_some(age_ms);
+        write.level = Level::ONE;
+        write.timeout_ms = ATTEMPT_TIMEOUT_MS;
+        Some(write)
+    }
+
+    /// Deletes the write if the attempt succeeded or no attempt ever can.
+    pub(super) fn on_attempt_finished(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        operation: OperationId,
+        response: &Answer,
+    ) {
+        if matches!(response, Answer::Written(_) | Answer::Refused(Refusal::Invalid { .. })) {
+            self.attempts.remove(&operation);
+            let key = system_keys::deferred_write(scope.id, operation);
+            io.write_detached(scope, vec![Change::Delete(Table::System, key)]);
+        } else if let Some(attempts) = self.attempts.get_mut(&operation) {
+            attempts.is_in_flight = false;
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! Forwards writes that this node cannot coordinate, and screens the writes that peers forward.
+//!
+//! The sender tries one replica at a time and moves on after a rejection or a timeout. All attempts
+//! carry the same operation id, so the write is applied once.
+
+use super::admission::memory_bytes;
+use super::origin::{Origin, Responder, is_final};
+use super::replay_window::ReplayWindow;
+use crate::base::budget::Charge;
+use crate::base::ids::NodeId;
+use crate::base::planted::{Bug, planted};
+use crate::engine::{Answer, Level, Refusal, RequestId, Scope, Write};
+use crate::quorum::io::Io;
+use crate::quorum::limits::OVERLOADED;
+use crate::quorum::message::Message;
+use crate::quorum::timing::{RESEND_US, age_ms, within_timeout};
+use std::collections::BTreeMap;
+
+/// How long to wait for a replica before trying the next one.
+const ATTEMPT_US: u64 = 2 * RESEND_US;
+/// A message that is delayed this much more than usual counts as a retry.
+const LATE_US: u64 = ATTEMPT_US / 2;
+
+/// A write that another replica has to coordinate.
+#[derive(Debug)]
+pub(super) struct ForwardRequest {
+    pub(super) origin: Origin,
+    pub(super) write: Write,
+    /// Why this node cannot coordinate it. Reported if no other replica is available.
+    pub(super) local_error: Option<Refusal>,
+}
+
+#[derive(Debug)]
+struct PendingForward {
+    origin: Origin,
+    write: Write,
+    tried: Vec<NodeId>,
+    /// One id per attempt.
+    message_ids: Vec<u64>,
+    /// An earlier attempt may have applied the write.
+    may_be_applied: bool,
+    arrived_us: u64,
+    next_attempt_us: u64,
+    deadline_us: u64,
+    _charge: Charge,
+}
+
+/// The writes that other nodes are coordinating for this one.
+#[derive(Debug, Default)]
+pub(super) struct Forwards {
+    pending: BTreeMap<u64, PendingForward>,
+    /// Maps the id of a message to the id of its write.
+    by_message: BTreeMap<u64, u64>,
+}
+
+impl Forwards {
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(super) fn waiting_clients(&self) -> impl Iterator<Item = RequestId> {
+        self.pending.values().filter_map(|forward| forward.origin.client())
+    }
+
+    pub(super) fn start(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        responder: &mut Responder,
+        request: ForwardRequest,
+    ) {
+        let ForwardRequest { origin, write, local_error } = request;
+        if let Origin::Peer(..) = origin {
+            // Writes are forwarded only once. The sender can try other replicas itself.
+            return responder.fail(scope, io, origin, OVERLOADED);
+        }
+        let Some(charge) = scope.budgets.forwards.try_charge(memory_bytes(&write)) else {
+            return responder.reject_attempt(scope, io, origin, &write, OVERLOADED);
+        };
+        let (id, now_us) = (io.next_id(), scope.now.steady_us);
+        let forward = PendingForward {
+            origin,
+            tried: Vec::new(),
+            message_ids: Vec::new(),
+            may_be_applied: write.age_ms.is_some(),
+            arrived_us: now_us,
+            next_attempt_us: 0,
+            deadline_us: now_us + u64::from(write.timeout_ms) * 1000,
+            write,
+            _charge: charge,
+        };
+        self.pending.insert(id, forward);
+        self.try_next(scope, io, responder, id, local_error);
+    }
+
+    /// Sends the write to the next replica. If none is left, fails it with `last_error`.
+    fn try_next(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        responder: &mut Responder,
+        id: u64,
+        last_error: Option<Refusal>,
+    ) {
+        let message_id = io.next_id();
+        let Some(forward) = self.pending.get_mut(&id) else { return };
+        let tablet = scope.keyspace().tablet_of(forward.write.entries[0].key.token());
+        let replicas = scope.members(tablet).read;
+        // `LOCAL_QUORUM` refers to the coordinator's datacenter, which must be the client's.
+        let is_local = forward.write.level == Level::LocalQuorum;
+        let is_candidate = |node: &NodeId| {
+            *node != scope.node
+                && !forward.tried.contains(node)
+                && scope.is_reachable(*node)
+                && (!is_local || scope.is_near(*node))
+        };
+        let candidates = replicas.iter().copied().filter(is_candidate);
+        if let Some(node) = candidates.min_by_key(|node| !scope.is_near(*node)) {
+            self.by_message.insert(message_id, id);
+            return forward.send(scope, node, message_id);
+        }
+        let was_sent = !forward.tried.is_empty();
+        if was_sent && last_error.is_none() {
+            // A replica may still respond. If not, start over; the operation id makes that safe.
+            forward.tried.clear();
+            forward.next_attempt_us = scope.now.steady_us + ATTEMPT_US;
+            return;
+        }
+        let Some(PendingForward { origin, write, may_be_applied, .. }) = self.remove(id) else {
+            return;
+        };
+        if let Origin::Client(client) = origin
+            && !was_sent
+            && write.level == Level::Any
+        {
+            return responder.deferred.defer(scope, io, client, write);
+        }
+        let error = if may_be_applied {
+            let is_disk_full = matches!(last_error, Some(Refusal::NoSpace));
+            responder.unknown(origin, write.operation, 0, is_disk_full)
+        } else {
+            let members = replicas.len() as u8;
+            last_error.unwrap_or(Refusal::Unavailable { reachable: 0, members })
+        };
+        responder.fail(scope, io, origin, error);
+    }
+
+    pub(super) fn on_response(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        responder: &mut Responder,
+        from: NodeId,
+        message_id: u64,
+        response: Answer,
+    ) {
+        let Some(&id) = self.by_message.get(&message_id) else { return };
+        let Some(forward) = self.pending.get_mut(&id) else { return };
+        let response = match response {
+            // A later attempt may still learn the outcome.
+            Answer::Refused(Refusal::Unknown { .. })
+                if forward.deadline_us > scope.now.steady_us =>
+            {
+                forward.may_be_applied = true;
+                return;
+            }
+            // Another replica would treat it as a retry, only look it up, and report it as unknown.
+            Answer::Refused(Refusal::Overloaded { .. })
+                if forward.write.level == Level::Linearizable
+                    && !forward.may_be_applied
+                    && forward.tried == [from] =>
+            {
+                response
+            }
+            // The replica wrote nothing, and another one may succeed.
+            Answer::Refused(
+                error @ (Refusal::Overloaded { .. }
+                | Refusal::Unavailable { .. }
+                | Refusal::ClockSkew { .. }
+                | Refusal::NoSpace),
+            ) => {
+                if forward.tried.last() == Some(&from) {
+                    self.try_next(scope, io, responder, id, Some(error));
+                }
+                return;
+            }
+            // This replica did not apply the write, but an earlier one may have.
+            Answer::Refused(error) if forward.may_be_applied && !is_final(&error) => {
+                Answer::Refused(unknown(&forward.write))
+            }
+            response => response,
+        };
+        if let Some(forward) = self.remove(id) {
+            responder.respond(scope, io, forward.origin, response);
+        }
+    }
+
+    /// Retries or fails the writes whose current attempt has timed out.
+    pub(super) fn tick(&mut self, scope: &mut Scope<'_>, io: &mut Io, responder: &mut Responder) {
+        let now_us = scope.now.steady_us;
+        let due =
+            self.pending.iter().filter(|(_, it)| it.next_attempt_us.min(it.deadline_us) <= now_us);
+        for id in due.map(|(id, _)| *id).collect::<Vec<u64>>() {
+            let Some(forward) = self.pending.get_mut(&id) else { continue };
+            forward.may_be_applied = true;
+            if forward.deadline_us > now_us {
+                self.try_next(scope, io, responder, id, None);
+            } else if let Some(forward) = self.remove(id) {
+                responder.fail(scope, io, forward.origin, unknown(&forward.write));
+            }
+        }
+    }
+
+    fn remove(&mut self, id: u64) -> Option<PendingForward> {
+        let forward = self.pending.remove(&id)?;
+        for message_id in &forward.message_ids {
+            self.by_message.remove(message_id);
+        }
+        Some(forward)
+    }
+}
+
+impl PendingForward {
+    fn send(&mut self, scope: &mut Scope<'_>, node: NodeId, id: u64) {
+        let now_us = scope.now.steady_us;
+        let mut write = self.write.clone();
+        if self.may_be_applied || !self.tried.is_empty() {
+            write.age_ms = Some(age_ms(write.age_ms, self.arrived_us, now_us));
+        }
+        let remaining_ms = self.deadline_us.saturating_sub(now_us) / 1000;
+        write.timeout_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
+        self.tried.push(node);
+        self.message_ids.push(id);
+        let delay_us = within_timeout(scope.budgets.write_delay_us(), self.write.timeout_ms);
+        self.next_attempt_us = now_us + ATTEMPT_US + delay_us;
+        let (incarnation, to) = (scope.identity.process(), scope.peers.birth(node));
+        let message = Message::Forward { id, incarnation, sent_us: now_us, write, to };
+        scope.send_all([node], |bytes| message.encode_to(bytes));
+    }
+}
+
+/// A `Forward` message and its sender.
+#[derive(Debug)]
+pub(crate) struct ForwardedWrite {
+    pub(crate) from: NodeId,
+    pub(crate) id: u64,
+    pub(crate) incarnation: u64,
+    pub(crate) sent_us: u64,
+    pub(crate) write: Write,
+    pub(crate) to: u64,
+}
+
+/// Filters duplicate and stale messages out of the writes that peers forward to this node.
+#[derive(Debug, Default)]
+pub(super) struct ForwardFilter {
+    windows: BTreeMap<NodeId, ReplayWindow>,
+}
+
+impl ForwardFilter {
+    /// Returns the write to coordinate, an error for the sender, or `None` to drop the message.
+    pub(super) fn screen(
+        &mut self,
+        scope: &Scope<'_>,
+        forwarded: ForwardedWrite,
+    ) -> Option<Result<Write, Refusal>> {
+        let ForwardedWrite { from, id, incarnation, sent_us, mut write, to } = forwarded;
+        let window = self.windows.entry(from).or_insert_with(ReplayWindow::new);
+        if !window.accept(incarnation, id) && !planted(Bug::ReplayCoordinated) {
+            return None;
+        }
+        if to != scope.identity.process() && !planted(Bug::ReplayCoordinated) {
+            // An earlier process may have received this message and rejected it, which is final.
+            return Some(Err(unknown(&write)));
+        }
+        // The sender may have given up on a late message and tried another replica.
+        let delay_us = scope.peers.delay_us(from, incarnation, scope.now.steady_us, sent_us)?;
+        if delay_us > LATE_US {
+            let delay_ms = u32::try_from(delay_us / 1000).unwrap_or(u32::MAX);
+            write.age_ms = Some(write.age_ms.unwrap_or(0).saturating_add(delay_ms));
+        }
+        Some(write.check().map(|()| write))
+    }
+}
+
+fn unknown(write: &Write) -> Refusal {
+    Refusal::Unknown { operation: write.operation, acknowledged: 0 }
+}

@@ -1,0 +1,408 @@
+//! The coordinator: serves client reads and writes at their consistency level.
+//!
+//! A write passes `admission`, and is then replicated by `write`, sent to a replica by `forward`,
+//! or stored for later by `deferred`. Some writes first need a quorum read from `read`.
+//! [`Coordinator`] connects these steps. Its only outcome for the rest of the engine is a
+//! [`MissedWrite`], for which hints have to be stored.
+
+mod admission;
+mod deferred;
+mod forward;
+mod full_disks;
+mod origin;
+mod pending_read;
+mod pending_write;
+mod read;
+mod replay_window;
+mod write;
+
+pub(super) use forward::ForwardedWrite;
+pub(super) use origin::Origin;
+pub(super) use pending_write::Ack;
+pub(super) use write::MissedWrite;
+
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::engine::{Answer, Level, Read, Refusal, RequestId, Scope, What, Write};
+use crate::quorum::io::{Io, StoreResult};
+use crate::quorum::level::required_count;
+use crate::quorum::message::{RecordPage, StoreStatus};
+use crate::quorum::replica::{JobResult, PreparedWrite, Replica};
+use crate::version::{Dot, OperationId};
+use admission::Admission;
+use deferred::DeferredCall;
+use forward::{ForwardFilter, ForwardRequest, Forwards};
+use full_disks::FullDisks;
+use origin::Responder;
+use pending_read::Reader;
+use pending_write::PendingWrite;
+use read::{ReadCall, ReadOutcome, Reads};
+use write::Writes;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The continuation of a store call that the coordinator issued.
+#[derive(Debug)]
+pub(super) enum CoordinatorCall {
+    Read(ReadCall),
+    Deferred(DeferredCall),
+}
+
+/// The client requests in flight on this node.
+#[derive(Debug, Default)]
+pub(super) struct Coordinator {
+    reads: Reads,
+    writes: Writes,
+    forwards: Forwards,
+    forward_filter: ForwardFilter,
+    responder: Responder,
+}
+
+impl Coordinator {
+    /// Reports full disks to clients as the cause of unknown outcomes, and probes the local disk.
+    pub(super) fn report_full_disks(&mut self) {
+        self.responder.reports_full_disks = true;
+        self.writes.full_disks.suspect_local();
+    }
+
+    pub(super) fn full_disks(&mut self) -> &mut FullDisks {
+        &mut self.writes.full_disks
+    }
+
+    pub(super) fn read(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        client: RequestId,
+        read: Read,
+    ) {
+        if read.level == Level::Any {
+            let detail = "level ANY is for writes: a read asks at least one replica";
+            return scope.refuse(client, Refusal::invalid(detail));
+        }
+        let outcome = self.reads.start(scope, io, replica, Reader::Client(client), read);
+        self.on_read_outcome(scope, io, replica, outcome);
+    }
+
+    pub(super) fn write(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        origin: Origin,
+        mut write: Write,
+    ) {
+        if write.operation == OperationId::NONE {
+            write.operation = new_operation_id(scope, io);
+        }
+        let full_disks = &mut self.writes.full_disks;
+        let admission = admission::admit(scope, &replica.tablets, full_disks, origin, &write);
+        let (tablet, charge) = match admission {
+            Admission::Coordinate(tablet, charge) => (tablet, charge),
+            Admission::Forward(local_error) => {
+                let request = ForwardRequest { origin, write, local_error };
+                return self.forward(scope, io, Some(request));
+            }
+            Admission::Fail(error) => return self.responder.fail(scope, io, origin, error),
+            Admission::RejectAttempt(error) => {
+                return self.responder.reject_attempt(scope, io, origin, &write, error);
+            }
+        };
+        let id = io.next_id();
+        let pre_read = plan_pre_read(id, &write, scope.members(tablet).read.len());
+        self.writes.insert(id, PendingWrite::new(scope, origin, write, tablet, charge));
+        let outcome = match pre_read {
+            Some((reader, read)) => self.reads.start(scope, io, replica, reader, read),
+            None => Some(ReadOutcome::PreRead { write_id: id, records: Vec::new() }),
+        };
+        self.on_read_outcome(scope, io, replica, outcome);
+    }
+
+    /// Continues the write that was waiting for a read.
+    fn on_read_outcome(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        outcome: Option<ReadOutcome>,
+    ) {
+        let (writes, responder) = (&mut self.writes, &mut self.responder);
+        match outcome {
+            Some(ReadOutcome::PreRead { write_id, records }) => {
+                let request = writes.assign_dots(scope, io, replica, responder, write_id, records);
+                self.forward(scope, io, request);
+            }
+            Some(ReadOutcome::Lookup { write_id, records, holders }) => {
+                writes.finish_lookup(scope, io, responder, write_id, &records, &holders);
+            }
+            Some(ReadOutcome::Failed { write_id, error }) => {
+                writes.reject(scope, io, responder, write_id, error);
+            }
+            None => {}
+        }
+    }
+
+    fn forward(&mut self, scope: &mut Scope<'_>, io: &mut Io, request: Option<ForwardRequest>) {
+        if let Some(request) = request {
+            self.forwards.start(scope, io, &mut self.responder, request);
+        }
+    }
+
+    /// Coordinates a write that a peer forwarded.
+    pub(super) fn on_forward(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        forwarded: ForwardedWrite,
+    ) {
+        let origin = Origin::Peer(forwarded.from, forwarded.id);
+        match self.forward_filter.screen(scope, forwarded) {
+            Some(Ok(write)) => self.write(scope, io, replica, origin, write),
+            Some(Err(error)) => self.responder.fail(scope, io, origin, error),
+            None => {}
+        }
+    }
+
+    pub(super) fn on_forward_response(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        from: NodeId,
+        id: u64,
+        response: Answer,
+    ) {
+        self.forwards.on_response(scope, io, &mut self.responder, from, id, response);
+    }
+
+    pub(super) fn has_write(&self, id: u64) -> bool {
+        self.writes.get(id).is_some()
+    }
+
+    pub(super) fn has_read(&self, id: u64) -> bool {
+        self.reads.contains(id)
+    }
+
+    pub(super) fn on_write_prepared(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        prepared: PreparedWrite,
+    ) {
+        self.writes.on_prepared(scope, io, replica, &mut self.responder, prepared);
+    }
+
+    /// Handles the result of the local replica's job for a write.
+    pub(super) fn on_write_job(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        result: JobResult,
+    ) -> Option<MissedWrite> {
+        match result {
+            JobResult::Executed { status, .. }
+                if !status.is_stored() && self.writes.get(id).is_some_and(|it| !it.has_dots()) =>
+            {
+                // The old records could not be read. Nothing was sent, so another replica can try.
+                let detail = "the record of the key could not be read".to_owned();
+                let error = Refusal::StoreFailed { detail };
+                let request = self.writes.take_for_forwarding(scope, id, Some(error));
+                self.forward(scope, io, request);
+                None
+            }
+            JobResult::Executed { status, .. } => {
+                let ack = Ack::local(scope, status);
+                self.writes.on_ack(scope, io, replica, &mut self.responder, id, ack)
+            }
+            JobResult::Rejected(error) => {
+                self.writes.reject(scope, io, &mut self.responder, id, error);
+                None
+            }
+        }
+    }
+
+    /// Handles a peer's response to a write, sent in `epoch`.
+    pub(super) fn on_write_ack(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        epoch: Epoch,
+        ack: Ack,
+    ) -> Option<MissedWrite> {
+        if !self.writes.accepts_epoch(id, epoch) {
+            return None;
+        }
+        self.writes.on_ack(scope, io, replica, &mut self.responder, id, ack)
+    }
+
+    pub(super) fn on_read_response(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        node: NodeId,
+        page: Option<RecordPage>,
+    ) {
+        let outcome = self.reads.on_response(scope, io, replica, id, node, page);
+        self.on_read_outcome(scope, io, replica, outcome);
+    }
+
+    pub(super) fn on_read_repaired(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        node: NodeId,
+        status: StoreStatus,
+    ) {
+        let outcome = self.reads.on_repaired(scope, id, node, status);
+        self.on_read_outcome(scope, io, replica, outcome);
+    }
+
+    /// Returns the tablet whose records a store call reads.
+    pub(super) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
+        self.reads.tablet_of_call(token)
+    }
+
+    pub(super) fn take_call(&mut self, token: u64) -> Option<CoordinatorCall> {
+        let read = self.reads.calls.take(token).map(CoordinatorCall::Read);
+        read.or_else(|| self.responder.deferred.calls.take(token).map(CoordinatorCall::Deferred))
+    }
+
+    pub(super) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        call: CoordinatorCall,
+        reply: StoreResult,
+    ) {
+        match call {
+            CoordinatorCall::Read(call) => {
+                let outcome = self.reads.on_store_reply(scope, io, replica, call, reply);
+                self.on_read_outcome(scope, io, replica, outcome);
+            }
+            CoordinatorCall::Deferred(call) => {
+                for write in self.responder.deferred.on_store_reply(scope, call, reply) {
+                    self.write(scope, io, replica, Origin::Deferred(write.operation), write);
+                }
+            }
+        }
+    }
+
+    /// Runs the timers of all requests. Calls `on_missed` for each write that needs hints.
+    pub(super) fn tick(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        mut on_missed: impl FnMut(&mut Scope<'_>, &mut Io, MissedWrite),
+    ) {
+        let now_us = scope.now.steady_us;
+        self.writes.full_disks.tick(scope, io, replica);
+        for id in self.writes.due(now_us) {
+            if let Some(missed) = self.writes.on_timer(scope, io, replica, &mut self.responder, id)
+            {
+                on_missed(scope, io, missed);
+            }
+        }
+        self.forwards.tick(scope, io, &mut self.responder);
+        self.responder.deferred.tick(scope, io);
+        self.reads.finish_awaiting_time(scope);
+        for id in self.reads.due(now_us) {
+            let outcome = self.reads.on_timer(scope, io, replica, id);
+            self.on_read_outcome(scope, io, replica, outcome);
+        }
+    }
+
+    pub(super) fn on_cluster_changed(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+    ) {
+        self.writes.on_cluster_changed(scope, io, replica, &mut self.responder);
+        self.reads.on_cluster_changed(scope, io, replica);
+    }
+
+    /// Stops counting the local replica for a tablet that is being dropped for a rebuild.
+    pub(super) fn on_tablet_dropping(&mut self, scope: &Scope<'_>, tablet: TabletId) {
+        self.writes.discard_local_acks(scope, tablet);
+        self.reads.discard_local_holder(scope, tablet);
+    }
+
+    /// Stores the tablet's pending writes again, now that it is empty and accepts writes.
+    pub(super) fn on_tablet_dropped(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        tablet: TabletId,
+    ) {
+        self.writes.restore_local_acks(scope, io, replica, &mut self.responder, tablet);
+    }
+
+    /// Fails all waiting clients, because the keyspace is being dropped.
+    pub(super) fn on_keyspace_dropped(&self, scope: &mut Scope<'_>) {
+        let mut clients: Vec<RequestId> = (self.responder.deferred.waiting_clients())
+            .chain(self.writes.waiting_clients())
+            .chain(self.reads.waiting_clients())
+            .chain(self.forwards.waiting_clients())
+            .collect();
+        clients.sort_unstable();
+        clients.into_iter().for_each(|client| scope.refuse(client, Refusal::dropped()));
+    }
+
+    /// Returns the first dot of this node that peers may receive although it is not stored here.
+    pub(super) fn first_unstored_dot(&self, node: NodeId) -> Option<Dot> {
+        self.writes.first_unstored_dot(node)
+    }
+
+    pub(super) fn request_count(&self) -> usize {
+        self.reads.len() + self.writes.len() + self.forwards.len()
+    }
+
+    pub(super) fn store_call_count(&self) -> usize {
+        self.reads.calls.len() + self.responder.deferred.calls.len()
+    }
+
+    pub(super) fn read_repair_count(&self) -> u64 {
+        self.reads.repair_count
+    }
+}
+
+/// Creates an id for a write that has none, so that this node can retry it on another replica.
+fn new_operation_id(scope: &Scope<'_>, io: &mut Io) -> OperationId {
+    let words = [u64::from(scope.id.0), scope.node.0, io.next_id()];
+    OperationId(xxh3_64(words.map(u64::to_le_bytes).as_flattened()).max(1))
+}
+
+/// Returns the read that must precede the write `id`, if any.
+fn plan_pre_read(id: u64, write: &Write, replica_count: usize) -> Option<(Reader, Read)> {
+    let is_retry = write.age_ms.is_some() && !planted(Bug::RetryIsNew);
+    let (reader, level) = match write.level {
+        Level::Linearizable if planted(Bug::NothingLearnt) => return None,
+        // A linearizable retry is only looked up. If two coordinators applied it, another write
+        // could fall between them, and its value would appear twice.
+        Level::Linearizable if is_retry => (Reader::Lookup(id), write.level),
+        // The write must be ordered after every completed write, whichever node coordinated it.
+        Level::Linearizable => (Reader::PreRead(id), write.level),
+        _ if !is_retry => return None,
+        // The first attempt may have been applied and overwritten so often that its id was evicted.
+        // Only the replicas that saw those writes can tell.
+        Level::LocalQuorum | Level::EachQuorum => (Reader::PreRead(id), write.level),
+        level if required_count(level, replica_count) > replica_count / 2 => {
+            (Reader::PreRead(id), Level::Quorum)
+        }
+        _ => return None,
+    };
+    let keys = write.entries.iter().map(|entry| entry.key.clone()).collect();
+    Some((reader, Read { what: What::Keys(keys), level, timeout_ms: write.timeout_ms }))
+}

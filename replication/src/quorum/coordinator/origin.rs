@@ -1,0 +1,105 @@
+//! Delivers the result of a write to its origin: a client, a peer or the deferred write queue.
+
+use super::deferred::DeferredWrites;
+use crate::base::ids::NodeId;
+use crate::engine::{Answer, Refusal, RequestId, Scope, Write};
+use crate::quorum::io::Io;
+use crate::quorum::message::Message;
+use crate::version::OperationId;
+
+/// Where a write came from.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Origin {
+    /// A client of this node.
+    Client(RequestId),
+    /// A node that forwarded the write, with the id of its message.
+    Peer(NodeId, u64),
+    /// This node's queue of deferred writes.
+    Deferred(OperationId),
+}
+
+impl Origin {
+    pub(super) fn client(self) -> Option<RequestId> {
+        if let Origin::Client(client) = self { Some(client) } else { None }
+    }
+}
+
+/// Sends responses. It owns the deferred write queue, which is one of their destinations.
+#[derive(Debug, Default)]
+pub(super) struct Responder {
+    pub(super) deferred: DeferredWrites,
+    /// Clients understand [`Refusal::UnknownNoSpace`].
+    pub(super) reports_full_disks: bool,
+}
+
+impl Responder {
+    pub(super) fn respond(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        origin: Origin,
+        response: Answer,
+    ) {
+        match origin {
+            Origin::Client(client) => scope.answer(client, response),
+            Origin::Peer(node, id) => {
+                scope.send(node, &Message::Forwarded { id, response }.encode())
+            }
+            Origin::Deferred(operation) => {
+                self.deferred.on_attempt_finished(scope, io, operation, &response)
+            }
+        }
+    }
+
+    pub(super) fn fail(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        origin: Origin,
+        error: Refusal,
+    ) {
+        self.respond(scope, io, origin, Answer::Refused(error));
+    }
+
+    /// Rejects one attempt of a write. A client's retry gets an unknown outcome instead, because an
+    /// earlier attempt may have succeeded.
+    pub(super) fn reject_attempt(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        origin: Origin,
+        write: &Write,
+        error: Refusal,
+    ) {
+        let error = match origin {
+            Origin::Client(_) if write.age_ms.is_some() && !is_final(&error) => {
+                self.unknown(origin, write.operation, 0, matches!(error, Refusal::NoSpace))
+            }
+            // A forwarding node needs the real error to decide whether to try another replica.
+            _ => error,
+        };
+        self.fail(scope, io, origin, error);
+    }
+
+    /// Returns the error for an unknown outcome. It names full disks as the cause if they are, and
+    /// if `origin` understands that.
+    pub(super) fn unknown(
+        &self,
+        origin: Origin,
+        operation: OperationId,
+        acknowledged: u8,
+        is_disk_full: bool,
+    ) -> Refusal {
+        if is_disk_full && self.reports_full_disks && origin.client().is_some() {
+            Refusal::UnknownNoSpace { operation, acknowledged }
+        } else {
+            Refusal::Unknown { operation, acknowledged }
+        }
+    }
+}
+
+/// Returns true for errors that are reported unchanged even if an earlier attempt may have
+/// succeeded.
+pub(super) fn is_final(error: &Refusal) -> bool {
+    matches!(error, Refusal::Forgotten | Refusal::Invalid { .. })
+}

@@ -1,0 +1,278 @@
+//! The state of one coordinated read: which replicas to ask, and how to merge their responses.
+
+use crate::base::budget::Charge;
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::engine::{Found, Level, Page, Read, RequestId, Scope, Value, What};
+use crate::quorum::level::is_satisfied;
+use crate::quorum::message::{RecordPage, Records};
+use crate::quorum::records::{DecodedRecords, position, size_bytes};
+use crate::quorum::timing::within_timeout;
+use crate::store::Key;
+use crate::version::{Conflict, Floor, Record, Sibling};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// After this long without enough responses, the remaining replicas are asked too.
+const HEDGE_US: u64 = 40_000;
+
+/// The reason for a read.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Reader {
+    Client(RequestId),
+    /// The write with this id merges the result before it gets its dots, so no repair is needed.
+    PreRead(u64),
+    /// The linearizable retry with this id looks for its first attempt.
+    Lookup(u64),
+}
+
+/// Which replicas to ask.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Fanout {
+    /// As many as the level requires.
+    Minimal,
+    /// All that were not asked yet.
+    Unasked,
+    /// All that have not responded.
+    Unanswered,
+}
+
+#[derive(Debug)]
+struct ReplicaResponse {
+    node: NodeId,
+    records: Records,
+    until: Option<Bytes>,
+}
+
+/// The merged responses, which cover the keys below `until`.
+#[derive(Debug)]
+pub(super) struct Merged {
+    pub(super) records: DecodedRecords,
+    until: Option<Bytes>,
+}
+
+#[derive(Debug)]
+pub(super) struct PendingRead {
+    pub(super) reader: Reader,
+    pub(super) read: Read,
+    pub(super) tablet: TabletId,
+    /// The epoch of the replica set that the responses refer to.
+    pub(super) since: Epoch,
+    pub(super) asked: Vec<NodeId>,
+    responses: Vec<ReplicaResponse>,
+    /// Set once enough replicas have responded.
+    pub(super) merged: Option<Merged>,
+    /// The replicas that are known to store the merged records.
+    pub(super) holders: Vec<NodeId>,
+    /// The result is complete, but has a value with a TTL and the cluster time is not known yet.
+    pub(super) awaits_time: bool,
+    pub(super) resend_us: u64,
+    pub(super) deadline_us: u64,
+    /// Covers the records in `responses`.
+    charge: Charge,
+}
+
+impl PendingRead {
+    pub(super) fn new(scope: &Scope<'_>, reader: Reader, read: Read, tablet: TabletId) -> Self {
+        let mut pending = PendingRead {
+            reader,
+            tablet,
+            since: scope.members(tablet).since,
+            asked: Vec::new(),
+            responses: Vec::new(),
+            merged: None,
+            holders: Vec::new(),
+            awaits_time: false,
+            resend_us: 0,
+            deadline_us: scope.now.steady_us + u64::from(read.timeout_ms) * 1000,
+            charge: scope.budgets.records.empty_charge(),
+            read,
+        };
+        pending.resend_after(scope, HEDGE_US);
+        pending
+    }
+
+    /// Discards all progress, for a new replica set.
+    pub(super) fn reset(&mut self, scope: &Scope<'_>) {
+        self.since = scope.members(self.tablet).since;
+        (self.asked, self.responses, self.holders) = Default::default();
+        (self.merged, self.awaits_time) = (None, false);
+    }
+
+    /// Schedules the next retransmission, allowing for the current queueing delay.
+    pub(super) fn resend_after(&mut self, scope: &Scope<'_>, after_us: u64) {
+        let delay_us = within_timeout(scope.budgets.read_delay_us(), self.read.timeout_ms);
+        self.resend_us = scope.now.steady_us + after_us + delay_us;
+    }
+
+    /// Returns the replicas to ask, nearest first. `id` spreads the load over equally near ones.
+    pub(super) fn targets(
+        &self,
+        scope: &Scope<'_>,
+        id: u64,
+        fanout: Fanout,
+        skips_local: bool,
+    ) -> Vec<NodeId> {
+        let mut order = scope.members(self.tablet).read.to_vec();
+        if skips_local {
+            order.retain(|node| *node != scope.node);
+        }
+        if self.read.level == Level::LocalQuorum {
+            order.retain(|node| scope.is_near(*node));
+        }
+        let first = id as usize % order.len().max(1);
+        order.rotate_left(first);
+        order.sort_by_key(|node| {
+            (*node != scope.node, !scope.is_reachable(*node), !scope.is_near(*node))
+        });
+        let mut targets: Vec<NodeId> = Vec::new();
+        for node in &order {
+            if fanout == Fanout::Minimal
+                && is_satisfied(scope, self.read.level, &order, |node| targets.contains(&node))
+            {
+                break;
+            }
+            let is_skipped =
+                self.has_responded(*node) || fanout == Fanout::Unasked && self.asked.contains(node);
+            if !is_skipped {
+                targets.push(*node);
+            }
+        }
+        targets
+    }
+
+    pub(super) fn has_responded(&self, node: NodeId) -> bool {
+        self.responses.iter().any(|response| response.node == node)
+    }
+
+    pub(super) fn response_count(&self) -> u8 {
+        self.responses.len() as u8
+    }
+
+    /// Adds a response. Returns false if it exceeds the memory budget.
+    pub(super) fn add_response(&mut self, node: NodeId, (records, until): RecordPage) -> bool {
+        self.responses.push(ReplicaResponse { node, records, until });
+        self.charge.try_grow_to(self.responses.iter().map(|it| size_bytes(&it.records)).sum())
+    }
+
+    pub(super) fn has_enough_responses(&self, scope: &Scope<'_>) -> bool {
+        let replicas = scope.members(self.tablet).read;
+        is_satisfied(scope, self.read.level, replicas, |node| self.has_responded(node))
+            || planted(Bug::OneIsQuorum)
+    }
+
+    /// Merges the responses, and returns the records that each stale replica lacks. Returns `None`
+    /// if a record cannot be decoded.
+    pub(super) fn merge(&mut self, scope: &Scope<'_>) -> Option<Vec<(NodeId, DecodedRecords)>> {
+        let merged = merge_responses(&self.responses, scope.keyspace().settings().conflict)?;
+        let mut stale = Vec::new();
+        if !matches!(self.reader, Reader::PreRead(_))
+            && self.responses.len() > 1
+            && !planted(Bug::ReadRepairSkipped)
+        {
+            for response in &self.responses {
+                let missing = missing_from(response, &merged.records);
+                if !missing.is_empty() {
+                    stale.push((response.node, missing));
+                }
+            }
+        }
+        let is_current = |node: &NodeId| stale.iter().all(|(stale, _)| stale != node);
+        self.holders = self.responses.iter().map(|it| it.node).filter(is_current).collect();
+        self.merged = Some(merged);
+        Some(stale)
+    }
+
+    /// Returns true if enough replicas store the result for later reads at this level to see it.
+    pub(super) fn is_replicated(&self, scope: &Scope<'_>) -> bool {
+        let holds = |node| self.holders.contains(&node);
+        let (level, replicas) = (self.read.level, scope.members(self.tablet));
+        if planted(Bug::ReadHeldByOneSet) {
+            return is_satisfied(scope, level, replicas.read, holds);
+        }
+        replicas.write_sets().all(|set| {
+            // A set without replicas in this datacenter is never read at `LOCAL_QUORUM`.
+            is_satisfied(scope, level, set, holds) || !is_satisfied(scope, level, set, |_| true)
+        })
+    }
+
+    /// Returns true if the response to the client depends on whether a value has expired.
+    pub(super) fn depends_on_time(&self) -> bool {
+        let records = self.merged.iter().flat_map(|merged| &merged.records);
+        let mut siblings = records.flat_map(|(_, record)| record.siblings());
+        matches!(self.reader, Reader::Client(_)) && siblings.any(|it| it.expires.is_some())
+    }
+
+    /// Builds the client's view of `merged`, without the values that have expired by `wall_ms`.
+    pub(super) fn page(&self, scope: &Scope<'_>, merged: Merged, wall_ms: u64) -> Page {
+        let Merged { records, until } = merged;
+        let latest_only = self.read.level == Level::Linearizable
+            || scope.keyspace().settings().conflict == Conflict::LastWriterWins;
+        let view = |key: Key, record: &Record| client_view(key, record, latest_only, wall_ms);
+        let entries = match &self.read.what {
+            What::Keys(keys) => keys
+                .iter()
+                .map(|key| match position(&records, key.stored()) {
+                    Some(at) => view(key.clone(), &records[at].1),
+                    None => view(key.clone(), &Record::default()),
+                })
+                .collect(),
+            What::Span { .. } => records
+                .iter()
+                .filter_map(|(key, record)| {
+                    let found = view(Key::from_stored(key.clone()).ok()?, record);
+                    (!found.values.is_empty()).then_some(found)
+                })
+                .collect(),
+        };
+        Page { entries, next: until, replica_count: self.response_count() }
+    }
+}
+
+/// Merges the records in the key range that all responses cover.
+fn merge_responses(responses: &[ReplicaResponse], conflict: Conflict) -> Option<Merged> {
+    let until = responses.iter().filter_map(|response| response.until.clone()).min();
+    let mut merged: BTreeMap<Bytes, (Bytes, Record)> = BTreeMap::new();
+    for (key, bytes) in responses.iter().flat_map(|response| &response.records) {
+        if until.as_ref().is_some_and(|until| key >= until) {
+            continue;
+        }
+        match merged.get_mut(key) {
+            Some((first, _)) if first == bytes => {}
+            Some((_, record)) => {
+                record.join(&Record::decode(bytes).ok()?, conflict, &Floor::NONE, &Floor::NONE);
+            }
+            None => {
+                merged.insert(key.clone(), (bytes.clone(), Record::decode(bytes).ok()?));
+            }
+        }
+    }
+    let records = merged.into_iter().map(|(key, (_, record))| (key, record)).collect();
+    Some(Merged { records, until })
+}
+
+/// Returns the merged records that a replica lacks or has in another version.
+fn missing_from(response: &ReplicaResponse, merged: &[(Bytes, Record)]) -> DecodedRecords {
+    let is_missing = |(key, record): &&(Bytes, Record)| {
+        let at = position(&response.records, key);
+        let stored = at.and_then(|at| Record::decode(&response.records[at].1).ok());
+        stored.is_none_or(|stored| !stored.is_same_version(record))
+    };
+    merged.iter().filter(is_missing).cloned().collect()
+}
+
+/// Returns the live values of a record, or only the latest one.
+fn client_view(key: Key, record: &Record, latest_only: bool, wall_ms: u64) -> Found {
+    let value = |sibling: &Sibling| {
+        let value = sibling.value.clone()?;
+        Some(Value { value, time: sibling.time, expires: sibling.expires })
+    };
+    let values = if latest_only {
+        let latest = record.latest().filter(|sibling| sibling.is_live(wall_ms));
+        latest.and_then(value).into_iter().collect()
+    } else {
+        record.live(wall_ms).into_iter().filter_map(value).collect()
+    };
+    let time = record.latest().map(|sibling| sibling.time).unwrap_or_default();
+    Found { key, values, seen: record.seen(), time }
+}

@@ -1,0 +1,345 @@
+//! The state of one coordinated write, and the rules for when it succeeds, fails and ends.
+//!
+//! A *blind* write has no causal context and must overwrite all earlier values, including those
+//! that the coordinator lacks. So replicas report the siblings that they hold. If any of them is
+//! earlier, the write is sent once more with a context that covers it, before the client gets a
+//! response. This overwrites every value that a majority held when the write began, because at
+//! least one responding replica has it.
+
+use super::admission::WRITE_OVERHEAD_BYTES;
+use super::origin::Origin;
+use crate::base::budget::Charge;
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::base::time::Timestamp;
+use crate::engine::{Level, Receipt, Refusal, Scope, Write};
+use crate::quorum::level::{intersects_quorums, is_satisfied};
+use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
+use crate::quorum::records::{position, size_bytes};
+use crate::quorum::replica::PreparedWrite;
+use crate::quorum::timing::{RESEND_US, within_timeout};
+use crate::version::{Conflict, Dot, Record, Seen};
+use bytes::Bytes;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// A replica's response to the records of a write.
+#[derive(Debug)]
+pub(crate) struct Ack {
+    pub(crate) node: NodeId,
+    pub(crate) status: StoreStatus,
+    /// See [`Message::Replicated`].
+    pub(crate) siblings: Option<Records>,
+}
+
+impl Ack {
+    pub(super) fn local(scope: &Scope<'_>, status: StoreStatus) -> Ack {
+        Ack { node: scope.node, status, siblings: Some(Records::new()) }
+    }
+}
+
+/// Whether a write has reached its consistency level.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Verdict {
+    Undecided,
+    Reached,
+    /// Too many replicas have failed.
+    Impossible,
+}
+
+#[derive(Debug)]
+pub(super) struct PendingWrite {
+    /// `None` once the response was sent.
+    pub(super) origin: Option<Origin>,
+    pub(super) write: Arc<Write>,
+    pub(super) tablet: TabletId,
+    /// The epoch of the replica set that the acknowledgements refer to.
+    pub(super) since: Epoch,
+    /// Empty until the write has its dots.
+    pub(super) records: Records,
+    /// One per record, or none.
+    transitions: Transitions,
+    /// The causal context to return for each entry.
+    contexts: Vec<Seen>,
+    time: Timestamp,
+    /// The first dot that this node assigned to the write.
+    pub(super) first_dot: Option<Dot>,
+    /// Replicas that acknowledged the write, and whether each has synced it.
+    acks: SmallVec<[(NodeId, bool); 3]>,
+    /// Replicas that could not store the write.
+    pub(super) failed: Vec<NodeId>,
+    is_superseded: bool,
+    /// The write is blind and was not yet resent to cover siblings.
+    is_blind: bool,
+    /// The siblings that replicas reported.
+    siblings: Records,
+    /// Replicas that could not report their siblings.
+    siblings_unknown: SmallVec<[NodeId; 1]>,
+    pub(super) arrived_us: u64,
+    pub(super) deadline_us: u64,
+    pub(super) resend_us: u64,
+    /// Against the write budget at first, against the straggler budget once `is_straggling`.
+    charge: Charge,
+    is_straggling: bool,
+}
+
+impl PendingWrite {
+    pub(super) fn new(
+        scope: &Scope<'_>,
+        origin: Origin,
+        write: Write,
+        tablet: TabletId,
+        charge: Charge,
+    ) -> PendingWrite {
+        // Last-writer-wins has no siblings, and a linearizable write reads them beforehand.
+        let is_blind = scope.keyspace().settings().conflict == Conflict::Siblings
+            && write.level != Level::Linearizable
+            && write.entries.iter().any(|entry| entry.seen.is_none())
+            && !planted(Bug::BesideStays);
+        let now_us = scope.now.steady_us;
+        let delay_us = within_timeout(scope.budgets.write_delay_us(), write.timeout_ms);
+        PendingWrite {
+            origin: Some(origin),
+            tablet,
+            since: scope.members(tablet).since,
+            records: Records::new(),
+            transitions: Transitions::new(),
+            contexts: Vec::new(),
+            time: Timestamp(0),
+            first_dot: None,
+            acks: SmallVec::new(),
+            failed: Vec::new(),
+            is_superseded: false,
+            is_blind,
+            siblings: Records::new(),
+            siblings_unknown: SmallVec::new(),
+            arrived_us: now_us,
+            deadline_us: now_us + u64::from(write.timeout_ms) * 1000,
+            resend_us: now_us + RESEND_US + delay_us,
+            write: Arc::new(write),
+            charge,
+            is_straggling: false,
+        }
+    }
+
+    pub(super) fn has_dots(&self) -> bool {
+        !self.records.is_empty()
+    }
+
+    pub(super) fn set_prepared(&mut self, prepared: PreparedWrite) {
+        (self.records, self.transitions) = (prepared.records, prepared.transitions);
+        (self.contexts, self.time) = (prepared.contexts, prepared.time);
+        self.first_dot = prepared.first_dot;
+        // With their siblings, the records can be much larger than the write.
+        self.charge.grow_to(size_bytes(&self.records));
+    }
+
+    /// Sends the records to the reachable replicas that have not acknowledged them.
+    pub(super) fn send(&mut self, scope: &mut Scope<'_>, id: u64) {
+        if !self.has_dots() {
+            return;
+        }
+        // A replica that could not report its siblings may be able to by now.
+        let is_done = |node: NodeId| {
+            self.is_acked_by(node) && !(self.is_blind && self.siblings_unknown.contains(&node))
+        };
+        let targets: SmallVec<[NodeId; 4]> = scope
+            .members(self.tablet)
+            .all()
+            .filter(|node| *node != scope.node && !is_done(*node) && scope.is_reachable(*node))
+            .collect();
+        // The records move into the message and back, which avoids a copy.
+        let records = std::mem::take(&mut self.records);
+        let transitions = std::mem::take(&mut self.transitions);
+        let (is_synced, is_blind) = (self.write.is_synced, self.is_blind);
+        let message = match transitions.is_empty() {
+            true => Message::Replicate { id, records, is_synced, watermark: None, is_blind },
+            false => Message::ReplicateIf { id, records, transitions, is_synced, is_blind },
+        };
+        scope.send_all(targets, |bytes| message.encode_to(bytes));
+        match message {
+            Message::Replicate { records, .. } => self.records = records,
+            Message::ReplicateIf { records, transitions, .. } => {
+                (self.records, self.transitions) = (records, transitions);
+            }
+            _ => {}
+        }
+        let delay_us = match self.origin {
+            Some(_) => within_timeout(scope.budgets.write_delay_us(), self.write.timeout_ms),
+            None => scope.budgets.straggler_delay_us(),
+        };
+        self.resend_us = scope.now.steady_us + RESEND_US + delay_us;
+    }
+
+    pub(super) fn record_ack(&mut self, Ack { node, status, siblings }: Ack) {
+        match siblings {
+            Some(siblings) if status.is_stored() => {
+                self.siblings.extend(siblings);
+                self.siblings_unknown.retain(|other| *other != node);
+            }
+            Some(_) => {}
+            None => self.siblings_unknown.push(node),
+        }
+        match status {
+            StoreStatus::Stored { is_synced, is_superseded } => {
+                self.is_superseded |= is_superseded;
+                if !self.is_acked_by(node) {
+                    self.acks.push((node, is_synced));
+                }
+            }
+            StoreStatus::NoSpace | StoreStatus::Failed => self.failed.push(node),
+        }
+    }
+
+    pub(super) fn is_acked_by(&self, node: NodeId) -> bool {
+        self.acks.iter().any(|ack| ack.0 == node)
+    }
+
+    pub(super) fn ack_count(&self) -> u8 {
+        self.acks.len() as u8
+    }
+
+    pub(super) fn discard_ack(&mut self, node: NodeId) {
+        self.acks.retain(|ack| ack.0 != node);
+    }
+
+    pub(super) fn discard_responses(&mut self) {
+        self.acks.clear();
+        self.failed.clear();
+    }
+
+    /// Returns true if `node` has stored the write as durably as the client requested.
+    fn counts(&self, scope: &Scope<'_>, node: NodeId) -> bool {
+        self.acks.iter().any(|ack| ack.0 == node && (ack.1 || !self.write.is_synced))
+            || planted(Bug::HintCounts) && !scope.is_reachable(node)
+    }
+
+    pub(super) fn verdict(&self, scope: &Scope<'_>) -> Verdict {
+        let (replicas, level) = (scope.members(self.tablet), self.write.level);
+        let is_reached = |holds: &dyn Fn(NodeId) -> bool| {
+            replicas.write_sets().all(|set| is_satisfied(scope, level, set, holds))
+        };
+        let has_reported =
+            |node| self.counts(scope, node) && !self.siblings_unknown.contains(&node);
+        let knows_siblings = || {
+            !self.is_blind
+                || self.siblings_unknown.is_empty()
+                || is_reached(&has_reported)
+                || replicas.write_sets().all(|set| intersects_quorums(level, set, has_reported))
+        };
+        if is_reached(&|node| self.counts(scope, node)) && knows_siblings()
+            || planted(Bug::QuorumOneShort) && !self.acks.is_empty()
+        {
+            Verdict::Reached
+        } else if !self.failed.is_empty() && !is_reached(&|node| !self.failed.contains(&node)) {
+            Verdict::Impossible
+        } else {
+            Verdict::Undecided
+        }
+    }
+
+    /// Extends a blind write's context to cover the earlier siblings that replicas reported.
+    /// Returns true if that changed the records, which then have to be replicated again.
+    pub(super) fn cover_siblings(&mut self) -> bool {
+        let siblings = std::mem::take(&mut self.siblings);
+        if siblings.is_empty() || !std::mem::take(&mut self.is_blind) {
+            return false;
+        }
+        let (write, mut is_changed) = (&self.write, false);
+        for (key, encoded) in &mut self.records {
+            let at = write.entries.iter().position(|entry| entry.key.stored() == key);
+            let Some(at) = at.filter(|at| write.entries[*at].seen.is_none()) else { continue };
+            let mut record = Record::decode(encoded).expect("this node encoded the record");
+            let reported = siblings.iter().filter(|reported| reported.0 == *key);
+            let mut has_earlier = false;
+            for reported in reported.filter_map(|(_, bytes)| Record::decode(bytes).ok()) {
+                has_earlier |= record.replace_earlier(write.operation, &reported);
+            }
+            if has_earlier {
+                is_changed = true;
+                *encoded = Bytes::from(record.encode());
+                if let Some(context) = self.contexts.get_mut(at) {
+                    *context = record.seen_by_writer(write.operation, || None);
+                }
+            }
+        }
+        if is_changed {
+            self.discard_responses();
+            self.transitions.clear();
+        }
+        is_changed
+    }
+
+    /// Returns true if the write was answered and no replica is worth waiting for. Otherwise an
+    /// answered write that is stored locally moves to the straggler budget.
+    pub(super) fn try_finish(&mut self, scope: &Scope<'_>) -> bool {
+        if self.origin.is_some() {
+            return false;
+        }
+        self.is_blind = false;
+        let replicas = scope.members(self.tablet);
+        let is_stored_here = self.is_acked_by(scope.node);
+        (is_stored_here || !replicas.contains(scope.node))
+            && (replicas.all().all(|node| self.counts(scope, node) || !scope.is_reachable(node))
+                || is_stored_here && !self.keep_for_stragglers(scope))
+    }
+
+    /// Moves an answered write to the straggler budget, so that a slow replica does not hold up new
+    /// writes. Returns false if that budget is exhausted: the replica then gets a hint instead.
+    fn keep_for_stragglers(&mut self, scope: &Scope<'_>) -> bool {
+        if self.is_straggling {
+            return true;
+        }
+        // Retransmissions need only the encoded records.
+        if let Some(write) = Arc::get_mut(&mut self.write) {
+            write.entries.clear();
+        }
+        let bytes = WRITE_OVERHEAD_BYTES + size_bytes(&self.records);
+        let Some(charge) = scope.budgets.stragglers.try_charge(bytes) else { return false };
+        (self.charge, self.is_straggling) = (charge, true);
+        true
+    }
+
+    /// Looks for an earlier attempt of this write in `records`, which `holders` have. Returns its
+    /// receipt, or an unknown outcome because that attempt may still be in flight.
+    pub(super) fn look_up(
+        &mut self,
+        scope: &Scope<'_>,
+        records: &[(Bytes, Record)],
+        holders: &[NodeId],
+    ) -> Result<Receipt, Refusal> {
+        let operation = self.write.operation;
+        let contexts = self.write.entries.iter().map(|entry| {
+            let record = &records[position(records, entry.key.stored())?].1;
+            record.knows(operation)?;
+            Some(record.seen_by_writer(operation, || entry.seen.clone()))
+        });
+        let contexts: Option<Vec<Seen>> = contexts.collect();
+        self.contexts = contexts.ok_or(Refusal::Unknown { operation, acknowledged: 0 })?;
+        let latest = records.iter().filter_map(|(_, record)| record.latest());
+        self.time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
+        // If the write is to be synced, the read has already waited for that.
+        self.acks = holders.iter().map(|node| (*node, self.write.is_synced)).collect();
+        Ok(self.take_receipt(scope))
+    }
+
+    /// Builds the receipt, which takes the causal contexts.
+    pub(super) fn take_receipt(&mut self, scope: &Scope<'_>) -> Receipt {
+        let mut racks: SmallVec<[(&str, &str); 3]> = SmallVec::new();
+        for node in self.acks.iter().filter_map(|ack| scope.cluster.node(ack.0)) {
+            let rack = (node.datacenter.as_str(), node.rack.as_str());
+            if !racks.contains(&rack) {
+                racks.push(rack);
+            }
+        }
+        Receipt {
+            seen: std::mem::take(&mut self.contexts),
+            replica_count: self.ack_count(),
+            rack_count: racks.len() as u8,
+            synced_count: self.acks.iter().filter(|ack| ack.1).count() as u8,
+            is_deferred: false,
+            is_superseded: self.is_superseded,
+            time: self.time,
+        }
+    }
+}

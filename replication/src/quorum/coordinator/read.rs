@@ -1,0 +1,389 @@
+//! Coordinates reads: asks as many replicas as the level requires, merges their records, and
+//! repairs stale replicas before it responds.
+//!
+//! Repairing first makes reads monotonic. A value that was returned once is stored on a majority,
+//! which every later majority intersects (Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in
+//! Message-Passing Systems", 1995). Any replica that stores the result counts, even one that was
+//! not read, so a replica that cannot write does not fail reads.
+//!
+//! While a tablet migrates, the next read may use the other replica set: some nodes do not know
+//! of the switch, and new replicas may have copied before the value arrived. So the result must
+//! reach the level in both sets, like a write. It usually has, because the sets mostly overlap.
+
+use super::pending_read::{Fanout, PendingRead, Reader};
+use crate::base::ids::{NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::engine::{Answer, Level, Read, Refusal, RequestId, Scope, What};
+use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
+use crate::quorum::level::{self, is_satisfied};
+use crate::quorum::limits::OVERLOADED;
+use crate::quorum::message::{Message, RecordPage, StoreStatus};
+use crate::quorum::records::{DecodedRecords, encode};
+use crate::quorum::replica::fetch::{page_of, read_call};
+use crate::quorum::replica::{Job, JobOwner, Replica};
+use crate::quorum::timing::RESEND_US;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// The result of a read on behalf of a write. Client reads are answered directly.
+#[derive(Debug)]
+pub(super) enum ReadOutcome {
+    PreRead { write_id: u64, records: DecodedRecords },
+    Lookup { write_id: u64, records: DecodedRecords, holders: Vec<NodeId> },
+    Failed { write_id: u64, error: Refusal },
+}
+
+/// The continuation of a store call for the local share of the read `id`.
+#[derive(Debug)]
+pub(crate) enum ReadCall {
+    /// Reads the local records.
+    Read { id: u64, keys: Vec<Bytes> },
+    /// Waits until the records that were read are synced.
+    Sync { id: u64, page: RecordPage },
+}
+
+/// The reads that this node is coordinating, by id.
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    pending: BTreeMap<u64, PendingRead>,
+    pub(super) calls: StoreCalls<ReadCall>,
+    pub(super) repair_count: u64,
+}
+
+impl Reads {
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.pending.contains_key(&id)
+    }
+
+    pub(super) fn waiting_clients(&self) -> impl Iterator<Item = RequestId> {
+        self.pending.values().filter_map(|pending| match pending.reader {
+            Reader::Client(client) => Some(client),
+            _ => None,
+        })
+    }
+
+    fn select(&self, matches: impl Fn(&PendingRead) -> bool) -> Vec<u64> {
+        self.pending.iter().filter(|(_, pending)| matches(pending)).map(|(id, _)| *id).collect()
+    }
+
+    pub(super) fn start(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &Replica,
+        reader: Reader,
+        read: Read,
+    ) -> Option<ReadOutcome> {
+        let tablet = match admit(scope, replica, &read) {
+            Ok(tablet) => tablet,
+            Err(error) => return report_error(scope, reader, error),
+        };
+        let id = io.next_id();
+        self.pending.insert(id, PendingRead::new(scope, reader, read, tablet));
+        self.fetch(scope, io, replica, id, Fanout::Minimal);
+        None
+    }
+
+    /// Requests the records from replicas.
+    fn fetch(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &Replica,
+        id: u64,
+        fanout: Fanout,
+    ) {
+        let Some(pending) = self.pending.get_mut(&id) else { return };
+        let targets =
+            pending.targets(scope, id, fanout, replica.tablets.is_rebuilding(pending.tablet));
+        let message = match targets == [scope.node] {
+            true => Vec::new(),
+            false => Message::Fetch { id, target: pending.read.what.clone() }.encode(),
+        };
+        for node in targets {
+            let is_first = !pending.asked.contains(&node);
+            if node != scope.node {
+                scope.send(node, &message);
+            } else if is_first {
+                let (keys, call) = read_call(scope, &pending.read.what);
+                self.calls.issue(scope, io, ReadCall::Read { id, keys }, call);
+            }
+            if is_first {
+                pending.asked.push(node);
+            }
+        }
+    }
+
+    /// Returns the tablet whose records a store call reads.
+    pub(super) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
+        match self.calls.get(token)? {
+            ReadCall::Read { id, .. } => Some(self.pending.get(id)?.tablet),
+            ReadCall::Sync { .. } => None,
+        }
+    }
+
+    pub(super) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        call: ReadCall,
+        reply: StoreResult,
+    ) -> Option<ReadOutcome> {
+        let (id, page) = match call {
+            ReadCall::Read { id, keys } => match page_of(&keys, reply) {
+                // Above level `ONE`, a value that was read must survive a power failure.
+                Some(page)
+                    if self.pending.get(&id).is_none_or(|it| it.read.level != Level::ONE)
+                        && replica.has_unsynced(&page.0) =>
+                {
+                    self.calls.issue(scope, io, ReadCall::Sync { id, page }, sync_call());
+                    return None;
+                }
+                page => (id, page),
+            },
+            ReadCall::Sync { id, page } => (id, reply.is_ok().then_some(page)),
+        };
+        self.on_response(scope, io, replica, id, scope.node, page)
+    }
+
+    /// Handles a replica's records. `None` means that it could not read them.
+    pub(super) fn on_response(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        node: NodeId,
+        page: Option<RecordPage>,
+    ) -> Option<ReadOutcome> {
+        let pending = self.pending.get_mut(&id)?;
+        if pending.has_responded(node) || pending.merged.is_some() {
+            return None;
+        }
+        let Some(page) = page else {
+            // Skip replicas that were asked, or two failing ones would be retried in a tight loop.
+            self.fetch(scope, io, replica, id, Fanout::Unasked);
+            return None;
+        };
+        if !pending.add_response(node, page) {
+            return self.fail(scope, id, OVERLOADED);
+        }
+        if !pending.has_enough_responses(scope) {
+            return None;
+        }
+        let Some(mut stale) = pending.merge(scope) else {
+            // The record passed its replica's checksums, so the coordinator cannot repair it.
+            let detail = "a record is damaged".to_owned();
+            return self.fail(scope, id, Refusal::StoreFailed { detail });
+        };
+        pending.resend_after(scope, RESEND_US);
+        let records = &pending.merged.as_ref()?.records;
+        let is_level_one = pending.read.level == Level::ONE;
+        let needs_no_quorum =
+            is_level_one || records.is_empty() || matches!(pending.reader, Reader::PreRead(_));
+        if stale.is_empty() && (needs_no_quorum || pending.is_replicated(scope)) {
+            return self.finish(scope, id);
+        }
+        let replicas = scope.members(pending.tablet);
+        if !is_level_one && replicas.write_sets().nth(1).is_some() {
+            // Only a migration requires writing to replicas that were not read.
+            let unread = replicas.all().filter(|node| !pending.has_responded(*node));
+            stale.extend(unread.map(|node| (node, records.clone())));
+        }
+        self.repair_count += 1;
+        let outcome = self.repair(scope, io, replica, id, stale);
+        if planted(Bug::ReadRepairNotAwaited) {
+            return outcome.or_else(|| self.finish(scope, id));
+        }
+        outcome
+    }
+
+    /// Writes records to stale replicas. They are synced, so that every later read finds them.
+    fn repair(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        stale: Vec<(NodeId, DecodedRecords)>,
+    ) -> Option<ReadOutcome> {
+        let mut outcome = None;
+        for (node, records) in stale {
+            if node != scope.node {
+                let message = Message::replicate_synced(id, encode(&records));
+                scope.send_all([node], |bytes| message.encode_to(bytes));
+                continue;
+            }
+            let job = Job::merge(records, true);
+            if replica.submit(scope, io, JobOwner::ReadRepair(id), job).is_err() {
+                outcome = self.on_repaired(scope, id, node, StoreStatus::Failed);
+            }
+        }
+        outcome
+    }
+
+    pub(super) fn on_repaired(
+        &mut self,
+        scope: &mut Scope<'_>,
+        id: u64,
+        node: NodeId,
+        status: StoreStatus,
+    ) -> Option<ReadOutcome> {
+        let pending = self.pending.get_mut(&id)?;
+        if status.is_stored() && !pending.holders.contains(&node) {
+            pending.holders.push(node);
+        }
+        let is_done = pending.merged.is_some() && pending.is_replicated(scope);
+        if is_done { self.finish(scope, id) } else { None }
+    }
+
+    /// Delivers the merged result, unless it has to wait for the cluster time.
+    fn finish(&mut self, scope: &mut Scope<'_>, id: u64) -> Option<ReadOutcome> {
+        let mut pending = self.pending.remove(&id)?;
+        let now_ms = cluster_time_ms(scope);
+        if now_ms.is_none() && pending.depends_on_time() {
+            pending.awaits_time = true;
+            self.pending.insert(id, pending);
+            return None;
+        }
+        let merged = pending.merged.take()?;
+        match pending.reader {
+            Reader::Client(client) => {
+                let page = pending.page(scope, merged, now_ms.unwrap_or(0));
+                scope.answer(client, Answer::Read(page));
+                None
+            }
+            Reader::PreRead(write_id) => {
+                Some(ReadOutcome::PreRead { write_id, records: merged.records })
+            }
+            Reader::Lookup(write_id) => {
+                let (records, holders) = (merged.records, pending.holders);
+                Some(ReadOutcome::Lookup { write_id, records, holders })
+            }
+        }
+    }
+
+    fn fail(&mut self, scope: &mut Scope<'_>, id: u64, error: Refusal) -> Option<ReadOutcome> {
+        let reader = self.pending.remove(&id)?.reader;
+        report_error(scope, reader, error)
+    }
+
+    /// Answers the reads that were waiting for the cluster time, if it is known by now.
+    pub(super) fn finish_awaiting_time(&mut self, scope: &mut Scope<'_>) {
+        if cluster_time_ms(scope).is_some() {
+            for id in self.select(|pending| pending.awaits_time) {
+                // Only client reads wait for the time, and they have no outcome.
+                self.finish(scope, id);
+            }
+        }
+    }
+
+    /// Returns the reads for which [`Self::on_timer`] has something to do.
+    pub(super) fn due(&self, now_us: u64) -> Vec<u64> {
+        self.select(|pending| pending.resend_us.min(pending.deadline_us) <= now_us)
+    }
+
+    /// Times out a read, or retransmits its fetches or repairs.
+    pub(super) fn on_timer(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+    ) -> Option<ReadOutcome> {
+        let pending = self.pending.get_mut(&id)?;
+        if pending.deadline_us <= scope.now.steady_us {
+            let error = Refusal::TimedOut { heard: pending.response_count() };
+            return self.fail(scope, id, error);
+        }
+        pending.resend_after(scope, RESEND_US);
+        if pending.awaits_time {
+            return None;
+        }
+        let Some(merged) = &pending.merged else {
+            self.fetch(scope, io, replica, id, Fanout::Unanswered);
+            return None;
+        };
+        // Any replica can complete the quorum, including one that was not read.
+        let stale = scope.members(pending.tablet).all().filter(|it| !pending.holders.contains(it));
+        let stale = stale.map(|node| (node, merged.records.clone())).collect();
+        self.repair(scope, io, replica, id, stale)
+    }
+
+    /// Restarts the reads whose replica set has changed.
+    pub(super) fn on_cluster_changed(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &Replica,
+    ) {
+        for old_id in self.select(|pending| scope.members(pending.tablet).since != pending.since) {
+            let Some(mut pending) = self.pending.remove(&old_id) else { continue };
+            pending.reset(scope);
+            // A new id keeps late responses of the old replicas from counting.
+            let id = io.next_id();
+            self.pending.insert(id, pending);
+            self.fetch(scope, io, replica, id, Fanout::Minimal);
+        }
+    }
+
+    /// Stops counting the local replica for a tablet whose records are being dropped.
+    pub(super) fn discard_local_holder(&mut self, scope: &Scope<'_>, tablet: TabletId) {
+        for pending in self.pending.values_mut().filter(|pending| pending.tablet == tablet) {
+            pending.holders.retain(|holder| *holder != scope.node);
+        }
+    }
+}
+
+/// Returns the tablet of a read, or an error if the read is invalid or cannot reach its level.
+fn admit(scope: &Scope<'_>, replica: &Replica, read: &Read) -> Result<TabletId, Refusal> {
+    let tablet = single_tablet(scope, &read.what)
+        .ok_or_else(|| Refusal::invalid("a read must name keys, or a span, of one tablet"))?;
+    let replicas = scope.members(tablet).read;
+    level::check(read.level, replicas)?;
+    let is_complete = !replica.tablets.is_rebuilding(tablet);
+    let can_respond =
+        |node| if node == scope.node { is_complete } else { scope.is_reachable(node) };
+    if !is_satisfied(scope, read.level, replicas, can_respond) {
+        let reachable = replicas.iter().filter(|node| can_respond(**node)).count() as u8;
+        return Err(Refusal::Unavailable { reachable, members: replicas.len() as u8 });
+    }
+    Ok(tablet)
+}
+
+fn report_error(scope: &mut Scope<'_>, reader: Reader, error: Refusal) -> Option<ReadOutcome> {
+    match reader {
+        Reader::Client(client) => {
+            scope.refuse(client, error);
+            None
+        }
+        Reader::PreRead(write_id) | Reader::Lookup(write_id) => {
+            Some(ReadOutcome::Failed { write_id, error })
+        }
+    }
+}
+
+/// Returns the tablet that contains all of `target`, if there is one.
+fn single_tablet(scope: &Scope<'_>, target: &What) -> Option<TabletId> {
+    let tablet = |token| scope.keyspace().tablet_of(token);
+    match target {
+        What::Keys(keys) => {
+            let first = tablet(keys.first()?.token());
+            keys.iter().all(|key| tablet(key.token()) == first).then_some(first)
+        }
+        What::Span { span, .. } => {
+            let first = tablet(span.first_token());
+            (tablet(span.last_token()) == first).then_some(first)
+        }
+    }
+}
+
+fn cluster_time_ms(scope: &Scope<'_>) -> Option<u64> {
+    let wall_us = scope.peers.cluster_time().wall_us(scope.now.steady_us, scope.now.wall_us)?;
+    Some(wall_us / 1000)
+}

@@ -1,0 +1,387 @@
+//! Replicates the writes that this node coordinates.
+//!
+//! ```text
+//! read, assign dots ─┬─► store locally ───────────────────────────┬─► level reached? respond
+//!                    └─► Replicate ─► merge, store ─► Replicated ─┘
+//! ```
+//!
+//! Records are sent as soon as they are submitted to the local store, so all disks work in
+//! parallel. A write continues after the response, even if the client has gone, until every replica
+//! has it or is known to have missed it.
+
+use super::forward::ForwardRequest;
+use super::full_disks::FullDisks;
+use super::origin::Responder;
+use super::pending_write::{Ack, PendingWrite, Verdict};
+use crate::base::id_map::IdMap;
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::engine::{Answer, Refusal, RequestId, Scope};
+use crate::quorum::io::Io;
+use crate::quorum::limits::OVERLOADED;
+use crate::quorum::message::{Records, StoreStatus};
+use crate::quorum::records::{self, DecodedRecords};
+use crate::quorum::replica::{Job, JobOwner, PreparedWrite, Replica};
+use crate::version::Dot;
+use std::sync::Arc;
+
+/// A replica that has not acknowledged a write after this long gets a hint.
+const HINT_AFTER_US: u64 = 2_000_000;
+/// How long the pre-read of a retry stays valid.
+const PRE_READ_VALID_US: u64 = 200_000;
+
+/// A finished write that some replicas have missed. They need hints.
+#[derive(Debug)]
+pub(crate) struct MissedWrite {
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) tablet: TabletId,
+    pub(crate) records: Records,
+}
+
+/// The writes that this node is coordinating, by id.
+#[derive(Debug, Default)]
+pub(super) struct Writes {
+    pending: IdMap<PendingWrite>,
+    pub(super) full_disks: FullDisks,
+}
+
+impl Writes {
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(super) fn get(&self, id: u64) -> Option<&PendingWrite> {
+        self.pending.get(&id)
+    }
+
+    pub(super) fn insert(&mut self, id: u64, pending: PendingWrite) {
+        self.pending.insert(id, pending);
+    }
+
+    pub(super) fn waiting_clients(&self) -> impl Iterator<Item = RequestId> {
+        self.pending.values().filter_map(|pending| pending.origin?.client())
+    }
+
+    /// Returns the ids of the matching writes, oldest first.
+    fn select(&self, matches: impl Fn(&PendingWrite) -> bool) -> Vec<u64> {
+        let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
+        let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        ids
+    }
+
+    /// Has the local replica assign dots to a write, after merging `pre_read`. Returns the write
+    /// for forwarding if the tablet has left this node in the meantime.
+    pub(super) fn assign_dots(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        id: u64,
+        pre_read: DecodedRecords,
+    ) -> Option<ForwardRequest> {
+        let pending = self.pending.get(&id)?;
+        if !scope.members(pending.tablet).read.contains(&scope.node) && !planted(Bug::LifeGoesOn) {
+            return self.take_for_forwarding(scope, id, None);
+        }
+        let deadline_us = match pending.write.age_ms {
+            // After the pre-read, the first attempt may still be applied and then overwritten.
+            Some(_) => pending.deadline_us.min(scope.now.steady_us + PRE_READ_VALID_US),
+            None => pending.deadline_us,
+        };
+        let (write, arrived_us) = (Arc::clone(&pending.write), pending.arrived_us);
+        let job = Job::Coordinate { write, pre_read, arrived_us, deadline_us };
+        if replica.submit(scope, io, JobOwner::Write(id), job).is_err() {
+            self.reject(scope, io, responder, id, OVERLOADED);
+        }
+        None
+    }
+
+    /// Removes a write that no replica has received, to forward it in the time that remains.
+    pub(super) fn take_for_forwarding(
+        &mut self,
+        scope: &Scope<'_>,
+        id: u64,
+        local_error: Option<Refusal>,
+    ) -> Option<ForwardRequest> {
+        let pending = self.pending.remove(&id)?;
+        let origin = pending.origin?;
+        let mut write = Arc::unwrap_or_clone(pending.write);
+        let remaining_ms = pending.deadline_us.saturating_sub(scope.now.steady_us) / 1000;
+        let remaining_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX).max(1);
+        write.timeout_ms = write.timeout_ms.min(remaining_ms);
+        Some(ForwardRequest { origin, write, local_error })
+    }
+
+    /// Ends a write that no replica has received.
+    pub(super) fn reject(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        responder: &mut Responder,
+        id: u64,
+        error: Refusal,
+    ) {
+        if let Some(PendingWrite { origin: Some(origin), write, .. }) = self.pending.remove(&id) {
+            responder.reject_attempt(scope, io, origin, &write, error);
+        }
+    }
+
+    /// Ends a linearizable retry with the result of looking for its first attempt.
+    pub(super) fn finish_lookup(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        responder: &mut Responder,
+        id: u64,
+        records: &DecodedRecords,
+        holders: &[NodeId],
+    ) {
+        let Some(mut pending) = self.pending.remove(&id) else { return };
+        let Some(origin) = pending.origin else { return };
+        let result = pending.look_up(scope, records, holders);
+        responder.respond(scope, io, origin, result.map_or_else(Answer::Refused, Answer::Written));
+    }
+
+    /// Sends a write that now has its dots to the other replicas.
+    pub(super) fn on_prepared(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        prepared: PreparedWrite,
+    ) {
+        let id = prepared.write_id;
+        let Some(pending) = self.pending.get_mut(&id) else { return };
+        pending.set_prepared(prepared);
+        self.check_replica_set(scope, io, replica, responder, id);
+        self.send(scope, id);
+    }
+
+    fn send(&mut self, scope: &mut Scope<'_>, id: u64) {
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.send(scope, id);
+        }
+    }
+
+    /// Returns true if a response sent in `epoch` counts for the write. A node that knew an older
+    /// replica set may since have left it, dropped the tablet and rejoined.
+    pub(super) fn accepts_epoch(&self, id: u64, epoch: Epoch) -> bool {
+        self.pending.get(&id).is_some_and(|pending| pending.since <= epoch)
+    }
+
+    pub(super) fn on_ack(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        id: u64,
+        ack: Ack,
+    ) -> Option<MissedWrite> {
+        let is_disk_full = ack.status == StoreStatus::NoSpace;
+        if is_disk_full {
+            self.full_disks.insert(scope, ack.node);
+        }
+        let pending = self.pending.get_mut(&id)?;
+        if is_disk_full && ack.node == scope.node {
+            self.full_disks.start_local_backoff(scope);
+        }
+        pending.record_ack(ack);
+        self.advance(scope, io, replica, responder, id)
+    }
+
+    /// Responds once the level is reached or has become impossible, and ends the write when no
+    /// replica is left to wait for.
+    fn advance(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        id: u64,
+    ) -> Option<MissedWrite> {
+        let pending = self.pending.get_mut(&id)?;
+        if let Some(origin) = pending.origin {
+            let response = match pending.verdict(scope) {
+                Verdict::Undecided => return None,
+                Verdict::Reached if pending.cover_siblings() => {
+                    self.restart(scope, io, replica, responder, id);
+                    return None;
+                }
+                Verdict::Reached => Answer::Written(pending.take_receipt(scope)),
+                Verdict::Impossible => {
+                    let is_disk_full =
+                        pending.failed.iter().any(|it| self.full_disks.contains(*it));
+                    let (operation, count) = (pending.write.operation, pending.ack_count());
+                    Answer::Refused(responder.unknown(origin, operation, count, is_disk_full))
+                }
+            };
+            pending.origin = None;
+            responder.respond(scope, io, origin, response);
+        }
+        if pending.try_finish(scope) { self.finish(scope, id) } else { None }
+    }
+
+    /// Replicates a write whose records have changed. It gets a new id, so that acknowledgements of
+    /// the old records do not count.
+    fn restart(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        old_id: u64,
+    ) {
+        let Some(pending) = self.pending.remove(&old_id) else { return };
+        let is_replica = scope.members(pending.tablet).contains(scope.node);
+        let id = io.next_id();
+        self.pending.insert(id, pending);
+        if is_replica {
+            self.store_locally(scope, io, replica, responder, id);
+        }
+        self.send(scope, id);
+    }
+
+    /// Removes a write and returns the replicas that have not acknowledged it, if any.
+    fn finish(&mut self, scope: &Scope<'_>, id: u64) -> Option<MissedWrite> {
+        let pending = self.pending.remove(&id)?;
+        let replicas = scope.members(pending.tablet);
+        if !replicas.contains(scope.node) {
+            // Hints need the local record. The replicas repair each other instead.
+            return None;
+        }
+        let missed = replicas.all().filter(|it| *it != scope.node && !pending.is_acked_by(*it));
+        let nodes: Vec<NodeId> = missed.collect();
+        let PendingWrite { tablet, records, .. } = pending;
+        (!nodes.is_empty()).then_some(MissedWrite { nodes, tablet, records })
+    }
+
+    /// Returns the writes for which [`Self::on_timer`] has something to do.
+    pub(super) fn due(&self, now_us: u64) -> Vec<u64> {
+        self.select(|pending| {
+            pending.resend_us <= now_us
+                || pending.arrived_us + HINT_AFTER_US <= now_us
+                || (pending.origin.is_some() && pending.deadline_us <= now_us)
+        })
+    }
+
+    /// Times out, ends or retransmits a write.
+    pub(super) fn on_timer(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        id: u64,
+    ) -> Option<MissedWrite> {
+        let now_us = scope.now.steady_us;
+        let pending = self.pending.get_mut(&id)?;
+        if pending.deadline_us <= now_us
+            && let Some(origin) = pending.origin.take()
+        {
+            let (operation, acknowledged) = (pending.write.operation, pending.ack_count());
+            responder.fail(scope, io, origin, Refusal::Unknown { operation, acknowledged });
+        }
+        let is_overdue = pending.arrived_us + HINT_AFTER_US <= now_us;
+        if is_overdue && pending.origin.is_none() && pending.has_dots() {
+            self.finish(scope, id)
+        } else if pending.resend_us <= now_us {
+            pending.send(scope, id);
+            self.advance(scope, io, replica, responder, id)
+        } else {
+            None
+        }
+    }
+
+    pub(super) fn on_cluster_changed(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+    ) {
+        for id in self.select(PendingWrite::has_dots) {
+            self.check_replica_set(scope, io, replica, responder, id);
+        }
+    }
+
+    /// If the replica set has changed, replicates the write to all replicas again. One that had
+    /// acknowledged it may have left and rejoined.
+    fn check_replica_set(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        id: u64,
+    ) {
+        let Some(pending) = self.pending.get_mut(&id) else { return };
+        let replicas = scope.members(pending.tablet);
+        if replicas.since == pending.since {
+            return;
+        }
+        pending.since = replicas.since;
+        pending.discard_responses();
+        if replicas.contains(scope.node) {
+            self.store_locally(scope, io, replica, responder, id);
+            self.send(scope, id);
+        } else if pending.origin.is_some() {
+            // The write already has dots, so this node keeps coordinating it. Another coordinator
+            // could only assign new ones, and might not know whether the write was applied.
+            pending.send(scope, id);
+        } else {
+            // An acknowledged write is handed off with the tablet.
+            self.pending.remove(&id);
+        }
+    }
+
+    /// Stores the records of a write on the local replica, which has not acknowledged them.
+    fn store_locally(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        id: u64,
+    ) {
+        let Some(pending) = self.pending.get(&id) else { return };
+        let records = records::decode(&pending.records).expect("this node encoded the records");
+        let job = Job::merge(records, pending.write.is_synced);
+        if replica.submit(scope, io, JobOwner::Write(id), job).is_err() {
+            let ack = Ack::local(scope, StoreStatus::Failed);
+            let missed = self.on_ack(scope, io, replica, responder, id, ack);
+            debug_assert!(missed.is_none(), "a write cannot finish without its local replica");
+        }
+    }
+
+    /// Discards the local acknowledgements for a tablet whose records are being dropped.
+    pub(super) fn discard_local_acks(&mut self, scope: &Scope<'_>, tablet: TabletId) {
+        let affected = self.pending.values_mut().filter(|pending| pending.tablet == tablet);
+        affected.for_each(|pending| pending.discard_ack(scope.node));
+    }
+
+    /// Stores the tablet's pending writes locally again, after its records were dropped.
+    pub(super) fn restore_local_acks(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        responder: &mut Responder,
+        tablet: TabletId,
+    ) {
+        let node = scope.node;
+        for id in self.select(|it| it.tablet == tablet && it.has_dots() && !it.is_acked_by(node)) {
+            self.store_locally(scope, io, replica, responder, id);
+        }
+    }
+
+    /// Returns the first dot of this node that other replicas may receive although the local store
+    /// has not acknowledged it.
+    pub(super) fn first_unstored_dot(&self, node: NodeId) -> Option<Dot> {
+        let unstored = self.pending.values().filter(|pending| !pending.is_acked_by(node));
+        unstored.filter_map(|pending| pending.first_dot).min()
+    }
+}

@@ -1,0 +1,25 @@
+//! The outcome with which a part of the engine asks for a Merkle tree exchange.
+
+use crate::base::ids::{NodeId, TabletId};
+use bytes::Bytes;
+
+/// A request to make `tablet` equal on this node and `peer`.
+#[derive(Debug)]
+pub(crate) struct ExchangeRequest {
+    pub(crate) tablet: TabletId,
+    pub(crate) peer: NodeId,
+    pub(crate) owner: ExchangeOwner,
+}
+
+/// The activity that receives the result of an exchange.
+#[derive(Debug)]
+pub(crate) enum ExchangeOwner {
+    /// The repair round with this id.
+    Round(u64),
+    /// The incoming tablet copy with this id.
+    Copy(u64),
+    /// The handoff of a tablet that this node no longer replicates.
+    Handoff,
+    /// The delivery of the tablet hint stored under this key.
+    Hint(Bytes),
+}

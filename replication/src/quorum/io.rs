@@ -1,0 +1,103 @@
+//! Allocates ids and tracks the store calls and peer requests that are in flight.
+//!
+//! All ids of an engine come from one sequence, so a store token or a message id identifies the
+//! part that issued it. Each part keeps the continuations of its store calls in its own
+//! [`StoreCalls`].
+
+use super::message::Message;
+use super::peer_requests::{PeerRequests, Requester};
+use crate::base::id_map::IdMap;
+use crate::base::ids::NodeId;
+use crate::engine::Scope;
+use crate::store::{Call, Change, Reply, StoreError};
+
+/// The store's reply to a call.
+pub(crate) type StoreResult = Result<Reply, StoreError>;
+
+/// Returns a call that completes when all earlier writes are synced to disk.
+pub(crate) fn sync_call() -> Call {
+    Call::Write { changes: Vec::new(), is_synced: true }
+}
+
+/// The id sequence and the request tables that all parts of the engine share.
+#[derive(Debug, Default)]
+pub(crate) struct Io {
+    last_id: u64,
+    /// Store writes whose result is ignored. They are tracked because they count as backlog.
+    pub(super) detached_writes: StoreCalls<()>,
+    pub(super) peer_requests: PeerRequests,
+}
+
+impl Io {
+    /// Starts the id sequence of a new process.
+    ///
+    /// Ids must not repeat across restarts, or a late response could match a new request. The
+    /// ranges do not overlap because incarnation numbers are seconds apart unless the process was
+    /// short-lived. The restart tests check this; the simulator would need many hundreds of runs.
+    pub(crate) fn start(&mut self, scope: &Scope<'_>) {
+        self.last_id = scope.identity.process() << 24;
+    }
+
+    pub(crate) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Writes to the store without syncing and ignores the result. Use it only for changes whose
+    /// loss a later retry or repair round makes up for.
+    pub(crate) fn write_detached(&mut self, scope: &mut Scope<'_>, changes: Vec<Change>) {
+        let token = self.next_id();
+        self.detached_writes.pending.insert(token, ());
+        scope.store(token, Call::Write { changes, is_synced: false });
+    }
+
+    /// Sends a request with retransmission and returns its id. `message` builds it from the id.
+    pub(crate) fn request(
+        &mut self,
+        scope: &mut Scope<'_>,
+        peer: NodeId,
+        requester: Requester,
+        message: impl FnOnce(u64) -> Message,
+    ) -> u64 {
+        let id = self.next_id();
+        self.peer_requests.send(scope, id, peer, requester, message(id).encode());
+        id
+    }
+}
+
+/// The store calls that one part has in flight, each with a continuation of type `T`.
+#[derive(Debug)]
+pub(crate) struct StoreCalls<T> {
+    pending: IdMap<T>,
+}
+
+impl<T> Default for StoreCalls<T> {
+    fn default() -> Self {
+        StoreCalls { pending: IdMap::default() }
+    }
+}
+
+impl<T> StoreCalls<T> {
+    /// Issues `call` under a new token.
+    pub(crate) fn issue(&mut self, scope: &mut Scope<'_>, io: &mut Io, then: T, call: Call) {
+        let token = io.next_id();
+        self.pending.insert(token, then);
+        scope.store(token, call);
+    }
+
+    pub(crate) fn get(&self, token: u64) -> Option<&T> {
+        self.pending.get(&token)
+    }
+
+    pub(crate) fn take(&mut self, token: u64) -> Option<T> {
+        self.pending.remove(&token)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.pending.values()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.pending.len()
+    }
+}

@@ -1,0 +1,52 @@
+//! Helpers for lists of records and pages of store entries.
+
+use super::message::Records;
+use crate::base::ids::TabletId;
+use crate::engine::Scope;
+use crate::store::{LEAVES_PER_TABLET, Leaf, Span, token_of};
+use crate::version::Record;
+use bytes::Bytes;
+
+/// Pairs of stored key and decoded record.
+pub(crate) type DecodedRecords = Vec<(Bytes, Record)>;
+
+pub(crate) fn encode(records: &[(Bytes, Record)]) -> Records {
+    records.iter().map(|(key, record)| (key.clone(), Bytes::from(record.encode()))).collect()
+}
+
+/// Decodes all records, or returns `None` if any is malformed.
+pub(crate) fn decode(records: &[(Bytes, Bytes)]) -> Option<DecodedRecords> {
+    records.iter().map(|(key, record)| Some((key.clone(), Record::decode(record).ok()?))).collect()
+}
+
+/// Returns the total size of encoded records and their keys.
+pub(crate) fn size_bytes(records: &[(Bytes, Bytes)]) -> usize {
+    records.iter().map(|(key, record)| key.len() + record.len()).sum()
+}
+
+/// Returns the index of `key` in records that are sorted by key.
+pub(crate) fn position<T>(records: &[(Bytes, T)], key: &Bytes) -> Option<usize> {
+    records.binary_search_by(|entry| entry.0.cmp(key)).ok()
+}
+
+/// Returns the key at which the page after `entries` starts, or `None` after the last page.
+pub(crate) fn next_page_start(entries: &[(Bytes, Bytes)], is_last: bool) -> Option<Bytes> {
+    let (key, _) = entries.last().filter(|_| !is_last)?;
+    Some(Bytes::from([&key[..], &[0]].concat()))
+}
+
+/// Returns the tablet of a stored key.
+pub(crate) fn tablet_of(scope: &Scope<'_>, key: &[u8]) -> TabletId {
+    scope.keyspace().tablet_of(token_of(key))
+}
+
+/// Returns the span of a tablet's record keys.
+pub(crate) fn tablet_span(scope: &Scope<'_>, tablet: TabletId) -> Span {
+    Span::tablet(scope.keyspace().settings().tablets, tablet)
+}
+
+/// Returns the span of a tablet's Merkle leaf digests.
+pub(crate) fn digest_span(tablet: TabletId) -> Span {
+    let first = Leaf::first(tablet);
+    Span { start: first.stored(), end: Some(Leaf(first.0 + LEAVES_PER_TABLET).stored()) }
+}

@@ -1,0 +1,397 @@
+//! Exchanges: pairwise anti-entropy sessions that make a tablet equal on two nodes.
+//!
+//! The initiator compares the root digest, then 64 groups of 64 leaves, then the leaves of the
+//! groups that differ. For those leaves it sends keys and version hashes, so that only the records
+//! that one side lacks are transferred. This follows Merkle (1987) and Dynamo (2007, section 4.7),
+//! except that inner nodes are sums, so a write updates the tree with one addition.
+//!
+//! Guarantee: after a successful exchange, each side holds everything that the other held when it
+//! began. So the peer's watermark from that time is also valid here.
+
+use super::merkle::{COMPARE_BYTES, leaf_digests, scan_digests, sum};
+use crate::base::id_map::IdMap;
+use crate::base::ids::{Epoch, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::engine::Scope;
+use crate::quorum::exchange_request::ExchangeRequest;
+use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::quorum::message::{Message, Records, StoreStatus};
+use crate::quorum::peer_requests::{Completed, Difference, PeerResponse, Requester};
+use crate::quorum::records::{self, DecodedRecords, next_page_start};
+use crate::quorum::replica::{Job, JobOwner, Replica, version_hash};
+use crate::store::{Call, LEAVES_PER_TABLET, Leaf, Reply, Span, Table};
+use crate::version::{Floor, Record};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+const LEAVES_PER_GROUP: u16 = 64;
+/// How many leaves an exchange compares concurrently.
+const ACTIVE_LEAF_COUNT_MAX: usize = 16;
+
+/// An exchange that has ended.
+#[derive(Debug)]
+pub(crate) struct FinishedExchange {
+    pub(super) request: ExchangeRequest,
+    /// The peer's watermark if the exchange succeeded, `None` if it failed.
+    pub(super) watermark: Option<Floor>,
+}
+
+/// The continuation of a store call for the exchange `id`.
+#[derive(Debug)]
+pub(crate) struct ExchangeCall {
+    id: u64,
+    /// The part of a leaf whose records are read, or `None` for the tablet's digests.
+    span: Option<Span>,
+}
+
+/// The continuation of a request to the peer. `rest` is the uncompared remainder of a leaf.
+#[derive(Debug)]
+enum Awaiting {
+    RootDigest,
+    GroupDigests,
+    LeafDigests(Vec<u16>),
+    /// The records that differ, in a leaf that ends at `leaf_end`.
+    Difference {
+        rest: Option<Span>,
+        leaf_end: Option<Bytes>,
+    },
+    /// The acknowledgement of the records that the peer lacked.
+    PushAck {
+        rest: Option<Span>,
+    },
+}
+
+/// The continuation of a replica job that merges the peer's records.
+#[derive(Debug)]
+struct PendingMerge {
+    id: u64,
+    /// The records as the peer holds them.
+    received: BTreeMap<Bytes, Bytes>,
+    rest: Option<Span>,
+    /// The local watermark from before the job read its records.
+    watermark: Floor,
+}
+
+#[derive(Debug)]
+struct Exchange {
+    request: ExchangeRequest,
+    since: Epoch,
+    /// The local digest of each leaf.
+    digests: Vec<u64>,
+    /// The peer's watermark when the exchange began.
+    peer_watermark: Floor,
+    /// Differing leaves that wait to be compared.
+    queued_leaves: Vec<Leaf>,
+    active_leaf_count: usize,
+    has_failed: bool,
+}
+
+/// The exchanges that this node has started, by id.
+#[derive(Debug, Default)]
+pub(crate) struct Exchanges {
+    running: BTreeMap<u64, Exchange>,
+    pub(super) calls: StoreCalls<ExchangeCall>,
+    /// The exchange and its step, by the id of the peer request.
+    requests: IdMap<(u64, Awaiting)>,
+    /// Keyed by the id of the replica job.
+    merges: IdMap<PendingMerge>,
+    pub(crate) started_count: u64,
+    pub(crate) entry_count: u64,
+}
+
+impl Exchanges {
+    /// Starts the exchange that another part returned as its outcome, if any.
+    pub(crate) fn start(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        request: Option<ExchangeRequest>,
+    ) {
+        let Some(request) = request else { return };
+        let (id, call) = (io.next_id(), scan_digests(scope, request.tablet));
+        let exchange = Exchange {
+            since: scope.members(request.tablet).since,
+            request,
+            digests: Vec::new(),
+            peer_watermark: Floor::NONE,
+            queued_leaves: Vec::new(),
+            active_leaf_count: 0,
+            has_failed: false,
+        };
+        self.running.insert(id, exchange);
+        self.started_count += 1;
+        self.calls.issue(scope, io, ExchangeCall { id, span: None }, call);
+    }
+
+    /// Returns the tablet whose data a store call reads.
+    pub(super) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
+        Some(self.running.get(&self.calls.get(token)?.id)?.request.tablet)
+    }
+
+    pub(super) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        call: ExchangeCall,
+        reply: StoreResult,
+    ) -> Option<FinishedExchange> {
+        let ExchangeCall { id, span } = call;
+        let exchange = self.running.get_mut(&id)?;
+        let Ok(Reply::Page { entries, is_last }) = reply else {
+            return self.fail(id, span.is_some());
+        };
+        let Some(Span { start, end: leaf_end }) = span else {
+            exchange.digests = leaf_digests(exchange.request.tablet, &entries);
+            let width = LEAVES_PER_TABLET as u16;
+            return self.request_digests(scope, io, id, Awaiting::RootDigest, vec![0], width);
+        };
+        let version = |(key, record): &(Bytes, Bytes)| {
+            Some((key.clone(), version_hash(key, &Record::decode(record).ok()?)))
+        };
+        let Some(versions) = entries.iter().map(version).collect() else {
+            return self.fail(id, true);
+        };
+        let next = next_page_start(&entries, is_last);
+        let rest = next.clone().map(|start| Span { start, end: leaf_end.clone() });
+        let span = Span { start, end: next.or(leaf_end.clone()) };
+        let message = |id| Message::Compare { id, span, versions };
+        self.request(scope, io, id, Awaiting::Difference { rest, leaf_end }, message)
+    }
+
+    /// Sends a request to the peer. Always returns `None`, because the exchange continues.
+    fn request(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        id: u64,
+        awaiting: Awaiting,
+        message: impl FnOnce(u64) -> Message,
+    ) -> Option<FinishedExchange> {
+        let peer = self.running.get(&id)?.request.peer;
+        self.requests.insert(io.request(scope, peer, Requester::Exchange, message), (id, awaiting));
+        None
+    }
+
+    fn request_digests(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        id: u64,
+        awaiting: Awaiting,
+        firsts: Vec<u16>,
+        width: u16,
+    ) -> Option<FinishedExchange> {
+        let tablet = self.running.get(&id)?.request.tablet;
+        self.request(scope, io, id, awaiting, |id| Message::Digest { id, tablet, firsts, width })
+    }
+
+    pub(super) fn on_response(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        completed: Completed,
+    ) -> Option<FinishedExchange> {
+        let (id, awaiting) = self.requests.remove(&completed.id)?;
+        let exchange = self.running.get_mut(&id)?;
+        let group_len = usize::from(LEAVES_PER_GROUP);
+        match (awaiting, completed.response) {
+            (Awaiting::RootDigest, Some(PeerResponse::Digests(remote, watermark))) => {
+                exchange.peer_watermark = watermark;
+                if remote == [sum(&exchange.digests)] || exchange.has_failed {
+                    return self.finish(id);
+                }
+                let firsts = (0..LEAVES_PER_TABLET as u16).step_by(group_len).collect();
+                self.request_digests(
+                    scope,
+                    io,
+                    id,
+                    Awaiting::GroupDigests,
+                    firsts,
+                    LEAVES_PER_GROUP,
+                )
+            }
+            (Awaiting::GroupDigests, Some(PeerResponse::Digests(remote, _)))
+                if remote.len() == exchange.digests.len() / group_len =>
+            {
+                let groups = exchange.digests.chunks(group_len).zip(remote).enumerate();
+                let differing = groups.filter(|(_, (local, remote))| sum(*local) != *remote);
+                let firsts = differing.map(|(group, _)| group as u16 * LEAVES_PER_GROUP);
+                let leaves: Vec<u16> =
+                    firsts.flat_map(|first| first..first + LEAVES_PER_GROUP).collect();
+                self.request_digests(
+                    scope,
+                    io,
+                    id,
+                    Awaiting::LeafDigests(leaves.clone()),
+                    leaves,
+                    1,
+                )
+            }
+            (Awaiting::LeafDigests(leaves), Some(PeerResponse::Digests(remote, _)))
+                if remote.len() == leaves.len() =>
+            {
+                let pairs = leaves.into_iter().zip(remote);
+                let differing =
+                    pairs.filter(|(leaf, remote)| exchange.digests[usize::from(*leaf)] != *remote);
+                let first = Leaf::first(exchange.request.tablet).0;
+                exchange.queued_leaves =
+                    differing.map(|(leaf, _)| Leaf(first + u32::from(leaf))).collect();
+                self.start_leaves(scope, io, id)
+            }
+            (
+                Awaiting::Difference { rest, leaf_end },
+                Some(PeerResponse::Difference(mut difference)),
+            ) => {
+                // The peer may have covered less than the request did.
+                let rest =
+                    difference.until.take().map(|start| Span { start, end: leaf_end }).or(rest);
+                self.merge(scope, io, replica, id, difference, rest)
+            }
+            (
+                Awaiting::PushAck { rest },
+                Some(PeerResponse::Status(StoreStatus::Stored { .. })),
+            ) => self.continue_leaf(scope, io, id, rest),
+            (awaiting, _) => {
+                let is_leaf =
+                    matches!(awaiting, Awaiting::Difference { .. } | Awaiting::PushAck { .. });
+                self.fail(id, is_leaf)
+            }
+        }
+    }
+
+    /// Merges the peer's records. The same job reads the records that the peer lacks.
+    fn merge(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        difference: Difference,
+        rest: Option<Span>,
+    ) -> Option<FinishedExchange> {
+        let Difference { records: received, wanted, watermark, .. } = difference;
+        if received.is_empty() && wanted.is_empty() {
+            return self.continue_leaf(scope, io, id, rest);
+        }
+        self.entry_count += (received.len() + wanted.len()) as u64;
+        let Some(mut records) = records::decode(&received) else { return self.fail(id, true) };
+        // Merging an empty record under the peer's watermark removes what the peer has purged.
+        records.extend(wanted.into_iter().map(|key| (key, Record::default())));
+        // Both sides sync, because tombstones may be purged once the replicas are reported equal.
+        let job = Job::Merge { records, encoded: Records::new(), watermark, is_synced: true };
+        let watermark = replica.tablets.watermark(self.running.get(&id)?.request.tablet);
+        let Ok(job_id) = replica.submit(scope, io, JobOwner::Exchange, job) else {
+            return self.fail(id, true);
+        };
+        let received = received.into_iter().collect();
+        self.merges.insert(job_id, PendingMerge { id, received, rest, watermark });
+        None
+    }
+
+    /// Pushes the merged records that differ from the peer's.
+    pub(super) fn on_merged(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        job_id: u64,
+        status: StoreStatus,
+        mut merged: DecodedRecords,
+    ) -> Option<FinishedExchange> {
+        let PendingMerge { id, received, rest, watermark } = self.merges.remove(&job_id)?;
+        if !status.is_stored() {
+            return self.fail(id, true);
+        }
+        merged.retain(|(key, record)| {
+            match received.get(key).and_then(|it| Record::decode(it).ok()) {
+                Some(remote) => !remote.is_same_version(record),
+                None => !record.is_empty(),
+            }
+        });
+        if merged.is_empty() || planted(Bug::ExchangeOneWay) {
+            return self.continue_leaf(scope, io, id, rest);
+        }
+        let (records, watermark) = (records::encode(&merged), Some(watermark));
+        let message =
+            |id| Message::Replicate { id, records, is_synced: true, watermark, is_blind: false };
+        self.request(scope, io, id, Awaiting::PushAck { rest }, message)
+    }
+
+    /// Compares the rest of a leaf, or moves on to the next leaf.
+    fn continue_leaf(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        id: u64,
+        rest: Option<Span>,
+    ) -> Option<FinishedExchange> {
+        let exchange = self.running.get_mut(&id)?;
+        if let Some(rest) = rest.filter(|_| !exchange.has_failed) {
+            read_records(&mut self.calls, scope, io, id, rest);
+            return None;
+        }
+        exchange.active_leaf_count -= 1;
+        self.start_leaves(scope, io, id)
+    }
+
+    /// Starts comparing queued leaves, and ends the exchange if none is left.
+    fn start_leaves(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        id: u64,
+    ) -> Option<FinishedExchange> {
+        let tablets = scope.keyspace().settings().tablets;
+        let exchange = self.running.get_mut(&id)?;
+        while exchange.active_leaf_count < ACTIVE_LEAF_COUNT_MAX
+            && !exchange.has_failed
+            && let Some(leaf) = exchange.queued_leaves.pop()
+        {
+            exchange.active_leaf_count += 1;
+            read_records(&mut self.calls, scope, io, id, leaf.span(tablets));
+        }
+        if exchange.active_leaf_count == 0 { self.finish(id) } else { None }
+    }
+
+    /// Records a failed step, which belongs to a leaf if `is_leaf`. The exchange ends once no leaf
+    /// is active.
+    fn fail(&mut self, id: u64, is_leaf: bool) -> Option<FinishedExchange> {
+        let exchange = self.running.get_mut(&id)?;
+        exchange.has_failed = true;
+        exchange.active_leaf_count -= usize::from(is_leaf);
+        if exchange.active_leaf_count == 0 { self.finish(id) } else { None }
+    }
+
+    fn finish(&mut self, id: u64) -> Option<FinishedExchange> {
+        let Exchange { request, peer_watermark, has_failed, .. } = self.running.remove(&id)?;
+        Some(FinishedExchange { request, watermark: (!has_failed).then_some(peer_watermark) })
+    }
+
+    /// Marks the exchanges of a tablet as failed, because its local records are being dropped.
+    pub(super) fn invalidate(&mut self, tablet: TabletId) {
+        let affected = self.running.values_mut().filter(|it| it.request.tablet == tablet);
+        affected.for_each(|exchange| exchange.has_failed = true);
+    }
+
+    /// Ends and returns the exchanges whose replica set has changed.
+    pub(super) fn abort_outdated(&mut self, scope: &Scope<'_>) -> Vec<FinishedExchange> {
+        let outdated = self
+            .running
+            .iter()
+            .filter(|(_, it)| scope.members(it.request.tablet).since != it.since);
+        let ids: Vec<u64> = outdated.map(|(id, _)| *id).collect();
+        let aborted = ids.iter().filter_map(|id| self.running.remove(id));
+        aborted.map(|it| FinishedExchange { request: it.request, watermark: None }).collect()
+    }
+}
+
+fn read_records(
+    calls: &mut StoreCalls<ExchangeCall>,
+    scope: &mut Scope<'_>,
+    io: &mut Io,
+    id: u64,
+    span: Span,
+) {
+    let call = Call::Scan(Table::Records(scope.id), span.clone(), COMPARE_BYTES);
+    calls.issue(scope, io, ExchangeCall { id, span: Some(span) }, call);
+}

@@ -1,0 +1,270 @@
+//! Hinted handoff: a coordinator records the writes that a replica missed, and delivers them later.
+//!
+//! A hint holds a key and no value. Delivery sends the key's latest record, however often it was
+//! written in between. Hints are limited in bytes per node. Beyond the limit only the tablet is
+//! recorded, and an exchange repairs it. Hints never fail a client's write. If one is lost, for
+//! example in a crash, the next repair round makes up for it.
+
+use crate::base::id_map::IdMap;
+use crate::base::ids::{NodeId, TabletId};
+use crate::engine::Scope;
+use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
+use crate::quorum::io::{Io, StoreCalls, StoreResult};
+use crate::quorum::message::{Message, Records};
+use crate::quorum::peer_requests::{Completed, Requester};
+use crate::quorum::system_keys::{self, HintTarget};
+use crate::store::{Call, Change, Reply, Table};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most bytes of key hints for one node.
+const HINT_BYTES_MAX: usize = 64 << 20;
+/// The size of the hints that are read for one delivery.
+const PAGE_BYTES: usize = 16 << 10;
+/// The size of the records in one delivery. The last record may exceed it.
+const MESSAGE_BYTES: usize = 1 << 20;
+/// How many records the first delivery reads. Later ones adapt to the record size.
+const INITIAL_KEY_COUNT: usize = 16;
+/// Pause after a failed delivery.
+const RETRY_US: u64 = 1_000_000;
+
+/// The continuation of a store call.
+#[derive(Debug)]
+pub(crate) enum HintCall {
+    /// Reads a page of a node's hints.
+    Scan(NodeId),
+    /// Reads the records under `keys`. `hints` holds the matching system keys.
+    Records { node: NodeId, hints: Vec<Bytes>, keys: Vec<Bytes> },
+}
+
+/// The hints for one node.
+#[derive(Debug, Default)]
+struct Backlog {
+    /// The bytes stored since this process started, minus those delivered.
+    bytes: usize,
+    is_delivering: bool,
+    next_attempt_us: u64,
+    /// Hints that were stored during the current delivery. It must not delete them.
+    renewed: BTreeSet<Bytes>,
+    /// How many records the next delivery reads, once their size is known.
+    key_count: Option<usize>,
+}
+
+/// The hints that this node holds for other replicas.
+#[derive(Debug, Default)]
+pub(crate) struct Hints {
+    backlogs: BTreeMap<NodeId, Backlog>,
+    pub(super) calls: StoreCalls<HintCall>,
+    /// The hints that are being delivered, by the id of the peer request.
+    in_flight: IdMap<Vec<Bytes>>,
+    pub(crate) stored_count: u64,
+    pub(crate) delivered_count: u64,
+}
+
+impl Hints {
+    /// Records that each of `nodes` has missed the keys of `records`.
+    pub(crate) fn store(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        nodes: &[NodeId],
+        tablet: TabletId,
+        records: &Records,
+    ) {
+        for &node in nodes {
+            let backlog = self.backlogs.entry(node).or_default();
+            let mut changes = Vec::new();
+            for (key, _) in records {
+                let target = match backlog.bytes < HINT_BYTES_MAX {
+                    true => HintTarget::Key(key.clone()),
+                    false => HintTarget::Tablet,
+                };
+                let hint = system_keys::hint(scope.id, node, tablet, &target);
+                backlog.bytes += hint.len();
+                if backlog.is_delivering {
+                    backlog.renewed.insert(hint.clone());
+                }
+                changes.push(Change::Put(Table::System, hint, Bytes::new()));
+                self.stored_count += 1;
+            }
+            io.write_detached(scope, changes);
+        }
+    }
+
+    /// Schedules the delivery of hints that an earlier process stored for `node`.
+    pub(crate) fn restore(&mut self, node: NodeId) {
+        self.backlogs.entry(node).or_default();
+    }
+
+    /// Starts the deliveries that are due.
+    pub(crate) fn tick(&mut self, scope: &mut Scope<'_>, io: &mut Io) {
+        for (&node, backlog) in &mut self.backlogs {
+            // The hints of a removed node are scanned too, in order to delete them.
+            let can_drain = || scope.is_reachable(node) || scope.cluster.node(node).is_none();
+            if !backlog.is_delivering
+                && backlog.next_attempt_us <= scope.now.steady_us
+                && can_drain()
+            {
+                backlog.is_delivering = true;
+                let span = system_keys::hints_for(scope.id, node);
+                let call = Call::Scan(Table::System, span, PAGE_BYTES);
+                self.calls.issue(scope, io, HintCall::Scan(node), call);
+            }
+        }
+    }
+
+    /// Continues a delivery. Returns the exchange that a tablet hint requires.
+    pub(super) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        call: HintCall,
+        reply: StoreResult,
+    ) -> Option<ExchangeRequest> {
+        match (call, reply) {
+            (HintCall::Scan(node), Ok(Reply::Page { entries, .. })) => {
+                return self.on_page(scope, io, node, entries);
+            }
+            (HintCall::Records { node, hints, keys }, Ok(Reply::Values(values))) => {
+                self.send(scope, io, node, hints, keys, values)
+            }
+            (HintCall::Scan(node) | HintCall::Records { node, .. }, _) => {
+                self.back_off(scope, node)
+            }
+        }
+        None
+    }
+
+    fn on_page(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        node: NodeId,
+        entries: Vec<(Bytes, Bytes)>,
+    ) -> Option<ExchangeRequest> {
+        // Hints that were stored after the scan was issued are still pending.
+        if entries.is_empty() && self.backlogs.get(&node).is_none_or(|it| it.renewed.is_empty()) {
+            self.backlogs.remove(&node);
+            return None;
+        }
+        // A hint is obsolete once either node has left the replica set. The migration carried over
+        // the missed writes.
+        let is_shared = |tablet| {
+            let replicas = scope.members(tablet);
+            replicas.contains(node) && replicas.contains(scope.node)
+        };
+        let (mut hints, mut keys, mut obsolete) = (Vec::new(), Vec::new(), Vec::new());
+        for (hint, _) in entries {
+            match system_keys::parse_hint(&hint).filter(|(_, tablet, _)| is_shared(*tablet)) {
+                Some((_, _, HintTarget::Key(key))) => {
+                    keys.push(key);
+                    hints.push(hint);
+                }
+                // A tablet hint is handled first, and on its own.
+                Some((_, tablet, HintTarget::Tablet)) => {
+                    let owner = ExchangeOwner::Hint(hint);
+                    return Some(ExchangeRequest { tablet, peer: node, owner });
+                }
+                None => obsolete.push(hint),
+            }
+        }
+        if !obsolete.is_empty() {
+            self.delete(scope, io, node, obsolete);
+        }
+        if keys.is_empty() {
+            self.end_delivery(node);
+            return None;
+        }
+        let key_count =
+            self.backlogs.get(&node).and_then(|it| it.key_count).unwrap_or(INITIAL_KEY_COUNT);
+        keys.truncate(key_count);
+        hints.truncate(key_count);
+        let call = Call::Read(Table::Records(scope.id), keys.clone().into());
+        self.calls.issue(scope, io, HintCall::Records { node, hints, keys }, call);
+        None
+    }
+
+    /// Sends as many of the hinted records as fit into one message.
+    fn send(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        node: NodeId,
+        mut hints: Vec<Bytes>,
+        keys: Vec<Bytes>,
+        values: Vec<Option<Bytes>>,
+    ) {
+        let length = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
+        if let Some(backlog) = self.backlogs.get_mut(&node) {
+            // Grow gradually, because the next records may be larger.
+            let bytes: usize = values.iter().map(length).sum();
+            let fitting = values.len() * MESSAGE_BYTES / bytes.max(1);
+            backlog.key_count = Some(fitting.clamp(1, 4 * values.len().max(1)));
+        }
+        let mut sent_bytes = 0;
+        let fitting = values.iter().take_while(|value| {
+            let has_room = sent_bytes < MESSAGE_BYTES;
+            sent_bytes += length(value);
+            has_room
+        });
+        let count = fitting.count();
+        hints.truncate(count);
+        let found = keys.into_iter().zip(values).take(count);
+        let records: Records = found.filter_map(|(key, value)| Some((key, value?))).collect();
+        let message = |id| Message::replicate_synced(id, records);
+        self.in_flight.insert(io.request(scope, node, Requester::Hints, message), hints);
+    }
+
+    pub(super) fn on_response(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        completed: &Completed,
+    ) {
+        let Some(hints) = self.in_flight.remove(&completed.id) else { return };
+        if completed.is_acknowledged() {
+            self.delivered_count += hints.len() as u64;
+        }
+        self.finish(scope, io, completed.peer, hints, completed.is_acknowledged());
+    }
+
+    /// Ends the delivery of `hints`, and deletes them if it succeeded.
+    pub(super) fn finish(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        node: NodeId,
+        hints: Vec<Bytes>,
+        is_delivered: bool,
+    ) {
+        if is_delivered {
+            self.delete(scope, io, node, hints);
+            self.end_delivery(node);
+        } else {
+            self.back_off(scope, node);
+        }
+    }
+
+    fn delete(&mut self, scope: &mut Scope<'_>, io: &mut Io, node: NodeId, mut hints: Vec<Bytes>) {
+        if let Some(backlog) = self.backlogs.get_mut(&node) {
+            hints.retain(|hint| !backlog.renewed.contains(hint));
+            backlog.bytes = backlog.bytes.saturating_sub(hints.iter().map(Bytes::len).sum());
+        }
+        let changes = hints.into_iter().map(|hint| Change::Delete(Table::System, hint)).collect();
+        io.write_detached(scope, changes);
+    }
+
+    fn end_delivery(&mut self, node: NodeId) {
+        if let Some(backlog) = self.backlogs.get_mut(&node) {
+            backlog.is_delivering = false;
+            backlog.renewed.clear();
+        }
+    }
+
+    fn back_off(&mut self, scope: &Scope<'_>, node: NodeId) {
+        self.end_delivery(node);
+        if let Some(backlog) = self.backlogs.get_mut(&node) {
+            backlog.next_attempt_us = scope.now.steady_us + RETRY_US;
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Reads a tablet's Merkle tree, and answers the `Digest` and `Compare` requests of exchanges.
+//!
+//! Each leaf stores the sum of its records' version hashes, and inner nodes are sums of leaves.
+//!
+//! The watermark in a response is always taken *before* the data is read. A later one could cover a
+//! write that arrived in between, which would then look deleted. The simulator cannot show this,
+//! because a watermark rises only `retry_ms` after all replicas have the writes below it. That
+//! delay exists for clients, though, and correctness must not depend on it.
+
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::engine::Scope;
+use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
+use crate::quorum::message::{Message, Records};
+use crate::quorum::records::{digest_span, next_page_start};
+use crate::quorum::replica::{TabletStates, version_hash};
+use crate::store::{Call, LEAVES_PER_TABLET, Leaf, Reply, Span, Table};
+use crate::version::{Floor, Record};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The size of the records that one `Compare` request covers.
+pub(super) const COMPARE_BYTES: usize = 64 << 10;
+
+/// A `Digest` message and its sender.
+#[derive(Debug)]
+pub(crate) struct DigestRequest {
+    pub(crate) from: NodeId,
+    pub(crate) epoch: Epoch,
+    pub(crate) id: u64,
+    pub(crate) tablet: TabletId,
+    pub(crate) firsts: Vec<u16>,
+    pub(crate) width: u16,
+}
+
+/// A `Compare` message and its sender.
+#[derive(Debug)]
+pub(crate) struct CompareRequest {
+    pub(crate) from: NodeId,
+    pub(crate) epoch: Epoch,
+    pub(crate) id: u64,
+    pub(crate) span: Span,
+    pub(crate) versions: Vec<(Bytes, u64)>,
+}
+
+/// The continuation of a store call.
+#[derive(Debug)]
+pub(crate) enum MerkleCall {
+    /// Makes a migration durable before its new replica gets a response.
+    Sync(DigestRequest),
+    Digests(DigestRequest, Floor),
+    Compare(CompareRequest, TabletId, Floor),
+}
+
+/// The responding side of exchanges.
+#[derive(Debug, Default)]
+pub(crate) struct MerkleServer {
+    pub(super) calls: StoreCalls<MerkleCall>,
+}
+
+impl MerkleServer {
+    /// Starts reading digests. A new replica gets them only once its migration is durable here. A
+    /// source that forgot the migration would accept later writes without sending them there.
+    pub(crate) fn on_digest(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        tablets: &TabletStates,
+        request: DigestRequest,
+    ) {
+        if request.firsts.len() > LEAVES_PER_TABLET as usize
+            || !tablets.can_serve_repair(scope, request.tablet, request.epoch)
+        {
+            return;
+        }
+        if !scope.may_forget_copy(request.tablet, request.from) {
+            return self.read_digests(scope, io, tablets, request);
+        }
+        // Retransmissions must not pile up syncs while the disk hangs.
+        let is_same = |it: &DigestRequest| (it.from, it.tablet) == (request.from, request.tablet);
+        if !self.calls.iter().any(|call| matches!(call, MerkleCall::Sync(it) if is_same(it))) {
+            self.calls.issue(scope, io, MerkleCall::Sync(request), sync_call());
+        }
+    }
+
+    fn read_digests(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        tablets: &TabletStates,
+        request: DigestRequest,
+    ) {
+        let call = scan_digests(scope, request.tablet);
+        let watermark = tablets.watermark(request.tablet);
+        self.calls.issue(scope, io, MerkleCall::Digests(request, watermark), call);
+    }
+
+    pub(crate) fn on_compare(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        tablets: &TabletStates,
+        request: CompareRequest,
+    ) {
+        let tablet = scope.keyspace().tablet_of(request.span.first_token());
+        if tablets.can_serve_repair(scope, tablet, request.epoch) {
+            // Read at least as far as the requester did, if both sides hold the same records.
+            let call =
+                Call::Scan(Table::Records(scope.id), request.span.clone(), 2 * COMPARE_BYTES);
+            let then = MerkleCall::Compare(request, tablet, tablets.watermark(tablet));
+            self.calls.issue(scope, io, then, call);
+        }
+    }
+
+    /// Returns the tablet whose data a store call reads.
+    pub(super) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
+        match self.calls.get(token)? {
+            MerkleCall::Sync(_) => None,
+            MerkleCall::Digests(request, _) => Some(request.tablet),
+            MerkleCall::Compare(_, tablet, _) => Some(*tablet),
+        }
+    }
+
+    pub(super) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        tablets: &TabletStates,
+        call: MerkleCall,
+        reply: StoreResult,
+    ) {
+        match (call, reply) {
+            (MerkleCall::Sync(request), reply) => {
+                // If the sync came too early, the request will be retransmitted. A failing disk is
+                // not waited for, because its tablets must be able to migrate away.
+                if tablets.can_serve_repair(scope, request.tablet, request.epoch)
+                    && !(reply.is_ok() && scope.may_forget_copy(request.tablet, request.from))
+                {
+                    self.read_digests(scope, io, tablets, request);
+                }
+            }
+            (MerkleCall::Digests(request, watermark), Ok(Reply::Page { entries, .. })) => {
+                let DigestRequest { from, id, tablet, firsts, width, .. } = request;
+                let leaves = leaf_digests(tablet, &entries);
+                let digest = |first: u16| sum(leaves.iter().skip(first.into()).take(width.into()));
+                let digests = firsts.into_iter().map(digest).collect();
+                scope.send(from, &Message::Digests { id, digests, watermark }.encode());
+            }
+            (MerkleCall::Compare(request, _, watermark), Ok(Reply::Page { entries, is_last })) => {
+                scope.send(request.from, &compare(&request, entries, is_last, watermark).encode());
+            }
+            // After a failed read the requester retransmits or times out.
+            _ => {}
+        }
+    }
+}
+
+/// Builds the response to `request` from a page of local records.
+fn compare(request: &CompareRequest, local: Records, is_last: bool, watermark: Floor) -> Message {
+    let until = next_page_start(&local, is_last);
+    let remote: BTreeMap<&Bytes, u64> =
+        request.versions.iter().map(|(key, hash)| (key, *hash)).collect();
+    let local_keys: BTreeSet<Bytes> = local.iter().map(|(key, _)| key.clone()).collect();
+    let differs = |(key, record): &(Bytes, Bytes)| {
+        let hash = Record::decode(record).map_or(0, |record| version_hash(key, &record));
+        remote.get(key) != Some(&hash)
+    };
+    let records: Records = local.into_iter().filter(differs).collect();
+    let is_covered = |key: &Bytes| until.as_ref().is_none_or(|until| key < until);
+    let keys = request.versions.iter().map(|(key, _)| key);
+    let wanted =
+        keys.filter(|key| is_covered(key) && !local_keys.contains(*key)).cloned().collect();
+    Message::Compared { id: request.id, records, wanted, until, watermark }
+}
+
+/// Returns the store call that reads all leaf digests of a tablet.
+pub(super) fn scan_digests(scope: &Scope<'_>, tablet: TabletId) -> Call {
+    Call::Scan(Table::Sums(scope.id), digest_span(tablet), 1 << 20)
+}
+
+/// Returns one digest per leaf of the tablet. Leaves without a stored entry get 0.
+pub(super) fn leaf_digests(tablet: TabletId, entries: &[(Bytes, Bytes)]) -> Vec<u64> {
+    let mut digests = vec![0; LEAVES_PER_TABLET as usize];
+    for (key, value) in entries {
+        let leaf =
+            Leaf::from_stored(key).and_then(|leaf| leaf.0.checked_sub(Leaf::first(tablet).0));
+        let slot = leaf.and_then(|leaf| digests.get_mut(leaf as usize));
+        if let (Some(slot), Ok(digest)) = (slot, value[..].try_into()) {
+            *slot = u64::from_le_bytes(digest);
+        }
+    }
+    digests
+}
+
+/// Combines digests into the digest of their parent.
+pub(super) fn sum<'a>(digests: impl IntoIterator<Item = &'a u64>) -> u64 {
+    digests.into_iter().fold(0, |sum, digest| sum.wrapping_add(*digest))
+}

@@ -1,0 +1,265 @@
+//! Background repair: brings replicas back in sync after missed writes or corruption.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `hints` | delivers the writes that a replica missed |
+//! | `exchange`, `merkle` | the initiating and the responding side of a Merkle tree comparison |
+//! | `round` | runs exchanges among all replicas of a tablet and establishes a watermark |
+//! | `purge` | removes the tombstones below a watermark |
+//! | `scrub`, `rebuild` | find corrupt tablets and replace them |
+//!
+//! [`Repair`] connects these parts, and returns a [`RepairOutcome`] for anything that concerns the
+//! rest of the engine.
+
+mod exchange;
+mod hints;
+mod merkle;
+mod purge;
+pub(super) mod rebuild;
+mod round;
+mod scrub;
+
+pub(super) use merkle::{CompareRequest, DigestRequest};
+pub(super) use purge::PurgeRequest;
+
+use crate::base::ids::{NodeId, TabletId};
+use crate::engine::Scope;
+use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
+use crate::quorum::io::{Io, StoreResult};
+use crate::quorum::message::{Message, StoreStatus};
+use crate::quorum::peer_requests::{Completed, PeerResponse, Requester, RoundReport};
+use crate::quorum::records::DecodedRecords;
+use crate::quorum::replica::{JobOwner, Replica, TabletStates};
+use crate::version::Dot;
+use exchange::{Exchanges, FinishedExchange};
+use hints::Hints;
+use merkle::MerkleServer;
+use purge::{FinishedPurge, Purges};
+use rebuild::Rebuilds;
+use round::Rounds;
+use scrub::Scrubber;
+
+/// An event that another part of the engine has to handle.
+#[derive(Debug)]
+pub(super) enum RepairOutcome {
+    /// An exchange for the incoming copy `id` has ended.
+    CopyExchanged { id: u64, source: NodeId, is_equal: bool },
+    /// An exchange for the handoff of a tablet has ended.
+    HandoffExchanged { tablet: TabletId, is_equal: bool },
+    /// A purge has ended. [`Repair::report_purge`] needs the coordinator's state to report it.
+    Purged(FinishedPurge),
+    /// The store has dropped a corrupt tablet, or has failed to.
+    TabletDropped { tablet: TabletId, has_succeeded: bool },
+}
+
+/// The state of all background repair on this node.
+#[derive(Debug, Default)]
+pub(super) struct Repair {
+    pub(super) hints: Hints,
+    pub(super) exchanges: Exchanges,
+    pub(super) merkle: MerkleServer,
+    pub(super) rounds: Rounds,
+    pub(super) purges: Purges,
+    pub(super) scrubber: Scrubber,
+    pub(super) rebuilds: Rebuilds,
+}
+
+impl Repair {
+    pub(super) fn store_call_count(&self) -> usize {
+        self.hints.calls.len()
+            + self.exchanges.calls.len()
+            + self.merkle.calls.len()
+            + self.purges.calls.len()
+            + self.scrubber.calls.len()
+            + self.rebuilds.calls.len()
+    }
+
+    /// Returns the tablet whose data a store call reads.
+    pub(super) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
+        (self.exchanges.tablet_of_call(token))
+            .or_else(|| self.merkle.tablet_of_call(token))
+            .or_else(|| self.purges.calls.get(token).copied())
+            .or_else(|| self.scrubber.calls.get(token).copied())
+    }
+
+    /// Handles a store reply. Ignores tokens that repair did not issue.
+    pub(super) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        token: u64,
+        reply: StoreResult,
+    ) -> Option<RepairOutcome> {
+        if let Some(call) = self.exchanges.calls.take(token) {
+            let finished = self.exchanges.on_store_reply(scope, io, call, reply)?;
+            return self.on_exchange_finished(scope, io, replica, finished);
+        } else if let Some(tablet) = self.purges.calls.take(token) {
+            return self
+                .purges
+                .on_store_reply(scope, io, replica, tablet, reply)
+                .map(RepairOutcome::Purged);
+        } else if let Some(tablet) = self.rebuilds.calls.take(token) {
+            self.rebuilds.on_dropped(scope, &mut replica.tablets, tablet, reply.is_ok());
+            return Some(RepairOutcome::TabletDropped { tablet, has_succeeded: reply.is_ok() });
+        } else if let Some(call) = self.hints.calls.take(token) {
+            let request = self.hints.on_store_reply(scope, io, call, reply);
+            self.exchanges.start(scope, io, request);
+        } else if let Some(call) = self.merkle.calls.take(token) {
+            self.merkle.on_store_reply(scope, io, &replica.tablets, call, reply);
+        } else if self.scrubber.calls.take(token).is_some() {
+            self.scrubber.on_store_reply(reply);
+        }
+        None
+    }
+
+    /// Handles the response to a peer request that repair sent.
+    pub(super) fn on_response(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        completed: Completed,
+    ) -> Option<RepairOutcome> {
+        let (peer, is_acknowledged) = (completed.peer, completed.is_acknowledged());
+        match completed.requester {
+            Requester::Exchange => {
+                let finished = self.exchanges.on_response(scope, io, replica, completed)?;
+                return self.on_exchange_finished(scope, io, replica, finished);
+            }
+            Requester::Hints => self.hints.on_response(scope, io, &completed),
+            Requester::RoundBegin(id) => {
+                let report = match completed.response {
+                    Some(PeerResponse::RoundBegun(report)) => Some(report),
+                    _ => None,
+                };
+                let request = self.rounds.on_report(scope, io, replica, id, report);
+                self.exchanges.start(scope, io, request);
+            }
+            Requester::RoundHandoffCheck(id) => {
+                let request =
+                    self.rounds.on_handoff_checked(scope, io, replica, id, peer, is_acknowledged);
+                self.exchanges.start(scope, io, request);
+            }
+            Requester::RoundSync(id) => self.rounds.on_synced(scope, id, is_acknowledged),
+            other => unreachable!("{other:?} is not a repair request"),
+        }
+        None
+    }
+
+    /// Handles the result of a replica job that repair submitted.
+    pub(super) fn on_job_finished(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        (job_id, owner): (u64, JobOwner),
+        status: StoreStatus,
+        records: DecodedRecords,
+    ) -> Option<RepairOutcome> {
+        match owner {
+            JobOwner::Exchange => {
+                let finished = self.exchanges.on_merged(scope, io, job_id, status, records)?;
+                self.on_exchange_finished(scope, io, replica, finished)
+            }
+            JobOwner::Purge(tablet) => {
+                self.purges.on_purged(scope, io, tablet, &records).map(RepairOutcome::Purged)
+            }
+            JobOwner::RoundSync(id) => {
+                self.rounds.on_synced(scope, id, status.is_stored());
+                None
+            }
+            other => unreachable!("{other:?} is not a repair job"),
+        }
+    }
+
+    /// Adopts the peer's watermark after a successful exchange, and notifies the exchange's owner.
+    pub(super) fn on_exchange_finished(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        finished: FinishedExchange,
+    ) -> Option<RepairOutcome> {
+        let ExchangeRequest { tablet, peer, owner } = finished.request;
+        let is_equal = finished.watermark.is_some();
+        if let Some(watermark) = finished.watermark
+            && scope.members(tablet).contains(scope.node)
+        {
+            self.purges.request(scope, io, replica, PurgeRequest::new(tablet, watermark));
+        }
+        match owner {
+            ExchangeOwner::Round(id) => {
+                let request = self.rounds.on_exchanged(scope, io, replica, id, is_equal);
+                self.exchanges.start(scope, io, request);
+                None
+            }
+            ExchangeOwner::Hint(hint) => {
+                self.hints.finish(scope, io, peer, vec![hint], is_equal);
+                None
+            }
+            ExchangeOwner::Copy(id) => {
+                Some(RepairOutcome::CopyExchanged { id, source: peer, is_equal })
+            }
+            ExchangeOwner::Handoff => Some(RepairOutcome::HandoffExchanged { tablet, is_equal }),
+        }
+    }
+
+    /// Responds to the round leaders that wait for a purge. `first_unstored` is the first own dot
+    /// that peers may receive although it is not stored here.
+    pub(super) fn report_purge(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        purge: FinishedPurge,
+        first_unstored: Option<Dot>,
+    ) {
+        let report =
+            (!purge.has_failed).then(|| round::report(scope, replica, &purge, first_unstored));
+        for (node, id) in purge.waiters {
+            // After a failure, peers retransmit. The local round would wait forever, so it fails.
+            if node == scope.node {
+                let request = self.rounds.on_report(scope, io, replica, id, report.clone());
+                self.exchanges.start(scope, io, request);
+            } else if let Some(RoundReport { last_dots, wall_ms, has_tombstones }) = report.clone()
+            {
+                scope.send(
+                    node,
+                    &Message::RoundBegun { id, last_dots, wall_ms, has_tombstones }.encode(),
+                );
+            }
+        }
+    }
+
+    pub(super) fn tick_rounds(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+    ) {
+        let request = self.rounds.tick(scope, io, replica, &mut self.purges);
+        self.exchanges.start(scope, io, request);
+    }
+
+    /// Ends the exchanges whose replica set has changed. The caller must pass each of them to
+    /// [`Self::on_exchange_finished`].
+    pub(super) fn abort_outdated_exchanges(&mut self, scope: &Scope<'_>) -> Vec<FinishedExchange> {
+        self.exchanges.abort_outdated(scope)
+    }
+
+    /// Starts rebuilding a corrupt tablet. Returns false if that is impossible or under way.
+    pub(super) fn on_corruption(
+        &mut self,
+        scope: &Scope<'_>,
+        tablets: &mut TabletStates,
+        tablet: TabletId,
+    ) -> bool {
+        let has_started = self.rebuilds.start(scope, tablets, tablet);
+        if has_started {
+            self.rounds.invalidate(tablet);
+            self.exchanges.invalidate(tablet);
+        }
+        has_started
+    }
+}

@@ -1,0 +1,113 @@
+//! Rebuilds a tablet from other replicas after its local records were found to be corrupt.
+//!
+//! An unreadable record may have been the only copy of a write that this replica acknowledged, or a
+//! tombstone for values that others still hold. So it can neither be treated as absent nor be
+//! replaced from one arbitrary replica. Instead, the replica:
+//!
+//! 1. drops the whole tablet,
+//! 2. ends its incarnation, because its dots may now be known only elsewhere, and
+//! 3. copies the tablet from `n - majority + 1` of its `n` replicas, which together have every
+//!    write that a quorum acknowledged. The `transfer` module does the copying.
+//!
+//! While it copies, it accepts writes, but serves no reads or exchanges and coordinates nothing. A
+//! marker in the store preserves that state across restarts. If there is no other replica, nothing
+//! is dropped and requests fail with an error.
+//!
+//! Ganesan et al. found that a single corrupt block lost or spread data in 8 of 8 systems
+//! ("Redundancy Does Not Imply Fault Tolerance", FAST 2017).
+
+use crate::base::ids::TabletId;
+use crate::base::planted::{Bug, planted};
+use crate::engine::Scope;
+use crate::quorum::io::{Io, StoreCalls};
+use crate::quorum::replica::{RebuildStage, Replica, TabletStates};
+use crate::quorum::system_keys;
+use crate::store::{Call, Change, Table};
+use bytes::Bytes;
+
+/// Pause after the store failed to drop a tablet.
+const RETRY_US: u64 = 500_000;
+
+/// Moves corrupt tablets through the [`RebuildStage`]s, which the replica enforces.
+#[derive(Debug, Default)]
+pub(crate) struct Rebuilds {
+    /// The tablets that the store is dropping.
+    pub(super) calls: StoreCalls<TabletId>,
+    next_drop_us: u64,
+    pub(crate) started_count: u64,
+}
+
+impl Rebuilds {
+    /// Closes a corrupt tablet. Returns false if it has no other replica or is already closed.
+    pub(super) fn start(
+        &mut self,
+        scope: &Scope<'_>,
+        tablets: &mut TabletStates,
+        tablet: TabletId,
+    ) -> bool {
+        let has_source = scope.members(tablet).read.iter().any(|node| *node != scope.node);
+        if !has_source || tablets.is_closed(tablet) {
+            return false;
+        }
+        tablets.set_rebuild_stage(scope, tablet, RebuildStage::Closing);
+        self.started_count += 1;
+        true
+    }
+
+    /// Starts dropping the closed tablets that have no running jobs, and returns them.
+    pub(crate) fn drop_idle(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+    ) -> Vec<TabletId> {
+        if self.next_drop_us > scope.now.steady_us {
+            return Vec::new();
+        }
+        let closing = replica.tablets.in_stage(RebuildStage::Closing);
+        let idle: Vec<TabletId> = closing.filter(|it| !replica.is_busy(scope, *it)).collect();
+        for &tablet in &idle {
+            replica.tablets.set_rebuild_stage(scope, tablet, RebuildStage::Dropping);
+            if !planted(Bug::LifeGoesOn) {
+                scope.identity.end();
+            }
+            let mut changes = replica.tablets.drop_tablet(scope, tablet);
+            let marker = system_keys::rebuild_marker(scope.id, tablet);
+            changes.push(Change::Put(Table::System, marker, Bytes::new()));
+            self.calls.issue(scope, io, tablet, Call::Write { changes, is_synced: true });
+        }
+        idle
+    }
+
+    pub(super) fn on_dropped(
+        &mut self,
+        scope: &Scope<'_>,
+        tablets: &mut TabletStates,
+        tablet: TabletId,
+        has_succeeded: bool,
+    ) {
+        if !has_succeeded {
+            self.next_drop_us = scope.now.steady_us + RETRY_US;
+        }
+        let stage = if has_succeeded { RebuildStage::Copying } else { RebuildStage::Closing };
+        tablets.set_rebuild_stage(scope, tablet, stage);
+    }
+}
+
+/// Returns a tablet whose rebuild is pointless because this node no longer replicates it.
+pub(crate) fn find_obsolete(scope: &Scope<'_>, tablets: &TabletStates) -> Option<TabletId> {
+    tablets.in_stage(RebuildStage::Copying).find(|it| !scope.members(*it).contains(scope.node))
+}
+
+/// Ends a rebuild whose copy is complete and synced, or obsolete.
+pub(crate) fn finish(
+    scope: &mut Scope<'_>,
+    io: &mut Io,
+    tablets: &mut TabletStates,
+    tablet: TabletId,
+) {
+    tablets.end_rebuild(scope, tablet);
+    // If a power failure loses this write, the tablet is copied once more.
+    let marker = system_keys::rebuild_marker(scope.id, tablet);
+    io.write_detached(scope, vec![Change::Delete(Table::System, marker)]);
+}

@@ -1,0 +1,280 @@
+//! Computes the new records of a job, and the store changes that persist them. Does no I/O.
+
+use super::fast_path;
+use super::job::{Job, PreparedWrite};
+use super::summary::{OldRecord, Summary, digest_change, tombstone_change};
+use super::tablets::TabletStates;
+use crate::base::planted::{Bug, planted};
+use crate::base::time::Timestamp;
+use crate::engine::{Entry, Refusal, Scope, VALUE_BYTES_MAX, Write};
+use crate::quorum::limits::OVERLOADED;
+use crate::quorum::message::{Records, Transitions};
+use crate::quorum::records::{DecodedRecords, position, tablet_of};
+use crate::quorum::system_keys;
+use crate::quorum::timing::{age_ms, clock_error};
+use crate::store::{Change, Table};
+use crate::version::{Conflict, Dot, Floor, Put, Record, SIBLING_COUNT_MAX, Seen, Sibling};
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+/// The records that a job is changing.
+#[derive(Debug, Default)]
+pub(super) struct Update {
+    /// In key order. Read from the store, then modified in place.
+    pub(super) records: DecodedRecords,
+    /// The dots that the job assigned.
+    pub(super) dots: SmallVec<[Dot; 1]>,
+    /// A merged value lost to a later one under last-writer-wins.
+    pub(super) is_superseded: bool,
+}
+
+impl Update {
+    /// Applies the job to the records. Only a coordinated write can fail.
+    pub(super) fn apply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        tablets: &mut TabletStates,
+        job: &Job,
+    ) -> Result<(), Refusal> {
+        let conflict = scope.keyspace().settings().conflict;
+        let none = Floor::NONE;
+        match job {
+            Job::Coordinate { write, pre_read, arrived_us, deadline_us } => {
+                if *deadline_us < scope.now.steady_us && !planted(Bug::RetryIsNew) {
+                    return Err(Refusal::TimedOut { heard: 0 });
+                }
+                // All keys of a write belong to one partition.
+                let tablet = self.records.first().map(|(key, _)| tablet_of(scope, key));
+                let watermark = tablet.and_then(|it| tablets.get_watermark(it)).unwrap_or(&none);
+                for (key, record) in pre_read {
+                    if let Some(at) = position(&self.records, key) {
+                        self.records[at].1.join(record, conflict, watermark, &none);
+                    }
+                }
+                self.assign_dots(scope, write, *arrived_us, watermark)?;
+            }
+            Job::Merge { records, watermark, .. } => {
+                for (key, record) in records {
+                    let Some(at) = position(&self.records, key) else { continue };
+                    let local = &mut self.records[at].1;
+                    let local_watermark = tablets.get_watermark(tablet_of(scope, key));
+                    local.join(record, conflict, local_watermark.unwrap_or(&none), watermark);
+                    let latest = record.latest().map(|sibling| sibling.dot);
+                    let is_kept = |dot| local.siblings().iter().any(|sibling| sibling.dot == dot);
+                    self.is_superseded |= conflict == Conflict::LastWriterWins
+                        && latest.is_some_and(|dot| !is_kept(dot));
+                }
+            }
+            Job::StoreIf { .. } => unreachable!("a failed conditional write becomes a merge"),
+            Job::Purge { expired_before_ms, is_handoff_complete, .. } => {
+                for (key, record) in &mut self.records {
+                    let tablet = tablet_of(scope, key);
+                    let watermark = tablets.watermark_mut(tablet);
+                    if *is_handoff_complete {
+                        record.settle_names(watermark);
+                    }
+                    if record.can_be_forgotten(watermark, *expired_before_ms) {
+                        let times = record.siblings().iter().map(|sibling| sibling.time);
+                        watermark.time = times.max().unwrap_or_default().max(watermark.time);
+                        *record = Record::default();
+                    } else {
+                        let foreign = tablets.foreign_dots.entry(tablet).or_default();
+                        let replicas = scope.members(tablet);
+                        let dots = record.context().last_dots();
+                        dots.filter(|dot| !replicas.contains(dot.incarnation.node))
+                            .for_each(|dot| foreign.raise(dot));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds each entry of a write to its record under a new dot, unless an earlier attempt did.
+    fn assign_dots(
+        &mut self,
+        scope: &mut Scope<'_>,
+        write: &Write,
+        arrived_us: u64,
+        watermark: &Floor,
+    ) -> Result<(), Refusal> {
+        let conflict = scope.keyspace().settings().conflict;
+        let (operation, is_retry) = (write.operation, write.age_ms.is_some());
+        let is_applied =
+            |record: &Record| record.knows(operation).is_some() && !planted(Bug::RetryIsNew);
+        if self.records.iter().all(|(_, record)| is_applied(record)) {
+            if is_retry {
+                self.records.iter_mut().for_each(|(_, record)| record.mark_again(operation));
+            }
+            return Ok(());
+        }
+        if is_retry {
+            self.check_retry_window(scope, write, arrived_us, watermark)?;
+        }
+        // The clock was checked on admission, but reading may have taken some time.
+        if let Some(error) = clock_error(scope).filter(|_| write.taken.is_none()) {
+            return Err(error);
+        }
+        for entry in &write.entries {
+            let Some(at) = position(&self.records, entry.key.stored()) else { continue };
+            let record = &mut self.records[at].1;
+            if is_retry && is_applied(record) {
+                // Only some records of the earlier attempt have reached this replica.
+                record.mark_again(operation);
+                continue;
+            }
+            let Some(dot) = scope.identity.next_dot() else {
+                return Err(Refusal::Overloaded { retry_after_ms: 100 });
+            };
+            self.dots.push(dot);
+            if entry.seen.as_ref().is_some_and(|seen| seen.context.covers(dot)) {
+                return Err(Refusal::invalid(
+                    "a context that no answer has had: it knows writes to come",
+                ));
+            }
+            if record.context().covers(dot) {
+                // Another coordinator accepted such a context. With this dot the write would count
+                // as already overwritten, so start a new incarnation, which has different dots.
+                scope.identity.end();
+                return Err(OVERLOADED);
+            }
+            let latest = record.latest().map_or(Timestamp(0), |sibling| sibling.time);
+            let next = latest.max(watermark.time).next();
+            let time = write.taken.unwrap_or_else(|| scope.time_after(write.after).max(next));
+            let (expires, value) = (entry.expires, entry.value.clone());
+            let sibling = Sibling { dot, time, operation, is_again: is_retry, expires, value };
+            record.put(Put { sibling, seen: entry.seen.clone() }, conflict);
+            check_sibling_limits(record)?;
+        }
+        Ok(())
+    }
+
+    /// Rejects a retry if the records may no longer remember whether its first attempt was applied.
+    fn check_retry_window(
+        &self,
+        scope: &mut Scope<'_>,
+        write: &Write,
+        arrived_us: u64,
+        watermark: &Floor,
+    ) -> Result<(), Refusal> {
+        let now_us = scope.now.steady_us;
+        let age_ms = age_ms(write.age_ms, arrived_us, now_us);
+        let mut older_dots = scope.moments.before(now_us, u64::from(age_ms) * 1000);
+        // Dots below the watermark are older than any permitted retry.
+        older_dots.join(watermark);
+        // If this attempt is rejected, these dots may let a later one decide.
+        let dots = self.records.iter().flat_map(|(_, record)| record.context().last_dots());
+        dots.for_each(|dot| scope.moments.note(now_us, dot));
+        let may_be_evicted = |(_, record): &(Bytes, Record)| {
+            record.may_have_forgotten(&older_dots) || record.is_full_of_names()
+        };
+        if age_ms > scope.keyspace().settings().retry_ms || self.records.iter().any(may_be_evicted)
+        {
+            return Err(Refusal::Forgotten);
+        }
+        Ok(())
+    }
+
+    /// Returns the changes that replace the `old` records. If the job coordinates the write
+    /// `write_id`, also returns what to send to the other replicas.
+    pub(super) fn finish(
+        &self,
+        scope: &mut Scope<'_>,
+        tablets: &TabletStates,
+        job: &Job,
+        old: &[OldRecord<'_>],
+        write_id: Option<u64>,
+    ) -> (Vec<Change>, Option<PreparedWrite>) {
+        let summaries = self.records.iter().map(|(key, record)| Summary::of(key, record));
+        let summaries: SmallVec<[Summary; 1]> = summaries.collect();
+        let (Job::Coordinate { write, pre_read, .. }, Some(write_id)) = (job, write_id) else {
+            return (self.changes(scope, tablets, job, old, &summaries, &Records::new()), None);
+        };
+        let encode = |(key, record): &(Bytes, Record)| {
+            (key.clone(), scope.bytes(|bytes| record.encode_to(bytes)))
+        };
+        let records: Records = self.records.iter().map(encode).collect();
+        let changes = self.changes(scope, tablets, job, old, &summaries, &records);
+        // Replicas must merge if an earlier attempt may have reached them, or after a pre-read.
+        let transitions = match pre_read.is_empty() && write.age_ms.is_none() {
+            true => fast_path::transitions(&self.records, old, &summaries, &records),
+            false => Transitions::new(),
+        };
+        debug_assert!(fast_path::equals_merge(scope, old, &records, &transitions));
+        let context = |entry: &Entry| {
+            position(&self.records, entry.key.stored()).map_or(Seen::NOTHING, |at| {
+                self.records[at].1.seen_by_writer(write.operation, || entry.seen.clone())
+            })
+        };
+        let contexts = write.entries.iter().map(context).collect();
+        let latest = self.records.iter().filter_map(|(_, record)| record.latest());
+        let time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
+        let first_dot = self.dots.first().copied();
+        (changes, Some(PreparedWrite { write_id, records, transitions, contexts, time, first_dot }))
+    }
+
+    /// Returns the changes to records, leaf digests and the tombstone index. `encoded` holds the
+    /// new records if the caller has already encoded them.
+    fn changes(
+        &self,
+        scope: &mut Scope<'_>,
+        tablets: &TabletStates,
+        job: &Job,
+        old: &[OldRecord<'_>],
+        summaries: &[Summary],
+        encoded: &Records,
+    ) -> Vec<Change> {
+        let table = Table::Records(scope.id);
+        let none = Floor::NONE;
+        let mut changes = Vec::with_capacity(2 * old.len());
+        for (at, (old, (key, new))) in old.iter().zip(&self.records).enumerate() {
+            let tablet = tablet_of(scope, key);
+            let watermark = tablets.get_watermark(tablet).unwrap_or(&none);
+            // A delayed message must not recreate a key that was purged.
+            let is_stale = old.stored.is_none() && new.can_be_forgotten(watermark, 0);
+            let is_kept = !new.is_empty() && !is_stale;
+            let encoded = is_kept.then(|| match (job, encoded.get(at)) {
+                (_, Some((_, encoded))) => encoded.clone(),
+                // Usually the received record replaces the local one, so its bytes can be reused.
+                (Job::Merge { records, encoded, .. }, _)
+                    if !encoded.is_empty()
+                        && records.get(at).is_some_and(|it| it.0 == *key && it.1 == *new) =>
+                {
+                    encoded[at].1.clone()
+                }
+                _ => scope.bytes(|bytes| new.encode_to(bytes)),
+            });
+            // Equal records have equal encodings.
+            if encoded.as_ref() == old.stored && (is_kept || new.is_empty()) {
+                continue;
+            }
+            let before = old.summary;
+            let after = if is_kept { summaries[at] } else { Summary::default() };
+            if let Some(encoded) = encoded {
+                changes.push(Change::Put(table, key.clone(), encoded));
+            } else if old.stored.is_some() {
+                changes.push(Change::Delete(table, key.clone()));
+            }
+            let skips_digest = planted(Bug::SumForgotten) && matches!(job, Job::Merge { .. });
+            if before.hash != after.hash && !skips_digest {
+                changes.push(digest_change(scope, key, after.hash.wrapping_sub(before.hash)));
+            }
+            changes.extend(tombstone_change(scope, key, before.is_tombstone, after.is_tombstone));
+            if matches!(job, Job::Purge { .. }) && !is_kept {
+                changes.push(system_keys::put_watermark(scope.id, tablet, watermark));
+            }
+        }
+        changes
+    }
+}
+
+/// Limits the number and the total size of siblings. The size is limited because siblings that
+/// several replicas accepted independently must still fit into one value of the store.
+fn check_sibling_limits(record: &Record) -> Result<(), Refusal> {
+    let siblings = record.siblings();
+    let bytes: usize = siblings.iter().filter_map(|it| it.value.as_ref()).map(Bytes::len).sum();
+    if siblings.len() > SIBLING_COUNT_MAX || siblings.len() > 1 && bytes > VALUE_BYTES_MAX {
+        return Err(Refusal::TooManySiblings { count: siblings.len() as u32 - 1 });
+    }
+    Ok(())
+}

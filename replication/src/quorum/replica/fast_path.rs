@@ -1,0 +1,86 @@
+//! Conditional replication: stores a coordinator's record without decoding or merging it.
+//!
+//! Usually all replicas of a key hold identical bytes. So the coordinator sends a [`Transition`]
+//! with each record: the hash of the old record, and the effect on the Merkle leaf and the
+//! tombstone index. If the hash matches, storing the record equals merging it, and the store
+//! compares and writes in one call. If it does not, or the store would have to read from disk, the
+//! replica merges. No transitions are sent when replicas may hold data unknown to the coordinator.
+
+use super::summary::{OldRecord, Summary, digest_change, tombstone_change};
+use crate::base::planted::{Bug, planted};
+use crate::engine::Scope;
+use crate::quorum::message::{Records, Transition, Transitions};
+use crate::store::{Call, Change, Keys, Table, hash_of};
+use crate::version::{Floor, Record};
+use bytes::Bytes;
+
+/// Returns the transitions from the `old` records of a write to the new `records`. The result is
+/// empty unless every old and new record has exactly one value.
+pub(super) fn transitions(
+    records: &[(Bytes, Record)],
+    old: &[OldRecord<'_>],
+    summaries: &[Summary],
+    encoded: &Records,
+) -> Transitions {
+    let transition = |at: usize| {
+        let (old, new, summary) = (&old[at], &records[at].1, summaries[at]);
+        let old_hash = hash_of(old.stored.filter(|_| old.is_simple && new.siblings().len() == 1)?);
+        let digest_delta = summary.hash.wrapping_sub(old.summary.hash);
+        let tombstones = (old.summary.is_tombstone, summary.is_tombstone);
+        Some(Transition::new(old_hash, digest_delta, tombstones, &encoded[at]))
+    };
+    (0..old.len()).map(transition).collect::<Option<Transitions>>().unwrap_or_default()
+}
+
+/// Returns true if the transitions belong to these records and this version knows the records'
+/// format. The fast path validates nothing else.
+pub(super) fn is_valid(records: &Records, transitions: &Transitions) -> bool {
+    records.len() == transitions.len()
+        && records.is_sorted_by(|one, next| one.0 < next.0)
+        && records.iter().zip(transitions).all(|(record, transition)| {
+            Record::has_known_form(&record.1) && transition.matches(record)
+        })
+}
+
+/// Returns the store call that writes the records if the stored ones have the expected hashes.
+pub(super) fn conditional_write(
+    scope: &Scope<'_>,
+    keys: Keys,
+    records: &Records,
+    transitions: &Transitions,
+) -> Call {
+    let mut changes = Vec::with_capacity(2 * records.len());
+    for ((key, record), transition) in records.iter().zip(transitions) {
+        changes.push(Change::Put(Table::Records(scope.id), key.clone(), record.clone()));
+        if transition.digest_delta != 0 && !planted(Bug::SumForgotten) {
+            changes.push(digest_change(scope, key, transition.digest_delta));
+        }
+        let (was_tombstone, is_tombstone) = transition.tombstones;
+        changes.extend(tombstone_change(scope, key, was_tombstone, is_tombstone));
+    }
+    let hashes = transitions.iter().map(|transition| transition.old_hash).collect();
+    Call::WriteIf { table: Table::Records(scope.id), keys, hashes, changes }
+}
+
+/// Returns true if merging gives the same result as the transitions, for debug assertions.
+/// Watermarks are ignored, because only a corrupt one could cover the new dots.
+pub(super) fn equals_merge(
+    scope: &Scope<'_>,
+    old: &[OldRecord<'_>],
+    records: &Records,
+    transitions: &Transitions,
+) -> bool {
+    let conflict = scope.keyspace().settings().conflict;
+    let stored = old.iter().filter_map(|old| old.stored);
+    stored.zip(records.iter().zip(transitions)).all(|(old, ((key, new), transition))| {
+        let Some((mut merged, new)) = Record::decode(old).ok().zip(Record::decode(new).ok()) else {
+            return false;
+        };
+        let before = Summary::of(key, &merged);
+        merged.join(&new, conflict, &Floor::NONE, &Floor::NONE);
+        let after = Summary::of(key, &merged);
+        merged == new
+            && transition.digest_delta == after.hash.wrapping_sub(before.hash)
+            && transition.tombstones == (before.is_tombstone, after.is_tombstone)
+    })
+}

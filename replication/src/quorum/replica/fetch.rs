@@ -1,0 +1,117 @@
+//! Reads local records for a read coordinator or for a replica that is copying a tablet.
+//!
+//! A replica that returns a value counts as holding it, so the value must survive a power failure.
+//! If a record is still waiting for its sync, the response waits too.
+
+use super::local::Replica;
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::engine::{PAGE_BYTES_MAX, Scope, What};
+use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
+use crate::quorum::message::{Message, RecordPage, Records};
+use crate::quorum::records::next_page_start;
+use crate::store::{Call, Key, Reply, Table};
+use bytes::Bytes;
+
+/// The continuation of a store call that serves the request `id` of `peer`.
+#[derive(Debug)]
+pub(crate) enum FetchCall {
+    Read { peer: NodeId, id: u64, keys: Vec<Bytes>, tablet: TabletId },
+    Sync { peer: NodeId, id: u64, page: RecordPage },
+}
+
+/// Serves the `Fetch` requests of peers.
+#[derive(Debug, Default)]
+pub(crate) struct FetchServer {
+    pub(crate) calls: StoreCalls<FetchCall>,
+}
+
+impl FetchServer {
+    /// Starts reading, unless this node has no complete copy or the request is outdated.
+    pub(crate) fn on_request(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &Replica,
+        (peer, id): (NodeId, u64),
+        epoch: Epoch,
+        target: &What,
+    ) {
+        let token = match target {
+            What::Keys(keys) => keys.first().map(Key::token),
+            What::Span { span, .. } => Some(span.first_token()),
+        };
+        let Some(tablet) = token.map(|token| scope.keyspace().tablet_of(token)) else { return };
+        let is_complete = !replica.tablets.is_rebuilding(tablet) || planted(Bug::RecoveringAnswers);
+        if scope.members(tablet).read.contains(&scope.node)
+            && is_complete
+            && scope.is_current(tablet, epoch)
+        {
+            let (keys, call) = read_call(scope, target);
+            self.calls.issue(scope, io, FetchCall::Read { peer, id, keys, tablet }, call);
+        }
+    }
+
+    /// Returns the tablet whose records a store call reads.
+    pub(crate) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
+        match self.calls.get(token)? {
+            FetchCall::Read { tablet, .. } => Some(*tablet),
+            FetchCall::Sync { .. } => None,
+        }
+    }
+
+    pub(crate) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &Replica,
+        call: FetchCall,
+        reply: StoreResult,
+    ) {
+        let (peer, id, page) = match call {
+            FetchCall::Read { peer, id, keys, .. } => match page_of(&keys, reply) {
+                Some(page) if replica.has_unsynced(&page.0) => {
+                    let then = FetchCall::Sync { peer, id, page };
+                    return self.calls.issue(scope, io, then, sync_call());
+                }
+                page => (peer, id, page),
+            },
+            FetchCall::Sync { peer, id, page } => (peer, id, reply.is_ok().then_some(page)),
+        };
+        scope.send_all([peer], |bytes| Message::Fetched { id, page }.encode_to(bytes));
+    }
+}
+
+/// Returns the store call that reads `target`, and the keys to pass to [`page_of`].
+pub(crate) fn read_call(scope: &Scope<'_>, target: &What) -> (Vec<Bytes>, Call) {
+    let table = Table::Records(scope.id);
+    match target {
+        What::Keys(keys) => {
+            let keys: Vec<Bytes> = keys.iter().map(|key| key.stored().clone()).collect();
+            (keys.clone(), Call::Read(table, keys.into()))
+        }
+        What::Span { span, bytes_max } => {
+            let bytes_max = (*bytes_max).min(PAGE_BYTES_MAX) as usize;
+            (Vec::new(), Call::Scan(table, span.clone(), bytes_max))
+        }
+    }
+}
+
+/// Converts the reply to a [`read_call`] into a page. Returns `None` if the read failed.
+pub(crate) fn page_of(keys: &[Bytes], reply: StoreResult) -> Option<RecordPage> {
+    match reply.ok()? {
+        Reply::Values(values) => {
+            let found = keys.iter().zip(values);
+            let found = found.filter_map(|(key, value)| Some((key.clone(), value?)));
+            let mut records: Records = found.collect();
+            // Pages are in key order, whatever order the client used.
+            records.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+            Some((records, None))
+        }
+        Reply::Page { entries, is_last } => {
+            let until = next_page_start(&entries, is_last);
+            Some((entries, until))
+        }
+        Reply::Written => None,
+    }
+}

@@ -1,0 +1,90 @@
+//! Stores the records that peers send for writes and repairs, and acknowledges them.
+
+use super::fast_path;
+use super::job::{Job, JobOwner, Sender};
+use super::local::Replica;
+use crate::base::ids::{Epoch, NodeId};
+use crate::engine::Scope;
+use crate::quorum::io::Io;
+use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
+use crate::quorum::records::tablet_of;
+use crate::version::{Floor, Record};
+use bytes::Bytes;
+
+/// The fields of a `Replicate` or `ReplicateIf` message.
+#[derive(Debug)]
+pub(crate) struct Incoming {
+    pub(crate) id: u64,
+    pub(crate) records: Records,
+    /// Present for `ReplicateIf`.
+    pub(crate) transitions: Option<Transitions>,
+    pub(crate) watermark: Option<Floor>,
+    pub(crate) is_synced: bool,
+    pub(crate) is_blind: bool,
+}
+
+/// Starts the job that stores a peer's records.
+///
+/// Drops the message if it is malformed, if this node does not replicate a key or has closed its
+/// tablet, or if the sender used an outdated replica set.
+pub(crate) fn accept(
+    scope: &mut Scope<'_>,
+    io: &mut Io,
+    replica: &mut Replica,
+    from: NodeId,
+    epoch: Epoch,
+    incoming: Incoming,
+) {
+    let Incoming { id, records, transitions, watermark, is_synced, is_blind } = incoming;
+    let is_acceptable = |(key, _): &(Bytes, Bytes)| {
+        let tablet = tablet_of(scope, key);
+        scope.members(tablet).contains(scope.node)
+            && scope.is_current(tablet, epoch)
+            && !replica.tablets.is_closed(tablet)
+    };
+    if !records.iter().all(is_acceptable) {
+        return;
+    }
+    let tablet = records.first().map(|(key, _)| tablet_of(scope, key));
+    let was_rebuilding = tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
+    let sender = Sender { node: from, request_id: id, tablet, is_blind, was_rebuilding };
+    let job = match transitions {
+        Some(transitions) if fast_path::is_valid(&records, &transitions) => {
+            Job::StoreIf { records, transitions, is_synced }
+        }
+        _ => {
+            let mut decoded = Vec::with_capacity(records.len());
+            for (key, encoded) in &records {
+                decoded.push((key.clone(), Record::default()));
+                if decoded.last_mut().is_none_or(|(_, record)| record.fill(encoded).is_err()) {
+                    return;
+                }
+            }
+            let watermark = watermark.unwrap_or_default();
+            Job::Merge { records: decoded, encoded: records, watermark, is_synced }
+        }
+    };
+    replica.enqueue(scope, io, JobOwner::Peer(sender), job);
+}
+
+/// Sends the result of a job to the peer that sent its records.
+pub(crate) fn acknowledge(
+    scope: &mut Scope<'_>,
+    replica: &Replica,
+    sender: Sender,
+    status: StoreStatus,
+    records: &[(Bytes, Record)],
+) {
+    let is_incomplete = sender.was_rebuilding
+        || sender.tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
+    let siblings = || if sender.is_blind { records_with_siblings(records) } else { Records::new() };
+    let siblings = (!is_incomplete).then(siblings);
+    let message = Message::Replicated { id: sender.request_id, status, siblings };
+    scope.send_all([sender.node], |bytes| message.encode_to(bytes));
+}
+
+/// Returns the records that have several values, with the values removed.
+fn records_with_siblings(records: &[(Bytes, Record)]) -> Records {
+    let contested = records.iter().filter(|(_, record)| record.siblings().len() > 1);
+    contested.map(|(key, record)| (key.clone(), record.without_values().encode().into())).collect()
+}

@@ -1,0 +1,152 @@
+//! The jobs that the local replica runs, and their results.
+
+use crate::base::ids::{NodeId, TabletId};
+use crate::base::time::Timestamp;
+use crate::engine::{Refusal, Write};
+use crate::quorum::message::{Records, StoreStatus, Transitions};
+use crate::quorum::records::DecodedRecords;
+use crate::store::Keys;
+use crate::version::{Dot, Floor, Seen};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// An atomic read-modify-write of some records.
+#[derive(Debug)]
+pub(crate) enum Job {
+    /// Assigns dots to a client's write and stores it.
+    Coordinate {
+        write: Arc<Write>,
+        /// Records that the coordinator read from a quorum. They are merged first.
+        pre_read: DecodedRecords,
+        /// When the write arrived at this node.
+        arrived_us: u64,
+        /// No dots are assigned after this time: the client may have timed out and retried
+        /// elsewhere, or `pre_read` may be stale.
+        deadline_us: u64,
+    },
+    /// Merges the records of another replica, under its watermark if it sent one. `encoded` holds
+    /// the same records as received, or is empty.
+    Merge { records: DecodedRecords, encoded: Records, watermark: Floor, is_synced: bool },
+    /// Stores the records as they are if the transitions apply, and merges them otherwise.
+    StoreIf { records: Records, transitions: Transitions, is_synced: bool },
+    /// Removes deleted and expired keys that are below the tablet's watermark.
+    Purge {
+        keys: Vec<Bytes>,
+        expired_before_ms: u64,
+        /// All former replicas have handed off the tablet, so no unknown dot of a retried write can
+        /// still arrive, except below the watermark.
+        is_handoff_complete: bool,
+    },
+}
+
+impl Job {
+    /// Returns a job that merges `records` without a watermark.
+    pub(crate) fn merge(records: DecodedRecords, is_synced: bool) -> Job {
+        Job::Merge { records, encoded: Records::new(), watermark: Floor::NONE, is_synced }
+    }
+
+    pub(super) fn first_key(&self) -> Option<&Bytes> {
+        match self {
+            Job::Coordinate { write, .. } => write.entries.first().map(|entry| entry.key.stored()),
+            Job::Merge { records, .. } => records.first().map(|record| &record.0),
+            Job::StoreIf { records, .. } => records.first().map(|record| &record.0),
+            Job::Purge { keys, .. } => keys.first(),
+        }
+    }
+
+    /// Returns the job's keys, sorted and without duplicates.
+    pub(super) fn keys(&self) -> Keys {
+        let mut keys: Keys = match self {
+            Job::Coordinate { write, .. } => {
+                write.entries.iter().map(|entry| entry.key.stored().clone()).collect()
+            }
+            Job::Merge { records, .. } => records.iter().map(|(key, _)| key.clone()).collect(),
+            Job::StoreIf { records, .. } => records.iter().map(|(key, _)| key.clone()).collect(),
+            Job::Purge { keys, .. } => keys.iter().cloned().collect(),
+        };
+        if keys.len() > 1 {
+            keys.sort_unstable();
+            keys.dedup();
+        }
+        keys
+    }
+
+    pub(super) fn is_synced(&self) -> bool {
+        match self {
+            Job::Coordinate { write, .. } => write.is_synced,
+            Job::Merge { is_synced, .. } | Job::StoreIf { is_synced, .. } => *is_synced,
+            Job::Purge { .. } => false,
+        }
+    }
+}
+
+/// The activity that receives the result of a job. Numbers are the ids of those activities.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum JobOwner {
+    /// A write that this node coordinates.
+    Write(u64),
+    /// A probe of the local disk.
+    DiskProbe(u64),
+    /// A peer that sent the records.
+    Peer(Sender),
+    /// A read that repairs this replica.
+    ReadRepair(u64),
+    /// A Merkle tree exchange, which identifies its step by the job's id.
+    Exchange,
+    /// The tombstone purge of a tablet.
+    Purge(TabletId),
+    /// A page of an incoming tablet copy.
+    CopyPage(u64),
+    /// The final sync of an incoming tablet copy.
+    CopySync(u64),
+    /// The final sync of a repair round.
+    RoundSync(u64),
+}
+
+/// A peer that waits for a `Replicated` response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sender {
+    pub(super) node: NodeId,
+    pub(super) request_id: u64,
+    /// The tablet of the records, if there are any.
+    pub(super) tablet: Option<TabletId>,
+    /// The records come from a blind write, so the response lists their siblings.
+    pub(super) is_blind: bool,
+    /// The tablet was being rebuilt when the records arrived, so the siblings are unknown.
+    pub(super) was_rebuilding: bool,
+}
+
+/// A coordinated write that has its dots and was submitted to the store.
+#[derive(Debug)]
+pub(crate) struct PreparedWrite {
+    pub(crate) write_id: u64,
+    /// The new records, to send to the other replicas.
+    pub(crate) records: Records,
+    /// Empty unless the other replicas may use the fast path.
+    pub(crate) transitions: Transitions,
+    /// The causal context to return to the client for each entry.
+    pub(crate) contexts: Vec<Seen>,
+    /// The latest timestamp in the records.
+    pub(crate) time: Timestamp,
+    /// The first dot assigned, or `None` if an earlier attempt had assigned them all.
+    pub(crate) first_dot: Option<Dot>,
+}
+
+#[derive(Debug)]
+pub(crate) enum JobResult {
+    /// A coordinated write was rejected and changed nothing.
+    Rejected(Refusal),
+    /// The job reached the store. `records` holds the new records, except after the fast path.
+    Executed { status: StoreStatus, records: DecodedRecords },
+}
+
+#[derive(Debug)]
+pub(crate) struct FinishedJob {
+    pub(crate) id: u64,
+    pub(crate) owner: JobOwner,
+    pub(crate) result: JobResult,
+}
+
+/// A job was not started because its tablet is being dropped for a rebuild.
+#[derive(Debug)]
+pub(crate) struct TabletClosed;

@@ -1,0 +1,354 @@
+//! Runs jobs against the local store.
+//!
+//! A job locks its keys, reads their records, computes new ones, and writes them in one batch with
+//! the leaf digests and the tombstone index. It releases its locks when the store has applied the
+//! batch, without waiting for the sync. Later WAL entries cannot become durable earlier, and
+//! holding the locks would limit a hot key to one write per sync. Reads above level `ONE` wait for
+//! the sync instead ([`Replica::has_unsynced`]).
+//!
+//! Invariants:
+//! 1. A leaf's digest always equals the sum of its records' version hashes, because both change in
+//!    one batch.
+//! 2. A dot leaves this node only after its record was submitted to the store. If that write fails,
+//!    the node ends its incarnation ([`Identity::end`]). The dot may be known elsewhere but not
+//!    here, and the next dot of the same incarnation would claim to have seen it.
+
+use super::apply::Update;
+use super::fast_path;
+use super::job::{FinishedJob, Job, JobOwner, JobResult, PreparedWrite, TabletClosed};
+use super::locks::{LockSet, LockTable, locks_of};
+use super::summary::OldRecord;
+use super::tablets::TabletStates;
+use super::unsynced::UnsyncedKeys;
+use crate::base::budget::Charge;
+use crate::base::id_map::IdMap;
+use crate::base::ids::TabletId;
+use crate::base::planted::{Bug, planted};
+use crate::engine::{Identity, Refusal, Scope};
+use crate::quorum::io::{Io, StoreResult, sync_call};
+use crate::quorum::limits::OVERLOADED;
+use crate::quorum::message::{Records, StoreStatus};
+use crate::quorum::records::{self, tablet_of, tablet_span};
+use crate::store::{Call, Keys, Reply, StoreError, Table};
+use crate::version::{Dot, Floor, Record};
+use bytes::Bytes;
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+
+/// The outcomes of one store reply. A coordinated write is prepared first and finishes later, or
+/// does both at once if it changes nothing.
+type Progress = (Option<PreparedWrite>, Option<FinishedJob>);
+
+#[derive(Debug)]
+struct RunningJob {
+    owner: JobOwner,
+    job: Job,
+    /// Sorted, without duplicates.
+    keys: Keys,
+    locks: LockSet,
+    /// How many of `locks` other jobs still hold.
+    missing_lock_count: usize,
+    update: Update,
+    is_synced: bool,
+    /// The job's keys are counted as unsynced.
+    is_counted: bool,
+    /// The store has applied the changes and the locks are released. Only the sync remains.
+    is_applied: bool,
+    /// Covers stored records that a coordinated write has read and may keep as siblings.
+    charge: Option<Charge>,
+}
+
+/// The local replica of all tablets of a keyspace.
+#[derive(Debug, Default)]
+pub(crate) struct Replica {
+    pub(crate) tablets: TabletStates,
+    /// Keyed by job id, which is also the token of the job's store calls.
+    jobs: IdMap<RunningJob>,
+    newest_job: u64,
+    locks: LockTable,
+    unsynced: UnsyncedKeys,
+    /// Assigned dots whose jobs have not finished, in ascending order.
+    pending_dots: VecDeque<Dot>,
+}
+
+impl Replica {
+    pub(crate) fn start(&mut self, scope: &Scope<'_>) {
+        self.tablets.open_direct_reads(scope, self.unsynced.shared.clone());
+    }
+
+    pub(crate) fn has_job(&self, id: u64) -> bool {
+        self.jobs.contains_key(&id)
+    }
+
+    pub(crate) fn job_count(&self) -> usize {
+        self.jobs.len()
+    }
+
+    pub(crate) fn tablet_of_job(&self, scope: &Scope<'_>, id: u64) -> Option<TabletId> {
+        self.jobs.get(&id)?.keys.first().map(|key| tablet_of(scope, key))
+    }
+
+    /// Returns true if any job involves a key of the tablet.
+    pub(crate) fn is_busy(&self, scope: &Scope<'_>, tablet: TabletId) -> bool {
+        let span = tablet_span(scope, tablet);
+        self.jobs.values().flat_map(|running| &running.keys).any(|key| span.contains(key))
+    }
+
+    /// Returns true if the stored version of any of these records may be waiting for its sync.
+    pub(crate) fn has_unsynced(&self, records: &Records) -> bool {
+        records.iter().any(|(key, _)| self.unsynced.contains(key))
+    }
+
+    /// Returns the latest dot of this node up to which all its writes are in the store.
+    pub(crate) fn last_stored_dot(&self, identity: &Identity) -> Option<Dot> {
+        let last = identity.last_dot()?;
+        // This includes dots of earlier incarnations, which `last` would also cover.
+        let first_pending = self.pending_dots.front();
+        Some(first_pending.map_or(last, |dot| Dot { counter: dot.counter - 1, ..*dot }))
+    }
+
+    /// Starts a job and returns its id. If the tablet is closed, the job produces no
+    /// [`FinishedJob`], and the caller must handle the failure itself.
+    pub(crate) fn submit(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        owner: JobOwner,
+        job: Job,
+    ) -> Result<u64, TabletClosed> {
+        if job.first_key().is_some_and(|key| self.tablets.is_closed(tablet_of(scope, key))) {
+            return Err(TabletClosed);
+        }
+        Ok(self.enqueue(scope, io, owner, job))
+    }
+
+    /// Starts a job that finishes when everything stored so far is synced to disk.
+    pub(crate) fn sync(&mut self, scope: &mut Scope<'_>, io: &mut Io, owner: JobOwner) {
+        self.enqueue(scope, io, owner, Job::merge(Vec::new(), true));
+    }
+
+    /// Starts a job whose tablet is known to be open.
+    pub(super) fn enqueue(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        owner: JobOwner,
+        job: Job,
+    ) -> u64 {
+        let id = io.next_id();
+        let keys = job.keys();
+        let locks = locks_of(&keys);
+        let missing_lock_count = self.locks.acquire(id, &locks);
+        let running = RunningJob {
+            owner,
+            is_synced: job.is_synced(),
+            job,
+            keys,
+            locks,
+            missing_lock_count,
+            update: Update::default(),
+            is_counted: false,
+            is_applied: false,
+            charge: None,
+        };
+        self.newest_job = id;
+        self.jobs.insert(id, running);
+        if missing_lock_count == 0 {
+            self.on_locked(scope, id);
+        }
+        id
+    }
+
+    /// Issues the first store call of a job that holds all its locks.
+    fn on_locked(&mut self, scope: &mut Scope<'_>, id: u64) {
+        let Some(running) = self.jobs.get_mut(&id) else { return };
+        let keys = running.keys.clone();
+        let Job::StoreIf { records, transitions, .. } = &running.job else {
+            return scope.store(id, Call::Read(Table::Records(scope.id), keys));
+        };
+        let call = fast_path::conditional_write(scope, keys, records, transitions);
+        running.count_as_unsynced(&mut self.unsynced);
+        scope.store(id, call);
+    }
+
+    /// Advances a job after the store has replied to its call.
+    pub(crate) fn on_store_reply(
+        &mut self,
+        scope: &mut Scope<'_>,
+        id: u64,
+        reply: StoreResult,
+    ) -> Progress {
+        match reply {
+            Ok(Reply::Values(values)) => self.execute(scope, id, &values),
+            Ok(Reply::Written) => {
+                if !self.jobs.get(&id).is_some_and(|it| it.is_synced && !it.is_applied) {
+                    return (None, self.finish(scope, id, None));
+                }
+                scope.store(id, sync_call());
+                self.on_applied(scope, id);
+                (None, None)
+            }
+            Ok(Reply::Page { .. }) => unreachable!("jobs do not scan"),
+            Err(StoreError::Damaged) if planted(Bug::DamageIsAbsence) => {
+                let count = self.jobs.get(&id).map_or(0, |running| running.keys.len());
+                self.execute(scope, id, &vec![None; count])
+            }
+            Err(error) => (None, self.finish(scope, id, Some(error))),
+        }
+    }
+
+    /// Applies a job to the stored `values` of its keys and writes the result.
+    fn execute(&mut self, scope: &mut Scope<'_>, id: u64, values: &[Option<Bytes>]) -> Progress {
+        let Some(running) = self.jobs.get_mut(&id) else { return (None, None) };
+        if let Job::StoreIf { records, is_synced, .. } = &running.job {
+            // The stored records differ, or had to be read from disk. Fall back to a merge.
+            let (encoded, is_synced) = (records.clone(), *is_synced);
+            let Some(records) = records::decode(&encoded) else {
+                return (None, self.finish(scope, id, Some(StoreError::Failed)));
+            };
+            running.job = Job::Merge { records, encoded, watermark: Floor::NONE, is_synced };
+        }
+        if let Job::Coordinate { write, .. } = &running.job
+            && write.entries.iter().any(|entry| entry.seen.is_some())
+        {
+            let bytes = values.iter().flatten().map(Bytes::len).sum();
+            running.charge = scope.budgets.records.try_charge(bytes);
+            if running.charge.is_none() {
+                return (None, self.reject(scope, id, OVERLOADED));
+            }
+        }
+        let update = &mut running.update;
+        let mut old: SmallVec<[OldRecord<'_>; 1]> = SmallVec::new();
+        update.records.reserve_exact(values.len());
+        for (key, stored) in running.keys.iter().zip(values) {
+            update.records.push((key.clone(), Record::default()));
+            let Some((_, record)) = update.records.last_mut() else { continue };
+            if stored.as_ref().is_some_and(|stored| record.fill(stored).is_err()) {
+                update.records.clear();
+                return (None, self.finish(scope, id, Some(StoreError::Damaged)));
+            }
+            old.push(OldRecord::new(key, record, stored.as_ref()));
+        }
+        if let Err(error) = update.apply(scope, &mut self.tablets, &running.job) {
+            return (None, self.reject(scope, id, error));
+        }
+        let write_id = if let JobOwner::Write(id) = running.owner { Some(id) } else { None };
+        let (changes, prepared) = update.finish(scope, &self.tablets, &running.job, &old, write_id);
+        self.pending_dots.extend(&update.dots);
+        let is_unchanged = changes.is_empty();
+        if is_unchanged && !running.is_synced {
+            return (prepared, self.finish(scope, id, None));
+        }
+        running.count_as_unsynced(&mut self.unsynced);
+        // Without changes, this call is already the sync.
+        scope.store(id, Call::Write { changes, is_synced: is_unchanged });
+        if is_unchanged {
+            self.on_applied(scope, id);
+        }
+        (prepared, None)
+    }
+
+    /// Releases the locks of a job that only waits for its sync.
+    fn on_applied(&mut self, scope: &mut Scope<'_>, id: u64) {
+        let Some(running) = self.jobs.get_mut(&id) else { return };
+        running.is_applied = true;
+        let locks = running.locks.clone();
+        self.unlock(scope, &locks);
+    }
+
+    fn reject(&mut self, scope: &mut Scope<'_>, id: u64, error: Refusal) -> Option<FinishedJob> {
+        let owner = self.remove(scope, id)?.owner;
+        Some(FinishedJob { id, owner, result: JobResult::Rejected(error) })
+    }
+
+    fn finish(
+        &mut self,
+        scope: &mut Scope<'_>,
+        id: u64,
+        error: Option<StoreError>,
+    ) -> Option<FinishedJob> {
+        let running = self.remove(scope, id)?;
+        if running.is_counted && running.is_applied && error.is_some() {
+            self.unsynced.on_sync_failed(&running.locks, self.newest_job);
+        } else if running.is_counted {
+            self.unsynced.remove(&running.locks);
+        }
+        if running.is_applied && error.is_none() {
+            self.unsynced.on_synced(id);
+        }
+        let Update { records, dots, is_superseded } = running.update;
+        let status = match error {
+            None => StoreStatus::Stored { is_synced: running.is_synced, is_superseded },
+            Some(StoreError::NoSpace) => StoreStatus::NoSpace,
+            Some(StoreError::Damaged | StoreError::Failed) => StoreStatus::Failed,
+        };
+        if error.is_some() && !dots.is_empty() {
+            // See invariant 2.
+            scope.identity.end();
+        }
+        for dot in &dots {
+            // Jobs usually finish in order.
+            if self.pending_dots.front() == Some(dot) {
+                self.pending_dots.pop_front();
+            } else if let Ok(at) = self.pending_dots.binary_search(dot) {
+                self.pending_dots.remove(at);
+            }
+        }
+        let result = JobResult::Executed { status, records };
+        Some(FinishedJob { id, owner: running.owner, result })
+    }
+
+    fn remove(&mut self, scope: &mut Scope<'_>, id: u64) -> Option<RunningJob> {
+        let running = self.jobs.remove(&id)?;
+        if !running.is_applied {
+            self.unlock(scope, &running.locks);
+        }
+        Some(running)
+    }
+
+    /// Releases locks and starts the jobs that then hold all of theirs.
+    fn unlock(&mut self, scope: &mut Scope<'_>, locks: &[u64]) {
+        for lock in locks {
+            if let Some(next) = self.locks.release(*lock)
+                && let Some(waiting) = self.jobs.get_mut(&next)
+            {
+                waiting.missing_lock_count -= 1;
+                if waiting.missing_lock_count == 0 {
+                    self.on_locked(scope, next);
+                }
+            }
+        }
+    }
+}
+
+impl RunningJob {
+    /// Must be called before the store receives the changes, which are visible before their sync.
+    fn count_as_unsynced(&mut self, unsynced: &mut UnsyncedKeys) {
+        if self.is_synced && !self.is_counted {
+            self.is_counted = true;
+            unsynced.add(&self.locks);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::NodeId;
+    use crate::version::Incarnation;
+
+    #[test]
+    fn pending_dots_of_an_earlier_incarnation_are_not_reported_as_stored() {
+        // Otherwise a watermark could cover a write that the store then rejects.
+        let node = NodeId(1);
+        let (mut identity, mut replica) = (Identity::default(), Replica::default());
+        identity.begin(Incarnation { node, birth: 1 });
+        let dots: Vec<Dot> = (0..3).filter_map(|_| identity.next_dot()).collect();
+        replica.pending_dots.push_back(dots[1]);
+        identity.end();
+        identity.begin(Incarnation { node, birth: 2 });
+        assert_eq!(replica.last_stored_dot(&identity), Some(dots[0]));
+        replica.pending_dots.clear();
+        assert_eq!(replica.last_stored_dot(&identity), identity.last_dot());
+    }
+}

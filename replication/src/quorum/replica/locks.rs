@@ -1,0 +1,59 @@
+//! Per-key locks for replica jobs.
+//!
+//! A job queues for all its locks at once, and each queue is in arrival order, so jobs cannot
+//! deadlock. A lock is identified by the hash of its key; a collision only causes needless waiting.
+
+use crate::base::id_map::IdMap;
+use bytes::Bytes;
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The locks of one job, without duplicates.
+pub(super) type LockSet = SmallVec<[u64; 1]>;
+
+pub(super) fn lock_of(key: &[u8]) -> u64 {
+    xxh3_64(key)
+}
+
+pub(super) fn locks_of(keys: &[Bytes]) -> LockSet {
+    let mut locks: LockSet = keys.iter().map(|key| lock_of(key)).collect();
+    if locks.len() > 1 {
+        locks.sort_unstable();
+        locks.dedup();
+    }
+    locks
+}
+
+/// The locks that are held, each with the jobs that wait for it.
+#[derive(Debug, Default)]
+pub(super) struct LockTable {
+    waiters: IdMap<VecDeque<u64>>,
+}
+
+impl LockTable {
+    /// Takes the free locks and queues `job` for the others. Returns the number of the latter.
+    pub(super) fn acquire(&mut self, job: u64, locks: &[u64]) -> usize {
+        let mut missing_count = 0;
+        for lock in locks {
+            match self.waiters.entry(*lock) {
+                Entry::Vacant(entry) => drop(entry.insert(VecDeque::new())),
+                Entry::Occupied(mut entry) => {
+                    missing_count += 1;
+                    entry.get_mut().push_back(job);
+                }
+            }
+        }
+        missing_count
+    }
+
+    /// Releases a lock and returns the job that now holds it, if any.
+    pub(super) fn release(&mut self, lock: u64) -> Option<u64> {
+        let next = self.waiters.get_mut(&lock)?.pop_front();
+        if next.is_none() {
+            self.waiters.remove(&lock);
+        }
+        next
+    }
+}

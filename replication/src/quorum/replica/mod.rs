@@ -1,0 +1,21 @@
+//! The local replica: the only code that changes the records stored on this node.
+//!
+//! Other parts submit a [`Job`] to the [`Replica`], and the engine routes the [`FinishedJob`] back
+//! to its [`JobOwner`]. [`incoming`] and [`fetch`] serve the writes and reads of peers.
+
+mod apply;
+mod direct;
+mod fast_path;
+pub(crate) mod fetch;
+pub(crate) mod incoming;
+mod job;
+mod local;
+mod locks;
+mod summary;
+mod tablets;
+mod unsynced;
+
+pub(crate) use job::{FinishedJob, Job, JobOwner, JobResult, PreparedWrite};
+pub(crate) use local::Replica;
+pub(crate) use summary::version_hash;
+pub(crate) use tablets::{RebuildStage, TabletStates};

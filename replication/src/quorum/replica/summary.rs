@@ -1,0 +1,67 @@
+//! The data derived from a record: its share of a Merkle leaf digest and its tombstone index entry.
+
+use crate::engine::Scope;
+use crate::store::{Change, Leaf, Table, token_of};
+use crate::version::Record;
+use bytes::Bytes;
+
+/// What the Merkle tree and the tombstone index hold for one record.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Summary {
+    /// The amount that the record adds to its leaf's digest.
+    pub(super) hash: u64,
+    /// The record, or part of its metadata, can become purgeable without another write.
+    pub(super) is_tombstone: bool,
+}
+
+impl Summary {
+    pub(super) fn of(key: &[u8], record: &Record) -> Summary {
+        let is_tombstone = !record.is_empty()
+            && (record.awaits_names()
+                || record.siblings().iter().all(|it| it.value.is_none() || it.expires.is_some()));
+        Summary { hash: version_hash(key, record), is_tombstone }
+    }
+}
+
+/// A record as it was before a job changed it.
+pub(super) struct OldRecord<'a> {
+    /// The stored bytes, or `None` if the key was absent.
+    pub(super) stored: Option<&'a Bytes>,
+    pub(super) summary: Summary,
+    /// The record has one value and no state left by retried writes.
+    pub(super) is_simple: bool,
+}
+
+impl<'a> OldRecord<'a> {
+    pub(super) fn new(key: &[u8], record: &Record, stored: Option<&'a Bytes>) -> OldRecord<'a> {
+        let is_simple =
+            matches!(record.siblings(), [only] if !only.is_again) && !record.awaits_names();
+        OldRecord { stored, summary: Summary::of(key, record), is_simple }
+    }
+}
+
+/// Returns the amount that a record adds to the digest of its Merkle leaf.
+pub(crate) fn version_hash(key: &[u8], record: &Record) -> u64 {
+    if record.is_empty() { 0 } else { record.version_hash(key) }
+}
+
+/// Returns the change that adds `delta` to the digest of the key's leaf.
+pub(super) fn digest_change(scope: &Scope<'_>, key: &Bytes, delta: u64) -> Change {
+    let leaf = Leaf::of(scope.keyspace().settings().tablets, token_of(key));
+    Change::Add(scope.id, leaf, delta as i64)
+}
+
+/// Returns the change, if any, that adds the key to the tombstone index or removes it.
+pub(super) fn tombstone_change(
+    scope: &Scope<'_>,
+    key: &Bytes,
+    was_tombstone: bool,
+    is_tombstone: bool,
+) -> Option<Change> {
+    let index = Table::Graves(scope.id);
+    match (was_tombstone, is_tombstone) {
+        (false, true) => Some(Change::Put(index, key.clone(), Bytes::new())),
+        (true, false) => Some(Change::Delete(index, key.clone())),
+        _ => None,
+    }
+}

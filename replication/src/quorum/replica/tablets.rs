@@ -1,0 +1,177 @@
+//! Per-tablet state of the local replica: watermarks, rebuild stages and direct read access.
+//!
+//! A tablet's watermark is the version vector of writes that all its replicas have seen. A dot
+//! below it that no record holds belongs to a value that was overwritten or deleted.
+
+use super::direct::{Access, DirectReadState};
+use super::unsynced::SharedCounts;
+use crate::base::id_map::IdMap;
+use crate::base::ids::{Epoch, TabletId};
+use crate::engine::{DirectReads, Scope};
+use crate::quorum::records::{digest_span, tablet_span};
+use crate::quorum::system_keys;
+use crate::store::{Change, Table};
+use crate::version::{Dot, Floor};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The progress of rebuilding a corrupt tablet.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum RebuildStage {
+    /// Running jobs finish, and new ones are rejected.
+    Closing,
+    /// The store is deleting the tablet.
+    Dropping,
+    /// The tablet is being copied from other replicas. Writes are accepted.
+    Copying,
+}
+
+/// The state of all tablets of a keyspace on this node.
+#[derive(Debug, Default)]
+pub(crate) struct TabletStates {
+    /// Keyed by tablet number. This is a hash map because every record update consults it.
+    watermarks: IdMap<Floor>,
+    /// The latest dots of former replicas that keep tombstones from being purged.
+    pub(super) foreign_dots: BTreeMap<TabletId, Floor>,
+    rebuilds: BTreeMap<TabletId, RebuildStage>,
+    /// Set when the engine starts.
+    direct: Option<Arc<DirectReadState>>,
+    /// The engine has loaded its persistent state.
+    is_loaded: bool,
+}
+
+impl TabletStates {
+    pub(super) fn get_watermark(&self, tablet: TabletId) -> Option<&Floor> {
+        self.watermarks.get(&tablet.0.into())
+    }
+
+    pub(crate) fn watermark(&self, tablet: TabletId) -> Floor {
+        self.get_watermark(tablet).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn watermark_mut(&mut self, tablet: TabletId) -> &mut Floor {
+        self.watermarks.entry(tablet.0.into()).or_default()
+    }
+
+    /// Returns the latest dots of former replicas that keep tombstones from being purged.
+    pub(crate) fn foreign_dots(&self, tablet: TabletId) -> impl Iterator<Item = Dot> {
+        self.foreign_dots.get(&tablet).into_iter().flat_map(Floor::dots)
+    }
+
+    /// Resets a tablet's watermark and returns the changes that delete the tablet from the store.
+    pub(crate) fn drop_tablet(&mut self, scope: &Scope<'_>, tablet: TabletId) -> Vec<Change> {
+        self.watermarks.remove(&tablet.0.into());
+        let span = tablet_span(scope, tablet);
+        vec![
+            Change::DeleteSpan(Table::Records(scope.id), span.clone()),
+            Change::DeleteSpan(Table::Graves(scope.id), span),
+            Change::DeleteSpan(Table::Sums(scope.id), digest_span(tablet)),
+            system_keys::put_watermark(scope.id, tablet, &Floor::NONE),
+        ]
+    }
+
+    /// Returns true if the local records of the tablet are corrupt or incomplete.
+    pub(crate) fn is_rebuilding(&self, tablet: TabletId) -> bool {
+        self.rebuilds.contains_key(&tablet)
+    }
+
+    /// Returns true if the tablet cannot accept writes now.
+    pub(crate) fn is_closed(&self, tablet: TabletId) -> bool {
+        matches!(self.rebuild_stage(tablet), Some(RebuildStage::Closing | RebuildStage::Dropping))
+    }
+
+    pub(crate) fn rebuild_stage(&self, tablet: TabletId) -> Option<RebuildStage> {
+        self.rebuilds.get(&tablet).copied()
+    }
+
+    pub(crate) fn in_stage(&self, stage: RebuildStage) -> impl Iterator<Item = TabletId> {
+        self.rebuilds.iter().filter(move |(_, it)| **it == stage).map(|(tablet, _)| *tablet)
+    }
+
+    pub(crate) fn set_rebuild_stage(
+        &mut self,
+        scope: &Scope<'_>,
+        tablet: TabletId,
+        stage: RebuildStage,
+    ) {
+        if self.rebuilds.insert(tablet, stage).is_none() {
+            self.refresh_direct_reads(scope);
+        }
+    }
+
+    pub(crate) fn end_rebuild(&mut self, scope: &Scope<'_>, tablet: TabletId) {
+        self.rebuilds.remove(&tablet);
+        self.refresh_direct_reads(scope);
+    }
+
+    /// Resumes the rebuilds that a restart interrupted. Only valid before [`Self::set_loaded`].
+    pub(crate) fn restore_rebuilds(&mut self, tablets: Vec<TabletId>) {
+        self.rebuilds = tablets.into_iter().map(|tablet| (tablet, RebuildStage::Copying)).collect();
+    }
+
+    /// Returns true if this node may answer a repair request sent in `epoch`: it is a replica, the
+    /// sender knew the current replica set, and the tablet is not being rebuilt.
+    pub(crate) fn can_serve_repair(
+        &self,
+        scope: &Scope<'_>,
+        tablet: TabletId,
+        epoch: Epoch,
+    ) -> bool {
+        scope.keyspace().has_tablet(tablet)
+            && scope.members(tablet).contains(scope.node)
+            && scope.is_current(tablet, epoch)
+            && !self.is_rebuilding(tablet)
+    }
+
+    /// Returns true if this node may adopt a watermark sent in `epoch`.
+    ///
+    /// A replica that is still copying has not seen the writes below the watermark, and would treat
+    /// the records that it copies as deleted. It can receive one if it was a replica before.
+    pub(crate) fn can_adopt_watermark(
+        &self,
+        scope: &Scope<'_>,
+        tablet: TabletId,
+        epoch: Epoch,
+    ) -> bool {
+        self.can_serve_repair(scope, tablet, epoch)
+            && scope.members(tablet).read.contains(&scope.node)
+    }
+
+    pub(super) fn open_direct_reads(&mut self, scope: &Scope<'_>, unsynced: SharedCounts) {
+        let tablets = scope.keyspace().settings().tablets;
+        self.direct = Some(Arc::new(DirectReadState::new(tablets, unsynced)));
+    }
+
+    pub(crate) fn direct_reads(&self) -> Option<Arc<dyn DirectReads>> {
+        self.direct.clone().map(|direct| direct as Arc<dyn DirectReads>)
+    }
+
+    /// Enables direct reads once the persistent state is loaded.
+    pub(crate) fn set_loaded(&mut self, scope: &Scope<'_>) {
+        self.is_loaded = true;
+        self.refresh_direct_reads(scope);
+    }
+
+    /// Recomputes which tablets allow direct reads. Must be called when a replica set changes.
+    pub(crate) fn refresh_direct_reads(&self, scope: &Scope<'_>) {
+        let Some(direct) = &self.direct else { return };
+        direct.update(|tablet| {
+            let replicas = scope.members(tablet);
+            if !self.is_loaded || !replicas.read.contains(&scope.node) || self.is_rebuilding(tablet)
+            {
+                Access::Denied
+            } else if replicas.write_sets().all(|set| set == [scope.node]) {
+                Access::SoleReplica
+            } else {
+                Access::OneReplica
+            }
+        });
+    }
+
+    /// Denies all direct reads, because the keyspace is being dropped.
+    pub(crate) fn close_direct_reads(&self) {
+        if let Some(direct) = &self.direct {
+            direct.update(|_| Access::Denied);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Tracks the keys whose latest write is visible in the store but still waits for its sync.
+//!
+//! Reads above level `ONE` must not return such a value, because a power failure could undo it.
+
+use super::locks::lock_of;
+use crate::base::id_map::IdMap;
+use std::collections::hash_map::Entry;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// Keys share this many counters. A collision only sends a direct read to the slow path.
+const BUCKET_COUNT: usize = 4096;
+
+/// Counts of unsynced writes for reader threads: one per bucket of keys, followed by the total.
+#[derive(Clone)]
+pub(super) struct SharedCounts(Arc<[AtomicU32]>);
+
+impl fmt::Debug for SharedCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SharedCounts")
+    }
+}
+
+impl Default for SharedCounts {
+    fn default() -> SharedCounts {
+        SharedCounts((0..=BUCKET_COUNT).map(|_| AtomicU32::new(0)).collect())
+    }
+}
+
+impl SharedCounts {
+    fn bucket(&self, lock: u64) -> &AtomicU32 {
+        &self.0[lock as usize % BUCKET_COUNT]
+    }
+
+    fn add(&self, lock: u64) {
+        self.bucket(lock).fetch_add(1, Ordering::Release);
+        self.0[BUCKET_COUNT].fetch_add(1, Ordering::Release);
+    }
+
+    fn remove(&self, lock: u64) {
+        self.bucket(lock).fetch_sub(1, Ordering::Release);
+        self.0[BUCKET_COUNT].fetch_sub(1, Ordering::Release);
+    }
+
+    /// Returns false only if `key` has no unsynced write. Skips hashing while the total is 0.
+    #[inline]
+    pub(super) fn may_contain(&self, key: &[u8]) -> bool {
+        let is_nonzero = |count: &AtomicU32| count.load(Ordering::Acquire) != 0;
+        is_nonzero(&self.0[BUCKET_COUNT]) && is_nonzero(self.bucket(lock_of(key)))
+    }
+}
+
+/// The number of unsynced writes per key lock.
+#[derive(Debug, Default)]
+pub(super) struct UnsyncedKeys {
+    counts: IdMap<u32>,
+    pub(super) shared: SharedCounts,
+    /// Locks whose sync failed, each after the id of the newest job at that time. A successful sync
+    /// by any later job covers them.
+    failed: Vec<(u64, u64)>,
+}
+
+impl UnsyncedKeys {
+    /// Counts a write. Must be called before the store receives it.
+    pub(super) fn add(&mut self, locks: &[u64]) {
+        for lock in locks {
+            *self.counts.entry(*lock).or_default() += 1;
+            self.shared.add(*lock);
+        }
+    }
+
+    /// Stops counting a write that was synced, or that the store never applied.
+    pub(super) fn remove(&mut self, locks: &[u64]) {
+        for lock in locks {
+            if let Entry::Occupied(mut count) = self.counts.entry(*lock) {
+                self.shared.remove(*lock);
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
+        }
+    }
+
+    /// Keeps a write counted until a job newer than `newest_job` has synced.
+    pub(super) fn on_sync_failed(&mut self, locks: &[u64], newest_job: u64) {
+        self.failed.extend(locks.iter().map(|lock| (newest_job, *lock)));
+    }
+
+    /// Stops counting the writes whose failed sync is covered by the sync of `job`.
+    pub(super) fn on_synced(&mut self, job: u64) {
+        if !self.failed.is_empty() {
+            let covered = self.failed.extract_if(.., |(newest_job, _)| *newest_job < job);
+            let locks: Vec<u64> = covered.map(|(_, lock)| lock).collect();
+            self.remove(&locks);
+        }
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        !self.counts.is_empty() && self.counts.contains_key(&lock_of(key))
+    }
+}

@@ -1,0 +1,124 @@
+//! The keys that the quorum engine stores in the node's system table.
+//!
+//! ```text
+//! watermark:      'f' | keyspace u32 | tablet u32                        -> the watermark
+//! rebuild marker: 'r' | keyspace u32 | tablet u32                        -> empty
+//! key hint:       'h' | keyspace u32 | node u64 | tablet u32 | 'k' | key -> empty
+//! tablet hint:    'h' | keyspace u32 | node u64 | tablet u32 | 't'       -> empty
+//! deferred write: 'w' | keyspace u32 | operation u64                     -> the client's write
+//! ```
+//!
+//! A rebuild marker means that the tablet's local records are incomplete. A tablet hint replaces
+//! key hints once their size limit is reached. A deferred write is one that no replica has yet.
+//! Numbers are big-endian so that related keys are adjacent.
+
+use crate::base::ids::{KeyspaceId, NodeId, TabletId};
+use crate::store::{Change, Span, Table};
+use crate::version::{Floor, OperationId};
+use bytes::Bytes;
+
+const WATERMARK: u8 = b'f';
+const REBUILD: u8 = b'r';
+const HINT: u8 = b'h';
+const DEFERRED_WRITE: u8 = b'w';
+const KEY: u8 = b'k';
+const TABLET: u8 = b't';
+
+/// Returns the spans that cover all system keys of a keyspace.
+pub(crate) fn all(keyspace: KeyspaceId) -> [Span; 4] {
+    let span = |kind| Span::prefix(&[&[kind], &keyspace.0.to_be_bytes()[..]].concat());
+    [WATERMARK, REBUILD, HINT, DEFERRED_WRITE].map(span)
+}
+
+/// What a hint records as missed by a replica.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum HintTarget {
+    /// The latest record of this key.
+    Key(Bytes),
+    /// Any number of keys in the tablet.
+    Tablet,
+}
+
+pub(crate) fn put_watermark(keyspace: KeyspaceId, tablet: TabletId, watermark: &Floor) -> Change {
+    let mut key = vec![WATERMARK];
+    key.extend_from_slice(&keyspace.0.to_be_bytes());
+    key.extend_from_slice(&tablet.0.to_be_bytes());
+    Change::Put(Table::System, Bytes::from(key), Bytes::from(watermark.encode()))
+}
+
+pub(crate) fn watermarks(keyspace: KeyspaceId) -> Span {
+    Span::prefix(&[&[WATERMARK], &keyspace.0.to_be_bytes()[..]].concat())
+}
+
+/// Parses the tablet from the key of a watermark or a rebuild marker.
+pub(crate) fn tablet_of(key: &[u8]) -> Option<TabletId> {
+    Some(TabletId(u32::from_be_bytes(key.get(5..)?.try_into().ok()?)))
+}
+
+pub(crate) fn rebuild_marker(keyspace: KeyspaceId, tablet: TabletId) -> Bytes {
+    let mut key = vec![REBUILD];
+    key.extend_from_slice(&keyspace.0.to_be_bytes());
+    key.extend_from_slice(&tablet.0.to_be_bytes());
+    Bytes::from(key)
+}
+
+pub(crate) fn rebuild_markers(keyspace: KeyspaceId) -> Span {
+    Span::prefix(&[&[REBUILD], &keyspace.0.to_be_bytes()[..]].concat())
+}
+
+pub(crate) fn hints(keyspace: KeyspaceId) -> Span {
+    Span::prefix(&hint_prefix(keyspace, None))
+}
+
+pub(crate) fn hints_for(keyspace: KeyspaceId, node: NodeId) -> Span {
+    Span::prefix(&hint_prefix(keyspace, Some(node)))
+}
+
+pub(crate) fn hint(
+    keyspace: KeyspaceId,
+    node: NodeId,
+    tablet: TabletId,
+    target: &HintTarget,
+) -> Bytes {
+    let mut bytes = hint_prefix(keyspace, Some(node));
+    bytes.extend_from_slice(&tablet.0.to_be_bytes());
+    match target {
+        HintTarget::Key(key) => {
+            bytes.push(KEY);
+            bytes.extend_from_slice(key);
+        }
+        HintTarget::Tablet => bytes.push(TABLET),
+    }
+    Bytes::from(bytes)
+}
+
+/// Parses the key of a hint.
+pub(crate) fn parse_hint(bytes: &Bytes) -> Option<(NodeId, TabletId, HintTarget)> {
+    let node = NodeId(u64::from_be_bytes(bytes.get(5..13)?.try_into().ok()?));
+    let tablet = TabletId(u32::from_be_bytes(bytes.get(13..17)?.try_into().ok()?));
+    match *bytes.get(17)? {
+        KEY => Some((node, tablet, HintTarget::Key(bytes.slice(18..)))),
+        TABLET => Some((node, tablet, HintTarget::Tablet)),
+        _ => None,
+    }
+}
+
+fn hint_prefix(keyspace: KeyspaceId, node: Option<NodeId>) -> Vec<u8> {
+    let mut bytes = vec![HINT];
+    bytes.extend_from_slice(&keyspace.0.to_be_bytes());
+    if let Some(node) = node {
+        bytes.extend_from_slice(&node.0.to_be_bytes());
+    }
+    bytes
+}
+
+pub(crate) fn deferred_write(keyspace: KeyspaceId, operation: OperationId) -> Bytes {
+    let mut bytes = vec![DEFERRED_WRITE];
+    bytes.extend_from_slice(&keyspace.0.to_be_bytes());
+    bytes.extend_from_slice(&operation.0.to_be_bytes());
+    Bytes::from(bytes)
+}
+
+pub(crate) fn deferred_writes(keyspace: KeyspaceId) -> Span {
+    Span::prefix(&[&[DEFERRED_WRITE], &keyspace.0.to_be_bytes()[..]].concat())
+}

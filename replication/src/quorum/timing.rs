@@ -1,0 +1,27 @@
+//! Retransmission timing, retry ages, and the clock check for writes.
+
+use crate::engine::{Refusal, Scope};
+use crate::version::Conflict;
+
+/// How long to wait for a response before retransmitting a request.
+pub(crate) const RESEND_US: u64 = 200_000;
+
+/// Caps the queueing delay that a request allows for, so that it has time to retransmit.
+pub(crate) fn within_timeout(delay_us: u64, timeout_ms: u32) -> u64 {
+    delay_us.min(u64::from(timeout_ms) * 1000 / 3)
+}
+
+/// Returns the age of an operation that was `arrival_age_ms` old when it arrived at `arrived_us`.
+pub(crate) fn age_ms(arrival_age_ms: Option<u32>, arrived_us: u64, now_us: u64) -> u32 {
+    let local_ms = u32::try_from(now_us.saturating_sub(arrived_us) / 1000).unwrap_or(u32::MAX);
+    arrival_age_ms.unwrap_or(0).saturating_add(local_ms)
+}
+
+/// Returns an error if the keyspace is last-writer-wins and this node's clock is too skewed to
+/// order writes.
+pub(crate) fn clock_error(scope: &Scope<'_>) -> Option<Refusal> {
+    let last_writer_wins = scope.keyspace().settings().conflict == Conflict::LastWriterWins;
+    let (steady_us, wall_ms) = (scope.now.steady_us, scope.now.wall_ms());
+    (last_writer_wins && !scope.peers.can_trust_clock(steady_us, wall_ms))
+        .then(|| Refusal::ClockSkew { skew_ms: scope.peers.skew_ms(steady_us, wall_ms) })
+}

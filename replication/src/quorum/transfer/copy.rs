@@ -1,0 +1,265 @@
+//! Copies a tablet to this node, when it becomes a replica or rebuilds a corrupt tablet.
+//!
+//! A new replica first fetches the records of one old replica in large pages. Then it runs an
+//! exchange with every old replica that responds, which is cheap where the bulk copy was complete.
+//! It needs at least a majority of them, and a majority of those in its own datacenter, because any
+//! single replica may lack an acknowledged write. Old replicas reject requests from nodes that do
+//! not know of the migration, so every later write is also sent here. Finally it syncs and reports
+//! the copy to the cluster.
+
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::cluster::Command;
+use crate::engine::{Scope, What};
+use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
+use crate::quorum::io::Io;
+use crate::quorum::message::{Message, StoreStatus};
+use crate::quorum::peer_requests::{PeerResponse, Requester};
+use crate::quorum::records::{self, tablet_span};
+use crate::quorum::replica::{Job, JobOwner, RebuildStage, Replica, TabletStates};
+use crate::store::Span;
+use std::collections::BTreeMap;
+
+const PAGE_BYTES: u32 = 256 << 10;
+/// Pause after a failed step, and between two reports of the same finished copy.
+const RETRY_US: u64 = 500_000;
+/// After this many failed exchanges a source is skipped, if the others suffice. A node whose disk
+/// hangs is still reachable.
+const FAILURE_COUNT_MAX: u64 = 3;
+
+/// A copy that is complete and synced, so the cluster may rely on it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FinishedCopy {
+    pub(crate) tablet: TabletId,
+    since: Epoch,
+}
+
+impl FinishedCopy {
+    /// Reports the copy to the cluster if it belongs to a migration. This node may have been one of
+    /// its own sources, so the migration has to be durable here first.
+    pub(crate) fn report(self, scope: &mut Scope<'_>) {
+        let (FinishedCopy { tablet, since }, keyspace, node) = (self, scope.id, scope.node);
+        if scope.keyspace().tablet(tablet).copying().any(|copying| copying == node)
+            && !scope.may_forget_copy(tablet, node)
+        {
+            scope.propose(Command::Copied { keyspace, tablet, node, since });
+        }
+    }
+}
+
+#[derive(Debug)]
+struct TabletCopy {
+    /// Distinguishes this copy's responses from those of earlier copies.
+    id: u64,
+    since: Epoch,
+    /// The nodes to copy from, nearest first.
+    sources: Vec<NodeId>,
+    /// This many sources together have every write that a quorum acknowledged.
+    required_count: usize,
+    /// The same for the sources in this datacenter and writes at a local quorum.
+    required_near_count: usize,
+    /// The span that remains to be fetched in bulk, or `None` when that is done.
+    rest: Option<Span>,
+    /// Sources whose records are all here.
+    verified: Vec<NodeId>,
+    /// The number of failed exchanges per source.
+    failure_counts: BTreeMap<NodeId, u64>,
+    is_busy: bool,
+    next_step_us: u64,
+}
+
+impl TabletCopy {
+    fn new(
+        scope: &Scope<'_>,
+        id: u64,
+        tablet: TabletId,
+        sources: &[NodeId],
+        is_rebuild: bool,
+    ) -> TabletCopy {
+        // A node that was already a replica has most of the data, and counts as one source.
+        let is_own_source = sources.contains(&scope.node) && !is_rebuild;
+        let mut others: Vec<NodeId> =
+            sources.iter().copied().filter(|node| *node != scope.node).collect();
+        others.sort_by_key(|node| !scope.is_near(*node));
+        let near_count = sources.iter().filter(|node| scope.is_near(**node)).count();
+        let required = |count: usize| match is_rebuild {
+            _ if planted(Bug::CopiedFromOne) => 1,
+            _ if count == 0 => 0,
+            true => count - (count / 2 + 1) + 1,
+            false => count / 2 + 1 - usize::from(is_own_source),
+        };
+        TabletCopy {
+            id,
+            since: scope.members(tablet).since,
+            sources: others,
+            required_count: required(sources.len()),
+            required_near_count: required(near_count),
+            rest: (!is_own_source).then(|| tablet_span(scope, tablet)),
+            verified: Vec::new(),
+            failure_counts: BTreeMap::new(),
+            is_busy: false,
+            next_step_us: 0,
+        }
+    }
+
+    fn has_enough_sources(&self, scope: &Scope<'_>) -> bool {
+        // Data that only removed nodes had is lost, so the copy does not wait for them.
+        let remaining = self.sources.iter().filter(|node| scope.cluster.node(**node).is_some());
+        let is_near = |node: &&NodeId| scope.is_near(**node);
+        let required = self.required_count.min(remaining.clone().count());
+        let required_near = self.required_near_count.min(remaining.filter(is_near).count());
+        self.verified.len() >= required
+            && self.verified.iter().filter(is_near).count() >= required_near
+    }
+
+    /// Returns the reachable, unverified source with the fewest failures.
+    fn next_source(&self, scope: &Scope<'_>, has_enough: bool) -> Option<NodeId> {
+        if planted(Bug::CopiedFromOne) && !self.verified.is_empty() {
+            return None;
+        }
+        let failure_count = |node: &NodeId| self.failure_counts.get(node).copied().unwrap_or(0);
+        let is_candidate =
+            |node: &NodeId| scope.is_reachable(*node) && !self.verified.contains(node);
+        let best = self.sources.iter().copied().filter(is_candidate).min_by_key(failure_count);
+        best.filter(|node| !has_enough || failure_count(node) < FAILURE_COUNT_MAX)
+    }
+}
+
+/// The tablets that are being copied to this node.
+#[derive(Debug, Default)]
+pub(crate) struct Copies {
+    running: BTreeMap<TabletId, TabletCopy>,
+    pub(crate) copied_count: u64,
+}
+
+impl Copies {
+    /// Starts the copies that migrations and rebuilds require, and discards outdated ones.
+    pub(crate) fn plan(&mut self, scope: &Scope<'_>, io: &mut Io, tablets: &TabletStates) {
+        let mut previous = std::mem::take(&mut self.running);
+        for (id, tablet) in scope.keyspace().tablets() {
+            let replicas = tablet.members();
+            let is_migration = tablet.copying().any(|node| node == scope.node);
+            let is_rebuild = tablets.rebuild_stage(id) == Some(RebuildStage::Copying);
+            if replicas.contains(scope.node) && (is_migration || is_rebuild) {
+                let running = previous.remove(&id).filter(|copy| copy.since == replicas.since);
+                let copy = running.unwrap_or_else(|| {
+                    let sources = if is_migration { tablet.sources() } else { replicas.read };
+                    TabletCopy::new(scope, io.next_id(), id, sources, is_rebuild)
+                });
+                self.running.insert(id, copy);
+            }
+        }
+    }
+
+    /// Discards the progress of a tablet's copy.
+    pub(crate) fn discard(&mut self, tablet: TabletId) {
+        self.running.remove(&tablet);
+    }
+
+    /// Returns the tablets whose copy is ready for [`Self::advance`].
+    pub(crate) fn due(&self, now_us: u64) -> Vec<TabletId> {
+        let due = self.running.iter().filter(|(_, it)| !it.is_busy && it.next_step_us <= now_us);
+        due.map(|(tablet, _)| *tablet).collect()
+    }
+
+    /// Takes the next step: fetches a page, requests an exchange, or syncs.
+    pub(crate) fn advance(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        tablet: TabletId,
+    ) -> Option<ExchangeRequest> {
+        let copy = self.running.get_mut(&tablet)?;
+        let has_enough = copy.has_enough_sources(scope);
+        let source = copy.next_source(scope, has_enough);
+        copy.next_step_us = scope.now.steady_us + RETRY_US;
+        copy.is_busy = source.is_some() || has_enough;
+        match (source, &copy.rest) {
+            (Some(source), Some(rest)) => {
+                let target = What::Span { span: rest.clone(), bytes_max: PAGE_BYTES };
+                io.request(scope, source, Requester::Copy(copy.id), |id| Message::Fetch {
+                    id,
+                    target,
+                });
+            }
+            (Some(peer), None) => {
+                return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Copy(copy.id) });
+            }
+            (None, _) if has_enough => replica.sync(scope, io, JobOwner::CopySync(copy.id)),
+            // Too few sources are reachable. A later tick retries.
+            (None, _) => {}
+        }
+        None
+    }
+
+    /// Marks the current step of the copy `id` as ended, and returns the copy if it still runs.
+    fn end_step(&mut self, id: u64) -> Option<(TabletId, &mut TabletCopy)> {
+        let (tablet, copy) = self.running.iter_mut().find(|(_, copy)| copy.id == id)?;
+        copy.is_busy = false;
+        Some((*tablet, copy))
+    }
+
+    /// Submits a fetched page to the replica.
+    pub(crate) fn on_page(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        response: Option<PeerResponse>,
+    ) {
+        let Some((tablet, copy)) = self.end_step(id) else { return };
+        let Some(PeerResponse::Page(Some((records, until)))) = response else { return };
+        let Some(records) = records::decode(&records) else { return };
+        let end = copy.rest.take().and_then(|rest| rest.end);
+        copy.rest = until.map(|start| Span { start, end });
+        match replica.submit(scope, io, JobOwner::CopyPage(id), Job::merge(records, false)) {
+            Ok(_) => copy.is_busy = true,
+            Err(_) => copy.rest = Some(tablet_span(scope, tablet)),
+        }
+    }
+
+    pub(crate) fn on_page_stored(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        status: StoreStatus,
+    ) -> Option<ExchangeRequest> {
+        let (tablet, copy) = self.end_step(id)?;
+        if !status.is_stored() {
+            // Start over, so that the lost page is fetched again.
+            copy.rest = Some(tablet_span(scope, tablet));
+            return None;
+        }
+        self.advance(scope, io, replica, tablet)
+    }
+
+    pub(crate) fn on_exchanged(
+        &mut self,
+        scope: &mut Scope<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        source: NodeId,
+        is_equal: bool,
+    ) -> Option<ExchangeRequest> {
+        let (tablet, copy) = self.end_step(id)?;
+        if !is_equal {
+            *copy.failure_counts.entry(source).or_default() += 1;
+            return None;
+        }
+        copy.verified.push(source);
+        if copy.verified.len() == 1 {
+            self.copied_count += 1;
+        }
+        self.advance(scope, io, replica, tablet)
+    }
+
+    pub(crate) fn on_synced(&mut self, id: u64, status: StoreStatus) -> Option<FinishedCopy> {
+        let (tablet, copy) = self.end_step(id)?;
+        status.is_stored().then_some(FinishedCopy { tablet, since: copy.since })
+    }
+}

@@ -1,0 +1,11 @@
+//! Tablet migration: [`Copies`] fetches the tablets that this node gains or rebuilds, and
+//! [`Handoffs`] passes on and drops the tablets that it loses.
+//!
+//! Both verify their work with Merkle tree exchanges, which they request by returning an
+//! [`ExchangeRequest`](super::exchange_request::ExchangeRequest).
+
+mod copy;
+mod handoff;
+
+pub(super) use copy::Copies;
+pub(super) use handoff::Handoffs;
