@@ -80,11 +80,13 @@ pub(crate) fn intersects_quorums(
 pub(crate) fn check(level: Level, replicas: &[NodeId]) -> Result<(), Refusal> {
     match level {
         Level::Count(0) => {
-            Err(Refusal::invalid("level 0: at least one replica must have a write or be read"))
+            Err(Refusal::invalid("consistency level 0 is invalid; use 1 or more replicas"))
         }
         Level::Count(count) if usize::from(count) > replicas.len() => {
-            let detail =
-                format!("{count} replicas wanted of {}: the keyspace has no more", replicas.len());
+            let detail = format!(
+                "the level requires {count} replicas, but the keyspace has {}; lower it",
+                replicas.len()
+            );
             Err(Refusal::invalid(detail))
         }
         _ => Ok(()),

@@ -1,7 +1,7 @@
 //! Loads the state that earlier processes left in the system table.
 //!
 //! The engine serves nothing until all of it is loaded. Without the watermarks, for example, it
-//! could not tell a purged value from a new one. Failed scans are retried from the start.
+//! could not distinguish a purged value from a new one. Failed scans are restarted.
 
 use super::io::{Io, StoreCalls, StoreResult};
 use super::system_keys;

@@ -1,6 +1,6 @@
 //! Stores writes at level `ANY` that could reach no replica, and resubmits them later.
 //!
-//! The client is told that its write is deferred. The write gets its dots when a replica accepts
+//! The receipt marks the write as deferred. The write gets its dots when a replica accepts
 //! it, which may be hours later. Until then no read finds it.
 
 use crate::engine::{Answer, Level, Receipt, Refusal, RequestId, Scope, Write};

@@ -77,7 +77,7 @@ impl Coordinator {
         read: Read,
     ) {
         if read.level == Level::Any {
-            let detail = "level ANY is for writes: a read asks at least one replica";
+            let detail = "level ANY is valid only for writes; read at level ONE or higher";
             return scope.refuse(client, Refusal::invalid(detail));
         }
         let outcome = self.reads.start(scope, io, replica, Reader::Client(client), read);
@@ -207,7 +207,7 @@ impl Coordinator {
                 if !status.is_stored() && self.writes.get(id).is_some_and(|it| !it.has_dots()) =>
             {
                 // The old records could not be read. Nothing was sent, so another replica can try.
-                let detail = "the record of the key could not be read".to_owned();
+                let detail = "the key's stored record could not be read".to_owned();
                 let error = Refusal::StoreFailed { detail };
                 let request = self.writes.take_for_forwarding(scope, id, Some(error));
                 self.forward(scope, io, request);
@@ -396,7 +396,7 @@ fn plan_pre_read(id: u64, write: &Write, replica_count: usize) -> Option<(Reader
         Level::Linearizable => (Reader::PreRead(id), write.level),
         _ if !is_retry => return None,
         // The first attempt may have been applied and overwritten so often that its id was evicted.
-        // Only the replicas that saw those writes can tell.
+        // Only the replicas that saw those writes can detect that.
         Level::LocalQuorum | Level::EachQuorum => (Reader::PreRead(id), write.level),
         level if required_count(level, replica_count) > replica_count / 2 => {
             (Reader::PreRead(id), Level::Quorum)

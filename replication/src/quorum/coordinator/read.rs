@@ -178,7 +178,7 @@ impl Reads {
         }
         let Some(mut stale) = pending.merge(scope) else {
             // The record passed its replica's checksums, so the coordinator cannot repair it.
-            let detail = "a record is damaged".to_owned();
+            let detail = "a stored record is corrupt and cannot be decoded".to_owned();
             return self.fail(scope, id, Refusal::StoreFailed { detail });
         };
         pending.resend_after(scope, RESEND_US);
@@ -343,7 +343,7 @@ impl Reads {
 /// Returns the tablet of a read, or an error if the read is invalid or cannot reach its level.
 fn admit(scope: &Scope<'_>, replica: &Replica, read: &Read) -> Result<TabletId, Refusal> {
     let tablet = single_tablet(scope, &read.what)
-        .ok_or_else(|| Refusal::invalid("a read must name keys, or a span, of one tablet"))?;
+        .ok_or_else(|| Refusal::invalid("a read must target keys or a span within one tablet"))?;
     let replicas = scope.members(tablet).read;
     level::check(read.level, replicas)?;
     let is_complete = !replica.tablets.is_rebuilding(tablet);

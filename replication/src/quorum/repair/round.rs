@@ -313,7 +313,7 @@ impl Rounds {
         let Round { tablet, since, watermark, is_handoff_complete, .. } = round;
         let now_us = scope.now.steady_us;
         self.next_round_us = now_us + PAUSE_US;
-        // A failed tablet also goes to the back of the queue.
+        // A failed tablet also moves to the back of the queue.
         self.history.entry(tablet).or_default().ended_us = now_us;
         if !has_succeeded || !round.is_full {
             return;

@@ -129,7 +129,7 @@ impl Update {
             self.dots.push(dot);
             if entry.seen.as_ref().is_some_and(|seen| seen.context.covers(dot)) {
                 return Err(Refusal::invalid(
-                    "a context that no answer has had: it knows writes to come",
+                    "the causal context covers future writes; pass it back unchanged",
                 ));
             }
             if record.context().covers(dot) {

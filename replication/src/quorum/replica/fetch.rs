@@ -104,7 +104,7 @@ pub(crate) fn page_of(keys: &[Bytes], reply: StoreResult) -> Option<RecordPage> 
             let found = keys.iter().zip(values);
             let found = found.filter_map(|(key, value)| Some((key.clone(), value?)));
             let mut records: Records = found.collect();
-            // Pages are in key order, whatever order the client used.
+            // Pages are in key order, regardless of the order of the requested keys.
             records.sort_unstable_by(|one, other| one.0.cmp(&other.0));
             Some((records, None))
         }

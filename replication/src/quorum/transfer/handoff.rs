@@ -158,7 +158,7 @@ impl Handoffs {
         );
     }
 
-    /// Tells a round leader whether this node has handed off all its records of the tablet.
+    /// Reports to a round leader whether this node has handed off all its records of the tablet.
     pub(crate) fn on_check(
         &self,
         scope: &mut Scope<'_>,
