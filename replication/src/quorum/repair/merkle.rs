@@ -129,15 +129,14 @@ impl MerkleServer {
         reply: StoreResult,
     ) {
         match (call, reply) {
-            (MerkleCall::Sync(request), reply) => {
-                // If the sync came too early, the request will be retransmitted. A failing disk is
-                // not waited for, because its tablets must be able to migrate away.
+            // If the sync came too early, the request will be retransmitted. A failing disk is not
+            // waited for, because its tablets must be able to migrate away.
+            (MerkleCall::Sync(request), reply)
                 if tablets.can_serve_repair(scope, request.tablet, request.epoch)
                     && !(reply.is_ok()
-                        && scope.is_copy_epoch_unsynced(request.tablet, request.from))
-                {
-                    self.read_digests(scope, io, tablets, request);
-                }
+                        && scope.is_copy_epoch_unsynced(request.tablet, request.from)) =>
+            {
+                self.read_digests(scope, io, tablets, request);
             }
             (MerkleCall::Digests(request, watermark), Ok(Reply::Page { entries, .. })) => {
                 let DigestRequest { from, id, tablet, firsts, width, .. } = request;
@@ -149,7 +148,7 @@ impl MerkleServer {
             (MerkleCall::Compare(request, _, watermark), Ok(Reply::Page { entries, is_last })) => {
                 scope.send(request.from, &compare(&request, entries, is_last, watermark).encode());
             }
-            // After a failed read the requester retransmits or times out.
+            // Without a response, the requester retransmits or times out.
             _ => {}
         }
     }
