@@ -4,17 +4,19 @@
 //! cargo run -r -p treering-replication --features lsm --example cost [steps | sums] [ROUNDS]
 //! ```
 //!
-//! - `steps` measures the time in [`Node::step`] per quorum write, summed over all replicas. It
-//!   runs 3 nodes in one thread on in-memory stores. Events are handled in batches, and only the
-//!   nodes' steps are timed, not the driver. Background work (heartbeats, sweeps, anti-entropy) is
-//!   reported separately.
-//! - `sums` measures how much the Merkle leaf digests slow down local writes. It writes to a single
-//!   node on the LSM engine, alternately with and without digests, each time into a new database.
+//! - `steps` measures the time in [`Node::step`] per quorum write, summed over all replicas. A
+//!   *step* is one event handled by a node's state machine. The benchmark runs 3 nodes in one
+//!   thread on in-memory stores, and times only the steps, not the harness that routes messages and
+//!   executes store requests. Background work (heartbeats, sweeps, anti-entropy) is reported
+//!   separately.
+//! - `sums` measures how much the Merkle leaf digests (sums of record hashes, updated by each
+//!   write) slow down local writes. It writes to a single node on the LSM engine, alternately with
+//!   and without digests, each time into a new database.
 //!
 //! Times are CPU times, to reduce noise from other processes. Only throughput uses the wall clock.
 //! Allocation counts are deterministic.
 //!
-//! The `sums` overhead is relative to a whole node, including the protocol. Both variants hash
+//! The digest overhead is relative to a whole node, including the protocol. Both variants hash
 //! every record, so hashing is not part of the overhead.
 #![allow(clippy::disallowed_methods, reason = "the benchmark reads real clocks")]
 
@@ -115,7 +117,8 @@ fn clock_overhead() -> Duration {
     samples[samples.len() / 2]
 }
 
-/// An in-memory store that keeps only records. It copies values in and out, as a real store does.
+/// An in-memory store that keeps only records, and discards digests and system state. It copies
+/// values in and out, as a real store does.
 #[derive(Default)]
 struct Records(RefCell<HashMap<Bytes, Vec<u8>>>);
 
@@ -156,13 +159,14 @@ impl Store for Records {
     }
 }
 
-/// A node index, whether a client write caused the event, and the event.
+/// An event to deliver, as (index of the node, whether a client write caused it, event).
 type QueuedEvent = (usize, bool, Event);
 
+/// Drives a cluster in one thread, in place of the server, and measures the nodes' steps.
 struct Harness<S> {
     nodes: Vec<Node>,
     stores: Vec<S>,
-    /// Whether to drop the Merkle digest updates from store calls.
+    /// Whether to drop the Merkle digest updates from store requests.
     skips_sums: bool,
     key_count: u64,
     now_us: u64,
@@ -170,8 +174,9 @@ struct Harness<S> {
     /// A buffer that is reused across batches, as in the server.
     actions: Vec<Action>,
     acknowledged: u64,
-    /// The CPU time of steps caused by writes, and of background steps.
+    /// The CPU time of steps caused by writes (index 0), and of background steps (index 1).
     step_time: [Duration; 2],
+    /// The number of steps, indexed like `step_time`.
     steps: [u64; 2],
     /// The allocations in steps caused by writes.
     allocations: u64,
@@ -216,6 +221,7 @@ impl<S: Store> Harness<S> {
         let state_events =
             (0..node_count as usize).map(|at| (at, false, Event::Cluster(cluster.clone())));
         harness.queue = state_events.collect();
+        // Give the nodes 2 simulated seconds to start and exchange heartbeats.
         for _ in 0..2000 {
             harness.advance(1000);
         }
@@ -235,13 +241,14 @@ impl<S: Store> Harness<S> {
             if batch.is_empty() {
                 batch = std::mem::take(&mut self.queue);
             }
+            // Time the background events and the write events separately.
             for is_write in [false, true] {
                 let events = batch.extract_if(.., |queued| queued.1 == is_write);
                 let events: Vec<QueuedEvent> = events.collect();
                 if events.is_empty() {
                     continue;
                 }
-                // For each step, the node and the end index of its actions.
+                // For each step, the node's index and the end of its actions in `actions`.
                 let mut done = Vec::with_capacity(events.len());
                 let mut actions = std::mem::take(&mut self.actions);
                 self.steps[usize::from(!is_write)] += events.len() as u64;
@@ -254,6 +261,7 @@ impl<S: Store> Harness<S> {
                 self.allocations += u64::from(is_write) * (ALLOCATIONS.get() - allocated);
                 self.step_time[usize::from(!is_write)] +=
                     (cpu_time(ClockId::ThreadCPUTime) - began).saturating_sub(self.clock_overhead);
+                // Perform each step's actions, outside the timed section.
                 let mut taken = actions.drain(..);
                 let mut first = 0;
                 for (at, end) in done {
@@ -286,8 +294,8 @@ impl<S: Store> Harness<S> {
         }
     }
 
-    /// Writes every key once in scattered order, `concurrency` at a time. Returns the microseconds
-    /// per write spent in write steps and in background steps.
+    /// Writes every key once in scattered order, `concurrency` at a time. Returns the CPU
+    /// microseconds per write, indexed like `step_time`.
     fn round(
         &mut self,
         keyspace: KeyspaceId,
@@ -299,6 +307,7 @@ impl<S: Store> Harness<S> {
         let (key_count, node_count) = (self.key_count, self.nodes.len() as u64);
         let first = random.below(key_count);
         for from in (0..key_count).step_by(concurrency as usize) {
+            // Building the requests is timed (wall, CPU), so that it can be subtracted.
             let began = (Instant::now(), cpu_time(ClockId::ThreadCPUTime));
             let numbers = from..(from + concurrency).min(key_count);
             for number in numbers {
@@ -328,6 +337,7 @@ impl<S: Store> Harness<S> {
     }
 }
 
+/// Runs the `steps` benchmark, after one warm-up round.
 fn steps(rounds: usize) -> Result<(), Failure> {
     let stores = (0..3).map(|_| Records::default()).collect();
     let (mut harness, keyspace) = Harness::new(stores, KEY_COUNT)?;
@@ -354,8 +364,8 @@ fn steps(rounds: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes to a single node with a new database. Returns the throughput in thousands of writes per
-/// second, and the process's CPU microseconds per write, including flushes and compactions.
+/// Writes to a single node with a new database. Returns thousands of writes per second, then the
+/// process's CPU microseconds per write. The CPU time includes flushes and compactions.
 fn write_locally(has_sums: bool, seed: u64) -> Result<[f64; 2], Failure> {
     let directory = std::env::temp_dir().join(format!("treering-cost-{}", std::process::id()));
     let mut options = Options::default();
@@ -377,8 +387,10 @@ fn write_locally(has_sums: bool, seed: u64) -> Result<[f64; 2], Failure> {
     Ok([count / taken.as_secs_f64() / 1e3, cpu_used.as_secs_f64() * 1e6 / count])
 }
 
+/// Runs the `sums` benchmark, which measures the overhead of the Merkle leaf digests.
 fn sums(rounds: usize) -> Result<(), Failure> {
-    // One entry per round: the results without and with digests.
+    // One pair of runs per round. `pair[0]` is the run without digests and `pair[1]` the run with
+    // them. Each is [throughput, CPU time per write].
     let mut samples = Vec::new();
     for round in 0..rounds {
         // Alternate the order, because the first run of a pair has an idle disk.

@@ -1,6 +1,8 @@
 //! Prints a sample replica placement. Then, for several cluster layouts and node changes, prints
 //! how many replicas must be copied and how long the placement takes to compute.
 //!
+//! The unit of placement is the tablet, a fixed range of the token ring.
+//!
 //! `cargo run --release -p treering-replication --example ring`
 #![allow(clippy::disallowed_methods, reason = "the example times the placement with a real clock")]
 
@@ -43,7 +45,7 @@ fn events(nodes: &[Node]) -> Vec<(&'static str, Vec<Node>)> {
     ]
 }
 
-/// Counts the replicas that `next` assigns to nodes that did not hold them before.
+/// Counts the replicas that `next` assigns to nodes that did not hold them in `previous`.
 fn copies(before: &Placement, next: &Placement) -> usize {
     let is_new = |(tablet, node): &(_, &NodeId)| !before.replicas(*tablet).contains(node);
     next.lists()

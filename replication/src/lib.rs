@@ -18,20 +18,20 @@
 //! let cart = Key::new(b"cart of ann", b"")?;
 //!
 //! let write = Write::new(vec![Entry::put(&cart, "tea")], Level::Quorum); // W = 2
-//! let Response::Written(receipt) = cluster.ask(NodeId(1), carts, write) else { panic!() };
+//! let Response::Written(receipt) = cluster.execute(NodeId(1), carts, write) else { panic!() };
 //! assert!(receipt.replica_count >= 2);
 //!
-//! cluster.stop(NodeId(1), true, 0); // Simulate a power failure.
+//! cluster.stop(NodeId(1), true, 0); // Crash the node, with a power failure.
 //!
 //! let read = Read::keys(vec![cart.clone()], Level::Quorum); // R = 2, so W + R > N
-//! let Response::Read(page) = cluster.ask(NodeId(2), carts, read) else { panic!() };
-//! let found = &page.entries[0];
-//! assert_eq!(found.values[0].value, "tea");
+//! let Response::Read(page) = cluster.execute(NodeId(2), carts, read) else { panic!() };
+//! let current = &page.entries[0];
+//! assert_eq!(current.values[0].value, "tea");
 //!
 //! // Pass the causal context back to replace the value that was read. If two clients do this
 //! // concurrently, both values are kept as siblings.
-//! let entry = Entry { seen: Some(found.seen.clone()), ..Entry::put(&cart, "tea, milk") };
-//! let response = cluster.ask(NodeId(3), carts, Write::new(vec![entry], Level::Quorum));
+//! let entry = Entry { seen: Some(current.seen.clone()), ..Entry::put(&cart, "tea, milk") };
+//! let response = cluster.execute(NodeId(3), carts, Write::new(vec![entry], Level::Quorum));
 //! assert!(matches!(response, Response::Written(_)));
 //! # Ok::<(), treering_replication::Error>(())
 //! ```

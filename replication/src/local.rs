@@ -2,7 +2,7 @@
 //!
 //! Each node has its own independent map, which is never migrated or repaired. It suits caches and
 //! node-specific data. Values are stored without versions, so the last write to reach the node
-//! wins, even if it is a retry. Each request makes one store call and waits for it without a
+//! wins, even if it is a retry. Each request makes one store request and waits for it without a
 //! timeout.
 
 use crate::base::ids::{Epoch, NodeId};
@@ -25,7 +25,7 @@ const ACCEPT_INTERVAL_US: u64 = 500_000;
 #[derive(Debug, Default)]
 pub struct Local {
     last_id: u64,
-    /// Requests in flight, by the token of their store call.
+    /// Requests in flight, by the token of their store request.
     in_flight: BTreeMap<u64, (RequestId, PendingRequest)>,
     /// Set when the engine starts.
     direct: Option<Arc<LocalReads>>,

@@ -2,6 +2,9 @@
 //! replicas, not to the amount of data.
 //!
 //! `TREERING_KEYS` sets the number of keys. The default is 100000.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. `nodes` holds
+//! (node, store) pairs. The field `seen` is the causal context.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;

@@ -1,4 +1,8 @@
-//! TTLs and write timestamps when some wall clocks are wrong.
+//! TTLs and write timestamps when some wall clocks are wrong. Both use the *cluster time*, the wall
+//! time that a majority of the nodes agree on.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`. `nodes` holds (node, store) pairs.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;

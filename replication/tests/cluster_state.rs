@@ -1,5 +1,6 @@
 //! Tests of the cluster state machine. They apply scripted and random commands, and check the
-//! invariants after each one.
+//! invariants after each one. A tablet is a fixed range of the token ring. While it moves to new
+//! replicas, its phase goes from `Settled` to `Copying` to `Switched` and back to `Settled`.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,8 @@ struct CheckedCluster {
     copied: Copied,
     nodes: BTreeSet<NodeId>,
     keyspaces: BTreeSet<KeyspaceId>,
-    /// The tablet phase transitions observed so far.
+    /// The tablet phase transitions observed so far, as (from, to). 0 is `Settled`, 1 is `Copying`
+    /// and 2 is `Switched`.
     transitions: BTreeSet<(u8, u8)>,
 }
 

@@ -1,7 +1,7 @@
 //! An example of a custom replication engine.
 //!
 //! An [`Engine`] is a state machine that serves one keyspace on one node. Its main inputs are
-//! client requests, messages from the same engine on other nodes, store replies and timers. Each
+//! client requests, messages from the same engine on other nodes, store responses and timers. Each
 //! call receives an [`EngineContext`], through which the engine reads the cluster state and queues
 //! actions: `send`, `store`, `wake_after` and `respond`. An engine performs no I/O and never
 //! blocks.
@@ -14,6 +14,9 @@
 //! `mirror` omits the hard parts of replication, which the `quorum` engine handles. A node that is
 //! down misses writes permanently, a new node never receives earlier writes, and concurrent writes
 //! can leave nodes with different values.
+//!
+//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. The field `seen`
+//! is the causal context.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;

@@ -1,5 +1,8 @@
 //! The datacenter-aware consistency levels: which replicas are contacted, which count toward a
 //! quorum, and what is guaranteed while replicas change.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;

@@ -1,5 +1,8 @@
 //! Permanent node loss. A tablet must become available again even if it lost its majority or all of
 //! its replicas.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;

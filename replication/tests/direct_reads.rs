@@ -2,6 +2,9 @@
 //!
 //! A direct read must return the same result as the node would, or fall back to the node. This must
 //! hold whatever happens between the start and the end of the read.
+//!
+//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. `nodes` holds
+//! (node, store) pairs. The field `seen` is the causal context.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;

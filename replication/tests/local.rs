@@ -1,4 +1,7 @@
 //! Tests of the `local` replication engine, which keeps a separate, unreplicated map on each node.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`. The field `seen` is the causal context.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;

@@ -1,5 +1,8 @@
 //! Corrupt peer messages and invalid client requests. A node must reject or drop them and keep
 //! running.
+//!
+//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. `held` collects
+//! the messages sent over links that are down. The field `seen` is the causal context.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;

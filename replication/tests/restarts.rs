@@ -1,4 +1,8 @@
 //! Process restarts: recovering saved state, and ignoring messages meant for the previous process.
+//! Each restart takes a larger *incarnation number*, which is stored under the key "birth".
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`. `nodes` holds (node, store) pairs.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
@@ -60,8 +64,9 @@ fn saved_cluster_state_is_restored_from_deltas() {
     assert!(delta_count > 0, "only checkpoints were written");
 }
 
-/// A store with a full disk keeps the incarnation number outside its tables, and returns it only
-/// to a point read. A node that missed it could reuse the number, and its writes would be lost.
+/// A store with a full disk keeps the incarnation number outside its column families, and returns
+/// it only to a point read. A node that missed it could reuse the number, and its writes would be
+/// lost.
 #[test]
 fn incarnation_follows_the_number_that_a_point_read_returns() {
     use treering_replication::engine::{Action, Now};

@@ -1,5 +1,8 @@
-//! Runs the cluster simulator on in-memory stores. The stress test runner (`hunt 14`) runs many
-//! more seeds on the LSM engine.
+//! Runs the cluster simulator on in-memory stores. Suite 14 of the stress test runner (`hunt 14`,
+//! cluster simulation) runs many more seeds on the LSM engine.
+//!
+//! `TREERING_PLANTED` enables a planted bug, a deliberate fault that the simulator must detect. It
+//! requires `--cfg planted`.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::collections::BTreeMap;
@@ -23,6 +26,7 @@ fn traced_key() -> Option<(WorkloadKind, u64)> {
 fn all_operations_succeed_without_faults() {
     let plan = Plan {
         faults: Vec::new(),
+        // No message faults and no targeted faults.
         weather: NetworkConditions::RELIABLE,
         ambushes: 0,
         ..Plan::from_seed(1)

@@ -1,4 +1,4 @@
-//! The `Store` contract for conditional writes and batched calls, on the in-memory store and the
+//! The `Store` contract for conditional writes and batched requests, on the in-memory store and the
 //! LSM store.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
@@ -67,7 +67,7 @@ fn lsm_store_applies_conditional_write_only_on_match() {
     let non_blocking = open("begun");
     check_conditional_write(|call| match non_blocking.begin(call) {
         Progress::Done(reply) => reply.unwrap(),
-        _ => panic!("the call must complete immediately, because all data is in memory"),
+        _ => panic!("the request must complete immediately, because all data is in memory"),
     });
 }
 
@@ -83,7 +83,7 @@ fn batched_calls_match_sequential_execution() {
     let batched = LsmStore::new(db, KeyspaceOptions::default());
     let reference = MemoryStores::default().open(NodeId(1));
     let (table, mut random) = (Table::Records(ID), SimRandom::new(1));
-    // Generate runs of each kind of call, both longer and shorter than a batch. No key repeats
+    // Generate runs of each kind of request, both longer and shorter than a batch. No key repeats
     // within a run.
     let mut calls = Vec::new();
     for run in 0..90 {
@@ -108,7 +108,7 @@ fn batched_calls_match_sequential_execution() {
     let replies = || {
         batched.begin_all(&calls).into_iter().map(|progress| match progress {
             Progress::Done(reply) => reply,
-            _ => panic!("the call must complete immediately, because all data is in memory"),
+            _ => panic!("the request must complete immediately, because all data is in memory"),
         })
     };
     assert!(replies().eq(calls.iter().map(|call| reference.carry_out(call))));

@@ -1,7 +1,11 @@
-//! Tablet moves between nodes, and the guarantees that clients keep during a move.
+//! Moves of tablets (fixed token ranges) between nodes, and the guarantees that clients keep during
+//! a move.
 //!
 //! A move has 3 phases. While it is `Copying`, reads use the old replicas. Once it is `Switched`,
 //! they use the new ones. Writes go to both sets until it is `Settled`.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`. `nodes` holds (node, store) pairs.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
@@ -43,6 +47,7 @@ fn two_datacenters(node_count: u64, replicas: u16) -> (MiniCluster, KeyspaceId) 
     (mini, keyspace)
 }
 
+/// Returns the phase of the keyspace's only tablet, and the replicas that serve its reads.
 fn members(mini: &MiniCluster, keyspace: KeyspaceId) -> (Phase, Vec<u64>) {
     let keyspace = mini.cluster.keyspace(keyspace).unwrap();
     let (_, tablet) = keyspace.tablets().next().unwrap();

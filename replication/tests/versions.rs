@@ -1,8 +1,20 @@
-//! Tests of `Record` and its encoding. The numbered guarantees are those in the `record` module.
+//! Tests of `Record`, the dotted version vector set that a replica stores for each key, and of its
+//! encoding.
 //!
-//! The main test compares records with an explicit model of causality, in which each write carries
-//! the set of all writes that it has seen. The surviving siblings must be exactly the writes that
-//! no other write has seen.
+//! Terms:
+//!
+//! - A *dot* is the unique id of a write: (coordinator node, its incarnation number, counter).
+//! - The *siblings* of a record are its concurrent values.
+//! - A *causal context* (`Put::seen`) lists the writes that a client has read and replaces. `None`
+//!   is a *blind write*, which replaces all siblings in the record. An empty context replaces
+//!   nothing.
+//! - An *operation id* is the client's id for a write. The attempts of a retried write share it,
+//!   but can have different dots.
+//! - A *watermark* holds the latest dot of each node that all replicas have seen.
+//!
+//! The numbered guarantees are those in the `record` module. The main test compares records with an
+//! explicit model of causality, in which each write carries the set of all writes that it has seen.
+//! The surviving siblings must be exactly the writes that no other write has seen.
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 use bytes::Bytes;
@@ -15,12 +27,15 @@ use treering_replication::version::{
     SUPERSEDED_COUNT_MAX, Sibling, VersionVector, Watermark,
 };
 
+/// The model's causal history: the dots of all writes that have been seen.
 type History = BTreeSet<Dot>;
 
 fn dot(node: u64, incarnation_number: u64, counter: u64) -> Dot {
     Dot { incarnation: Incarnation { node: NodeId(node), birth: incarnation_number }, counter }
 }
 
+/// Creates a sibling that was not retried. `operation` 0 means no operation id, and a `value` of
+/// `None` is a tombstone.
 fn write(dot: Dot, time: u64, operation: u64, value: Option<&'static [u8]>) -> Sibling {
     let value = value.map(Bytes::from_static);
     let operation = OperationId(operation);
@@ -31,6 +46,7 @@ fn dots(record: &Record) -> Vec<Dot> {
     record.siblings().iter().map(|sibling| sibling.dot).collect()
 }
 
+/// Merges `other` into `record`, keeping siblings and using no watermarks.
 fn merge(record: &mut Record, other: &Record) {
     record.merge(other, Conflict::Siblings, &Watermark::NONE, &Watermark::NONE);
 }
@@ -46,21 +62,25 @@ struct Replica {
 
 #[test]
 fn siblings_match_the_causal_history_model() {
-    // Guarantees 1 and 2.
+    // Guarantees 1 (merging converges) and 2 (no unseen value is lost).
     let mut siblings_max = 0;
     for seed in 0..3000 {
         let mut random = Random::new(seed);
         let mut replicas = vec![Replica::default(); 3];
+        // Each client's last read, as the record's context and as the model's history.
         let mut clients: Vec<(CausalContext, History)> = vec![Default::default(); 3];
+        // Every write, with the writes that it had seen.
         let mut writes: Vec<(Dot, History)> = Vec::new();
         for time in 1..=random.below(40) + 2 {
             let at = random.below(3) as usize;
             let client = random.below(3) as usize;
             match random.below(8) {
+                // The client reads from the replica.
                 0..=1 => {
                     let replica = &replicas[at];
                     clients[client] = (replica.record.causal_context(), replica.history.clone());
                 }
+                // The client writes, either blindly or with the context of its last read.
                 2..=4 => {
                     let replica = &mut replicas[at];
                     replica.counter += 1;
@@ -85,6 +105,7 @@ fn siblings_match_the_causal_history_model() {
                     merge(&mut replicas[next].record, &lost.record);
                     replicas[next].history.extend(lost.history);
                 }
+                // The replica merges the record of the next replica.
                 _ => {
                     let from = replicas[(at + 1) % 3].clone();
                     merge(&mut replicas[at].record, &from.record);
@@ -122,8 +143,8 @@ fn siblings_match_the_causal_history_model() {
 
 #[test]
 fn alternating_writers_leave_at_most_two_siblings() {
-    // Guarantee 3. With plain version vectors, this interleaving keeps every value (Baquero et al.,
-    // `sib.erl`).
+    // Guarantee 3 (siblings are bounded by concurrency). With plain version vectors, this
+    // interleaving keeps every value (Baquero et al., `sib.erl`).
     let mut record = Record::default();
     let mut stale = [CausalContext::EMPTY, CausalContext::EMPTY];
     for counter in 1..=100 {
@@ -137,7 +158,10 @@ fn alternating_writers_leave_at_most_two_siblings() {
 
 #[test]
 fn retry_through_another_replica_yields_one_value() {
-    // Guarantee 4, including when the first attempt arrives after the second was replaced.
+    // Guarantee 4 (retries are idempotent), including when the first attempt arrives after the
+    // second was replaced. Operation 77 is attempted on nodes 1 and 2, and operation 78 replaces
+    // it. `find_operation` returns `Some(true)` for a current sibling, and `Some(false)` for a
+    // superseded one.
     let mut first = Record::default();
     first.put(
         Put { sibling: write(dot(1, 1, 1), 1, 77, Some(b"a")), seen: None },
@@ -190,8 +214,10 @@ fn replacing_one_attempt_replaces_all_attempts() {
 fn only_the_oldest_superseded_operations_are_evicted() {
     let mut record = Record::default();
     for counter in 1..=20u64 {
-        // The number of superseded operations that have been evicted.
+        // A record remembers only its last `SUPERSEDED_COUNT_MAX` replaced operations, and evicts
+        // older ones. This is the number evicted so far.
         let evicted_count = (counter - 1).saturating_sub(1 + SUPERSEDED_COUNT_MAX as u64);
+        // A retry is safe only if every evicted write is known to predate its first attempt.
         let mut before = Watermark::NONE;
         assert_eq!(record.may_have_evicted(&before), evicted_count > 0);
         before.raise(dot(1, 1, evicted_count));
@@ -266,6 +292,7 @@ fn random_retries_converge_and_keep_a_value() {
                 merge(&mut records[random.below(3) as usize], &message);
             }
         }
+        // Anti-entropy: every replica repeatedly merges the others' records.
         for _ in 0..3 {
             for at in 0..3 {
                 let others = [(at + 1) % 3, (at + 2) % 3];
@@ -310,6 +337,7 @@ fn purged_key_is_not_resurrected() {
     let mut deleted = old.clone();
     deleted.put(Put { sibling: write(dot(2, 3, 1), 5, 0, None), seen: None }, Conflict::Siblings);
     let mut watermark = Watermark::NONE;
+    // The tombstone can be purged only once the watermark covers both writes.
     assert!(!deleted.can_be_purged(&watermark, u64::MAX));
     watermark.raise(dot(1, 2, 1));
     watermark.raise(dot(2, 3, 1));
@@ -398,7 +426,8 @@ fn blind_write_replaces_earlier_siblings_unless_it_was_superseded() {
     let operation = OperationId(1);
     let mut blind = Record::default();
     put(&mut blind, write(dot(1, 1, 1), 100, 1, Some(b"blind")), None);
-    // One replica holds 2 siblings of the write: an earlier one and a later one.
+    // Another replica holds the blind write and 2 concurrent values, one with an earlier timestamp
+    // and one with a later one. Only the earlier one may be replaced.
     let mut held = blind.clone();
     put(&mut held, write(dot(2, 1, 1), 99, 2, Some(b"earlier")), Some(CausalContext::EMPTY));
     put(&mut held, write(dot(3, 1, 1), 101, 3, Some(b"later")), Some(CausalContext::EMPTY));
@@ -410,7 +439,8 @@ fn blind_write_replaces_earlier_siblings_unless_it_was_superseded() {
     );
     merge(&mut held, &updated);
     assert_eq!(dots(&held), [dot(1, 1, 1), dot(3, 1, 1)]);
-    // On another replica, a write from a node with a slow clock has replaced it.
+    // On a third replica, a write from a node with a slow clock has replaced the blind write, which
+    // must then replace nothing.
     let mut held = blind.clone();
     put(&mut held, write(dot(2, 1, 1), 90, 2, Some(b"over it")), None);
     put(&mut held, write(dot(3, 1, 1), 91, 3, Some(b"beside")), Some(CausalContext::EMPTY));

@@ -2,8 +2,8 @@
 //! real bugs.
 //!
 //! This works like `treering_lsm::base::planted`. A build with `--cfg planted` contains the bugs
-//! below, and at most one is enabled at a time. `hunt planted` reports how many simulated clusters
-//! it takes to catch each one. In other builds `planted` is always `false`.
+//! below, and at most one is enabled at a time. The stress test runner (`hunt planted`) reports how
+//! many simulated clusters it takes to catch each one. In other builds `planted` is always `false`.
 
 #[cfg(all(planted, not(debug_assertions)))]
 compile_error!("--cfg planted requires debug assertions; never use it for a release build");

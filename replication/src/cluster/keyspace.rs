@@ -1,5 +1,5 @@
-//! The state of one keyspace: its settings, the current replicas of each tablet, and the target
-//! placement (the *goal*).
+//! The state of one keyspace: its settings, the current replicas of each tablet (token range), and
+//! the target placement (the *goal*).
 //!
 //! [`Keyspace::advance`] migrates the tablets towards the goal. The parent module describes the
 //! phases of a migration.
@@ -286,7 +286,7 @@ impl Keyspace {
 
     /// Advances each tablet by one migration step where possible, and returns whether any changed.
     ///
-    /// `adopted` returns the newest epoch that a node has adopted. `next` is the epoch of the
+    /// `adopted` returns the newest epoch that a node has adopted. `next_epoch` is the epoch of the
     /// resulting state.
     pub(super) fn advance<'a>(
         &mut self,
@@ -353,7 +353,7 @@ impl Keyspace {
 }
 
 /// Returns whether a coordinator with an outdated replica set could still reach a read quorum among
-/// the old `members`, overall or within one datacenter.
+/// the old `replicas`, overall or within one datacenter.
 ///
 /// `serves` returns whether a node may still accept such reads.
 fn has_stale_read_quorum<'a>(

@@ -1,5 +1,5 @@
 //! The cluster state that all nodes agree on: the nodes, the keyspaces, the replicas of each
-//! tablet, and the migrations in progress.
+//! tablet (a fixed range of the token ring), and the migrations in progress.
 //!
 //! A [`Cluster`] is a plain value, and applying a [`Command`] to it is deterministic. Nodes
 //! therefore only need to agree on a log of commands, the *metadata log*. This module does not
@@ -67,7 +67,7 @@ pub struct Cluster {
     pub(crate) keyspaces: BTreeMap<KeyspaceId, Arc<Keyspace>>,
     /// The newest epoch that each node has reported as adopted.
     pub(crate) adopted: BTreeMap<NodeId, Epoch>,
-    /// The most recently assigned id. Ids are never reused.
+    /// The most recently assigned node id and keyspace id. Ids are never reused.
     pub(crate) last_node: u64,
     pub(crate) last_keyspace: u32,
 }

@@ -5,7 +5,8 @@ use crate::base::token::Tablets;
 use crate::placement::ReplicationFactor;
 use crate::version::Conflict;
 
-/// Returns a command that is usually valid in `cluster`. `draw(n)` returns a number below `n`.
+/// Returns a command that is usually valid in `cluster`. `random_below(n)` returns a number below
+/// `n`.
 fn random_command(cluster: &Cluster, draw: &mut impl FnMut(usize) -> usize) -> Command {
     let node = NodeId(1 + draw(cluster.last_node as usize + 1) as u64);
     let keyspace = KeyspaceId(1 + draw(cluster.last_keyspace as usize + 1) as u32);

@@ -42,7 +42,8 @@ impl Now {
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct RequestId(pub u64);
 
-/// Routes a store reply or an expired timer back to the component that requested it.
+/// Identifies a store request, so that its response reaches the component that issued it. Timers
+/// are identified in the same way.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Ticket {
     /// The keyspace of the requesting engine, or `None` for the node itself.
@@ -61,12 +62,12 @@ pub enum Action {
         /// The bytes to pass to [`Node::step`](crate::node::Node::step) on the recipient.
         message: Bytes,
     },
-    /// Executes a store call and returns the reply to the node with the same ticket. A node's calls
-    /// must be executed in order.
+    /// Executes a store request, and passes the response to the node with the same id. A node's
+    /// store requests must be executed in order.
     Store {
-        /// Identifies the requester.
+        /// The id of the store request.
         ticket: Ticket,
-        /// The call to execute.
+        /// The store request to execute.
         call: Call,
     },
     /// Sends a response to a client.
@@ -80,7 +81,8 @@ pub enum Action {
     Propose(Command),
 }
 
-/// The node's current incarnation and write counter, from which it assigns [`Dot`]s to writes.
+/// The node's current [`Incarnation`] and write counter, from which it assigns a unique id (a
+/// [`Dot`]) to each write.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Identity {
     incarnation: Option<Incarnation>,
@@ -133,13 +135,13 @@ impl Identity {
 /// A queue of pending timers.
 #[derive(Debug, Default)]
 pub struct Timers {
-    /// A min-heap by deadline, then by insertion order. Every step checks the top.
+    /// A min-heap of (deadline, insertion order, id). Every step checks the top.
     due: BinaryHeap<Reverse<(u64, u64, Ticket)>>,
     count: u64,
 }
 
 impl Timers {
-    /// Schedules `ticket` to expire at the monotonic time `at_us`.
+    /// Schedules the timer `id` to expire at the monotonic time `deadline_us`.
     pub fn set(&mut self, at_us: u64, ticket: Ticket) {
         self.count += 1;
         self.due.push(Reverse((at_us, self.count, ticket)));
@@ -280,14 +282,14 @@ impl<'a> EngineContext<'a> {
         }
     }
 
-    /// Returns the bytes that `write` appends, for use in store calls. They share an allocation
+    /// Returns the bytes that `write` appends, for use in store requests. They share an allocation
     /// with other short-lived data, so copy them to keep them for long.
     pub fn bytes(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         self.arena.alloc(write)
     }
 
-    /// Queues a store call. The reply arrives in [`Engine::stored`](super::Engine::stored) with
-    /// `token`.
+    /// Queues a store request. The response arrives in [`Engine::stored`](super::Engine::stored)
+    /// with `token`.
     pub fn store(&mut self, token: u64, call: Call) {
         let ticket = Ticket { keyspace: Some(self.id), token };
         self.actions.push(Action::Store { ticket, call });

@@ -2,7 +2,7 @@
 //! responses.
 //!
 //! An [`Engine`] serves one keyspace on one node. It is a state machine whose inputs are client
-//! requests, messages from the same keyspace's engines on other nodes, store replies and timers.
+//! requests, messages from the same keyspace's engines on other nodes, store responses and timers.
 //! Each call receives an [`EngineContext`], which provides the time, the cluster state and the
 //! reachability of peers, and collects the actions to perform. An engine never blocks, reads a
 //! clock or does I/O, so a whole cluster can run deterministically in one thread.
@@ -70,9 +70,9 @@ pub struct Capabilities {
 /// use it concurrently.
 ///
 /// The caller calls [`DirectReads::begin`], reads the key from the keyspace's
-/// [`Table::Records`](crate::store::Table::Records), and passes the result to [`DirectReads::end`].
-/// If either call returns `None`, or the store fails or is slow, the caller submits a normal
-/// request to the node, which can use other replicas and handle siblings.
+/// [`ColumnFamily::Records`](crate::store::ColumnFamily::Records), and passes the result to
+/// [`DirectReads::end`]. If either call returns `None`, or the store fails or is slow, the caller
+/// submits a normal request to the node, which can use other replicas and handle siblings.
 ///
 /// Keys are in their [stored encoding](crate::store::Key::stored).
 pub trait DirectReads: std::fmt::Debug + Send + Sync {
@@ -113,7 +113,7 @@ pub trait Engine: std::fmt::Debug {
         message: Bytes,
     );
 
-    /// Handles the reply to the [`EngineContext::store`] call that was made with `token`.
+    /// Handles the response to the [`EngineContext::store`] request that was made with `token`.
     fn stored(
         &mut self,
         scope: &mut EngineContext<'_>,

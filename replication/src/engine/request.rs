@@ -62,8 +62,8 @@ pub struct Entry {
     pub value: Option<Bytes>,
     /// The causal context, which determines the values that this write replaces.
     ///
-    /// - A context from [`Found::seen`](super::Found::seen) replaces the values that the client
-    ///   read.
+    /// - A context from [`ReadEntry::seen`](super::ReadEntry::seen) replaces the values that the
+    ///   client read.
     /// - `None` is a blind write, which replaces the existing values. At a quorum level, that
     ///   includes every write acknowledged before this one.
     /// - [`CausalContext::EMPTY`] replaces nothing, so the value becomes a sibling of the others.
@@ -106,8 +106,9 @@ pub struct Write {
     /// delivery sets this, so that the write does not replace newer ones. Clients must leave it
     /// `None`.
     pub taken: Option<Timestamp>,
-    /// The latest timestamp that the client has received ([`Receipt::time`](super::Receipt::time)
-    /// or [`Found::time`](super::Found::time)). The write gets a later one; see
+    /// The latest timestamp that the client has received
+    /// ([`WriteReceipt::time`](super::WriteReceipt::time) or
+    /// [`ReadEntry::time`](super::ReadEntry::time)). The write gets a later one; see
     /// [`EngineContext::time_after`](super::EngineContext::time_after).
     pub after: Timestamp,
 }

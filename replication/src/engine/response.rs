@@ -186,7 +186,8 @@ pub enum RequestError {
     /// Like [`RequestError::Unknown`], when full disks kept the write from reaching its consistency
     /// level.
     ///
-    /// Engines return it only after `reporting_full_disks`, and never send it to other nodes.
+    /// An engine returns it only if `reporting_full_disks` enabled it, and never sends it to other
+    /// nodes.
     #[error(
         "no space left on the disks of too many replicas; the write may or may not have been \
          applied: free space or add nodes, then retry with the same operation id"

@@ -69,7 +69,7 @@ pub(super) struct PeerClock {
 }
 
 impl PeerClock {
-    /// Records a heartbeat that arrived at `steady_us`. The other arguments are the sender's.
+    /// Records a heartbeat that arrived at `monotonic_us`. The other arguments are the sender's.
     pub(super) fn sample(
         &mut self,
         steady_us: u64,

@@ -27,8 +27,8 @@ impl foca::Identity for Identity {
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Identity> {
-        // Incarnation numbers count seconds, so no spare values are reserved between those of real
-        // processes. Use the next number.
+        // Real incarnation numbers count seconds, so none are reserved for renewal. Use the next
+        // number.
         Some(Identity { incarnation: self.incarnation + 1, ..*self })
     }
 
@@ -87,7 +87,8 @@ impl Gossip {
 
     /// Announces this node to `node` in order to join the gossip group.
     pub fn announce(&mut self, node: NodeId) -> Vec<GossipAction> {
-        // Only the node id is used to address a packet.
+        // Only the node id is used to address a packet. The call fails only for an oversized
+        // packet, so its result is ignored.
         let to = Identity { node, incarnation: 0 };
         let _fails_only_if_oversized = self.foca.announce(to, &mut self.runtime);
         self.actions()
@@ -100,7 +101,7 @@ impl Gossip {
         self.actions()
     }
 
-    /// Handles an expired timer.
+    /// Handles an expired timer. A stale timer is ignored.
     pub fn wake(&mut self, timer: GossipTimer) -> Vec<GossipAction> {
         let _fails_if_stale = self.foca.handle_timer(timer.0, &mut self.runtime);
         self.actions()

@@ -7,7 +7,8 @@
 //! and one whose heartbeats arrived every 400 ms after 7.4 s.
 //!
 //! Time during which this node itself was paused (a suspended VM, a long step) does not count as
-//! silence. The "steady" clock in names is the monotonic clock.
+//! silence. A peer's process is identified by its first *incarnation number*, which grows with
+//! every restart.
 
 use super::clock::{ClusterTime, Estimate, PeerClock, SKEW_MAX_MS, Samples, offset_ms};
 use crate::base::ids::NodeId;

@@ -45,6 +45,7 @@ impl Node {
         match control {
             Control::Heartbeat(beat) => {
                 self.peers.record_heartbeat_with_trailer(from, now.steady_us, beat, trailer);
+                // `named` is the last dot (write id) that the sender has assigned.
                 if let Some(last) = beat.named.filter(|last| last.incarnation.node == from) {
                     self.counter_history.record(now.steady_us, last);
                 }

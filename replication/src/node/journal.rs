@@ -1,4 +1,4 @@
-//! The node's own copy of the cluster state in the system table.
+//! The node's own copy of the cluster state in the `System` column family.
 //!
 //! ```text
 //! "birth"                          -> the last incarnation number, u64 little-endian
@@ -31,14 +31,15 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Returns the call that reads the checkpoint and all deltas.
+    /// Returns the store request that reads the checkpoint and all deltas.
     pub(super) fn load_call() -> Call {
         let span = Span { start: Bytes::from_static(CHECKPOINT_KEY), ..Span::prefix(DELTA_PREFIX) };
         Call::Scan(Table::System, span, usize::MAX)
     }
 
-    /// Rebuilds the saved state from the reply to [`Journal::load_call`]. Returns `None` if there
-    /// is none or it is corrupt; the node then learns the state from the metadata log or a peer.
+    /// Rebuilds the saved state from the response to [`Journal::load_request`]. Returns `None` if
+    /// there is none or it is corrupt; the node then learns the state from the metadata log or a
+    /// peer.
     pub(super) fn load(&mut self, entries: &[(Bytes, Bytes)]) -> Option<Cluster> {
         let mut deltas = entries.iter().filter(|(key, _)| key.starts_with(DELTA_PREFIX)).peekable();
         self.may_have_deltas = deltas.peek().is_some();

@@ -7,8 +7,9 @@
 //!
 //! The node handles everything that the keyspaces share:
 //!
-//! - **Incarnations.** On every start, and whenever an engine ends the current incarnation, the
-//!   node picks a larger incarnation number. It syncs the number to disk before any write uses it.
+//! - **Incarnations** (see [`Incarnation`]), which keep write ids unique. On every start, and
+//!   whenever an engine ends the current incarnation, the node picks a larger incarnation number.
+//!   It syncs the number to disk before any write uses it.
 //! - **The cluster state.** A node sends its state to peers with an older epoch, so it is enough
 //!   that one node follows the metadata log. A message from a newer epoch is deferred until that
 //!   epoch is known.
@@ -60,7 +61,7 @@ const DEFERRED_BYTES_MAX: usize = 16 << 20;
 
 const INCARNATION_KEY: &[u8] = b"birth";
 
-/// Tokens for the node's own store calls and timers.
+/// Tokens for the node's own store requests and timers.
 const LOAD: u64 = 1;
 const INCARNATION: u64 = 2;
 const HEARTBEAT: u64 = 3;
@@ -86,11 +87,11 @@ pub enum Event {
         /// The bytes from the sender's [`Action::Send`].
         message: Bytes,
     },
-    /// A store call has completed.
+    /// A store request has completed.
     Stored {
-        /// The ticket from the [`Action::Store`].
+        /// The id from the [`Action::Store`].
         ticket: Ticket,
-        /// The result of the call.
+        /// The store's response.
         reply: Result<Reply, StoreError>,
     },
     /// The metadata log has produced a new cluster state.
@@ -134,7 +135,7 @@ pub struct Node {
     timers: Timers,
     /// Messages from newer epochs, held until this node learns their epoch.
     deferred: VecDeque<(NodeId, Bytes)>,
-    /// The state loaded from the store and the newest state received, held until the first
+    /// The state loaded from the store, then the newest state received, held until the first
     /// incarnation starts.
     startup_states: [Option<Cluster>; 2],
     /// Dropped keyspaces whose data has not been deleted from the store yet.
@@ -511,6 +512,7 @@ impl Node {
         let mut changes = self.journal.save(&self.cluster);
         for id in self.dropped.iter().copied() {
             let all = Span { start: Bytes::new(), end: None };
+            // The records, the Merkle leaf digests and the tombstone index.
             let tables = [Table::Records(id), Table::Sums(id), Table::Graves(id)];
             changes.extend(tables.map(|table| Change::DeleteSpan(table, all.clone())));
             let saved = crate::quorum::saved_spans(id);
@@ -567,7 +569,7 @@ impl Node {
         self.timers.set(at_us, Ticket { keyspace: None, token });
     }
 
-    /// Handles the reply to one of the node's own store calls.
+    /// Handles the response to one of the node's own store requests.
     fn on_store_reply(
         &mut self,
         now: Now,

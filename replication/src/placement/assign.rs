@@ -89,7 +89,7 @@ impl Vertices {
 
 /// Returns the replicas of each tablet as unordered indices into `zones.nodes`.
 ///
-/// `before` lists the current replicas of each tablet, and is empty for a new keyspace.
+/// `previous` lists the current replicas of each tablet, and is empty for a new keyspace.
 pub(super) fn assign(
     zones: &Zones,
     shares: &[FairShare],
@@ -136,7 +136,7 @@ fn sorted<K: Ord>(indices: Range<usize>, key: impl FnMut(&usize) -> K) -> Vec<us
     sorted
 }
 
-/// Adds the edges of one tablet, whose block starts at vertex `first`. Returns (edge, node index)
+/// Adds the edges of one tablet, whose block starts at `tablet_vertex`. Returns (edge, node index)
 /// for each edge that leads to a node.
 fn add_tablet(
     network: &mut Network,

@@ -98,7 +98,7 @@ impl Tree {
         Tree { vertices, shares }
     }
 
-    /// Distributes `total` replicas among the nodes below the zone `top`.
+    /// Distributes `total` replicas among the nodes below the zone `root`.
     fn distribute(&mut self, top: usize, total: u64) {
         let end = self.vertices[top].end;
         self.vertices[top + 1..end].iter_mut().for_each(|vertex| vertex.fixed = None);

@@ -1,9 +1,10 @@
 //! Replica placement: which nodes hold each tablet, and what moves when the nodes change.
 //!
 //! [`place`] computes a [`Placement`], the ordered list of replicas (*preference list*) of each
-//! tablet. Its inputs are the nodes with their weights, datacenters and racks, the replication
-//! factor, and the current replicas. It is deterministic and independent of the order of the nodes,
-//! so every node derives the same placement from the metadata log.
+//! tablet (a fixed range of the token ring). Its inputs are the nodes with their weights,
+//! datacenters and racks, the replication factor, and the current replicas. It is deterministic and
+//! independent of the order of the nodes, so every node derives the same placement from the
+//! metadata log.
 //!
 //! The serde names of these types are a stored JSON format and must not change.
 //!

@@ -21,7 +21,7 @@ const SINK: usize = 1;
 const SPARE: usize = 2;
 const FIRST_NODE: usize = 3;
 
-/// Orders the replicas of every tablet and returns the concatenated lists. `before` holds the
+/// Orders the replicas of every tablet and returns the concatenated lists. `previous` holds the
 /// previous lists.
 pub(super) fn preference_lists(
     zones: &Zones,
@@ -44,7 +44,7 @@ pub(super) fn preference_lists(
 }
 
 /// Chooses one of each tablet's remaining `holders` for the next position, in proportion to the
-/// number of replicas per node. `before` returns the node that previously had the position.
+/// number of replicas per node. `previous` returns the node that previously had the position.
 fn choose_for_position(
     zones: &Zones,
     tablets: Tablets,

@@ -184,7 +184,7 @@ fn total_factor_bounds(count: u16, tree: &Tree<'_>) -> Result<Vec<Bounds>> {
 }
 
 /// Returns the bounds of each datacenter for [`ReplicationFactor::PerDatacenter`], and removes the
-/// unnamed datacenters from `tree`.
+/// datacenters that `counts` does not list from `tree`.
 fn per_datacenter_bounds(
     counts: &BTreeMap<String, u16>,
     tree: &mut Tree<'_>,

@@ -4,6 +4,9 @@
 //! [`WorkloadKind`] has its own checker. [`values`] knows what each write replaced, because clients
 //! replace only values that they have read. [`register`] checks linearizability without a search,
 //! using the zones of Gibbons and Korach ("Testing Shared Memories", 1997).
+//!
+//! In an [`Operation`], `discipline` is the workload kind, `saw` holds the values that a write
+//! replaces, and `found()` returns the values that a read returned.
 
 use super::history::{Operation, Outcome, WorkloadKind, WriteId};
 use crate::engine::Level;
@@ -84,8 +87,8 @@ fn check_values_were_written(operations: &[&Operation]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns true if the quorums of `one` and `read` must intersect, so that `read` observes whatever
-/// `one` wrote or returned.
+/// Returns true if the quorums of `earlier` and `read` must intersect, so that `read` observes
+/// whatever `earlier` wrote or returned.
 fn quorums_intersect(one: &Operation, read: &Operation) -> bool {
     match (one.level, read.level) {
         (Level::LocalQuorum, Level::LocalQuorum) => one.datacenter == read.datacenter,
@@ -337,8 +340,8 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that every acknowledged write to a [`WorkloadKind::Bag`] key survived. `found` holds the
-/// values of each key after the cluster converged.
+/// Checks that every acknowledged write to a [`WorkloadKind::Bag`] key survived. `final_values`
+/// holds the values of each key after the cluster converged.
 ///
 /// # Errors
 /// Describes the lost write.

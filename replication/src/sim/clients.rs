@@ -2,6 +2,7 @@
 //!
 //! Each client sends one request at a time to a random node and times out if no response arrives.
 //! It sometimes retries a write whose outcome is unknown, usually through another node.
+//! [`WorkloadKind`] (the `discipline` of an operation) describes the access patterns.
 
 use super::history::{Operation, Outcome, WorkloadKind, WriteId};
 use super::run::{SimEvent, Simulation};
@@ -350,8 +351,8 @@ impl Simulation<'_> {
         self.schedule_next_operation(client);
     }
 
-    /// Schedules the client's next operation after a random pause. Witnesses have no operations of
-    /// their own.
+    /// Schedules the client's next operation after a random pause. Witnesses, the extra clients
+    /// that verify targeted faults, have no operations of their own.
     fn schedule_next_operation(&mut self, client: usize) {
         if client < self.plan.clients {
             let pause = 1000 + self.random.below(self.plan.pause_us);

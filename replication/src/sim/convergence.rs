@@ -1,4 +1,6 @@
-//! Checks that the cluster converges after the faults stop.
+//! Checks that the cluster converges after the faults stop: the replicas of each tablet (token
+//! range) are equal, the tombstone index (`Graves`) and the hints are empty, and the Merkle leaf
+//! digests (`Sums`) match the records.
 
 use super::clients::key;
 use super::history::{Operation, Outcome, WorkloadKind};
@@ -56,13 +58,14 @@ impl Simulation<'_> {
                 }
             }
         }
+        // The keys of hints start with 'h'.
         let all = Span { start: Bytes::from_static(b"h"), end: Some(Bytes::from_static(b"i")) };
         let node_with_hints =
             self.machines.keys().find(|node| !self.entries(**node, Table::System, &all).is_empty());
         node_with_hints.map(|node| format!("{node} still has hints"))
     }
 
-    /// Returns the entries of `table` within `span` in the store of `node`.
+    /// Returns the entries of `column_family` within `span` in the store of `node`.
     pub(super) fn entries(&self, node: NodeId, table: Table, span: &Span) -> Entries {
         let call = Call::Scan(table, span.clone(), usize::MAX);
         let Some(machine) = self.machines.get(&node) else { return Vec::new() };

@@ -13,8 +13,8 @@ pub(super) struct CorruptRecords {
 }
 
 impl CorruptRecords {
-    /// Marks a random record in `tables` as corrupt. If `key` is given, only its records are
-    /// candidates. Returns false if there is no candidate.
+    /// Marks a random record in `column_families` as corrupt. If `key` is given, only its records
+    /// are candidates. Returns false if there is no candidate.
     pub(super) fn corrupt_random_record(
         &mut self,
         store: &dyn Store,
@@ -39,7 +39,7 @@ impl CorruptRecords {
         was_injected
     }
 
-    /// Executes `call` on `store`, or fails it if it would read a corrupt record.
+    /// Executes `request` on `store`, or fails it if it would read a corrupt record.
     pub(super) fn execute(&mut self, store: &dyn Store, call: &Call) -> Result<Reply, StoreError> {
         if self.reads_corrupt_record(call) {
             return Err(StoreError::Damaged);
@@ -53,7 +53,7 @@ impl CorruptRecords {
         Ok(reply)
     }
 
-    /// Returns true if `call` would read a corrupt record.
+    /// Returns true if `request` would read a corrupt record.
     pub(super) fn reads_corrupt_record(&self, call: &Call) -> bool {
         match call {
             Call::Read(table, keys) | Call::WriteIf { table, keys, .. } => {

@@ -106,7 +106,7 @@ impl Simulation<'_> {
                     false => self.random.below(2) == node.0 % 2,
                 };
                 let (one, other): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(side);
-                self.network.partition(&one, &other, false);
+                self.network.partition(&one, &other, false); // In both directions.
                 if self.random.per_mille(500) {
                     // This side also loses access to the metadata log.
                     self.network.cut_from_log.extend(&one);
@@ -238,6 +238,7 @@ impl Simulation<'_> {
 
     /// Returns true if the node is rebuilding a tablet after corruption.
     fn is_recovering(&self, node: NodeId) -> bool {
+        // The keys of the markers for incomplete tablets start with 'r'.
         let marks = Span { start: Bytes::from_static(b"r"), end: Some(Bytes::from_static(b"s")) };
         !self.entries(node, Table::System, &marks).is_empty()
     }
@@ -258,7 +259,7 @@ impl Simulation<'_> {
         if !self.command(&Command::RemoveNode { node, is_dead: true }) {
             return false;
         }
-        self.crash(node, true);
+        self.crash(node, true); // With a power loss.
         self.machines.remove(&node);
         self.lost_node = Some(node);
         self.join(datacenter).is_some()

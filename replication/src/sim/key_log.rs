@@ -60,7 +60,7 @@ impl Simulation<'_> {
         nodes.into_iter().for_each(|node| self.log_event(|| node));
     }
 
-    /// Logs the changes that a store call makes to the traced key.
+    /// Logs the changes that a store request makes to the traced key.
     pub(super) fn log_store_call(&mut self, node: NodeId, call: &Call) {
         let Some((discipline, number)) = self.plan.watch else { return };
         let key: Key = super::clients::key(discipline, number);

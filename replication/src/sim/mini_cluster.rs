@@ -52,10 +52,10 @@ pub struct MiniCluster {
     pub held: Vec<Sent>,
     /// If `Some`, collects the messages sent over working links.
     pub sent: Option<Vec<Sent>>,
-    /// Per node, a function that selects the store calls to fail and returns their error.
+    /// Per node, a function that selects the store requests to fail and returns their error.
     pub failing: BTreeMap<NodeId, fn(&Call) -> Option<StoreError>>,
-    /// Per node, a function that selects the store calls that hang. They have no effect and never
-    /// complete.
+    /// Per node, a function that selects the store requests that hang. They have no effect and
+    /// never complete.
     pub stuck: BTreeMap<NodeId, fn(&Call) -> bool>,
     /// If `Some`, the metadata log is unreachable and the nodes' proposals are queued here.
     pub proposed: Option<Vec<Command>>,
@@ -263,7 +263,7 @@ impl MiniCluster {
         Some(Page { entries, next: None, replica_count: 1 })
     }
 
-    /// Executes a store call, applying any configured fault. Returns `None` if the call hangs or
+    /// Executes a store request, applying any configured fault. Returns `None` if it hangs or
     /// the node is down.
     fn call_store(&self, id: NodeId, call: &Call) -> Option<Result<Reply, StoreError>> {
         if self.stuck.get(&id).is_some_and(|stuck| stuck(call)) {

@@ -25,7 +25,8 @@ impl NetworkConditions {
 /// A message: sender, receiver and payload.
 type Sent = (NodeId, NodeId, Bytes);
 
-/// The kind of a forwarded client request, which is the first variant of the engine's message enum.
+/// The `message_kind` of a forwarded client request, which is the first variant of the engine's
+/// message enum.
 const REQUEST: (bool, u8) = (true, 0);
 
 /// The number of messages that one replay fault delivers.
@@ -42,8 +43,9 @@ pub(super) struct Network {
     pub(super) slow: BTreeMap<(NodeId, NodeId), u64>,
     /// The nodes that can neither propose to the metadata log nor receive updates from it.
     pub(super) cut_from_log: BTreeSet<NodeId>,
-    /// A sample message for each receiver and message kind, with its send time. Sampling by kind
-    /// ensures that rare kinds are replayed as often as common ones.
+    /// A sample message with its send time, by (receiver, whether it is for a replication engine,
+    /// enum variant). Sampling by kind ensures that rare kinds are replayed as often as common
+    /// ones.
     samples: BTreeMap<(NodeId, bool, u8), (u64, Sent)>,
 }
 
@@ -51,6 +53,7 @@ pub(super) struct Network {
 /// with 2 varints, the epoch and the keyspace. An engine message then has a version byte before the
 /// variant.
 fn kind(message: &[u8]) -> Option<(bool, u8)> {
+    // Returns the offset that follows the varint.
     let skip_varint =
         |at: usize| Some(at + message.get(at..)?.iter().position(|byte| *byte < 0x80)? + 1);
     let keyspace = skip_varint(0)?;

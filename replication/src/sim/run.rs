@@ -128,18 +128,25 @@ pub struct Report {
 /// An entry in the event queue.
 #[derive(Debug)]
 pub(super) enum SimEvent {
+    /// A message arrives: (sender, receiver, payload).
     Deliver(NodeId, NodeId, Bytes),
+    /// A store request completes: (node, process number, request id, response).
     Stored(NodeId, u64, Ticket, Result<Reply, StoreError>),
+    /// A node's timer expires: (node, process number).
     Wake(NodeId, u64),
+    /// The client with this index starts its next operation.
     Client(usize),
     TargetedFault(Box<CompletedOperation>),
+    /// A witness client accesses a key: (key, nodes to choose from, whether to write).
     Probe((WorkloadKind, u64), Vec<NodeId>, bool),
     ClientTimeout(usize, RequestId),
     InjectFault,
     RestoreNetwork,
     Start(NodeId),
     Propose(Command),
+    /// A node receives a cluster state from the metadata log.
     Announce(NodeId, Box<Cluster>),
+    /// The fault phase ends.
     Heal,
 }
 
@@ -167,6 +174,7 @@ pub(super) struct Simulation<'a> {
     stores: &'a mut dyn Stores,
     pub(super) random: SimRandom,
     pub(super) now_us: u64,
+    /// Pending events, by (time, event id).
     pub(super) queue: BTreeMap<(u64, u64), SimEvent>,
     last_event_id: u64,
     pub(super) machines: BTreeMap<NodeId, Machine>,
@@ -178,10 +186,12 @@ pub(super) struct Simulation<'a> {
     pub(super) clients: Vec<Option<PendingRequest>>,
     /// The latest timestamp that each client has received, per keyspace.
     pub(super) latest_timestamps: BTreeMap<(usize, KeyspaceId), Timestamp>,
+    /// The client that sent each request in flight.
     pub(super) requests: BTreeMap<RequestId, usize>,
     pub(super) last_request: u64,
     pub(super) last_write: WriteId,
     pub(super) history: Vec<Operation>,
+    /// The values of each [`WorkloadKind::Bag`] key after convergence.
     pub(super) bags: BTreeMap<u64, BTreeSet<WriteId>>,
     pub(super) refusals: BTreeMap<String, u64>,
     pub(super) fired: BTreeMap<&'static str, u64>,

@@ -9,7 +9,8 @@
 //!   copy that the response relied on.
 //! - Some switches of a tablet to its new replicas.
 //!
-//! Extra clients, the *witnesses*, then access the same key through other nodes.
+//! [`Plan::ambushes`](super::Plan::ambushes) sets the rate of the first kind. Extra clients, the
+//! *witnesses*, then access the same key through other nodes.
 //!
 //! The module also checks responses directly against the replicas' stores
 //! ([`Simulation::check_replicas`]). A client could observe the same violations, but only if its
@@ -47,9 +48,9 @@ pub(super) struct CompletedOperation {
 }
 
 impl Simulation<'_> {
-    /// Determines which replicas have all writes in `seen`, and records a violation if they are too
-    /// few for the operation's consistency level. A replica that is down or corrupt cannot be
-    /// inspected, so it counts toward the level.
+    /// Determines which replicas have all writes in `causal_context`, and records a violation if
+    /// they are too few for the operation's consistency level. A replica that is down or corrupt
+    /// cannot be inspected, so it counts toward the level.
     fn check_replicas(&mut self, completed: &mut CompletedOperation, seen: &CausalContext) {
         let (discipline, number) = (completed.operation.discipline, completed.operation.key);
         let key = super::clients::key(discipline, number);
@@ -160,7 +161,7 @@ impl Simulation<'_> {
             let downtime_us = retry_us + 2_000_000 + self.random.below(2_000_000);
             self.schedule(downtime_us, SimEvent::Start(absent));
             self.schedule(20_000, SimEvent::Start(completed.node));
-            self.crash(completed.node, false);
+            self.crash(completed.node, false); // Without a power loss.
             return self.crash(absent, fault == Fault::PowerLoss);
         }
         match fault {
@@ -267,7 +268,7 @@ impl Simulation<'_> {
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
         let (behind, ahead): (Vec<NodeId>, Vec<NodeId>) =
             nodes.into_iter().partition(&mut is_behind);
-        self.network.partition(&behind, &ahead, false);
+        self.network.partition(&behind, &ahead, false); // In both directions.
         self.network.cut_from_log.extend(behind);
         let duration_us = 300_000 + self.random.below(self.plan.fault_us / 2);
         self.schedule(duration_us, SimEvent::RestoreNetwork);
@@ -280,6 +281,7 @@ impl Simulation<'_> {
         let keys: Vec<(WorkloadKind, u64)> = keys.filter(is_in_tablet).collect();
         if let Some(&key) = self.random.pick(&keys) {
             let after = 20_000 + self.random.below(100_000);
+            // Write the key, then read it.
             self.schedule(after, SimEvent::Probe(key, ahead.clone(), true));
             self.schedule(after + 5000, SimEvent::Probe(key, ahead, false));
         }

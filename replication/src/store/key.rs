@@ -1,5 +1,5 @@
-//! The stored encoding of keys. It makes each tablet, and each leaf of a tablet's Merkle tree, a
-//! contiguous key range.
+//! The stored encoding of keys. It makes each tablet (a fixed range of the token ring), and each
+//! leaf of a tablet's Merkle tree, a contiguous key range.
 //!
 //! ```text
 //! | token u64, big-endian | partition key length varint | partition key | sort key   |
@@ -223,7 +223,8 @@ impl Leaf {
         TabletId(self.0 / LEAVES_PER_TABLET)
     }
 
-    /// Returns the leaf's key in [`Table::Sums`](super::Table::Sums).
+    /// Returns the key under which the leaf's digest is stored in
+    /// [`ColumnFamily::Sums`](super::ColumnFamily::Sums).
     #[inline]
     pub fn stored(self) -> Bytes {
         Bytes::copy_from_slice(&self.to_bytes())

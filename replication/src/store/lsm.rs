@@ -1,8 +1,9 @@
 //! An implementation of [`Store`] on the `treering_lsm` storage engine.
 //!
-//! Each [`Table`] is a keyspace of the database, created on first use and named like `k1`,
-//! `k1.sums`, `k1.graves` and `system`. Merkle leaf digests ("sums") use the `counter` merge
-//! operator, so updating a leaf needs no read.
+//! Each [`ColumnFamily`] is a keyspace of the database, created on first use. The replicated
+//! keyspace `k1` uses `k1` for its records, `k1.sums` for its Merkle leaf digests and `k1.graves`
+//! for its tombstone index. The node's own state is in `system`. The digests use the `counter`
+//! merge operator, so updating a leaf needs no read.
 //!
 //! Point reads do not copy values. A returned value pins its block or memtable until it is dropped.
 
@@ -23,7 +24,7 @@ use treering_lsm::{
 /// A dummy key, written when a synced write has no changes so that the WAL is still synced.
 const SYNC_KEY: &[u8] = b"sync";
 
-/// The key under which a node stores its incarnation number.
+/// The key under which a node stores its [incarnation](crate::version::Incarnation) number.
 ///
 /// A node serves nothing until it has stored a new number. So that it can start on a full disk, the
 /// first number of a process is stored as the database's high-water mark if the key is unwritable,
@@ -33,14 +34,14 @@ const INCARNATION_KEY: &[u8] = b"birth";
 /// The number of level 0 tables that triggers a compaction of the Merkle leaf digests.
 const SUMS_LEVEL0_TABLES: u32 = 16;
 
-/// Limits on the size of a call that is batched with others, and on the calls per batch. A full
-/// batch fits in the smallest memtable.
+/// Limits on the size of a request that is batched with others, and on the requests per batch. A
+/// full batch fits in the smallest memtable.
 const BATCHED_CALL_BYTES_MAX: usize = 4 << 10;
 const BATCH_CALL_COUNT_MAX: usize = 64;
 /// The memtable overhead of one change, in addition to its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
 
-/// The kind of a small call. Consecutive calls of the same kind are executed as one batch.
+/// The kind of a small request. Consecutive requests of the same kind are executed as one batch.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum BatchKind {
     Read(Table),
@@ -79,16 +80,16 @@ pub struct LsmStore {
     first_incarnation: AtomicU64,
 }
 
-/// The state of a call started with [`LsmStore::begin`].
+/// The state of a request started with [`LsmStore::begin`].
 pub enum Progress {
-    /// The call has completed.
+    /// The request has completed.
     Done(Result<Reply, StoreError>),
-    /// The call is waiting for disk reads. The future yields its reply.
+    /// The request is waiting for disk reads. The future yields its response.
     Reading(Pin<Box<dyn Future<Output = Result<Reply, StoreError>> + Send>>),
-    /// The call is a scan. Run the closure on a thread that may block.
+    /// The request is a scan. Run the closure on a thread that may block.
     Scanning(Box<dyn FnOnce() -> Result<Reply, StoreError> + Send>),
-    /// The changes are applied and survive a process crash, but are not synced yet. Reply once a
-    /// synced [`Call::Write`] that started later has completed.
+    /// The changes are applied and survive a process crash, but are not synced yet. Respond once a
+    /// synced [`StoreRequest::Write`] that started later has completed.
     Unsynced,
 }
 
@@ -113,6 +114,7 @@ impl LsmStore {
         }
     }
 
+    /// Returns the keyspace that stores a column family, and creates it on first use.
     fn table(&self, table: Table) -> Result<Keyspace, Error> {
         let known = |tables: &BTreeMap<Table, Keyspace>| tables.get(&table).cloned();
         let tables = self.tables.read().unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -134,8 +136,8 @@ impl LsmStore {
         Ok(tables.entry(table).or_insert(keyspace).clone())
     }
 
-    /// Like `table`, but returns `None` if the keyspace does not exist and the disk is too full to
-    /// create it. The table is empty then.
+    /// Like `keyspace`, but returns `None` if the keyspace does not exist and the disk is too full
+    /// to create it. The column family is empty then.
     fn table_to_read(&self, table: Table) -> Result<Option<Keyspace>, Error> {
         match self.table(table) {
             Err(Error::NoSpace { .. }) => Ok(None),
@@ -187,21 +189,21 @@ impl LsmStore {
         keys: &[&[u8]],
         visit: impl FnMut(usize, Option<&[u8]>),
     ) {
-        // The error can be ignored: the caller reads the skipped keys with `Call::Read`, which
-        // reports it.
+        // The error can be ignored: the caller reads the skipped keys with `StoreRequest::Read`,
+        // which reports it.
         let _ =
             self.table(table).and_then(|it| it.visit_cached(keys, &ReadOptions::default(), visit));
     }
 
     /// Looks up `keys` in memory only, and returns the results in the same order. An error yields
-    /// `Cached::Unknown`, and the [`Call::Read`] that follows reports it.
+    /// `Cached::Unknown`, and the [`StoreRequest::Read`] that follows reports it.
     fn read_cached(&self, table: Table, keys: &[&[u8]]) -> Vec<Cached> {
         let Ok(keyspace) = self.table(table) else { return vec![Cached::Unknown; keys.len()] };
         let found = keyspace.multi_get_cached(keys, &ReadOptions::default());
         found.into_iter().map(|found| found.unwrap_or(Cached::Unknown)).collect()
     }
 
-    /// Starts a call without waiting for disk I/O. Any remaining work sees the store as of this
+    /// Starts a request without waiting for disk I/O. Any remaining work sees the store as of this
     /// moment. Writes can still block while the storage engine throttles them.
     pub fn begin(&self, call: &Call) -> Progress {
         // This is the one sync that blocks here. A starting node has nothing else to do.
@@ -232,10 +234,10 @@ impl LsmStore {
         progress.unwrap_or_else(failed)
     }
 
-    /// Starts each call in order, like [`LsmStore::begin`], and returns their states.
+    /// Starts each request in order, like [`LsmStore::begin`], and returns their states.
     ///
-    /// Consecutive small calls of the same kind are combined into one read or one commit. If that
-    /// commit fails, all of its writes fail.
+    /// Consecutive small requests of the same kind are combined into one read or one commit. If
+    /// that commit fails, all of its writes fail.
     pub fn begin_all(&self, calls: &[Call]) -> Vec<Progress> {
         let mut progress = Vec::with_capacity(calls.len());
         let batches = calls.chunk_by(|one, next| BatchKind::of(one) == BatchKind::of(next));
@@ -256,9 +258,10 @@ impl LsmStore {
     }
 
     /// Starts a batch of single-key reads or single-key conditional writes. The caller must ensure
-    /// that no call in the batch changes the key of another.
+    /// that no request in the batch changes the key of another.
     fn begin_single_key_batch(&self, table: Table, batch: &[Call], progress: &mut Vec<Progress>) {
         let keys: Vec<&[u8]> = batch.iter().flat_map(keys_of).map(|key| &key[..]).collect();
+        // The conditional writes whose condition holds, as (index in `progress`, request).
         let mut matched = Vec::new();
         for (call, found) in batch.iter().zip(self.read_cached(table, &keys)) {
             let done = |reply| Progress::Done(Ok(reply));

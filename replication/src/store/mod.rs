@@ -1,14 +1,15 @@
-//! The interface between replication and the storage engine.
+//! The interface between replication and the local storage engine.
 //!
-//! The state machines do no I/O. They emit a [`Call`], and the node's driver executes it on a
-//! [`Store`] and passes back the [`Reply`]. The reply may come immediately, after disk I/O, or
-//! never if the process crashes first.
+//! The replication code does no I/O. It emits a [`StoreRequest`], and the node's *driver* (the
+//! server or the simulator) executes it on a [`Store`] and passes back the [`StoreResponse`]. The
+//! response may come immediately, after disk I/O, or never if the process crashes first.
 //!
-//! A store consists of several sorted [`Table`]s and must guarantee the following, as
+//! A store consists of sorted key-value maps, each named by a [`ColumnFamily`]: 3 for each
+//! replicated keyspace, and 1 for the node's own state. It must guarantee the following, as
 //! `treering_lsm` does:
 //!
-//! 1. The changes of one [`Call::Write`] or [`Call::WriteIf`] are atomic.
-//! 2. A write is visible to every read issued after its reply.
+//! 1. The changes of one [`StoreRequest::Write`] or [`StoreRequest::WriteIf`] are atomic.
+//! 2. A write is visible to every read issued after its response.
 //! 3. After a crash, the store recovers a prefix of the writes that includes all synced ones.
 
 mod key;
@@ -32,19 +33,21 @@ use xxhash_rust::xxh3::xxh3_64;
 #[doc(hidden)]
 pub use self::matches_hashes as are_held;
 
-/// A sorted key-value map within the store, like a column family.
+/// Names a sorted key-value map within the store.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Table {
-    /// A keyspace's records, by stored key.
+    /// A keyspace's data. Maps each encoded [`Key`] to an encoded
+    /// [`Record`](crate::version::Record), or to a plain value for the `local` replication engine.
     Records(KeyspaceId),
-    /// A keyspace's Merkle leaf digests. Each is the sum of the hashes of the records in the leaf,
-    /// and is updated only with [`Change::Add`].
+    /// A keyspace's Merkle leaf digests, which anti-entropy compares. Each is the sum of the hashes
+    /// of the records in a [`Leaf`], and is updated only with [`Change::Add`].
     Sums(KeyspaceId),
     /// A keyspace's tombstone index: the keys of records that are deleted or will expire, and can
     /// eventually be purged.
     Graves(KeyspaceId),
-    /// The node's own state: its incarnation number, watermarks, hints and the last known cluster
-    /// state.
+    /// The node's own state: its [incarnation](crate::version::Incarnation) number, its
+    /// [watermarks](crate::version::Watermark), the hints for hinted handoff and the last known
+    /// cluster state.
     System,
 }
 
@@ -54,58 +57,61 @@ pub type Keys = SmallVec<[Bytes; 1]>;
 /// One change within a write.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Change {
-    /// Sets the value of a key.
+    /// Sets the value of a key: `Put(column family, key, value)`.
     Put(Table, Bytes, Bytes),
-    /// Deletes a key.
+    /// Deletes a key: `Delete(column family, key)`.
     Delete(Table, Bytes),
-    /// Adds a number to a leaf digest in [`Table::Sums`] without reading it. The digest is a
-    /// little-endian 64-bit integer that starts at 0 and wraps around.
+    /// Adds a delta to a Merkle leaf digest in [`ColumnFamily::Sums`] without reading it, like a
+    /// RocksDB merge: `Add(keyspace, leaf, delta)`. The digest is a little-endian 64-bit integer
+    /// that starts at 0 and wraps around.
     Add(KeyspaceId, Leaf, i64),
-    /// Deletes all keys in a span.
+    /// Deletes all keys in a key range (a range delete).
     DeleteSpan(Table, Span),
 }
 
-/// An operation on the store.
+/// A read or write that the driver executes on the store.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Call {
     /// Reads the values of the keys from one consistent snapshot.
     Read(Table, Keys),
-    /// Reads entries from the start of the span until their size reaches the given number of bytes.
-    /// Returns at least one entry unless the span is empty.
+    /// Scans a key range: `Scan(column family, range, byte limit)`. Reads entries from the start of
+    /// the range until their size reaches the limit. Returns at least one entry unless the range is
+    /// empty.
     Scan(Table, Span, usize),
     /// Applies changes atomically.
     Write {
         /// The changes, applied in order.
         changes: Vec<Change>,
-        /// If true, the reply is sent once the changes survive a power failure. Otherwise it is
+        /// If true, the response is sent once the changes survive a power failure. Otherwise it is
         /// sent once they survive a process crash.
         is_synced: bool,
     },
-    /// Applies changes atomically if the current values of `keys` have the expected hashes.
+    /// A conditional write. Applies changes atomically if the current values of `keys` have the
+    /// expected hashes.
     ///
     /// Otherwise it changes nothing and returns the current values. It may also do that if the
     /// values first have to be read from disk. The caller must prevent concurrent changes to the
     /// keys.
     WriteIf {
-        /// The table that contains `keys`.
+        /// The column family that contains `keys`.
         table: Table,
         /// The keys whose values are compared.
         keys: Keys,
-        /// The expected [`hash_of`] each key's value.
+        /// For each key, the expected hash of its value, as computed by [`hash_of`].
         hashes: SmallVec<[u64; 1]>,
-        /// The changes, applied like an unsynced [`Call::Write`].
+        /// The changes, applied like an unsynced [`StoreRequest::Write`].
         changes: Vec<Change>,
     },
 }
 
-/// Returns the hash that [`Call::WriteIf`] compares: XXH3 of the value.
+/// Returns the hash that [`StoreRequest::WriteIf`] compares: XXH3 of the value.
 #[inline]
 pub fn hash_of(value: &[u8]) -> u64 {
     xxh3_64(value)
 }
 
 /// Returns whether all `values` exist and have the given `hashes`, which is the condition of
-/// [`Call::WriteIf`].
+/// [`StoreRequest::WriteIf`].
 pub fn matches_hashes(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
     let is_match = |(value, hash): (&Option<Bytes>, &u64)| {
         value.as_ref().is_some_and(|value| hash_of(value) == *hash)
@@ -113,27 +119,27 @@ pub fn matches_hashes(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
     values.len() == hashes.len() && values.iter().zip(hashes).all(is_match)
 }
 
-/// The result of a successful [`Call`].
+/// The result of a successful [`StoreRequest`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Reply {
-    /// The values for a [`Call::Read`] in request order, or for a [`Call::WriteIf`] that changed
-    /// nothing.
+    /// The values for a [`StoreRequest::Read`] in request order, or for a [`StoreRequest::WriteIf`]
+    /// that changed nothing.
     Values(Vec<Option<Bytes>>),
-    /// The result of a [`Call::Scan`].
+    /// The result of a [`StoreRequest::Scan`].
     Page {
         /// The keys and values, in key order.
         entries: Vec<(Bytes, Bytes)>,
         /// Whether the span has no further entries.
         is_last: bool,
     },
-    /// A [`Call::Write`] or [`Call::WriteIf`] was applied.
+    /// A [`StoreRequest::Write`] or [`StoreRequest::WriteIf`] was applied.
     Written,
 }
 
-/// Why a store call failed. A failed write may or may not have been applied.
+/// Why a store request failed. A failed write may or may not have been applied.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum StoreError {
-    /// The disk is full. Later calls may succeed once space is freed.
+    /// The disk is full. Later requests may succeed once space is freed.
     #[error("the disk is full")]
     NoSpace,
     /// The data is corrupt. A replica never returns such data or copies it to other replicas.
@@ -146,9 +152,6 @@ pub enum StoreError {
 
 /// The storage engine that holds a node's replicated data.
 pub trait Store {
-    /// Executes a call and blocks until it completes.
-    ///
-    /// # Errors
-    /// A [`StoreError`] if the disk is full, the data is corrupt or the store has failed.
+    /// Executes a request and blocks until it completes.
     fn carry_out(&self, call: &Call) -> Result<Reply, StoreError>;
 }

@@ -92,7 +92,7 @@ impl Sibling {
 /// client may have seen only one of them.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct CausalContext {
-    /// The dots that the client has seen.
+    /// The version vector of the writes that the client has seen.
     pub context: VersionVector,
     /// The operations whose values the client received.
     pub operations: Vec<OperationId>,
@@ -114,7 +114,8 @@ impl CausalContext {
 pub struct Put {
     /// The new value or tombstone, with its dot.
     pub sibling: Sibling,
-    /// The versions that the write replaces. `None` replaces all siblings in the record.
+    /// The causal context: the versions that the write replaces. `None` (a blind write) replaces
+    /// all siblings in the record.
     pub seen: Option<CausalContext>,
 }
 
@@ -146,7 +147,7 @@ impl Superseded {
 /// operations.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Record {
-    /// The writes of this key that the record has seen.
+    /// The version vector: the writes of this key that the record has seen.
     pub(super) context: VersionVector,
     /// Sorted by dot.
     pub(super) siblings: Siblings,
@@ -174,8 +175,8 @@ impl Record {
     /// Returns the causal context for the client that wrote `operation`. It covers that write, but
     /// no sibling that the client has never read.
     ///
-    /// `before` returns the context that the client sent with the write, or `None` for a blind
-    /// write.
+    /// `request_context` returns the context that the client sent with the write, or `None` for a
+    /// blind write.
     pub fn causal_context_for_writer(
         &self,
         operation: OperationId,
@@ -246,7 +247,7 @@ impl Record {
     }
 
     /// Returns whether an unknown operation may have been applied to this record and evicted since.
-    /// `before` covers writes that certainly predate the operation's first attempt.
+    /// `earlier_writes` covers writes that certainly predate the operation's first attempt.
     ///
     /// Timestamps cannot decide this. If a clock was briefly behind, the write would be applied
     /// twice and resurrect a replaced value.
@@ -325,7 +326,7 @@ impl Record {
     /// Makes the blind write `operation` replace earlier values that its coordinator did not have.
     /// Returns whether it replaced any.
     ///
-    /// The values are this record's other siblings and those in `held`, another replica's record.
+    /// The values are this record's other siblings and those in `remote`, another replica's record.
     /// Only earlier values are replaced, because otherwise two concurrent writes could replace each
     /// other. Nothing is replaced unless `operation` is still a sibling in both records.
     pub fn replace_earlier(&mut self, operation: OperationId, held: &Record) -> bool {
@@ -358,8 +359,8 @@ impl Record {
         !removed.is_empty()
     }
 
-    /// Merges another replica's record for the same key into this one. `own` and `others` are the
-    /// two replicas' watermarks for the tablet.
+    /// Merges another replica's record for the same key into this one. `local_watermark` and
+    /// `remote_watermark` are the two replicas' watermarks for the tablet.
     pub fn merge(
         &mut self,
         other: &Record,
@@ -524,7 +525,8 @@ impl Record {
     }
 
     /// Records the operations of the `removed` siblings as superseded, unless another attempt of
-    /// the same operation is still a sibling. `by` is the write that replaced them, if known.
+    /// the same operation is still a sibling. `superseded_by` is the write that replaced them, if
+    /// known.
     fn record_superseded(&mut self, removed: &[Sibling], by: Option<&Sibling>) {
         let by = by.map_or(OperationId::NONE, |by| by.operation);
         for sibling in removed {

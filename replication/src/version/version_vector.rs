@@ -1,8 +1,9 @@
 //! Version vectors, which record the writes of one key that have been seen.
 //!
-//! A version vector stores the highest counter of each node incarnation. That entry covers all of
-//! the incarnation's writes to the key up to that counter. This is valid because a coordinator
-//! always applies a new write on top of a record that includes its own earlier writes to the key.
+//! A write is identified by its [`Dot`]: its coordinator's [`Incarnation`] and a counter. A version
+//! vector stores the highest counter of each incarnation. That entry covers all of the
+//! incarnation's writes to the key up to that counter. This is valid because a coordinator always
+//! applies a new write on top of a record that includes its own earlier writes to the key.
 
 use super::dot::{Dot, Incarnation};
 use crate::base::error::{Error, Result};
@@ -13,7 +14,7 @@ use smallvec::SmallVec;
 #[derive(Clone, Debug, Default, Deserialize, Eq, Hash, PartialEq)]
 #[serde(try_from = "Vec<u8>")]
 pub struct VersionVector {
-    /// Sorted by incarnation, without duplicates. No counter is 0.
+    /// (incarnation, highest counter), sorted by incarnation, without duplicates. No counter is 0.
     pub(super) entries: SmallVec<[(Incarnation, u64); 3]>,
 }
 

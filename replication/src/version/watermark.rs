@@ -1,10 +1,15 @@
-//! Stable watermarks, which record the writes to a tablet that all of its replicas have seen.
+//! Stable watermarks, which decide when tombstones can be purged.
 //!
-//! If a replica's watermark covers a write's dot but the replica has no record of the key, then the
-//! write was replaced or deleted. Tombstones below the watermark can therefore be purged: a stale
-//! copy of the value is still recognized as obsolete, however late it arrives. A watermark advances
-//! only after an anti-entropy round that included all replicas of the tablet. It does not depend on
-//! clocks.
+//! Each write is identified by a [`Dot`]: the node that coordinated it, that node's incarnation
+//! number (`birth`, which grows with every restart) and a counter. A *watermark* holds one dot per
+//! node, and *covers* that node's writes up to that dot. The stable watermark of a tablet (a
+//! replicated token range) covers only writes that all of its replicas have seen.
+//!
+//! Suppose that a replica's watermark covers a write, but the replica has no record of the key. The
+//! write must then have been replaced or deleted. Covered tombstones can therefore be purged: a
+//! stale copy of the value is still recognized as obsolete, however late it arrives. A watermark
+//! advances only after an anti-entropy round that included all replicas of the tablet. Unlike
+//! Cassandra's `gc_grace_seconds`, it does not depend on clocks.
 //!
 //! The idea comes from the node-wide clocks in "Concise Server-Wide Causality Management for
 //! Eventually Consistent Data Stores" (Goncalves, Almeida, Baquero and Fonte, DAIS 2015). Here they
@@ -23,7 +28,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
 pub struct Watermark {
-    /// The (incarnation number, counter) of each node's latest dot. Sorted by node, without
+    /// The latest covered write of each node, as (node, (incarnation number, counter)). The inner
+    /// pair is the write's *position*, and orders the writes of one node. Sorted by node, without
     /// duplicates.
     pub(super) last: Vec<(NodeId, (u64, u64))>,
     /// An upper bound on the timestamps of purged writes. New writes get a later timestamp, as they

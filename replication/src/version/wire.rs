@@ -1,5 +1,5 @@
 //! The binary encoding of records, version vectors and watermarks, used on disk, between replicas
-//! and in client contexts.
+//! and in client contexts. The parent module defines the terms (dot, sibling, incarnation).
 //!
 //! ```text
 //! record:          version u8 = 3 | version vector
@@ -148,6 +148,7 @@ impl Record {
             self.put_sibling(sibling, bytes);
         }
         put_varint(bytes, self.superseded.len() as u64);
+        // The (timestamp, operation) of the previous entry.
         let mut previous = self.superseded_base();
         for entry in self.superseded.iter().rev() {
             let has_by = entry.by != previous.1;
@@ -209,6 +210,7 @@ impl Record {
         // One entry is stored inline. If the list needs the heap anyway, reserve space for the
         // entry that the next write adds.
         self.superseded.reserve_exact(capacity + usize::from(capacity > 1));
+        // The (timestamp, operation) of the previous entry.
         let mut previous = self.superseded_base();
         for _ in 0..count {
             let flags =

@@ -1,4 +1,7 @@
 //! Causal contexts, timestamps and read repair: which values a write replaces.
+//!
+//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. `held` collects
+//! the messages sent over links that are down. The field `seen` is the causal context.
 
 use crate::common::{MiniCluster, entry, key, page, read, values, write};
 use crate::helpers::{all_values, gauge, get, put, receipt};

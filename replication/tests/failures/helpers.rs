@@ -1,4 +1,7 @@
 //! Request builders and cluster inspection for the failure tests.
+//!
+//! The tests drive a `MiniCluster`. The last argument of `write` is `is_synced`. `nodes` holds
+//! (node, store) pairs.
 
 use crate::common::{MiniCluster, entry, key, page, read, write};
 use bytes::Bytes;

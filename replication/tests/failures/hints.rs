@@ -1,4 +1,7 @@
 //! Hinted handoff, and writes at level `ANY` that a node holds for an unreachable replica.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`.
 
 use crate::common::{MiniCluster, entry, key, page, write};
 use crate::helpers::{entries, get, keys_by_node, members, put, receipt};

@@ -1,4 +1,7 @@
 //! Node restarts, replica set changes and dropped keyspaces, with work in flight.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
 
 use crate::common::{MiniCluster, entry, key, page, values, write};
 use crate::helpers::{entries, get, members, put, receipt};

@@ -1,4 +1,11 @@
 //! Write retries. All attempts with the same operation id must count as one write.
+//!
+//! A write with `age_ms` set is a retry. `RequestError::Forgotten` means that it is too late to
+//! deduplicate the retry.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
+//! The field `seen` is the causal context.
 
 use crate::common::{MiniCluster, entry, key, page, write};
 use crate::helpers::{all_values, gauge, get, members, put, put_with_id, receipt};

@@ -1,4 +1,9 @@
-//! Stores that fail, hang, fill up or return corrupt data.
+//! Stores that fail, hang, fill up or return corrupt data (`StoreError::Damaged`). `Sums` holds the
+//! Merkle leaf digests, and `Graves` the tombstone index.
+//!
+//! The tests drive a `MiniCluster`. `stop(node, loses_power, seed)` crashes a node. The last
+//! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
+//! `nodes` holds (node, store) pairs.
 
 use crate::common::{MiniCluster, entry, key, page, values, write};
 use crate::helpers::{all_values, gauge, get, put, receipt};

@@ -15,6 +15,7 @@ pub(crate) struct Zones {
     pub(crate) datacenter_sizes: Vec<usize>,
     /// The datacenter index and node count of each rack.
     pub(crate) racks: Vec<(usize, usize)>,
+    /// The required replica count of each datacenter, if the replication factor sets one.
     pub(crate) exact: Option<Vec<usize>>,
 }
 
@@ -86,8 +87,8 @@ impl Zones {
     }
 }
 
-/// Checks guarantees 1, 2 and 4 of the `placement` module, and that `Shares` reports the same
-/// counts.
+/// Checks 3 guarantees of the `placement` module: 1 (distinct nodes, spread over zones), 2 (shares
+/// by weight) and 4 (balanced order). Also checks that `Shares` reports the same counts.
 pub(crate) fn check_placement(cluster: &Cluster, placement: &Placement) {
     let zones = Zones::new(cluster);
     for (tablet, list) in placement.lists() {
