@@ -1,9 +1,10 @@
-//! The outcome with which a part of the engine asks for a Merkle tree exchange.
+//! A request for a Merkle tree exchange (a pairwise anti-entropy session). Parts of the engine
+//! return it, and the `repair` module runs the exchange.
 
 use crate::base::ids::{NodeId, TabletId};
 use bytes::Bytes;
 
-/// A request to make `tablet` equal on this node and `peer`.
+/// A request to make the records of `tablet` (a token range) equal on this node and `peer`.
 #[derive(Debug)]
 pub(crate) struct ExchangeRequest {
     pub(crate) tablet: TabletId,

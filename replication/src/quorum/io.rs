@@ -51,7 +51,7 @@ impl Io {
         scope.store(token, Call::Write { changes, is_synced: false });
     }
 
-    /// Sends a request with retransmission and returns its id. `message` builds it from the id.
+    /// Sends a request with retransmission and returns its id. `build_message` receives that id.
     pub(crate) fn request(
         &mut self,
         scope: &mut EngineContext<'_>,

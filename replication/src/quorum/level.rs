@@ -1,7 +1,7 @@
 //! Decides whether a set of replicas satisfies a consistency level.
 //!
-//! The caller supplies a predicate, such as "has acknowledged" or "is reachable". While a tablet
-//! migrates, a write must satisfy its level in both the old and the new replica set.
+//! The caller supplies a predicate, such as "has acknowledged" or "is reachable". While a tablet (a
+//! token range) migrates, a write must satisfy its level in both the old and the new replica set.
 
 use crate::base::ids::NodeId;
 use crate::engine::{EngineContext, Level, RequestError};
@@ -19,9 +19,9 @@ pub(crate) fn required_count(level: Level, count: usize) -> usize {
     }
 }
 
-/// Returns true if the replicas for which `holds` is true satisfy the level. `datacenter` returns
-/// the datacenter of a node, and `own` is the coordinator's. The datacenter of a removed node is
-/// unknown, so it counts as an unreachable replica in every datacenter.
+/// Returns true if the replicas that match `predicate` satisfy the level. `datacenter` returns the
+/// datacenter of a node, and `local_datacenter` is the coordinator's. The datacenter of a removed
+/// node is unknown, so it counts as an unreachable replica in every datacenter.
 pub(crate) fn is_reached<'a>(
     level: Level,
     replicas: &[NodeId],
@@ -33,7 +33,7 @@ pub(crate) fn is_reached<'a>(
         return replicas.iter().filter(|node| holds(**node)).count()
             >= required_count(level, replicas.len());
     }
-    // Per datacenter: the number of replicas, and the number for which `holds` is true.
+    // Per datacenter: the number of replicas, and the number that match `predicate`.
     let mut zones: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     let mut removed = 0;
     for node in replicas {
@@ -63,9 +63,8 @@ pub(crate) fn is_satisfied(
     is_reached(level, replicas, |node| scope.datacenter(node), own, holds)
 }
 
-/// Returns true if the replicas for which `holds` is true intersect every majority, so that
-/// together they have every write acknowledged at a quorum. Always false for the per-datacenter
-/// levels.
+/// Returns true if the replicas that match `predicate` intersect every majority, so that together
+/// they have every write acknowledged at a quorum. Always false for the per-datacenter levels.
 pub(crate) fn intersects_quorums(
     level: Level,
     replicas: &[NodeId],

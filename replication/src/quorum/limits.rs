@@ -2,11 +2,12 @@
 
 use crate::engine::RequestError;
 
-/// The most client requests in flight. Each takes a few kilobytes.
+/// The maximum number of client requests in flight. Each takes a few kilobytes.
 pub(crate) const REQUEST_COUNT_MAX: usize = 50_000;
 
-/// The most store calls and replica jobs in flight. Beyond it, requests from peers are dropped,
-/// because their retransmissions would only add to the backlog. Peers retry or use another replica.
+/// The maximum number of store calls and replica jobs in flight. Beyond it, requests from peers are
+/// dropped, because their retransmissions would only add to the backlog. Peers retry or use another
+/// replica.
 pub(crate) const BACKLOG_COUNT_MAX: usize = 100_000;
 
 /// The response to a request that cannot be served now but is likely to succeed soon.

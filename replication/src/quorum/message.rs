@@ -17,6 +17,9 @@
 //!
 //! The messages on the write path have a custom encoding so that decoded keys and records are
 //! slices of the message instead of copies.
+//!
+//! A tablet is a token range with its own replica set, and a dot is the unique version of a write.
+//! A tablet's [`Watermark`] covers the writes that all its replicas have received.
 
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
 use crate::base::error::{Error, Result};
@@ -67,7 +70,8 @@ pub(crate) struct Transition {
 }
 
 impl Transition {
-    /// Creates the transition to the key and record `to`, and computes its checksum.
+    /// Creates the transition to `new_record`, a key and its encoded record, and computes the
+    /// checksum.
     pub(crate) fn new(
         old_hash: u64,
         digest_delta: u64,
@@ -111,14 +115,15 @@ pub(crate) enum StoreStatus {
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(crate) enum Message {
-    /// Asks a replica to coordinate a client's write. `incarnation` and `to` identify the processes
-    /// of the sender and the receiver; `to` is 0 if unknown. `sent_us` is on the sender's monotonic
-    /// clock.
+    /// Asks a replica to coordinate a client's write. `incarnation` and `receiver_incarnation`
+    /// identify the processes of the sender and the receiver; the latter is 0 if unknown. `sent_us`
+    /// is on the sender's monotonic clock.
     Forward { id: u64, incarnation: u64, sent_us: u64, write: Write, to: u64 },
     /// The response to `Forward`.
     Forwarded { id: u64, response: Response },
     /// Records to merge. Together with the sender's watermark, an empty record means that the key
-    /// was deleted and purged. For a blind write, the response lists the siblings.
+    /// was deleted and purged. For a blind write (one without a causal context), the response lists
+    /// the siblings (concurrent values).
     Replicate {
         id: u64,
         records: Records,
@@ -134,15 +139,15 @@ pub(crate) enum Message {
     Fetch { id: u64, target: ReadTarget },
     /// The response to `Fetch`, or `None` if the records could not be read.
     Fetched { id: u64, page: Option<RecordPage> },
-    /// Requests Merkle digests. Each covers `width` leaves, starting at one of `firsts`. Leaves are
-    /// numbered within the tablet.
+    /// Requests Merkle digests. Each covers `width` leaves, starting at one of `first_leaves`.
+    /// Leaves are numbered within the tablet.
     Digest { id: u64, tablet: TabletId, firsts: Vec<u16>, width: u16 },
     /// The response to `Digest`, with the watermark from before the digests were read.
     Digests { id: u64, digests: Vec<u64>, watermark: Watermark },
     /// Lists all keys and version hashes that the sender stores in a span.
     Compare { id: u64, span: Span, versions: Vec<(Bytes, u64)> },
     /// The response to `Compare`, covering keys below `until`. `records` differ or are missing at
-    /// the requester. `wanted` keys are missing at the responder; those whose writes are below the
+    /// the requester. `missing_keys` are absent at the responder; those whose writes are below the
     /// watermark were purged there.
     Compared {
         id: u64,

@@ -1,7 +1,8 @@
 //! Labels of the values that the quorum engine returns from `gauges` and `counters`.
 //!
-//! The labels are stable identifiers, not prose. The server derives Prometheus metric names from
-//! them and includes them in its status responses, so their values must not change.
+//! The labels are stable identifiers, not prose. The server maps them to Prometheus metric names
+//! through an explicit table and includes them in its status responses, so their values must not
+//! change. A tablet is a token range with its own replica set.
 
 /// Gauge: reads, writes and forwarded writes that this node is coordinating.
 pub const REQUESTS_IN_FLIGHT: &str = "requests in work";

@@ -1,10 +1,10 @@
 //! The `quorum` replication engine: leaderless replication in the style of Dynamo.
 //!
-//! Any node accepts a request. A replica of the tablet coordinates a write and assigns it a *dot*
-//! (a unique version), and the other replicas merge the resulting record. A read asks as many
-//! replicas as its consistency level requires, merges their records, and repairs stale replicas
-//! before it responds. A replica catches up on missed writes through hints, read repair and
-//! anti-entropy rounds. `docs/consistency.md` states the guarantees of each level, and
+//! Any node accepts a request. A replica of the key's *tablet* (a token range) coordinates a write
+//! and assigns it a *dot* (a unique version), and the other replicas merge the resulting record. A
+//! read asks as many replicas as its consistency level requires, merges their records, and repairs
+//! stale replicas before it responds. A replica catches up on missed writes through hints, read
+//! repair and anti-entropy rounds. `docs/consistency.md` states the guarantees of each level, and
 //! `docs/internals/replication.md` describes the protocol.
 //!
 //! The engine consists of parts that own their state and return outcomes. [`Quorum`] only routes

@@ -10,7 +10,7 @@ use crate::version::{Dot, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// A request without a response after this long completes with none.
+/// A request times out if no response arrives within this time.
 const TIMEOUT_US: u64 = 3_000_000;
 
 /// The activity that receives the response. Numbers are the ids of rounds and copies.

@@ -43,9 +43,9 @@ impl Quorum {
         Quorum::default()
     }
 
-    /// Makes the engine return [`UnknownNoSpace`](crate::engine::Refusal::UnknownNoSpace) instead
-    /// of [`Unknown`](crate::engine::Refusal::Unknown) when full disks are the cause, and check its
-    /// own disk when it starts.
+    /// Makes the engine return [`UnknownNoSpace`](crate::engine::RequestError::UnknownNoSpace)
+    /// instead of [`Unknown`](crate::engine::RequestError::Unknown) when full disks are the cause,
+    /// and check its own disk when it starts.
     #[must_use]
     pub fn reporting_full_disks(mut self) -> Quorum {
         self.coordinator.report_full_disks();

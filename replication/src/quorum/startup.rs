@@ -1,7 +1,8 @@
 //! Loads the state that earlier processes left in the system table.
 //!
-//! The engine serves nothing until all of it is loaded. Without the watermarks, for example, it
-//! could not distinguish a purged value from a new one. Failed scans are restarted.
+//! The engine serves nothing until all of it is loaded. For example, a [`Watermark`] covers the
+//! writes that all replicas have received, and without it the engine could not distinguish a purged
+//! value from a new one. Failed scans are restarted.
 
 use super::io::{Io, StoreCalls, StoreResult};
 use super::system_keys;
@@ -55,7 +56,7 @@ impl Startup {
         }
     }
 
-    /// Scans `rest`, or the section from its start.
+    /// Scans `remaining_span`, or the section from its start.
     fn scan(
         &mut self,
         scope: &mut EngineContext<'_>,

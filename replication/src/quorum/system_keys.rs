@@ -8,9 +8,10 @@
 //! deferred write: 'w' | keyspace u32 | operation u64                     -> the client's write
 //! ```
 //!
-//! A rebuild marker means that the tablet's local records are incomplete. A tablet hint replaces
-//! key hints once their size limit is reached. A deferred write is one that no replica has yet.
-//! Numbers are big-endian so that related keys are adjacent.
+//! A tablet is a token range, and its watermark covers the writes that all its replicas have
+//! received. A rebuild marker means that the tablet's local records are incomplete. A tablet hint
+//! replaces key hints once their size limit is reached. A deferred write is one that no replica has
+//! yet. Numbers are big-endian so that related keys are adjacent.
 
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::store::{Change, Span, Table};
@@ -30,7 +31,7 @@ pub(crate) fn all(keyspace: KeyspaceId) -> [Span; 4] {
     [WATERMARK, REBUILD, HINT, DEFERRED_WRITE].map(span)
 }
 
-/// What a hint records as missed by a replica.
+/// The data that a replica has missed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum HintTarget {
     /// The latest record of this key.

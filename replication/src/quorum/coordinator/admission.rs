@@ -43,7 +43,8 @@ pub(super) fn admit(
     {
         return Admission::Fail(error);
     }
-    // A replica that is still copying may lack writes that it coordinated itself in the past.
+    // The coordinator assigns each write a dot (a unique version). A replica that is still copying
+    // the tablet must not, because it may lack writes that it coordinated in the past.
     let can_assign_dots = match planted(Bug::IncarnationNotRenewed) {
         true => replicas.contains(scope.node),
         false => replicas.read.contains(&scope.node) && !tablets.is_rebuilding(tablet),

@@ -1,7 +1,7 @@
 //! Stores writes at level `ANY` that could reach no replica, and resubmits them later.
 //!
-//! The receipt marks the write as deferred. The write gets its dots when a replica accepts
-//! it, which may be hours later. Until then no read finds it.
+//! The receipt marks the write as deferred. The write gets its dots (unique versions) when a
+//! replica accepts it, which may be hours later. Until then no read finds it.
 
 use crate::engine::{EngineContext, Level, Receipt, RequestError, RequestId, Response, Write};
 use crate::quorum::io::{Io, StoreCalls, StoreResult};
@@ -60,7 +60,8 @@ impl DeferredWrites {
         if let Some(error) = clock_error(scope) {
             return scope.respond_error(client, error);
         }
-        // Fix the timestamp and the context now, so that the write cannot overwrite later ones.
+        // Fix the timestamp (`taken`) and the causal context (`seen`) now, so that the write cannot
+        // overwrite later ones.
         write.taken = Some(scope.time_after(write.after));
         for entry in &mut write.entries {
             entry.seen.get_or_insert(CausalContext::EMPTY);

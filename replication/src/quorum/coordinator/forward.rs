@@ -244,7 +244,7 @@ impl PendingForward {
     }
 }
 
-/// A `Forward` message and its sender.
+/// The fields of a [`Message::Forward`], and its sender.
 #[derive(Debug)]
 pub(crate) struct ForwardedWrite {
     pub(crate) from: NodeId,

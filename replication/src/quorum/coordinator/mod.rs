@@ -367,7 +367,8 @@ impl Coordinator {
         clients.into_iter().for_each(|client| scope.respond_error(client, RequestError::dropped()));
     }
 
-    /// Returns the first dot of this node that peers may receive although it is not stored here.
+    /// Returns the first dot (write version) assigned by this node that peers may receive although
+    /// it is not stored here.
     pub(super) fn first_unstored_dot(&self, node: NodeId) -> Option<Dot> {
         self.writes.first_unstored_dot(node)
     }

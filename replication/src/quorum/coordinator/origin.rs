@@ -28,7 +28,7 @@ impl Origin {
 #[derive(Debug, Default)]
 pub(super) struct Responder {
     pub(super) deferred: DeferredWrites,
-    /// Clients understand [`Refusal::UnknownNoSpace`].
+    /// Clients understand [`RequestError::UnknownNoSpace`].
     pub(super) reports_full_disks: bool,
 }
 
@@ -81,8 +81,8 @@ impl Responder {
         self.fail(scope, io, origin, error);
     }
 
-    /// Returns the error for an unknown outcome. It names full disks as the cause if they are, and
-    /// if `origin` understands that.
+    /// Returns the error for an unknown outcome. The error names full disks as the cause if
+    /// `is_disk_full` is set and `origin` understands that variant.
     pub(super) fn unknown(
         &self,
         origin: Origin,
@@ -99,7 +99,7 @@ impl Responder {
 }
 
 /// Returns true for errors that are reported unchanged even if an earlier attempt may have
-/// succeeded.
+/// succeeded. `Forgotten` means that the retry can no longer be deduplicated.
 pub(super) fn is_final(error: &RequestError) -> bool {
     matches!(error, RequestError::Forgotten | RequestError::Invalid { .. })
 }

@@ -1,4 +1,7 @@
 //! The state of one coordinated read: which replicas to ask, and how to merge their responses.
+//!
+//! A read stays within one tablet, a token range with its own replica set. A record may hold
+//! several siblings (concurrent values), each identified by a dot (a unique version).
 
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -16,7 +19,7 @@ use std::collections::BTreeMap;
 /// After this long without enough responses, the remaining replicas are asked too.
 const HEDGE_US: u64 = 40_000;
 
-/// The reason for a read.
+/// The requester of a read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Reader {
     Client(RequestId),

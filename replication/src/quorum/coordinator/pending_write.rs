@@ -1,5 +1,8 @@
 //! The state of one coordinated write, and the rules for when it succeeds, fails and ends.
 //!
+//! Each entry of a write gets a dot (a unique version), and replaces the values that its causal
+//! context (`Entry::seen`) covers. Other values remain as siblings.
+//!
 //! A *blind* write has no causal context and must overwrite all earlier values, including those
 //! that the coordinator lacks. So replicas report the siblings that they hold. If any of them is
 //! earlier, the write is sent once more with a context that covers it, before the client gets a
@@ -78,7 +81,8 @@ pub(super) struct PendingWrite {
     pub(super) arrived_us: u64,
     pub(super) deadline_us: u64,
     pub(super) resend_us: u64,
-    /// Against the write budget at first, against the straggler budget once `is_straggling`.
+    /// Memory charged to the write budget at first, and to the straggler budget once
+    /// `is_straggling` is set.
     charge: Charge,
     is_straggling: bool,
 }
@@ -270,8 +274,8 @@ impl PendingWrite {
         is_changed
     }
 
-    /// Returns true if the write was answered and no replica is worth waiting for. Otherwise an
-    /// answered write that is stored locally moves to the straggler budget.
+    /// Returns true if the response was sent and no replica is worth waiting for. If the response
+    /// was sent but slow replicas remain, a locally stored write moves to the straggler budget.
     pub(super) fn try_finish(&mut self, scope: &EngineContext<'_>) -> bool {
         if self.origin.is_some() {
             return false;
@@ -284,8 +288,9 @@ impl PendingWrite {
                 || is_stored_here && !self.keep_for_stragglers(scope))
     }
 
-    /// Moves an answered write to the straggler budget, so that a slow replica does not hold up new
-    /// writes. Returns false if that budget is exhausted: the replica then gets a hint instead.
+    /// Moves the write to the straggler budget after its response, so that a slow replica does not
+    /// hold up new writes. Returns false if that budget is exhausted: the replica then gets a hint
+    /// instead.
     fn keep_for_stragglers(&mut self, scope: &EngineContext<'_>) -> bool {
         if self.is_straggling {
             return true;
@@ -300,8 +305,9 @@ impl PendingWrite {
         true
     }
 
-    /// Looks for an earlier attempt of this write in `records`, which `holders` have. Returns its
-    /// receipt, or an unknown outcome because that attempt may still be in flight.
+    /// Looks for an earlier attempt of this write in `records`, which the replicas in `holders`
+    /// store. Returns its receipt if found. Otherwise the outcome is unknown, because that attempt
+    /// may still be in flight.
     pub(super) fn look_up(
         &mut self,
         scope: &EngineContext<'_>,

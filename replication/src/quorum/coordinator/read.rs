@@ -6,9 +6,10 @@
 //! Message-Passing Systems", 1995). Any replica that stores the result counts, even one that was
 //! not read, so a replica that cannot write does not fail reads.
 //!
-//! While a tablet migrates, the next read may use the other replica set: some nodes do not know
-//! of the switch, and new replicas may have copied before the value arrived. So the result must
-//! reach the level in both sets, like a write. It usually has, because the sets mostly overlap.
+//! While a tablet (a token range) migrates, the next read may use the other replica set: some nodes
+//! do not know of the switch, and new replicas may have copied before the value arrived. So the
+//! result must reach the level in both sets, like a write. It usually has, because the sets mostly
+//! overlap.
 
 use super::pending_read::{Fanout, PendingRead, Reader};
 use crate::base::ids::{NodeId, TabletId};
@@ -33,7 +34,7 @@ pub(super) enum ReadOutcome {
     Failed { write_id: u64, error: RequestError },
 }
 
-/// The continuation of a store call for the local share of the read `id`.
+/// The continuation of a store call for the local replica's part of the read `id`.
 #[derive(Debug)]
 pub(crate) enum ReadCall {
     /// Reads the local records.

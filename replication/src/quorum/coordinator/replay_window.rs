@@ -34,7 +34,7 @@ impl ReplayWindow {
         }
         let bit = |number: u64| ((number % WINDOW / 64) as usize, 1u64 << (number % 64));
         if number > self.last {
-            // `last + 1` cannot overflow, because `last` is less than `number`.
+            // The addition cannot overflow, because `highest_number` is less than `number`.
             let first = (self.last + 1).max(number.saturating_sub(WINDOW - 1));
             for skipped in first..=number {
                 let (word, mask) = bit(skipped);

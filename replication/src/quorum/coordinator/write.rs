@@ -5,9 +5,10 @@
 //!                    └─► Replicate ─► merge, store ─► Replicated ─┘
 //! ```
 //!
-//! Records are sent as soon as they are submitted to the local store, so all disks work in
-//! parallel. A write continues after the response, even if the client has gone, until every replica
-//! has it or is known to have missed it.
+//! A dot is the unique version that the coordinator assigns to each entry of a write. Records are
+//! sent as soon as they are submitted to the local store, so all disks work in parallel. A write
+//! continues after the response, even if the client has gone, until every replica has it or is
+//! known to have missed it.
 
 use super::forward::ForwardRequest;
 use super::full_disks::FullDisks;
@@ -252,7 +253,7 @@ impl Writes {
         self.send(scope, id);
     }
 
-    /// Removes a write and returns the replicas that have not acknowledged it, if any.
+    /// Removes a write and returns the replicas that need hints for it, if any.
     fn finish(&mut self, scope: &EngineContext<'_>, id: u64) -> Option<MissedWrite> {
         let pending = self.pending.remove(&id)?;
         let replicas = scope.members(pending.tablet);

@@ -1,4 +1,4 @@
-//! Exchanges: pairwise anti-entropy sessions that make a tablet equal on two nodes.
+//! Exchanges: pairwise anti-entropy sessions that make a tablet (a token range) equal on two nodes.
 //!
 //! The initiator compares the root digest, then 64 groups of 64 leaves, then the leaves of the
 //! groups that differ. For those leaves it sends keys and version hashes, so that only the records
@@ -6,7 +6,8 @@
 //! except that inner nodes are sums, so a write updates the tree with one addition.
 //!
 //! Guarantee: after a successful exchange, each side holds everything that the other held when it
-//! began. So the peer's watermark from that time is also valid here.
+//! began. So the peer's [`Watermark`] from that time, which covers the writes that all replicas
+//! have received, is also valid here.
 
 use super::merkle::{COMPARE_BYTES, leaf_digests, scan_digests, sum};
 use crate::base::id_map::IdMap;
@@ -44,7 +45,8 @@ pub(crate) struct ExchangeCall {
     span: Option<Span>,
 }
 
-/// The continuation of a request to the peer. `rest` is the uncompared remainder of a leaf.
+/// The response that an exchange is waiting for. `remaining_span` is the part of a leaf that has
+/// not been compared yet.
 #[derive(Debug)]
 enum Awaiting {
     RootDigest,
@@ -353,8 +355,8 @@ impl Exchanges {
         if exchange.active_leaf_count == 0 { self.finish(id) } else { None }
     }
 
-    /// Records a failed step, which belongs to a leaf if `is_leaf`. The exchange ends once no leaf
-    /// is active.
+    /// Records a failed step. If `is_leaf`, the step was comparing a leaf, which is then no longer
+    /// active. The exchange ends once no leaf is active.
     fn fail(&mut self, id: u64, is_leaf: bool) -> Option<FinishedExchange> {
         let exchange = self.running.get_mut(&id)?;
         exchange.has_failed = true;

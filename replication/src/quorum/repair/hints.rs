@@ -1,9 +1,9 @@
 //! Hinted handoff: a coordinator records the writes that a replica missed, and delivers them later.
 //!
 //! A hint holds a key and no value. Delivery sends the key's latest record, however often it was
-//! written in between. Hints are limited in bytes per node. Beyond the limit only the tablet is
-//! recorded, and an exchange repairs it. Hints never fail a client's write. If one is lost, for
-//! example in a crash, the next repair round makes up for it.
+//! written in between. Hints are limited in bytes per node. Beyond the limit only the key's tablet
+//! (token range) is recorded, and a Merkle tree exchange repairs it. Hints never fail a client's
+//! write. If one is lost, for example in a crash, the next repair round makes up for it.
 
 use crate::base::id_map::IdMap;
 use crate::base::ids::{NodeId, TabletId};
@@ -17,7 +17,7 @@ use crate::store::{Call, Change, Reply, Table};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most bytes of key hints for one node.
+/// The maximum total size of the key hints for one node.
 const HINT_BYTES_MAX: usize = 64 << 20;
 /// The size of the hints that are read for one delivery.
 const PAGE_BYTES: usize = 16 << 10;

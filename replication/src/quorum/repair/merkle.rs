@@ -1,11 +1,13 @@
-//! Reads a tablet's Merkle tree, and answers the `Digest` and `Compare` requests of exchanges.
+//! Reads the Merkle tree of a tablet (a token range), and serves the `Digest` and `Compare`
+//! requests of anti-entropy exchanges.
 //!
 //! Each leaf stores the sum of its records' version hashes, and inner nodes are sums of leaves.
 //!
-//! The watermark in a response is always taken *before* the data is read. A later one could cover a
-//! write that arrived in between, which would then look deleted. The simulator cannot show this,
-//! because a watermark rises only `retry_ms` after all replicas have the writes below it. That
-//! delay exists for clients, though, and correctness must not depend on it.
+//! A [`Watermark`] covers the writes that all replicas have received. The watermark in a response
+//! is always taken *before* the data is read. A later one could cover a write that arrived in
+//! between, which would then look deleted. The simulator cannot show this, because a watermark
+//! rises only `retry_ms` after all replicas have the writes below it. That delay exists for
+//! clients, though, and correctness must not depend on it.
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::engine::EngineContext;
@@ -177,7 +179,7 @@ fn compare(
     Message::Compared { id: request.id, records, wanted, until, watermark }
 }
 
-/// Returns the store call that reads all leaf digests of a tablet.
+/// Returns the store call that reads all leaf digests of a tablet from the digest table (`Sums`).
 pub(super) fn scan_digests(scope: &EngineContext<'_>, tablet: TabletId) -> Call {
     Call::Scan(Table::Sums(scope.id), digest_span(tablet), 1 << 20)
 }

@@ -1,5 +1,8 @@
 //! Background repair: brings replicas back in sync after missed writes or corruption.
 //!
+//! Repair works on one tablet (token range) at a time. A tablet's watermark covers the writes that
+//! all its replicas have received.
+//!
 //! | module | job |
 //! | --- | --- |
 //! | `hints` | delivers the writes that a replica missed |
@@ -205,8 +208,8 @@ impl Repair {
         }
     }
 
-    /// Responds to the round leaders that wait for a purge. `first_unstored` is the first own dot
-    /// that peers may receive although it is not stored here.
+    /// Responds to the round leaders that wait for a purge. `first_unstored` is the first dot
+    /// (write version) assigned by this node that peers may receive although it is not stored here.
     pub(super) fn report_purge(
         &mut self,
         scope: &mut EngineContext<'_>,

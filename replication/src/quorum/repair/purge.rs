@@ -1,7 +1,9 @@
-//! Raises a tablet's watermark and purges the tombstones below it.
+//! Raises the watermark of a tablet (a token range) and purges the tombstones below it.
 //!
-//! A purge walks the tablet's tombstone index page by page. Each tablet has at most one walk,
-//! because a walk can outlast the request that started it, and the retransmission then joins it.
+//! The [`Watermark`] covers the writes that all replicas have received, so a tombstone below it is
+//! no longer needed. A purge walks the tablet's tombstone index (the `Graves` table) page by page.
+//! Each tablet has at most one walk, because a walk can outlast the request that started it, and
+//! the retransmission then joins it.
 
 use crate::base::ids::{NodeId, TabletId};
 use crate::engine::EngineContext;
@@ -17,7 +19,7 @@ use std::collections::BTreeMap;
 /// The size of the index entries that one job purges.
 const PAGE_BYTES: usize = 4 << 10;
 
-/// States that this replica has seen all writes of `tablet` below `watermark`.
+/// A request to purge `tablet`. This replica must have received all writes below `watermark`.
 #[derive(Debug)]
 pub(crate) struct PurgeRequest {
     pub(crate) tablet: TabletId,

@@ -1,11 +1,13 @@
-//! Rebuilds a tablet from other replicas after its local records were found to be corrupt.
+//! Rebuilds a tablet (a token range) from other replicas after its local records were found to be
+//! corrupt.
 //!
 //! An unreadable record may have been the only copy of a write that this replica acknowledged, or a
 //! tombstone for values that others still hold. So it can neither be treated as absent nor be
 //! replaced from one arbitrary replica. Instead, the replica:
 //!
 //! 1. drops the whole tablet,
-//! 2. ends its incarnation, because its dots may now be known only elsewhere, and
+//! 2. ends its incarnation, the identity under which it assigns dots (write versions), because its
+//!    dots may now be known only elsewhere, and
 //! 3. copies the tablet from `n - majority + 1` of its `n` replicas, which together have every
 //!    write that a quorum acknowledged. The `transfer` module does the copying.
 //!

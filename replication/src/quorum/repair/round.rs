@@ -10,12 +10,16 @@
 //! RaiseWatermark  every replica raises its watermark to W and purges the tombstones below it
 //! ```
 //!
+//! A tablet is a token range, and a dot is the unique version of a write. The tablet's
+//! [`Watermark`] covers the writes that all its replicas have received.
+//!
 //! No clock decides when a tombstone is purged, so a deleted key cannot come back. While a replica
-//! is down, no round completes, and a message that was delayed for long is below the watermark.
+//! is down, no round completes. A long-delayed write is harmless, because it is below the
+//! watermark.
 //!
 //! The first reachable replica of a tablet leads its rounds. If a replica is unreachable, the rest
-//! are still made equal, but the watermark stays. A node leads one round at a time. When nothing
-//! differs, a round costs 3 short messages and a read of 4096 digests per replica.
+//! are still made equal, but the watermark does not advance. A node leads one round at a time. When
+//! nothing differs, a round costs 3 short messages and a read of 4096 digests per replica.
 
 use super::purge::{FinishedPurge, PurgeRequest, Purges};
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -374,7 +378,8 @@ impl Rounds {
 /// Builds this replica's response to `BeginRound`.
 ///
 /// It is sent after the purge, so that trees do not differ merely by purged tombstones.
-/// `first_unstored` is the first own dot that peers may receive although it is not stored here.
+/// `first_unstored` is the first dot assigned by this node that peers may receive although it is
+/// not stored here.
 pub(super) fn report(
     scope: &EngineContext<'_>,
     replica: &Replica,

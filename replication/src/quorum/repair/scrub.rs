@@ -1,8 +1,8 @@
 //! Reads all local records in the background, to find corruption while other replicas still have
 //! the data.
 //!
-//! The scrubber cycles through the tablets one page at a time. A corrupt page triggers a rebuild,
-//! like any other corrupt read.
+//! The scrubber cycles through the tablets (token ranges) one page at a time. A corrupt page
+//! triggers a rebuild, like any other corrupt read.
 
 use crate::base::ids::TabletId;
 use crate::engine::EngineContext;

@@ -1,4 +1,8 @@
 //! Computes the new records of a job, and the store changes that persist them. Does no I/O.
+//!
+//! A record holds one or more siblings (concurrent values), each identified by a [`Dot`]. A write
+//! replaces the siblings that its causal context (`Entry::seen`) covers. The [`Watermark`] of a
+//! tablet (a token range) covers the writes that all its replicas have received.
 
 use super::fast_path;
 use super::job::{Job, PreparedWrite};
@@ -114,7 +118,8 @@ impl Update {
         if is_retry {
             self.check_retry_window(scope, write, arrived_us, watermark)?;
         }
-        // The clock was checked on admission, but reading may have taken some time.
+        // The clock was checked on admission, but reading may have taken some time. A deferred
+        // write already has its timestamp (`taken`).
         if let Some(error) = clock_error(scope).filter(|_| write.taken.is_none()) {
             return Err(error);
         }
@@ -152,7 +157,8 @@ impl Update {
         Ok(())
     }
 
-    /// Rejects a retry if the records may no longer remember whether its first attempt was applied.
+    /// Rejects a retry with `Forgotten` if the id of its first attempt may have been evicted from
+    /// the records, so that it can no longer be deduplicated.
     fn check_retry_window(
         &self,
         scope: &mut EngineContext<'_>,

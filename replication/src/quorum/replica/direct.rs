@@ -1,11 +1,12 @@
 //! Reads that any thread can serve from the local store, bypassing the node's event loop.
 //!
-//! This is possible when one replica satisfies the level: at `ONE`, or when the tablet has no other
-//! replica. The state that such a read needs is kept in atomics that only the engine changes. A
-//! reader checks it before and after reading the store. Two orderings make that safe:
+//! This is possible when one replica satisfies the level: at `ONE`, or when the key's tablet (token
+//! range) has no other replica. The state that such a read needs is kept in atomics that only the
+//! engine changes. A reader checks it before and after reading the store. Two orderings make that
+//! safe:
 //!
-//! 1. A synced write is counted from before the store receives it until it is on disk. A reader
-//!    that finds no count after reading has therefore read a durable value.
+//! 1. A synced write is counted as unsynced from before the store receives it until it is on disk.
+//!    A reader that finds a count of 0 after reading has therefore read a durable value.
 //! 2. A tablet's state word changes before the store drops any of its records. A reader that finds
 //!    the same word before and after reading has therefore read a complete tablet.
 

@@ -86,7 +86,7 @@ pub(crate) fn acknowledge(
     scope.send_all([sender.node], |bytes| message.encode_to(bytes));
 }
 
-/// Returns the records that have several values, with the values removed.
+/// Returns the records that have several siblings (concurrent values), with the values removed.
 fn records_with_siblings(records: &[(Bytes, Record)]) -> Records {
     let contested = records.iter().filter(|(_, record)| record.siblings().len() > 1);
     contested.map(|(key, record)| (key.clone(), record.without_values().encode().into())).collect()

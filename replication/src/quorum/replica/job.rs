@@ -1,4 +1,7 @@
 //! The jobs that the local replica runs, and their results.
+//!
+//! A [`Dot`] is the unique version of a write. The [`Watermark`] of a tablet (a token range) covers
+//! the writes that all its replicas have received.
 
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::time::Timestamp;

@@ -9,9 +9,10 @@
 //! Invariants:
 //! 1. A leaf's digest always equals the sum of its records' version hashes, because both change in
 //!    one batch.
-//! 2. A dot leaves this node only after its record was submitted to the store. If that write fails,
-//!    the node ends its incarnation ([`Identity::end`]). The dot may be known elsewhere but not
-//!    here, and the next dot of the same incarnation would claim to have seen it.
+//! 2. A dot (the unique version of a write) leaves this node only after its record was submitted to
+//!    the store. If that write fails, the node ends its incarnation ([`Identity::end`]). The dot
+//!    may be known elsewhere but not here, and the next dot of the same incarnation would claim to
+//!    have seen it.
 
 use super::apply::Update;
 use super::fast_path;

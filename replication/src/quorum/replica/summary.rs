@@ -1,11 +1,12 @@
-//! The data derived from a record: its share of a Merkle leaf digest and its tombstone index entry.
+//! Data derived from a record: its contribution to a Merkle leaf digest, and its entry in the
+//! tombstone index (the `Graves` table).
 
 use crate::engine::EngineContext;
 use crate::store::{Change, Leaf, Table, token_of};
 use crate::version::Record;
 use bytes::Bytes;
 
-/// What the Merkle tree and the tombstone index hold for one record.
+/// The state that the Merkle tree and the tombstone index hold for one record.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) struct Summary {
     /// The amount that the record adds to its leaf's digest.

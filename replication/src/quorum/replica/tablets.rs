@@ -1,7 +1,8 @@
 //! Per-tablet state of the local replica: watermarks, rebuild stages and direct read access.
 //!
-//! A tablet's watermark is the version vector of writes that all its replicas have seen. A dot
-//! below it that no record holds belongs to a value that was overwritten or deleted.
+//! A tablet is a token range with its own replica set. Its watermark is the version vector of
+//! writes that all its replicas have received. A dot (write version) below it that no record holds
+//! belongs to a value that was overwritten or deleted.
 
 use super::direct::{Access, DirectReadState};
 use super::unsynced::SharedCounts;
@@ -58,7 +59,8 @@ impl TabletStates {
         self.foreign_dots.get(&tablet).into_iter().flat_map(Watermark::dots)
     }
 
-    /// Resets a tablet's watermark and returns the changes that delete the tablet from the store.
+    /// Resets a tablet's watermark and returns the changes that delete its records, its tombstone
+    /// index (`Graves`) and its Merkle digests (`Sums`) from the store.
     pub(crate) fn drop_tablet(
         &mut self,
         scope: &EngineContext<'_>,

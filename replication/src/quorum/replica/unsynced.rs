@@ -56,8 +56,8 @@ impl SharedCounts {
 pub(super) struct UnsyncedKeys {
     counts: IdMap<u32>,
     pub(super) shared: SharedCounts,
-    /// Locks whose sync failed, each after the id of the newest job at that time. A successful sync
-    /// by any later job covers them.
+    /// Locks whose sync failed, as pairs of the newest job id at that time and the lock. A
+    /// successful sync by any later job covers them.
     failed: Vec<(u64, u64)>,
 }
 
@@ -83,7 +83,7 @@ impl UnsyncedKeys {
         }
     }
 
-    /// Keeps a write counted until a job newer than `newest_job` has synced.
+    /// Keeps a write counted until a job newer than `newest_job_id` has synced.
     pub(super) fn on_sync_failed(&mut self, locks: &[u64], newest_job: u64) {
         self.failed.extend(locks.iter().map(|lock| (newest_job, *lock)));
     }

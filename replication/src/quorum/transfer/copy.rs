@@ -1,11 +1,12 @@
-//! Copies a tablet to this node, when it becomes a replica or rebuilds a corrupt tablet.
+//! Copies a tablet (a token range) to this node, when the node becomes a replica or rebuilds a
+//! corrupt tablet.
 //!
-//! A new replica first fetches the records of one old replica in large pages. Then it runs an
-//! exchange with every old replica that responds, which is cheap where the bulk copy was complete.
-//! It needs at least a majority of them, and a majority of those in its own datacenter, because any
-//! single replica may lack an acknowledged write. Old replicas reject requests from nodes that do
-//! not know of the migration, so every later write is also sent here. Finally it syncs and reports
-//! the copy to the cluster.
+//! A new replica first fetches the records of one old replica in large pages. Then it runs a Merkle
+//! tree exchange with every old replica that responds, which is cheap where the bulk copy was
+//! complete. It needs at least a majority of them, and a majority of those in its own datacenter,
+//! because any single replica may lack an acknowledged write. Old replicas reject requests from
+//! nodes that do not know of the migration, so every later write is also sent here. Finally it
+//! syncs and reports the copy to the cluster.
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};

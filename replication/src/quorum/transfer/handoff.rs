@@ -1,7 +1,8 @@
-//! Hands off and drops the tablets that this node no longer replicates, one at a time.
+//! Hands off and drops the tablets (token ranges) that this node no longer replicates, one at a
+//! time.
 //!
-//! The node runs an exchange with a current replica before it drops a tablet. This preserves the
-//! writes that only this node acknowledged; the new replicas have copied all others.
+//! The node runs a Merkle tree exchange with a current replica before it drops a tablet. This
+//! preserves the writes that only this node acknowledged; the new replicas have copied all others.
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -33,7 +34,8 @@ pub(crate) struct Handoffs {
     pub(crate) calls: StoreCalls<HandoffCall>,
     /// Tablets of other nodes that are known to have no records here.
     empty: BTreeSet<TabletId>,
-    /// Tablets that were dropped in this incarnation, which may have assigned dots in them.
+    /// Tablets that were dropped during this node's current incarnation, which may have assigned
+    /// dots (write versions) in them.
     dropped: BTreeSet<TabletId>,
     is_busy: bool,
     /// The tablet tried last. Trying them in turn keeps a stuck one from blocking the others.

@@ -1,5 +1,5 @@
-//! Tablet migration: [`Copies`] fetches the tablets that this node gains or rebuilds, and
-//! [`Handoffs`] passes on and drops the tablets that it loses.
+//! Tablet migration: [`Copies`] fetches the tablets (token ranges) that this node gains or
+//! rebuilds, and [`Handoffs`] passes on and drops the tablets that it loses.
 //!
 //! Both verify their work with Merkle tree exchanges, which they request by returning an
 //! [`ExchangeRequest`](super::exchange_request::ExchangeRequest).
