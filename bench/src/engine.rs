@@ -139,7 +139,7 @@ impl Engine {
         self.keyspace.get(key).map_err(to_failure)
     }
 
-    /// Looks up `keys` in one batch and calls `found` with each key that exists and its value.
+    /// Looks up `keys` in one batch and calls `on_found` with each key that exists and its value.
     #[inline]
     pub(crate) fn multi_get(
         &self,
@@ -227,7 +227,8 @@ pub(crate) struct KeyspaceStats {
     pub(crate) levels: Vec<LevelStats>,
 }
 
-/// The size and compaction counters of one level.
+/// The size and compaction counters of one level. `read_bytes_upper` and `read_bytes_lower` are
+/// RocksDB's Rn and Rnp1, and `moved_bytes` counts trivial moves.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LevelStats {
     pub(crate) level: usize,

@@ -106,7 +106,7 @@ impl Drop for Node {
     }
 }
 
-/// How fast a phase sends.
+/// The load that a phase offers: a fixed number of puts in flight, a fixed rate, or no limit.
 #[derive(Clone, Copy)]
 enum Load {
     InFlight(usize),
@@ -258,7 +258,7 @@ async fn run(
     Ok(goodput)
 }
 
-/// Runs a phase on a new cluster, then a quiet phase on the same one. Returns the goodput.
+/// Runs a phase on a new cluster, then a lightly loaded phase on the same one. Returns the goodput.
 async fn measure(arguments: &Arguments, name: &str, load: Load, peak: Option<f64>) -> Result<f64> {
     let mut nodes = Vec::new();
     for _ in 0..arguments.nodes {

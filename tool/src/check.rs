@@ -1,5 +1,5 @@
 //! The `check` command: verifies `CURRENT`, the manifest, every table, the WAL and the change files
-//! of a closed database, without modifying it.
+//! (flushed commits retained for the change feed) of a closed database, without modifying it.
 
 use crate::database::{Database, DirectoryEntry};
 use crate::failure::{Failure, Verdict};

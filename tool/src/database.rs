@@ -140,6 +140,7 @@ impl Database {
     pub(crate) fn open_table_with_info(&self, info: &TableInfo) -> Result<Arc<TableReader>> {
         let path = name::table(&self.path, FileNumber(info.table_id));
         let cache = Arc::clone(&self.cache);
+        // `false` selects buffered I/O instead of direct I/O.
         let reader = TableReader::open(&self.disk, &path, info, false, cache, &self.budget)?;
         let found = &reader.properties().info;
         if found != info {

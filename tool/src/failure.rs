@@ -14,7 +14,7 @@ pub(crate) enum Verdict {
 }
 
 impl Verdict {
-    /// Returns `Intact` if the argument is true, and `Corrupt` otherwise.
+    /// Returns `Intact` if `is_intact` is true, and `Corrupt` otherwise.
     pub(crate) fn intact_if(is_intact: bool) -> Verdict {
         if is_intact { Verdict::Intact } else { Verdict::Corrupt }
     }

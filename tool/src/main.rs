@@ -48,7 +48,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            // Flush any partial output. A flush error is ignored in favor of the original failure.
+            // Flush any partial output. A flush error is ignored in favor of the original error.
             let _ = out.flush();
             eprintln!("treering-tool: {failure}");
             ExitCode::from(failure.exit_code())

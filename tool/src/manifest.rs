@@ -32,7 +32,7 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     /// Reads as much of manifest `number` as possible. Corruption after the header is reported in
-    /// `walked`, not as an error.
+    /// `contents`, not as an error.
     ///
     /// # Errors
     /// The same as [`walk::walk`].
@@ -179,8 +179,8 @@ fn print_state(state: &ManifestState, out: &mut dyn Write) -> std::io::Result<()
     Ok(())
 }
 
-/// Formats an edit on one line. `created` tracks the keyspaces created so far, to distinguish the
-/// creation of a keyspace from a change of its options.
+/// Formats an edit on one line. `created_keyspaces` tracks the keyspaces created so far, to
+/// distinguish the creation of a keyspace from a change of its options.
 fn edit_line(edit: &VersionEdit, created: &mut BTreeSet<KeyspaceId>) -> String {
     let mut parts = Vec::new();
     for record in &edit.keyspaces {
@@ -262,6 +262,9 @@ fn ranges_json(ranges: &[(KeyspaceId, RangeDelete)]) -> Vec<Value> {
         .collect()
 }
 
+/// Formats a manifest as JSON. The keys are a stable interface: `log` is the WAL start, `promised`
+/// the durable LSN, `range_forgets` the removed range tombstones, `in_force` whether the manifest
+/// is current, `vouched_bytes` its durable length, and `damage` the corruption.
 fn json_document(manifest: &Manifest) -> Value {
     let Manifest { number, walked, state, durable_bytes } = manifest;
     let edits: Vec<Value> = walked

@@ -1,7 +1,7 @@
 //! The state that results from applying a manifest's version edits: keyspaces, levels, tables and
 //! the start of the WAL.
 //!
-//! The engine's `VersionSet` computes the same state over open tables. This version is for
+//! The engine's `VersionSet` computes the same state over open tables. [`ManifestState`] is for
 //! inspection and repair: it opens no files, remembers removed tables, and rejects an edit that is
 //! inconsistent with earlier ones.
 
@@ -20,7 +20,7 @@ pub(crate) struct KeyspaceState {
     pub(crate) record: KeyspaceRecord,
     /// The tables of each level. L0 is ordered newest first, and the other levels by key.
     pub(crate) levels: [Vec<TableInfo>; LEVEL_COUNT],
-    /// Range deletes that may still cover entries in the tables.
+    /// Range tombstones that may still cover entries in the tables.
     pub(crate) ranges: RangeDeletes,
     /// Sequence number of the newest TTL expiry.
     pub(crate) expired: u64,
@@ -38,7 +38,8 @@ pub(crate) struct ManifestState {
     pub(crate) last_sequence: u64,
     pub(crate) wal_start: WalPosition,
     pub(crate) durable_lsn: u64,
-    /// Change files are live if their first sequence number is at most this value.
+    /// Change files, which retain flushed commits for the change feed, are live if their first
+    /// sequence number is at most this value.
     pub(crate) change_log_sequence: u64,
     pub(crate) time_marks: Vec<TimeMark>,
     /// Tables that were removed and not added again.

@@ -36,6 +36,7 @@ const SEARCH_LSN_MAX: u64 = 1 << 40;
 /// A WAL segment file.
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
+    /// The number in the file name.
     pub(crate) slot: u64,
     /// `None` if the header is invalid.
     pub(crate) header: Option<SegmentHeader>,
@@ -146,6 +147,7 @@ impl WalFiles {
         let validates =
             |offset: u64, lsn: u64| decode_fragment(epoch, lsn, frame(offset)).is_some();
         let offsets = || (0..capacity).step_by(FRAME_BYTES);
+        // Byte 6 of a frame is the type of its first fragment, which is never 0.
         let written = |offset: &u64| frame(*offset)[6] != 0;
         let ends = self.segments.iter().filter_map(|segment| segment.header).map(|h| h.base);
         let known = ends.chain(self.ring_durable_lsn).max().unwrap_or(0);
@@ -445,6 +447,8 @@ fn print_ending(
     Ok(())
 }
 
+/// Describes the end of the WAL as JSON. The key `promised` holds the durable LSN, and the reason
+/// `damage` means corruption.
 fn ending_json(walked: &WalkResult, durable_lsn: u64, intact: bool) -> Value {
     let first = walked.holes.first().unwrap_or(&walked.end);
     let torn = walked.unfinished || !walked.holes.is_empty();

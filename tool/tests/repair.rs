@@ -79,7 +79,8 @@ fn data_survives_loss_of_current_and_manifest() {
 
 #[test]
 fn range_deletes_and_merge_operands_survive_loss_of_current() {
-    // Both are recovered from the manifest. Without a manifest, the plan warns about range deletes.
+    // Both are recovered with the manifest. Without a manifest, the plan warns that range
+    // tombstones are lost.
     let mut fixture = Fixture::filled(11);
     let db = fixture.open();
     let mut counting = common::keyspace_options();
@@ -541,7 +542,8 @@ fn change_feed_reports_a_gap_after_manifest_truncation() {
     db.close().unwrap();
 }
 
-/// Writes an L5 table for the default keyspace. An empty value becomes a tombstone.
+/// Writes an L5 table for the default keyspace from (key, sequence number, value) entries. An empty
+/// value becomes a tombstone.
 fn write_table(fixture: &Fixture, number: u64, entries: &[(&[u8], u64, &str)]) {
     write_table_in(fixture, number, (0, 5), entries);
 }

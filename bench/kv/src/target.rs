@@ -14,7 +14,7 @@ mod etcd {
 
 use etcd::kv_client::KvClient;
 
-/// Number of connections per node for `Kind::Calls`.
+/// Number of connections per node for `TargetKind::Calls`.
 const CONNECTIONS: usize = 4;
 
 /// The system under test and the way to access it.

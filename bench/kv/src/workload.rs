@@ -55,8 +55,8 @@ impl Operation {
 }
 
 impl Workload {
-    /// Returns the next operation over `count` existing records. Records are selected uniformly if
-    /// `zipf` is `None`.
+    /// Returns a random operation over `record_count` existing records. Records are selected
+    /// uniformly if `zipf` is `None`.
     pub(crate) fn next(self, zipf: Option<&Zipf>, count: u64, rng: &mut Random) -> Operation {
         let roll = uniform(rng);
         let pick_record = |rng: &mut Random| match zipf {

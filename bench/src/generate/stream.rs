@@ -160,8 +160,8 @@ impl ReadKeyStream {
         if self.exp_range == 0.0 { draw % self.num } else { self.skewed(draw) }
     }
 
-    /// Maps `draw` to an exponentially skewed key number. RocksDB uses 80-bit floats here, so the
-    /// 64-bit computation occasionally selects an adjacent rank.
+    /// Maps `random_number` to an exponentially skewed key number. RocksDB uses 80-bit floats here,
+    /// so the 64-bit computation occasionally selects an adjacent rank.
     fn skewed(&self, draw: u64) -> u64 {
         const BIG: u64 = 1 << 62;
         let order = -((draw % BIG) as f64) / BIG as f64 * self.exp_range;

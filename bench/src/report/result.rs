@@ -71,8 +71,8 @@ impl BenchmarkResult {
         self.thread_seconds * 1e6 / self.operations_or_one() as f64
     }
 
-    /// Formats RocksDB's result line, without appending a newline. If `histogram` is true, the
-    /// latency histograms follow it.
+    /// Formats RocksDB's result line, without appending a newline. If `show_histograms` is true,
+    /// the latency histograms follow it.
     pub(crate) fn text(&self, name: &str, histogram: bool) -> String {
         let mut text = format!(
             "{name:<12} : {:11.3} micros/op {} ops/sec {:.3} seconds {} operations;",

@@ -90,6 +90,7 @@ impl Latencies {
 #[derive(Clone, Copy)]
 pub(crate) struct ReportOptions<'a> {
     pub(crate) latencies: bool,
+    /// Whether to also record latencies in nanoseconds, for the JSON report.
     pub(crate) precise: bool,
     pub(crate) slow_micros: u64,
     /// Operations between status lines. With `--stats_interval_seconds`, operations between clock

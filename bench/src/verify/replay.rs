@@ -347,8 +347,8 @@ impl<'a> Replay<'a> {
         expected
     }
 
-    /// Finds the prefix of the writes of `run` that produces the state closest to `actual`. Returns
-    /// the length of the prefix and the number of keys that still differ.
+    /// Finds the prefix of the writes of `run` that produces the state closest to `actual_hashes`.
+    /// Returns the length of the prefix and the number of keys that still differ.
     ///
     /// Each write changes one key, so the mismatch count is updated incrementally.
     pub(super) fn nearest_prefix(&self, run: &Run, actual: &[u32]) -> (u64, u64) {
@@ -357,6 +357,7 @@ impl<'a> Replay<'a> {
             |expected: &Expected, number: u64| expected.allows(number, actual[number as usize]);
         let mut mismatch_count =
             (0..actual.len() as u64).filter(|n| !key_matches(&expected, *n)).count() as u64;
+        // `best` is (prefix length, mismatch count) for the closest state so far.
         let (mut best, mut writes) = ((0, mismatch_count), 0u64);
         let buffer = run.buffer(self.settings);
         let mut stream = run.stream(self.settings, &buffer, 0);

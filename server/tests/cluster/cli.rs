@@ -179,7 +179,7 @@ fn levels_are_accepted_in_any_case_and_as_numbers() {
         node.cli_ok(&["put", "oak", level, "--level", level]);
         assert_eq!(node.cli_ok(&["get", "oak", "--level", level]), format!("{level}\n"));
     }
-    // The number reaches the node, which has fewer replicas.
+    // A numeric level is passed to the node, which rejects it because it has fewer than 3 replicas.
     let error = node.cli_err(&["put", "oak", "1", "--level", "3"]);
     assert!(error.contains('3') && !error.contains("--level"), "{error}");
 }
@@ -188,7 +188,7 @@ fn levels_are_accepted_in_any_case_and_as_numbers() {
 fn commands_fail_over_to_the_next_node() {
     let node = Node::start(&[]);
     let closed = closed_address();
-    // It accepts connections and never responds, like a stopped process.
+    // This listener accepts connections and never responds, like a stopped process.
     let hung = TcpListener::bind("127.0.0.1:0").unwrap();
     let hung_address = hung.local_addr().unwrap().to_string();
     node.cli_ok(&["put", "oak", "600 years", "--node", &format!("{closed},{hung_address}")]);

@@ -24,8 +24,8 @@ impl Volume {
         is_mounted.then(|| Volume(path.to_owned()))
     }
 
-    /// Fills the volume completely, and deletes the ballast file that the node could release for
-    /// space.
+    /// Fills the volume completely. It first deletes the ballast file, which reserves space that
+    /// the node could otherwise free.
     fn fill(&self) {
         // The node may have deleted it already.
         let _ = std::fs::remove_file(self.0.join("BALLAST"));
@@ -45,7 +45,8 @@ impl Drop for Volume {
     }
 }
 
-/// Starts a node on its own volume. The volume comes first in the tuple, so it is dropped first.
+/// Starts a node on its own volume, and returns (volume, node). The volume comes first in the
+/// tuple, so it is dropped first.
 fn start_on_volume(flags: &[&str]) -> Option<(Volume, Node)> {
     let mut node = Node::new(flags);
     let volume = Volume::mount(node.data())?;
@@ -73,8 +74,8 @@ fn put_once(node: &Node, keyspace: &str, key: &str) -> Result<(), (String, Strin
     })
 }
 
-/// Writes until a put fails with NO_SPACE. The few before it, which discover the full disk, have
-/// an unknown outcome and must name the cause.
+/// Writes until a put fails with NO_SPACE. The first few failed puts, which run into the full disk,
+/// may have an unknown outcome instead, but must still name the cause.
 fn assert_reports_no_space(node: &Node, keyspace: &str) {
     let mut unknown_count = 0;
     wait_until("a write fails with NO_SPACE", || {
@@ -92,6 +93,7 @@ fn assert_reports_no_space(node: &Node, keyspace: &str) {
 
 #[test]
 fn single_node_restarts_on_a_full_disk_serves_reads_and_resumes() {
+    // `.0` is the volume and `.1` is the node.
     let Some(mut full) = start_on_volume(&[]) else { return };
     full.1.cli_ok(&["keyspace", "create", "cache", "--engine", "local"]);
     full.1.cli_ok(&["put", "oak", "600"]);
@@ -117,7 +119,8 @@ fn single_node_restarts_on_a_full_disk_serves_reads_and_resumes() {
 
 #[test]
 fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
-    // The first node is one of the full ones, so the metadata group also loses its leader.
+    // The first node is one of the full ones, so the metadata group also loses its leader. In each
+    // tuple, `.0` is the volume and `.1` is the node.
     let Some(mut first) = start_on_volume(&[]) else { return };
     let seed = first.1.peer.clone();
     let Some(mut second) = start_on_volume(&["--join", &seed]) else { return };

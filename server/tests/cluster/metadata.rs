@@ -1,5 +1,6 @@
 //! Tests the metadata Raft group: voters, limits, the cost of changes, high-latency links and stale
-//! state.
+//! state. The group stores the cluster's nodes and keyspaces, and the placement of tablets (the
+//! partitions of a keyspace that are replicated and moved as a unit).
 
 mod delay;
 
@@ -51,6 +52,7 @@ impl DirectClient {
         self.runtime.block_on(self.admin().drop_keyspace(request)).unwrap();
     }
 
+    /// If `is_local` is true, the response describes only this node and omits the keyspaces.
     fn status(&self, is_local: bool) -> StatusResponse {
         let request = StatusRequest { is_local, ..StatusRequest::default() };
         self.runtime.block_on(self.admin().status(request)).unwrap().into_inner()

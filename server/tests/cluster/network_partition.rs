@@ -3,7 +3,8 @@
 use super::network::Network;
 use super::node::{Node, wait_until};
 
-/// Reads `key` at `QUORUM`, and returns its sorted values and its causal context.
+/// Reads `key` at `QUORUM`, and returns its sorted siblings (concurrent values) and its causal
+/// context.
 fn values(node: &Node, key: &str) -> (Vec<String>, String) {
     let found: serde_json::Value =
         serde_json::from_str(&node.cli_ok(&["get", key, "--json", "--level", "quorum"])).unwrap();

@@ -1,4 +1,4 @@
-//! What an operator observes: the event log, `status`, clock skew and revoked admin calls.
+//! Tests what an operator observes: the event log, `status`, clock skew and revoked admin calls.
 
 use super::node::Node;
 use serde_json::Value;
@@ -98,7 +98,8 @@ impl Log {
     }
 }
 
-/// Starts a node without the default keyspace, whose 256 tablets would make rebalancing slow.
+/// Starts a node without the default keyspace, whose 256 tablets (partitions) would make
+/// rebalancing slow.
 fn start_first_node() -> (Node, Log) {
     let mut node = Node::new(&[]);
     let log = Log::start(&mut node);
@@ -200,7 +201,8 @@ fn full_disk_and_recovery_are_logged_and_shown() {
     let mut file = File::options().create(true).append(true).open(&filler).unwrap();
     let value = "x".repeat(100_000);
     let status = wait_for_text("1 node, 1 DEGRADED", || {
-        // Repeated, because the engine frees its reserve when it first runs out of space.
+        // Repeated, because the engine deletes its ballast file (reserved space) when the disk
+        // first fills up.
         while file.write_all(&[0; 1 << 16]).is_ok() {}
         node.cli(&["put", "oak", &value]);
         node.cli_ok(&["status"])
@@ -393,6 +395,7 @@ fn waiting_status_call_ends_when_its_token_is_revoked() {
     block_on(async {
         let mut admin = AdminClient::new(channel(&first));
         let mut same_connection = admin.clone();
+        // `at_rest` delays the response until no rebalancing is in progress.
         let waiting = StatusRequest { at_rest: true, ..StatusRequest::default() };
         let local = StatusRequest { is_local: true, ..StatusRequest::default() };
         let (waited, ()) = tokio::join!(admin.status(with_token("watcher", waiting)), async {

@@ -11,7 +11,7 @@ use treering_server::client::Client;
 const CLIENT_COUNT: u64 = 8;
 const KEY_COUNT: u64 = 1000;
 /// A record remembers the IDs of its last 8 replaced writes. With more writes per key, a retry
-/// could fail with `Forgotten` instead of being deduplicated.
+/// could fail with `Forgotten` (too old to deduplicate).
 const WRITES_PER_KEY: i32 = 8;
 
 #[test]
@@ -52,6 +52,7 @@ fn adding_a_node_rebalances_without_client_errors() {
 
     let fourth = Node::start(&["--join", &nodes[1].peer]);
     let status = fourth.wait_for_rebalancing();
+    // A tablet is a partition of the keyspace, and `members` lists its replicas.
     let tablets = status["keyspaces"][0]["tablets"].as_array().unwrap().iter();
     let replicas = |tablet: &serde_json::Value| tablet["members"].as_array().unwrap().clone();
     assert!(tablets.clone().any(|tablet| replicas(tablet).contains(&4.into())));

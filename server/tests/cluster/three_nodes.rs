@@ -8,7 +8,7 @@ use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::{DeleteRequest, GetRequest, PutRequest, WriteOptions};
 use treering_server::client::Client;
 
-/// Starts 3 nodes, and waits until each has a replica of every tablet.
+/// Starts 3 nodes, and waits until each has a replica of every tablet (partition of a keyspace).
 pub(crate) fn start_three_nodes() -> [Node; 3] {
     let first = Node::start(&[]);
     let seed = first.peer.clone();
@@ -18,8 +18,8 @@ pub(crate) fn start_three_nodes() -> [Node; 3] {
     nodes
 }
 
-/// Waits until rebalancing has finished, and asserts that each tablet has 3 replicas. `last` must
-/// be the node that joined last, whose metadata is certain to include all nodes.
+/// Waits until rebalancing has finished, and asserts that each tablet has 3 replicas. `last_node`
+/// must be the node that joined last, whose metadata is certain to include all nodes.
 fn assert_fully_replicated(last: &Node) {
     let status = last.wait_for_rebalancing();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3);
@@ -111,6 +111,7 @@ fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
     assert!(error.contains("differ"), "{error}");
     let output = nodes[1].cli(&["compare", "--json"]).stdout;
     let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
+    // `silent` lists tablets with an unreachable replica, and `differ` those that have diverged.
     let mut keyspaces = output["keyspaces"].as_array().unwrap().iter();
     assert!(
         keyspaces.any(|it| it["silent"][0].is_object() && it["differ"][0].is_null()),

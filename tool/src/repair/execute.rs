@@ -113,8 +113,8 @@ pub(crate) fn find_interrupted_repair(database: &Database) -> Result<Option<(Pat
     Ok(None)
 }
 
-/// Restores the old WAL from `lost` after an interrupted repair. It is safe to run again if it is
-/// itself interrupted.
+/// Restores the old WAL from `lost_directory` after an interrupted repair. It is safe to run again
+/// if it is itself interrupted.
 pub(super) fn restore_old_wal(database: &Database, lost: &Path, staging: &Path) -> Result<()> {
     let disk = &database.disk;
     let list_wal_files = |directory: &Path| -> Result<Vec<String>> {
@@ -169,8 +169,8 @@ fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, Fa
     Ok(path)
 }
 
-/// Merges the input tables into new tables for the last level, numbered from `next`. Tombstones are
-/// dropped, because no older data remains below them.
+/// Merges the input tables into new tables for the last level, numbered from `next_file`.
+/// Tombstones are dropped, because no older data remains below them.
 fn write_merged(
     database: &Database,
     merge: &Merge,
@@ -223,7 +223,7 @@ fn write_merged(
 }
 
 /// Copies the readable WAL records to a new WAL in a staging directory, syncs it, and moves it into
-/// the database in place of the old files. Those are already linked in `lost`.
+/// the database in place of the old files. Those are already linked in `lost_directory`.
 fn rewrite_wal(database: &Database, plan: &Plan, from: WalStart, lost: &Path) -> Result<()> {
     let staging = lost.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest.0));
     database.disk.create_directory(&staging).map_err(|e| Error::io("create", &staging, e))?;
@@ -233,8 +233,9 @@ fn rewrite_wal(database: &Database, plan: &Plan, from: WalStart, lost: &Path) ->
     let wal = Wal::create(&database.disk, &staging, options, start, &[])?;
     let put =
         |(sequence, count, batch): (u64, u32, Vec<u8>)| wal.append(sequence, count, &[&batch]);
-    // Hold each record back until the next one is read. If the next one reuses its sequence
-    // numbers, its append had failed and the Cancel fragment was lost, so drop it.
+    // Hold each record, as (sequence number, operation count, batch), back until the next one is
+    // read. If the next one reuses its sequence numbers, its append had failed and the Cancel
+    // fragment that revokes it was lost, so drop it.
     let mut pending: Option<(u64, u32, Vec<u8>)> = None;
     walk::walk(&database.disk, &database.path, from, &mut |record| {
         let next = (record.sequence, record.count, record.batch.to_vec());

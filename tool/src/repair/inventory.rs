@@ -1,5 +1,5 @@
-//! The first phase of repair: reads every manifest, verifies every table and change file, and
-//! records which of them are usable.
+//! The first phase of repair: reads every manifest, verifies every table and change file (flushed
+//! commits retained for the change feed), and records which of them are usable.
 
 use super::placement::Placement;
 use crate::database::Database;
@@ -150,6 +150,7 @@ impl Inventory {
                 manifest.number,
             )
         };
+        // A manifest without keyspaces (`.0` is false) is unusable.
         if rank(&manifest).0 && self.base.as_ref().is_none_or(|base| rank(base) < rank(&manifest)) {
             self.base = Some(manifest);
         }

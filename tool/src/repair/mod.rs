@@ -137,7 +137,8 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Failu
         }
     }
     if !inventory.base_is_complete {
-        // A lost edit may have removed a range delete, and restoring it could hide newer entries.
+        // A lost edit may have removed a range tombstone, and restoring it could hide newer
+        // entries.
         edit.range_deletes.clear();
         notes.push(
             "range deletes are stored in the manifest, which is incomplete or missing; those not \
@@ -146,7 +147,7 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Failu
         );
     }
     edit.added = placement.placed.clone();
-    // A table may have applied a range delete that is newer than every entry.
+    // A table may have applied a range tombstone that is newer than every entry.
     let applied = edit.added.iter().map(|(_, _, info)| info.applied).max();
     edit.last_sequence = edit.last_sequence.max(applied);
     let manifest = FileNumber(inventory.next_file());

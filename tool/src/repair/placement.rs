@@ -161,7 +161,7 @@ fn compare_tables(database: &Database, group: &[&IntactTable]) -> Result<(Pairs,
 }
 
 /// Returns a level for each table in the group, or `None` if it finds no assignment that satisfies
-/// all constraints in `above`.
+/// `order_constraints`.
 fn levels(group: &[&IntactTable], above: &Pairs) -> Option<Vec<u8>> {
     let mut levels: Vec<Option<usize>> = vec![None; group.len()];
     // For each table, the number of unplaced tables that must be below it.

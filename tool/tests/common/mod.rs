@@ -63,7 +63,7 @@ impl Fixture {
     }
 
     /// Applies `count` random puts and deletes to the database and the model. They are spread over
-    /// the model's keyspaces and over `keys` distinct keys.
+    /// the model's keyspaces and over `key_count` distinct keys.
     pub fn write(&mut self, db: &Db, count: u64, keys: u64) {
         let names: Vec<String> = self.model.keys().cloned().collect();
         for number in 0..count {
