@@ -1,6 +1,5 @@
-//! Generates the `mixgraph` workload, the social graph model from Cao et al., "Characterizing,
-//! Modeling, and Benchmarking RocksDB Key-Value Workloads at Facebook" (FAST '20). It mixes gets,
-//! puts and scans over hot and cold key ranges.
+//! Generates the `mixgraph` workload, the social graph model from RocksDB's FAST '20 paper. It
+//! mixes gets, puts and scans over hot and cold key ranges.
 //!
 //! Key range hotness follows a two-term exponential, and key hotness within a range follows a power
 //! law. Value sizes and scan lengths follow generalized Pareto distributions. All formulas and
