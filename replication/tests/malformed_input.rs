@@ -9,7 +9,6 @@ mod common;
 
 use bytes::Bytes;
 use common::{MiniCluster, entry, invalid_message, key, read, write};
-use treering_replication::base::ids::NodeId;
 use treering_replication::engine::{ENTRY_COUNT_MAX, Entry, Level, ReadTarget, VALUE_BYTES_MAX};
 use treering_replication::node::create_engine;
 use treering_replication::sim::SimRandom;

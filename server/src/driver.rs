@@ -251,7 +251,7 @@ impl Driver {
         });
         // The worker thread of the combining lock.
         let worker_driver = Arc::downgrade(&driver);
-        std::thread::Builder::new().name("treering-relief".to_owned()).spawn(move || {
+        std::thread::Builder::new().name("treering-worker".to_owned()).spawn(move || {
             while let Ok(()) = wakeups.recv() {
                 let Some(driver) = worker_driver.upgrade() else { return };
                 driver.node_lock.process_all(|state, inputs| driver.process_inputs(state, inputs));

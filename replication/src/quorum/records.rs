@@ -16,7 +16,11 @@ pub(crate) fn encode(records: &[(Bytes, Record)]) -> Records {
 
 /// Decodes all records, or returns `None` if any is malformed.
 pub(crate) fn decode(records: &[(Bytes, Bytes)]) -> Option<DecodedRecords> {
-    records.iter().map(|(key, record)| Some((key.clone(), Record::decode(record).ok()?))).collect()
+    let mut decoded = DecodedRecords::with_capacity(records.len());
+    for (key, record) in records {
+        decoded.push((key.clone(), Record::decode(record).ok()?));
+    }
+    Some(decoded)
 }
 
 /// Returns the total size of encoded records and their keys.

@@ -68,7 +68,7 @@ impl BackupStreamer {
         let (sender, chunks) = mpsc::channel(READ_AHEAD_COUNT + 1);
         let error_slot = sender.clone().try_reserve_owned().expect("a new channel has capacity");
         let streamer = self.clone();
-        std::thread::Builder::new().name("treering-mover".to_owned()).spawn(move || {
+        std::thread::Builder::new().name("treering-backup".to_owned()).spawn(move || {
             let sent = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 streamer.run(db, is_alone, &sender)
             }));

@@ -121,7 +121,8 @@ mod instrumented {
             .spawn()
             .map_err(|error| format!("cannot start a process for {name}: {error}"))?;
         let lines = stdout_lines(&mut child);
-        let (threads, clusters) = (format!("row={THREADS_SUITE} "), format!("row={CLUSTERS_SUITE} "));
+        let (threads, clusters) =
+            (format!("row={THREADS_SUITE} "), format!("row={CLUSTERS_SUITE} "));
         let mut running = "nothing".to_owned();
         loop {
             // These two suites can run well past the time budget.
@@ -200,7 +201,8 @@ mod instrumented {
                     None => Some(4),
                     Some(_) => is_replication_bug.then_some(CLUSTERS_MAX),
                 },
-                time: (!is_replication_bug).then_some(Duration::from_secs(arguments.secs) * time_factor),
+                time: (!is_replication_bug)
+                    .then_some(Duration::from_secs(arguments.secs) * time_factor),
                 failures: Some(1),
                 ..Budget::default()
             };

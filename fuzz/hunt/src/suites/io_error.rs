@@ -153,7 +153,7 @@ fn run_with_fault(
         .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
     if random.one_in(4) {
         let image = disk.after_power_cut(random.next_u64(), LossModel::DropAll);
-        check_reopened(&image, &prepared.options, &player.tracker, CrashKind::PowerCut, /* recover_twice */ false)
+        check_reopened(&image, &prepared.options, &player.tracker, CrashKind::PowerCut, false)
             .map_err(|failure| {
                 format!("after a power failure that followed the cleared fault: {failure}")
             })?;

@@ -404,7 +404,7 @@ impl<'a> ScriptRunner<'a> {
             Ok(())
         })?;
         let ended = completed.is_some() && forward.len() < MOVES;
-        check_range(self.tracker.allowed_values(), keyspace, &lower, /* reverse */ false, &forward, ended)?;
+        check_range(self.tracker.allowed_values(), keyspace, &lower, false, &forward, ended)?;
         let mut backward = Vec::new();
         let upper = [key, &[0]].concat();
         let upper = ReadOptions { upper_bound: Some(upper), ..ReadOptions::default() };
@@ -419,7 +419,7 @@ impl<'a> ScriptRunner<'a> {
             Ok(())
         })?;
         let ended = completed.is_some() && backward.len() < MOVES;
-        check_range(self.tracker.allowed_values(), keyspace, &upper, /* reverse */ true, &backward, ended)
+        check_range(self.tracker.allowed_values(), keyspace, &upper, true, &backward, ended)
     }
 
     /// Opens the database, retrying once on failure, and checks the recovered contents.

@@ -282,6 +282,7 @@ impl Exchanges {
         records.extend(wanted.into_iter().map(|key| (key, Record::default())));
         // Both sides sync, because tombstones may be purged once the replicas are reported equal.
         let job = Job::Merge { records, encoded: Records::new(), watermark, is_synced: true };
+        // Taken before the job reads the records, for the reason given in the `merkle` module.
         let watermark = replica.tablets.watermark(self.running.get(&id)?.request.tablet);
         let Ok(job_id) = replica.submit(scope, io, JobOwner::Exchange, job) else {
             return self.fail(id, true);
@@ -301,6 +302,8 @@ impl Exchanges {
         mut merged: DecodedRecords,
     ) -> Option<FinishedExchange> {
         let PendingMerge { id, received, rest, watermark } = self.merges.remove(&job_id)?;
+        // The exchange may have been aborted during the merge.
+        self.running.get(&id)?;
         if !status.is_stored() {
             return self.fail(id, true);
         }

@@ -131,8 +131,9 @@ impl TabletStates {
 
     /// Returns true if this node may adopt a watermark sent in `epoch`.
     ///
-    /// A replica that is still copying has not seen the writes below the watermark, and would treat
-    /// the records that it copies as deleted. It can receive one if it was a replica before.
+    /// A replica that is still copying or rebuilding has not seen the writes below the watermark,
+    /// and would treat the records that it copies as deleted. A stale request with a watermark can
+    /// still reach it if it was a replica before.
     pub(crate) fn can_adopt_watermark(
         &self,
         scope: &EngineContext<'_>,
@@ -158,7 +159,8 @@ impl TabletStates {
         self.refresh_direct_reads(scope);
     }
 
-    /// Recomputes which tablets allow direct reads. Must be called when a replica set changes.
+    /// Recomputes which tablets allow direct reads. Must be called when a replica set changes, and
+    /// when the local copy of a tablet becomes complete or incomplete.
     pub(crate) fn refresh_direct_reads(&self, scope: &EngineContext<'_>) {
         let Some(direct) = &self.direct else { return };
         direct.update(|tablet| {

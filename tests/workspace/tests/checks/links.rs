@@ -40,7 +40,9 @@ fn documents_named_in_source_files_exist() {
         let text = read(&file);
         let words = text.split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c));
         for word in words.map(|word| word.trim_matches(['.', '/'])) {
-            if word.ends_with(".md") {
+            // A bare lowercase name is a relative link in a generated page.
+            let is_from_root = word.contains('/') || word.starts_with(char::is_uppercase);
+            if word.ends_with(".md") && is_from_root {
                 mention_count += 1;
                 if !root.join(word).exists() {
                     missing.push(format!("{}: {word}", file.display()));
