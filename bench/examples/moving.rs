@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use treering_lsm::io::{AlignedBuffer, OpenMode, Operation, Request, choose};
-use treering_lsm::{Db, IngestOptions, IoChoice, Options, ReadOptions};
+use treering_lsm::{Db, IngestOptions, IoBackend, Options, ReadOptions};
 
 type AnyResult<T> = Result<T, Box<dyn Error>>;
 
@@ -41,32 +41,32 @@ fn fill_value(number: u64, out: &mut [u8]) {
 /// requests, 4 in flight and one final sync. Returns the elapsed seconds.
 fn measure_raw_write(directory: &Path, bytes: u64) -> AnyResult<f64> {
     const REQUEST_BYTES: usize = 512 << 10;
-    let (disk, _) = choose(IoChoice::Auto)?;
+    let (disk, _) = choose(IoBackend::Auto)?;
     let path = directory.join("device.bin");
     let file = disk.open(&path, OpenMode::CREATE_DIRECT)?;
     let mut queue = disk.queue(4);
     let mut free_buffers: Vec<_> = (0..4).map(|_| AlignedBuffer::zeroed(REQUEST_BYTES)).collect();
-    let started = Instant::now();
-    for request in 0..bytes.div_ceil(REQUEST_BYTES as u64) {
+    let start = Instant::now();
+    for request_index in 0..bytes.div_ceil(REQUEST_BYTES as u64) {
         let buffer = match free_buffers.pop() {
             Some(buffer) => buffer,
             None => {
-                let done = queue
+                let completion = queue
                     .wait()
                     .ok_or("the I/O queue returned no completion for a pending write")?;
-                done.result?;
-                done.buffer
+                completion.result?;
+                completion.buffer
             }
         };
-        let (file, offset) = (std::sync::Arc::clone(&file), request * REQUEST_BYTES as u64);
+        let (file, offset) = (std::sync::Arc::clone(&file), request_index * REQUEST_BYTES as u64);
         queue.push(Request { token: offset, file, operation: Operation::Write, offset, buffer });
         queue.submit();
     }
-    while let Some(done) = queue.wait() {
-        done.result?;
+    while let Some(completion) = queue.wait() {
+        completion.result?;
     }
     file.sync_data()?;
-    let seconds = started.elapsed().as_secs_f64();
+    let seconds = start.elapsed().as_secs_f64();
     drop(queue);
     disk.remove(&path)?;
     Ok(seconds)
@@ -76,38 +76,38 @@ fn measure_raw_write(directory: &Path, bytes: u64) -> AnyResult<f64> {
 /// of the checkpoint and the number of tables that it linked.
 fn measure_checkpoint(
     db: &Db,
-    copy: &Path,
+    checkpoint_path: &Path,
     entries: u64,
     value_bytes: usize,
 ) -> AnyResult<(Duration, u64)> {
-    let (written, done) = (AtomicU64::new(entries), AtomicBool::new(false));
+    let (written_count, should_stop) = (AtomicU64::new(entries), AtomicBool::new(false));
     let (elapsed, sequence) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| -> treering_lsm::Result<()> {
-            let mut bytes = vec![0; value_bytes];
-            while !done.load(Ordering::Relaxed) {
-                let number = written.load(Ordering::Relaxed);
-                fill_value(number, &mut bytes);
-                db.put(&key(number), &bytes)?;
-                written.store(number + 1, Ordering::SeqCst);
+            let mut value = vec![0; value_bytes];
+            while !should_stop.load(Ordering::Relaxed) {
+                let number = written_count.load(Ordering::Relaxed);
+                fill_value(number, &mut value);
+                db.put(&key(number), &value)?;
+                written_count.store(number + 1, Ordering::SeqCst);
             }
             Ok(())
         });
         // Let the writer reach a steady state.
         std::thread::sleep(Duration::from_millis(500));
-        let before = written.load(Ordering::SeqCst);
-        let started = Instant::now();
-        let sequence = db.checkpoint(copy);
-        let elapsed = started.elapsed();
-        done.store(true, Ordering::Relaxed);
+        let acknowledged_count = written_count.load(Ordering::SeqCst);
+        let start = Instant::now();
+        let sequence = db.checkpoint(checkpoint_path);
+        let elapsed = start.elapsed();
+        should_stop.store(true, Ordering::Relaxed);
         writer.join().map_err(|_| "the writer thread panicked")??;
-        Ok::<_, Box<dyn Error>>((elapsed, (before, sequence?)))
+        Ok::<_, Box<dyn Error>>((elapsed, (acknowledged_count, sequence?)))
     })?;
-    let (before, _sequence) = sequence;
-    let copy_db = Db::open(copy, options())?;
-    copy_db.verify()?;
+    let (acknowledged_count, _sequence) = sequence;
+    let checkpoint_db = Db::open(checkpoint_path, options())?;
+    checkpoint_db.verify()?;
     let mut count = 0u64;
-    let scan = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-    let mut cursor = copy_db.default_keyspace().cursor(&scan)?;
+    let read_options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+    let mut cursor = checkpoint_db.default_keyspace().cursor(&read_options)?;
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid {
         if cursor.key() != key(count) {
@@ -119,15 +119,15 @@ fn measure_checkpoint(
         count += 1;
         is_valid = cursor.next()?;
     }
-    if count < before {
+    if count < acknowledged_count {
         return Err(format!(
-            "the checkpoint has {count} entries, but {before} writes were acknowledged before it"
+            "the checkpoint has {count} entries, but {acknowledged_count} writes were acknowledged before it"
         )
         .into());
     }
-    let files = copy_db.stats().keyspaces.iter().flat_map(|k| &k.levels).map(|l| l.files).sum();
-    copy_db.close()?;
-    Ok((elapsed, files))
+    let table_count = checkpoint_db.stats().keyspaces.iter().flat_map(|keyspace| &keyspace.levels).map(|level| level.files).sum();
+    checkpoint_db.close()?;
+    Ok((elapsed, table_count))
 }
 
 fn options() -> Options {
@@ -142,18 +142,18 @@ fn options() -> Options {
 fn measure_ingest(
     directory: &Path,
     files: &[PathBuf],
-    entries: u64,
+    expected_entries: u64,
     ingest_options: IngestOptions,
 ) -> AnyResult<f64> {
     let path = directory.join("target");
     let target = Db::open(&path, options())?;
-    let started = Instant::now();
+    let start = Instant::now();
     target.default_keyspace().ingest(files, &ingest_options)?;
-    let seconds = started.elapsed().as_secs_f64();
+    let seconds = start.elapsed().as_secs_f64();
     let estimate = target.default_keyspace().estimate(..)?;
-    if estimate.entries != entries {
+    if estimate.entries != expected_entries {
         return Err(format!(
-            "the ingest target has {} entries, expected {entries}",
+            "the ingest target has {} entries, expected {expected_entries}",
             estimate.entries
         )
         .into());
@@ -178,10 +178,10 @@ fn main() -> AnyResult<()> {
 
     eprintln!("writing {entries} incompressible entries of {KEY_BYTES} + {value_bytes} bytes");
     let db = Db::open(directory.join("source"), options())?;
-    let mut bytes = vec![0; value_bytes];
+    let mut value = vec![0; value_bytes];
     for number in 0..entries {
-        fill_value(number, &mut bytes);
-        db.put(&key(number), &bytes)?;
+        fill_value(number, &mut value);
+        db.put(&key(number), &value)?;
     }
     let (elapsed, tables) = measure_checkpoint(&db, &directory.join("copy"), entries, value_bytes)?;
     println!(
@@ -198,12 +198,12 @@ fn main() -> AnyResult<()> {
     );
     for round in 1..=rounds {
         let write_seconds = measure_raw_write(directory, mebibytes << 20)?;
-        let started = Instant::now();
+        let start = Instant::now();
         let files =
             db.default_keyspace().export(.., directory.join("files"), &ReadOptions::default())?;
-        let export_seconds = started.elapsed().as_secs_f64();
+        let export_seconds = start.elapsed().as_secs_f64();
         let paths: Vec<PathBuf> = files.iter().map(|file| file.path.clone()).collect();
-        let size = files.iter().map(|file| file.bytes).sum::<u64>() as f64 / MIB;
+        let size_mib = files.iter().map(|file| file.bytes).sum::<u64>() as f64 / MIB;
         entries = files.iter().map(|file| file.entries).sum();
         let mut seconds = Vec::new();
         for (verify, copy) in [(true, false), (false, false), (true, true)] {
@@ -211,14 +211,14 @@ fn main() -> AnyResult<()> {
             (ingest_options.verify, ingest_options.copy) = (verify, copy);
             seconds.push(measure_ingest(directory, &paths, entries, ingest_options)?);
         }
-        let rate = |seconds: f64, mib: f64| format!("{:.0} MiB/s", mib / seconds);
+        let format_rate = |seconds: f64, mib: f64| format!("{:.0} MiB/s", mib / seconds);
         println!(
-            "{round:>5} {size:>9.0} {:>12} {:>12} {:>12} {:>12} {:>12}",
-            rate(write_seconds, mebibytes as f64),
-            rate(export_seconds, size),
-            rate(seconds[0], size),
-            rate(seconds[1], size),
-            rate(seconds[2], size)
+            "{round:>5} {size_mib:>9.0} {:>12} {:>12} {:>12} {:>12} {:>12}",
+            format_rate(write_seconds, mebibytes as f64),
+            format_rate(export_seconds, size_mib),
+            format_rate(seconds[0], size_mib),
+            format_rate(seconds[1], size_mib),
+            format_rate(seconds[2], size_mib)
         );
         paths.iter().try_for_each(std::fs::remove_file)?;
     }

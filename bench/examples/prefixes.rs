@@ -18,7 +18,7 @@ use treering_lsm::{Db, KeyspaceOptions, Options, ReadOptions};
 type AnyResult<T> = Result<T, Box<dyn Error>>;
 
 /// Number of scans per measurement.
-const SCANS: u64 = 20_000;
+const SCAN_COUNT: u64 = 20_000;
 const VALUE_BYTES: usize = 100;
 
 fn splitmix64(number: u64) -> u64 {
@@ -28,17 +28,17 @@ fn splitmix64(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-fn fill(path: &Path, prefix_bytes: Option<u16>, users: u64, items: u64) -> AnyResult<Db> {
-    let mut keyspace = KeyspaceOptions::default();
-    keyspace.table_bytes = 8 << 20;
-    keyspace.level_base_bytes = 32 << 20;
-    keyspace.prefix_bytes = prefix_bytes;
+fn fill(path: &Path, prefix_bytes: Option<u16>, user_count: u64, item_count: u64) -> AnyResult<Db> {
+    let mut keyspace_options = KeyspaceOptions::default();
+    keyspace_options.table_bytes = 8 << 20;
+    keyspace_options.level_base_bytes = 32 << 20;
+    keyspace_options.prefix_bytes = prefix_bytes;
     let mut options = Options::default();
     options.write_buffer_bytes = Some(8 << 20);
-    options.default_keyspace = keyspace;
+    options.default_keyspace = keyspace_options;
     let db = Db::open(path, options)?;
-    for number in 0..users / 2 * items {
-        let (user, item) = (splitmix64(number) % (users / 2) * 2, splitmix64(!number) % items);
+    for number in 0..user_count / 2 * item_count {
+        let (user, item) = (splitmix64(number) % (user_count / 2) * 2, splitmix64(!number) % item_count);
         let key = [splitmix64(user).to_be_bytes(), item.to_be_bytes()].concat();
         db.put(&key, &[number as u8; VALUE_BYTES])?;
     }
@@ -47,48 +47,48 @@ fn fill(path: &Path, prefix_bytes: Option<u16>, users: u64, items: u64) -> AnyRe
     Ok(db)
 }
 
-/// Runs `SCANS` prefix scans. Returns the mean time per scan in microseconds and the total number
+/// Runs `SCAN_COUNT` prefix scans. Returns the mean time per scan in microseconds and the total number
 /// of entries found.
-fn scan(db: &Db, users: u64, is_present: bool, round: u64) -> AnyResult<(f64, u64)> {
-    let (mut found, started) = (0, Instant::now());
-    for number in 0..SCANS {
-        let user = splitmix64(number + round * SCANS) % (users / 2) * 2 + u64::from(!is_present);
+fn scan(db: &Db, user_count: u64, is_present: bool, round: u64) -> AnyResult<(f64, u64)> {
+    let (mut entry_count, start) = (0, Instant::now());
+    for number in 0..SCAN_COUNT {
+        let user = splitmix64(number + round * SCAN_COUNT) % (user_count / 2) * 2 + u64::from(!is_present);
         let prefix = splitmix64(user).to_be_bytes();
         for entry in db.default_keyspace().prefix(&prefix, &ReadOptions::default())? {
             entry?;
-            found += 1;
+            entry_count += 1;
         }
     }
-    Ok((started.elapsed().as_secs_f64() * 1e6 / SCANS as f64, found))
+    Ok((start.elapsed().as_secs_f64() * 1e6 / SCAN_COUNT as f64, entry_count))
 }
 
 fn main() -> AnyResult<()> {
     let mut arguments = std::env::args().skip(1);
     let directory = arguments.next().map_or_else(std::env::temp_dir, PathBuf::from);
-    let mut number = |default: u64| arguments.next().map_or(Ok(default), |text| text.parse());
-    let (users, items, rounds) = (number(200_000)?, number(10)?, number(5)?);
+    let mut next_argument = |default: u64| arguments.next().map_or(Ok(default), |text| text.parse());
+    let (user_count, item_count, rounds) = (next_argument(200_000)?, next_argument(10)?, next_argument(5)?);
     let temp_directory = tempfile::tempdir_in(directory)?;
-    let without = fill(&temp_directory.path().join("without"), None, users, items)?;
-    let with = fill(&temp_directory.path().join("with"), Some(8), users, items)?;
+    let db_without_filter = fill(&temp_directory.path().join("without"), None, user_count, item_count)?;
+    let db_with_filter = fill(&temp_directory.path().join("with"), Some(8), user_count, item_count)?;
     println!(
         "{}\n{}",
-        without.default_keyspace().level_summary(),
-        with.default_keyspace().level_summary()
+        db_without_filter.default_keyspace().level_summary(),
+        db_with_filter.default_keyspace().level_summary()
     );
     println!("us per scan           no filter    filter");
     for round in 0..rounds {
         for is_present in [true, false] {
-            let (slow, found) = scan(&without, users, is_present, round)?;
-            let (fast, found_with_filter) = scan(&with, users, is_present, round)?;
-            if found != found_with_filter || (found == 0) == is_present {
+            let (unfiltered_us, count_without_filter) = scan(&db_without_filter, user_count, is_present, round)?;
+            let (filtered_us, count_with_filter) = scan(&db_with_filter, user_count, is_present, round)?;
+            if count_without_filter != count_with_filter || (count_without_filter == 0) == is_present {
                 return Err(format!(
-                    "unexpected entry counts: {found} without prefix filters, {found_with_filter} \
+                    "unexpected entry counts: {count_without_filter} without prefix filters, {count_with_filter} \
                      with them"
                 )
                 .into());
             }
             let label = if is_present { "present" } else { "absent" };
-            println!("{label:<20} {slow:>10.2} {fast:>9.2}");
+            println!("{label:<20} {unfiltered_us:>10.2} {filtered_us:>9.2}");
         }
     }
     Ok(())

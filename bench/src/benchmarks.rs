@@ -21,7 +21,7 @@ pub(crate) enum Form {
     /// Uses `--threads` threads.
     Threads,
     /// Uses `--threads` threads plus a background thread, which has id 0.
-    ThreadsAndOne,
+    ThreadsAndBackground,
     /// Uses one thread regardless of `--threads`.
     One,
     /// Runs on the main thread and prints no throughput line.
@@ -72,11 +72,11 @@ names! {
     "newiterator" Reads Threads "Create --reads iterators";
     "deleteseq" Writes Threads "Delete --deletes keys in sequential order";
     "deleterandom" Writes Threads "Delete --deletes random keys";
-    "readwhilewriting" Writes ThreadsAndOne
+    "readwhilewriting" Writes ThreadsAndBackground
         "Run readrandom while an extra thread writes random keys";
-    "readwhilescanning" Reads ThreadsAndOne
+    "readwhilescanning" Reads ThreadsAndBackground
         "Run readrandom while an extra thread scans the database";
-    "seekrandomwhilewriting" Writes ThreadsAndOne
+    "seekrandomwhilewriting" Writes ThreadsAndBackground
         "Run seekrandom while an extra thread writes random keys";
     "readrandomwriterandom" Writes Threads
         "Get and put random keys; --readwritepercent sets the percentage of gets";
@@ -108,7 +108,7 @@ pub(crate) struct ListEntry {
     pub(crate) warmups: u32,
     /// Number of keys that each writer thread wrote, if the flags do not determine it. Set only in
     /// `--verify_benchmarks`.
-    pub(crate) written: Vec<u64>,
+    pub(crate) keys_written: Vec<u64>,
     /// Whether the process ended during this benchmark. Set only in `--verify_benchmarks`.
     pub(crate) is_interrupted: bool,
 }
@@ -123,7 +123,7 @@ const RUNS_MAX: u32 = 1000;
 /// # Errors
 /// Returns a one-line message if a benchmark or modifier is invalid.
 pub(crate) fn parse(list: &str) -> Result<Vec<ListEntry>, String> {
-    entries(list).map(|item| parse_item(item, false)).collect()
+    entries(list).map(|item| parse_entry(item, false)).collect()
 }
 
 /// Parses `--verify_benchmarks`, which has one list per earlier process, separated by semicolons.
@@ -134,7 +134,7 @@ pub(crate) fn parse(list: &str) -> Result<Vec<ListEntry>, String> {
 /// # Errors
 /// Same as [`parse`].
 pub(crate) fn parse_previous_lists(lists: &str) -> Result<Vec<Vec<ListEntry>>, String> {
-    let parse = |list| entries(list).map(|item| parse_item(item, true)).collect();
+    let parse = |list| entries(list).map(|item| parse_entry(item, true)).collect();
     lists.split(';').map(parse).collect()
 }
 
@@ -142,7 +142,7 @@ fn entries(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-fn parse_item(item: &str, is_previous_list: bool) -> Result<ListEntry, String> {
+fn parse_entry(item: &str, is_previous_list: bool) -> Result<ListEntry, String> {
     let invalid = |reason: String| format!("benchmark {item:?}: {reason}");
     let (name, modifiers) = match item.split_once('[') {
         Some((name, rest)) => match rest.strip_suffix(']') {
@@ -151,41 +151,41 @@ fn parse_item(item: &str, is_previous_list: bool) -> Result<ListEntry, String> {
         },
         None => (item, ""),
     };
-    let Some(found) = NAMES.iter().find(|candidate| candidate.name == name) else {
+    let Some(definition) = NAMES.iter().find(|candidate| candidate.name == name) else {
         let suggestion = nearest(name, NAMES.iter().map(|name| name.name));
         return Err(invalid(format!("not supported; {}", hint(suggestion, ""))));
     };
-    let mut parsed = ListEntry {
-        benchmark: found,
+    let mut entry = ListEntry {
+        benchmark: definition,
         repeats: 1,
         warmups: 0,
-        written: Vec::new(),
+        keys_written: Vec::new(),
         is_interrupted: false,
     };
     for modifier in modifiers.split('-').filter(|modifier| !modifier.is_empty()) {
         let (letter, digits) = modifier.split_at(modifier.chars().next().map_or(0, char::len_utf8));
         if is_previous_list && modifier == "N?" {
-            parsed.is_interrupted = true;
+            entry.is_interrupted = true;
             continue;
         }
         if let ("N", true) = (letter, is_previous_list) {
             let counts: Result<Vec<u64>, _> = digits.split('+').map(str::parse).collect();
             let reason =
                 || invalid(format!("modifier {modifier:?} must have the form N12, N12+34 or N?"));
-            parsed.written = counts.map_err(|_| reason())?;
+            entry.keys_written = counts.map_err(|_| reason())?;
             continue;
         }
         let count = digits.parse().ok().filter(|count| (1..=RUNS_MAX).contains(count));
         match (letter, count) {
-            ("X", Some(count)) => parsed.repeats = count,
-            ("W", Some(count)) => parsed.warmups = count,
+            ("X", Some(count)) => entry.repeats = count,
+            ("W", Some(count)) => entry.warmups = count,
             _ => {
                 let advice = format!("use X1 to X{RUNS_MAX} or W1 to W{RUNS_MAX}");
                 return Err(invalid(format!("modifier {modifier:?} is invalid; {advice}")));
             }
         }
     }
-    Ok(parsed)
+    Ok(entry)
 }
 
 /// The effective parameters of one benchmark, derived from the flags and the benchmark's name.
@@ -247,7 +247,7 @@ impl BenchmarkParams {
         }
         match benchmark.form {
             Form::Threads | Form::Command => {}
-            Form::ThreadsAndOne => params.threads += 1,
+            Form::ThreadsAndBackground => params.threads += 1,
             Form::One => params.threads = 1,
         }
         if params.writes == 0 {
@@ -266,7 +266,7 @@ mod tests {
         let entries =
             parse("fillseq,readrandom[X5], overwrite[W2],seekrandom[X3-W1],flush[W1-X3],").unwrap();
         let runs: Vec<(&str, u32, u32)> =
-            entries.iter().map(|item| (item.benchmark.name, item.repeats, item.warmups)).collect();
+            entries.iter().map(|entry| (entry.benchmark.name, entry.repeats, entry.warmups)).collect();
         assert_eq!(
             runs,
             [
@@ -298,8 +298,8 @@ mod tests {
         let lists =
             parse_previous_lists("fillrandom,readwhilewriting[N123];overwrite[N4+5]").unwrap();
         assert_eq!(lists.len(), 2);
-        assert_eq!(lists[0][1].written, [123]);
-        assert_eq!(lists[1][0].written, [4, 5]);
+        assert_eq!(lists[0][1].keys_written, [123]);
+        assert_eq!(lists[1][0].keys_written, [4, 5]);
         assert!(parse("overwrite[N4]").is_err());
         assert!(parse_previous_lists("overwrite[Nx]").unwrap_err().contains("form N12"));
     }
@@ -308,7 +308,7 @@ mod tests {
     fn fillsync_divides_key_range_but_not_write_count() {
         let flags = Flags { num: 5000, ..Flags::default() };
         let params = |name: &str| {
-            BenchmarkParams::new(&flags, NAMES.iter().find(|n| n.name == name).unwrap())
+            BenchmarkParams::new(&flags, NAMES.iter().find(|benchmark| benchmark.name == name).unwrap())
         };
         assert_eq!((params("fillsync").num, params("fillsync").writes), (5, 5000));
         assert_eq!(params("fill100K").value_size, Some(100_000));

@@ -12,7 +12,7 @@ use treering_lsm as lsm;
 pub(crate) use lsm::{Cursor, PinnedSlice, ReadOptions, Snapshot, WriteBatch};
 
 /// A one-line error message.
-pub(crate) type Failure = String;
+pub(crate) type ErrorMessage = String;
 
 /// The contents of the `--db` directory.
 #[derive(Debug, Eq, PartialEq)]
@@ -28,7 +28,7 @@ pub(crate) enum DirectoryState {
 /// # Errors
 /// Fails if the directory cannot be read or contains a file that does not belong to Treering. A run
 /// must not create or destroy a database in such a directory.
-pub(crate) fn inspect_directory(path: &Path) -> Result<DirectoryState, Failure> {
+pub(crate) fn inspect_directory(path: &Path) -> Result<DirectoryState, ErrorMessage> {
     let read_error = |error: std::io::Error| {
         format!("--db={}: cannot read the directory: {error}", path.display())
     };
@@ -39,7 +39,7 @@ pub(crate) fn inspect_directory(path: &Path) -> Result<DirectoryState, Failure> 
         }
         Err(error) => return Err(read_error(error)),
     };
-    let mut found = DirectoryState::Empty;
+    let mut state = DirectoryState::Empty;
     for entry in entries {
         let name = entry.map_err(read_error)?.file_name();
         let name = name.to_string_lossy();
@@ -53,14 +53,14 @@ pub(crate) fn inspect_directory(path: &Path) -> Result<DirectoryState, Failure> 
                 path.display()
             ));
         }
-        found = DirectoryState::Database;
+        state = DirectoryState::Database;
     }
-    Ok(found)
+    Ok(state)
 }
 
 /// Destroys the database in `path`, if any. Fails without deleting anything if the directory
 /// contains unrelated files.
-pub(crate) fn destroy(path: &Path) -> Result<(), Failure> {
+pub(crate) fn destroy(path: &Path) -> Result<(), ErrorMessage> {
     if inspect_directory(path)? == DirectoryState::Database {
         lsm::Db::destroy(path).map_err(|error| error.to_string())?;
     }
@@ -75,24 +75,24 @@ pub(crate) struct Engine {
 
 impl Engine {
     /// Opens the database, creating it if the settings allow.
-    pub(crate) fn open(settings: &Settings) -> Result<Engine, Failure> {
+    pub(crate) fn open(settings: &Settings) -> Result<Engine, ErrorMessage> {
         // The engine creates only the database directory. Its parents may be missing, as they are
         // on first use of the default path.
         if let Some(parent) = settings.directory.parent() {
             std::fs::create_dir_all(parent)
                 .map_err(|error| format!("--db={}: {error}", settings.directory.display()))?;
         }
-        let mut options = options(&settings.tuning);
+        let mut options = options(&settings.engine);
         options.create_if_missing = settings.create_if_missing;
-        let db = lsm::Db::open(&settings.directory, options).map_err(to_failure)?;
+        let db = lsm::Db::open(&settings.directory, options).map_err(to_message)?;
         let keyspace = db.default_keyspace().clone();
         Ok(Engine { db, keyspace })
     }
 
     /// Closes the database. On success, its files contain all acknowledged writes.
-    pub(crate) fn close(self) -> Result<(), Failure> {
+    pub(crate) fn close(self) -> Result<(), ErrorMessage> {
         drop(self.keyspace);
-        self.db.close().map_err(to_failure)
+        self.db.close().map_err(to_message)
     }
 
     #[inline]
@@ -101,13 +101,13 @@ impl Engine {
         key: &[u8],
         value: &[u8],
         write_options: &WriteOptions,
-    ) -> Result<(), Failure> {
-        self.keyspace.put_with(key, value, &write_options.0).map_err(to_failure)
+    ) -> Result<(), ErrorMessage> {
+        self.keyspace.put_with(key, value, &write_options.0).map_err(to_message)
     }
 
     #[inline]
-    pub(crate) fn delete(&self, key: &[u8], write_options: &WriteOptions) -> Result<(), Failure> {
-        self.keyspace.delete_with(key, &write_options.0).map_err(to_failure)
+    pub(crate) fn delete(&self, key: &[u8], write_options: &WriteOptions) -> Result<(), ErrorMessage> {
+        self.keyspace.delete_with(key, &write_options.0).map_err(to_message)
     }
 
     #[inline]
@@ -116,13 +116,13 @@ impl Engine {
         batch: &mut WriteBatch,
         key: &[u8],
         value: &[u8],
-    ) -> Result<(), Failure> {
-        batch.put(&self.keyspace, key, value).map_err(to_failure)
+    ) -> Result<(), ErrorMessage> {
+        batch.put(&self.keyspace, key, value).map_err(to_message)
     }
 
     #[inline]
-    pub(crate) fn batch_delete(&self, batch: &mut WriteBatch, key: &[u8]) -> Result<(), Failure> {
-        batch.delete(&self.keyspace, key).map_err(to_failure)
+    pub(crate) fn batch_delete(&self, batch: &mut WriteBatch, key: &[u8]) -> Result<(), ErrorMessage> {
+        batch.delete(&self.keyspace, key).map_err(to_message)
     }
 
     #[inline]
@@ -130,13 +130,13 @@ impl Engine {
         &self,
         batch: &WriteBatch,
         write_options: &WriteOptions,
-    ) -> Result<(), Failure> {
-        self.db.write(batch, &write_options.0).map_err(to_failure)
+    ) -> Result<(), ErrorMessage> {
+        self.db.write(batch, &write_options.0).map_err(to_message)
     }
 
     #[inline]
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>, Failure> {
-        self.keyspace.get(key).map_err(to_failure)
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>, ErrorMessage> {
+        self.keyspace.get(key).map_err(to_message)
     }
 
     /// Looks up `keys` in one batch and calls `on_found` with each key that exists and its value.
@@ -145,41 +145,41 @@ impl Engine {
         &self,
         keys: &[&[u8]],
         options: &ReadOptions,
-        mut found: impl FnMut(&[u8], &[u8]),
-    ) -> Result<(), Failure> {
+        mut on_found: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), ErrorMessage> {
         let values = self.keyspace.multi_get(keys, options);
         for (key, value) in keys.iter().zip(values) {
-            if let Some(value) = value.map_err(to_failure)? {
-                found(key, &value);
+            if let Some(value) = value.map_err(to_message)? {
+                on_found(key, &value);
             }
         }
         Ok(())
     }
 
     #[inline]
-    pub(crate) fn cursor(&self, options: &ReadOptions) -> Result<Cursor, Failure> {
-        self.keyspace.cursor(options).map_err(to_failure)
+    pub(crate) fn cursor(&self, options: &ReadOptions) -> Result<Cursor, ErrorMessage> {
+        self.keyspace.cursor(options).map_err(to_message)
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
         self.db.snapshot()
     }
 
-    pub(crate) fn flush(&self) -> Result<(), Failure> {
-        self.db.flush().map_err(to_failure)
+    pub(crate) fn flush(&self) -> Result<(), ErrorMessage> {
+        self.db.flush().map_err(to_message)
     }
 
-    pub(crate) fn compact(&self) -> Result<(), Failure> {
-        self.db.compact().map_err(to_failure)
+    pub(crate) fn compact(&self) -> Result<(), ErrorMessage> {
+        self.db.compact().map_err(to_message)
     }
 
-    pub(crate) fn wait_for_compactions(&self) -> Result<(), Failure> {
-        self.db.wait_for_compactions().map_err(to_failure)
+    pub(crate) fn wait_for_compactions(&self) -> Result<(), ErrorMessage> {
+        self.db.wait_for_compactions().map_err(to_message)
     }
 
     /// Reads every table from disk and verifies all checksums.
-    pub(crate) fn verify_tables(&self) -> Result<(), Failure> {
-        self.db.verify().map_err(to_failure)
+    pub(crate) fn verify_tables(&self) -> Result<(), ErrorMessage> {
+        self.db.verify().map_err(to_message)
     }
 
     pub(crate) fn stats(&self) -> Stats {
@@ -206,9 +206,9 @@ pub(crate) struct Stats {
     pub(crate) compaction_read_bytes: u64,
     pub(crate) compaction_write_bytes: u64,
     pub(crate) compaction_count: u64,
-    pub(crate) stall: Duration,
+    pub(crate) stall_time: Duration,
     pub(crate) stall_count: u64,
-    pub(crate) debt_bytes: u64,
+    pub(crate) compaction_debt_bytes: u64,
     pub(crate) block_cache_hits: u64,
     pub(crate) block_cache_misses: u64,
     pub(crate) block_cache_bytes: u64,
@@ -241,7 +241,7 @@ pub(crate) struct LevelStats {
     pub(crate) write_bytes: u64,
     pub(crate) moved_bytes: u64,
     pub(crate) time: Duration,
-    pub(crate) cpu: Duration,
+    pub(crate) cpu_time: Duration,
     pub(crate) keys_in: u64,
     pub(crate) keys_dropped: u64,
 }
@@ -259,7 +259,7 @@ impl From<lsm::Stats> for Stats {
             write_bytes: level.write_bytes,
             moved_bytes: level.moved_bytes,
             time: level.time,
-            cpu: level.cpu,
+            cpu_time: level.cpu,
             keys_in: level.keys_in,
             keys_dropped: level.keys_dropped,
         };
@@ -279,9 +279,9 @@ impl From<lsm::Stats> for Stats {
             compaction_read_bytes: stats.compaction_read_bytes,
             compaction_write_bytes: stats.compaction_write_bytes,
             compaction_count: stats.compaction_count,
-            stall: stats.stall,
+            stall_time: stats.stall,
             stall_count: stats.stall_count,
-            debt_bytes: stats.debt_bytes,
+            compaction_debt_bytes: stats.debt_bytes,
             block_cache_hits: stats.block_cache_hits,
             block_cache_misses: stats.block_cache_misses,
             block_cache_bytes: stats.block_cache_bytes,
@@ -297,7 +297,7 @@ impl From<lsm::Stats> for Stats {
 
 /// Converts an engine error to a one-line message.
 #[cold]
-pub(crate) fn to_failure(error: lsm::Error) -> Failure {
+pub(crate) fn to_message(error: lsm::Error) -> ErrorMessage {
     error.to_string()
 }
 
@@ -318,43 +318,43 @@ impl WriteOptions {
 }
 
 /// Validates the engine options without accessing any file.
-pub(crate) fn validate_options(tuning: &EngineSettings) -> Result<(), Failure> {
-    options(tuning).validate().map_err(to_failure)
+pub(crate) fn validate_options(settings: &EngineSettings) -> Result<(), ErrorMessage> {
+    options(settings).validate().map_err(to_message)
 }
 
-fn options(tuning: &EngineSettings) -> lsm::Options {
-    let mut keyspace = lsm::KeyspaceOptions::default();
-    keyspace.block_bytes = tuning.block_bytes;
-    let codec = match tuning.codec {
+fn options(settings: &EngineSettings) -> lsm::Options {
+    let mut keyspace_options = lsm::KeyspaceOptions::default();
+    keyspace_options.block_bytes = settings.block_bytes;
+    let codec = match settings.codec {
         Codec::None => lsm::Compression::None,
         Codec::Lz4 => lsm::Compression::Lz4,
         Codec::Zstd => lsm::Compression::Zstd,
     };
-    for (level, compression) in keyspace.compression.iter_mut().enumerate() {
-        let is_compressed = level >= tuning.first_compressed_level;
+    for (level, compression) in keyspace_options.compression.iter_mut().enumerate() {
+        let is_compressed = level >= settings.first_compressed_level;
         *compression = if is_compressed { codec } else { lsm::Compression::None };
     }
-    keyspace.filter = match tuning.filter {
+    keyspace_options.filter = match settings.filter {
         Filter::None => lsm::FilterPolicy::None,
         Filter::Blocked(bits) => lsm::FilterPolicy::Blocked { bits },
         Filter::Standard(bits) => lsm::FilterPolicy::Standard { bits },
     };
-    keyspace.table_bytes = tuning.table_bytes;
-    keyspace.level_base_bytes = tuning.level_base_bytes;
-    keyspace.level_fanout = tuning.level_fanout;
-    keyspace.level0_tables = tuning.level0_tables;
+    keyspace_options.table_bytes = settings.table_bytes;
+    keyspace_options.level_base_bytes = settings.level_base_bytes;
+    keyspace_options.level_fanout = settings.level_fanout;
+    keyspace_options.level0_tables = settings.level0_tables;
     let mut options = lsm::Options::default();
-    options.memory_limit = tuning.memory_limit;
-    options.write_buffer_bytes = Some(tuning.write_buffer_bytes);
-    options.background_jobs = Some(tuning.jobs);
-    options.io = match tuning.io {
-        IoBackend::Auto => lsm::IoChoice::Auto,
-        IoBackend::Uring => lsm::IoChoice::Uring,
-        IoBackend::Posix => lsm::IoChoice::Posix,
+    options.memory_limit = settings.memory_limit;
+    options.write_buffer_bytes = Some(settings.write_buffer_bytes);
+    options.background_jobs = Some(settings.jobs);
+    options.io = match settings.io {
+        IoBackend::Auto => lsm::IoBackend::Auto,
+        IoBackend::Uring => lsm::IoBackend::Uring,
+        IoBackend::Posix => lsm::IoBackend::Posix,
     };
-    options.direct_io = tuning.direct_io;
-    options.max_open_files = tuning.open_files;
-    options.default_keyspace = keyspace;
+    options.direct_io = settings.direct_io;
+    options.max_open_files = settings.open_files;
+    options.default_keyspace = keyspace_options;
     options
 }
 

@@ -45,15 +45,15 @@ fn main() -> ExitCode {
 }
 
 fn start() -> Result<(), String> {
-    let line = flags::parse(std::env::args().skip(1))?;
-    if line.wants_help {
+    let command_line = flags::parse(std::env::args().skip(1))?;
+    if command_line.wants_help {
         print!("{}", flags::help());
         return Ok(());
     }
-    if line.wants_version {
+    if command_line.wants_version {
         println!("db_bench (Treering) {}", env!("CARGO_PKG_VERSION"));
         return Ok(());
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |time| time.as_micros());
-    run::run(&flags::Settings::new(line, now as u64)?)
+    run::run(&flags::Settings::new(command_line, now as u64)?)
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 /// The stop condition of a benchmark thread: a duration or an operation count.
 pub(crate) struct RunLimit<'a> {
     seconds: u64,
-    operations: u64,
+    operations_max: u64,
     check_every: u64,
-    done: u64,
+    operation_count: u64,
     start: Instant,
     stop: &'a AtomicBool,
 }
@@ -19,26 +19,26 @@ impl<'a> RunLimit<'a> {
     /// every `check_every` operations. Setting `stop` ends the benchmark early.
     pub(crate) fn new(
         seconds: u64,
-        operations: u64,
+        operations_max: u64,
         check_every: u64,
         stop: &'a AtomicBool,
     ) -> RunLimit<'a> {
-        RunLimit { seconds, operations, check_every, done: 0, start: Instant::now(), stop }
+        RunLimit { seconds, operations_max, check_every, operation_count: 0, start: Instant::now(), stop }
     }
 
     /// Counts the next `operations` and returns true if the thread must stop instead of running
     /// them.
     #[inline]
     pub(crate) fn should_stop(&mut self, operations: u64) -> bool {
-        let before = self.done;
-        self.done += operations;
+        let previous_count = self.operation_count;
+        self.operation_count += operations;
         if self.stop.load(Ordering::Relaxed) {
             return true;
         }
         if self.seconds == 0 {
-            return self.done > self.operations;
+            return self.operation_count > self.operations_max;
         }
-        before / self.check_every != self.done / self.check_every
+        previous_count / self.check_every != self.operation_count / self.check_every
             && self.start.elapsed().as_secs() >= self.seconds
     }
 }
@@ -51,7 +51,7 @@ pub(crate) struct RateLimiter {
 struct RateState {
     per_second: f64,
     /// The time at which the next request may proceed.
-    next: Instant,
+    next_grant: Instant,
 }
 
 /// Maximum idle time that accumulates as burst credit. It equals the refill period of RocksDB's
@@ -61,7 +61,7 @@ const BURST: Duration = Duration::from_millis(100);
 impl RateLimiter {
     /// Creates a limiter that allows `per_second` units per second.
     pub(crate) fn new(per_second: f64) -> RateLimiter {
-        RateLimiter { state: Mutex::new(RateState { per_second, next: Instant::now() }) }
+        RateLimiter { state: Mutex::new(RateState { per_second, next_grant: Instant::now() }) }
     }
 
     /// Changes the rate. A rate of zero or less is ignored, as in RocksDB.
@@ -77,10 +77,10 @@ impl RateLimiter {
     pub(crate) fn acquire(&self, units: u64) {
         let Ok(mut state) = self.state.lock() else { return };
         let now = Instant::now();
-        let from = now.checked_sub(BURST).map_or(now, |earliest| state.next.max(earliest));
-        state.next = from + Duration::from_secs_f64(units as f64 / state.per_second);
+        let grant_time = now.checked_sub(BURST).map_or(now, |earliest| state.next_grant.max(earliest));
+        state.next_grant = grant_time + Duration::from_secs_f64(units as f64 / state.per_second);
         drop(state);
-        std::thread::sleep(from.saturating_duration_since(now));
+        std::thread::sleep(grant_time.saturating_duration_since(now));
     }
 }
 

@@ -2,7 +2,7 @@
 //! results in RocksDB's format.
 
 use crate::benchmarks::{BenchmarkParams, Effect, Form, ListEntry};
-use crate::engine::{self, DirectoryState, Engine, Failure, WriteOptions};
+use crate::engine::{self, DirectoryState, Engine, ErrorMessage, WriteOptions};
 use crate::flags::Settings;
 use crate::generate::value::ValueBuffer;
 use crate::rate::RateLimiter;
@@ -13,7 +13,7 @@ use crate::report::result::BenchmarkResult;
 use crate::report::thread_stats::{ReportOptions, SharedCount, ThreadStats};
 use crate::report::{csv, header, local_time, memory};
 use crate::verify::{self, Run};
-use crate::workload::{self, Context, Shared, Worker};
+use crate::workload::{self, Context, SharedState, Worker};
 use std::fs::File;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
@@ -31,7 +31,7 @@ struct Session<'a> {
     settings: &'a Settings,
     engine: Option<Engine>,
     threads_started: u64,
-    stats_text: Mutex<StatsFormatter>,
+    stats_formatter: Mutex<StatsFormatter>,
     /// Number of write calls since the database was opened or its statistics were reset.
     writes: u64,
     json_report: Option<JsonReport>,
@@ -45,8 +45,8 @@ struct Session<'a> {
 ///
 /// # Errors
 /// Returns a one-line message that names the flag, benchmark or file that failed.
-pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
-    engine::validate_options(&settings.tuning)?;
+pub(crate) fn run(settings: &Settings) -> Result<(), ErrorMessage> {
+    engine::validate_options(&settings.engine)?;
     let json_path = Path::new(&settings.flags.json);
     let json_file = match settings.flags.json.as_str() {
         "" => None,
@@ -61,20 +61,20 @@ pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
         settings,
         engine: None,
         threads_started: 0,
-        stats_text: Mutex::default(),
+        stats_formatter: Mutex::default(),
         writes: 0,
         json_report: json_file.as_ref().map(|_| JsonReport::new()),
         runs: Vec::new(),
         has_full_history: is_empty,
     };
     session.open()?;
-    eprintln!("{}", header::environment());
+    eprintln!("{}", header::environment_text());
     for note in &settings.notes {
         eprintln!("{note}");
     }
     let backend = session.engine()?.stats().io_backend;
     println!("{}", header::text(settings, &backend));
-    for entry in &settings.items {
+    for entry in &settings.entries {
         session.run_entry(entry).map_err(|error| format!("{}: {error}", entry.benchmark.name))?;
     }
     session.finish(json_file.map(|file| (file, json_path, date.as_str())))
@@ -82,7 +82,7 @@ pub(crate) fn run(settings: &Settings) -> Result<(), Failure> {
 
 /// Checks the database directory and destroys an existing database if the settings require it.
 /// Returns true if the directory now contains no database.
-fn prepare_directory(settings: &Settings) -> Result<bool, Failure> {
+fn prepare_directory(settings: &Settings) -> Result<bool, ErrorMessage> {
     match engine::inspect_directory(&settings.directory)? {
         DirectoryState::Empty => Ok(true),
         DirectoryState::Database if settings.keep_database => Ok(false),
@@ -99,26 +99,26 @@ fn prepare_directory(settings: &Settings) -> Result<bool, Failure> {
 }
 
 impl Session<'_> {
-    fn engine(&self) -> Result<&Engine, Failure> {
+    fn engine(&self) -> Result<&Engine, ErrorMessage> {
         self.engine.as_ref().ok_or_else(|| "the database is not open".to_owned())
     }
 
-    fn open(&mut self) -> Result<(), Failure> {
+    fn open(&mut self) -> Result<(), ErrorMessage> {
         let start = Instant::now();
         self.engine = Some(Engine::open(self.settings)?);
         crate::report::info_log::write(&self.settings.directory)?;
         if self.settings.flags.report_open_timing {
             println!("OpenDb:     {} milliseconds", start.elapsed().as_secs_f64() * 1e3);
         }
-        if let Ok(mut text) = self.stats_text.lock() {
-            text.reset();
+        if let Ok(mut formatter) = self.stats_formatter.lock() {
+            formatter.reset();
         }
         self.writes = 0;
         Ok(())
     }
 
     /// Runs one entry of the benchmark list, including its warm-ups and repeats.
-    fn run_entry(&mut self, entry: &ListEntry) -> Result<(), Failure> {
+    fn run_entry(&mut self, entry: &ListEntry) -> Result<(), ErrorMessage> {
         if entry.benchmark.effect == Effect::Fills {
             if self.settings.keep_database {
                 println!("{:<12} : skipped (--use_existing_db is true)", entry.benchmark.name);
@@ -159,7 +159,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn run_command(&mut self, name: &str) -> Result<(), Failure> {
+    fn run_command(&mut self, name: &str) -> Result<(), ErrorMessage> {
         let engine = self.engine()?;
         match name {
             "flush" => {
@@ -173,19 +173,19 @@ impl Session<'_> {
                 println!("waitforcompaction({directory}): finished");
             }
             "stats" => {
-                println!("\n{}", self.stats_text()?);
-                println!("{}", memory::line(self.settings.tuning.memory_limit));
+                println!("\n{}", self.stats_formatter()?);
+                println!("{}", memory::line(self.settings.engine.memory_limit));
             }
             "levelstats" => println!("\n{}", engine_stats::level_text(&engine.stats())),
             "memstats" => {
                 println!("{}", engine_stats::memory_text(&engine.stats()));
-                println!("{}", memory::line(self.settings.tuning.memory_limit));
+                println!("{}", memory::line(self.settings.engine.memory_limit));
             }
             "resetstats" => {
                 engine.reset_stats();
                 self.writes = 0;
-                if let Ok(mut text) = self.stats_text.lock() {
-                    text.reset();
+                if let Ok(mut formatter) = self.stats_formatter.lock() {
+                    formatter.reset();
                 }
             }
             "verify" => self.verify()?,
@@ -194,21 +194,21 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn stats_text(&self) -> Result<String, Failure> {
+    fn stats_formatter(&self) -> Result<String, ErrorMessage> {
         let stats = self.engine()?.stats();
-        let mut text = self.stats_text.lock().map_err(|error| error.to_string())?;
-        Ok(text.format(&stats, self.writes))
+        let mut formatter = self.stats_formatter.lock().map_err(|error| error.to_string())?;
+        Ok(formatter.format(&stats, self.writes))
     }
 
-    fn verify(&mut self) -> Result<(), Failure> {
+    fn verify(&mut self) -> Result<(), ErrorMessage> {
         let start = Instant::now();
         let mut runs: Vec<Run> = Vec::new();
-        for items in self.settings.previous_lists.iter().flatten() {
-            runs.extend(verify::plan(self.settings, items));
+        for entries in self.settings.previous_lists.iter().flatten() {
+            runs.extend(verify::plan_runs(self.settings, entries));
         }
         runs.extend(self.runs.iter().cloned());
-        let is_known = self.has_full_history || self.settings.previous_lists.is_some();
-        let report = verify::verify(self.settings, self.engine()?, is_known.then_some(&runs))?;
+        let has_history = self.has_full_history || self.settings.previous_lists.is_some();
+        let report = verify::verify(self.settings, self.engine()?, has_history.then_some(&runs))?;
         let seconds = start.elapsed().as_secs_f64();
         println!(
             "verify       : {} keys, {:.1} MB in {seconds:.3} seconds, checksums valid, {} gets \
@@ -228,28 +228,28 @@ impl Session<'_> {
     fn run_benchmark(
         &mut self,
         entry: &ListEntry,
-        run: u32,
+        run_index: u32,
         is_warmup: bool,
-    ) -> Result<BenchmarkResult, Failure> {
+    ) -> Result<BenchmarkResult, ErrorMessage> {
         let params = BenchmarkParams::new(&self.settings.flags, entry.benchmark);
         let first_thread = self.threads_started;
         self.threads_started += params.threads as u64;
-        let (result, written) = self.run_threads(entry, params, first_thread)?;
+        let (result, keys_written) = self.run_threads(entry, params, first_thread)?;
         self.writes += result.writes;
         self.runs.push(Run {
             benchmark: entry.benchmark,
             params,
             first_thread,
             is_fresh: entry.benchmark.effect == Effect::Fills
-                && run == 0
+                && run_index == 0
                 && (is_warmup || entry.warmups == 0),
-            written,
+            keys_written,
             is_interrupted: false,
         });
         let name = entry.benchmark.name;
         println!("{}", result.text(name, self.settings.flags.histogram));
         if let Some(json_report) = &mut self.json_report {
-            json_report.add(name, run, is_warmup, params.threads, &result);
+            json_report.add(name, run_index, is_warmup, params.threads, &result);
         }
         Ok(result)
     }
@@ -261,29 +261,29 @@ impl Session<'_> {
         entry: &ListEntry,
         params: BenchmarkParams,
         first_thread: u64,
-    ) -> Result<(BenchmarkResult, Vec<u64>), Failure> {
+    ) -> Result<(BenchmarkResult, Vec<u64>), ErrorMessage> {
         let settings = self.settings;
         let flags = &settings.flags;
-        let has_background = entry.benchmark.form == Form::ThreadsAndOne;
-        let shared = Shared {
-            foreground: AtomicUsize::new(params.threads - usize::from(has_background)),
+        let has_background = entry.benchmark.form == Form::ThreadsAndBackground;
+        let shared = SharedState {
+            foreground_count: AtomicUsize::new(params.threads - usize::from(has_background)),
             stop: AtomicBool::new(false),
-            read_rate: rate(settings, entry, flags.benchmark_read_rate_limit),
-            write_rate: rate(settings, entry, flags.benchmark_write_rate_limit),
+            read_limiter: create_rate_limiter(settings, entry, flags.benchmark_read_rate_limit),
+            write_limiter: create_rate_limiter(settings, entry, flags.benchmark_write_rate_limit),
         };
         let context = Context {
             settings,
             engine: self.engine()?,
             params,
             write_options: WriteOptions::new(params.sync, flags.disable_wal),
-            buffer: ValueBuffer::new(
+            value_buffer: ValueBuffer::new(
                 flags.compression_ratio,
                 workload::value_size(settings, &params).max(),
             ),
             shared: &shared,
         };
         let print_stats = || {
-            if let Ok(text) = self.stats_text() {
+            if let Ok(text) = self.stats_formatter() {
                 eprint!("{text}");
             }
         };
@@ -297,11 +297,11 @@ impl Session<'_> {
         };
         let counts: Vec<SharedCount> =
             (0..params.threads).map(|_| SharedCount::default()).collect();
-        let is_counted = reporter.is_some();
+        let has_csv_reporter = reporter.is_some();
         let barrier = Barrier::new(params.threads);
-        let body = |id: usize| {
+        let run_thread = |id: usize| {
             barrier.wait();
-            let count = is_counted.then(|| &counts[id]);
+            let count = has_csv_reporter.then(|| &counts[id]);
             let stats = ThreadStats::start(id, report_options, count);
             let seed = settings.seed.wrapping_add(first_thread + 1 + id as u64);
             let mut worker = Worker { id, seed, stats };
@@ -311,19 +311,19 @@ impl Session<'_> {
                 shared.stop.store(true, Ordering::Relaxed);
             }
             if !(has_background && id == 0) {
-                shared.foreground.fetch_sub(1, Ordering::Relaxed);
+                shared.foreground_count.fetch_sub(1, Ordering::Relaxed);
             }
             result.map(|()| worker.stats)
         };
-        let results: Vec<Result<ThreadStats<'_>, Failure>> = std::thread::scope(|scope| {
-            let (stop, stopped) = mpsc::channel();
+        let results: Vec<Result<ThreadStats<'_>, ErrorMessage>> = std::thread::scope(|scope| {
+            let (stop, stop_receiver) = mpsc::channel();
             if let Some((file, interval)) = reporter {
                 let counts = &counts;
-                scope.spawn(move || csv::report(file, interval, counts, &stopped));
+                scope.spawn(move || csv::report(file, interval, counts, &stop_receiver));
             }
-            let body = &body;
+            let run_thread = &run_thread;
             let threads: Vec<_> =
-                (0..params.threads).map(|id| scope.spawn(move || body(id))).collect();
+                (0..params.threads).map(|id| scope.spawn(move || run_thread(id))).collect();
             let results = threads.into_iter().map(|thread| {
                 thread.join().unwrap_or_else(|_| Err("a benchmark thread panicked".to_owned()))
             });
@@ -331,9 +331,9 @@ impl Session<'_> {
             drop(stop);
             results
         });
-        let threads = results.into_iter().collect::<Result<Vec<ThreadStats<'_>>, Failure>>()?;
-        let written = threads.iter().map(|thread| thread.keys_written).collect();
-        Ok((BenchmarkResult::merge(&threads), written))
+        let threads = results.into_iter().collect::<Result<Vec<ThreadStats<'_>>, ErrorMessage>>()?;
+        let keys_written = threads.iter().map(|thread| thread.keys_written).collect();
+        Ok((BenchmarkResult::merge(&threads), keys_written))
     }
 
     fn report_options<'a>(&self, print_stats: &'a (dyn Fn() + Sync)) -> ReportOptions<'a> {
@@ -344,22 +344,22 @@ impl Session<'_> {
             (_, operations) => Some(operations as u64),
         };
         ReportOptions {
-            latencies: flags.histogram || self.json_report.is_some(),
-            precise: self.json_report.is_some(),
+            records_latencies: flags.histogram || self.json_report.is_some(),
+            records_nanos: self.json_report.is_some(),
             slow_micros: flags.slow_usecs,
             interval: interval.filter(|_| flags.progress_reports),
             interval_seconds: flags.stats_interval_seconds as u64,
-            progress: flags.progress_reports && std::io::stderr().is_terminal(),
-            per_interval: (flags.stats_per_interval > 0).then_some(print_stats),
+            shows_progress: flags.progress_reports && std::io::stderr().is_terminal(),
+            on_status_line: (flags.stats_per_interval > 0).then_some(print_stats),
         }
     }
 
-    fn finish(mut self, json: Option<(File, &Path, &str)>) -> Result<(), Failure> {
+    fn finish(mut self, json: Option<(File, &Path, &str)>) -> Result<(), ErrorMessage> {
         let stats = self.engine()?.stats();
         if self.settings.flags.statistics {
             println!("{}", engine_stats::counters_text(&stats));
         }
-        println!("{}", memory::line(self.settings.tuning.memory_limit));
+        println!("{}", memory::line(self.settings.engine.memory_limit));
         if let Some(hint) = self.verify_hint() {
             eprintln!("{hint}");
         }
@@ -379,13 +379,13 @@ impl Session<'_> {
     fn verify_hint(&self) -> Option<String> {
         let settings = self.settings;
         let list: Option<Vec<String>> = settings
-            .items
+            .entries
             .iter()
             .filter(|entry| entry.benchmark.form != Form::Command)
             .map(|entry| self.hint_entry(entry))
             .collect();
-        let writes = settings.items.iter().any(|entry| entry.benchmark.effect != Effect::Reads);
-        let list = list.filter(|_| writes && self.has_full_history && !settings.keep_database)?;
+        let has_writes = settings.entries.iter().any(|entry| entry.benchmark.effect != Effect::Reads);
+        let list = list.filter(|_| has_writes && self.has_full_history && !settings.keep_database)?;
         let (seed, list) = (settings.seed, list.join(","));
         Some(format!(
             "To verify every value in a later process, pass the same flags and: \
@@ -397,30 +397,30 @@ impl Session<'_> {
         let name = entry.benchmark.name;
         let runs = || self.runs.iter().filter(|run| std::ptr::eq(run.benchmark, entry.benchmark));
         let has_unknown_write_count = |run: &Run| {
-            Run { written: Vec::new(), ..run.clone() }.has_unknown_write_count(self.settings)
+            Run { keys_written: Vec::new(), ..run.clone() }.has_unknown_write_count(self.settings)
         };
-        let count = entry.repeats + entry.warmups;
+        let run_count = entry.repeats + entry.warmups;
         if !runs().any(has_unknown_write_count) {
             // Replay depends only on the total number of runs, so warm-ups count as repeats.
-            return Some(if count == 1 { name.to_owned() } else { format!("{name}[X{count}]") });
+            return Some(if run_count == 1 { name.to_owned() } else { format!("{name}[X{run_count}]") });
         }
         // Each run has its own write counts, and this hint can describe only one. Give no hint if
         // the benchmark ran more than once.
         let mut runs = runs();
-        let run = runs.next().filter(|_| count == 1 && runs.next().is_none())?;
-        let written: Vec<String> =
-            run.written[..run.writers()].iter().map(u64::to_string).collect();
-        Some(format!("{name}[N{}]", written.join("+")))
+        let run = runs.next().filter(|_| run_count == 1 && runs.next().is_none())?;
+        let keys_written: Vec<String> =
+            run.keys_written[..run.writer_count()].iter().map(u64::to_string).collect();
+        Some(format!("{name}[N{}]", keys_written.join("+")))
     }
 }
 
-fn rate(settings: &Settings, entry: &ListEntry, per_second: u64) -> Option<RateLimiter> {
+fn create_rate_limiter(settings: &Settings, entry: &ListEntry, per_second: u64) -> Option<RateLimiter> {
     match per_second {
-        0 if settings.sine.is_some() && entry.benchmark.name == "mixgraph" => {
+        0 if settings.sine_rate.is_some() && entry.benchmark.name == "mixgraph" => {
             Some(RateLimiter::new(SINE_START_RATE))
         }
         0 => None,
-        rate => Some(RateLimiter::new(rate as f64)),
+        per_second => Some(RateLimiter::new(per_second as f64)),
     }
 }
 

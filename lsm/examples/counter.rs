@@ -7,9 +7,9 @@ use std::error::Error;
 use std::thread;
 use treering_lsm::{Counter, Db, KeyspaceOptions, Options, ReadOptions, WriteBatch, WriteOptions};
 
-const THREADS: u64 = 4;
-const VIEWS: u64 = 50_000;
-const PAGES: u64 = 100;
+const THREAD_COUNT: u64 = 4;
+const VIEWS_PER_THREAD: u64 = 50_000;
+const PAGE_COUNT: u64 = 100;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let directory = std::env::temp_dir().join(format!("treering-counter-{}", std::process::id()));
@@ -19,13 +19,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let views = db.create_keyspace("views", options)?;
 
     thread::scope(|scope| {
-        let workers: Vec<_> = (0..THREADS)
+        let workers: Vec<_> = (0..THREAD_COUNT)
             .map(|thread| {
                 let (db, views) = (&db, &views);
                 scope.spawn(move || -> treering_lsm::Result<()> {
-                    for view in 0..VIEWS {
+                    for view in 0..VIEWS_PER_THREAD {
                         // Skew the distribution so that some pages get more views than others.
-                        let page = (view * 7 + thread) % PAGES * (view % 3) / 2;
+                        let page = (view * 7 + thread) % PAGE_COUNT * (view % 3) / 2;
                         // The batch updates both counters atomically, even across a power failure.
                         let mut batch = WriteBatch::new();
                         batch.merge(
@@ -44,10 +44,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             .into_iter()
             .try_for_each(|thread| thread.join().expect("a counting thread panicked"))
     })?;
-    println!("{} views counted by {THREADS} threads", THREADS * VIEWS);
+    println!("{} views counted by {THREAD_COUNT} threads", THREAD_COUNT * VIEWS_PER_THREAD);
 
     let total = views.get(b"total")?.and_then(|value| Counter::value(&value));
-    assert_eq!(total, Some((THREADS * VIEWS) as i64));
+    assert_eq!(total, Some((THREAD_COUNT * VIEWS_PER_THREAD) as i64));
     let mut pages = Vec::new();
     for entry in views.prefix(b"page/", &ReadOptions::default())? {
         let (page, value) = entry?;

@@ -159,15 +159,15 @@ fn build_database(disk: &SimDisk) -> treering_lsm::Result<(SimDisk, Model)> {
     fixture.write(&[(0, key(16), None), (1, key(10), None)], Durability::None)?;
     fixture.db.flush()?;
 
-    let synced: Vec<u8> = (0..4_500u32).map(|i| (i / 50) as u8).collect();
-    fixture.write(&[(0, "synced".into(), Some(synced))], Durability::Sync)?;
+    let synced_value: Vec<u8> = (0..4_500u32).map(|i| (i / 50) as u8).collect();
+    fixture.write(&[(0, "synced".into(), Some(synced_value))], Durability::Sync)?;
     // After a sync, the WAL zero-fills 256 KiB ahead of its end. Simulating a full disk keeps those
     // zeros out of the golden files.
     disk.set_free_bytes(Some(0));
     fixture.write(&[(1, "after the mark".into(), Some(Vec::new()))], Durability::Buffered)?;
     disk.set_free_bytes(None);
-    let long: Vec<u8> = (0..28_300u32).map(|i| (i / 200) as u8).collect();
-    fixture.write(&[(2, "long".into(), Some(long))], Durability::Buffered)?;
+    let long_value: Vec<u8> = (0..28_300u32).map(|i| (i / 200) as u8).collect();
+    fixture.write(&[(2, "long".into(), Some(long_value))], Durability::Buffered)?;
     let operations = (0..3).map(|keyspace| (keyspace, "batch".to_owned(), Some(b"all".to_vec())));
     let mut operations: Vec<_> = operations.collect();
     operations.push((0, key(3), None));
@@ -186,7 +186,7 @@ fn describe(model: &Model) -> String {
         } else {
             format!("#{} {:08x}", value.len(), crc32c::crc32c(value))
         };
-        let _infallible = writeln!(text, "{keyspace}\t{}\t{rendered}", key.escape_ascii());
+        let _result = writeln!(text, "{keyspace}\t{}\t{rendered}", key.escape_ascii());
     }
     text
 }
@@ -203,14 +203,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let (image, model) = build_database(&SimDisk::new(SEED))?;
     std::fs::create_dir_all(&target)?;
-    let mut total = 0;
+    let mut total_bytes = 0;
     for name in image.list(Path::new(DIRECTORY))? {
         let bytes = read_whole(&image, &Path::new(DIRECTORY).join(&name), u64::MAX)?;
         println!("{:>8}  {name}", bytes.len());
-        total += bytes.len();
+        total_bytes += bytes.len();
         std::fs::write(target.join(&name), bytes)?;
     }
-    println!("{total:>8}  bytes, {} keys", model.len());
+    println!("{total_bytes:>8}  bytes, {} keys", model.len());
     std::fs::write(target.with_extension("txt"), describe(&model))?;
     Ok(())
 }

@@ -15,16 +15,16 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_lsm::{Db, Error, Isolation, Keyspace, Options, Result, WriteOptions};
 
-const JOBS: u64 = 2000;
-const WORKERS: u64 = 4;
+const JOB_COUNT: u64 = 2000;
+const WORKER_COUNT: u64 = 4;
 
 /// Appends a job to the queue and returns its number.
 fn push(db: &Db, jobs: &Keyspace, job: &[u8]) -> Result<u64> {
     loop {
         let mut transaction = db.transaction(Isolation::Snapshot);
-        let last = transaction.get_for_update(db.default_keyspace(), b"last job")?;
-        let last = last.and_then(|value| value[..].try_into().ok()).map_or(0, u64::from_be_bytes);
-        let number = last + 1;
+        let last_number = transaction.get_for_update(db.default_keyspace(), b"last job")?;
+        let last_number = last_number.and_then(|value| value[..].try_into().ok()).map_or(0, u64::from_be_bytes);
+        let number = last_number + 1;
         transaction.put(db.default_keyspace(), b"last job", &number.to_be_bytes())?;
         transaction.put(jobs, &number.to_be_bytes(), job)?;
         match transaction.commit(&WriteOptions::default()) {
@@ -36,7 +36,7 @@ fn push(db: &Db, jobs: &Keyspace, job: &[u8]) -> Result<u64> {
 
 /// Tries to complete one job. Returns `Some(true)` on success, `Some(false)` if another worker
 /// completed the job first, and `None` if the queue is empty.
-fn work_once(db: &Db, jobs: &Keyspace, done: &Keyspace, offset: u64) -> Result<Option<bool>> {
+fn work_once(db: &Db, jobs: &Keyspace, results: &Keyspace, offset: u64) -> Result<Option<bool>> {
     // Each worker starts at a different offset, which makes conflicts rare.
     let at_offset = jobs.range(offset.to_be_bytes().., &Default::default())?.next();
     let first = match at_offset {
@@ -49,7 +49,7 @@ fn work_once(db: &Db, jobs: &Keyspace, done: &Keyspace, offset: u64) -> Result<O
     let Some(job) = transaction.get_for_update(jobs, &number)? else { return Ok(Some(false)) };
     let result = format!("{} bytes, {}", job.len(), String::from_utf8_lossy(&job).to_uppercase());
     transaction.delete(jobs, &number)?;
-    transaction.put(done, &number, result.as_bytes())?;
+    transaction.put(results, &number, result.as_bytes())?;
     match transaction.commit(&WriteOptions::default()) {
         Ok(()) => Ok(Some(true)),
         Err(Error::Conflict { .. }) => Ok(Some(false)),
@@ -62,20 +62,20 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     let directory = std::env::args_os().nth(1).unwrap_or_else(|| temporary.path().into());
     let db = Db::open(directory, Options::default())?;
     let keyspace = |name| db.open_or_create_keyspace(name, Default::default());
-    let (jobs, done) = (keyspace("jobs")?, keyspace("done")?);
-    let mut last = 0;
-    for number in 0..JOBS {
-        last = push(&db, &jobs, format!("saw log {number}").as_bytes())?;
+    let (jobs, results) = (keyspace("jobs")?, keyspace("done")?);
+    let mut last_number = 0;
+    for number in 0..JOB_COUNT {
+        last_number = push(&db, &jobs, format!("saw log {number}").as_bytes())?;
     }
     let (finished, conflicts) = (AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| -> Result<()> {
-        let workers: Vec<_> = (0..WORKERS)
+        let workers: Vec<_> = (0..WORKER_COUNT)
             .map(|worker| {
-                let (db, jobs, done) = (&db, &jobs, &done);
+                let (db, jobs, results) = (&db, &jobs, &results);
                 let (finished, conflicts) = (&finished, &conflicts);
-                let offset = last.saturating_sub(JOBS) + 1 + worker * JOBS / WORKERS;
+                let offset = last_number.saturating_sub(JOB_COUNT) + 1 + worker * JOB_COUNT / WORKER_COUNT;
                 scope.spawn(move || -> Result<()> {
-                    while let Some(completed) = work_once(db, jobs, done, offset)? {
+                    while let Some(completed) = work_once(db, jobs, results, offset)? {
                         let count = if completed { finished } else { conflicts };
                         count.fetch_add(1, Ordering::Relaxed);
                     }
@@ -86,10 +86,10 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
     })?;
     println!(
-        "{} jobs completed by {WORKERS} workers with {} conflicts; {} results stored in total",
+        "{} jobs completed by {WORKER_COUNT} workers with {} conflicts; {} results stored in total",
         finished.into_inner(),
         conflicts.into_inner(),
-        done.range(.., &Default::default())?.count(),
+        results.range(.., &Default::default())?.count(),
     );
     db.close()?;
     Ok(())

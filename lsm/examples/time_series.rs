@@ -11,8 +11,8 @@
 use std::time::Duration;
 use treering_lsm::{Db, Keyspace, KeyspaceOptions, Options, ReadOptions, Result};
 
-const SENSORS: u64 = 50;
-const READINGS: u64 = 2000;
+const SENSOR_COUNT: u64 = 50;
+const READINGS_PER_SENSOR: u64 = 2000;
 
 fn key(sensor: &str, millis: u64) -> Vec<u8> {
     [sensor.as_bytes(), b"/", &millis.to_be_bytes()].concat()
@@ -47,34 +47,34 @@ fn main() -> Result<()> {
     let db = Db::open(&directory, Options::default())?;
     let series = keyspace(&db)?;
 
-    for minute in 0..READINGS {
-        for sensor in 0..SENSORS {
+    for minute in 0..READINGS_PER_SENSOR {
+        for sensor in 0..SENSOR_COUNT {
             let value = 20.0 + (minute as f64 / 60.0 + sensor as f64).sin();
             let key = key(&format!("sensor-{sensor:02}"), minute * 60_000);
             series.put(&key, &value.to_be_bytes())?;
         }
     }
-    println!("{} readings of {SENSORS} sensors", SENSORS * READINGS);
+    println!("{} readings of {SENSOR_COUNT} sensors", SENSOR_COUNT * READINGS_PER_SENSOR);
 
     // Query the last hour of one sensor.
-    let to = READINGS * 60_000;
-    let hour: Vec<f64> =
+    let to = READINGS_PER_SENSOR * 60_000;
+    let last_hour: Vec<f64> =
         readings(&series, "sensor-07", to - 3_600_000, to)?.collect::<Result<_>>()?;
-    let mean = hour.iter().sum::<f64>() / hour.len() as f64;
-    println!("sensor-07: {} readings in the last hour, mean {mean:.2}", hour.len());
-    assert_eq!(hour.len(), 60);
+    let mean = last_hour.iter().sum::<f64>() / last_hour.len() as f64;
+    println!("sensor-07: {} readings in the last hour, mean {mean:.2}", last_hour.len());
+    assert_eq!(last_hour.len(), 60);
 
     // Remove a sensor. This is one small write, regardless of the number of readings.
     series.delete_range(key("sensor-07", 0)..key("sensor-08", 0))?;
     assert_eq!(readings(&series, "sensor-07", 0, to)?.count(), 0);
     // Delete the first day (1,440 readings) of every sensor, with one range delete per sensor.
-    for sensor in 0..SENSORS {
+    for sensor in 0..SENSOR_COUNT {
         let sensor = format!("sensor-{sensor:02}");
         series.delete_range(key(&sensor, 0)..key(&sensor, 24 * 3_600_000))?;
     }
     let remaining = series.range(.., &ReadOptions::default())?.count() as u64;
     println!("{remaining} readings remain");
-    assert_eq!(remaining, (SENSORS - 1) * (READINGS - 24 * 60));
+    assert_eq!(remaining, (SENSOR_COUNT - 1) * (READINGS_PER_SENSOR - 24 * 60));
 
     db.compact()?;
     println!(

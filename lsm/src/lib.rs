@@ -92,7 +92,7 @@ pub mod mem;
 pub mod version;
 
 pub use base::clock::{Clock, ManualClock, SystemClock};
-pub use base::compaction_filter::{CompactionFilter, FilterEntry, FilterVerdict};
+pub use base::compaction_filter::{CompactionFilter, FilterEntry, FilterDecision};
 pub use base::error::{Error, Result};
 pub use base::histogram::Latency;
 pub use base::key::KeyspaceId;
@@ -100,7 +100,7 @@ pub use base::key_range::KeyRange;
 pub use base::limits;
 pub use base::merge::{Append, Counter, MergeOperator, SetUnion};
 pub use base::options::{
-    Compression, Durability, FilterPolicy, IoChoice, KeyspaceOptions, Options,
+    Compression, Durability, FilterPolicy, IoBackend, KeyspaceOptions, Options,
 };
 pub use base::perf::PerfContext;
 pub use base::slice::PinnedSlice;

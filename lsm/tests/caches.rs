@@ -31,7 +31,7 @@ fn create_filled_db(direct_io: bool) -> (RecordingDisk, Db) {
 
 #[test]
 fn compaction_evicts_page_cache_only_for_unread_buffered_tables() {
-    for (direct_io, is_read, is_dropped) in
+    for (direct_io, is_read, expects_eviction) in
         [(false, false, true), (false, true, false), (true, false, false)]
     {
         let (disk, db) = create_filled_db(direct_io);
@@ -39,7 +39,7 @@ fn compaction_evicts_page_cache_only_for_unread_buffered_tables() {
             db.get(&2_u32.to_be_bytes()).unwrap().unwrap();
         }
         db.compact().unwrap();
-        assert_eq!(disk.take().advice.contains(&Advice::DontNeed), is_dropped);
+        assert_eq!(disk.take_trace().advice.contains(&Advice::DontNeed), expects_eviction);
     }
 }
 
@@ -51,8 +51,8 @@ fn multi_get_reservations_do_not_shrink_the_block_cache() {
         let keys: Vec<_> =
             (0..64).map(|_| (random.next_u64() as u32 % KEY_COUNT).to_be_bytes()).collect();
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let found = db.default_keyspace().multi_get(&keys, &ReadOptions::default());
-        assert!(found.into_iter().all(|value| value.unwrap().is_some()));
+        let results = db.default_keyspace().multi_get(&keys, &ReadOptions::default());
+        assert!(results.into_iter().all(|value| value.unwrap().is_some()));
         let bytes = db.stats().block_cache_bytes;
         peak_bytes = bytes.max(peak_bytes);
         assert!(

@@ -33,11 +33,11 @@ const RETAIN_ALL: u64 = 1 << 30;
 
 type Map = BTreeMap<(u32, Vec<u8>), Vec<u8>>;
 
-fn contents(db: &Db, at: &ReadOptions) -> Map {
+fn contents(db: &Db, options: &ReadOptions) -> Map {
     let mut map = Map::new();
     for name in db.keyspace_names() {
         let keyspace = db.keyspace(&name).unwrap();
-        for entry in keyspace.range(.., at).unwrap() {
+        for entry in keyspace.range(.., options).unwrap() {
             let (key, value) = entry.unwrap();
             map.insert((keyspace.id().0, key), value.to_vec());
         }
@@ -47,8 +47,8 @@ fn contents(db: &Db, at: &ReadOptions) -> Map {
 
 /// Applies one commit to `map`. An ingest reports only its key range, so the ingested entries are
 /// read from `db`.
-fn apply(map: &mut Map, set: &ChangeSet, db: &Db) {
-    for change in set.changes() {
+fn apply(map: &mut Map, change_set: &ChangeSet, db: &Db) {
+    for change in change_set.changes() {
         match change.unwrap() {
             Change::Put { keyspace, key, value } => {
                 map.insert((keyspace.0, key.to_vec()), value.to_vec());
@@ -83,9 +83,9 @@ fn apply(map: &mut Map, set: &ChangeSet, db: &Db) {
 /// Applies all available commits from `feed` to `map`, and returns their number.
 fn drain(feed: &mut ChangeFeed, map: &mut Map, db: &Db) -> u64 {
     let mut count = 0;
-    while let Some(set) = feed.next().unwrap() {
-        assert_eq!(feed.position(), set.last() + 1);
-        apply(map, &set, db);
+    while let Some(change_set) = feed.next().unwrap() {
+        assert_eq!(feed.position(), change_set.last() + 1);
+        apply(map, &change_set, db);
         count += 1;
     }
     count
@@ -116,9 +116,9 @@ fn write_random_batch(db: &Db, random: &mut Random, number: u64) {
 fn create_db(seed: u64, options: &Options) -> (SimDisk, Db) {
     let disk = SimDisk::new(seed);
     let db = open(&disk, options).unwrap();
-    let mut merging = other_options();
-    merging.merge_operator = Some("append".to_owned());
-    db.create_keyspace("other", merging).unwrap();
+    let mut merge_options = other_options();
+    merge_options.merge_operator = Some("append".to_owned());
+    db.create_keyspace("other", merge_options).unwrap();
     (disk, db)
 }
 
@@ -141,10 +141,10 @@ fn replaying_the_feed_reproduces_the_database() {
                         assert_eq!(map, contents(&db, &ReadOptions::default()), "seed {seed}");
                     }
                     9 => {
-                        let from = format!("/files-{round}-{number}");
+                        let export_directory = format!("/files-{round}-{number}");
                         let key = format!("key{:02}", random.below(30)).into_bytes();
                         let options = ReadOptions::default();
-                        let files = db.default_keyspace().export(&key[..].., from, &options);
+                        let files = db.default_keyspace().export(&key[..].., export_directory, &options);
                         // The ingest restores the exported state, overwriting this commit where
                         // they overlap.
                         write_random_batch(&db, &mut random, number);
@@ -172,8 +172,8 @@ fn replaying_the_feed_reproduces_the_database() {
         assert_eq!(map, contents(&db, &ReadOptions::default()), "seed {seed}");
         let mut feed = db.changes(0).unwrap();
         let mut count = 0;
-        while let Some(set) = feed.next().unwrap() {
-            assert!(set.changes().all(|change| change.is_ok()));
+        while let Some(change_set) = feed.next().unwrap() {
+            assert!(change_set.changes().all(|change| change.is_ok()));
             count += 1;
         }
         assert_eq!(count, commits_read, "seed {seed}");
@@ -192,8 +192,8 @@ fn feed_matches_the_database_after_a_power_cut() {
                 db.step().unwrap();
             }
         }
-        let calls = disk.io_count();
-        disk.cut_power_at(calls + random.below(60));
+        let io_count = disk.io_count();
+        disk.cut_power_at(io_count + random.below(60));
         for number in 0..200u8 {
             if disk.power_is_cut() {
                 break;
@@ -204,7 +204,7 @@ fn feed_matches_the_database_after_a_power_cut() {
             if db.default_keyspace().put_with(key.as_bytes(), &[number; 300], &options).is_err() {
                 break;
             }
-            let _may_fail = db.step();
+            let _result = db.step();
         }
         drop(db);
         for model in [LossModel::Random, LossModel::DropAll, LossModel::KeepPrefix] {
@@ -228,20 +228,20 @@ fn feed_matches_the_database_after_a_power_cut() {
 fn unavailable_changes_are_reported_and_never_skipped() {
     let (disk, db) = create_db(1, &options_retaining(40 << 10));
     let mut random = Random::new(1);
-    let mut slow = db.changes(0).unwrap();
-    let first = slow.next().unwrap();
+    let mut slow_feed = db.changes(0).unwrap();
+    let first = slow_feed.next().unwrap();
     assert!(first.is_none());
     for number in 0..3000 {
         write_random_batch(&db, &mut random, number);
     }
     db.flush().unwrap();
     while db.step().unwrap() {}
-    let gone = slow.next().unwrap_err();
+    let error = slow_feed.next().unwrap_err();
     // `wanted` is the requested feed position, and `oldest` the oldest available one.
-    let Error::ChangesGone { wanted: 2, oldest } = gone else { panic!("{gone}") };
+    let Error::ChangesGone { wanted: 2, oldest } = error else { panic!("{error}") };
     assert!(
-        gone.to_string().contains(&format!("the oldest available position is {oldest})")),
-        "{gone}"
+        error.to_string().contains(&format!("the oldest available position is {oldest})")),
+        "{error}"
     );
     assert!(
         matches!(db.changes(oldest - 2), Err(Error::ChangesGone { oldest: o, .. }) if o == oldest)
@@ -250,84 +250,84 @@ fn unavailable_changes_are_reported_and_never_skipped() {
     assert!(drain(&mut feed, &mut map, &db) > 10);
     let stats = db.stats();
     assert!(stats.change_log_bytes > 0 && stats.change_log_bytes <= 40 << 10);
-    let files = |disk: &SimDisk| {
+    let change_file_count = |disk: &SimDisk| {
         let names = disk.list(Path::new("/db")).unwrap();
         names.into_iter().filter(|name| name.ends_with(".chg")).count()
     };
-    assert!(files(&disk) > 0);
+    assert!(change_file_count(&disk) > 0);
 
     // A position ahead of the database must belong to another database, so it is rejected.
-    let last = db.snapshot().sequence();
-    assert!(db.changes(last).unwrap().next().unwrap().is_none());
-    for after in [last + 1, u64::MAX] {
-        let error = db.changes(after).unwrap_err();
+    let last_sequence = db.snapshot().sequence();
+    assert!(db.changes(last_sequence).unwrap().next().unwrap().is_none());
+    for resume_after in [last_sequence + 1, u64::MAX] {
+        let error = db.changes(resume_after).unwrap_err();
         let is_expected_error =
-            matches!(error, Error::ChangesGone { oldest, .. } if oldest == last + 1);
+            matches!(error, Error::ChangesGone { oldest, .. } if oldest == last_sequence + 1);
         let text = error.to_string();
         assert!(
             is_expected_error
                 && text
-                    .contains(&format!("latest sequence number {last}, so it belongs to another")),
+                    .contains(&format!("latest sequence number {last_sequence}, so it belongs to another")),
             "{text}"
         );
     }
-    drop((feed, slow));
+    drop((feed, slow_feed));
     drop(db);
 
     // Opening with the change log disabled deletes the change files. A later feed must report the
     // resulting gap instead of skipping it.
     let db = open(&disk, &tiny_options()).unwrap();
-    assert_eq!(files(&disk), 0);
+    assert_eq!(change_file_count(&disk), 0);
     assert!(matches!(
-        db.changes(last),
+        db.changes(last_sequence),
         Err(Error::InvalidOption { option: "change_log_bytes", .. })
     ));
     db.put(b"unheard", b"1").unwrap();
     drop(db);
     let db = open(&disk, &options_retaining(RETAIN_ALL)).unwrap();
-    let after = db.snapshot().sequence();
-    let gone = db.changes(last - 1).unwrap_err();
-    assert!(matches!(gone, Error::ChangesGone { .. }), "{gone}");
+    let resume_after = db.snapshot().sequence();
+    let error = db.changes(last_sequence - 1).unwrap_err();
+    assert!(matches!(error, Error::ChangesGone { .. }), "{error}");
     db.put(b"heard", b"1").unwrap();
-    assert_eq!(db.changes(after).unwrap().next().unwrap().unwrap().first(), after + 1);
+    assert_eq!(db.changes(resume_after).unwrap().next().unwrap().unwrap().first(), resume_after + 1);
 }
 
 #[test]
 fn commit_lost_in_a_crash_fails_only_consumers_that_saw_it() {
     let (disk, db) = create_db(1, &options_retaining(RETAIN_ALL));
-    let none = WriteOptions { durability: Some(Durability::None) };
+    let unlogged = WriteOptions { durability: Some(Durability::None) };
     db.put(b"a", b"1").unwrap();
-    let before = db.snapshot().sequence();
-    db.default_keyspace().put_with(b"b", b"1", &none).unwrap();
+    let start_sequence = db.snapshot().sequence();
+    db.default_keyspace().put_with(b"b", b"1", &unlogged).unwrap();
     db.put(b"c", b"1").unwrap();
-    let mut feed = db.changes(before).unwrap();
+    let mut feed = db.changes(start_sequence).unwrap();
     assert_eq!(
         feed.next().unwrap().unwrap().first(),
-        before + 1,
+        start_sequence + 1,
         "the commit should be in the feed before the crash"
     );
     drop(feed);
-    let killed = disk.after_kill();
-    let db = open(&killed, &options_retaining(RETAIN_ALL)).unwrap();
+    let image = disk.after_kill();
+    let db = open(&image, &options_retaining(RETAIN_ALL)).unwrap();
     // A consumer that never saw the lost commit resumes after it. A consumer that saw it gets an
     // error.
-    let set = db.changes(before).unwrap().next().unwrap().unwrap();
-    assert_eq!(set.first(), before + 2);
-    let gone = db.changes(before + 1).unwrap_err();
-    assert!(matches!(gone, Error::ChangesGone { .. }), "{gone}");
-    let last = db.snapshot().sequence();
-    let none = WriteOptions { durability: Some(Durability::None) };
+    let change_set = db.changes(start_sequence).unwrap().next().unwrap().unwrap();
+    assert_eq!(change_set.first(), start_sequence + 2);
+    let error = db.changes(start_sequence + 1).unwrap_err();
+    assert!(matches!(error, Error::ChangesGone { .. }), "{error}");
+    let last_sequence = db.snapshot().sequence();
+    let unlogged = WriteOptions { durability: Some(Durability::None) };
     for _ in 0..5 {
-        db.default_keyspace().put_with(b"b", b"1", &none).unwrap();
+        db.default_keyspace().put_with(b"b", b"1", &unlogged).unwrap();
     }
     db.put(b"d", b"1").unwrap();
     drop(db);
-    let db = open(&killed.after_kill(), &options_retaining(RETAIN_ALL)).unwrap();
-    let set = db.changes(last).unwrap().next().unwrap().unwrap();
-    assert_eq!(set.first(), last + 6);
-    let gone = db.changes(last + 3).unwrap_err();
-    let Error::ChangesGone { wanted, oldest } = gone else { panic!("{gone}") };
-    assert_eq!((wanted, oldest), (last + 4, last + 6));
+    let db = open(&image.after_kill(), &options_retaining(RETAIN_ALL)).unwrap();
+    let change_set = db.changes(last_sequence).unwrap().next().unwrap().unwrap();
+    assert_eq!(change_set.first(), last_sequence + 6);
+    let error = db.changes(last_sequence + 3).unwrap_err();
+    let Error::ChangesGone { wanted, oldest } = error else { panic!("{error}") };
+    assert_eq!((wanted, oldest), (last_sequence + 4, last_sequence + 6));
 }
 
 #[test]
@@ -362,12 +362,12 @@ fn corrupt_change_file_affects_only_the_feed() {
 
 #[test]
 fn waiting_consumer_receives_every_concurrent_commit() {
-    let home = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut options = options_retaining(RETAIN_ALL);
     options.memory_limit = 8 << 20;
-    let db = Db::open(home.path().join("db"), options).unwrap();
-    let done = AtomicBool::new(false);
-    let last = db.snapshot().sequence() + 8000;
+    let db = Db::open(directory.path().join("db"), options).unwrap();
+    let is_done = AtomicBool::new(false);
+    let last_sequence = db.snapshot().sequence() + 8000;
     std::thread::scope(|scope| {
         for writer in 0..2u64 {
             let db = &db;
@@ -380,20 +380,20 @@ fn waiting_consumer_receives_every_concurrent_commit() {
         }
         let consumer = scope.spawn(|| {
             let (mut feed, mut map) = (db.changes(0).unwrap(), Map::new());
-            while feed.position() <= last {
-                if let Some(set) = feed.wait(Duration::from_millis(100)).unwrap() {
-                    assert_eq!(set.last(), feed.position() - 1);
-                    apply(&mut map, &set, &db);
+            while feed.position() <= last_sequence {
+                if let Some(change_set) = feed.wait(Duration::from_millis(100)).unwrap() {
+                    assert_eq!(change_set.last(), feed.position() - 1);
+                    apply(&mut map, &change_set, &db);
                 }
             }
-            done.store(true, Ordering::Relaxed);
+            is_done.store(true, Ordering::Relaxed);
             map
         });
         let map = consumer.join().unwrap();
         assert_eq!(map, contents(&db, &ReadOptions::default()));
     });
-    assert!(done.load(Ordering::Relaxed));
-    let mut feed = db.changes(last).unwrap();
+    assert!(is_done.load(Ordering::Relaxed));
+    let mut feed = db.changes(last_sequence).unwrap();
     assert!(feed.wait(Duration::from_millis(1)).unwrap().is_none());
     std::thread::scope(|scope| {
         scope.spawn(|| db.put(b"late", b"1").unwrap());

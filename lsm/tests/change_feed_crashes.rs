@@ -52,18 +52,18 @@ fn export_single_key(disk: &SimDisk, key: &[u8]) -> Vec<PathBuf> {
 }
 
 /// Returns the first and last sequence number of every commit after `resume_after` in the feed.
-fn read_feed(db: &Db, after: u64) -> Result<Vec<(u64, u64)>> {
-    let mut feed = db.changes(after)?;
-    let mut found = Vec::new();
+fn read_feed(db: &Db, resume_after: u64) -> Result<Vec<(u64, u64)>> {
+    let mut feed = db.changes(resume_after)?;
+    let mut commits = Vec::new();
     while let Some(set) = feed.next()? {
-        found.push((set.first(), set.last()));
+        commits.push((set.first(), set.last()));
     }
-    Ok(found)
+    Ok(commits)
 }
 
-fn assert_gone(db: &Db, after: u64) {
-    let found = read_feed(db, after);
-    assert!(matches!(found, Err(Error::ChangesGone { .. })), "{found:?}");
+fn assert_changes_gone(db: &Db, resume_after: u64) {
+    let result = read_feed(db, resume_after);
+    assert!(matches!(result, Err(Error::ChangesGone { .. })), "{result:?}");
 }
 
 fn change_files(disk: &SimDisk) -> Vec<String> {
@@ -83,7 +83,7 @@ fn disabled_change_log_gap_is_reported_after_a_power_cut() {
     let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.put(b"b", b"1").unwrap();
     db.close().unwrap();
     let db = open(&disk, &tiny_options()).unwrap();
@@ -93,7 +93,7 @@ fn disabled_change_log_gap_is_reported_after_a_power_cut() {
     let db = open(&image, &feed_options()).unwrap();
     assert!(db.get(b"b").unwrap().is_some());
     db.put(b"c", b"1").unwrap();
-    assert_gone(&db, after);
+    assert_changes_gone(&db, resume_after);
 }
 
 #[test]
@@ -104,11 +104,11 @@ fn disabled_change_log_gap_is_reported_if_old_files_remain() {
     let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.close().unwrap();
-    let removal = |call, path: &Path| call == Call::Remove && is_change_file(path);
+    let is_change_file_removal = |call, path: &Path| call == Call::Remove && is_change_file(path);
     // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    disk.fail_matching(removal, libc::EIO, false);
+    disk.fail_matching(is_change_file_removal, libc::EIO, false);
     let db = open(&disk, &tiny_options()).unwrap();
     db.put(b"b", b"1").unwrap();
     db.flush().unwrap();
@@ -116,7 +116,7 @@ fn disabled_change_log_gap_is_reported_if_old_files_remain() {
     disk.clear_faults();
     let db = open(&disk, &feed_options()).unwrap();
     db.put(b"c", b"1").unwrap();
-    assert_gone(&db, after);
+    assert_changes_gone(&db, resume_after);
 }
 
 #[test]
@@ -127,14 +127,14 @@ fn ingest_with_change_log_disabled_is_reported_as_a_gap() {
     let db = open(&disk, &tiny_options()).unwrap();
     let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
     db.put(b"z", b"1").unwrap();
     db.close().unwrap();
     let db = open(&disk, &feed_options()).unwrap();
     assert!(db.get(b"m").unwrap().is_some());
     db.put(b"more", b"1").unwrap();
-    assert_gone(&db, after);
+    assert_changes_gone(&db, resume_after);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn large_batch_with_change_log_disabled_is_reported_as_a_gap() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
     db.put(b"a", b"1").unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     let mut batch = WriteBatch::new();
     for n in 0..30u8 {
         batch.put(db.default_keyspace(), &[b'm', n], &[7; 2000]).unwrap();
@@ -153,7 +153,7 @@ fn large_batch_with_change_log_disabled_is_reported_as_a_gap() {
     db.close().unwrap();
     let db = open(&disk, &feed_options()).unwrap();
     db.put(b"z", b"1").unwrap();
-    assert_gone(&db, after);
+    assert_changes_gone(&db, resume_after);
 }
 
 #[test]
@@ -164,15 +164,15 @@ fn corrupt_ingest_change_file_is_reported_as_a_gap() {
     let db = open(&disk, &feed_options()).unwrap();
     let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
     db.put(b"z", b"1").unwrap();
     let disk = disk.after_kill();
-    let ingested = format!("/db/{:06}.chg", after + 1);
-    disk.flip_bit(Path::new(&ingested), 8 * 9).unwrap();
+    let change_file_path = format!("/db/{:06}.chg", resume_after + 1);
+    disk.flip_bit(Path::new(&change_file_path), 8 * 9).unwrap();
     let db = open(&disk, &feed_options()).unwrap();
     assert!(db.get(b"m").unwrap().is_some());
-    assert_gone(&db, after);
+    assert_changes_gone(&db, resume_after);
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn feed_omits_an_unlogged_commit_whose_flush_failed() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &feed_options()).unwrap();
     let paths = export_single_key(&disk, b"m");
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.default_keyspace().put_with(b"a", b"1", &unlogged()).unwrap();
     db.put(b"b", b"1").unwrap();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
@@ -192,10 +192,10 @@ fn feed_omits_an_unlogged_commit_whose_flush_failed() {
         libc::EIO,
         false,
     );
-    let _may_succeed = db.flush();
+    let _result = db.flush();
     let disk = disk.after_kill();
     let db = open(&disk, &feed_options()).unwrap();
-    let is_in_feed = read_feed(&db, after).unwrap().iter().any(|(first, _)| *first == after + 1);
+    let is_in_feed = read_feed(&db, resume_after).unwrap().iter().any(|(first, _)| *first == resume_after + 1);
     assert_eq!(is_in_feed, db.get(b"a").unwrap().is_some());
 }
 
@@ -205,24 +205,24 @@ fn change_file_that_overlaps_the_wal_is_ignored() {
     // unfinished flush. It must be ignored even though the manifest includes its sequence numbers.
     let disk = SimDisk::new(1);
     let db = open(&disk, &feed_options()).unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.default_keyspace().put_with(b"a", b"1", &unlogged()).unwrap();
     db.put(b"b", b"1").unwrap();
     let disk = disk.after_kill();
-    let (handle, home): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), Path::new("/db"));
-    let head = |sequence| FrameHeader { kind: FrameKind::Batch, sequence, count: 1, length: 0 };
-    let frames = [after + 1, after + 2].map(|sequence| (head(sequence), &b""[..]));
-    change_file::write(&handle, home, frames.into_iter()).unwrap();
-    let mut edit = manifest::read(&handle, home).unwrap().unwrap().edits.remove(0);
-    let number = FileNumber(edit.next_file.unwrap());
-    edit.next_file = Some(number.0 + 1);
-    edit.changes = Some(after + 3);
-    ManifestWriter::create(&handle, home, number, &edit).unwrap();
+    let (shared_disk, directory): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), Path::new("/db"));
+    let frame_header = |sequence| FrameHeader { kind: FrameKind::Batch, sequence, count: 1, length: 0 };
+    let frames = [resume_after + 1, resume_after + 2].map(|sequence| (frame_header(sequence), &b""[..]));
+    change_file::write(&shared_disk, directory, frames.into_iter()).unwrap();
+    let mut edit = manifest::read(&shared_disk, directory).unwrap().unwrap().edits.remove(0);
+    let number = FileNumber(edit.next_file_number.unwrap());
+    edit.next_file_number = Some(number.0 + 1);
+    edit.valid_changes_sequence = Some(resume_after + 3);
+    ManifestWriter::create(&shared_disk, directory, number, &edit).unwrap();
     let db = open(&disk, &feed_options()).unwrap();
     assert!(db.get(b"a").unwrap().is_none());
-    assert_gone(&db, after);
-    let kept = db.changes(after + 1).unwrap().next().unwrap().unwrap();
-    assert_eq!(kept.last(), after + 2, "the feed should return the commit that is in the WAL");
+    assert_changes_gone(&db, resume_after);
+    let wal_commit = db.changes(resume_after + 1).unwrap().next().unwrap().unwrap();
+    assert_eq!(wal_commit.last(), resume_after + 2, "the feed should return the commit that is in the WAL");
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn database_creation_can_be_retried_after_a_power_cut() {
     for index in 0..disk.io_count() {
         let disk = SimDisk::new(1);
         disk.cut_power_at(index);
-        let _may_fail = open(&disk, &feed_options());
+        let _result = open(&disk, &feed_options());
         for model in [LossModel::AnySubset, LossModel::DropAll] {
             let disk = disk.after_power_cut(index, model);
             let db = open(&disk, &feed_options()).unwrap();
@@ -251,21 +251,21 @@ fn failed_ingest_leaves_no_gap_after_reopening() {
     let db = open(&disk, &feed_options()).unwrap();
     let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
-    let after = db.snapshot().sequence();
-    let full = |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
+    let resume_after = db.snapshot().sequence();
+    let is_change_file_write = |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
     // Flush first, so that the fault hits the ingest's change file and not that of the flush.
     db.flush().unwrap();
-    disk.fail_matching(full, libc::ENOSPC, true);
+    disk.fail_matching(is_change_file_write, libc::ENOSPC, true);
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap_err();
     disk.clear_faults();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
     db.put(b"z", b"1").unwrap();
     db.flush().unwrap();
-    let before = read_feed(&db, after).unwrap();
-    assert_eq!(before.len(), 2);
+    let commits_before_restart = read_feed(&db, resume_after).unwrap();
+    assert_eq!(commits_before_restart.len(), 2);
     db.close().unwrap();
     let db = open(&disk, &feed_options()).unwrap();
-    assert_eq!(read_feed(&db, after).unwrap(), before);
+    assert_eq!(read_feed(&db, resume_after).unwrap(), commits_before_restart);
 }
 
 #[test]
@@ -276,18 +276,18 @@ fn failed_ingest_leaves_no_gap_after_a_crash() {
     let db = open(&disk, &feed_options()).unwrap();
     let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.flush().unwrap();
-    let full = |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
-    disk.fail_matching(full, libc::ENOSPC, true);
+    let is_change_file_write = |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
+    disk.fail_matching(is_change_file_write, libc::ENOSPC, true);
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap_err();
     disk.clear_faults();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
     db.put(b"z", b"1").unwrap();
-    let before = read_feed(&db, after).unwrap();
-    assert_eq!(before.len(), 2);
+    let commits_before_restart = read_feed(&db, resume_after).unwrap();
+    assert_eq!(commits_before_restart.len(), 2);
     let db = open(&disk.after_kill(), &feed_options()).unwrap();
-    assert_eq!(read_feed(&db, after).unwrap(), before);
+    assert_eq!(read_feed(&db, resume_after).unwrap(), commits_before_restart);
 }
 
 #[test]
@@ -295,24 +295,24 @@ fn corrupt_change_file_is_deleted_at_open() {
     // A discarded change file would otherwise use disk space that is not accounted for.
     let disk = SimDisk::new(1);
     let db = open(&disk, &feed_options()).unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
     db.close().unwrap();
-    let name = format!("{:06}.chg", after + 1);
+    let name = format!("{:06}.chg", resume_after + 1);
     disk.flip_bit(&Path::new("/db").join(&name), 8 * 9).unwrap();
     let db = open(&disk, &feed_options()).unwrap();
     assert!(!change_files(&disk).contains(&name));
-    assert_gone(&db, after);
+    assert_changes_gone(&db, resume_after);
 }
 
 #[test]
 fn close_wakes_a_waiting_feed() {
     // If closing did not wake the waiting consumer, this test would block for an hour.
-    let home = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut options = feed_options();
     options.memory_limit = 8 << 20;
-    let db = Db::open(home.path().join("db"), options).unwrap();
+    let db = Db::open(directory.path().join("db"), options).unwrap();
     let mut feed = db.changes(0).unwrap();
     let waiter = std::thread::spawn(move || feed.wait(Duration::from_secs(3600)).map(drop));
     db.close().unwrap();
@@ -343,8 +343,8 @@ fn unreadable_change_file_does_not_prevent_open() {
     db.flush().unwrap();
     db.close().unwrap();
     assert!(!change_files(&disk).is_empty());
-    let read = |call, path: &Path| call == Call::Read && is_change_file(path);
-    disk.fail_matching(read, libc::EIO, false);
+    let is_change_file_read = |call, path: &Path| call == Call::Read && is_change_file(path);
+    disk.fail_matching(is_change_file_read, libc::EIO, false);
     for options in [feed_options(), tiny_options()] {
         assert!(open(&disk, &options).unwrap().get(b"a").unwrap().is_some());
     }
@@ -357,16 +357,16 @@ fn published_sequence_number_is_never_reused() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &feed_options()).unwrap();
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
-    let kept = db.snapshot().sequence();
+    let durable_sequence = db.snapshot().sequence();
     db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
-    let seen = read_feed(&db, kept).unwrap()[0].1;
+    let last_consumed = read_feed(&db, durable_sequence).unwrap()[0].1;
     db.close().unwrap();
     let db = open(&disk, &feed_options()).unwrap();
     assert!(db.get(b"n").unwrap().is_none());
     db.put(b"other", b"1").unwrap();
-    assert_gone(&db, seen);
+    assert_changes_gone(&db, last_consumed);
     assert_eq!(
-        read_feed(&db, kept).unwrap().len(),
+        read_feed(&db, durable_sequence).unwrap().len(),
         1,
         "a consumer that saw only surviving commits should resume"
     );
@@ -379,40 +379,40 @@ fn resuming_at_a_lost_commit_fails() {
     let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.default_keyspace().put_with(b"phantom", b"1", &unlogged()).unwrap();
-    let seen = db.snapshot().sequence();
+    let last_consumed = db.snapshot().sequence();
     db.put(b"c", b"1").unwrap();
     let db = open(&disk.after_kill(), &feed_options()).unwrap();
     assert!(db.get(b"phantom").unwrap().is_none());
-    assert_gone(&db, seen);
-    assert_eq!(read_feed(&db, seen - 1).unwrap().len(), 1);
+    assert_changes_gone(&db, last_consumed);
+    assert_eq!(read_feed(&db, last_consumed - 1).unwrap().len(), 1);
 }
 
 #[test]
 fn resuming_after_reading_past_a_lost_commit_fails() {
     // The consumer read past the lost commit and stopped at one that survives. With 40 more
     // commits, the two are recovered into different memtables.
-    for more in [0, 40] {
+    for extra_commits in [0, 40] {
         let disk = SimDisk::new(1);
-        let mut large = feed_options();
-        (large.write_buffer_bytes, large.memory_limit) = (Some(64 << 10), 8 << 20);
-        let db = open(&disk, &large).unwrap();
+        let mut large_options = feed_options();
+        (large_options.write_buffer_bytes, large_options.memory_limit) = (Some(64 << 10), 8 << 20);
+        let db = open(&disk, &large_options).unwrap();
         db.put(b"a", b"1").unwrap();
-        let before = db.snapshot().sequence();
+        let start_sequence = db.snapshot().sequence();
         db.default_keyspace().put_with(b"phantom", b"1", &unlogged()).unwrap();
-        for n in 0..=more {
+        for n in 0..=extra_commits {
             db.put(&[b'c', n], &[7; 1000]).unwrap();
         }
-        let seen = read_feed(&db, before).unwrap().pop().unwrap().1;
+        let last_consumed = read_feed(&db, start_sequence).unwrap().pop().unwrap().1;
         // Recover with smaller memtables than those that received the writes.
         let db = open(&disk.after_kill(), &feed_options()).unwrap();
         assert!(db.get(b"phantom").unwrap().is_none());
-        assert!(db.get(&[b'c', more]).unwrap().is_some());
-        assert_gone(&db, seen);
-        assert_eq!(read_feed(&db, before).unwrap().len(), usize::from(more) + 1);
-        let now = db.snapshot().sequence();
+        assert!(db.get(&[b'c', extra_commits]).unwrap().is_some());
+        assert_changes_gone(&db, last_consumed);
+        assert_eq!(read_feed(&db, start_sequence).unwrap().len(), usize::from(extra_commits) + 1);
+        let recovered_sequence = db.snapshot().sequence();
         db.put(b"d", b"1").unwrap();
         assert_eq!(
-            read_feed(&db, now).unwrap().len(),
+            read_feed(&db, recovered_sequence).unwrap().len(),
             1,
             "a consumer that starts after recovery should see new commits"
         );
@@ -430,9 +430,9 @@ fn published_sequence_number_is_not_reused_with_change_log_disabled() {
             db.put(b"a", b"1").unwrap();
             db.flush().unwrap();
         }
-        let kept = db.snapshot().sequence();
+        let durable_sequence = db.snapshot().sequence();
         db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
-        let seen = read_feed(&db, kept).unwrap()[0].1;
+        let last_consumed = read_feed(&db, durable_sequence).unwrap()[0].1;
         let disk = disk.after_kill();
         let db = open(&disk, &tiny_options()).unwrap();
         for key in [b"b", b"c", b"d"] {
@@ -440,9 +440,9 @@ fn published_sequence_number_is_not_reused_with_change_log_disabled() {
         }
         let db = open(&disk.after_kill(), &feed_options()).unwrap();
         assert!(db.get(b"b").unwrap().is_some());
-        assert_gone(&db, seen);
+        assert_changes_gone(&db, last_consumed);
         db.put(b"e", b"1").unwrap();
-        assert_gone(&db, seen);
+        assert_changes_gone(&db, last_consumed);
     }
 }
 
@@ -458,12 +458,12 @@ fn reenabled_change_log_survives_a_crash_before_the_first_flush() {
     open(&disk, &tiny_options()).unwrap().put(b"b", b"1").unwrap();
     let disk = disk.after_kill();
     let db = open(&disk, &feed_options()).unwrap();
-    let after = db.snapshot().sequence();
+    let resume_after = db.snapshot().sequence();
     db.put(b"c", b"1").unwrap();
     db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
     db.put(b"d", b"1").unwrap();
     let db = open(&disk.after_kill(), &feed_options()).unwrap();
-    assert_eq!(read_feed(&db, after).unwrap(), [(after + 1, after + 1), (after + 3, after + 3)]);
+    assert_eq!(read_feed(&db, resume_after).unwrap(), [(resume_after + 1, resume_after + 1), (resume_after + 3, resume_after + 3)]);
 }
 
 #[test]
@@ -481,7 +481,7 @@ fn sequence_number_used_by_expiry_is_not_a_gap() {
     let mut db = open(&disk);
     for is_killed in [false, true] {
         db.put(b"a", b"1").unwrap();
-        let last = db.snapshot().sequence();
+        let last_commit = db.snapshot().sequence();
         for _ in 0..40 {
             clock.sleep(Duration::from_secs(1));
             while db.step().unwrap() {}
@@ -489,22 +489,22 @@ fn sequence_number_used_by_expiry_is_not_a_gap() {
         let checkpoint_sequence = db.checkpoint(format!("/copy-{is_killed}")).unwrap();
         assert_eq!(
             checkpoint_sequence,
-            last + 1,
+            last_commit + 1,
             "the expiry should have used one sequence number"
         );
         db.put(b"b", b"1").unwrap();
         db.put(b"c", b"1").unwrap();
-        let seen = read_feed(&db, last).unwrap().pop().unwrap().1;
-        assert_eq!(seen, checkpoint_sequence + 2);
+        let last_consumed = read_feed(&db, last_commit).unwrap().pop().unwrap().1;
+        assert_eq!(last_consumed, checkpoint_sequence + 2);
         if is_killed {
             db = open(&disk.after_kill());
         } else {
             db.close().unwrap();
             db = open(&disk);
         }
-        assert_eq!(read_feed(&db, seen).unwrap(), []);
+        assert_eq!(read_feed(&db, last_consumed).unwrap(), []);
         assert_eq!(read_feed(&db, checkpoint_sequence).unwrap().len(), 2);
-        assert_eq!(read_feed(&db, last).unwrap().len(), 2);
+        assert_eq!(read_feed(&db, last_commit).unwrap().len(), 2);
     }
 }
 
@@ -516,9 +516,9 @@ fn feed_starts_from_a_checkpoint_taken_after_a_crash() {
     db.put(b"a", b"1").unwrap();
     db.default_keyspace().put_with(b"phantom", b"1", &unlogged()).unwrap();
     let db = open(&disk.after_kill(), &feed_options()).unwrap();
-    let after = db.checkpoint("/copy").unwrap();
+    let resume_after = db.checkpoint("/copy").unwrap();
     db.put(b"b", b"1").unwrap();
-    assert_eq!(read_feed(&db, after).unwrap().len(), 1);
+    assert_eq!(read_feed(&db, resume_after).unwrap().len(), 1);
 }
 
 #[test]
@@ -527,19 +527,19 @@ fn resuming_at_a_failed_sync_commit_fails_after_a_power_cut() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &feed_options()).unwrap();
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
-    let kept = db.snapshot().sequence();
+    let durable_sequence = db.snapshot().sequence();
     let is_wal = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
     let writes_wal =
         move |call, path: &Path| matches!(call, Call::Write | Call::Sync) && is_wal(path);
     disk.fail_matching(writes_wal, libc::EIO, false);
     db.default_keyspace().put_with(b"b", b"1", &WriteOptions::sync()).unwrap_err();
-    let seen = db.changes(kept).unwrap().next().unwrap().unwrap().last();
+    let last_consumed = db.changes(durable_sequence).unwrap().next().unwrap().unwrap().last();
     let db = open(&disk.after_power_cut(1, LossModel::DropAll), &feed_options()).unwrap();
     for key in [b"x", b"y"] {
         db.default_keyspace().put_with(key, b"1", &WriteOptions::sync()).unwrap();
     }
     assert!(db.get(b"b").unwrap().is_none());
-    assert_gone(&db, seen);
+    assert_changes_gone(&db, last_consumed);
 }
 
 #[test]
@@ -549,9 +549,9 @@ fn checkpoint_can_be_retried_after_a_full_disk() {
     let db = open(&disk, &tiny_options()).unwrap();
     db.put(b"a", b"1").unwrap();
     db.flush().unwrap();
-    let full =
+    let is_current_write =
         |call, path: &Path| call == Call::Write && path.to_string_lossy().contains("/copy/CURRENT");
-    disk.fail_matching(full, libc::ENOSPC, true);
+    disk.fail_matching(is_current_write, libc::ENOSPC, true);
     db.checkpoint("/copy").unwrap_err();
     disk.clear_faults();
     db.checkpoint("/copy").unwrap();

@@ -51,7 +51,7 @@ impl Scenario {
         db
     }
 
-    fn key(&mut self) -> Vec<u8> {
+    fn random_key(&mut self) -> Vec<u8> {
         format!("key{:03}", self.random.below(200)).into_bytes()
     }
 
@@ -60,7 +60,7 @@ impl Scenario {
         let keyspace = db.default_keyspace().clone();
         let expiring = db.keyspace("brief")?;
         let value = number.to_le_bytes().repeat(1 + self.random.below(20) as usize);
-        let key = self.key();
+        let key = self.random_key();
         let modes = [Durability::Buffered, Durability::Sync, Durability::None];
         let mode = modes[self.random.below(if self.has_faults { 3 } else { 2 }) as usize];
         let mode = WriteOptions { durability: Some(mode) };
@@ -83,7 +83,7 @@ impl Scenario {
                     path.as_ref(),
                     &tiny_options().default_keyspace,
                 )?;
-                let mut keys = vec![key, self.key(), self.key()];
+                let mut keys = vec![key, self.random_key(), self.random_key()];
                 keys.sort();
                 keys.dedup();
                 for key in keys {
@@ -99,12 +99,12 @@ impl Scenario {
             12 if self.random.one_in(4) => {
                 let mut batch = WriteBatch::new();
                 for n in 0..60 {
-                    batch.put(&keyspace, &self.key(), &vec![n; 400])?;
+                    batch.put(&keyspace, &self.random_key(), &vec![n; 400])?;
                 }
                 db.write(&batch, &mode)
             }
             13 | 14 => {
-                let end = self.key();
+                let end = self.random_key();
                 if key < end { keyspace.delete_range(&key[..]..&end[..]) } else { Ok(()) }
             }
             15..20 => keyspace.delete_with(&key, &mode),
@@ -118,15 +118,15 @@ impl Scenario {
     }
 }
 
-fn contents(db: &Db, at: &ReadOptions) -> Map {
-    let range = db.default_keyspace().range(.., at).unwrap();
+fn contents(db: &Db, options: &ReadOptions) -> Map {
+    let range = db.default_keyspace().range(.., options).unwrap();
     range.map(|entry| entry.unwrap()).map(|(key, value)| (key, value.to_vec())).collect()
 }
 
 #[derive(Default)]
 struct Consumer {
     map: Map,
-    last: u64,
+    last_sequence: u64,
     /// The copy may contain changes up to this sequence number, which can be greater than
     /// `last_sequence`, because ingested ranges are read from the current state of the database.
     read_up_to: u64,
@@ -138,16 +138,16 @@ struct Consumer {
 impl Consumer {
     fn resync(&mut self, db: &Db) {
         let snapshot = db.snapshot();
-        self.last = snapshot.sequence();
+        self.last_sequence = snapshot.sequence();
         self.map =
             contents(db, &ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() });
         self.feed = None;
     }
 
-    fn apply(&mut self, set: &ChangeSet, db: &Db) {
-        assert!(set.first() > self.last);
-        self.last = set.last();
-        for change in set.changes() {
+    fn apply(&mut self, change_set: &ChangeSet, db: &Db) {
+        assert!(change_set.first() > self.last_sequence);
+        self.last_sequence = change_set.last();
+        for change in change_set.changes() {
             match change.unwrap() {
                 Change::Put { keyspace, .. }
                 | Change::Delete { keyspace, .. }
@@ -178,9 +178,9 @@ impl Consumer {
         }
     }
 
-    fn consume(&mut self, db: &Db, commits: u64, context: &str) {
+    fn consume(&mut self, db: &Db, max_commits: u64, context: &str) {
         if self.feed.is_none() {
-            match db.changes(self.last) {
+            match db.changes(self.last_sequence) {
                 Ok(feed) => self.feed = Some(feed),
                 Err(Error::ChangesGone { .. }) => {
                     self.resyncs += 1;
@@ -190,16 +190,16 @@ impl Consumer {
                 Err(error) => panic!("{context}: {error}"),
             }
         }
-        for _ in 0..commits {
+        for _ in 0..max_commits {
             match self.feed.as_mut().unwrap().next() {
-                Ok(Some(set)) => self.apply(&set, db),
+                Ok(Some(change_set)) => self.apply(&change_set, db),
                 Ok(None) => {
-                    let found = contents(db, &ReadOptions::default());
+                    let db_contents = contents(db, &ReadOptions::default());
                     assert!(
-                        self.map == found,
+                        self.map == db_contents,
                         "{context}: the consumer's copy at sequence number {} differs from the \
                          database",
-                        self.last
+                        self.last_sequence
                     );
                     self.comparisons += 1;
                     return;
@@ -217,23 +217,23 @@ impl Consumer {
 /// Runs a database through 12 restarts. Returns how often the consumer had to resynchronize, and
 /// how often its copy was compared with the database.
 fn run(seed: u64, has_faults: bool) -> (u64, u64) {
-    let options = |random: &mut Random| {
-        let mut options = tiny_options();
-        options.memory_limit = 8 << 20;
-        options.change_log_bytes = match random.below(6) {
+    let random_options = |random: &mut Random| {
+        let mut random_options = tiny_options();
+        random_options.memory_limit = 8 << 20;
+        random_options.change_log_bytes = match random.below(6) {
             0 if has_faults => 0,
             1 if has_faults => 20 << 10,
             _ => 1 << 30,
         };
-        options
+        random_options
     };
     let mut random = Random::new(seed);
-    let first = options(&mut random);
+    let initial_options = random_options(&mut random);
     let mut scenario = Scenario {
         random,
         clock: Arc::default(),
         disk: SimDisk::new(seed),
-        options: first,
+        options: initial_options,
         file_counter: 0,
         has_faults,
     };
@@ -247,34 +247,34 @@ fn run(seed: u64, has_faults: bool) -> (u64, u64) {
             if has_faults && scenario.random.one_in(25) {
                 let code = [libc::ENOSPC, libc::EIO][scenario.random.below(2) as usize];
                 let calls_left = AtomicU64::new(scenario.random.below(6));
-                let at = move |call: Call, _: &Path| {
+                let is_faulty_call = move |call: Call, _: &Path| {
                     call != Call::Read && calls_left.fetch_sub(1, Ordering::Relaxed) == 0
                 };
                 // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-                scenario.disk.fail_matching(at, code, true);
+                scenario.disk.fail_matching(is_faulty_call, code, true);
             }
             let result = scenario.run_operation(&db, number);
             scenario.disk.clear_faults();
             if let Err(error) = result {
                 assert!(has_faults, "{context}: {error}");
-                let _may_fail = db.step();
+                let _result = db.step();
                 if !db.health().accepts_writes() {
                     break;
                 }
             }
             if scenario.random.one_in(6) {
-                let commits =
+                let max_commits =
                     if scenario.random.one_in(3) { scenario.random.below(20) } else { u64::MAX };
-                consumer.consume(&db, commits, &context);
+                consumer.consume(&db, max_commits, &context);
             }
         }
         scenario.disk.clear_faults();
         consumer.feed = None;
-        let is_ahead = consumer.last < consumer.read_up_to;
+        let is_ahead = consumer.last_sequence < consumer.read_up_to;
         let model_seed = scenario.random.next_u64();
         match scenario.random.below(if has_faults { 4 } else { 2 }) {
             0 => {
-                let _may_be_poisoned = db.clone().close();
+                let _result = db.clone().close();
             }
             1 => scenario.disk = scenario.disk.after_kill(),
             _ => {
@@ -284,7 +284,7 @@ fn run(seed: u64, has_faults: bool) -> (u64, u64) {
         }
         drop(db);
         if has_faults {
-            scenario.options = options(&mut scenario.random);
+            scenario.options = random_options(&mut scenario.random);
         }
         db = scenario.open();
         let context = format!("seed {seed}, session {session}, after reopening");
@@ -309,8 +309,8 @@ fn consumer_never_silently_diverges_under_faults() {
     // The consumer's copy must never silently diverge from the database.
     let (mut resyncs, mut comparisons) = (0, 0);
     for seed in seeds() {
-        let found = run(seed, true);
-        (resyncs, comparisons) = (resyncs + found.0, comparisons + found.1);
+        let counts = run(seed, true);
+        (resyncs, comparisons) = (resyncs + counts.0, comparisons + counts.1);
     }
     assert!(
         resyncs > 0 && comparisons > 100,

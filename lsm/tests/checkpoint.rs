@@ -68,10 +68,10 @@ fn acknowledged_checkpoint_survives_a_power_cut() {
         db.checkpoint(CHECKPOINT_PATH).unwrap();
         for model in [LossModel::DropAll, LossModel::NamesOnly, LossModel::Random] {
             let image = disk.after_power_cut(seed, model);
-            let found = contents(&open_at(&image, CHECKPOINT_PATH).unwrap());
-            check_prefix("checkpoint", &found, &history, history.commits.len());
-            let found = contents(&open(&image, &tiny_options()).unwrap());
-            check_prefix("source", &found, &history, history.commits.len());
+            let recovered = contents(&open_at(&image, CHECKPOINT_PATH).unwrap());
+            check_prefix("checkpoint", &recovered, &history, history.commits.len());
+            let recovered = contents(&open(&image, &tiny_options()).unwrap());
+            check_prefix("source", &recovered, &history, history.commits.len());
         }
     }
 }
@@ -104,29 +104,29 @@ fn check_complete_or_absent(
 fn interrupted_checkpoint_is_complete_or_fails_to_open() {
     // Inject a power cut, and then an error, at every I/O call of a checkpoint. An interrupted
     // checkpoint must either be complete or fail to open, and the source must be unaffected.
-    let calls = |disk: &SimDisk| disk.io_count();
+    let io_count = |disk: &SimDisk| disk.io_count();
     let (mut complete, mut absent, mut failed) = (0, 0, 0);
     for seed in 0..3 {
         let io_range = {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let (db, _) = create_filled_db(&disk, &mut random);
-            let before = calls(&disk);
+            let first_io = io_count(&disk);
             db.checkpoint(CHECKPOINT_PATH).unwrap();
-            (before, calls(&disk))
+            (first_io, io_count(&disk))
         };
-        for at in io_range.0..io_range.1 {
+        for io_index in io_range.0..io_range.1 {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let (db, history) = create_filled_db(&disk, &mut random);
-            disk.cut_power_at(at);
+            disk.cut_power_at(io_index);
             let result = db.checkpoint(CHECKPOINT_PATH);
             drop(db);
             for image in [
                 disk.after_power_cut(seed, LossModel::Random),
-                disk.after_power_cut(at, LossModel::KeepPrefix),
+                disk.after_power_cut(io_index, LossModel::KeepPrefix),
             ] {
                 let db = open(&image, &tiny_options()).unwrap();
                 check_prefix("source", &contents(&db), &history, history.synced);
-                let context = format!("seed {seed}, power cut at call {at}");
+                let context = format!("seed {seed}, power cut at call {io_index}");
                 if check_complete_or_absent(&context, &image, &history, result.is_ok()) {
                     complete += 1;
                 } else {
@@ -134,18 +134,18 @@ fn interrupted_checkpoint_is_complete_or_fails_to_open() {
                 }
             }
         }
-        for at in io_range.0..io_range.1 {
+        for io_index in io_range.0..io_range.1 {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let (db, history) = create_filled_db(&disk, &mut random);
             // The last argument of `fail_at` is `once`: if false, the fault repeats.
-            disk.fail_at(at, libc::ENOSPC, true);
+            disk.fail_at(io_index, libc::ENOSPC, true);
             let result = db.checkpoint(CHECKPOINT_PATH);
             if result.is_err() {
                 failed += 1;
             }
             disk.clear_faults();
             assert_eq!(contents(&db), history.state_after(history.commits.len()));
-            let context = format!("seed {seed}, error at call {at}");
+            let context = format!("seed {seed}, error at call {io_index}");
             check_complete_or_absent(&context, &disk, &history, result.is_ok());
         }
     }
@@ -161,7 +161,7 @@ fn failed_checkpoint_can_be_retried_in_the_same_directory() {
     let (db, history) = create_filled_db(&disk, &mut random);
     db.flush().unwrap();
     let call = treering_lsm::io::sim::Call::Link;
-    disk.fail_matching(move |seen, _| seen == call, libc::EMLINK, true);
+    disk.fail_matching(move |actual_call, _| actual_call == call, libc::EMLINK, true);
     assert!(matches!(db.checkpoint(CHECKPOINT_PATH), Err(Error::Io { operation: "link", .. })));
     db.checkpoint(CHECKPOINT_PATH).unwrap();
     check_prefix(
@@ -170,20 +170,20 @@ fn failed_checkpoint_can_be_retried_in_the_same_directory() {
         &history,
         history.commits.len(),
     );
-    let occupied = db.checkpoint(CHECKPOINT_PATH);
-    assert!(matches!(occupied, Err(Error::InvalidOption { option: "directory", .. })));
+    let result = db.checkpoint(CHECKPOINT_PATH);
+    assert!(matches!(result, Err(Error::InvalidOption { option: "directory", .. })));
 }
 
 #[test]
 fn checkpoint_under_load_is_a_commit_prefix_and_links_tables() {
-    let home = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let options = || {
         let mut options = Options::default();
         options.memory_limit = 16 << 20;
         options
     };
-    let (from, to) = (home.path().join("db"), home.path().join("copy"));
-    let db = Db::open(&from, options()).unwrap();
+    let (source_path, checkpoint_path) = (directory.path().join("db"), directory.path().join("copy"));
+    let db = Db::open(&source_path, options()).unwrap();
     let (acknowledged, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
     let (acknowledged_before, sequence) = std::thread::scope(|scope| {
@@ -199,11 +199,11 @@ fn checkpoint_under_load_is_a_commit_prefix_and_links_tables() {
             std::thread::yield_now();
         }
         let acknowledged_before = acknowledged.load(Ordering::Acquire);
-        let sequence = db.checkpoint(&to).unwrap();
+        let sequence = db.checkpoint(&checkpoint_path).unwrap();
         stop.store(true, Ordering::Relaxed);
         (acknowledged_before, sequence)
     });
-    let copy = Db::open(&to, options()).unwrap();
+    let copy = Db::open(&checkpoint_path, options()).unwrap();
     copy.verify().unwrap();
     let count = copy.default_keyspace().range(.., &Default::default()).unwrap().count() as u64;
     // Each put uses one sequence number. The checkpoint must contain every put acknowledged before
@@ -219,13 +219,13 @@ fn checkpoint_under_load_is_a_commit_prefix_and_links_tables() {
     // When the database is idle, every table of a checkpoint is a hard link to a table of the
     // source.
     db.wait_for_compactions().unwrap();
-    let idle_checkpoint = home.path().join("still");
+    let idle_checkpoint = directory.path().join("still");
     db.checkpoint(&idle_checkpoint).unwrap();
     let inodes = |path: &Path| -> BTreeSet<u64> {
         let entries = std::fs::read_dir(path).unwrap().map(Result::unwrap);
         let tables = entries.filter(|entry| entry.path().extension().is_some_and(|e| e == "sst"));
         tables.map(|table| table.metadata().unwrap().ino()).collect()
     };
-    let shared = inodes(&idle_checkpoint);
-    assert!(!shared.is_empty() && shared.is_subset(&inodes(&from)));
+    let checkpoint_inodes = inodes(&idle_checkpoint);
+    assert!(!checkpoint_inodes.is_empty() && checkpoint_inodes.is_subset(&inodes(&source_path)));
 }

@@ -13,7 +13,7 @@ use treering_lsm::file::table_reader::TableReader;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{
-    CompactionFilter, Db, Error, FilterEntry, FilterVerdict, Isolation, KeyspaceOptions, Options,
+    CompactionFilter, Db, Error, FilterEntry, FilterDecision, Isolation, KeyspaceOptions, Options,
     ReadOptions, WriteOptions,
 };
 
@@ -24,19 +24,19 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 #[derive(Debug, Default)]
 struct FirstByteFilter {
     calls: AtomicU64,
-    is_off: AtomicBool,
+    is_disabled: AtomicBool,
 }
 
 impl CompactionFilter for FirstByteFilter {
-    fn filter(&self, entry: &FilterEntry<'_>) -> FilterVerdict {
+    fn filter(&self, entry: &FilterEntry<'_>) -> FilterDecision {
         self.calls.fetch_add(1, Ordering::Relaxed);
         assert!((1..7).contains(&entry.level));
         match entry.value.first() {
-            _ if self.is_off.load(Ordering::Relaxed) => FilterVerdict::Keep,
-            Some(b'x') => FilterVerdict::Remove,
-            Some(b'c') => FilterVerdict::Replace([b"d", &entry.value[1..]].concat()),
+            _ if self.is_disabled.load(Ordering::Relaxed) => FilterDecision::Keep,
+            Some(b'x') => FilterDecision::Remove,
+            Some(b'c') => FilterDecision::Replace([b"d", &entry.value[1..]].concat()),
             Some(b'p') => panic!("intentional panic"),
-            _ => FilterVerdict::Keep,
+            _ => FilterDecision::Keep,
         }
     }
 }
@@ -56,15 +56,15 @@ fn contents(db: &Db, options: &ReadOptions) -> Map {
 /// Compares the database with `model`. Each key must have its latest value, either as written or as
 /// changed by the filter. A key may be missing only if the filter removes its latest value.
 fn assert_matches_model(db: &Db, model: &Map, seed: u64) {
-    let found = contents(db, &ReadOptions::default());
-    for (key, value) in &found {
+    let actual = contents(db, &ReadOptions::default());
+    for (key, value) in &actual {
         let written =
             model.get(key).unwrap_or_else(|| panic!("seed {seed}: a deleted key reappeared"));
-        let changed = value[0] == b'd' && written[0] == b'c' && value[1..] == written[1..];
-        assert!(changed || value == written, "seed {seed}: an older version reappeared");
+        let is_replaced = value[0] == b'd' && written[0] == b'c' && value[1..] == written[1..];
+        assert!(is_replaced || value == written, "seed {seed}: an older version reappeared");
     }
     for (key, value) in model {
-        assert!(found.contains_key(key) || value[0] == b'x', "seed {seed}: a key was lost");
+        assert!(actual.contains_key(key) || value[0] == b'x', "seed {seed}: a key was lost");
     }
 }
 
@@ -83,8 +83,8 @@ fn filter_removes_and_replaces_without_resurrecting_old_versions() {
                 4..24 => drop(db.step().unwrap()),
                 24 => db.compact().unwrap(),
                 25 => {
-                    let at = db.snapshot();
-                    let options = ReadOptions { snapshot: Some(at), ..ReadOptions::default() };
+                    let snapshot = db.snapshot();
+                    let options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
                     let at_snapshot = contents(&db, &options);
                     snapshots.push((options, at_snapshot));
                     if snapshots.len() > 3 {
@@ -100,8 +100,8 @@ fn filter_removes_and_replaces_without_resurrecting_old_versions() {
                     model.retain(|key: &Vec<u8>, _| &key[..] < b"key050" || &key[..] >= b"key060");
                 }
                 _ => {
-                    let first = [b'k', b'x', b'c', b'k'][random.below(4) as usize];
-                    let value = [&[first][..], step.to_string().as_bytes(), &[b'-'; 60]].concat();
+                    let first_byte = [b'k', b'x', b'c', b'k'][random.below(4) as usize];
+                    let value = [&[first_byte][..], step.to_string().as_bytes(), &[b'-'; 60]].concat();
                     db.put(&key, &value).unwrap();
                     model.insert(key, value);
                 }
@@ -131,13 +131,13 @@ fn filter_removes_and_replaces_without_resurrecting_old_versions() {
         snapshots.clear();
         db.compact().unwrap();
         db.verify().unwrap();
-        let found = contents(&db, &ReadOptions::default());
-        assert!(found.values().all(|value| !matches!(value[0], b'x' | b'c')), "seed {seed}");
+        let actual = contents(&db, &ReadOptions::default());
+        assert!(actual.values().all(|value| !matches!(value[0], b'x' | b'c')), "seed {seed}");
         let expected = model.iter().filter(|(_, value)| value[0] != b'x').map(|(key, _)| key);
-        assert!(found.keys().eq(expected), "seed {seed}");
+        assert!(actual.keys().eq(expected), "seed {seed}");
         assert!(filter.calls.load(Ordering::Relaxed) > 0);
-        let last = db.stats().keyspaces[0].levels.iter().map(|l| l.filter_removed).sum::<u64>();
-        assert!(last > 0, "seed {seed}");
+        let removed_count = db.stats().keyspaces[0].levels.iter().map(|l| l.filter_removed).sum::<u64>();
+        assert!(removed_count > 0, "seed {seed}");
     }
 }
 
@@ -186,52 +186,52 @@ fn merged_values_are_passed_to_the_filter() {
         db.default_keyspace().merge(key, b"+").unwrap();
     }
     db.compact().unwrap();
-    let left = [(b"b".to_vec(), b"d++".to_vec()), (b"c".to_vec(), b"k++".to_vec())];
-    assert_eq!(contents(&db, &ReadOptions::default()), BTreeMap::from(left));
+    let expected = [(b"b".to_vec(), b"d++".to_vec()), (b"c".to_vec(), b"k++".to_vec())];
+    assert_eq!(contents(&db, &ReadOptions::default()), BTreeMap::from(expected));
     db.compact().unwrap();
     db.verify().unwrap();
-    let last = &db.stats().keyspaces[0].levels[6];
-    assert!(last.tombstones_dropped > 0, "{last:?}");
+    let last_level = &db.stats().keyspaces[0].levels[6];
+    assert!(last_level.tombstones_dropped > 0, "{last_level:?}");
 }
 
 #[test]
 fn snapshot_taken_during_filtering_stays_consistent() {
     // The compaction is repeated without the filter.
     #[derive(Debug, Default)]
-    struct TakesSnapshots {
-        taken: std::sync::Mutex<Option<(Db, Option<treering_lsm::Snapshot>)>>,
+    struct SnapshottingFilter {
+        db_and_snapshot: std::sync::Mutex<Option<(Db, Option<treering_lsm::Snapshot>)>>,
     }
-    impl CompactionFilter for TakesSnapshots {
-        fn filter(&self, _: &FilterEntry<'_>) -> FilterVerdict {
+    impl CompactionFilter for SnapshottingFilter {
+        fn filter(&self, _: &FilterEntry<'_>) -> FilterDecision {
             // A filter must not call into the database. This call simulates another thread.
-            if let Some((db, snapshot)) = &mut *self.taken.lock().unwrap() {
+            if let Some((db, snapshot)) = &mut *self.db_and_snapshot.lock().unwrap() {
                 snapshot.get_or_insert_with(|| db.snapshot());
             }
-            FilterVerdict::Remove
+            FilterDecision::Remove
         }
     }
-    let (disk, filter) = (SimDisk::new(1), Arc::new(TakesSnapshots::default()));
+    let (disk, filter) = (SimDisk::new(1), Arc::new(SnapshottingFilter::default()));
     let mut options = tiny_options();
-    let dyn_filter: Arc<dyn CompactionFilter> = Arc::<TakesSnapshots>::clone(&filter);
+    let dyn_filter: Arc<dyn CompactionFilter> = Arc::<SnapshottingFilter>::clone(&filter);
     options.compaction_filters.push(("default".to_owned(), dyn_filter));
     let db = open(&disk, &options).unwrap();
     db.put(b"a", b"1").unwrap();
-    *filter.taken.lock().unwrap() = Some((db.clone(), None));
+    *filter.db_and_snapshot.lock().unwrap() = Some((db.clone(), None));
     db.compact().unwrap();
     assert_eq!(db.stats().filter_redone, 1);
-    let (_, snapshot) = filter.taken.lock().unwrap().take().unwrap();
-    let at = ReadOptions { snapshot, ..ReadOptions::default() };
-    let value = db.default_keyspace().get_with(b"a", &at).unwrap();
+    let (_, snapshot) = filter.db_and_snapshot.lock().unwrap().take().unwrap();
+    let read_options = ReadOptions { snapshot, ..ReadOptions::default() };
+    let value = db.default_keyspace().get_with(b"a", &read_options).unwrap();
     assert_eq!(value.as_deref(), Some(&b"1"[..]));
-    drop(at);
+    drop(read_options);
     db.put(b"b", b"1").unwrap();
     db.compact().unwrap();
     assert!(db.get(b"a").unwrap().is_none() && db.get(b"b").unwrap().is_none());
     let files = table_count(&disk);
-    let known: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
+    let live_tables: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
     while db.step().unwrap() {}
     assert!(
-        files as u64 >= known && table_count(&disk) as u64 == known,
+        files as u64 >= live_tables && table_count(&disk) as u64 == live_tables,
         "an orphaned table remains"
     );
 }
@@ -308,15 +308,15 @@ fn no_table_spans_a_guard_key() {
         assert!(tables_split_at_guards(&db, &disk, &guards));
         // The range between two guard keys consists of whole tables, so deleting it drops those
         // tables without rewriting any.
-        let before = db.stats();
+        let stats_before = db.stats();
         keyspace.delete_range(&b"key3"[..]..b"key4").unwrap();
         db.flush().unwrap();
         db.wait_for_compactions().unwrap();
-        let after = db.stats();
-        let levels = |stats: &treering_lsm::Stats| stats.keyspaces[0].levels[6].files;
-        assert!(levels(&after) < levels(&before), "{before}{after}");
+        let stats_after = db.stats();
+        let last_level_tables = |stats: &treering_lsm::Stats| stats.keyspaces[0].levels[6].files;
+        assert!(last_level_tables(&stats_after) < last_level_tables(&stats_before), "{stats_before}{stats_after}");
         assert_eq!(
-            after.keyspaces[0].range_deletes, 0,
+            stats_after.keyspaces[0].range_deletes, 0,
             "seed {seed}: the range tombstone only partially covers a table"
         );
         drop(db);
@@ -342,8 +342,8 @@ fn invalid_guard_keys_are_rejected() {
     let keyspace = db.default_keyspace();
     keyspace.set_guard_keys(["m"]).unwrap();
     assert!(matches!(keyspace.set_guard_keys([""]), Err(Error::KeyTooLarge { .. })));
-    let many = (0..70_000u32).map(u32::to_be_bytes);
-    let error = keyspace.set_guard_keys(many).unwrap_err();
+    let too_many_keys = (0..70_000u32).map(u32::to_be_bytes);
+    let error = keyspace.set_guard_keys(too_many_keys).unwrap_err();
     assert!(matches!(error, Error::InvalidOption { option: "guard_keys", .. }));
     assert_eq!(keyspace.guard_keys(), [b"m"]);
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use treering_lsm::{Compression, Db, Error, KeyspaceOptions, Options};
 
-const ALL: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
+const COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
 
 /// Asserts that `result` is `Ok` if `compression` is built in, and otherwise an error that names
 /// the missing Cargo feature.
@@ -33,7 +33,7 @@ fn assert_ok_if_built_in<T>(compression: Compression, result: treering_lsm::Resu
 fn keyspace_options_reject_unsupported_compression() {
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), Options::default()).unwrap();
-    for compression in ALL {
+    for compression in COMPRESSIONS {
         let mut options = KeyspaceOptions::default();
         options.compression[6] = compression;
         assert_ok_if_built_in(compression, db.default_keyspace().set_options(options.clone()));
@@ -42,7 +42,7 @@ fn keyspace_options_reject_unsupported_compression() {
             db.create_keyspace(&format!("{compression:?}"), options),
         );
     }
-    let supported = ALL.iter().filter(|compression| compression.is_built_in()).count();
+    let supported = COMPRESSIONS.iter().filter(|compression| compression.is_built_in()).count();
     assert_eq!(db.keyspace_names().len(), 1 + supported);
     db.put(b"key", b"value").unwrap();
     db.compact().unwrap();
@@ -66,14 +66,14 @@ fn database_with_unsupported_compression_is_rejected_unmodified() {
     for (name, bytes) in &golden {
         std::fs::write(directory.path().join(name), bytes).unwrap();
     }
-    let missing = ALL.into_iter().find(|compression| !compression.is_built_in());
+    let missing = COMPRESSIONS.into_iter().find(|compression| !compression.is_built_in());
     for read_only in [true, false] {
         let options = Options::default();
-        let opened = match read_only {
+        let result = match read_only {
             true => Db::open_read_only(directory.path(), options),
             false => Db::open(directory.path(), options),
         };
-        assert_ok_if_built_in(missing.unwrap_or(Compression::None), opened);
+        assert_ok_if_built_in(missing.unwrap_or(Compression::None), result);
         if missing.is_some() {
             let mut remaining = files(directory.path());
             remaining.remove("LOCK");

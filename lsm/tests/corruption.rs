@@ -33,9 +33,9 @@ type Files = BTreeMap<String, Vec<u8>>;
 type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 
 const DIRECTORY: &str = "/db";
-const NAMES: [&str; 2] = ["default", "other"];
+const KEYSPACE_NAMES: [&str; 2] = ["default", "other"];
 /// Each commit writes its number to this key, which identifies the prefix of commits in a state.
-const COUNTER: &[u8] = b"~commit";
+const COUNTER_KEY: &[u8] = b"~commit";
 
 /// The files of a database directory, and the states that opening it may produce.
 struct Image {
@@ -85,7 +85,7 @@ fn create_image(close: bool) -> Image {
     db.create_keyspace("other", other_options()).unwrap();
     db.close().unwrap();
     let db = open(&disk).unwrap();
-    let keyspaces = NAMES.map(|name| db.keyspace(name).unwrap());
+    let keyspaces = KEYSPACE_NAMES.map(|name| db.keyspace(name).unwrap());
     let mut states = vec![Map::new()];
     let mut oldest_valid_state = 0;
     for number in 0..220 {
@@ -94,8 +94,8 @@ fn create_image(close: bool) -> Image {
         for keyspace_index in 0..2u8 {
             let keyspace = &keyspaces[usize::from(keyspace_index)];
             let text = number.to_string().into_bytes();
-            batch.put(keyspace, COUNTER, &text).unwrap();
-            state.insert((keyspace_index, COUNTER.to_vec()), text);
+            batch.put(keyspace, COUNTER_KEY, &text).unwrap();
+            state.insert((keyspace_index, COUNTER_KEY.to_vec()), text);
             let key = format!("key{:02}", random.below(60)).into_bytes();
             if random.one_in(4) {
                 batch.delete(keyspace, &key).unwrap();
@@ -141,7 +141,7 @@ fn killed_image() -> &'static Image {
 /// Scans both keyspaces and returns their contents.
 fn read(db: &Db) -> treering_lsm::Result<Map> {
     let mut map = Map::new();
-    for (keyspace_index, name) in NAMES.iter().enumerate() {
+    for (keyspace_index, name) in KEYSPACE_NAMES.iter().enumerate() {
         for entry in db.keyspace(name)?.range(.., &ReadOptions::default())? {
             let (key, value) = entry?;
             map.insert((keyspace_index as u8, key), value.to_vec());
@@ -157,11 +157,11 @@ fn assert_open_reports_corruption(files: &Files, corrupt_file: &str) {
         Err(Error::Corruption { path, .. }) => {
             assert_eq!(path, Path::new(DIRECTORY).join(corrupt_file))
         }
-        outcome => panic!("{corrupt_file}: {outcome:?}"),
+        result => panic!("{corrupt_file}: {result:?}"),
     }
-    let after = files_of(&disk);
+    let files_after = files_of(&disk);
     for (name, bytes) in files {
-        assert_eq!(after.get(name), Some(bytes), "the failed open modified {name}");
+        assert_eq!(files_after.get(name), Some(bytes), "the failed open modified {name}");
     }
 }
 
@@ -270,20 +270,20 @@ fn corrupt_wal_segment_header_error_names_the_file() {
 #[test]
 fn nonzero_table_padding_is_detected_only_by_verify() {
     let mut files = closed_image().files.clone();
-    let padded = |bytes: &Vec<u8>| {
-        let tail = read_u64(bytes, bytes.len() - 64 + 48) >> 32;
-        (bytes[tail as usize - 1] == 0).then_some(tail as usize - 1)
+    let padding_offset = |bytes: &Vec<u8>| {
+        let tail_offset = read_u64(bytes, bytes.len() - 64 + 48) >> 32;
+        (bytes[tail_offset as usize - 1] == 0).then_some(tail_offset as usize - 1)
     };
-    let (name, at) = files
+    let (name, offset) = files
         .iter()
         .filter(|(name, _)| name.ends_with(".sst"))
-        .find_map(|(name, bytes)| Some((name.clone(), padded(bytes)?)))
+        .find_map(|(name, bytes)| Some((name.clone(), padding_offset(bytes)?)))
         .unwrap();
-    files.get_mut(&name).unwrap()[at] = 1;
+    files.get_mut(&name).unwrap()[offset] = 1;
     let db = open(&disk_of(&files)).unwrap();
     assert_eq!(read(&db).unwrap(), closed_image().states[closed_image().oldest_valid_state]);
-    let outcome = db.verify();
-    assert!(matches!(&outcome, Err(Error::Corruption { path, .. }) if path.ends_with(&name)));
+    let result = db.verify();
+    assert!(matches!(&result, Err(Error::Corruption { path, .. }) if path.ends_with(&name)));
 }
 
 /// An oversized CURRENT is a permanent condition. It must not be reported as an I/O error, which
@@ -292,11 +292,11 @@ fn nonzero_table_padding_is_detected_only_by_verify() {
 fn oversized_current_file_is_corruption_not_an_io_error() {
     let mut files = closed_image().files.clone();
     files.insert("CURRENT".into(), vec![b'M'; 5000]);
-    let outcome = open(&disk_of(&files));
+    let result = open(&disk_of(&files));
     let expected = Path::new(DIRECTORY).join("CURRENT");
     assert!(
-        matches!(&outcome, Err(Error::Corruption { path, .. }) if *path == expected),
-        "{outcome:?}"
+        matches!(&result, Err(Error::Corruption { path, .. }) if *path == expected),
+        "{result:?}"
     );
 }
 
@@ -305,22 +305,22 @@ fn checksum(owner: u64, offset: u64, bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c_append(crc32c::crc32c(&context), bytes).to_le_bytes()
 }
 
-fn read_u64(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
+fn read_u64(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap())
 }
 
 /// Returns a copy of a file with its format version set to 2 and its checksum recomputed.
-fn with_newer_version(name: &str, good: &[u8]) -> Vec<u8> {
-    let mut bytes = good.to_vec();
+fn with_newer_version(name: &str, original: &[u8]) -> Vec<u8> {
+    let mut bytes = original.to_vec();
     if name.starts_with("MANIFEST") {
         bytes[8..12].copy_from_slice(&2u32.to_le_bytes());
         let crc = checksum(read_u64(&bytes, 16), 0, &bytes[..24]);
         bytes[24..28].copy_from_slice(&crc);
     } else if name.ends_with(".sst") {
-        let at = bytes.len() - 64;
-        bytes[at + 8..at + 12].copy_from_slice(&2u32.to_le_bytes());
-        let crc = checksum(read_u64(&bytes, at + 16), at as u64, &bytes[at..at + 60]);
-        bytes[at + 60..].copy_from_slice(&crc);
+        let offset = bytes.len() - 64;
+        bytes[offset + 8..offset + 12].copy_from_slice(&2u32.to_le_bytes());
+        let crc = checksum(read_u64(&bytes, offset + 16), offset as u64, &bytes[offset..offset + 60]);
+        bytes[offset + 60..].copy_from_slice(&crc);
     } else {
         bytes[8..12].copy_from_slice(&2u32.to_le_bytes());
         let mut block = bytes[..4096].to_vec();
@@ -337,20 +337,20 @@ fn with_newer_version(name: &str, good: &[u8]) -> Vec<u8> {
 fn newer_format_version_is_reported_and_file_is_unmodified() {
     let image = closed_image();
     let mut rejected = 0;
-    for (name, good) in &image.files {
+    for (name, original) in &image.files {
         let has_version = name.starts_with("MANIFEST")
             || name.ends_with(".sst")
-            || name.ends_with(".wal") && good[..8] == *b"TRWALSEG"
+            || name.ends_with(".wal") && original[..8] == *b"TRWALSEG"
             || name == "RING";
         if !has_version {
             continue;
         }
         let mut files = image.files.clone();
-        files.insert(name.clone(), with_newer_version(name, good));
+        files.insert(name.clone(), with_newer_version(name, original));
         let disk = disk_of(&files);
-        let outcome = open(&disk).and_then(|db| db.verify());
-        let Err(Error::NewerFormat { path, found, supported }) = outcome else {
-            panic!("{name}: {outcome:?}");
+        let result = open(&disk).and_then(|db| db.verify());
+        let Err(Error::NewerFormat { path, found, supported }) = result else {
+            panic!("{name}: {result:?}");
         };
         assert_eq!((path, found), (Path::new(DIRECTORY).join(name), supported + 1));
         assert_eq!(files_of(&disk)[name], files[name]);
@@ -361,7 +361,7 @@ fn newer_format_version_is_reported_and_file_is_unmodified() {
 
 /// Sets the byte at `position` after the header of the first unfragmented record in the newest
 /// WAL segment, and recomputes the checksum. Updates both the segment and the WAL ring buffer.
-fn forge_record(files: &mut Files, at: usize, byte: u8) {
+fn forge_record(files: &mut Files, position: usize, byte: u8) {
     let epoch = read_u64(&files["RING"], 16);
     let capacity = read_u64(&files["RING"], 48);
     let segments = files.iter().filter(|(name, bytes)| {
@@ -378,13 +378,13 @@ fn forge_record(files: &mut Files, at: usize, byte: u8) {
     }
     let mut fragment = bytes[offset..offset + 7 + length(offset)].to_vec();
     let lsn = base + offset as u64 - 4096;
-    fragment[7 + 12 + at] = byte;
+    fragment[7 + 12 + position] = byte;
     let crc = checksum(epoch, lsn, &fragment[4..]);
     fragment[..4].copy_from_slice(&crc);
-    let in_ring = 4096 + (lsn % capacity) as usize;
-    for (name, at) in [(name.as_str(), offset), ("RING", in_ring)] {
+    let ring_offset = 4096 + (lsn % capacity) as usize;
+    for (name, position) in [(name.as_str(), offset), ("RING", ring_offset)] {
         let file = files.get_mut(name).unwrap();
-        file[at..at + fragment.len()].copy_from_slice(&fragment);
+        file[position..position + fragment.len()].copy_from_slice(&fragment);
     }
 }
 
@@ -392,12 +392,12 @@ fn forge_record(files: &mut Files, at: usize, byte: u8) {
 #[test]
 fn wal_record_with_unknown_kind_or_keyspace_is_corruption() {
     // Byte 0 of an operation is its kind, and byte 1 its keyspace id.
-    for (at, byte) in [(0, 9), (1, 77)] {
+    for (offset, byte) in [(0, 9), (1, 77)] {
         let mut files = killed_image().files.clone();
-        forge_record(&mut files, at, byte);
+        forge_record(&mut files, offset, byte);
         let disk = disk_of(&files);
-        let outcome = open(&disk);
-        assert!(matches!(outcome, Err(Error::Corruption { .. })), "{outcome:?}");
+        let result = open(&disk);
+        assert!(matches!(result, Err(Error::Corruption { .. })), "{result:?}");
         files.iter().for_each(|(name, bytes)| assert_eq!(files_of(&disk).get(name), Some(bytes)));
     }
 }
@@ -406,12 +406,12 @@ fn wal_record_with_unknown_kind_or_keyspace_is_corruption() {
 /// manifest's only record is `edit`.
 fn manifest_with(edit: VersionEdit) -> Files {
     let disk = disk_of(&Files::new());
-    let handle: Arc<dyn Disk> = Arc::new(disk.clone());
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let options = options().default_keyspace;
     let keyspace =
         KeyspaceRecord { id: KeyspaceId(0), name: "default".into(), options, expires_from: 0 };
     let edit = VersionEdit { keyspaces: vec![keyspace], ..edit };
-    ManifestWriter::create(&handle, Path::new(DIRECTORY), FileNumber(1), &edit).unwrap();
+    ManifestWriter::create(&shared_disk, Path::new(DIRECTORY), FileNumber(1), &edit).unwrap();
     files_of(&disk)
 }
 
@@ -422,10 +422,10 @@ fn verify_detects_incorrect_table_metadata_in_the_manifest() {
     let mut detected = 0;
     for case in 0..4 {
         let mut files = closed_image().files.clone();
-        let handle: Arc<dyn Disk> = Arc::new(disk_of(&files));
-        let edits = manifest::read(&handle, Path::new(DIRECTORY)).unwrap().unwrap().edits;
+        let shared_disk: Arc<dyn Disk> = Arc::new(disk_of(&files));
+        let edits = manifest::read(&shared_disk, Path::new(DIRECTORY)).unwrap().unwrap().edits;
         let mut edits: Vec<VersionEdit> = edits;
-        let info = &mut edits.iter_mut().flat_map(|edit| &mut edit.added).last().unwrap().2;
+        let info = &mut edits.iter_mut().flat_map(|edit| &mut edit.added_tables).last().unwrap().2;
         match case {
             0 => info.smallest.push(b'!'),
             1 => info.sequence_max += 1,
@@ -434,15 +434,15 @@ fn verify_detects_incorrect_table_metadata_in_the_manifest() {
         }
         let disk = SimDisk::new(1);
         disk.create_directory(Path::new(DIRECTORY)).unwrap();
-        let handle: Arc<dyn Disk> = Arc::new(disk.clone());
+        let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let number = FileNumber(900);
         let mut writer =
-            ManifestWriter::create(&handle, Path::new(DIRECTORY), number, &edits[0]).unwrap();
+            ManifestWriter::create(&shared_disk, Path::new(DIRECTORY), number, &edits[0]).unwrap();
         edits[1..].iter().for_each(|edit| writer.append(edit).unwrap());
         files.retain(|name, _| name != "CURRENT" && !name.starts_with("MANIFEST"));
         files.extend(files_of(&disk));
-        let outcome = open(&disk_of(&files)).and_then(|db| db.verify());
-        match outcome {
+        let result = open(&disk_of(&files)).and_then(|db| db.verify());
+        match result {
             Ok(()) => assert_eq!(case, 3, "verify accepted incorrect table metadata"),
             Err(Error::Corruption { .. }) => detected += 1,
             Err(other) => panic!("{other}"),
@@ -457,7 +457,7 @@ fn verify_detects_incorrect_table_metadata_in_the_manifest() {
 #[test]
 fn out_of_range_numbers_are_rejected_before_any_write() {
     let edits = [
-        VersionEdit { next_file: Some(NUMBER_MAX), ..VersionEdit::default() },
+        VersionEdit { next_file_number: Some(NUMBER_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX - 1), ..VersionEdit::default() },
         VersionEdit {
@@ -478,13 +478,13 @@ fn out_of_range_numbers_are_rejected_before_any_write() {
     }
     for files in images {
         let disk = disk_of(&files);
-        let outcome = open(&disk);
-        assert!(matches!(outcome, Err(Error::Corruption { .. })), "{outcome:?}");
-        let after = files_of(&disk);
-        files.iter().for_each(|(name, bytes)| assert_eq!(after.get(name), Some(bytes)));
+        let result = open(&disk);
+        assert!(matches!(result, Err(Error::Corruption { .. })), "{result:?}");
+        let files_after = files_of(&disk);
+        files.iter().for_each(|(name, bytes)| assert_eq!(files_after.get(name), Some(bytes)));
     }
-    let small = VersionEdit { last_sequence: Some(1 << 50), ..VersionEdit::default() };
-    let db = open(&disk_of(&manifest_with(small))).unwrap();
+    let in_range_edit = VersionEdit { last_sequence: Some(1 << 50), ..VersionEdit::default() };
+    let db = open(&disk_of(&manifest_with(in_range_edit))).unwrap();
     db.put(b"key", b"value").unwrap();
 }
 
@@ -494,8 +494,8 @@ fn foreign_files_are_never_modified() {
     for name in ["notes.txt", "12.sst", "MANIFEST-x", "000001.sst", "000001.wal", "RING"] {
         let files = Files::from([(name.to_owned(), b"mine".to_vec())]);
         let disk = disk_of(&files);
-        let outcome = open(&disk);
-        assert!(matches!(outcome, Err(Error::NotADatabase { .. })), "{name}: {outcome:?}");
+        let result = open(&disk);
+        assert!(matches!(result, Err(Error::NotADatabase { .. })), "{name}: {result:?}");
         assert_eq!(files_of(&disk), files, "{name}");
     }
     // In an existing database, foreign files are left in place.
@@ -516,9 +516,9 @@ fn foreign_files_are_never_modified() {
 fn second_open_fails_until_the_first_is_closed() {
     let disk = disk_of(&closed_image().files);
     let db = open(&disk).unwrap();
-    let before = files_of(&disk);
+    let files_before = files_of(&disk);
     assert!(matches!(open(&disk), Err(Error::Locked { path }) if path == Path::new(DIRECTORY)));
-    assert_eq!(files_of(&disk), before);
+    assert_eq!(files_of(&disk), files_before);
     db.close().unwrap();
     open(&disk).unwrap();
 
@@ -542,9 +542,9 @@ fn open_fails_in_a_read_only_directory() {
     let set_mode = |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode));
     set_mode(0o500).unwrap();
     let is_root = std::fs::write(path.join("probe"), b"").is_ok();
-    let outcome = Db::open(&path, options());
+    let result = Db::open(&path, options());
     set_mode(0o700).unwrap();
     if !is_root {
-        assert!(matches!(outcome, Err(Error::Io { .. })), "{outcome:?}");
+        assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
     }
 }

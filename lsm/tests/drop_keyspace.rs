@@ -49,71 +49,71 @@ fn table_count(disk: &SimDisk) -> usize {
 fn operations_on_a_dropped_keyspace_return_keyspace_dropped() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
-    let gone = db.create_keyspace("gone", merge_and_ttl_options()).unwrap();
-    gone.put(b"a", b"1").unwrap();
+    let dropped = db.create_keyspace("gone", merge_and_ttl_options()).unwrap();
+    dropped.put(b"a", b"1").unwrap();
     db.flush().unwrap();
-    gone.put(b"b", b"2").unwrap();
-    gone.set_guard_keys(["b"]).unwrap();
-    gone.delete_range(&b"x"[..]..).unwrap();
+    dropped.put(b"b", b"2").unwrap();
+    dropped.set_guard_keys(["b"]).unwrap();
+    dropped.delete_range(&b"x"[..]..).unwrap();
     let snapshot = db.snapshot();
-    let mut cursor = gone.cursor(&ReadOptions::default()).unwrap();
+    let mut cursor = dropped.cursor(&ReadOptions::default()).unwrap();
     cursor.seek_to_first().unwrap();
-    let value = gone.get(b"a").unwrap().unwrap();
-    let mut writes = db.transaction(Isolation::Snapshot);
-    writes.put(&gone, b"a", b"3").unwrap();
-    let mut reads = db.transaction(Isolation::Serializable);
-    assert!(reads.get(&gone, b"zzz").unwrap().is_none());
-    reads.put(db.default_keyspace(), b"saw", b"nothing").unwrap();
+    let value = dropped.get(b"a").unwrap().unwrap();
+    let mut write_transaction = db.transaction(Isolation::Snapshot);
+    write_transaction.put(&dropped, b"a", b"3").unwrap();
+    let mut read_transaction = db.transaction(Isolation::Serializable);
+    assert!(read_transaction.get(&dropped, b"zzz").unwrap().is_none());
+    read_transaction.put(db.default_keyspace(), b"saw", b"nothing").unwrap();
     let mut batch = WriteBatch::new();
     batch.put(db.default_keyspace(), b"with", b"1").unwrap();
-    batch.put(&gone, b"c", b"1").unwrap();
+    batch.put(&dropped, b"c", b"1").unwrap();
 
     db.drop_keyspace("gone").unwrap();
 
-    let old = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
-    assert!(is_dropped(gone.get(b"a")) && is_dropped(gone.get_with(b"a", &old)));
-    assert!(is_dropped(gone.multi_get(&[b"a"], &old).pop().unwrap()));
-    assert!(is_dropped(gone.cursor(&old).map(drop)) && is_dropped(gone.range(.., &old).map(drop)));
-    assert!(is_dropped(gone.estimate(..)) && is_dropped(gone.compact_range(None)));
-    assert!(is_dropped(gone.put(b"a", b"1")) && is_dropped(gone.delete(b"a")));
-    assert!(is_dropped(gone.delete_range(..)) && is_dropped(gone.merge(b"a", b"1")));
-    assert!(is_dropped(gone.set_guard_keys(["a"])) && is_dropped(gone.export(.., "/x", &old)));
+    let snapshot_options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
+    assert!(is_dropped(dropped.get(b"a")) && is_dropped(dropped.get_with(b"a", &snapshot_options)));
+    assert!(is_dropped(dropped.multi_get(&[b"a"], &snapshot_options).pop().unwrap()));
+    assert!(is_dropped(dropped.cursor(&snapshot_options).map(drop)) && is_dropped(dropped.range(.., &snapshot_options).map(drop)));
+    assert!(is_dropped(dropped.estimate(..)) && is_dropped(dropped.compact_range(None)));
+    assert!(is_dropped(dropped.put(b"a", b"1")) && is_dropped(dropped.delete(b"a")));
+    assert!(is_dropped(dropped.delete_range(..)) && is_dropped(dropped.merge(b"a", b"1")));
+    assert!(is_dropped(dropped.set_guard_keys(["a"])) && is_dropped(dropped.export(.., "/x", &snapshot_options)));
     assert!(is_dropped(db.write(&batch, &WriteOptions::default())));
-    assert!(is_dropped(writes.commit(&WriteOptions::default())));
-    let rejected = reads.commit(&WriteOptions::default());
-    assert!(matches!(rejected, Err(Error::Conflict { .. })), "{rejected:?}");
+    assert!(is_dropped(write_transaction.commit(&WriteOptions::default())));
+    let result = read_transaction.commit(&WriteOptions::default());
+    assert!(matches!(result, Err(Error::Conflict { .. })), "{result:?}");
     assert!(db.get(b"with").unwrap().is_none() && db.get(b"saw").unwrap().is_none());
     assert!(matches!(db.keyspace("gone"), Err(Error::KeyspaceNotFound { .. })));
     assert!(matches!(db.drop_keyspace("gone"), Err(Error::KeyspaceNotFound { .. })));
     assert_eq!(db.keyspace_names(), ["default"]);
     assert_eq!(db.stats().keyspaces.len(), 1);
-    let rejected = db.drop_keyspace("default").unwrap_err();
-    assert!(matches!(rejected, Error::InvalidOption { option: "name", .. }), "{rejected}");
+    let result = db.drop_keyspace("default").unwrap_err();
+    assert!(matches!(result, Error::InvalidOption { option: "name", .. }), "{result}");
 
     // Cursors and values obtained before the drop remain valid.
     assert_eq!((cursor.key(), &value[..]), (&b"a"[..], &b"1"[..]));
     assert!(cursor.next().unwrap() && cursor.value() == b"2");
-    drop((cursor, value, old));
+    drop((cursor, value, snapshot_options));
     db.flush().unwrap();
     while db.step().unwrap() {}
     assert_eq!(table_count(&disk), 0, "the dropped keyspace's tables should be deleted");
 
     // The name can be reused, without the old keyspace's merge operator.
     let recreated = db.create_keyspace("gone", KeyspaceOptions::default()).unwrap();
-    assert!(contents(&recreated).is_empty() && recreated.id() != gone.id());
+    assert!(contents(&recreated).is_empty() && recreated.id() != dropped.id());
     recreated.put(b"a", b"new").unwrap();
-    assert!(is_dropped(gone.get(b"a")));
+    assert!(is_dropped(dropped.get(b"a")));
 
     // A failed read adds nothing to the transaction's read set, so the commit does not conflict.
-    let mut late = db.transaction(Isolation::Serializable);
-    assert!(is_dropped(late.get(&gone, b"a")) && is_dropped(late.get_for_update(&gone, b"a")));
-    assert!(is_dropped(late.range(&gone, ..).map(drop)));
-    late.put(db.default_keyspace(), b"without", b"it").unwrap();
-    late.commit(&WriteOptions::default()).unwrap();
+    let mut transaction = db.transaction(Isolation::Serializable);
+    assert!(is_dropped(transaction.get(&dropped, b"a")) && is_dropped(transaction.get_for_update(&dropped, b"a")));
+    assert!(is_dropped(transaction.range(&dropped, ..).map(drop)));
+    transaction.put(db.default_keyspace(), b"without", b"it").unwrap();
+    transaction.commit(&WriteOptions::default()).unwrap();
 
     db.compact().unwrap();
     db.verify().unwrap();
-    drop((gone, recreated, db));
+    drop((dropped, recreated, db));
     for _ in 0..2 {
         let db = open(&disk, &tiny_options()).unwrap();
         assert_eq!(contents(&db.keyspace("gone").unwrap()).len(), 1);
@@ -125,14 +125,14 @@ fn operations_on_a_dropped_keyspace_return_keyspace_dropped() {
 fn drop_is_atomic_across_power_cuts() {
     let (mut applied, mut not_applied) = (0, 0);
     for seed in 0..6 {
-        let run = |cut: Option<u64>| {
+        let run = |power_cut_at: Option<u64>| {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
             let db = open(&disk, &tiny_options()).unwrap();
-            let gone = db.create_keyspace("gone", merge_and_ttl_options()).unwrap();
+            let target_keyspace = db.create_keyspace("gone", merge_and_ttl_options()).unwrap();
             let mut model = Map::new();
             for number in 0..300u32 {
                 let key = format!("key{:03}", random.below(200)).into_bytes();
-                let keyspace = if random.one_in(2) { &gone } else { db.default_keyspace() };
+                let keyspace = if random.one_in(2) { &target_keyspace } else { db.default_keyspace() };
                 keyspace.put(&key, &number.to_le_bytes().repeat(20)).unwrap();
                 if keyspace.id().0 == 0 {
                     model.insert(key, number.to_le_bytes().repeat(20));
@@ -142,10 +142,10 @@ fn drop_is_atomic_across_power_cuts() {
                 }
             }
             db.put_synced();
-            let (before, first_io) = (contents(&gone), disk.io_count());
-            cut.iter().for_each(|at| disk.cut_power_at(*at));
-            let dropped = db.drop_keyspace("gone");
-            let outcome = dropped.and_then(|()| {
+            let (old_contents, first_io) = (contents(&target_keyspace), disk.io_count());
+            power_cut_at.iter().for_each(|io_index| disk.cut_power_at(*io_index));
+            let drop_result = db.drop_keyspace("gone");
+            let result = drop_result.and_then(|()| {
                 let recreated = db.create_keyspace("gone", other_options())?;
                 let sync = WriteOptions::sync();
                 recreated.put_with(b"key", b"again", &sync)?;
@@ -153,56 +153,56 @@ fn drop_is_atomic_across_power_cuts() {
                 while db.step()? {}
                 Ok(())
             });
-            (disk, before, model, first_io, outcome)
+            (disk, old_contents, model, first_io, result)
         };
-        let (disk, _, _, first, outcome) = run(None);
-        outcome.unwrap();
-        for at in (first..disk.io_count()).step_by(2) {
-            let (disk, before, model, _, outcome) = run(Some(at));
+        let (disk, _, _, first_io, result) = run(None);
+        result.unwrap();
+        for io_index in (first_io..disk.io_count()).step_by(2) {
+            let (disk, old_contents, model, _, result) = run(Some(io_index));
             for image in [
                 disk.after_power_cut(seed, LossModel::Random),
-                disk.after_power_cut(at, LossModel::DropAll),
+                disk.after_power_cut(io_index, LossModel::DropAll),
             ] {
                 let db = open(&image, &tiny_options()).unwrap();
                 db.verify().unwrap();
-                let mut found = contents(db.default_keyspace());
-                found.remove(&b"synced"[..]);
-                assert_eq!(found, model, "seed {seed} call {at}");
+                let mut recovered = contents(db.default_keyspace());
+                recovered.remove(&b"synced"[..]);
+                assert_eq!(recovered, model, "seed {seed} call {io_index}");
                 match db.keyspace("gone").map(|keyspace| contents(&keyspace)) {
-                    Ok(found) if found == before => {
+                    Ok(recovered) if recovered == old_contents => {
                         assert!(
-                            outcome.is_err(),
-                            "seed {seed} call {at}: the dropped keyspace reappeared"
+                            result.is_err(),
+                            "seed {seed} call {io_index}: the dropped keyspace reappeared"
                         );
                         not_applied += 1;
                     }
-                    Ok(found) => {
+                    Ok(recovered) => {
                         assert!(
-                            found.len() <= 1,
-                            "seed {seed} call {at}: the keyspace was only partially dropped"
+                            recovered.len() <= 1,
+                            "seed {seed} call {io_index}: the keyspace was only partially dropped"
                         );
                         assert!(
-                            found.keys().all(|key| key == b"key"),
+                            recovered.keys().all(|key| key == b"key"),
                             "the recreated keyspace contains old data"
                         );
-                        assert!(outcome.is_err() || found.len() == 1, "a synced write was lost");
+                        assert!(result.is_err() || recovered.len() == 1, "a synced write was lost");
                         applied += 1;
                     }
                     Err(_) => {
                         assert!(
-                            outcome.is_err(),
-                            "seed {seed} call {at}: the recreated keyspace was lost"
+                            result.is_err(),
+                            "seed {seed} call {io_index}: the recreated keyspace was lost"
                         );
                         applied += 1;
                     }
                 }
                 while db.step().unwrap() {}
                 let levels = db.stats().keyspaces.into_iter().flat_map(|keyspace| keyspace.levels);
-                let known: u64 = levels.map(|level| level.files).sum();
+                let live_tables: u64 = levels.map(|level| level.files).sum();
                 assert_eq!(
                     table_count(&image) as u64,
-                    known,
-                    "seed {seed} call {at}: an orphaned table remains"
+                    live_tables,
+                    "seed {seed} call {io_index}: an orphaned table remains"
                 );
             }
         }
@@ -229,15 +229,15 @@ impl PutSynced for Db {
 fn drop_is_safe_with_concurrent_writes_flushes_and_compactions() {
     // Each concurrent write must either commit before the drop or be rejected. The output of a
     // concurrent flush or compaction of the dropped keyspace must be discarded.
-    let home = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut options = tiny_options();
     options.memory_limit = 8 << 20;
-    let db = Db::open(home.path().join("db"), options).unwrap();
-    let (done, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
+    let db = Db::open(directory.path().join("db"), options).unwrap();
+    let (is_done, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for number in 0u64.. {
-                if done.load(Ordering::Relaxed) {
+                if is_done.load(Ordering::Relaxed) {
                     return;
                 }
                 db.put(&number.to_be_bytes(), &[1; 60]).unwrap();
@@ -245,10 +245,10 @@ fn drop_is_safe_with_concurrent_writes_flushes_and_compactions() {
             }
         });
         for writer in 0..2u64 {
-            let (db, done) = (&db, &done);
+            let (db, is_done) = (&db, &is_done);
             scope.spawn(move || {
                 let mut number = writer;
-                while !done.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     let Ok(keyspace) = db.keyspace("gone") else { continue };
                     number += 2;
                     match keyspace.put(&number.to_be_bytes(), &[writer as u8; 120]) {
@@ -268,7 +268,7 @@ fn drop_is_safe_with_concurrent_writes_flushes_and_compactions() {
             db.drop_keyspace("gone").unwrap();
             assert!(is_dropped(keyspace.get(b"a")) && is_dropped(keyspace.put(b"a", b"1")));
         }
-        done.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         ids.dedup();
         assert_eq!(ids.len(), 30, "a keyspace id was reused");
     });
@@ -277,7 +277,7 @@ fn drop_is_safe_with_concurrent_writes_flushes_and_compactions() {
     assert!(db.health().accepts_writes());
     assert_eq!(contents(db.default_keyspace()).len() as u64, acknowledged.load(Ordering::SeqCst));
     db.close().unwrap();
-    let db = Db::open(home.path().join("db"), tiny_options()).unwrap();
+    let db = Db::open(directory.path().join("db"), tiny_options()).unwrap();
     assert_eq!(contents(db.default_keyspace()).len() as u64, acknowledged.load(Ordering::SeqCst));
     assert_eq!(db.keyspace_names(), ["default"]);
 }
@@ -286,19 +286,19 @@ fn drop_is_safe_with_concurrent_writes_flushes_and_compactions() {
 fn ingest_and_large_batch_fail_on_a_dropped_keyspace() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
-    let gone = db.create_keyspace("gone", other_options()).unwrap();
+    let target_keyspace = db.create_keyspace("gone", other_options()).unwrap();
     for number in 0..50u32 {
-        gone.put(&number.to_be_bytes(), &[0; 50]).unwrap();
+        target_keyspace.put(&number.to_be_bytes(), &[0; 50]).unwrap();
     }
-    let files = gone.export(.., "/files", &ReadOptions::default()).unwrap();
-    let mut large = WriteBatch::new();
+    let files = target_keyspace.export(.., "/files", &ReadOptions::default()).unwrap();
+    let mut large_batch = WriteBatch::new();
     for number in 0..400u32 {
-        large.put(&gone, &number.to_be_bytes(), &[0; 100]).unwrap();
+        large_batch.put(&target_keyspace, &number.to_be_bytes(), &[0; 100]).unwrap();
     }
     db.drop_keyspace("gone").unwrap();
     let paths: Vec<_> = files.iter().map(|file| &file.path).collect();
-    assert!(is_dropped(gone.ingest(&paths, &IngestOptions::default())));
-    assert!(is_dropped(db.write(&large, &WriteOptions::default())));
+    assert!(is_dropped(target_keyspace.ingest(&paths, &IngestOptions::default())));
+    assert!(is_dropped(db.write(&large_batch, &WriteOptions::default())));
     db.flush().unwrap();
     while db.step().unwrap() {}
     assert_eq!(table_count(&disk), 0, "a table of the dropped keyspace remains");
@@ -311,15 +311,15 @@ fn ingested_table_expires_with_the_keyspace_ttl() {
     let mut environment = Environment::manual(Arc::new(disk.clone()));
     environment.clock = Arc::<ManualClock>::clone(&clock);
     let db = Db::open_in(environment, "/db", tiny_options()).unwrap();
-    let short = db.create_keyspace("short", merge_and_ttl_options()).unwrap();
-    short.put(b"a", b"1").unwrap();
-    let files = short.export(.., "/files", &ReadOptions::default()).unwrap();
-    short.ingest(&[&files[0].path], &IngestOptions::default()).unwrap();
+    let expiring = db.create_keyspace("short", merge_and_ttl_options()).unwrap();
+    expiring.put(b"a", b"1").unwrap();
+    let files = expiring.export(.., "/files", &ReadOptions::default()).unwrap();
+    expiring.ingest(&[&files[0].path], &IngestOptions::default()).unwrap();
     // No write follows the ingest, so only the passage of time can trigger the expiry.
     for _ in 0..60 {
         clock.sleep(Duration::from_secs(50));
         while db.step().unwrap() {}
     }
-    assert!(contents(&short).is_empty());
+    assert!(contents(&expiring).is_empty());
     assert_eq!(table_count(&disk), 0);
 }

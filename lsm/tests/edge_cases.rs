@@ -35,9 +35,9 @@ fn is_manifest(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("MANIFEST"))
 }
 
-fn long_key(round: u64, end: u8) -> Vec<u8> {
+fn long_key(round: u64, fill_byte: u8) -> Vec<u8> {
     let mut key = round.to_be_bytes().to_vec();
-    key.resize(40_000, end);
+    key.resize(40_000, fill_byte);
     key
 }
 
@@ -63,7 +63,7 @@ fn old_manifest_is_not_appended_to_after_current_is_renamed() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &long_key_options()).unwrap();
     let renamed = AtomicBool::new(false);
-    let full = move |call, path: &Path| match call {
+    let fails_after_rename = move |call, path: &Path| match call {
         Call::Rename => {
             renamed.store(true, Ordering::Relaxed);
             false
@@ -73,7 +73,7 @@ fn old_manifest_is_not_appended_to_after_current_is_renamed() {
         _ => false,
     };
     // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    disk.fail_matching(full, libc::ENOSPC, false);
+    disk.fail_matching(fails_after_rename, libc::ENOSPC, false);
     let mut acknowledged = Vec::new();
     for round in 0..40 {
         if write_long_keys(&db, round).is_ok() {
@@ -81,15 +81,15 @@ fn old_manifest_is_not_appended_to_after_current_is_renamed() {
         }
         if db.flush().is_err() {
             disk.clear_faults();
-            let new_manifest = |call, path: &Path| call == Call::SetSize && is_manifest(path);
-            disk.fail_matching(new_manifest, libc::ENOSPC, false);
+            let is_new_manifest = |call, path: &Path| call == Call::SetSize && is_manifest(path);
+            disk.fail_matching(is_new_manifest, libc::ENOSPC, false);
             let _ = db.step();
         }
     }
-    assert!(disk.fired() > 0);
-    let after = disk.after_kill();
+    assert!(disk.fault_count() > 0);
+    let image = disk.after_kill();
     drop(db);
-    let db = open(&after, &long_key_options()).unwrap();
+    let db = open(&image, &long_key_options()).unwrap();
     for round in &acknowledged {
         assert!(
             db.get(&long_key(*round, b'z')).unwrap().is_some(),
@@ -102,16 +102,16 @@ fn old_manifest_is_not_appended_to_after_current_is_renamed() {
 fn full_disk_during_manifest_rewrite_does_not_repeat_a_flush() {
     let disk = SimDisk::new(2);
     let db = open(&disk, &long_key_options()).unwrap();
-    let new_manifest = |call, path: &Path| call == Call::SetSize && is_manifest(path);
-    disk.fail_matching(new_manifest, libc::ENOSPC, false);
+    let is_new_manifest = |call, path: &Path| call == Call::SetSize && is_manifest(path);
+    disk.fail_matching(is_new_manifest, libc::ENOSPC, false);
     for round in 0..30 {
         while write_long_keys(&db, round).and_then(|()| db.flush()).is_err() {
             db.step().unwrap();
         }
     }
-    assert!(disk.fired() > 0);
-    let tables: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
-    assert_eq!(tables, 30);
+    assert!(disk.fault_count() > 0);
+    let table_count: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
+    assert_eq!(table_count, 30);
     let manifests = disk.list(Path::new("/db")).unwrap();
     let manifests = manifests.iter().filter(|name| is_manifest(Path::new(name))).count();
     assert_eq!(manifests, 1, "failed manifest rewrites left files behind");
@@ -129,8 +129,8 @@ fn assert_writes_resume_after_full_disk(
     let clock = SystemClock::new();
     clock.sleep(Duration::from_millis(100));
     disk.set_free_bytes(Some(0));
-    let rejected = write(&db);
-    assert!(matches!(rejected, Err(Error::NoSpace { .. })), "{rejected:?}");
+    let result = write(&db);
+    assert!(matches!(result, Err(Error::NoSpace { .. })), "{result:?}");
     disk.set_free_bytes(None);
     while let Err(error) = db.put(b"key", b"value") {
         assert!(matches!(error, Error::NoSpace { .. }), "{error}");
@@ -170,12 +170,12 @@ fn writes_resume_after_a_large_batch_hits_a_full_disk() {
 fn memtable_memory_stays_bounded_when_flushes_fail() {
     let disk = SimDisk::new(3);
     let db = open(&disk, &tiny_options()).unwrap();
-    let tables =
+    let is_table_open =
         |call, path: &Path| call == Call::Open && path.extension().is_some_and(|e| e == "sst");
-    disk.fail_matching(tables, libc::EIO, false);
+    disk.fail_matching(is_table_open, libc::EIO, false);
     let mut peak_bytes = 0;
     for n in 0..40u32 {
-        let _eventually_fails = db.put(&n.to_be_bytes(), b"value");
+        let _result = db.put(&n.to_be_bytes(), b"value");
         assert!(db.flush().is_err());
         peak_bytes = peak_bytes.max(db.stats().memtable_bytes);
     }
@@ -190,25 +190,25 @@ fn batch_to_a_partially_created_keyspace_is_atomic() {
     let disk = SimDisk::new(4);
     let db = open(&disk, &tiny_options()).unwrap();
     // Creating the new keyspace's memtable requires a flush, which fails.
-    let tables =
+    let is_table_open =
         |call, path: &Path| call == Call::Open && path.extension().is_some_and(|e| e == "sst");
-    disk.fail_matching(tables, libc::EIO, false);
+    disk.fail_matching(is_table_open, libc::EIO, false);
     let mut number = 0u64;
     while db.put(&number.to_be_bytes(), &[7; 1000]).is_ok() {
         number += 1;
     }
     assert!(db.create_keyspace("new", tiny_options().default_keyspace).is_err());
     disk.clear_faults();
-    if let Ok(new) = db.keyspace("new") {
+    if let Ok(new_keyspace) = db.keyspace("new") {
         let mut batch = WriteBatch::new();
         batch.put(db.default_keyspace(), b"one", b"1").unwrap();
-        batch.put(&new, b"two", b"2").unwrap();
-        let written = db.write(&batch, &WriteOptions::default());
-        let found = (db.get(b"one").unwrap().is_some(), new.get(b"two").unwrap().is_some());
-        assert_eq!(found, (written.is_ok(), written.is_ok()), "{written:?}");
+        batch.put(&new_keyspace, b"two", b"2").unwrap();
+        let result = db.write(&batch, &WriteOptions::default());
+        let keys_present = (db.get(b"one").unwrap().is_some(), new_keyspace.get(b"two").unwrap().is_some());
+        assert_eq!(keys_present, (result.is_ok(), result.is_ok()), "{result:?}");
     }
-    let new = db.create_keyspace("new", tiny_options().default_keyspace).unwrap();
-    new.put(b"two", b"2").unwrap();
+    let new_keyspace = db.create_keyspace("new", tiny_options().default_keyspace).unwrap();
+    new_keyspace.put(b"two", b"2").unwrap();
 }
 
 /// A clock that pauses the thread named "compactor". The call of `now` that brings `calls_left` to
@@ -257,24 +257,24 @@ fn close_waits_for_a_manual_compaction() {
         db.put(b"key", value).unwrap();
         db.flush().unwrap();
     }
-    let other = db.clone();
+    let compactor_db = db.clone();
     let compactor = std::thread::Builder::new().name("compactor".into());
-    let compactor = compactor.spawn(move || other.compact()).unwrap();
+    let compactor = compactor.spawn(move || compactor_db.compact()).unwrap();
     paused.recv().unwrap();
-    let (closed, is_closed) = channel();
-    let counter = disk.clone();
+    let (closed_sender, closed_receiver) = channel();
+    let closer_disk = disk.clone();
     let closer = std::thread::spawn(move || {
         db.close().unwrap();
-        closed.send(counter.io_count()).unwrap();
+        closed_sender.send(closer_disk.io_count()).unwrap();
     });
     // A `close` that does not wait for the compaction returns within this timeout. A correct one
     // returns only after the compaction is resumed.
-    let early = is_closed.recv_timeout(Duration::from_millis(300));
+    let early_close = closed_receiver.recv_timeout(Duration::from_millis(300));
     resume_sender.send(()).unwrap();
     let _ = compactor.join().unwrap();
-    let calls = early.or_else(|_| is_closed.recv()).unwrap();
+    let io_count_at_close = early_close.or_else(|_| closed_receiver.recv()).unwrap();
     closer.join().unwrap();
-    assert_eq!(disk.io_count(), calls, "the compaction did I/O after close returned");
+    assert_eq!(disk.io_count(), io_count_at_close, "the compaction did I/O after close returned");
 }
 
 #[test]
@@ -285,17 +285,17 @@ fn closed_database_returns_closed_and_does_no_io() {
     for number in 0..40u64 {
         db.put(&number.to_be_bytes(), &[1; 500]).unwrap();
     }
-    let other = db.clone();
+    let db_clone = db.clone();
     db.close().unwrap();
-    let calls = disk.io_count();
-    assert!(!matches!(other.step(), Ok(true)));
-    assert!(matches!(other.put(b"k", b"v"), Err(Error::Closed)));
-    assert!(matches!(other.flush(), Err(Error::Closed)));
-    assert!(matches!(other.compact(), Err(Error::Closed)));
+    let io_count_at_close = disk.io_count();
+    assert!(!matches!(db_clone.step(), Ok(true)));
+    assert!(matches!(db_clone.put(b"k", b"v"), Err(Error::Closed)));
+    assert!(matches!(db_clone.flush(), Err(Error::Closed)));
+    assert!(matches!(db_clone.compact(), Err(Error::Closed)));
     assert!(matches!(keyspace.get(b"k"), Err(Error::Closed)));
     assert!(matches!(keyspace.multi_get(&[b"k"], &Default::default())[0], Err(Error::Closed)));
-    let _ = other.wait_for_compactions();
-    assert_eq!(disk.io_count(), calls);
+    let _ = db_clone.wait_for_compactions();
+    assert_eq!(disk.io_count(), io_count_at_close);
 }
 
 /// Creates and closes an empty database, then writes a WAL that contains one record with the given
@@ -303,10 +303,10 @@ fn closed_database_returns_closed_and_does_no_io() {
 fn disk_with_wal_record(sequence: u64, count: u32, batch: &[u8]) -> SimDisk {
     let disk = SimDisk::new(8);
     open(&disk, &tiny_options()).unwrap().close().unwrap();
-    let handle: Arc<dyn Disk> = Arc::new(disk.clone());
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let options = WalOptions::for_write_buffer(16 << 10, Arc::new(ManualClock::default()));
     let start = WalStart { epoch: 1, lsn: 0 };
-    let wal = Wal::create(&handle, Path::new("/db"), options, start, &[]).unwrap();
+    let wal = Wal::create(&shared_disk, Path::new("/db"), options, start, &[]).unwrap();
     wal.append(sequence, count, &[batch]).unwrap();
     wal.close().unwrap();
     disk
@@ -316,51 +316,51 @@ fn disk_with_wal_record(sequence: u64, count: u32, batch: &[u8]) -> SimDisk {
 fn invalid_wal_record_is_corruption_not_a_panic() {
     let mut builder = BatchBuilder::new();
     builder.push_put(KeyspaceId(0), b"key", b"value").unwrap();
-    let good = builder.bytes().to_vec();
-    let db = open(&disk_with_wal_record(1, 1, &good), &tiny_options()).unwrap();
+    let valid_batch = builder.bytes().to_vec();
+    let db = open(&disk_with_wal_record(1, 1, &valid_batch), &tiny_options()).unwrap();
     assert_eq!(db.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));
     let mut unknown_keyspace = BatchBuilder::new();
     unknown_keyspace.push_put(KeyspaceId(7), b"key", b"value").unwrap();
     let cases: [(u64, u32, &[u8]); 7] = [
         (1, 1, b"nonsense"),
-        (1, 2, &good),
-        (1, 0, &good),
+        (1, 2, &valid_batch),
+        (1, 0, &valid_batch),
         (0, 0, &[]),
-        (u64::MAX, 1, &good),
-        (SEQUENCE_MAX + 1, 1, &good),
+        (u64::MAX, 1, &valid_batch),
+        (SEQUENCE_MAX + 1, 1, &valid_batch),
         (1, 1, unknown_keyspace.bytes()),
     ];
     for (sequence, count, batch) in cases {
-        let opened = open(&disk_with_wal_record(sequence, count, batch), &tiny_options());
+        let result = open(&disk_with_wal_record(sequence, count, batch), &tiny_options());
         let case = (sequence, count, batch.escape_ascii().to_string());
-        assert!(matches!(opened, Err(Error::Corruption { .. })), "{case:?}: {opened:?}");
+        assert!(matches!(result, Err(Error::Corruption { .. })), "{case:?}: {result:?}");
     }
 }
 
 #[test]
 fn out_of_range_manifest_values_are_corruption_not_a_panic() {
-    let mark = |epoch, lsn| Some(WalPosition { epoch, lsn });
+    let wal_position = |epoch, lsn| Some(WalPosition { epoch, lsn });
     let info = |table_id| {
         let (smallest, largest) = (b"a".to_vec(), b"b".to_vec());
         TableInfo { table_id, smallest, largest, ..TableInfo::default() }
     };
     let edits = [
-        VersionEdit { next_file: Some(u64::MAX), ..VersionEdit::default() },
+        VersionEdit { next_file_number: Some(u64::MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX + 1), ..VersionEdit::default() },
-        VersionEdit { wal_start: mark(u64::MAX, 0), ..VersionEdit::default() },
-        VersionEdit { wal_start: mark(1, u64::MAX), ..VersionEdit::default() },
+        VersionEdit { wal_start: wal_position(u64::MAX, 0), ..VersionEdit::default() },
+        VersionEdit { wal_start: wal_position(1, u64::MAX), ..VersionEdit::default() },
         VersionEdit { durable_lsn: Some(u64::MAX), ..VersionEdit::default() },
-        VersionEdit { added: vec![(KeyspaceId(0), 0, info(u64::MAX))], ..VersionEdit::default() },
-        VersionEdit { added: vec![(KeyspaceId(u32::MAX), 0, info(1))], ..VersionEdit::default() },
+        VersionEdit { added_tables: vec![(KeyspaceId(0), 0, info(u64::MAX))], ..VersionEdit::default() },
+        VersionEdit { added_tables: vec![(KeyspaceId(u32::MAX), 0, info(1))], ..VersionEdit::default() },
         VersionEdit {
-            added: vec![(KeyspaceId(0), 0, TableInfo { file_bytes: u64::MAX, ..info(1) })],
+            added_tables: vec![(KeyspaceId(0), 0, TableInfo { file_bytes: u64::MAX, ..info(1) })],
             ..VersionEdit::default()
         },
     ];
     for mut edit in edits {
         let disk = SimDisk::new(9);
         open(&disk, &tiny_options()).unwrap().close().unwrap();
-        let handle: Arc<dyn Disk> = Arc::new(disk.clone());
+        let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let options = tiny_options().default_keyspace;
         edit.keyspaces = vec![KeyspaceRecord {
             id: KeyspaceId(0),
@@ -368,9 +368,9 @@ fn out_of_range_manifest_values_are_corruption_not_a_panic() {
             options,
             expires_from: 0,
         }];
-        ManifestWriter::create(&handle, Path::new("/db"), FileNumber(900), &edit).unwrap();
-        let opened = open(&disk, &tiny_options());
-        assert!(matches!(opened, Err(Error::Corruption { .. })), "{edit:?}: {opened:?}");
+        ManifestWriter::create(&shared_disk, Path::new("/db"), FileNumber(900), &edit).unwrap();
+        let result = open(&disk, &tiny_options());
+        assert!(matches!(result, Err(Error::Corruption { .. })), "{edit:?}: {result:?}");
     }
 }
 
@@ -400,17 +400,17 @@ fn range_and_prefix_scans_respect_read_option_bounds() {
     };
     for (round, snapshot) in [None, Some(db.snapshot())].into_iter().enumerate() {
         let (lower_bound, upper_bound) = (Some(b"b/".to_vec()), Some(b"b0".to_vec()));
-        let read =
+        let read_options =
             treering_lsm::ReadOptions { snapshot, lower_bound, upper_bound, ..Default::default() };
-        assert_eq!(keys(keyspace.prefix(b"", &read)), ["b/1", "b/2"]);
-        assert_eq!(keys(keyspace.prefix(b"b/2", &read)), ["b/2"]);
-        assert_eq!(keys(keyspace.range("a".."z", &read)), ["b/1", "b/2"]);
-        assert_eq!(keys(keyspace.range("a"..="b/1", &read)), ["b/1"]);
+        assert_eq!(keys(keyspace.prefix(b"", &read_options)), ["b/1", "b/2"]);
+        assert_eq!(keys(keyspace.prefix(b"b/2", &read_options)), ["b/2"]);
+        assert_eq!(keys(keyspace.range("a".."z", &read_options)), ["b/1", "b/2"]);
+        assert_eq!(keys(keyspace.range("a"..="b/1", &read_options)), ["b/1"]);
         for outside in [b"a", b"c"] {
-            assert!(keyspace.prefix(outside, &read).unwrap().next().is_none());
-            assert!(keyspace.prefix(outside, &read).unwrap().next_back().is_none());
+            assert!(keyspace.prefix(outside, &read_options).unwrap().next().is_none());
+            assert!(keyspace.prefix(outside, &read_options).unwrap().next_back().is_none());
         }
-        let files = keyspace.export("a".."z", format!("/out{round}"), &read).unwrap();
+        let files = keyspace.export("a".."z", format!("/out{round}"), &read_options).unwrap();
         assert_eq!(files.iter().map(|file| file.entries).sum::<u64>(), 2);
         db.flush().unwrap();
     }

@@ -13,11 +13,11 @@ use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::*;
 
 /// A listener that passes the type name and the contents of every event to a closure.
-struct Trace<F>(F);
+struct ClosureListener<F>(F);
 
 macro_rules! trace {
     ($($method:ident $event:ident,)*) => {
-        impl<F: Fn(&str, &dyn std::fmt::Debug) + Send + Sync> EventListener for Trace<F> {
+        impl<F: Fn(&str, &dyn std::fmt::Debug) + Send + Sync> EventListener for ClosureListener<F> {
             $(fn $method(&self, event: &$event) { (self.0)(stringify!($event), event); })*
         }
     };
@@ -38,11 +38,11 @@ type Lines = Arc<Mutex<Vec<String>>>;
 /// Returns a listener that records the `Debug` output of every event, and the recorded lines.
 fn recording_listener() -> (Lines, Arc<dyn EventListener>) {
     let lines: Lines = Arc::default();
-    let written = Arc::clone(&lines);
+    let listener_lines = Arc::clone(&lines);
     let record = move |_: &str, event: &dyn std::fmt::Debug| {
-        written.lock().unwrap().push(format!("{event:?}"));
+        listener_lines.lock().unwrap().push(format!("{event:?}"));
     };
-    (lines, Arc::new(Trace(record)))
+    (lines, Arc::new(ClosureListener(record)))
 }
 
 fn open(disk: &SimDisk, background: Background, listener: Arc<dyn EventListener>) -> Db {
@@ -85,10 +85,10 @@ fn same_seed_produces_the_same_events() {
 #[test]
 fn every_table_creation_and_deletion_is_reported() {
     let (disk, mut random) = (SimDisk::new(7), Random::new(7));
-    let tables: Arc<Mutex<Vec<(bool, u64)>>> = Arc::default();
+    let table_events: Arc<Mutex<Vec<(bool, u64)>>> = Arc::default();
     // Records each event as (whether the table was created, table number).
-    struct Tables(Arc<Mutex<Vec<(bool, u64)>>>);
-    impl EventListener for Tables {
+    struct TableListener(Arc<Mutex<Vec<(bool, u64)>>>);
+    impl EventListener for TableListener {
         fn table_created(&self, event: &TableCreated) {
             self.0.lock().unwrap().push((true, event.table.number));
         }
@@ -96,41 +96,41 @@ fn every_table_creation_and_deletion_is_reported() {
             self.0.lock().unwrap().push((false, event.number));
         }
     }
-    let db = open(&disk, Background::Manual, Arc::new(Tables(Arc::clone(&tables))));
+    let db = open(&disk, Background::Manual, Arc::new(TableListener(Arc::clone(&table_events))));
     let other = db.create_keyspace("other", other_options()).unwrap();
     run_workload(&db, &mut random, &mut History::default(), 600).unwrap();
     while db.step().unwrap() {}
-    let mut alive = std::collections::BTreeSet::new();
-    for (is_new, number) in &*tables.lock().unwrap() {
-        let changed = if *is_new { alive.insert(*number) } else { alive.remove(number) };
+    let mut live_numbers = std::collections::BTreeSet::new();
+    for (is_new, number) in &*table_events.lock().unwrap() {
+        let changed = if *is_new { live_numbers.insert(*number) } else { live_numbers.remove(number) };
         assert!(changed, "table {number} was created twice, or deleted without being created");
     }
-    let live_tables =
+    let live_count =
         db.default_keyspace().level_summary().tables() + other.level_summary().tables();
-    assert_eq!(alive.len() as u64, live_tables);
+    assert_eq!(live_numbers.len() as u64, live_count);
 }
 
 /// Creates a listener that calls into the database on every event. Returns the slot in which the
 /// caller must store the database, a counter of the listener's calls, and the listener.
 fn reentrant_listener() -> (Arc<OnceLock<Db>>, Arc<AtomicU64>, Arc<dyn EventListener>) {
-    let (db_slot, uses): (Arc<OnceLock<Db>>, Arc<AtomicU64>) = Default::default();
-    let (db, used) = (Arc::clone(&db_slot), Arc::clone(&uses));
-    let listener = Trace(move |name: &str, _: &dyn std::fmt::Debug| {
+    let (db_slot, call_count): (Arc<OnceLock<Db>>, Arc<AtomicU64>) = Default::default();
+    let (db, listener_call_count) = (Arc::clone(&db_slot), Arc::clone(&call_count));
+    let listener = ClosureListener(move |name: &str, _: &dyn std::fmt::Debug| {
         let Some(db) = db.get() else { return };
         let _ = (db.stats(), db.health(), db.default_keyspace().level_summary());
         let is_closed = matches!(db.put(b"~event", name.as_bytes()), Err(Error::Closed));
         let read = db.get(b"~event");
         assert!(is_closed || read.unwrap().is_some() || db.get(b"~event").is_err());
-        used.fetch_add(1, Ordering::Relaxed);
+        listener_call_count.fetch_add(1, Ordering::Relaxed);
     });
-    (db_slot, uses, Arc::new(listener))
+    (db_slot, call_count, Arc::new(listener))
 }
 
 #[test]
 fn listener_can_use_the_database_in_every_event() {
     // Listeners run with no database lock held. Otherwise this test would deadlock.
     for background in [Background::Manual, Background::Threads] {
-        let (db_slot, uses, listener) = reentrant_listener();
+        let (db_slot, call_count, listener) = reentrant_listener();
         let (disk, mut random) = (SimDisk::new(3), Random::new(3));
         let db = open(&disk, background, listener);
         db_slot.set(db.clone()).unwrap();
@@ -141,7 +141,7 @@ fn listener_can_use_the_database_in_every_event() {
         }
         db.compact().unwrap();
         db.close().unwrap();
-        assert!(uses.load(Ordering::Relaxed) > 20, "{background:?}");
+        assert!(call_count.load(Ordering::Relaxed) > 20, "{background:?}");
     }
 }
 
@@ -150,7 +150,7 @@ fn listener_can_close_the_database() {
     for background in [Background::Manual, Background::Threads] {
         let db_slot: Arc<OnceLock<Db>> = Arc::default();
         let listener_db = Arc::clone(&db_slot);
-        let listener = Trace(move |name: &str, _: &dyn std::fmt::Debug| {
+        let listener = ClosureListener(move |name: &str, _: &dyn std::fmt::Debug| {
             if let Some(db) = listener_db.get().filter(|_| name == "FlushEnded") {
                 db.clone().close().unwrap();
             }
@@ -158,7 +158,7 @@ fn listener_can_close_the_database() {
         let db = open(&SimDisk::new(5), background, Arc::new(listener));
         db_slot.set(db.clone()).unwrap();
         db.put(b"oak", b"1").unwrap();
-        let _may_be_closed = db.flush();
+        let _result = db.flush();
         db.clone().close().unwrap();
         assert!(matches!(db.put(b"oak", b"2"), Err(Error::Closed)));
     }
@@ -168,9 +168,9 @@ fn listener_can_close_the_database() {
 fn listener_panic_affects_only_that_event() {
     for background in [Background::Manual, Background::Threads] {
         let lines: Lines = Arc::default();
-        let written = Arc::clone(&lines);
-        let listener = Trace(move |name: &str, _: &dyn std::fmt::Debug| {
-            written.lock().unwrap().push(name.to_owned());
+        let listener_lines = Arc::clone(&lines);
+        let listener = ClosureListener(move |name: &str, _: &dyn std::fmt::Debug| {
+            listener_lines.lock().unwrap().push(name.to_owned());
             assert_ne!(name, "FlushBegun", "intentional panic");
         });
         let db = open(&SimDisk::new(4), background, Arc::new(listener));
@@ -192,8 +192,8 @@ fn listener_panic_affects_only_that_event() {
 #[test]
 fn slow_listener_drops_events_and_receives_their_count() {
     let (gate, missed): (Arc<Mutex<()>>, Arc<AtomicU64>) = Default::default();
-    struct Slow(Arc<Mutex<()>>, Arc<AtomicU64>);
-    impl EventListener for Slow {
+    struct SlowListener(Arc<Mutex<()>>, Arc<AtomicU64>);
+    impl EventListener for SlowListener {
         fn flush_begun(&self, _: &FlushBegun) {
             drop(self.0.lock().unwrap());
         }
@@ -201,7 +201,7 @@ fn slow_listener_drops_events_and_receives_their_count() {
             self.1.fetch_add(event.count, Ordering::Relaxed);
         }
     }
-    let listener = Arc::new(Slow(Arc::clone(&gate), Arc::clone(&missed)));
+    let listener = Arc::new(SlowListener(Arc::clone(&gate), Arc::clone(&missed)));
     let db = open(&SimDisk::new(6), Background::Threads, listener);
     let gate_guard = gate.lock().unwrap();
     // Each flush raises at least 4 events. The listener is blocked in the first flush, so the event
@@ -269,7 +269,7 @@ fn write_stall_start_and_end_are_reported() {
     }
     db.close().unwrap();
     let names = names(&lines);
-    let begun = names.iter().position(|name| name == "StallBegun").unwrap();
-    let ended = names.iter().position(|name| name == "StallEnded").unwrap();
-    assert!(names[begun..ended].iter().any(|name| name == "FlushEnded"), "{names:?}");
+    let stall_start = names.iter().position(|name| name == "StallBegun").unwrap();
+    let stall_end = names.iter().position(|name| name == "StallEnded").unwrap();
+    assert!(names[stall_start..stall_end].iter().any(|name| name == "FlushEnded"), "{names:?}");
 }

@@ -44,7 +44,7 @@ fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault:
     if let Ok(db) = open() {
         let result = run_workload(&db, &mut Random::new(index), &mut history, 120);
         disk.clear_faults();
-        if disk.fired() == 0 {
+        if disk.fault_count() == 0 {
             result.unwrap_or_else(|error| {
                 panic!("{context}: failed although no fault fired: {error}")
             });
@@ -55,7 +55,7 @@ fn run_on_real_files(inner: &Arc<dyn Disk>, directory: &Path, index: u64, fault:
     disk.clear_faults();
     let db = open().unwrap_or_else(|error| panic!("{context}: {error}"));
     check_prefix(&format!("{context}, reopened"), &contents(&db), &history, history.acknowledged);
-    disk.fired() > 0
+    disk.fault_count() > 0
 }
 
 #[test]
@@ -68,13 +68,13 @@ fn io_fault_on_real_files_loses_no_acknowledged_write() {
     for (number, inner) in disks.iter().enumerate() {
         let faults = [Fault::Error(EIO), Fault::Short, Fault::Error(libc::ECANCELED)];
         for (kind, fault) in faults.into_iter().enumerate() {
-            let mut fired = 0;
+            let mut runs_with_fault = 0;
             for index in (0..400).step_by(31).map(|index| index + (number * 3 + kind) as u64) {
                 let directory = tempfile::tempdir().unwrap();
-                let hit = run_on_real_files(inner, directory.path(), index, fault);
-                fired += u32::from(hit);
+                let has_fired = run_on_real_files(inner, directory.path(), index, fault);
+                runs_with_fault += u32::from(has_fired);
             }
-            assert!(fired > 5, "{}: {fault:?} fired in only {fired} runs", inner.name());
+            assert!(runs_with_fault > 5, "{}: {fault:?} fired in only {runs_with_fault} runs", inner.name());
         }
     }
 }
@@ -93,29 +93,29 @@ fn failed_sync_poisons_the_database_but_allows_reads() {
         Fault::Error(EIO),
         true,
     );
-    let failed = keyspace.put_with(b"lost", b"2", &WriteOptions::sync());
-    assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
+    let result = keyspace.put_with(b"lost", b"2", &WriteOptions::sync());
+    assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
     let io_count_before = disk.io_count();
     for durability in [Durability::Sync, Durability::Buffered, Durability::None] {
-        let rejected =
+        let result =
             keyspace.put_with(b"later", b"3", &WriteOptions { durability: Some(durability) });
-        assert!(matches!(rejected, Err(Error::Poisoned { .. })), "{rejected:?}");
+        assert!(matches!(result, Err(Error::Poisoned { .. })), "{result:?}");
     }
     assert_eq!(disk.io_count(), io_count_before, "a poisoned database should do no I/O");
     assert_eq!(keyspace.get(b"safe").unwrap().unwrap(), b"1");
     assert!(db.flush().is_err());
-    let closed = db.close();
+    let close_result = db.close();
     assert!(
-        matches!(closed, Err(Error::Poisoned { .. })),
-        "close should report that some writes are not durable: {closed:?}"
+        matches!(close_result, Err(Error::Poisoned { .. })),
+        "close should report that some writes are not durable: {close_result:?}"
     );
     let db = open(&disk.after_power_cut(1, LossModel::DropAll), &tiny_options()).unwrap();
     assert_eq!(db.get(b"safe").unwrap().unwrap(), b"1");
     assert!(db.get(b"later").unwrap().is_none());
 }
 
-fn write_until_error(db: &Db, from: u64) -> (u64, Error) {
-    for number in from..from + 100_000 {
+fn write_until_error(db: &Db, first_key: u64) -> (u64, Error) {
+    for number in first_key..first_key + 100_000 {
         let options = WriteOptions { durability: Some(Durability::Buffered) };
         let value = vec![b'v'; 200];
         if let Err(error) = db.default_keyspace().put_with(&number.to_be_bytes(), &value, &options)
@@ -204,7 +204,7 @@ fn transient_bit_flip_does_not_truncate_the_wal() {
             Ok(db) => assert_all_keys_present(&db),
             Err(error) => assert!(matches!(error, Error::Corruption { .. }), "{error}"),
         }
-        flips += image.fired();
+        flips += image.fault_count();
     }
     assert!(flips >= 30, "only {flips} bit flips fired");
 }
@@ -224,26 +224,26 @@ fn open_succeeds_on_a_full_disk_by_releasing_the_ballast() {
 /// succeeds once space is available.
 #[test]
 fn recovery_without_enough_space_leaves_the_directory_unchanged() {
-    let mut rejected = 0;
-    for free in (0..).step_by(700) {
+    let mut deferred_count = 0;
+    for free_bytes in (0..).step_by(700) {
         let disk = disk_after_kill(&tiny_options());
         let directory = std::path::Path::new("/db");
         disk.remove(&directory.join("BALLAST")).unwrap();
-        disk.set_free_bytes(Some(free));
-        let before = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
+        disk.set_free_bytes(Some(free_bytes));
+        let state_before = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
         let db = open(&disk, &tiny_options()).unwrap();
         if db.health().accepts_writes() {
             break;
         }
         assert_all_keys_present(&db);
         db.close().unwrap();
-        rejected += 1;
-        let after = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
-        assert_eq!(after, before, "the directory changed with {free} bytes free");
+        deferred_count += 1;
+        let state_after = (disk.list(directory).unwrap(), disk.free_bytes(directory).unwrap());
+        assert_eq!(state_after, state_before, "the directory changed with {free_bytes} bytes free");
         disk.set_free_bytes(None);
         assert_all_keys_present(&open(&disk, &tiny_options()).unwrap());
     }
-    assert!(rejected > 10, "recovery ran out of space only {rejected} times");
+    assert!(deferred_count > 10, "recovery ran out of space only {deferred_count} times");
 }
 
 /// Every caller of `close` gets the same result. On a full disk, `close` releases the ballast and
@@ -252,7 +252,7 @@ fn recovery_without_enough_space_leaves_the_directory_unchanged() {
 fn close_reports_its_error_to_every_caller_and_survives_a_full_disk() {
     let disk = disk_with_empty_db(8);
     let db = open(&disk, &tiny_options()).unwrap();
-    let other = db.clone();
+    let db_clone = db.clone();
     let is_wal = |path: &std::path::Path| path.extension().is_some_and(|name| name == "wal");
     db.put(b"key", b"value").unwrap();
     disk.fail_matching(
@@ -260,10 +260,10 @@ fn close_reports_its_error_to_every_caller_and_survives_a_full_disk() {
         EIO,
         true,
     );
-    let first = db.close();
-    assert!(matches!(first, Err(Error::Io { .. })), "{first:?}");
-    let second = other.close();
-    assert!(matches!(second, Err(Error::Io { .. })), "{second:?}");
+    let first_result = db.close();
+    assert!(matches!(first_result, Err(Error::Io { .. })), "{first_result:?}");
+    let second_result = db_clone.close();
+    assert!(matches!(second_result, Err(Error::Io { .. })), "{second_result:?}");
 
     let disk = disk_with_empty_db(9);
     let mut options = tiny_options();
@@ -272,7 +272,7 @@ fn close_reports_its_error_to_every_caller_and_survives_a_full_disk() {
     db.put(b"key", b"value").unwrap();
     disk.set_free_bytes(Some(0));
     db.close().unwrap();
-    assert!(disk.fired() > 0, "close should have hit the full disk");
+    assert!(disk.fault_count() > 0, "close should have hit the full disk");
     let db = open(&disk.after_power_cut(1, LossModel::DropAll), &tiny_options()).unwrap();
     assert_eq!(db.get(b"key").unwrap().unwrap(), b"value");
 }

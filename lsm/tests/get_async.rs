@@ -14,11 +14,11 @@ use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::io::sim::{Fault, SimDisk};
 use treering_lsm::io::uring::UringDisk;
 use treering_lsm::{
-    Append, Background, Db, Environment, Error, GetFuture, IoChoice, KeyspaceOptions, Options,
+    Append, Background, Db, Environment, Error, GetFuture, IoBackend, KeyspaceOptions, Options,
     ReadOptions, WriteOptions,
 };
 
-const KEYS: u32 = 20_000;
+const KEY_COUNT: u32 = 20_000;
 
 fn key(number: u32) -> Vec<u8> {
     format!("key{number:06}").into_bytes()
@@ -29,25 +29,25 @@ fn value(number: u32) -> Vec<u8> {
 }
 
 /// Returns options with a small block cache, so that most gets read from disk.
-fn options(direct: bool) -> Options {
+fn options(direct_io: bool) -> Options {
     let mut options = Options::default();
     options.memory_limit = 4 << 20;
-    options.direct_io = direct;
+    options.direct_io = direct_io;
     options
 }
 
 fn environment(disk: Arc<dyn Disk>) -> Environment {
-    let system = Environment::system(IoChoice::Posix).unwrap();
+    let system = Environment::system(IoBackend::Posix).unwrap();
     Environment { disk, background: Background::Threads, ..system }
 }
 
 /// Writes the even keys, then deletes those divisible by 10, and flushes everything to tables.
 fn fill(db: &Db) {
-    for number in (0..KEYS).step_by(2) {
+    for number in (0..KEY_COUNT).step_by(2) {
         db.put(&key(number), &value(number)).unwrap();
     }
     db.flush().unwrap();
-    for number in (0..KEYS).step_by(10) {
+    for number in (0..KEY_COUNT).step_by(10) {
         db.delete(&key(number)).unwrap();
     }
     db.flush().unwrap();
@@ -64,26 +64,26 @@ fn async_get_merges_operands_from_several_tables() {
     for disk in backends() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open_in(environment(disk), directory.path(), options(false)).unwrap();
-        let mut text = KeyspaceOptions::default();
-        text.merge_operator = Some(Append::NAME.to_owned());
-        text.level0_tables = 64;
-        let text = db.create_keyspace("text", text).unwrap();
+        let mut appending = KeyspaceOptions::default();
+        appending.merge_operator = Some(Append::NAME.to_owned());
+        appending.level0_tables = 64;
+        let appending = db.create_keyspace("text", appending).unwrap();
         for round in 0..4u8 {
             for number in 0..2000 {
                 if round == 0 && number % 2 == 0 {
-                    text.put(&key(number), &value(number)).unwrap();
+                    appending.put(&key(number), &value(number)).unwrap();
                 } else if round > 0 {
-                    text.merge(&key(number), &[b'a' + round; 100]).unwrap();
+                    appending.merge(&key(number), &[b'a' + round; 100]).unwrap();
                 }
             }
             db.flush().unwrap();
         }
         let range = &key(500)[..]..&key(600)[..];
-        text.delete_range(range.clone()).unwrap();
-        text.merge(&key(550), b"new").unwrap();
-        let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-        let futures = (0..2000).map(|number| text.get_async(&key(number), &cold)).collect();
-        for (number, found) in wait_for_all(futures).into_iter().enumerate() {
+        appending.delete_range(range.clone()).unwrap();
+        appending.merge(&key(550), b"new").unwrap();
+        let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+        let futures = (0..2000).map(|number| appending.get_async(&key(number), &uncached)).collect();
+        for (number, result) in wait_for_all(futures).into_iter().enumerate() {
             let number = number as u32;
             let mut expected = if number.is_multiple_of(2) { value(number) } else { Vec::new() };
             (1..4).for_each(|round| expected.extend([b'a' + round; 100]));
@@ -92,8 +92,8 @@ fn async_get_merges_operands_from_several_tables() {
                 500..600 => None,
                 _ => Some(expected),
             };
-            assert_eq!(found.unwrap(), expected, "{number}");
-            assert_eq!(text.get(&key(number)).unwrap().as_deref(), expected.as_deref());
+            assert_eq!(result.unwrap(), expected, "{number}");
+            assert_eq!(appending.get(&key(number)).unwrap().as_deref(), expected.as_deref());
         }
     }
 }
@@ -141,8 +141,8 @@ fn wait_for_all(futures: Vec<GetFuture>) -> Vec<Result<Option<Vec<u8>>, Error>> 
     loop {
         waiting.retain_mut(|(index, future)| {
             match Pin::new(future).poll(&mut Context::from_waker(&waker)) {
-                Poll::Ready(found) => {
-                    results[*index] = found.map(|value| value.map(|value| value.to_vec()));
+                Poll::Ready(result) => {
+                    results[*index] = result.map(|value| value.map(|value| value.to_vec()));
                     false
                 }
                 Poll::Pending => true,
@@ -159,21 +159,21 @@ fn wait_for_all(futures: Vec<GetFuture>) -> Vec<Result<Option<Vec<u8>>, Error>> 
 #[test]
 fn concurrent_async_gets_return_correct_values() {
     for disk in backends() {
-        for direct in [false, true] {
+        for direct_io in [false, true] {
             let directory = tempfile::tempdir().unwrap();
-            let db = Db::open_in(environment(disk.clone()), directory.path(), options(direct));
+            let db = Db::open_in(environment(disk.clone()), directory.path(), options(direct_io));
             let db = db.unwrap();
             fill(&db);
-            let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-            for options in [ReadOptions::default(), cold] {
-                let numbers: Vec<u32> = (0..1000).map(|i| (i * 7919) % (KEYS + 50)).collect();
+            let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+            for options in [ReadOptions::default(), uncached] {
+                let numbers: Vec<u32> = (0..1000).map(|i| (i * 7919) % (KEY_COUNT + 50)).collect();
                 let keyspace = db.default_keyspace();
                 let futures =
                     numbers.iter().map(|&number| keyspace.get_async(&key(number), &options));
                 let results = wait_for_all(futures.collect());
-                for (&number, found) in numbers.iter().zip(results) {
+                for (&number, result) in numbers.iter().zip(results) {
                     assert_eq!(
-                        found.unwrap(),
+                        result.unwrap(),
                         expected(number),
                         "backend {}, key {number}",
                         disk.name()
@@ -209,7 +209,7 @@ fn async_multi_get_reads_a_consistent_state() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open_in(environment(disk.clone()), directory.path(), options(true)).unwrap();
         fill(&db);
-        let numbers: Vec<u32> = (0..600).map(|i| (i * 7919) % (KEYS + 50)).collect();
+        let numbers: Vec<u32> = (0..600).map(|i| (i * 7919) % (KEY_COUNT + 50)).collect();
         let keys: Vec<Vec<u8>> = numbers.iter().map(|&number| key(number)).collect();
         let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
         let keyspace = db.default_keyspace();
@@ -218,16 +218,16 @@ fn async_multi_get_reads_a_consistent_state() {
             db.put(&key(number), b"new").unwrap();
         }
         db.compact().unwrap();
-        for (&number, found) in numbers.iter().zip(wait_for(future)) {
-            assert_eq!(found.unwrap().as_deref(), expected(number).as_deref(), "{}", disk.name());
+        for (&number, result) in numbers.iter().zip(wait_for(future)) {
+            assert_eq!(result.unwrap().as_deref(), expected(number).as_deref(), "{}", disk.name());
         }
         assert!(wait_for(keyspace.multi_get_async(&[], &ReadOptions::default())).is_empty());
         let abandoned = keyspace.multi_get_async(&keys, &ReadOptions::default());
         drop(abandoned);
-        let closed = keyspace.clone();
+        let closed_keyspace = keyspace.clone();
         db.close().unwrap();
-        let found = wait_for(closed.multi_get_async(&keys[..2], &ReadOptions::default()));
-        assert!(found.iter().all(|found| matches!(found, Err(Error::Closed))));
+        let result = wait_for(closed_keyspace.multi_get_async(&keys[..2], &ReadOptions::default()));
+        assert!(result.iter().all(|result| matches!(result, Err(Error::Closed))));
     }
 }
 
@@ -239,20 +239,20 @@ fn async_get_honours_its_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open_in(environment(disk), directory.path(), options(true)).unwrap();
         fill(&db);
-        let old = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
+        let snapshot_options = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
         let numbers: Vec<u32> = (2..400).step_by(2).collect();
         let keyspace = db.default_keyspace();
-        let before: Vec<_> =
-            numbers.iter().map(|&number| keyspace.get_async(&key(number), &old)).collect();
+        let issued_before: Vec<_> =
+            numbers.iter().map(|&number| keyspace.get_async(&key(number), &snapshot_options)).collect();
         for &number in &numbers {
             db.put(&key(number), b"new").unwrap();
         }
         db.compact().unwrap();
-        let later = numbers.iter().map(|&number| keyspace.get_async(&key(number), &old));
-        let later = wait_for_all(later.collect());
-        for ((&number, before), later) in numbers.iter().zip(wait_for_all(before)).zip(later) {
-            assert_eq!(before.unwrap(), expected(number));
-            assert_eq!(later.unwrap(), expected(number));
+        let issued_after = numbers.iter().map(|&number| keyspace.get_async(&key(number), &snapshot_options));
+        let issued_after = wait_for_all(issued_after.collect());
+        for ((&number, issued_before), issued_after) in numbers.iter().zip(wait_for_all(issued_before)).zip(issued_after) {
+            assert_eq!(issued_before.unwrap(), expected(number));
+            assert_eq!(issued_after.unwrap(), expected(number));
             assert_eq!(db.get(&key(number)).unwrap().as_deref(), Some(&b"new"[..]));
         }
     }
@@ -267,12 +267,12 @@ fn futures_can_be_awaited_on_other_threads() {
         fill(&db);
         std::thread::scope(|scope| {
             for thread in 0..4 {
-                let numbers: Vec<u32> = (0..300).map(|i| (i * 613 + thread * 11) % KEYS).collect();
+                let numbers: Vec<u32> = (0..300).map(|i| (i * 613 + thread * 11) % KEY_COUNT).collect();
                 let futures: Vec<_> =
                     numbers.iter().map(|&number| db.get_async(&key(number))).collect();
                 scope.spawn(move || {
-                    for (number, found) in numbers.into_iter().zip(wait_for_all(futures)) {
-                        assert_eq!(found.unwrap(), expected(number));
+                    for (number, result) in numbers.into_iter().zip(wait_for_all(futures)) {
+                        assert_eq!(result.unwrap(), expected(number));
                     }
                 });
             }
@@ -289,12 +289,12 @@ fn read_error_is_returned_to_the_caller() {
         let path: &Path = directory.path();
         let db = Db::open_in(environment(disk.clone()), path, options(true)).unwrap();
         fill(&db);
-        let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+        let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
         let keyspace = db.default_keyspace();
         // The first round of gets opens the tables.
         let numbers: Vec<u32> = (2..2000).step_by(20).collect();
         let issue_gets = || {
-            let futures = numbers.iter().map(|&number| keyspace.get_async(&key(number), &cold));
+            let futures = numbers.iter().map(|&number| keyspace.get_async(&key(number), &uncached));
             wait_for_all(futures.collect())
         };
         assert!(issue_gets().iter().all(Result::is_ok));
@@ -306,15 +306,15 @@ fn read_error_is_returned_to_the_caller() {
             Fault::Error(5),
             true,
         );
-        let failed = issue_gets();
-        assert!(disk.fired() > 0, "no fault fired");
+        let results = issue_gets();
+        assert!(disk.fault_count() > 0, "no fault fired");
         assert!(
-            failed.iter().any(|found| matches!(found, Err(Error::Io { .. }))),
+            results.iter().any(|result| matches!(result, Err(Error::Io { .. }))),
             "no get returned the I/O error"
         );
         disk.clear_faults();
-        for (&number, found) in numbers.iter().zip(issue_gets()) {
-            assert_eq!(found.unwrap(), expected(number));
+        for (&number, result) in numbers.iter().zip(issue_gets()) {
+            assert_eq!(result.unwrap(), expected(number));
         }
     }
 }
@@ -330,26 +330,26 @@ fn dropping_futures_or_closing_never_blocks_a_waiter() {
             let db = db.unwrap();
             fill(&db);
             let issue_gets = |from: u32| -> Vec<GetFuture> {
-                (0..500).map(|i| db.get_async(&key((from + i * 31) % KEYS))).collect()
+                (0..500).map(|i| db.get_async(&key((from + i * 31) % KEY_COUNT))).collect()
             };
             drop(issue_gets(round));
             let futures = issue_gets(round + 5);
-            let late = db.default_keyspace().clone();
+            let keyspace = db.default_keyspace().clone();
             let results = std::thread::scope(|scope| {
                 let waiter = scope.spawn(move || wait_for_all(futures));
                 db.close().unwrap();
                 waiter.join().unwrap()
             });
-            for (i, found) in results.into_iter().enumerate() {
-                match found {
-                    Ok(found) => {
-                        let number = (round + 5 + i as u32 * 31) % KEYS;
-                        assert_eq!(found, expected(number));
+            for (i, result) in results.into_iter().enumerate() {
+                match result {
+                    Ok(result) => {
+                        let number = (round + 5 + i as u32 * 31) % KEY_COUNT;
+                        assert_eq!(result, expected(number));
                     }
                     Err(error) => assert!(matches!(error, Error::Closed), "{error}"),
                 }
             }
-            let after_close = wait_for_all(vec![late.get_async(&key(2), &ReadOptions::default())]);
+            let after_close = wait_for_all(vec![keyspace.get_async(&key(2), &ReadOptions::default())]);
             assert!(matches!(after_close[..], [Err(Error::Closed)]));
         }
     }
@@ -367,7 +367,7 @@ fn manual_mode_reads_on_the_calling_thread() {
     db.flush().unwrap();
     let mut future = db.get_async(b"oak");
     match Pin::new(&mut future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(found) => assert_eq!(found.unwrap().as_deref(), Some(&b"600"[..])),
+        Poll::Ready(result) => assert_eq!(result.unwrap().as_deref(), Some(&b"600"[..])),
         Poll::Pending => {
             panic!("the future is pending, but no background thread exists to complete it")
         }

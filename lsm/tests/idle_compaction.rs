@@ -12,7 +12,7 @@ use treering_lsm::base::clock::{Clock, ManualClock};
 use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::{Db, Environment};
 
-const KEYS: u64 = 1000;
+const KEY_COUNT: u64 = 1000;
 
 struct Fixture {
     disk: SimDisk,
@@ -32,7 +32,7 @@ impl Fixture {
         options.default_keyspace.level_base_bytes = 64 << 10;
         let db = Db::open_in(environment, "/db", options).unwrap();
         let mut fixture = Fixture { disk, clock, db, random: Random::new(seed) };
-        fixture.write(20 * KEYS);
+        fixture.write(20 * KEY_COUNT);
         fixture.db.flush().unwrap();
         while fixture.db.step().unwrap() {}
         fixture
@@ -40,7 +40,7 @@ impl Fixture {
 
     fn write(&mut self, count: u64) {
         for number in 0..count {
-            let key = self.random.below(KEYS).to_be_bytes();
+            let key = self.random.below(KEY_COUNT).to_be_bytes();
             let value: Vec<u8> =
                 (0..12).flat_map(|_| self.random.next_u64().to_le_bytes()).collect();
             self.db.put(&key, &value).unwrap();
@@ -50,14 +50,14 @@ impl Fixture {
         }
     }
 
-    fn bytes(&self) -> u64 {
+    fn table_bytes(&self) -> u64 {
         self.db.default_keyspace().level_summary().bytes()
     }
 
     /// Runs a full compaction and returns the resulting size, with one version of each key.
     fn fully_compacted_bytes(&self) -> u64 {
         self.db.compact().unwrap();
-        self.bytes()
+        self.table_bytes()
     }
 }
 
@@ -65,21 +65,21 @@ impl Fixture {
 fn old_versions_are_removed_after_ten_idle_seconds() {
     for seed in 0..5 {
         let fixture = Fixture::new(seed);
-        let before = fixture.bytes();
+        let bytes_before = fixture.table_bytes();
         assert!(!fixture.db.step().unwrap(), "no compaction should be due yet");
         fixture.clock.sleep(Duration::from_secs(9));
         assert!(!fixture.db.step().unwrap(), "idle compaction started too early");
         fixture.clock.sleep(Duration::from_secs(2));
         while fixture.db.step().unwrap() {}
-        let after = fixture.bytes();
+        let bytes_after = fixture.table_bytes();
         let live_bytes = fixture.fully_compacted_bytes();
         assert!(
-            before > live_bytes * 14 / 10,
-            "too little garbage for this test: {before} bytes, {live_bytes} live"
+            bytes_before > live_bytes * 14 / 10,
+            "too little garbage for this test: {bytes_before} bytes, {live_bytes} live"
         );
         assert!(
-            after <= live_bytes * 12 / 10,
-            "compacted {before} bytes to {after}, but only {live_bytes} are live"
+            bytes_after <= live_bytes * 12 / 10,
+            "compacted {bytes_before} bytes to {bytes_after}, but only {live_bytes} are live"
         );
     }
 }
@@ -88,19 +88,19 @@ fn old_versions_are_removed_after_ten_idle_seconds() {
 fn wait_for_compactions_skips_the_idle_delay() {
     let fixture = Fixture::new(7);
     fixture.db.wait_for_compactions().unwrap();
-    let after = fixture.bytes();
-    assert!(after <= fixture.fully_compacted_bytes() * 12 / 10);
+    let bytes_after = fixture.table_bytes();
+    assert!(bytes_after <= fixture.fully_compacted_bytes() * 12 / 10);
 }
 
 #[test]
 fn idle_compaction_is_skipped_on_a_nearly_full_disk() {
     let fixture = Fixture::new(8);
-    let before = fixture.bytes();
-    fixture.disk.set_free_bytes(Some(before / 2));
+    let bytes_before = fixture.table_bytes();
+    fixture.disk.set_free_bytes(Some(bytes_before / 2));
     fixture.db.wait_for_compactions().unwrap();
     fixture.clock.sleep(Duration::from_secs(20));
     assert!(!fixture.db.step().unwrap());
-    assert_eq!(fixture.bytes(), before);
+    assert_eq!(fixture.table_bytes(), bytes_before);
     fixture.disk.set_free_bytes(None);
     assert!(fixture.db.step().unwrap());
 }
@@ -109,10 +109,10 @@ fn idle_compaction_is_skipped_on_a_nearly_full_disk() {
 fn failed_compaction_backs_off_unless_a_caller_waits() {
     // Without backoff, one unreadable block would make an idle machine write continuously.
     let fixture = Fixture::new(9);
-    let is_table =
+    let is_table_read =
         |call, path: &Path| call == Call::Read && path.extension() == Some("sst".as_ref());
     // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    fixture.disk.fail_matching(is_table, libc::EIO, false);
+    fixture.disk.fail_matching(is_table_read, libc::EIO, false);
     let count_attempts = |seconds: u64| {
         let steps = (0..seconds).filter(|_| {
             fixture.clock.sleep(Duration::from_secs(1));
@@ -120,14 +120,14 @@ fn failed_compaction_backs_off_unless_a_caller_waits() {
         });
         steps.count()
     };
-    let (early, late) = (count_attempts(100), count_attempts(3600));
+    let (early_attempts, late_attempts) = (count_attempts(100), count_attempts(3600));
     assert!(
-        (2..=5).contains(&early) && (2..=6).contains(&late),
-        "{early} attempts in the first 100 s, {late} in the next hour"
+        (2..=5).contains(&early_attempts) && (2..=6).contains(&late_attempts),
+        "{early_attempts} attempts in the first 100 s, {late_attempts} in the next hour"
     );
     assert!(fixture.db.wait_for_compactions().is_err());
     fixture.disk.clear_faults();
     fixture.db.wait_for_compactions().unwrap();
-    let after = fixture.bytes();
-    assert!(after <= fixture.fully_compacted_bytes() * 12 / 10);
+    let bytes_after = fixture.table_bytes();
+    assert!(bytes_after <= fixture.fully_compacted_bytes() * 12 / 10);
 }

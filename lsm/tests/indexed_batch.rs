@@ -94,9 +94,9 @@ fn append_options() -> treering_lsm::Options {
 }
 
 /// Returns a random range with any kind of bounds. Its start is never after its end.
-fn random_bounds(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    let from = random.below(keys);
-    let length = if random.one_in(4) { keys } else { 10 };
+fn random_bounds(random: &mut Random, key_count: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    let from = random.below(key_count);
+    let length = if random.one_in(4) { key_count } else { 10 };
     let to = from + random.below(length);
     let bound = |random: &mut Random, number| match random.below(10) {
         0 => Bound::Unbounded,
@@ -116,9 +116,9 @@ fn write_random(
     keyspace: &Keyspace,
     model: &mut Map,
     random: &mut Random,
-    keys: u64,
+    key_count: u64,
 ) {
-    let key = key(random.below(keys));
+    let key = key(random.below(key_count));
     match random.below(12) {
         0..5 => {
             let value = vec![b'a' + random.below(26) as u8; random.below(40) as usize];
@@ -134,7 +134,7 @@ fn write_random(
             apply_merge(model, &key, b"+");
         }
         _ => {
-            let range = random_bounds(random, keys);
+            let range = random_bounds(random, key_count);
             pending.delete_range(keyspace, slices(&range)).unwrap();
             apply_range_delete(model, slices(&range));
         }
@@ -147,18 +147,18 @@ fn assert_matches_model(
     keyspace: &Keyspace,
     model: &Map,
     random: &mut Random,
-    keys: u64,
+    key_count: u64,
 ) {
-    for number in 0..keys {
-        let found = pending.get(keyspace, &key(number)).unwrap();
-        assert_eq!(found.as_deref(), model.get(&key(number)).map(Vec::as_slice));
+    for number in 0..key_count {
+        let actual = pending.get(keyspace, &key(number)).unwrap();
+        assert_eq!(actual.as_deref(), model.get(&key(number)).map(Vec::as_slice));
     }
-    let range = random_bounds(random, keys);
-    let inside = |(key, _): &(&Vec<u8>, &Vec<u8>)| {
+    let range = random_bounds(random, key_count);
+    let is_in_range = |(key, _): &(&Vec<u8>, &Vec<u8>)| {
         std::ops::RangeBounds::<[u8]>::contains(&slices(&range), &key[..])
     };
     let expected: Vec<_> =
-        model.iter().filter(inside).map(|(k, v)| (k.clone(), v.clone())).collect();
+        model.iter().filter(is_in_range).map(|(k, v)| (k.clone(), v.clone())).collect();
     let owned = |entry: Result<(Vec<u8>, PinnedSlice)>| {
         let (key, value) = entry.unwrap();
         (key, value.to_vec())
@@ -170,19 +170,19 @@ fn assert_matches_model(
     backward.reverse();
     assert_eq!(backward, expected);
     // Advance the two ends in random order until they meet.
-    let mut both = pending.range(keyspace, slices(&range)).unwrap();
+    let mut iterator = pending.range(keyspace, slices(&range)).unwrap();
     let (mut front, mut back) = (Vec::new(), Vec::new());
     loop {
         let entry = if random.one_in(2) {
-            both.next().map(|entry| front.push(owned(entry)))
+            iterator.next().map(|entry| front.push(owned(entry)))
         } else {
-            both.next_back().map(|entry| back.push(owned(entry)))
+            iterator.next_back().map(|entry| back.push(owned(entry)))
         };
         if entry.is_none() {
             break;
         }
     }
-    assert!(both.next().is_none() && both.next_back().is_none());
+    assert!(iterator.next().is_none() && iterator.next_back().is_none());
     front.extend(back.into_iter().rev());
     assert_eq!(front, expected);
 }
@@ -199,40 +199,40 @@ fn reads_of_pending_writes_match_committed_state() {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let db = open(&disk, &append_options()).unwrap();
         let keyspace = db.default_keyspace().clone();
-        let keys = 1 + random.below(150);
-        let mut stored = Map::new();
+        let key_count = 1 + random.below(150);
+        let mut committed = Map::new();
         for _ in 0..8 {
             let mut pending = match random.below(3) {
                 0 => PendingWrites::Batch(db.indexed_batch()),
                 1 => PendingWrites::Transaction(Box::new(db.transaction(Isolation::Snapshot))),
                 _ => PendingWrites::Transaction(Box::new(db.transaction(Isolation::Serializable))),
             };
-            let mut model = stored.clone();
+            let mut model = committed.clone();
             for _ in 0..random.below(40) {
-                write_random(&mut pending, &keyspace, &mut model, &mut random, keys);
+                write_random(&mut pending, &keyspace, &mut model, &mut random, key_count);
                 if random.one_in(8) {
-                    assert_matches_model(&mut pending, &keyspace, &model, &mut random, keys);
+                    assert_matches_model(&mut pending, &keyspace, &model, &mut random, key_count);
                 }
             }
-            assert_matches_model(&mut pending, &keyspace, &model, &mut random, keys);
-            assert_eq!(contents(&db), stored, "seed {seed}: uncommitted writes are visible");
+            assert_matches_model(&mut pending, &keyspace, &model, &mut random, key_count);
+            assert_eq!(contents(&db), committed, "seed {seed}: uncommitted writes are visible");
             if random.one_in(5) {
                 drop(pending);
-                assert_eq!(contents(&db), stored, "seed {seed}: discarded writes are visible");
+                assert_eq!(contents(&db), committed, "seed {seed}: discarded writes are visible");
                 continue;
             }
             pending.commit().unwrap();
-            stored = model;
-            assert_eq!(contents(&db), stored, "seed {seed}");
+            committed = model;
+            assert_eq!(contents(&db), committed, "seed {seed}");
             match random.below(4) {
                 0 => db.flush().unwrap(),
                 1 => db.compact().unwrap(),
                 _ => drop(db.step().unwrap()),
             }
-            assert_eq!(contents(&db), stored, "seed {seed}");
+            assert_eq!(contents(&db), committed, "seed {seed}");
         }
         let db = open(&disk.after_power_cut(seed, LossModel::DropAll), &append_options()).unwrap();
-        assert_eq!(contents(&db), stored, "seed {seed}: a synced commit was lost");
+        assert_eq!(contents(&db), committed, "seed {seed}: a synced commit was lost");
     }
 }
 
@@ -259,16 +259,16 @@ fn indexed_batch_is_atomic_across_power_cut() {
         };
         let fault_free = SimDisk::new(seed);
         run(&fault_free).unwrap();
-        for at in 60..fault_free.io_count() {
+        for io_index in 60..fault_free.io_count() {
             let disk = SimDisk::new(seed);
-            disk.cut_power_at(at);
+            disk.cut_power_at(io_index);
             let Ok(states) = run(&disk) else { continue };
-            let image = disk.after_power_cut(at, LossModel::Tear512);
-            let found = contents(&open(&image, &append_options()).unwrap());
-            let is_recent_state = states.iter().rev().take(2).any(|state| *state == found);
+            let image = disk.after_power_cut(io_index, LossModel::Tear512);
+            let recovered = contents(&open(&image, &append_options()).unwrap());
+            let is_recent_state = states.iter().rev().take(2).any(|state| *state == recovered);
             assert!(
                 is_recent_state,
-                "seed {seed} call {at}: the recovered state is not one of the last two states"
+                "seed {seed} call {io_index}: the recovered state is not one of the last two states"
             );
         }
     }
@@ -279,16 +279,16 @@ fn transaction_merges_and_range_deletes_conflict_with_concurrent_writes() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &append_options()).unwrap();
     let keyspace = db.default_keyspace();
-    let commit = |write_random: &dyn Fn(&mut Transaction), concurrent_write: &dyn Fn()| {
+    let commit = |transaction_write: &dyn Fn(&mut Transaction), concurrent_write: &dyn Fn()| {
         keyspace.put(b"key1", b"1").unwrap();
         keyspace.delete(b"key2").unwrap();
         let mut transaction = db.transaction(Isolation::Snapshot);
-        write_random(&mut transaction);
+        transaction_write(&mut transaction);
         concurrent_write();
         transaction.commit(&WriteOptions::default())
     };
-    let assert_conflict = |result: Result<()>, at: &[u8]| match result {
-        Err(Error::Conflict { key, .. }) => assert_eq!(key, at),
+    let assert_conflict = |result: Result<()>, expected_key: &[u8]| match result {
+        Err(Error::Conflict { key, .. }) => assert_eq!(key, expected_key),
         other => panic!("{other:?}"),
     };
     let merge = |transaction: &mut Transaction| transaction.merge(keyspace, b"key1", b"+").unwrap();
@@ -308,11 +308,11 @@ fn transaction_merges_and_range_deletes_conflict_with_concurrent_writes() {
 
     // Reading a key with a pending merge also reads the database, so the transaction depends on the
     // stored value.
-    let mut reading = db.transaction(Isolation::Serializable);
-    reading.merge(keyspace, b"key5", b"+").unwrap();
-    assert_eq!(reading.get(keyspace, b"key5").unwrap().as_deref(), Some(&b"+"[..]));
+    let mut transaction = db.transaction(Isolation::Serializable);
+    transaction.merge(keyspace, b"key5", b"+").unwrap();
+    assert_eq!(transaction.get(keyspace, b"key5").unwrap().as_deref(), Some(&b"+"[..]));
     keyspace.put(b"key5", b"5").unwrap();
-    assert_conflict(reading.commit(&WriteOptions::default()), b"key5");
+    assert_conflict(transaction.commit(&WriteOptions::default()), b"key5");
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn invalid_operations_are_rejected_without_effect() {
     let mut batch = db.indexed_batch();
     let assert_invalid_option = |result: Result<()>, expected_option: &str| match result {
         Err(Error::InvalidOption { option, .. }) => assert_eq!(option, expected_option),
-        other => panic!("{other:?}"),
+        batch_clone => panic!("{batch_clone:?}"),
     };
     assert_invalid_option(batch.merge(&plain, b"key", b"+"), "merge_operator");
     assert_invalid_option(batch.put(other_db.default_keyspace(), b"key", b""), "batch");
@@ -334,9 +334,9 @@ fn invalid_operations_are_rejected_without_effect() {
     assert!(matches!(batch.put(&plain, b"", b""), Err(Error::KeyTooLarge { .. })));
     batch.delete_range(&plain, &b"b"[..]..&b"b"[..]).unwrap();
     assert!(batch.is_empty());
-    let before = db.snapshot().sequence();
+    let sequence_before = db.snapshot().sequence();
     batch.write(&WriteOptions::default()).unwrap();
-    assert_eq!(db.snapshot().sequence(), before);
+    assert_eq!(db.snapshot().sequence(), sequence_before);
 
     // Overlapping and adjacent ranges are coalesced, regardless of their order.
     for (from, to) in [("a", "c"), ("e", "g"), ("x", "z"), ("c", "e"), ("b", "f")] {
@@ -346,16 +346,16 @@ fn invalid_operations_are_rejected_without_effect() {
     batch.delete_range(&plain, ..).unwrap();
     assert_eq!(batch.len(), 1);
     batch.put(&plain, b"key", b"1").unwrap();
-    let other = batch.clone();
+    let batch_clone = batch.clone();
     batch.clear();
-    assert!(batch.is_empty() && other.len() == 2);
+    assert!(batch.is_empty() && batch_clone.len() == 2);
     db.drop_keyspace("plain").unwrap();
-    let result = other.write(&WriteOptions::default());
+    let result = batch_clone.write(&WriteOptions::default());
     assert!(matches!(result, Err(Error::KeyspaceDropped { .. })), "{result:?}");
-    let result = other.get(&plain, b"elsewhere").map(drop);
+    let result = batch_clone.get(&plain, b"elsewhere").map(drop);
     assert!(
         result.is_ok(),
         "the batch's range delete covers the key, so the get must not read the database: {result:?}"
     );
-    assert!(matches!(other.range(&plain, ..), Err(Error::KeyspaceDropped { .. })));
+    assert!(matches!(batch_clone.range(&plain, ..), Err(Error::KeyspaceDropped { .. })));
 }

@@ -8,7 +8,7 @@
 
 mod common;
 
-use common::workload::{COUNTER, Commit, History, Map, check_prefix, contents, run_workload};
+use common::workload::{COUNTER_KEY, Commit, History, Map, check_prefix, contents, run_workload};
 use common::{Random, open, other_options, tiny_options};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,13 +21,13 @@ use treering_lsm::{
     SstFile, SstFileWriter, WriteOptions,
 };
 
-const FILES: &str = "/files";
+const SST_DIRECTORY: &str = "/files";
 
 /// Writes an SST file with the given entries. A value of `None` is a delete.
-fn file(disk: &SimDisk, name: &str, entries: &[(&[u8], Option<&[u8]>)]) -> Result<SstFile> {
+fn write_sst(disk: &SimDisk, name: &str, entries: &[(&[u8], Option<&[u8]>)]) -> Result<SstFile> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    disk.create_directory(Path::new(FILES)).unwrap();
-    let path = Path::new(FILES).join(name);
+    disk.create_directory(Path::new(SST_DIRECTORY)).unwrap();
+    let path = Path::new(SST_DIRECTORY).join(name);
     let mut writer = SstFileWriter::create_on(&disk, &path, &other_options())?;
     for (key, value) in entries {
         match value {
@@ -47,7 +47,7 @@ fn random_commit(random: &mut Random, number: usize) -> Commit {
         let value = (!random.one_in(5)).then(|| format!("{number}: ingested").into_bytes());
         commit.push((0, format!("key{key:03}").into_bytes(), value));
     }
-    commit.push((0, COUNTER.to_vec(), Some(number.to_string().into_bytes())));
+    commit.push((0, COUNTER_KEY.to_vec(), Some(number.to_string().into_bytes())));
     commit
 }
 
@@ -64,7 +64,7 @@ fn prepare(disk: &SimDisk, random: &mut Random, number: usize) -> PreparedIngest
     let pieces = 1 + random.below(3) as usize;
     let files = entries.chunks(entries.len().div_ceil(pieces)).enumerate();
     let files = files.map(|(piece, entries)| {
-        file(disk, &format!("{number}-{piece}-{}", random.clone().next_u64()), entries)
+        write_sst(disk, &format!("{number}-{piece}-{}", random.clone().next_u64()), entries)
             .unwrap()
             .path
     });
@@ -87,7 +87,7 @@ impl PreparedIngest {
     }
 }
 
-fn work_and_ingest(
+fn write_and_ingest(
     db: &Db,
     disk: &SimDisk,
     random: &mut Random,
@@ -121,7 +121,7 @@ fn ingest_behaves_like_an_ordinary_commit() {
         let (mut random, mut history) = (Random::new(seed), History::default());
         for round in 0..6 {
             let (snapshot, at_snapshot) = (db.snapshot(), contents(&db));
-            work_and_ingest(&db, &disk, &mut random, &mut history, 5).unwrap();
+            write_and_ingest(&db, &disk, &mut random, &mut history, 5).unwrap();
             let expected = history.state_after(history.commits.len());
             assert_eq!(contents(&db), expected, "seed {seed}");
             let keyspace = db.default_keyspace();
@@ -129,12 +129,12 @@ fn ingest_behaves_like_an_ordinary_commit() {
                 ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
             for number in (0..300).step_by(7) {
                 let key = format!("key{number:03}").into_bytes();
-                let (now, before) =
+                let (latest_value, snapshot_value) =
                     (keyspace.get(&key), keyspace.get_with(&key, &snapshot_options));
                 let value_in = |map: &Map| map.get(&(0, key.clone())).cloned();
-                assert_eq!(now.unwrap().map(|value| value.to_vec()), value_in(&expected));
+                assert_eq!(latest_value.unwrap().map(|value| value.to_vec()), value_in(&expected));
                 assert_eq!(
-                    before.unwrap().map(|value| value.to_vec()),
+                    snapshot_value.unwrap().map(|value| value.to_vec()),
                     value_in(&at_snapshot),
                     "seed {seed}"
                 );
@@ -169,32 +169,32 @@ fn power_cut_during_ingest_leaves_a_prefix_of_commits() {
     // that preceded it.
     let (mut survived, mut absent) = (0, 0);
     for seed in 0..4 {
-        let run = |cut: Option<u64>| {
+        let run = |power_cut_at: Option<u64>| {
             let (disk, db) = create_db(seed);
             let (mut random, mut history) = (Random::new(seed), History::default());
-            work_and_ingest(&db, &disk, &mut random, &mut history, 3).unwrap();
+            write_and_ingest(&db, &disk, &mut random, &mut history, 3).unwrap();
             run_workload(&db, &mut random, &mut history, 9).unwrap();
             let prepared = prepare(&disk, &mut random, history.commits.len());
-            let before = disk.io_count();
-            cut.iter().for_each(|at| disk.cut_power_at(*at));
+            let first_io = disk.io_count();
+            power_cut_at.iter().for_each(|io_index| disk.cut_power_at(*io_index));
             let result = prepared.ingest(&db, &mut history);
-            (disk, db, history, before, result)
+            (disk, db, history, first_io, result)
         };
-        let (disk, _db, _, first, result) = run(None);
+        let (disk, _db, _, first_io, result) = run(None);
         result.unwrap();
-        for at in first..disk.io_count() {
-            let (disk, db, history, _, result) = run(Some(at));
+        for io_index in first_io..disk.io_count() {
+            let (disk, db, history, _, result) = run(Some(io_index));
             drop(db);
             for image in [
                 disk.after_power_cut(seed, LossModel::Random),
-                disk.after_power_cut(at, LossModel::DropAll),
-                disk.after_power_cut(at, LossModel::NamesOnly),
+                disk.after_power_cut(io_index, LossModel::DropAll),
+                disk.after_power_cut(io_index, LossModel::NamesOnly),
             ] {
                 let db = open(&image, &tiny_options()).unwrap();
                 db.verify().unwrap();
-                let context = format!("seed {seed} call {at}");
-                let found = check_prefix(&context, &contents(&db), &history, history.synced);
-                match found == history.commits.len() {
+                let context = format!("seed {seed} call {io_index}");
+                let recovered_commits = check_prefix(&context, &contents(&db), &history, history.synced);
+                match recovered_commits == history.commits.len() {
                     true => survived += 1,
                     false => {
                         assert!(result.is_err(), "{context}: an acknowledged ingest was lost");
@@ -233,30 +233,30 @@ fn power_cut_during_ingest_leaves_a_prefix_of_commits() {
 fn failed_ingest_has_no_effect() {
     let (mut failed, mut poisoned) = (0, 0);
     for code in [libc::ENOSPC, libc::EIO] {
-        let run = |fault: Option<u64>| {
+        let run = |fault_at: Option<u64>| {
             let (disk, db) = create_db(1);
             let (mut random, mut history) = (Random::new(1), History::default());
-            work_and_ingest(&db, &disk, &mut random, &mut history, 2).unwrap();
+            write_and_ingest(&db, &disk, &mut random, &mut history, 2).unwrap();
             run_workload(&db, &mut random, &mut history, 9).unwrap();
             let prepared = prepare(&disk, &mut random, history.commits.len());
-            let before = disk.io_count();
+            let first_io = disk.io_count();
             // The last argument of `fail_at` is `once`: if false, the fault repeats.
-            fault.iter().for_each(|at| disk.fail_at(*at, code, true));
+            fault_at.iter().for_each(|io_index| disk.fail_at(*io_index, code, true));
             let result = prepared.ingest(&db, &mut history);
-            (disk, db, history, before, result, prepared)
+            (disk, db, history, first_io, result, prepared)
         };
-        let (disk, _db, _, first, _, _) = run(None);
-        for at in first..disk.io_count() {
-            let (disk, db, mut history, _, result, prepared) = run(Some(at));
-            let found = contents(&db);
-            let all = history.state_after(history.commits.len());
+        let (disk, _db, _, first_io, _, _) = run(None);
+        for io_index in first_io..disk.io_count() {
+            let (disk, db, mut history, _, result, prepared) = run(Some(io_index));
+            let actual = contents(&db);
+            let state_with_ingest = history.state_after(history.commits.len());
             match result {
-                Ok(()) => assert_eq!(found, all, "call {at}"),
+                Ok(()) => assert_eq!(actual, state_with_ingest, "call {io_index}"),
                 Err(error) => {
                     failed += 1;
-                    assert!(!matches!(error, Error::Corruption { .. }), "call {at}: {error}");
+                    assert!(!matches!(error, Error::Corruption { .. }), "call {io_index}: {error}");
                     let count = history.commits.len() - 1;
-                    assert_eq!(found, history.state_after(count), "call {at}: {error}");
+                    assert_eq!(actual, history.state_after(count), "call {io_index}: {error}");
                     disk.clear_faults();
                     if db.health().accepts_writes() || {
                         db.step().ok();
@@ -264,7 +264,7 @@ fn failed_ingest_has_no_effect() {
                     } {
                         history.commits.pop();
                         prepared.ingest(&db, &mut history).unwrap();
-                        assert_eq!(contents(&db), all, "call {at}");
+                        assert_eq!(contents(&db), state_with_ingest, "call {io_index}");
                     } else {
                         poisoned += 1;
                         drop(db);
@@ -282,10 +282,10 @@ fn failed_ingest_has_no_effect() {
 fn ingest_is_ordered_correctly_with_memtable_entries() {
     let (disk, db) = create_db(1);
     let keyspace = db.default_keyspace();
-    let sst = file(&disk, "a", &[(b"c", Some(b"file")), (b"e", None)]).unwrap();
-    let none = WriteOptions { durability: Some(Durability::None) };
+    let sst = write_sst(&disk, "a", &[(b"c", Some(b"file")), (b"e", None)]).unwrap();
+    let unlogged = WriteOptions { durability: Some(Durability::None) };
     for key in [&b"b"[..], b"c", b"d", b"e", b"f"] {
-        keyspace.put_with(key, b"before", &none).unwrap();
+        keyspace.put_with(key, b"before", &unlogged).unwrap();
     }
     db.delete_range(&b"a"[..]..b"c").unwrap();
     let mut transaction = db.transaction(Isolation::Snapshot);
@@ -296,25 +296,25 @@ fn ingest_is_ordered_correctly_with_memtable_entries() {
     let rejected = transaction.commit(&WriteOptions::default());
     assert!(matches!(rejected, Err(Error::Conflict { .. })), "{rejected:?}");
     keyspace.put(b"d", b"after").unwrap();
-    let seen = |db: &Db| -> Vec<(Vec<u8>, Vec<u8>)> {
+    let scan = |db: &Db| -> Vec<(Vec<u8>, Vec<u8>)> {
         let entries = db.default_keyspace().range(.., &ReadOptions::default()).unwrap();
         entries.map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap()).collect()
     };
     let expected: Vec<(Vec<u8>, Vec<u8>)> = [("c", "file"), ("d", "after"), ("f", "before")]
         .map(|(key, value)| (key.into(), value.into()))
         .to_vec();
-    assert_eq!(seen(&db), expected);
+    assert_eq!(scan(&db), expected);
     db.delete_range(..).unwrap();
     // Ingest the same file again, after a range delete that covers its first copy. Also ingest it
     // into the other keyspace.
     keyspace.ingest(&[&sst.path], &IngestOptions::default()).unwrap();
     let other = db.keyspace("other").unwrap();
     other.ingest(&[&sst.path], &IngestOptions::default()).unwrap();
-    assert_eq!(seen(&db), [(b"c".to_vec(), b"file".to_vec())]);
+    assert_eq!(scan(&db), [(b"c".to_vec(), b"file".to_vec())]);
     assert_eq!(other.get(b"c").unwrap().as_deref(), Some(&b"file"[..]));
     db.compact().unwrap();
     db.verify().unwrap();
-    assert_eq!(seen(&db), [(b"c".to_vec(), b"file".to_vec())]);
+    assert_eq!(scan(&db), [(b"c".to_vec(), b"file".to_vec())]);
     assert_eq!(db.stats().ingested_files, 3);
 }
 
@@ -331,7 +331,7 @@ fn export_contains_exactly_the_snapshot_range() {
         run_workload(&db, &mut random, &mut history, 40).unwrap();
         let keyspace = db.keyspace("other").unwrap();
         let options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
-        let files = keyspace.export(&b"key050"[..]..b"key250", FILES, &options).unwrap();
+        let files = keyspace.export(&b"key050"[..]..b"key250", SST_DIRECTORY, &options).unwrap();
         max_files = max_files.max(files.len());
         assert!(files.windows(2).all(|pair| pair[0].largest < pair[1].smallest));
         let target = SimDisk::new(seed);
@@ -368,13 +368,13 @@ fn export_name_collision_keeps_existing_files() {
     for number in 0..3000u32 {
         db.put(&number.to_be_bytes(), &[7; 100]).unwrap();
     }
-    let existing = file(&disk, "000003.sst", &[(b"mine", Some(b"1"))]).unwrap();
-    let rejected = db.default_keyspace().export(.., FILES, &ReadOptions::default());
+    let existing = write_sst(&disk, "000003.sst", &[(b"mine", Some(b"1"))]).unwrap();
+    let rejected = db.default_keyspace().export(.., SST_DIRECTORY, &ReadOptions::default());
     let Err(rejected @ Error::InvalidOption { option: "directory", .. }) = rejected else {
         panic!("{rejected:?}")
     };
     assert!(rejected.to_string().contains("/files already contains \"000003.sst\""), "{rejected}");
-    assert_eq!(disk.list(Path::new(FILES)).unwrap(), ["000003.sst"]);
+    assert_eq!(disk.list(Path::new(SST_DIRECTORY)).unwrap(), ["000003.sst"]);
     db.default_keyspace().ingest(&[existing.path], &IngestOptions::default()).unwrap();
 }
 
@@ -390,8 +390,8 @@ fn invalid_files_are_rejected_without_effect() {
         assert!(db.health().accepts_writes());
         error
     };
-    let one = file(&disk, "one", &[(b"b", Some(b"1")), (b"d", Some(b"1"))]).unwrap().path;
-    let two = file(&disk, "two", &[(b"d", Some(b"2"))]).unwrap().path;
+    let one = write_sst(&disk, "one", &[(b"b", Some(b"1")), (b"d", Some(b"1"))]).unwrap().path;
+    let two = write_sst(&disk, "two", &[(b"d", Some(b"2"))]).unwrap().path;
     let overlap = ingest_error(&[&one, &two]).to_string();
     assert!(overlap.contains("/files/one and /files/two overlap"), "{overlap}");
     assert!(matches!(ingest_error(&[&one, &one]), Error::InvalidOption { option: "files", .. }));
@@ -439,13 +439,13 @@ fn non_sst_file_is_not_reported_as_corrupt() {
     // A corruption error would mislead a user who passed the wrong file into restoring it.
     let (disk, db) = create_db(1);
     db.put(b"a", b"1").unwrap();
-    disk.create_directory(Path::new(FILES)).unwrap();
+    disk.create_directory(Path::new(SST_DIRECTORY)).unwrap();
     let names = disk.list(Path::new("/db")).unwrap();
     let manifest = names.iter().find(|name| name.starts_with("MANIFEST")).unwrap();
-    let text = Path::new(FILES).join("notes.txt");
+    let text = Path::new(SST_DIRECTORY).join("notes.txt");
     let target = disk.open(&text, OpenMode::CREATE).unwrap();
     treering_lsm::io::write_full(&*target, 0, &[b'x'; 1000], false).unwrap();
-    let empty = Path::new(FILES).join("empty");
+    let empty = Path::new(SST_DIRECTORY).join("empty");
     disk.open(&empty, OpenMode::CREATE).unwrap();
     for path in [text, empty, Path::new("/db").join(manifest)] {
         let rejected = db.default_keyspace().ingest(&[&path], &IngestOptions::default());
@@ -488,38 +488,38 @@ fn compacted_database_table_is_rejected() {
 #[test]
 fn sst_writer_rejects_invalid_input() {
     let disk = SimDisk::new(1);
-    let rejected = |entries: &[(&[u8], Option<&[u8]>)]| {
-        let error = file(&disk, "bad", entries).unwrap_err();
-        assert_eq!(disk.list(Path::new(FILES)).unwrap(), [""; 0], "{error}");
+    let write_error = |entries: &[(&[u8], Option<&[u8]>)]| {
+        let error = write_sst(&disk, "bad", entries).unwrap_err();
+        assert_eq!(disk.list(Path::new(SST_DIRECTORY)).unwrap(), [""; 0], "{error}");
         error
     };
-    let unsorted = rejected(&[(b"b", Some(b"1")), (b"a", None)]).to_string();
+    let unsorted = write_error(&[(b"b", Some(b"1")), (b"a", None)]).to_string();
     assert!(unsorted.contains("b\"a\" does not come after b\"b\""), "{unsorted}");
     assert!(matches!(
-        rejected(&[(b"b", None), (b"b", None)]),
+        write_error(&[(b"b", None), (b"b", None)]),
         Error::InvalidOption { option: "key", .. }
     ));
-    assert!(matches!(rejected(&[(b"", None)]), Error::KeyTooLarge { .. }));
+    assert!(matches!(write_error(&[(b"", None)]), Error::KeyTooLarge { .. }));
     let long = vec![1; treering_lsm::limits::KEY_BYTES_MAX + 1];
-    assert!(matches!(rejected(&[(&long, None)]), Error::KeyTooLarge { .. }));
-    assert!(matches!(rejected(&[]), Error::InvalidOption { option: "table", .. }));
+    assert!(matches!(write_error(&[(&long, None)]), Error::KeyTooLarge { .. }));
+    assert!(matches!(write_error(&[]), Error::InvalidOption { option: "table", .. }));
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    let mut bad = KeyspaceOptions::default();
-    bad.block_bytes = 0;
-    let rejected = SstFileWriter::create_on(&disk, Path::new("/files/x"), &bad);
-    assert!(matches!(rejected, Err(Error::InvalidOption { .. })));
+    let mut invalid_options = KeyspaceOptions::default();
+    invalid_options.block_bytes = 0;
+    let write_error = SstFileWriter::create_on(&disk, Path::new("/files/x"), &invalid_options);
+    assert!(matches!(write_error, Err(Error::InvalidOption { .. })));
 }
 
 #[test]
 fn ingest_copies_when_hard_link_fails() {
     let (disk, db) = create_db(1);
-    let sst = file(&disk, "a", &[(b"c", Some(b"1"))]).unwrap();
+    let sst = write_sst(&disk, "a", &[(b"c", Some(b"1"))]).unwrap();
     disk.fail_matching(|call, _| call == Call::Link, libc::EXDEV, true);
     db.default_keyspace().ingest(&[&sst.path], &IngestOptions::default()).unwrap();
-    assert_eq!(disk.fired(), 1);
+    assert_eq!(disk.fault_count(), 1);
     // The database has its own copy, so overwriting the source file must not affect it.
-    let file = disk.open(&sst.path, OpenMode { write: true, ..OpenMode::READ }).unwrap();
-    treering_lsm::io::write_full(&*file, 0, &[0; 100], false).unwrap();
+    let source_file = disk.open(&sst.path, OpenMode { write: true, ..OpenMode::READ }).unwrap();
+    treering_lsm::io::write_full(&*source_file, 0, &[0; 100], false).unwrap();
     db.verify().unwrap();
     assert_eq!(db.get(b"c").unwrap().as_deref(), Some(&b"1"[..]));
 }
@@ -537,23 +537,23 @@ fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
         let value = db.default_keyspace().get_with(key, options).unwrap();
         value.map_or(0, |value| u64::from_be_bytes(value[..8].try_into().unwrap()))
     };
-    let (written, ingested, done) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+    let (written, ingested, is_done) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for n in 1u64.. {
-                if done.load(Ordering::Relaxed) {
+                if is_done.load(Ordering::Relaxed) {
                     return;
                 }
-                let seen = ingested.load(Ordering::SeqCst);
+                let other_progress = ingested.load(Ordering::SeqCst);
                 // "b" is inside the key range of the ingested files, and "m" is outside it.
                 let key = if n % 2 == 0 { &b"m"[..] } else { b"b" };
-                let value = [&n.to_be_bytes()[..], &seen.to_be_bytes(), &[0; 80]].concat();
+                let value = [&n.to_be_bytes()[..], &other_progress.to_be_bytes(), &[0; 80]].concat();
                 db.put(key, &value).unwrap();
                 written.store(n, Ordering::SeqCst);
             }
         });
         scope.spawn(|| {
-            while !done.load(Ordering::Relaxed) {
+            while !is_done.load(Ordering::Relaxed) {
                 let snapshot = db.snapshot();
                 let at = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
                 let value = |key: &[u8]| {
@@ -564,18 +564,18 @@ fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
                     value.map_or((0, 0), |value| (word(&value, 0), word(&value, 8)))
                 };
                 // Each is (the number of its commit, the other thread's last completed commit).
-                let (b, m, file, file_end) = (value(b"b"), value(b"m"), value(b"a"), value(b"c"));
-                assert_eq!(file, file_end, "an ingest is partially visible");
-                assert!(b.0.max(m.0) >= file.1, "an ingest is visible without an earlier write");
-                assert!(file.0 >= b.1.max(m.1), "a write is visible without an earlier ingest");
+                let (b, m, file_start, file_end) = (value(b"b"), value(b"m"), value(b"a"), value(b"c"));
+                assert_eq!(file_start, file_end, "an ingest is partially visible");
+                assert!(b.0.max(m.0) >= file_start.1, "an ingest is visible without an earlier write");
+                assert!(file_start.0 >= b.1.max(m.1), "a write is visible without an earlier ingest");
                 assert!(b.0.abs_diff(m.0) <= 1, "a write is visible without the previous write");
             }
         });
         for n in 1..=60u64 {
-            let seen = written.load(Ordering::SeqCst);
+            let other_progress = written.load(Ordering::SeqCst);
             let path = directory.path().join(format!("{n}.sst"));
             let mut writer = SstFileWriter::create(&path, &other_options()).unwrap();
-            let value = [&n.to_be_bytes()[..], &seen.to_be_bytes()].concat();
+            let value = [&n.to_be_bytes()[..], &other_progress.to_be_bytes()].concat();
             writer.put(b"a", &value).unwrap();
             writer.put(b"c", &value).unwrap();
             writer.finish().unwrap();
@@ -585,7 +585,7 @@ fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
                 db.compact().unwrap();
             }
         }
-        done.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
     });
     assert_eq!(number(&db, b"a", &ReadOptions::default()), 60);
     db.verify().unwrap();
@@ -623,16 +623,16 @@ fn ingest_flushes_memtable_range_deletes_first() {
     db.flush().unwrap();
     db.delete_range(&b"o"[..]..b"p").unwrap();
     assert_eq!(db.stats().keyspaces[0].range_deletes, 0);
-    let sst = file(&disk, "a", &[(b"z", Some(b"1"))]).unwrap();
+    let sst = write_sst(&disk, "a", &[(b"z", Some(b"1"))]).unwrap();
     keyspace.ingest(&[sst.path], &IngestOptions::default()).unwrap();
     assert_eq!(db.stats().keyspaces[0].range_deletes, 1);
-    let mut large = treering_lsm::WriteBatch::new();
+    let mut large_batch = treering_lsm::WriteBatch::new();
     db.delete_range(&b"q"[..]..b"r").unwrap();
     for number in 0..400u32 {
-        large.put(keyspace, &number.to_be_bytes(), &[1; 100]).unwrap();
+        large_batch.put(keyspace, &number.to_be_bytes(), &[1; 100]).unwrap();
     }
     let flushes = db.stats().flush_count;
-    db.write(&large, &WriteOptions::default()).unwrap();
+    db.write(&large_batch, &WriteOptions::default()).unwrap();
     assert!(
         db.stats().flush_count > flushes,
         "the large batch must first flush the memtable's range tombstone"
@@ -655,10 +655,10 @@ fn sst_writer_can_move_between_threads() {
         }
     };
     put(&mut writer, 0..2000);
-    let moved = std::thread::spawn(move || {
+    let writer_thread = std::thread::spawn(move || {
         put(&mut writer, 2000..4000);
         writer.finish().unwrap();
     });
-    moved.join().unwrap();
+    writer_thread.join().unwrap();
     assert!(std::fs::metadata(&path).unwrap().len() > 4_000_000);
 }

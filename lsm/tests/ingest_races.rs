@@ -163,18 +163,18 @@ fn checkpoint_with_an_ingest_includes_earlier_commits() {
     let db = open_on(&hooked);
     let path = write_sst(&disk, "1", b"m");
     db.put(b"x", b"to be flushed").unwrap();
-    let other = db.clone();
+    let hook_db = db.clone();
     hooked.arm(Box::new(move || {
-        let keyspace = other.default_keyspace();
+        let keyspace = hook_db.default_keyspace();
         keyspace.put_with(b"a", b"before the ingest", &WriteOptions::sync()).unwrap();
         keyspace.ingest(&[&path], &IngestOptions::default()).unwrap();
     }));
     db.checkpoint("/copy").unwrap();
     let environment = Environment::manual(Arc::new(disk.clone()));
     let copy = Db::open_in(environment, "/copy", tiny_options()).unwrap();
-    let (before, ingested) = (copy.get(b"a").unwrap(), copy.get(b"m").unwrap());
+    let (earlier_write, ingested) = (copy.get(b"a").unwrap(), copy.get(b"m").unwrap());
     assert!(
-        before.is_some() || ingested.is_none(),
+        earlier_write.is_some() || ingested.is_none(),
         "the checkpoint has the ingest but not the earlier write"
     );
 }
@@ -204,10 +204,10 @@ fn range_deleted_keys_stay_deleted_while_a_large_batch_commits() {
         batch.delete_range(&keyspace, &from[..]..&to[..]).unwrap();
     }
     let observed = Arc::new(Mutex::new(None));
-    let (other, hook_observed) = (db.clone(), Arc::clone(&observed));
+    let (hook_db, hook_observed) = (db.clone(), Arc::clone(&observed));
     hooked.arm(Box::new(move || {
-        let visible_to_get = other.get(b"k").unwrap().is_some();
-        *hook_observed.lock().unwrap() = Some((visible_to_get, other.snapshot()));
+        let visible_to_get = hook_db.get(b"k").unwrap().is_some();
+        *hook_observed.lock().unwrap() = Some((visible_to_get, hook_db.snapshot()));
     }));
     db.write(&batch, &WriteOptions::default()).unwrap();
     let (visible_to_get, snapshot) = observed
@@ -227,18 +227,18 @@ fn range_deleted_keys_stay_deleted_while_a_large_batch_commits() {
 /// Spawns a thread that closes the database, reopens it, writes the key `b` and closes it again.
 /// Returns once the first close has begun.
 fn spawn_close_and_reopen(db: &Db, disk: &SimDisk) -> JoinHandle<()> {
-    let (closing, disk) = (db.clone(), disk.clone());
-    let next = std::thread::spawn(move || {
-        closing.close().unwrap();
-        let next = open(&disk, &tiny_options()).unwrap();
-        next.put(b"b", b"2").unwrap();
-        next.flush().unwrap();
-        next.close().unwrap();
+    let (old_db, disk) = (db.clone(), disk.clone());
+    let reopened = std::thread::spawn(move || {
+        old_db.close().unwrap();
+        let reopened = open(&disk, &tiny_options()).unwrap();
+        reopened.put(b"b", b"2").unwrap();
+        reopened.flush().unwrap();
+        reopened.close().unwrap();
     });
     while !matches!(db.put(b"more", b"1"), Err(Error::Closed)) {
         std::thread::yield_now();
     }
-    next
+    reopened
 }
 
 /// Runs `work`, which creates tables on the calling thread. At the first disk call that `trigger`
@@ -252,15 +252,15 @@ fn race_with_close(
     let hooked = HookedDisk::new(&disk, trigger);
     let db = open_on(&hooked);
     db.put(b"a", b"1").unwrap();
-    let (first, second, next) = (db.clone(), disk.clone(), Arc::new(Mutex::new(None)));
-    let hook_next = Arc::clone(&next);
+    let (hook_db, hook_disk, reopener) = (db.clone(), disk.clone(), Arc::new(Mutex::new(None)));
+    let hook_reopener = Arc::clone(&reopener);
     hooked.arm(Box::new(move || {
-        *hook_next.lock().unwrap() = Some(spawn_close_and_reopen(&first, &second));
+        *hook_reopener.lock().unwrap() = Some(spawn_close_and_reopen(&hook_db, &hook_disk));
     }));
     let error = work(&db, &disk);
     assert!(matches!(error, Some(Error::Closed)), "{error:?}");
-    let next: JoinHandle<()> = next.lock().unwrap().take().unwrap();
-    next.join().unwrap();
+    let reopener: JoinHandle<()> = reopener.lock().unwrap().take().unwrap();
+    reopener.join().unwrap();
     let db = open(&disk, &tiny_options()).unwrap();
     assert!(db.get(b"a").unwrap().is_some() && db.get(b"b").unwrap().is_some());
 }

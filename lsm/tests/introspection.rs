@@ -121,11 +121,11 @@ fn histograms_count_each_operation_once_when_enabled() {
             && histograms.compaction.count > 0
             && histograms.wal_sync.count > 0
     );
-    for (name, row) in histograms.rows() {
-        let quantiles = [row.min, row.p50, row.p90, row.p99, row.p99_9, row.p99_99, row.max];
+    for (name, latency) in histograms.rows() {
+        let quantiles = [latency.min, latency.p50, latency.p90, latency.p99, latency.p99_9, latency.p99_99, latency.max];
         assert!(
-            quantiles.is_sorted() && row.min <= row.mean && row.mean <= row.max,
-            "{name} {row:?}"
+            quantiles.is_sorted() && latency.min <= latency.mean && latency.mean <= latency.max,
+            "{name} {latency:?}"
         );
     }
     assert_eq!(histograms.to_string().lines().count(), 9, "{histograms}");
@@ -146,12 +146,12 @@ fn perf_context_counts_only_measured_operations() {
         db.flush().unwrap();
     }
     db.put(b"m", b"1").unwrap();
-    let (found, cost) = db.measure(|| db.get(b"m"));
-    assert!(found.unwrap().is_some());
-    assert_eq!((cost.memtables_searched, cost.tables_considered), (1, 0));
-    let (_, cost) = db.measure(|| db.get(b"n").unwrap());
-    assert_eq!(cost.tables_considered, 3);
-    assert_eq!(cost.filter_negatives + cost.filter_false_positives, 3);
+    let (result, perf) = db.measure(|| db.get(b"m"));
+    assert!(result.unwrap().is_some());
+    assert_eq!((perf.memtables_searched, perf.tables_considered), (1, 0));
+    let (_, perf) = db.measure(|| db.get(b"n").unwrap());
+    assert_eq!(perf.tables_considered, 3);
+    assert_eq!(perf.filter_negatives + perf.filter_false_positives, 3);
     let (_, cold) = db.measure(|| db.get(b"a").unwrap());
     let (_, warm) = db.measure(|| db.get(b"a").unwrap());
     assert!(cold.blocks_read == 1 && cold.bytes_read > 100 && !cold.read_time.is_zero());
@@ -159,8 +159,8 @@ fn perf_context_counts_only_measured_operations() {
     // A nested measurement does not count towards the outer one, and a panic ends a measurement.
     let ((_, inner), outer) = db.measure(|| db.measure(|| db.get(b"a").unwrap()));
     assert_eq!((inner.tables_considered, outer.tables_considered), (1, 0));
-    let panics = std::panic::AssertUnwindSafe(|| db.measure(|| panic!("injected panic")));
-    assert!(std::panic::catch_unwind(panics).is_err());
+    let panicking_measurement = std::panic::AssertUnwindSafe(|| db.measure(|| panic!("injected panic")));
+    assert!(std::panic::catch_unwind(panicking_measurement).is_err());
     db.get(b"a").unwrap();
     assert_eq!(db.measure(|| ()).1, Default::default());
     let sync = || db.default_keyspace().put_with(b"a", b"2", &WriteOptions::sync()).unwrap();

@@ -11,7 +11,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_lsm::base::limits::IO_ALIGN;
-use treering_lsm::base::options::IoChoice;
+use treering_lsm::base::options::IoBackend;
 use treering_lsm::io::fault::{Call, Fault, FaultDisk, FaultKind};
 use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::io::sim::SimDisk;
@@ -21,7 +21,7 @@ use treering_lsm::io::{
     read_whole, write_full,
 };
 
-const UPDATE: OpenMode = OpenMode { write: true, create: true, exclusive: false, direct: false };
+const UPDATE_MODE: OpenMode = OpenMode { write: true, create: true, exclusive: false, direct: false };
 
 /// Runs `check` in an empty directory on `sim`, `posix` and `uring`.
 fn on_each_base_backend(check: impl Fn(Arc<dyn Disk>, &Path)) {
@@ -42,7 +42,7 @@ fn on_each_backend(check: impl Fn(&dyn Disk, &Path)) {
         let disk = FaultDisk::new(disk, 3);
         check(&disk, directory);
         assert!(disk.io_count() > 0);
-        assert_eq!(disk.fired(), 0, "a fault fired although none was configured");
+        assert_eq!(disk.fault_count(), 0, "a fault fired although none was configured");
     });
 }
 
@@ -96,16 +96,16 @@ fn open_respects_its_mode() {
         assert_eq!(disk.open(&path, OpenMode::READ).unwrap_err().kind(), ErrorKind::NotFound);
         let file = disk.open(&path, OpenMode::CREATE).unwrap();
         write_full(&*file, 0, b"x", false).unwrap();
-        let again = disk.open(&path, OpenMode::CREATE).unwrap_err();
-        assert_eq!(again.kind(), ErrorKind::AlreadyExists);
+        let error = disk.open(&path, OpenMode::CREATE).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::AlreadyExists);
         assert_eq!(
-            disk.open(&path, UPDATE).unwrap().size().unwrap(),
+            disk.open(&path, UPDATE_MODE).unwrap().size().unwrap(),
             1,
             "opening truncated the file"
         );
         let reader = disk.open(&path, OpenMode::READ).unwrap();
         assert_eq!(reader.write_at(0, b"y", false).unwrap_err().raw_os_error(), Some(libc::EBADF));
-        let missing_parent = disk.open(&directory.join("no/f"), UPDATE).unwrap_err();
+        let missing_parent = disk.open(&directory.join("no/f"), UPDATE_MODE).unwrap_err();
         assert_eq!(missing_parent.kind(), ErrorKind::NotFound);
     });
 }
@@ -115,33 +115,33 @@ fn directory_reflects_creates_renames_and_unlinks() {
     on_each_backend(|disk, directory| {
         disk.create_directory(&directory.join("a/b/c")).unwrap();
         disk.create_directory(&directory.join("a/b/c")).unwrap();
-        let below = directory.join("a/b");
+        let subdirectory = directory.join("a/b");
         for name in ["2", "1", "3"] {
-            let file = disk.open(&below.join(name), OpenMode::CREATE).unwrap();
+            let file = disk.open(&subdirectory.join(name), OpenMode::CREATE).unwrap();
             write_full(&*file, 0, name.as_bytes(), false).unwrap();
         }
-        assert_eq!(disk.list(&below).unwrap(), ["1", "2", "3", "c"]);
-        let replaced = disk.open(&below.join("1"), OpenMode::READ).unwrap();
-        disk.rename(&below.join("2"), &below.join("1")).unwrap();
-        disk.remove(&below.join("3")).unwrap();
-        assert_eq!(disk.list(&below).unwrap(), ["1", "c"]);
-        assert_eq!(read_whole(disk, &below.join("1"), 9).unwrap(), b"2");
-        let mut old = [0];
+        assert_eq!(disk.list(&subdirectory).unwrap(), ["1", "2", "3", "c"]);
+        let replaced = disk.open(&subdirectory.join("1"), OpenMode::READ).unwrap();
+        disk.rename(&subdirectory.join("2"), &subdirectory.join("1")).unwrap();
+        disk.remove(&subdirectory.join("3")).unwrap();
+        assert_eq!(disk.list(&subdirectory).unwrap(), ["1", "c"]);
+        assert_eq!(read_whole(disk, &subdirectory.join("1"), 9).unwrap(), b"2");
+        let mut old_contents = [0];
         assert_eq!(
-            replaced.read_at(0, &mut old).unwrap(),
+            replaced.read_at(0, &mut old_contents).unwrap(),
             1,
             "an open file must stay readable after it is replaced"
         );
-        assert_eq!(&old, b"1");
-        let missing = below.join("3");
+        assert_eq!(&old_contents, b"1");
+        let missing = subdirectory.join("3");
         assert_eq!(disk.remove(&missing).unwrap_err().kind(), ErrorKind::NotFound);
-        let missing_source = disk.rename(&missing, &below.join("4")).unwrap_err();
+        let missing_source = disk.rename(&missing, &subdirectory.join("4")).unwrap_err();
         assert_eq!(missing_source.kind(), ErrorKind::NotFound);
-        assert_eq!(disk.list(&below.join("d")).unwrap_err().kind(), ErrorKind::NotFound);
-        assert!(disk.create_directory(&below.join("1")).is_err(), "a file has that name");
-        assert!(disk.create_directory(&below.join("1/x")).is_err(), "the parent is a file");
-        disk.sync_directory(&below).unwrap();
-        assert!(disk.sync_directory(&below.join("d")).is_err());
+        assert_eq!(disk.list(&subdirectory.join("d")).unwrap_err().kind(), ErrorKind::NotFound);
+        assert!(disk.create_directory(&subdirectory.join("1")).is_err(), "a file has that name");
+        assert!(disk.create_directory(&subdirectory.join("1/x")).is_err(), "the parent is a file");
+        disk.sync_directory(&subdirectory).unwrap();
+        assert!(disk.sync_directory(&subdirectory.join("d")).is_err());
         assert!(disk.free_bytes(directory).unwrap() > 0);
     });
 }
@@ -150,9 +150,9 @@ fn directory_reflects_creates_renames_and_unlinks() {
 fn lock_is_exclusive_until_dropped() {
     on_each_backend(|disk, directory| {
         let path = directory.join("LOCK");
-        let held = disk.lock(&path).unwrap();
+        let lock = disk.lock(&path).unwrap();
         assert_eq!(disk.lock(&path).unwrap_err().kind(), ErrorKind::WouldBlock);
-        drop(held);
+        drop(lock);
         drop(disk.lock(&path).unwrap());
     });
 }
@@ -194,8 +194,8 @@ fn direct_io_requires_alignment_and_reads_an_unaligned_tail() {
         assert!(reader.direct());
         let unit = reader.read_unit();
         assert!(unit.is_power_of_two() && unit <= IO_ALIGN, "{}: {unit}", disk.name());
-        let mut one = AlignedBuffer::zeroed(unit);
-        assert_eq!(reader.read_at(unit as u64, &mut one).unwrap(), unit);
+        let mut unit_buffer = AlignedBuffer::zeroed(unit);
+        assert_eq!(reader.read_at(unit as u64, &mut unit_buffer).unwrap(), unit);
         let mut buffer = AlignedBuffer::zeroed(4 * IO_ALIGN);
         let count = read_full(&*reader, 0, &mut buffer).unwrap();
         assert_eq!(count, 2 * IO_ALIGN + 10, "{}", disk.name());
@@ -222,9 +222,9 @@ fn shared_mapping_is_coherent_with_its_file() {
         assert_eq!(&bytes[..7], b"old\0\0!\0");
         assert_eq!(bytes[9_999], 3);
         drop(map);
-        let again = disk.map_shared(&path, 10_000).unwrap();
+        let remapped = disk.map_shared(&path, 10_000).unwrap();
         // SAFETY: The offset is within the mapping, and no other thread accesses it.
-        assert_eq!(unsafe { again.pointer().add(9_999).read() }, 3);
+        assert_eq!(unsafe { remapped.pointer().add(9_999).read() }, 3);
     });
 }
 
@@ -260,15 +260,15 @@ fn check_round_trip(disk: &dyn Disk, file: &Arc<dyn File>, queue: &mut dyn Queue
             }
         }
         assert_eq!(queue.in_flight(), COUNT as usize);
-        let mut seen = BTreeSet::new();
+        let mut completed = BTreeSet::new();
         while let Some(completion) = queue.wait() {
             let token = completion.token;
             assert_eq!(completion.result.unwrap(), IO_ALIGN, "{}", disk.name());
             assert_eq!(completion.buffer.as_ptr() as usize, addresses[token as usize]);
             assert!(completion.buffer.iter().all(|byte| *byte == token as u8));
-            assert!(seen.insert(token), "request {token} completed twice");
+            assert!(completed.insert(token), "request {token} completed twice");
         }
-        assert_eq!(seen.len(), COUNT as usize);
+        assert_eq!(completed.len(), COUNT as usize);
         assert_eq!(queue.in_flight(), 0);
     }
 }
@@ -315,16 +315,16 @@ fn large_requests_complete_in_full() {
             assert_eq!(completion.result.unwrap(), 1 << 20);
         }
         queue.push(request(&file, 0, Operation::Read, &bytes[..1]));
-        let mut whole = request(&file, 0, Operation::Read, &[]);
-        whole.buffer = AlignedBuffer::zeroed(4 << 20);
-        queue.push(whole);
-        let mut longest = Vec::new();
+        let mut whole_file_read = request(&file, 0, Operation::Read, &[]);
+        whole_file_read.buffer = AlignedBuffer::zeroed(4 << 20);
+        queue.push(whole_file_read);
+        let mut read_bytes = Vec::new();
         while let Some(completion) = queue.wait() {
             if completion.buffer.len() > 1 {
-                longest = completion.buffer.to_vec();
+                read_bytes = completion.buffer.to_vec();
             }
         }
-        assert!(longest == bytes, "{}", disk.name());
+        assert!(read_bytes == bytes, "{}", disk.name());
     });
 }
 
@@ -408,13 +408,13 @@ fn each_injected_fault_affects_one_queued_request() {
                 "a descriptor would let io_uring bypass the faults"
             );
             let mut queue = disk.queue(16);
-            let inject_faults = |first: u64| {
+            let inject_faults = |first_io: u64| {
                 // The last argument of `fail_at` is `once`: if false, the fault repeats.
-                disk.fail_at(first + 10, libc::ENOSPC, true);
-                disk.fail_at(first + 20, Fault::Short, true);
-                disk.fail_at(first + 30, Fault::Flip, true);
-                disk.fail_at(first + 40, libc::ECANCELED, true);
-                disk.fail_at(first + 50, libc::EINTR, true);
+                disk.fail_at(first_io + 10, libc::ENOSPC, true);
+                disk.fail_at(first_io + 20, Fault::Short, true);
+                disk.fail_at(first_io + 30, Fault::Flip, true);
+                disk.fail_at(first_io + 40, libc::ECANCELED, true);
+                disk.fail_at(first_io + 50, libc::EINTR, true);
             };
             for operation in [Operation::Write, Operation::Read] {
                 inject_faults(disk.io_count());
@@ -426,10 +426,10 @@ fn each_injected_fault_affects_one_queued_request() {
                         &[token as u8; 2 * IO_ALIGN][..IO_ALIGN],
                     ));
                 }
-                let mut seen = BTreeSet::new();
+                let mut completed = BTreeSet::new();
                 while let Some(completion) = queue.wait() {
                     let token = completion.token;
-                    assert!(seen.insert(token), "request {token} completed twice");
+                    assert!(completed.insert(token), "request {token} completed twice");
                     let code = completion.result.as_ref().err().and_then(|e| e.raw_os_error());
                     let expected = match token {
                         10 => Some(libc::ENOSPC),
@@ -441,27 +441,27 @@ fn each_injected_fault_affects_one_queued_request() {
                         completion.buffer.iter().map(|b| (b ^ token as u8).count_ones());
                     // The read returns the bit that the write flipped and flips one more. The two
                     // flips may cancel out.
-                    let flips = u32::from(token == 30 && operation == Operation::Read) * 2;
+                    let expected_flips = u32::from(token == 30 && operation == Operation::Read) * 2;
                     let flipped_bits = flipped_bits.sum::<u32>();
                     assert!(
-                        flipped_bits == flips || (flipped_bits == 0 && flips == 2),
+                        flipped_bits == expected_flips || (flipped_bits == 0 && expected_flips == 2),
                         "request {token}: {flipped_bits} flipped bits"
                     );
                 }
-                assert_eq!(seen.len() as u64, COUNT);
+                assert_eq!(completed.len() as u64, COUNT);
             }
             let written = first_page_bytes(&disk, &path);
             for (page, byte) in written.iter().enumerate().filter(|(page, _)| page % 10 != 0) {
                 assert_eq!(*byte, page as u8);
             }
             assert_eq!((written[10], written[20], written[40]), (0, 20, 0));
-            let fired = disk.fired_by();
+            let fault_counts = disk.fault_counts();
             // A direct transfer of a single alignment unit cannot be shortened.
             let reads = 5 - u64::from(file.read_unit() == IO_ALIGN);
             let writes = 5 - u64::from(file.direct());
-            let counts = (fired.of_call(Call::Read), fired.of_call(Call::Write));
-            assert_eq!((counts, fired.total()), ((reads, writes), reads + writes), "{fired}");
-            assert_eq!(fired.of_kind(FaultKind::Flip), 2);
+            let counts = (fault_counts.of_call(Call::Read), fault_counts.of_call(Call::Write));
+            assert_eq!((counts, fault_counts.total()), ((reads, writes), reads + writes), "{fault_counts}");
+            assert_eq!(fault_counts.of_kind(FaultKind::Flip), 2);
         }
     });
 }
@@ -485,7 +485,7 @@ fn injected_faults_affect_matching_blocking_calls() {
         assert_eq!(read_full(&*file, 0, &mut buffer).unwrap(), 4 * IO_ALIGN, "{}", inner.name());
         assert!(buffer.iter().all(|byte| *byte == 1));
         let halvings = (4 * IO_ALIGN / file.read_unit()).ilog2();
-        assert_eq!(disk.fired_by().of_call(Call::Read), u64::from(halvings));
+        assert_eq!(disk.fault_counts().of_call(Call::Read), u64::from(halvings));
         disk.clear_faults();
         disk.fail_matching(|_, path| path.ends_with("g"), libc::EROFS, false);
         let error = disk.open(&directory.join("g"), OpenMode::CREATE).unwrap_err();
@@ -495,13 +495,13 @@ fn injected_faults_affect_matching_blocking_calls() {
 }
 
 /// The environment variable that selects the task of a child process.
-const CHILD: &str = "TREERING_IO_TEST_CHILD";
+const CHILD_TASK_VARIABLE: &str = "TREERING_IO_TEST_CHILD";
 
 /// Runs only the `child_process` test in a new process and returns its stdout.
 fn run_in_child(task: &str, directory: &Path) -> String {
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "child_process", "--nocapture", "--test-threads=1"])
-        .env(CHILD, task)
+        .env(CHILD_TASK_VARIABLE, task)
         .env("TREERING_IO_TEST_DIRECTORY", directory)
         .env_remove("TREERING_IO")
         .output()
@@ -515,12 +515,12 @@ fn run_in_child(task: &str, directory: &Path) -> String {
 /// The entry point of child processes. Does nothing in a normal test run.
 #[test]
 fn child_process() {
-    let Ok(task) = std::env::var(CHILD) else { return };
+    let Ok(task) = std::env::var(CHILD_TASK_VARIABLE) else { return };
     let directory = PathBuf::from(std::env::var_os("TREERING_IO_TEST_DIRECTORY").unwrap());
     match task.as_str() {
         "refused" => {
             block_io_uring(libc::EPERM);
-            let error = choose(IoChoice::Uring).unwrap_err();
+            let error = choose(IoBackend::Uring).unwrap_err();
             println!("[{error}]");
         }
         #[cfg(target_arch = "x86_64")]
@@ -541,7 +541,7 @@ fn child_process() {
         }
         other => panic!("{other}"),
     }
-    let (disk, reason) = choose(IoChoice::Auto).unwrap();
+    let (disk, reason) = choose(IoBackend::Auto).unwrap();
     println!("[{} because {reason}]", disk.name());
     let file = disk.open(&directory.join("f"), OpenMode::CREATE_DIRECT).unwrap();
     check_round_trip(&*disk, &file, &mut *disk.queue(16));
@@ -629,11 +629,11 @@ fn run_with_interrupts(directory: &Path) {
                 .iter()
                 .position(|(_, syscall)| *syscall == number)
                 .unwrap();
-            let interrupts = CALL_COUNTS[kind].fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
+            let should_interrupt = CALL_COUNTS[kind].fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
             // SAFETY: The struct contains only integers, so all zeros is a valid value.
             let mut response: libc::seccomp_notif_resp = unsafe { std::mem::zeroed() };
             response.id = notification.id;
-            match interrupts {
+            match should_interrupt {
                 true => response.error = -libc::EINTR,
                 false => response.flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
             }

@@ -50,12 +50,12 @@ fn assert_matches_model(keyspace: &Keyspace, model: &Map, random: &mut Random, c
     assert!(contents(keyspace) == *model, "{context}");
     for _ in 0..20 {
         let key = format!("key{:03}", random.below(500)).into_bytes();
-        let found = keyspace.get(&key).unwrap();
-        assert_eq!(found.as_deref(), model.get(&key).map(|value| &value[..]), "{context}");
+        let actual = keyspace.get(&key).unwrap();
+        assert_eq!(actual.as_deref(), model.get(&key).map(|value| &value[..]), "{context}");
         let prefix = &key[..1 + random.below(5) as usize];
-        let found = keyspace.prefix(prefix, &ReadOptions::default()).unwrap().count();
+        let actual = keyspace.prefix(prefix, &ReadOptions::default()).unwrap().count();
         let expected = model.keys().filter(|key| key.starts_with(prefix)).count();
-        assert_eq!(found, expected, "{context}: prefix {}", prefix.escape_ascii());
+        assert_eq!(actual, expected, "{context}: prefix {}", prefix.escape_ascii());
     }
 }
 
@@ -123,27 +123,27 @@ fn new_options_apply_only_to_new_tables() {
     let mut options = keyspace.options().unwrap();
     options.compression = [Compression::None; 7];
     keyspace.set_options(options.clone()).unwrap();
-    let raw = fill();
+    let uncompressed_bytes = fill();
     options.compression = [STRONGEST_COMPRESSION; 7];
     keyspace.set_options(options).unwrap();
     assert_eq!(
         keyspace.estimate(..).unwrap().file_bytes,
-        raw,
+        uncompressed_bytes,
         "changing the options modified existing tables"
     );
-    let dense = fill();
-    assert!(dense * 3 < raw, "{dense} bytes compressed, {raw} bytes uncompressed");
+    let compressed_bytes = fill();
+    assert!(compressed_bytes * 3 < uncompressed_bytes, "{compressed_bytes} bytes compressed, {uncompressed_bytes} bytes uncompressed");
 }
 
 #[test]
 fn invalid_option_changes_are_rejected_without_effect() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &tiny_options()).unwrap();
-    let mut before = other_options();
-    before.merge_operator = Some("append".to_owned());
-    let keyspace = db.create_keyspace("joined", before.clone()).unwrap();
+    let mut old_options = other_options();
+    old_options.merge_operator = Some("append".to_owned());
+    let keyspace = db.create_keyspace("joined", old_options.clone()).unwrap();
     keyspace.merge(b"a", b"1").unwrap();
-    let rejected = |change: &dyn Fn(&mut KeyspaceOptions)| {
+    let change_error = |change: &dyn Fn(&mut KeyspaceOptions)| {
         let mut options = keyspace.options().unwrap();
         options.block_bytes = 8 << 10;
         change(&mut options);
@@ -152,42 +152,42 @@ fn invalid_option_changes_are_rejected_without_effect() {
             other => panic!("{other:?}"),
         }
     };
-    let (option, detail) = rejected(&|options| options.merge_operator = None);
+    let (option, detail) = change_error(&|options| options.merge_operator = None);
     let expected = "the merge operator (currently append) cannot be changed";
     assert!(option == "merge_operator" && detail.starts_with(expected), "{detail}");
-    assert_eq!(rejected(&|options| options.level_fanout = 1).0, "level_fanout");
-    assert_eq!(rejected(&|options| options.filter = FilterPolicy::None).0, "prefix_bytes");
-    assert_eq!(keyspace.options().unwrap(), before);
+    assert_eq!(change_error(&|options| options.level_fanout = 1).0, "level_fanout");
+    assert_eq!(change_error(&|options| options.filter = FilterPolicy::None).0, "prefix_bytes");
+    assert_eq!(keyspace.options().unwrap(), old_options);
 
-    let mut after = before.clone();
-    after.block_bytes = 8 << 10;
+    let mut new_options = old_options.clone();
+    new_options.block_bytes = 8 << 10;
     db.drop_keyspace("joined").unwrap();
     let is_dropped = |error| matches!(error, Error::KeyspaceDropped { name } if name == "joined");
-    assert!(is_dropped(keyspace.set_options(after.clone()).unwrap_err()));
+    assert!(is_dropped(keyspace.set_options(new_options.clone()).unwrap_err()));
     assert!(is_dropped(keyspace.options().unwrap_err()));
     let default = db.default_keyspace().clone();
-    let mut after = default.options().unwrap();
-    after.level0_tables = 9;
+    let mut new_options = default.options().unwrap();
+    new_options.level0_tables = 9;
     db.close().unwrap();
-    assert!(matches!(default.set_options(after.clone()), Err(Error::Closed)));
+    assert!(matches!(default.set_options(new_options.clone()), Err(Error::Closed)));
     drop((default, keyspace));
     let disk: std::sync::Arc<SimDisk> = std::sync::Arc::new(disk);
     let environment = treering_lsm::Environment::manual(disk);
     let db = Db::open_read_only_in(environment, "/db", tiny_options()).unwrap();
-    assert!(matches!(db.default_keyspace().set_options(after), Err(Error::ReadOnly)));
+    assert!(matches!(db.default_keyspace().set_options(new_options), Err(Error::ReadOnly)));
     let options = db.default_keyspace().options().unwrap();
     assert_eq!(options, tiny_options().default_keyspace);
 }
 
 #[test]
 fn option_change_is_atomic_across_power_cut() {
-    let (mut old, mut new) = (0, 0);
+    let (mut old_count, mut new_count) = (0, 0);
     for seed in 0..6 {
-        let run = |cut: Option<u64>| {
+        let run = |power_cut_at: Option<u64>| {
             let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-            let mut settings = tiny_options();
-            settings.change_log_bytes = [0, 1 << 20][seed as usize % 2];
-            let db = open(&disk, &settings).unwrap();
+            let mut db_options = tiny_options();
+            db_options.change_log_bytes = [0, 1 << 20][seed as usize % 2];
+            let db = open(&disk, &db_options).unwrap();
             let keyspace = db.create_keyspace("changing", other_options()).unwrap();
             let mut model = Map::new();
             for number in 0..200u32 {
@@ -200,8 +200,8 @@ fn option_change_is_atomic_across_power_cut() {
             }
             keyspace.put_with(b"synced", b"1", &WriteOptions::sync()).unwrap();
             model.insert(b"synced".to_vec(), b"1".to_vec());
-            let first = disk.io_count();
-            cut.iter().for_each(|at| disk.cut_power_at(*at));
+            let first_io = disk.io_count();
+            power_cut_at.iter().for_each(|io_index| disk.cut_power_at(*io_index));
             // Track the options after each change, and the number of acknowledged changes.
             let (mut options, mut acknowledged) = (vec![other_options()], 0);
             let result = (0..4).try_for_each(|_| {
@@ -213,30 +213,30 @@ fn option_change_is_atomic_across_power_cut() {
                 acknowledged += 1;
                 db.step().map(drop)
             });
-            (disk, settings, model, first, options, acknowledged, result)
+            (disk, db_options, model, first_io, options, acknowledged, result)
         };
-        let (disk, .., first, _, acknowledged, result) = run(None);
+        let (disk, .., first_io, _, acknowledged, result) = run(None);
         result.unwrap();
         assert_eq!(acknowledged, 4);
-        for at in first..disk.io_count() {
-            let (disk, settings, model, _, options, acknowledged, _) = run(Some(at));
+        for io_index in first_io..disk.io_count() {
+            let (disk, db_options, model, _, options, acknowledged, _) = run(Some(io_index));
             for image in [
                 disk.after_power_cut(seed, LossModel::Random),
-                disk.after_power_cut(at, LossModel::DropAll),
+                disk.after_power_cut(io_index, LossModel::DropAll),
             ] {
-                let context = format!("seed {seed} call {at}");
-                let db = open(&image, &settings).unwrap();
+                let context = format!("seed {seed} call {io_index}");
+                let db = open(&image, &db_options).unwrap();
                 let keyspace = db.keyspace("changing").unwrap();
-                let found = keyspace.options().unwrap();
-                let index = options.iter().position(|options| *options == found);
+                let recovered_options = keyspace.options().unwrap();
+                let index = options.iter().position(|options| *options == recovered_options);
                 let index = index.unwrap_or_else(|| {
-                    panic!("{context}: the recovered options match no change: {found:?}")
+                    panic!("{context}: the recovered options match no change: {recovered_options:?}")
                 });
                 assert!(
                     index >= acknowledged,
                     "{context}: acknowledged change {acknowledged} was lost"
                 );
-                *(if index > acknowledged { &mut new } else { &mut old }) += 1;
+                *(if index > acknowledged { &mut new_count } else { &mut old_count }) += 1;
                 assert!(contents(&keyspace) == model, "{context}");
                 while db.step().unwrap() {}
                 db.verify().unwrap();
@@ -245,8 +245,8 @@ fn option_change_is_atomic_across_power_cut() {
         }
     }
     assert!(
-        old > 20 && new > 3,
-        "recovered the old options {old} times and the new options {new} times"
+        old_count > 20 && new_count > 3,
+        "recovered the old options {old_count} times and the new options {new_count} times"
     );
 }
 
@@ -255,34 +255,34 @@ fn adding_a_ttl_leaves_no_gap_in_the_change_feed() {
     // Adding a TTL consumes a sequence number. The change feed must not report it as a gap, even if
     // the change fails because the disk is full.
     let disk = SimDisk::new(1);
-    let mut settings = tiny_options();
-    settings.change_log_bytes = 1 << 20;
-    let db = open(&disk, &settings).unwrap();
+    let mut db_options = tiny_options();
+    db_options.change_log_bytes = 1 << 20;
+    let db = open(&disk, &db_options).unwrap();
     let keyspace = db.default_keyspace().clone();
-    let before = keyspace.options().unwrap();
-    let mut after = before.clone();
-    after.ttl = Some(Duration::from_secs(1000));
+    let old_options = keyspace.options().unwrap();
+    let mut new_options = old_options.clone();
+    new_options.ttl = Some(Duration::from_secs(1000));
     let mut feed = db.changes(0).unwrap();
     keyspace.put(b"1", b"").unwrap();
     let is_manifest = |path: &Path| path.to_string_lossy().contains("MANIFEST");
-    let full = move |call, path: &Path| call == Call::Write && is_manifest(path);
+    let is_manifest_write = move |call, path: &Path| call == Call::Write && is_manifest(path);
     // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    disk.fail_matching(full, libc::ENOSPC, false);
-    let rejected = keyspace.set_options(after.clone());
-    assert!(matches!(rejected, Err(Error::NoSpace { .. })), "{rejected:?}");
-    assert_eq!(keyspace.options().unwrap(), before);
+    disk.fail_matching(is_manifest_write, libc::ENOSPC, false);
+    let result = keyspace.set_options(new_options.clone());
+    assert!(matches!(result, Err(Error::NoSpace { .. })), "{result:?}");
+    assert_eq!(keyspace.options().unwrap(), old_options);
     disk.clear_faults();
     while db.step().unwrap() {}
     keyspace.put(b"2", b"").unwrap();
-    keyspace.set_options(after.clone()).unwrap();
+    keyspace.set_options(new_options.clone()).unwrap();
     keyspace.put(b"3", b"").unwrap();
     let count = |feed: &mut ChangeFeed| std::iter::from_fn(|| feed.next().unwrap()).count();
     assert_eq!(count(&mut feed), 3);
     drop(feed);
     db.flush().unwrap();
     let image = disk.after_kill();
-    let db = open(&image, &settings).unwrap();
-    assert_eq!(db.default_keyspace().options().unwrap(), after);
+    let db = open(&image, &db_options).unwrap();
+    assert_eq!(db.default_keyspace().options().unwrap(), new_options);
     assert_eq!(count(&mut db.changes(0).unwrap()), 3);
 }
 
@@ -291,9 +291,9 @@ fn change_feed_resumes_after_adding_a_ttl_and_crashing() {
     // The sequence number that adding a TTL consumes has no WAL record. Recovery must not mistake
     // it for a commit that was lost in the crash.
     let disk = SimDisk::new(1);
-    let mut settings = tiny_options();
-    settings.change_log_bytes = 1 << 20;
-    let db = open(&disk, &settings).unwrap();
+    let mut db_options = tiny_options();
+    db_options.change_log_bytes = 1 << 20;
+    let db = open(&disk, &db_options).unwrap();
     let keyspace = db.default_keyspace().clone();
     keyspace.put(b"1", b"").unwrap();
     for ttl in [Some(Duration::from_secs(1000)), None, Some(Duration::from_secs(2000))] {
@@ -301,13 +301,13 @@ fn change_feed_resumes_after_adding_a_ttl_and_crashing() {
         options.ttl = ttl;
         keyspace.set_options(options).unwrap();
     }
-    let (snapshot_sequence, before) = (db.snapshot().sequence(), contents(&keyspace).len());
+    let (snapshot_sequence, key_count_before) = (db.snapshot().sequence(), contents(&keyspace).len());
     keyspace.put(b"2", b"").unwrap();
     let mut feed = db.changes(0).unwrap();
     let last_consumed = std::iter::from_fn(|| feed.next().unwrap()).last().unwrap().last();
     let image = disk.after_kill();
-    let db = open(&image, &settings).unwrap();
-    assert_eq!((before, contents(db.default_keyspace()).len()), (1, 2));
+    let db = open(&image, &db_options).unwrap();
+    assert_eq!((key_count_before, contents(db.default_keyspace()).len()), (1, 2));
     for (since, expected_count) in [(0, 2), (snapshot_sequence, 1), (last_consumed, 0)] {
         let mut feed = db.changes(since).unwrap();
         assert_eq!(

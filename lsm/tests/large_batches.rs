@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::workload::{COUNTER, Commit, History, Map, check_prefix, contents, run_workload};
+use common::workload::{COUNTER_KEY, Commit, History, Map, check_prefix, contents, run_workload};
 use common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use treering_lsm::io::Disk;
@@ -31,8 +31,8 @@ fn large_batch(db: &Db, random: &mut Random, model: &mut Map) -> WriteBatch {
     let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
     let mut batch = WriteBatch::new();
     for _ in 0..200 {
-        let at = random.below(2) as u8;
-        let keyspace = &keyspaces[usize::from(at)];
+        let keyspace_index = random.below(2) as u8;
+        let keyspace = &keyspaces[usize::from(keyspace_index)];
         let key = format!("key{:03}", random.below(500)).into_bytes();
         match random.below(20) {
             0 => {
@@ -40,18 +40,18 @@ fn large_batch(db: &Db, random: &mut Random, model: &mut Map) -> WriteBatch {
                 if key < end {
                     batch.delete_range(keyspace, &key[..]..&end[..]).unwrap();
                     model.retain(|(id, stored_key), _| {
-                        *id != at || *stored_key < key || *stored_key >= end
+                        *id != keyspace_index || *stored_key < key || *stored_key >= end
                     });
                 }
             }
             1..4 => {
                 batch.delete(keyspace, &key).unwrap();
-                model.remove(&(at, key));
+                model.remove(&(keyspace_index, key));
             }
             _ => {
                 let value = value(random);
                 batch.put(keyspace, &key, &value).unwrap();
-                model.insert((at, key), value);
+                model.insert((keyspace_index, key), value);
             }
         }
     }
@@ -76,20 +76,20 @@ fn large_batch_applies_operations_in_order() {
                 "the batch did not bypass the memtables"
             );
             for _ in 0..random.below(60) {
-                let at = random.below(2) as u8;
-                let keyspace = db.keyspace(["default", "other"][usize::from(at)]).unwrap();
+                let keyspace_index = random.below(2) as u8;
+                let keyspace = db.keyspace(["default", "other"][usize::from(keyspace_index)]).unwrap();
                 let key = format!("key{:03}", random.below(500)).into_bytes();
                 keyspace.put(&key, b"small").unwrap();
-                model.insert((at, key), b"small".to_vec());
+                model.insert((keyspace_index, key), b"small".to_vec());
             }
             assert_eq!(contents(&db), model, "seed {seed} round {round}");
             let snapshot_options =
                 ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
             for number in (0..500).step_by(11) {
                 let key = format!("key{number:03}").into_bytes();
-                let seen = db.default_keyspace().get_with(&key, &snapshot_options).unwrap();
+                let actual = db.default_keyspace().get_with(&key, &snapshot_options).unwrap();
                 let expected = at_snapshot.get(&(0, key)).cloned();
-                assert_eq!(seen.map(|value| value.to_vec()), expected, "seed {seed}");
+                assert_eq!(actual.map(|value| value.to_vec()), expected, "seed {seed}");
             }
             if round % 4 == 3 {
                 // The batch is not in the WAL, so it must be recovered from its tables.
@@ -109,22 +109,22 @@ fn large_batch_applies_operations_in_order() {
 
 #[test]
 fn large_batch_is_atomic_across_power_cuts_and_io_errors() {
-    let large = |random: &mut Random, number: usize| -> Commit {
+    let large_commit = |random: &mut Random, number: usize| -> Commit {
         let mut commit = Commit::new();
         for key in 0..150 {
             let key = format!("key{:03}", key * 2).into_bytes();
             commit.push((random.below(2) as u8, key, Some(value(random))));
         }
         for keyspace in 0..2 {
-            commit.push((keyspace, COUNTER.to_vec(), Some(number.to_string().into_bytes())));
+            commit.push((keyspace, COUNTER_KEY.to_vec(), Some(number.to_string().into_bytes())));
         }
         commit
     };
-    let run = |prepare: &dyn Fn(&SimDisk)| -> (SimDisk, Db, History, u64, Result<()>) {
+    let run = |inject_fault: &dyn Fn(&SimDisk)| -> (SimDisk, Db, History, u64, Result<()>) {
         let (disk, db) = create_db(3);
         let (mut random, mut history) = (Random::new(3), History::default());
         run_workload(&db, &mut random, &mut history, 60).unwrap();
-        let commit = large(&mut random, history.commits.len());
+        let commit = large_commit(&mut random, history.commits.len());
         let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
         let mut batch = WriteBatch::new();
         for (keyspace, key, value) in &commit {
@@ -132,43 +132,43 @@ fn large_batch_is_atomic_across_power_cuts_and_io_errors() {
             batch.put(&keyspaces[usize::from(*keyspace)], key, value).unwrap();
         }
         history.commits.push(commit);
-        let first = disk.io_count();
-        prepare(&disk);
+        let first_io = disk.io_count();
+        inject_fault(&disk);
         let result = db.write(&batch, &WriteOptions::default());
-        (disk, db, history, first, result)
+        (disk, db, history, first_io, result)
     };
-    let (disk, _db, _, first, _) = run(&|_| {});
+    let (disk, _db, _, first_io, _) = run(&|_| {});
     let (mut survived, mut absent, mut failed) = (0, 0, 0);
-    for at in first..disk.io_count() {
-        let (disk, db, mut history, _, result) = run(&|disk| disk.cut_power_at(at));
+    for io_index in first_io..disk.io_count() {
+        let (disk, db, mut history, _, result) = run(&|disk| disk.cut_power_at(io_index));
         if result.is_ok() {
             history.synced = history.commits.len();
         }
         drop(db);
         for image in [
-            disk.after_power_cut(at, LossModel::Random),
-            disk.after_power_cut(at, LossModel::DropAll),
+            disk.after_power_cut(io_index, LossModel::Random),
+            disk.after_power_cut(io_index, LossModel::DropAll),
         ] {
             let db = open(&image, &tiny_options()).unwrap();
             db.verify().unwrap();
-            let found =
+            let recovered_commits =
                 check_prefix("after the power cut", &contents(&db), &history, history.synced);
-            *(if found == history.commits.len() { &mut survived } else { &mut absent }) += 1;
+            *(if recovered_commits == history.commits.len() { &mut survived } else { &mut absent }) += 1;
         }
         for code in [libc::ENOSPC, libc::EIO] {
             // The last argument of `fail_at` is `once`: if false, the fault repeats.
-            let (disk, db, history, _, result) = run(&|disk| disk.fail_at(at, code, true));
+            let (disk, db, history, _, result) = run(&|disk| disk.fail_at(io_index, code, true));
             let count = history.commits.len() - usize::from(result.is_err());
-            assert_eq!(contents(&db), history.state_after(count), "call {at}: {result:?}");
+            assert_eq!(contents(&db), history.state_after(count), "call {io_index}: {result:?}");
             failed += usize::from(result.is_err());
-            let tables = |disk: &SimDisk| {
+            let table_count = |disk: &SimDisk| {
                 let names = disk.list(Path::new("/db")).unwrap();
                 names.into_iter().filter(|name| name.ends_with(".sst")).count() as u64
             };
             if db.health().accepts_writes() {
                 while db.step().unwrap() {}
                 let levels = db.stats().keyspaces.into_iter().flat_map(|keyspace| keyspace.levels);
-                assert_eq!(tables(&disk), levels.map(|level| level.files).sum(), "call {at}");
+                assert_eq!(table_count(&disk), levels.map(|level| level.files).sum(), "call {io_index}");
             }
         }
     }

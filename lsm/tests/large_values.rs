@@ -26,7 +26,7 @@ use treering_lsm::{
 };
 use treering_random::Random;
 
-const CHILD: &str = "LARGE_VALUES_CHILD";
+const CHILD_VARIABLE: &str = "LARGE_VALUES_CHILD";
 
 /// An allowance for code, thread stacks and I/O buffers, which do not scale with the limit.
 const FIXED_BYTES: usize = 6 << 20;
@@ -56,23 +56,23 @@ fn status_bytes(field: &str) -> usize {
 
 /// Reruns the calling test in a child process and checks that `body` stays within the limit plus 2
 /// values. `caller_values` is the number of value-sized buffers that the test itself allocates.
-fn within_limit(caller_values: usize, body: impl FnOnce()) {
+fn assert_within_limit(caller_values: usize, body: impl FnOnce()) {
     let name = std::thread::current().name().unwrap().to_owned();
-    if std::env::var_os(CHILD).is_none() {
+    if std::env::var_os(CHILD_VARIABLE).is_none() {
         let mut child = Command::new(std::env::current_exe().unwrap());
-        let output = child.args([&name, "--exact", "--nocapture"]).env(CHILD, "1").output();
+        let output = child.args([&name, "--exact", "--nocapture"]).env(CHILD_VARIABLE, "1").output();
         let output = output.unwrap();
         let report = String::from_utf8_lossy(&output.stderr);
         eprint!("{report}");
         assert!(output.status.success() && report.contains("peak"), "the child process failed");
         return;
     }
-    let before = status_bytes("VmRSS:") + caller_values * value_bytes();
+    let baseline_bytes = status_bytes("VmRSS:") + caller_values * value_bytes();
     body();
-    let peak = status_bytes("VmHWM:").saturating_sub(before);
-    let allowed = limit_bytes() + 2 * value_bytes() + FIXED_BYTES;
-    eprintln!("{name}: peak {} MiB, allowed {} MiB", peak >> 20, allowed >> 20);
-    assert!(peak <= allowed);
+    let peak_bytes = status_bytes("VmHWM:").saturating_sub(baseline_bytes);
+    let allowed_bytes = limit_bytes() + 2 * value_bytes() + FIXED_BYTES;
+    eprintln!("{name}: peak {} MiB, allowed {} MiB", peak_bytes >> 20, allowed_bytes >> 20);
+    assert!(peak_bytes <= allowed_bytes);
 }
 
 fn key(number: usize) -> Vec<u8> {
@@ -80,28 +80,28 @@ fn key(number: usize) -> Vec<u8> {
 }
 
 /// A database with the server's write pattern: each put is batched with a merge operand.
-struct Store {
+struct Fixture {
     db: Db,
     records: Keyspace,
-    sums: Keyspace,
+    counters: Keyspace,
     value: Vec<u8>,
     batch: WriteBatch,
     _directory: tempfile::TempDir,
 }
 
-impl Store {
+impl Fixture {
     /// Creates the database. In each 4 KiB of a value, `random_percent` of the bytes are random and
     /// the rest are zero.
-    fn open(value_bytes: usize, random_percent: usize, records: KeyspaceOptions) -> Store {
+    fn open(value_bytes: usize, random_percent: usize, records: KeyspaceOptions) -> Fixture {
         let directory = tempfile::tempdir().unwrap();
         let mut options = Options::default();
         options.memory_limit = limit_bytes() as u64;
         options.background_jobs = Some(4);
         let db = Db::open(directory.path(), options).unwrap();
         let records = db.create_keyspace("records", records).unwrap();
-        let mut sums = KeyspaceOptions::default();
-        sums.merge_operator = Some(Counter::NAME.to_owned());
-        let sums = db.create_keyspace("sums", sums).unwrap();
+        let mut counters = KeyspaceOptions::default();
+        counters.merge_operator = Some(Counter::NAME.to_owned());
+        let counters = db.create_keyspace("sums", counters).unwrap();
         let mut random = Random::new(1);
         let mut value = vec![1; value_bytes];
         for page in value.chunks_mut(4096) {
@@ -109,7 +109,7 @@ impl Store {
             page.fill(0);
             page[..random_bytes].fill_with(|| random.next_u64() as u8);
         }
-        Store { db, records, sums, value, batch: WriteBatch::new(), _directory: directory }
+        Fixture { db, records, counters, value, batch: WriteBatch::new(), _directory: directory }
     }
 
     /// Writes a large value that begins with the number of its key.
@@ -117,7 +117,7 @@ impl Store {
         self.value[..8].copy_from_slice(&number.to_le_bytes());
         self.batch.clear();
         self.batch.put(&self.records, &key(number), &self.value).unwrap();
-        self.batch.merge(&self.sums, b"sum", &Counter::add(1)).unwrap();
+        self.batch.merge(&self.counters, b"sum", &Counter::add(1)).unwrap();
         self.db.write(&self.batch, &WriteOptions::default()).unwrap();
     }
 
@@ -141,7 +141,7 @@ fn without_compactions() -> KeyspaceOptions {
 }
 
 fn write_and_compact(random_percent: usize, key_count: usize, small_per_large: usize) {
-    let mut store = Store::open(value_bytes(), random_percent, KeyspaceOptions::default());
+    let mut store = Fixture::open(value_bytes(), random_percent, KeyspaceOptions::default());
     let mut random = Random::new(2);
     for index in 0..value_count() {
         store.put(index * 7919 % key_count);
@@ -159,23 +159,23 @@ fn write_and_compact(random_percent: usize, key_count: usize, small_per_large: u
 
 #[test]
 fn compaction_of_random_values_stays_within_limit() {
-    within_limit(2, || write_and_compact(100, value_count(), 0));
+    assert_within_limit(2, || write_and_compact(100, value_count(), 0));
 }
 
 #[test]
 fn compaction_of_compressible_values_stays_within_limit() {
-    within_limit(2, || write_and_compact(0, value_count(), 0));
+    assert_within_limit(2, || write_and_compact(0, value_count(), 0));
 }
 
 #[test]
 fn compaction_of_overwritten_values_among_small_ones_stays_within_limit() {
-    within_limit(2, || write_and_compact(70, 3, 300));
+    assert_within_limit(2, || write_and_compact(70, 3, 300));
 }
 
 #[test]
 fn scans_over_many_level0_tables_stay_within_limit() {
-    within_limit(2, || {
-        let mut store = Store::open(value_bytes(), 100, without_compactions());
+    assert_within_limit(2, || {
+        let mut store = Fixture::open(value_bytes(), 100, without_compactions());
         for index in 0..value_count() {
             store.put(index * 7919 % value_count());
             // Every second table begins and ends with a small block.
@@ -189,11 +189,11 @@ fn scans_over_many_level0_tables_stay_within_limit() {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let checked =
-                    range().enumerate().map(|(at, item)| store.check(at, &item.unwrap().1));
+                    range().enumerate().map(|(key_number, item)| store.check(key_number, &item.unwrap().1));
                 assert_eq!(checked.count(), value_count());
             });
             let backward = range().rev().zip((0..value_count()).rev());
-            let checked = backward.map(|(entry, at)| store.check(at, &entry.unwrap().1));
+            let checked = backward.map(|(entry, key_number)| store.check(key_number, &entry.unwrap().1));
             assert_eq!(checked.count(), value_count());
         });
     });
@@ -201,8 +201,8 @@ fn scans_over_many_level0_tables_stay_within_limit() {
 
 #[test]
 fn short_scans_during_writes_stay_within_limit() {
-    within_limit(2, || {
-        let mut store = Store::open(value_bytes(), 100, KeyspaceOptions::default());
+    assert_within_limit(2, || {
+        let mut store = Fixture::open(value_bytes(), 100, KeyspaceOptions::default());
         let (records, is_done) = (store.records.clone(), AtomicBool::new(false));
         store.put(0);
         std::thread::scope(|scope| {
@@ -224,9 +224,9 @@ fn short_scans_during_writes_stay_within_limit() {
 }
 
 /// A waker that sends its task's index to the executor.
-struct Task(usize, Sender<usize>);
+struct TaskWaker(usize, Sender<usize>);
 
-impl Wake for Task {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         // The executor has already returned if the send fails.
         let _ = self.1.send(self.0);
@@ -242,7 +242,7 @@ fn run_all<F: Future + Unpin>(futures: Vec<F>, mut finish: impl FnMut(usize, F::
     while remaining > 0 {
         let number = woken.recv().unwrap();
         let Some(future) = &mut futures[number] else { continue };
-        let waker = Waker::from(Arc::new(Task(number, sender.clone())));
+        let waker = Waker::from(Arc::new(TaskWaker(number, sender.clone())));
         if let Poll::Ready(output) = Pin::new(future).poll(&mut Context::from_waker(&waker)) {
             futures[number] = None;
             remaining -= 1;
@@ -264,27 +264,27 @@ fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
 
 #[test]
 fn concurrent_async_gets_stay_within_limit() {
-    within_limit(2, || {
-        let mut store = Store::open(value_bytes(), 100, KeyspaceOptions::default());
+    assert_within_limit(2, || {
+        let mut store = Fixture::open(value_bytes(), 100, KeyspaceOptions::default());
         let count = setting("GETS", value_count());
         store.fill(count);
         let get = |number| store.records.get_async(&key(number), &ReadOptions::default());
         let futures = (0..count).map(get).collect();
-        run_all(futures, |number, found| store.check(number, &found.unwrap().unwrap()));
+        run_all(futures, |number, result| store.check(number, &result.unwrap().unwrap()));
     });
 }
 
 #[test]
 fn async_gets_awaited_in_any_order_finish_within_the_limit() {
-    within_limit(2, || {
+    assert_within_limit(2, || {
         // The values compress well, so the blocks turn out to be large only when they are read.
-        let mut store = Store::open(value_bytes(), 0, without_compactions());
+        let mut store = Fixture::open(value_bytes(), 0, without_compactions());
         store.fill(value_count());
         store.records.put(b"small", b"1").unwrap();
         store.db.flush().unwrap();
-        let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-        let get = |key: &[u8]| store.records.get_async(key, &cold);
-        let mut futures: Vec<_> = (0..value_count()).map(|at| (at, get(&key(at)))).collect();
+        let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+        let get = |key: &[u8]| store.records.get_async(key, &uncached);
+        let mut futures: Vec<_> = (0..value_count()).map(|key_number| (key_number, get(&key(key_number)))).collect();
         // When this get returns, the reactor has also processed the gets above.
         assert_eq!(block_on(get(b"small")).unwrap().unwrap(), b"1");
         futures.retain_mut(|(_, future)| poll_once(future).is_pending());
@@ -298,22 +298,22 @@ fn async_gets_awaited_in_any_order_finish_within_the_limit() {
 
 #[test]
 fn multi_gets_of_large_values_and_adjacent_keys_stay_within_limit() {
-    within_limit(2, || {
+    assert_within_limit(2, || {
         // Without a filter, each miss reads the large block next to its key.
         let mut options = KeyspaceOptions::default();
         options.filter = treering_lsm::FilterPolicy::None;
-        let mut store = Store::open(value_bytes(), 100, options);
+        let mut store = Fixture::open(value_bytes(), 100, options);
         store.fill(value_count());
         store.db.compact().unwrap();
-        let misses: Vec<_> = (0..value_count()).map(|at| [&key(at)[..], b"!"].concat()).collect();
+        let misses: Vec<_> = (0..value_count()).map(|key_number| [&key(key_number)[..], b"!"].concat()).collect();
         let misses: Vec<&[u8]> = misses.iter().map(Vec::as_slice).collect();
         let options = ReadOptions::default();
-        let found = store.records.multi_get(&misses, &options);
-        assert!(found.iter().all(|found| matches!(found, Ok(None))));
-        let get = |at| store.records.multi_get_async(&[misses[at], &key(at), &key(at)], &options);
-        run_all((0..value_count()).map(get).collect(), |number, found| {
-            assert!(matches!(found[0], Ok(None)));
-            found[1..]
+        let result = store.records.multi_get(&misses, &options);
+        assert!(result.iter().all(|result| matches!(result, Ok(None))));
+        let get = |key_number| store.records.multi_get_async(&[misses[key_number], &key(key_number), &key(key_number)], &options);
+        run_all((0..value_count()).map(get).collect(), |number, result| {
+            assert!(matches!(result[0], Ok(None)));
+            result[1..]
                 .iter()
                 .for_each(|item| store.check(number, item.clone().unwrap().unwrap().as_ref()));
         });
@@ -322,15 +322,15 @@ fn multi_gets_of_large_values_and_adjacent_keys_stay_within_limit() {
 
 #[test]
 fn close_completes_pending_large_gets() {
-    let mut store = Store::open(1 << 20, 100, without_compactions());
+    let mut store = Fixture::open(1 << 20, 100, without_compactions());
     store.fill(12);
-    let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-    let mut futures: Vec<_> = (0..12).map(|at| store.records.get_async(&key(at), &cold)).collect();
+    let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+    let mut futures: Vec<_> = (0..12).map(|key_number| store.records.get_async(&key(key_number), &uncached)).collect();
     assert!(matches!(block_on(futures.remove(11)), Ok(Some(_))));
     let never_polled = futures.remove(10);
     futures.retain_mut(|future| poll_once(future).is_pending());
     store.db.close().unwrap();
-    run_all(futures, |_, found| assert!(matches!(found, Ok(Some(_)) | Err(Error::Closed))));
+    run_all(futures, |_, result| assert!(matches!(result, Ok(Some(_)) | Err(Error::Closed))));
     assert!(matches!(block_on(never_polled), Err(Error::Closed)));
 }
 
@@ -384,8 +384,8 @@ fn cursors_and_gets_match_model_with_mixed_value_sizes() {
                 let mut cursor = keyspace.cursor(&options).unwrap();
                 for _ in 0..25 {
                     let target = key(random.below(13) as usize);
-                    let found = block_on(keyspace.get_async(&target, &options)).unwrap();
-                    assert!(found.as_deref() == model.get(&target).map(|value| &value[..]));
+                    let result = block_on(keyspace.get_async(&target, &options)).unwrap();
+                    assert!(result.as_deref() == model.get(&target).map(|value| &value[..]));
                     let current = cursor.valid().then(|| cursor.key().to_vec());
                     let (moved, expected) = match (random.below(10), current) {
                         (0, _) => (cursor.seek_to_first(), model.iter().next()),

@@ -92,20 +92,20 @@ fn invalid_option_error_names_the_option() {
 #[test]
 fn snapshot_or_batch_from_another_database_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let one = Db::open(directory.path().join("one"), options()).unwrap();
-    let two = Db::open(directory.path().join("two"), options()).unwrap();
-    one.put(b"k", b"v").unwrap();
-    let foreign_snapshot = ReadOptions { snapshot: Some(one.snapshot()), ..ReadOptions::default() };
-    let keyspace = two.default_keyspace();
+    let first_db = Db::open(directory.path().join("one"), options()).unwrap();
+    let second_db = Db::open(directory.path().join("two"), options()).unwrap();
+    first_db.put(b"k", b"v").unwrap();
+    let foreign_snapshot = ReadOptions { snapshot: Some(first_db.snapshot()), ..ReadOptions::default() };
+    let keyspace = second_db.default_keyspace();
     assert!(matches!(keyspace.get_with(b"k", &foreign_snapshot), Err(Error::InvalidOption { .. })));
     assert!(matches!(keyspace.cursor(&foreign_snapshot), Err(Error::InvalidOption { .. })));
     assert!(keyspace.multi_get(&[b"k"], &foreign_snapshot).iter().all(Result::is_err));
     let mut batch = WriteBatch::new();
-    batch.put(one.default_keyspace(), b"k", b"w").unwrap();
+    batch.put(first_db.default_keyspace(), b"k", b"w").unwrap();
     assert!(matches!(
-        two.write(&batch, &WriteOptions::default()),
+        second_db.write(&batch, &WriteOptions::default()),
         Err(Error::InvalidOption { .. })
     ));
     assert!(batch.put(keyspace, b"k", b"w").is_err());
-    assert!(two.get(b"k").unwrap().is_none());
+    assert!(second_db.get(b"k").unwrap().is_none());
 }

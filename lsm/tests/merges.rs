@@ -50,18 +50,18 @@ fn keyspace_options(name: &str) -> KeyspaceOptions {
     options
 }
 
-fn options(listing: &Arc<ListOperator>) -> Options {
+fn options(list_operator: &Arc<ListOperator>) -> Options {
     let mut options = tiny_options();
     options.default_keyspace = keyspace_options("listing");
-    options.merge_operators = vec![listing.clone()];
+    options.merge_operators = vec![list_operator.clone()];
     options
 }
 
 /// Applies a merge to the model. `keyspace_index` selects the operator: 0 is `ListOperator`, 1 is
 /// `Counter`, 2 is `Append` and 3 is `SetUnion`.
-fn apply_merge(model: &mut Map, kind: usize, key: Vec<u8>, operand: &[u8]) {
+fn apply_merge(model: &mut Map, keyspace_index: usize, key: Vec<u8>, operand: &[u8]) {
     let old = model.get(&key).map(Vec::as_slice);
-    let new = match kind {
+    let new = match keyspace_index {
         0 => old.map_or(operand.to_vec(), |old| [old, b",", operand].concat()),
         1 => {
             let sum = old.map_or(0, |old| Counter::value(old).unwrap());
@@ -69,16 +69,16 @@ fn apply_merge(model: &mut Map, kind: usize, key: Vec<u8>, operand: &[u8]) {
         }
         2 => [old.unwrap_or_default(), operand].concat(),
         _ => {
-            let both =
+            let elements =
                 SetUnion::elements(old.unwrap_or_default()).chain(SetUnion::elements(operand));
-            SetUnion::encode(both)
+            SetUnion::encode(elements)
         }
     };
     model.insert(key, new);
 }
 
-fn operand(random: &mut Random, kind: usize) -> Vec<u8> {
-    match kind {
+fn operand(random: &mut Random, keyspace_index: usize) -> Vec<u8> {
+    match keyspace_index {
         1 => Counter::add(random.below(1000) as i64 - 500).to_vec(),
         3 => SetUnion::encode([&[random.below(5) as u8][..], &[random.below(9) as u8, 1]]),
         _ => vec![b'a' + random.below(26) as u8; random.below(6) as usize],
@@ -103,10 +103,10 @@ fn assert_matches_model(
     assert!(backward.iter().map(|(k, v)| (k, v)).eq(model.iter().rev()), "{context}: backward");
     let keys: Vec<Vec<u8>> = (0..40).map(|n| format!("key{n:02}").into_bytes()).collect();
     let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-    common::assert_memory_agrees(keyspace, &slices, &options);
-    for (key, found) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
+    common::assert_cached_reads_match(keyspace, &slices, &options);
+    for (key, actual) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
-        assert_eq!(found.unwrap().as_deref(), expected, "{context}: multi_get");
+        assert_eq!(actual.unwrap().as_deref(), expected, "{context}: multi_get");
         assert_eq!(
             keyspace.get_with(key, &options).unwrap().as_deref(),
             expected,
@@ -138,11 +138,11 @@ fn assert_matches_model(
     }
 }
 
-const NAMES: [&str; 4] = ["default", "counters", "texts", "sets"];
+const KEYSPACE_NAMES: [&str; 4] = ["default", "counters", "texts", "sets"];
 
 fn create_keyspaces(db: &Db) {
     for (name, operator) in
-        NAMES.iter().zip([None, Some(Counter::NAME), Some(Append::NAME), Some(SetUnion::NAME)])
+        KEYSPACE_NAMES.iter().zip([None, Some(Counter::NAME), Some(Append::NAME), Some(SetUnion::NAME)])
     {
         if let Some(operator) = operator {
             db.create_keyspace(name, keyspace_options(operator)).unwrap();
@@ -155,48 +155,48 @@ fn merges_match_model() {
     let mut keys_dropped = 0;
     for seed in 0..16u64 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
-        let listing = Arc::new(ListOperator::default());
-        let options = options(&listing);
+        let list_operator = Arc::new(ListOperator::default());
+        let options = options(&list_operator);
         let mut db = open(&disk, &options).unwrap();
         create_keyspaces(&db);
         let mut models: [Map; 4] = Default::default();
         let mut snapshots: Vec<(Snapshot, [Map; 4])> = Vec::new();
-        let keys = 1 + random.below(40);
+        let key_count = 1 + random.below(40);
         for step in 0..1800 {
-            let at = random.below(4) as usize;
-            let keyspace = db.keyspace(NAMES[at]).unwrap();
-            let key = format!("key{:02}", random.below(keys)).into_bytes();
+            let keyspace_index = random.below(4) as usize;
+            let keyspace = db.keyspace(KEYSPACE_NAMES[keyspace_index]).unwrap();
+            let key = format!("key{:02}", random.below(key_count)).into_bytes();
             let context = format!("seed {seed} step {step}");
             match random.below(100) {
                 0..55 => {
-                    let operand = operand(&mut random, at);
+                    let operand = operand(&mut random, keyspace_index);
                     keyspace.merge(&key, &operand).unwrap();
-                    apply_merge(&mut models[at], at, key, &operand);
+                    apply_merge(&mut models[keyspace_index], keyspace_index, key, &operand);
                 }
                 55..60 => {
-                    let value = operand(&mut random, at);
+                    let value = operand(&mut random, keyspace_index);
                     keyspace.put(&key, &value).unwrap();
-                    models[at].insert(key, value);
+                    models[keyspace_index].insert(key, value);
                 }
                 60..65 => {
                     keyspace.delete(&key).unwrap();
-                    models[at].remove(&key);
+                    models[keyspace_index].remove(&key);
                 }
                 65..70 => {
-                    let to = format!("key{:02}", random.below(keys + 1)).into_bytes();
+                    let to = format!("key{:02}", random.below(key_count + 1)).into_bytes();
                     let (from, to) = (key.clone().min(to.clone()), key.max(to));
                     keyspace.delete_range(&from[..]..&to[..]).unwrap();
-                    models[at].retain(|key, _| *key < from || *key >= to);
+                    models[keyspace_index].retain(|key, _| *key < from || *key >= to);
                 }
                 70..74 => {
                     let mut batch = WriteBatch::new();
                     for _ in 0..random.below(6) {
-                        let operand = operand(&mut random, at);
+                        let operand = operand(&mut random, keyspace_index);
                         batch.merge(&keyspace, &key, &operand).unwrap();
-                        apply_merge(&mut models[at], at, key.clone(), &operand);
+                        apply_merge(&mut models[keyspace_index], keyspace_index, key.clone(), &operand);
                         if random.one_in(6) {
                             batch.delete(&keyspace, &key).unwrap();
-                            models[at].remove(&key);
+                            models[keyspace_index].remove(&key);
                         }
                     }
                     db.write(&batch, &WriteOptions::default()).unwrap();
@@ -212,37 +212,37 @@ fn merges_match_model() {
                 88 if random.one_in(3) => {
                     snapshots.clear();
                     drop(keyspace);
-                    let clean = random.one_in(2);
-                    if clean {
+                    let closes_cleanly = random.one_in(2);
+                    if closes_cleanly {
                         db.close().unwrap()
                     } else {
                         drop(db)
                     }
                     db = open(&disk, &options).unwrap();
                 }
-                89..92 => assert_matches_model(&keyspace, &models[at], None, &context),
+                89..92 => assert_matches_model(&keyspace, &models[keyspace_index], None, &context),
                 92 => {
                     for (snapshot, models) in &snapshots {
-                        assert_matches_model(&keyspace, &models[at], Some(snapshot), &context);
+                        assert_matches_model(&keyspace, &models[keyspace_index], Some(snapshot), &context);
                     }
                 }
                 // Flushes and compactions must keep the operands that the operator fails to merge.
                 93 => {
-                    listing.fails.store(true, Ordering::Relaxed);
+                    list_operator.fails.store(true, Ordering::Relaxed);
                     db.flush().unwrap();
                     db.compact().unwrap();
-                    listing.fails.store(false, Ordering::Relaxed);
+                    list_operator.fails.store(false, Ordering::Relaxed);
                 }
                 _ => {}
             }
         }
         snapshots.clear();
-        for (number, name) in NAMES.iter().enumerate() {
+        for (number, name) in KEYSPACE_NAMES.iter().enumerate() {
             assert_matches_model(&db.keyspace(name).unwrap(), &models[number], None, "at the end");
         }
         db.compact().unwrap();
         db.verify().unwrap();
-        for (number, name) in NAMES.iter().enumerate() {
+        for (number, name) in KEYSPACE_NAMES.iter().enumerate() {
             assert_matches_model(&db.keyspace(name).unwrap(), &models[number], None, "compacted");
         }
         keys_dropped +=
@@ -279,16 +279,16 @@ fn operands_survive_crashes_per_durability_mode() {
                 for model in [LossModel::DropAll, LossModel::Random, LossModel::KeepPrefix] {
                     let image = disk.after_power_cut(seed * 1000 + number as u64, model);
                     let copy = open(&image, &options).unwrap();
-                    let found =
+                    let recovered =
                         copy.get(b"sum").unwrap().map_or(0, |v| Counter::value(&v).unwrap());
                     assert!(
-                        (synced..=sum).contains(&found),
-                        "seed {seed}: recovered {found}, expected {synced} to {sum}"
+                        (synced..=sum).contains(&recovered),
+                        "seed {seed}: recovered {recovered}, expected {synced} to {sum}"
                     );
                 }
                 let copy = open(&disk.after_kill(), &options).unwrap();
-                let found = copy.get(b"sum").unwrap().unwrap();
-                assert_eq!(Counter::value(&found), Some(sum), "seed {seed}: after a kill");
+                let recovered = copy.get(b"sum").unwrap().unwrap();
+                assert_eq!(Counter::value(&recovered), Some(sum), "seed {seed}: after a kill");
             }
         }
     }
@@ -322,17 +322,17 @@ fn flush_and_compaction_combine_operands() {
 #[test]
 fn operator_failure_is_returned_to_readers_and_loses_no_data() {
     let disk = SimDisk::new(1);
-    let listing = Arc::new(ListOperator::default());
-    let db = open(&disk, &options(&listing)).unwrap();
+    let list_operator = Arc::new(ListOperator::default());
+    let db = open(&disk, &options(&list_operator)).unwrap();
     db.put(b"k", b"a").unwrap();
     db.flush().unwrap();
     db.merge(b"k", b"b").unwrap();
     db.merge(b"k", b"c").unwrap();
-    for failure_flag in [&listing.fails, &listing.panics] {
+    for failure_flag in [&list_operator.fails, &list_operator.panics] {
         failure_flag.store(true, Ordering::Relaxed);
         assert!(matches!(db.get(b"k"), Err(Error::Merge { .. })));
-        let found = db.default_keyspace().multi_get(&[b"k"], &ReadOptions::default());
-        assert!(matches!(found[0], Err(Error::Merge { .. })));
+        let actual = db.default_keyspace().multi_get(&[b"k"], &ReadOptions::default());
+        assert!(matches!(actual[0], Err(Error::Merge { .. })));
         let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
         assert!(matches!(cursor.seek_to_first(), Err(Error::Merge { .. })));
         assert!(!cursor.valid());
@@ -347,17 +347,17 @@ fn operator_failure_is_returned_to_readers_and_loses_no_data() {
 fn operators_must_be_registered() {
     let disk = SimDisk::new(1);
     // With an unregistered operator, the open fails and creates no database.
-    let mut unknown = tiny_options();
-    unknown.default_keyspace = keyspace_options("listing");
+    let mut unregistered_options = tiny_options();
+    unregistered_options.default_keyspace = keyspace_options("listing");
     assert!(matches!(
-        open(&disk, &unknown),
+        open(&disk, &unregistered_options),
         Err(Error::InvalidOption { option: "merge_operators", .. })
     ));
-    let mut missing = tiny_options();
-    missing.create_if_missing = false;
-    assert!(matches!(open(&disk, &missing), Err(Error::NotADatabase { .. })));
-    let listing = Arc::new(ListOperator::default());
-    let db = open(&disk, &options(&listing)).unwrap();
+    let mut must_exist = tiny_options();
+    must_exist.create_if_missing = false;
+    assert!(matches!(open(&disk, &must_exist), Err(Error::NotADatabase { .. })));
+    let list_operator = Arc::new(ListOperator::default());
+    let db = open(&disk, &options(&list_operator)).unwrap();
     assert!(db.create_keyspace("x", keyspace_options("nobody's")).is_err());
     assert!(db.keyspace("x").is_err());
     let plain = db.create_keyspace("plain", KeyspaceOptions::default()).unwrap();
@@ -373,6 +373,6 @@ fn operators_must_be_registered() {
     // Reopening without the required operator fails and leaves the database unchanged.
     let result = Db::open_in(Environment::manual(Arc::new(disk.clone())), "/db", tiny_options());
     assert!(result.unwrap_err().to_string().contains("\"listing\""));
-    let db = open(&disk, &options(&listing)).unwrap();
+    let db = open(&disk, &options(&list_operator)).unwrap();
     assert_eq!(db.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
 }

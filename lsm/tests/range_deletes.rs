@@ -20,14 +20,14 @@ use treering_lsm::{
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-fn key(random: &mut Random, keys: u64) -> Vec<u8> {
-    format!("key{:04}", random.below(keys)).into_bytes()
+fn key(random: &mut Random, key_count: u64) -> Vec<u8> {
+    format!("key{:04}", random.below(key_count)).into_bytes()
 }
 
 /// Returns a random range with any kind of bounds. Most ranges are short.
-fn range(random: &mut Random, keys: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    let from = random.below(keys);
-    let to = from + if random.one_in(4) { random.below(keys) } else { random.below(12) };
+fn range(random: &mut Random, key_count: u64) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    let from = random.below(key_count);
+    let to = from + if random.one_in(4) { random.below(key_count) } else { random.below(12) };
     let bound = |random: &mut Random, number: u64| {
         let key = format!("key{number:04}").into_bytes();
         match random.below(12) {
@@ -82,10 +82,10 @@ fn assert_matches_model(
     let keys: Vec<Vec<u8>> =
         (0..400).step_by(7).map(|n| format!("key{n:04}").into_bytes()).collect();
     let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-    common::assert_memory_agrees(keyspace, &slices, &options);
-    for (key, found) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
+    common::assert_cached_reads_match(keyspace, &slices, &options);
+    for (key, actual) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
-        assert_eq!(found.unwrap().as_deref(), expected, "{context}: multi_get");
+        assert_eq!(actual.unwrap().as_deref(), expected, "{context}: multi_get");
         assert_eq!(
             keyspace.get_with(key, &options).unwrap().as_deref(),
             expected,
@@ -93,69 +93,69 @@ fn assert_matches_model(
         );
     }
     for key in &slices[..8] {
-        let found = block_on(keyspace.get_async(key, &options), db).unwrap();
-        assert_eq!(found.as_deref(), model.get(*key).map(Vec::as_slice), "{context}: get_async");
+        let actual = block_on(keyspace.get_async(key, &options), db).unwrap();
+        assert_eq!(actual.as_deref(), model.get(*key).map(Vec::as_slice), "{context}: get_async");
     }
     let mut cursor = keyspace.cursor(&options).unwrap();
     for key in &slices {
-        let found = cursor.seek(key).unwrap().then(|| cursor.key().to_vec());
+        let actual = cursor.seek(key).unwrap().then(|| cursor.key().to_vec());
         assert_eq!(
-            found.as_ref(),
+            actual.as_ref(),
             model.range(key.to_vec()..).next().map(|(k, _)| k),
             "{context}: seek"
         );
-        let found = cursor.seek_for_prev(key).unwrap().then(|| cursor.key().to_vec());
+        let actual = cursor.seek_for_prev(key).unwrap().then(|| cursor.key().to_vec());
         let expected = model.range(..=key.to_vec()).next_back().map(|(k, _)| k);
-        assert_eq!(found.as_ref(), expected, "{context}: seek_for_prev");
+        assert_eq!(actual.as_ref(), expected, "{context}: seek_for_prev");
     }
 }
 
 #[test]
 fn range_deletes_match_model() {
-    let mut max_ranges = 0;
+    let mut max_range_tombstones = 0;
     for seed in 0..16u64 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let mut db = open(&disk, &tiny_options()).unwrap();
         db.create_keyspace("other", other_options()).unwrap();
         let mut models = [Map::new(), Map::new()];
         let mut snapshots: Vec<(Snapshot, [Map; 2])> = Vec::new();
-        let keys = 1 + random.below(400);
+        let key_count = 1 + random.below(400);
         for step in 0..1500 {
             let mut keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
-            let at = random.below(2) as usize;
+            let keyspace_index = random.below(2) as usize;
             let context = format!("seed {seed} step {step}");
             match random.below(100) {
                 0..60 => {
-                    let key = key(&mut random, keys);
+                    let key = key(&mut random, key_count);
                     let value = vec![b'v'; random.below(120) as usize];
-                    keyspaces[at].put(&key, &value).unwrap();
-                    models[at].insert(key, value);
+                    keyspaces[keyspace_index].put(&key, &value).unwrap();
+                    models[keyspace_index].insert(key, value);
                 }
                 60..66 => {
-                    let key = key(&mut random, keys);
-                    keyspaces[at].delete(&key).unwrap();
-                    models[at].remove(&key);
+                    let key = key(&mut random, key_count);
+                    keyspaces[keyspace_index].delete(&key).unwrap();
+                    models[keyspace_index].remove(&key);
                 }
                 66..76 => {
-                    let range = range(&mut random, keys);
-                    match keyspaces[at].delete_range(slices(&range)) {
-                        Ok(()) => apply_range_delete(&mut models[at], &range),
+                    let range = range(&mut random, key_count);
+                    match keyspaces[keyspace_index].delete_range(slices(&range)) {
+                        Ok(()) => apply_range_delete(&mut models[keyspace_index], &range),
                         Err(error) => panic!("{context}: {range:?}: {error}"),
                     }
                 }
                 76..80 => {
                     // Within a batch, later operations override earlier ones, including range
                     // deletes.
-                    let (a, b) = (key(&mut random, keys), key(&mut random, keys));
-                    let range = range(&mut random, keys);
+                    let (a, b) = (key(&mut random, key_count), key(&mut random, key_count));
+                    let range = range(&mut random, key_count);
                     let mut batch = WriteBatch::new();
-                    batch.put(&keyspaces[at], &a, b"before").unwrap();
-                    batch.delete_range(&keyspaces[at], slices(&range)).unwrap();
-                    batch.put(&keyspaces[at], &b, b"after").unwrap();
+                    batch.put(&keyspaces[keyspace_index], &a, b"before").unwrap();
+                    batch.delete_range(&keyspaces[keyspace_index], slices(&range)).unwrap();
+                    batch.put(&keyspaces[keyspace_index], &b, b"after").unwrap();
                     db.write(&batch, &WriteOptions::default()).unwrap();
-                    models[at].insert(a, b"before".to_vec());
-                    apply_range_delete(&mut models[at], &range);
-                    models[at].insert(b, b"after".to_vec());
+                    models[keyspace_index].insert(a, b"before".to_vec());
+                    apply_range_delete(&mut models[keyspace_index], &range);
+                    models[keyspace_index].insert(b, b"after".to_vec());
                 }
                 80 => db.flush().unwrap(),
                 81 if random.one_in(3) => db.compact().unwrap(),
@@ -171,21 +171,21 @@ fn range_deletes_match_model() {
                     snapshots.clear();
                     keyspaces = [keyspaces[0].clone(), keyspaces[0].clone()];
                     drop(keyspaces);
-                    let clean = random.one_in(2);
-                    if clean {
+                    let closes_cleanly = random.one_in(2);
+                    if closes_cleanly {
                         db.close().unwrap()
                     } else {
                         drop(db)
                     }
                     db = open(&disk, &tiny_options()).unwrap();
                 }
-                93..95 => assert_matches_model(&keyspaces[at], &db, &models[at], None, &context),
+                93..95 => assert_matches_model(&keyspaces[keyspace_index], &db, &models[keyspace_index], None, &context),
                 95 => {
                     for (snapshot, models) in &snapshots {
                         assert_matches_model(
-                            &keyspaces[at],
+                            &keyspaces[keyspace_index],
                             &db,
-                            &models[at],
+                            &models[keyspace_index],
                             Some(snapshot),
                             &context,
                         );
@@ -193,7 +193,7 @@ fn range_deletes_match_model() {
                 }
                 _ => {}
             }
-            max_ranges = max_ranges.max(db.stats().keyspaces[0].range_deletes);
+            max_range_tombstones = max_range_tombstones.max(db.stats().keyspaces[0].range_deletes);
         }
         snapshots.clear();
         db.compact().unwrap();
@@ -210,7 +210,7 @@ fn range_deletes_match_model() {
         let remaining: usize = db.stats().keyspaces.iter().map(|k| k.range_deletes).sum();
         assert_eq!(remaining, 0, "seed {seed}: range tombstones remain after a full compaction");
     }
-    assert!(max_ranges > 20, "{max_ranges}");
+    assert!(max_range_tombstones > 20, "{max_range_tombstones}");
 }
 
 #[test]
@@ -258,8 +258,8 @@ fn range_deletes_survive_crashes_per_durability_mode() {
             }
             for model in [LossModel::DropAll, LossModel::Random, LossModel::KeepPrefix] {
                 let image = disk.after_power_cut(seed * 1000 + number, model);
-                let found = contents(&open(&image, &tiny_options()).unwrap());
-                let survived = states.iter().rposition(|state| *state == found);
+                let recovered = contents(&open(&image, &tiny_options()).unwrap());
+                let survived = states.iter().rposition(|state| *state == recovered);
                 let survived = survived
                     .unwrap_or_else(|| panic!("seed {seed}: the recovered state never existed"));
                 assert!(
@@ -268,8 +268,8 @@ fn range_deletes_survive_crashes_per_durability_mode() {
                 );
                 lossy_recoveries += u32::from(survived < states.len() - 1);
             }
-            let found = contents(&open(&disk.after_kill(), &tiny_options()).unwrap());
-            assert_eq!(found, *states.last().unwrap(), "seed {seed}: after a kill");
+            let recovered = contents(&open(&disk.after_kill(), &tiny_options()).unwrap());
+            assert_eq!(recovered, *states.last().unwrap(), "seed {seed}: after a kill");
         }
     }
     assert!(lossy_recoveries > 50, "{lossy_recoveries}");
@@ -300,24 +300,24 @@ fn filled_db(disk: &SimDisk, count: u64) -> Db {
 fn fully_covered_tables_are_dropped_without_reads() {
     let disk = SimDisk::new(1);
     let db = filled_db(&disk, 5000);
-    let tables =
+    let table_count =
         |db: &Db| db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum::<u64>();
-    let before = tables(&db);
-    assert!(before > 10);
+    let tables_before = table_count(&db);
+    assert!(tables_before > 10);
     let snapshot = db.snapshot();
     db.delete_range(..&numbered_key(4000)[..]).unwrap();
     db.flush().unwrap();
     db.wait_for_compactions().unwrap();
-    assert_eq!(tables(&db), before, "tables were dropped while a snapshot needed them");
+    assert_eq!(table_count(&db), tables_before, "tables were dropped while a snapshot needed them");
     drop(snapshot);
-    let read = db.stats().compaction_read_bytes;
+    let read_bytes_before = db.stats().compaction_read_bytes;
     db.wait_for_compactions().unwrap();
     assert_eq!(
         db.stats().compaction_read_bytes,
-        read,
+        read_bytes_before,
         "dropping covered tables must not read them"
     );
-    assert!(tables(&db) <= before / 5 + 2, "{} of {before} tables remain", tables(&db));
+    assert!(table_count(&db) <= tables_before / 5 + 2, "{} of {tables_before} tables remain", table_count(&db));
     assert_eq!(contents(&db).len(), 1000);
     // The dropped tables must stay dropped after a reopen.
     drop(db);
@@ -554,8 +554,8 @@ fn nested_range_deletes_are_coalesced() {
     }
     db.write(&batch, &WriteOptions::default()).unwrap();
     // Keeping every sequence number in every fragment would take 9 MB.
-    let before = db.stats().memory_used;
-    assert!(before < 4 << 20, "{before}");
+    let memory_used = db.stats().memory_used;
+    assert!(memory_used < 4 << 20, "{memory_used}");
     assert_eq!(contents(&db).len(), 101);
     for _ in 0..3 {
         let image = disk.after_kill();
@@ -575,17 +575,17 @@ fn range_deletes_overlapping_only_level0_do_not_accumulate() {
     db.put(b"a", b"1").unwrap();
     db.put(b"z", b"1").unwrap();
     db.flush().unwrap();
-    let mut max_ranges = 0;
+    let mut max_range_tombstones = 0;
     for n in 0..30_000u64 {
         let (from, to) = (format!("k{n:06}a"), format!("k{n:06}b"));
         db.delete_range(from.as_bytes()..to.as_bytes()).unwrap();
         if n % 2000 == 0 {
             db.flush().unwrap();
             db.wait_for_compactions().unwrap();
-            max_ranges = max_ranges.max(db.stats().keyspaces[0].range_deletes);
+            max_range_tombstones = max_range_tombstones.max(db.stats().keyspaces[0].range_deletes);
         }
     }
-    assert!((4000..16_000).contains(&max_ranges), "{max_ranges}");
+    assert!((4000..16_000).contains(&max_range_tombstones), "{max_range_tombstones}");
     assert_eq!(contents(&db).len(), 2);
 }
 
@@ -603,6 +603,6 @@ fn covered_tables_are_dropped_after_snapshot_release() {
     db.wait_for_compactions().unwrap();
     drop(snapshot);
     db.wait_for_compactions().unwrap();
-    let tables: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
-    assert_eq!(tables, 0);
+    let table_count: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
+    assert_eq!(table_count, 0);
 }

@@ -50,41 +50,41 @@ fn read_only_open_sees_recovered_state_and_modifies_nothing() {
     // this after a clean close, a kill and a power cut.
     for seed in 0..16 {
         let (disk, db, _) = filled_db(seed);
-        let killed = disk.after_kill();
-        let cut = disk.after_power_cut(seed, LossModel::Random);
+        let kill_image = disk.after_kill();
+        let power_cut_image = disk.after_power_cut(seed, LossModel::Random);
         db.close().unwrap();
-        for image in [disk, killed, cut] {
-            let (before, calls) = (read_all_files(&image), image.io_count());
+        for image in [disk, kill_image, power_cut_image] {
+            let (files_before, io_count_before) = (read_all_files(&image), image.io_count());
             // The last argument of `fail_matching` is `once`: if false, the fault repeats.
             image.fail_matching(|call, _| is_mutation(call), libc::EROFS, false);
             let reader = open_read_only(&image, "/db").unwrap();
             let second = open_read_only(&image, "/db").unwrap();
-            let seen = contents(&reader);
-            assert_eq!(contents(&second), seen);
+            let read_only_contents = contents(&reader);
+            assert_eq!(contents(&second), read_only_contents);
             reader.verify().unwrap();
             let mut cursor = reader.default_keyspace().cursor(&ReadOptions::default()).unwrap();
-            let mut entries = 0;
-            let mut is_entry = cursor.seek_to_last().unwrap();
-            while is_entry {
-                let found = reader.get(cursor.key()).unwrap();
-                assert_eq!(found.as_deref(), Some(cursor.value()));
-                (entries, is_entry) = (entries + 1, cursor.prev().unwrap());
+            let mut entry_count = 0;
+            let mut is_valid = cursor.seek_to_last().unwrap();
+            while is_valid {
+                let value = reader.get(cursor.key()).unwrap();
+                assert_eq!(value.as_deref(), Some(cursor.value()));
+                (entry_count, is_valid) = (entry_count + 1, cursor.prev().unwrap());
             }
-            assert_eq!(entries, seen.keys().filter(|(id, _)| *id == 0).count());
+            assert_eq!(entry_count, read_only_contents.keys().filter(|(id, _)| *id == 0).count());
             while reader.step().unwrap() {}
             reader.close().unwrap();
             drop(second);
             assert!(
-                image.io_count() > calls && image.fired() == 0,
+                image.io_count() > io_count_before && image.fault_count() == 0,
                 "seed {seed}: the read-only database attempted a write or did no I/O"
             );
             image.clear_faults();
             assert!(
-                read_all_files(&image) == before,
+                read_all_files(&image) == files_before,
                 "seed {seed}: the read-only database modified a file"
             );
             let db = open(&image, &tiny_options()).unwrap();
-            assert_eq!(contents(&db), seen, "seed {seed}");
+            assert_eq!(contents(&db), read_only_contents, "seed {seed}");
         }
     }
 }
@@ -131,13 +131,13 @@ fn all_write_operations_are_rejected() {
     let files = keyspace.export(.., "/files", &ReadOptions::default()).unwrap();
     assert!(files[0].entries > 0);
     db.delete_range(..).unwrap_err();
-    let seen = contents(&db);
+    let read_only_contents = contents(&db);
     let handle = db.clone();
     db.close().unwrap();
     assert!(matches!(handle.get(b"a"), Err(Error::Closed)));
     drop(handle);
     let db = open(&disk, &tiny_options()).unwrap();
-    assert_eq!(contents(&db), seen);
+    assert_eq!(contents(&db), read_only_contents);
     assert!(history.acknowledged > 0);
 }
 
@@ -199,10 +199,10 @@ fn missing_or_corrupt_database_is_reported() {
 #[test]
 fn wal_larger_than_memory_limit_is_rejected() {
     let disk = SimDisk::new(1);
-    let mut large = Options::default();
-    large.memory_limit = 64 << 20;
-    large.write_buffer_bytes = Some(12 << 20);
-    let db = open(&disk, &large).unwrap();
+    let mut large_options = Options::default();
+    large_options.memory_limit = 64 << 20;
+    large_options.write_buffer_bytes = Some(12 << 20);
+    let db = open(&disk, &large_options).unwrap();
     for number in 0..10_000u32 {
         db.put(&number.to_be_bytes(), &[7; 1000]).unwrap();
     }
@@ -210,6 +210,6 @@ fn wal_larger_than_memory_limit_is_rejected() {
     let error = open_read_only(&disk, "/db").unwrap_err();
     assert!(matches!(error, Error::InvalidOption { option: "memory_limit", .. }), "{error}");
     let environment = Environment::manual(Arc::new(disk.clone()));
-    let db = Db::open_read_only_in(environment, "/db", large).unwrap();
+    let db = Db::open_read_only_in(environment, "/db", large_options).unwrap();
     assert_eq!(db.default_keyspace().range(.., &ReadOptions::default()).unwrap().count(), 10_000);
 }

@@ -32,7 +32,7 @@ fn multi_get_reads_blocks_in_deterministic_order() {
         let keys: Vec<Vec<u8>> = (0..40).map(|number| key(number * 50)).collect();
         let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
         let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-        assert!(db.default_keyspace().multi_get(&keys, &options).iter().all(|found| found.is_ok()));
+        assert!(db.default_keyspace().multi_get(&keys, &options).iter().all(|result| result.is_ok()));
         (disk.trace(), disk.io_count())
     };
     let first = trace();
@@ -67,8 +67,8 @@ fn multi_get_matches_single_gets_in_results_and_read_count() {
     let (get_start, multi_get_start) = (get_disk.io_count(), multi_get_disk.io_count());
     let expected: Vec<_> = keys.iter().map(|key| get_db.get(key).unwrap()).collect();
     let multi_get = |options: &ReadOptions| -> Vec<_> {
-        let found = multi_get_db.default_keyspace().multi_get(&keys, options);
-        found.into_iter().map(Result::unwrap).collect()
+        let result = multi_get_db.default_keyspace().multi_get(&keys, options);
+        result.into_iter().map(Result::unwrap).collect()
     };
     assert_eq!(multi_get(&ReadOptions::default()), expected);
     let read_count = multi_get_disk.io_count() - multi_get_start;
@@ -109,8 +109,8 @@ fn estimate_is_accurate_to_about_one_block_per_table() {
     let keyspace = db.default_keyspace();
     let whole = keyspace.estimate(..).unwrap();
     assert_eq!(whole.entries, 2000);
-    let on_disk: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.bytes).sum();
-    assert_eq!(whole.file_bytes, on_disk);
+    let table_bytes: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.bytes).sum();
+    assert_eq!(whole.file_bytes, table_bytes);
     let (first, middle, last) = (key(0), key(800), key(2000));
     let left = keyspace.estimate(&first[..]..&middle[..]).unwrap();
     let right = keyspace.estimate(&middle[..]..&last[..]).unwrap();
@@ -118,7 +118,7 @@ fn estimate_is_accurate_to_about_one_block_per_table() {
     assert!(whole.entries - left.entries - right.entries <= 2, "{left:?} {right:?}");
     let empty_ranges = [keyspace.estimate(&last[..]..), keyspace.estimate(&middle[..]..&first[..])];
     assert!(
-        empty_ranges.iter().all(|found| found.as_ref().is_ok_and(|found| found.file_bytes == 0))
+        empty_ranges.iter().all(|result| result.as_ref().is_ok_and(|result| result.file_bytes == 0))
     );
     // Estimates use only the manifest and the table indexes, and ignore the memtables.
     db.put(b"unflushed", b"1").unwrap();
@@ -130,43 +130,43 @@ fn cursor_refresh_keeps_position_and_releases_obsolete_tables() {
     let disk = SimDisk::new(1);
     let db = filled_db(&disk);
     let keyspace = db.default_keyspace();
-    let tables =
+    let table_count =
         || disk.list(Path::new("/db")).unwrap().iter().filter(|n| n.ends_with("sst")).count();
     let cursor_at = |snapshot| {
         let options = ReadOptions { snapshot, upper_bound: Some(key(1999)), ..Default::default() };
         keyspace.cursor(&options).unwrap()
     };
-    let (mut latest, mut pinned) = (cursor_at(None), cursor_at(Some(db.snapshot())));
-    assert!(latest.seek(&key(700)).unwrap() && pinned.seek(&key(700)).unwrap());
-    let before = tables();
+    let (mut latest_cursor, mut snapshot_cursor) = (cursor_at(None), cursor_at(Some(db.snapshot())));
+    assert!(latest_cursor.seek(&key(700)).unwrap() && snapshot_cursor.seek(&key(700)).unwrap());
+    let tables_before = table_count();
     (0..2000).for_each(|number| db.put(&key(number), b"new").unwrap());
     db.delete(&key(700)).unwrap();
     db.compact().unwrap();
     assert!(
-        tables() > before,
-        "the cursors should pin the old tables: {} tables, {before} before",
-        tables()
+        table_count() > tables_before,
+        "the cursors should pin the old tables: {} tables, {tables_before} before",
+        table_count()
     );
-    assert_eq!((latest.key(), latest.value()), (&key(700)[..], &[7; 100][..]));
-    assert!(latest.refresh().unwrap() && pinned.refresh().unwrap());
-    assert_eq!((latest.key(), latest.value()), (&key(701)[..], &b"new"[..]));
-    assert_eq!((pinned.key(), pinned.value()), (&key(700)[..], &[7; 100][..]));
-    assert!(latest.prev().unwrap() && pinned.prev().unwrap());
-    assert_eq!((latest.key(), pinned.key()), (&key(699)[..], &key(699)[..]));
+    assert_eq!((latest_cursor.key(), latest_cursor.value()), (&key(700)[..], &[7; 100][..]));
+    assert!(latest_cursor.refresh().unwrap() && snapshot_cursor.refresh().unwrap());
+    assert_eq!((latest_cursor.key(), latest_cursor.value()), (&key(701)[..], &b"new"[..]));
+    assert_eq!((snapshot_cursor.key(), snapshot_cursor.value()), (&key(700)[..], &[7; 100][..]));
+    assert!(latest_cursor.prev().unwrap() && snapshot_cursor.prev().unwrap());
+    assert_eq!((latest_cursor.key(), snapshot_cursor.key()), (&key(699)[..], &key(699)[..]));
     // A refresh keeps the bounds, and an invalid cursor stays invalid.
-    assert!(latest.seek_to_last().unwrap());
-    assert_eq!(latest.key(), key(1998));
-    assert!(!latest.next().unwrap() && !latest.refresh().unwrap());
-    drop(pinned);
+    assert!(latest_cursor.seek_to_last().unwrap());
+    assert_eq!(latest_cursor.key(), key(1998));
+    assert!(!latest_cursor.next().unwrap() && !latest_cursor.refresh().unwrap());
+    drop(snapshot_cursor);
     (0..2000).for_each(|number| db.put(&key(number), b"newer").unwrap());
     db.compact().unwrap();
-    latest.refresh().unwrap();
+    latest_cursor.refresh().unwrap();
     while db.step().unwrap() {}
     assert!(
-        tables() <= before,
-        "obsolete tables are still pinned: {} tables, {before} before",
-        tables()
+        table_count() <= tables_before,
+        "obsolete tables are still pinned: {} tables, {tables_before} before",
+        table_count()
     );
     db.close().unwrap();
-    assert!(matches!(latest.refresh(), Err(Error::Closed)));
+    assert!(matches!(latest_cursor.refresh(), Err(Error::Closed)));
 }

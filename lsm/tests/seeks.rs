@@ -65,7 +65,7 @@ fn filled_db(seed: u64, direct_io: bool) -> (RecordingDisk, Db, Model) {
     let mut cursor = db.default_keyspace().cursor(&no_fill).unwrap();
     cursor.seek_to_first().unwrap();
     cursor.seek_to_last().unwrap();
-    disk.take();
+    disk.take_trace();
     (disk, db, model)
 }
 
@@ -79,12 +79,12 @@ fn cold_seek_reads_all_sources_in_one_batch() {
             // Every source contains this key, so none needs to read a second block.
             assert!(cursor.seek(&key(1600)).unwrap());
             assert_eq!((cursor.key(), cursor.value()), (&key(1600)[..], &model[&key(1600)][..]));
-            let io = disk.take();
-            assert_eq!((io.queues.as_slice(), io.waits()), (&[L0_COUNT + 1][..], 1));
+            let io = disk.take_trace();
+            assert_eq!((io.queues.as_slice(), io.round_trips()), (&[L0_COUNT + 1][..], 1));
             // A second cursor's seek is served from the cache if `fill_cache` is set.
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
             assert!(cursor.seek(&key(1600)).unwrap());
-            let io = disk.take();
+            let io = disk.take_trace();
             assert_eq!(io.reads.len(), if fill_cache { 0 } else { L0_COUNT + 1 });
         }
         let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
@@ -97,9 +97,9 @@ fn cold_seek_reads_all_sources_in_one_batch() {
         for seek in seeks {
             let mut cursor = db.default_keyspace().cursor(&options).unwrap();
             assert!(seek(&mut cursor).unwrap());
-            let io = disk.take();
+            let io = disk.take_trace();
             assert_eq!(io.queues, [L0_COUNT + 1], "{io:?}");
-            assert!(io.waits() <= 2, "{io:?}");
+            assert!(io.round_trips() <= 2, "{io:?}");
         }
     }
 }
@@ -128,11 +128,11 @@ fn scan_after_cold_seek_needs_few_io_waits() {
             for _ in 0..100 {
                 assert!(if reverse { cursor.prev() } else { cursor.next() }.unwrap());
             }
-            let io = disk.take();
+            let io = disk.take_trace();
             // The seek waits once (a reverse scan seeks twice). Each source then waits once or
             // twice, because 100 entries span about 12 blocks.
-            assert!(io.waits() <= 3 + 2 * (L0_COUNT + 1), "{number}: {io:?}");
-            assert!(io.reads.len() > io.waits());
+            assert!(io.round_trips() <= 3 + 2 * (L0_COUNT + 1), "{number}: {io:?}");
+            assert!(io.reads.len() > io.round_trips());
         }
     }
 }
@@ -144,33 +144,33 @@ fn readahead_stops_at_cursor_bounds() {
     let read = |options: &ReadOptions, reverse: bool| {
         let mut cursor = db.default_keyspace().cursor(options).unwrap();
         let from = key(1000);
-        let mut more =
+        let mut is_valid =
             if reverse { cursor.seek_for_prev(&from) } else { cursor.seek(&from) }.unwrap();
-        let mut seen = 0;
-        while more && seen < 40 {
+        let mut entry_count = 0;
+        while is_valid && entry_count < 40 {
             assert_eq!(cursor.value(), model[cursor.key()]);
-            seen += 1;
-            more = if reverse { cursor.prev() } else { cursor.next() }.unwrap();
+            entry_count += 1;
+            is_valid = if reverse { cursor.prev() } else { cursor.next() }.unwrap();
         }
-        (seen, disk.take().bytes())
+        (entry_count, disk.take_trace().bytes_read())
     };
     for reverse in [false, true] {
         options.lower_bound = None;
         options.upper_bound = None;
-        let (_, unbounded) = read(&options, reverse);
+        let (_, unbounded_bytes) = read(&options, reverse);
         let bound = Some(key(if reverse { 970 } else { 1030 }));
         if reverse {
             options.lower_bound = bound
         } else {
             options.upper_bound = bound
         };
-        let (seen, bounded) = read(&options, reverse);
-        assert!((25..=31).contains(&seen), "{seen}");
+        let (entry_count, bounded_bytes) = read(&options, reverse);
+        assert!((25..=31).contains(&entry_count), "{entry_count}");
         // 30 entries span 4 blocks in the level, and 1 or 2 blocks in each L0 table.
-        assert!(bounded <= (6 + 2 * L0_COUNT) * 1200, "{bounded} bytes read");
+        assert!(bounded_bytes <= (6 + 2 * L0_COUNT) * 1200, "{bounded_bytes} bytes read");
         assert!(
-            unbounded > bounded + (16 << 10),
-            "{unbounded} bytes read without a bound, {bounded} with one"
+            unbounded_bytes > bounded_bytes + (16 << 10),
+            "{unbounded_bytes} bytes read without a bound, {bounded_bytes} with one"
         );
     }
 }
@@ -192,13 +192,13 @@ fn cold_cursors_match_model() {
             for read_ahead in [false, true] {
                 let mut bound = || random.one_in(2).then(|| key(random.below(3000)));
                 let (lower_bound, upper_bound) = (bound(), bound());
-                let inside = |key: &Vec<u8>| {
+                let is_in_bounds = |key: &Vec<u8>| {
                     lower_bound.as_ref().is_none_or(|bound| key >= bound)
                         && upper_bound.as_ref().is_none_or(|bound| key < bound)
                 };
                 let visible: Model = model
                     .iter()
-                    .filter(|(key, _)| inside(key))
+                    .filter(|(key, _)| is_in_bounds(key))
                     .map(|(key, value)| (key.clone(), value.clone()))
                     .collect();
                 let options = ReadOptions {
@@ -225,13 +225,13 @@ fn cold_cursors_match_model() {
                     };
                     assert_eq!(current_entry(&cursor), owned(expected), "seed {seed}");
                     for _ in 0..random.below(60) {
-                        let Some((at, _)) = current_entry(&cursor) else { break };
+                        let Some((current_key, _)) = current_entry(&cursor) else { break };
                         let expected = if random.one_in(12) {
                             cursor.prev().unwrap();
-                            visible.range(..at).next_back()
+                            visible.range(..current_key).next_back()
                         } else {
                             cursor.next().unwrap();
-                            visible.range(at..).nth(1)
+                            visible.range(current_key..).nth(1)
                         };
                         assert_eq!(current_entry(&cursor), owned(expected), "seed {seed}");
                     }
@@ -243,7 +243,7 @@ fn cold_cursors_match_model() {
 
 #[test]
 fn block_read_error_is_returned_and_the_next_seek_succeeds() {
-    let mut fired = 0;
+    let mut fault_count = 0;
     for direct_io in [false, true] {
         let (disk, db, model) = filled_db(5, direct_io);
         let names = disk.list(Path::new("/db")).unwrap();
@@ -259,25 +259,25 @@ fn block_read_error_is_returned_and_the_next_seek_succeeds() {
                     fault,
                     true,
                 );
-                let before = disk.inner.fired();
-                let outcome = cursor.seek(&key(1600));
+                let faults_before = disk.inner.fault_count();
+                let result = cursor.seek(&key(1600));
                 disk.inner.clear_faults();
-                let hit = disk.inner.fired() > before;
-                fired += u32::from(hit);
-                match (fault, outcome) {
-                    (Fault::Error(_), Err(Error::Io { path, .. })) if hit => {
+                let has_fired = disk.inner.fault_count() > faults_before;
+                fault_count += u32::from(has_fired);
+                match (fault, result) {
+                    (Fault::Error(_), Err(Error::Io { path, .. })) if has_fired => {
                         assert_eq!(path, table);
                         assert!(!cursor.valid());
                     }
-                    (Fault::Flip, Err(Error::Corruption { path, .. })) if hit => {
+                    (Fault::Flip, Err(Error::Corruption { path, .. })) if has_fired => {
                         assert_eq!(path, table);
                         assert!(!cursor.valid());
                     }
                     // The flipped bit may be in the extra bytes that a direct read fetches around
                     // the block.
-                    (_, Ok(true)) if !hit || !matches!(fault, Fault::Error(_)) => {}
-                    (fault, outcome) => {
-                        panic!("{fault:?} in {table:?}: unexpected result {outcome:?}")
+                    (_, Ok(true)) if !has_fired || !matches!(fault, Fault::Error(_)) => {}
+                    (fault, result) => {
+                        panic!("{fault:?} in {table:?}: unexpected result {result:?}")
                     }
                 }
                 assert!(cursor.seek(&key(1600)).unwrap());
@@ -288,5 +288,5 @@ fn block_read_error_is_returned_and_the_next_seek_succeeds() {
         }
     }
     // A direct read of a single alignment unit cannot be shortened.
-    assert!(fired as usize >= 5 * (L0_COUNT + 1), "only {fired} faults fired");
+    assert!(fault_count as usize >= 5 * (L0_COUNT + 1), "only {fault_count} faults fired");
 }

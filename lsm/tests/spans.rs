@@ -14,10 +14,10 @@ use treering_lsm::io::sim::SimDisk;
 #[derive(Default)]
 struct SpanLog {
     names: Mutex<Vec<&'static str>>,
-    open: AtomicU64,
+    entered_count: AtomicU64,
 }
 
-static SPANS: SpanLog = SpanLog { names: Mutex::new(Vec::new()), open: AtomicU64::new(0) };
+static SPANS: SpanLog = SpanLog { names: Mutex::new(Vec::new()), entered_count: AtomicU64::new(0) };
 
 struct RecordingSubscriber;
 
@@ -39,11 +39,11 @@ impl Subscriber for RecordingSubscriber {
     fn event(&self, _: &Event<'_>) {}
 
     fn enter(&self, _: &Id) {
-        SPANS.open.fetch_add(1, Ordering::Relaxed);
+        SPANS.entered_count.fetch_add(1, Ordering::Relaxed);
     }
 
     fn exit(&self, _: &Id) {
-        SPANS.open.fetch_sub(1, Ordering::Relaxed);
+        SPANS.entered_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -59,5 +59,5 @@ fn long_operations_emit_spans_and_exit_them() {
     let names = SPANS.names.lock().unwrap().clone();
     let expected = ["open", "recovery", "checkpoint", "flush", "flush", "compaction", "close"];
     assert_eq!(names, expected);
-    assert_eq!(SPANS.open.load(Ordering::Relaxed), 0);
+    assert_eq!(SPANS.entered_count.load(Ordering::Relaxed), 0);
 }

@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, Fault, SimDisk};
 use treering_lsm::{Durability, Error, ReadOptions, WriteBatch, WriteOptions};
 
-const WRITERS: u64 = 3;
-const KEYS: u64 = 40;
-const ROUNDS: u64 = 150;
+const WRITER_COUNT: u64 = 3;
+const KEYS_PER_WRITER: u64 = 40;
+const ROUND_COUNT: u64 = 150;
 
 fn key(writer: u64, number: u64) -> Vec<u8> {
     format!("writer{writer}-key{number:04}").into_bytes()
@@ -36,17 +36,17 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
     options.background_jobs = Some(4);
     let db = open_threaded(&disk, &options);
     let other = db.create_keyspace("other", other_options()).unwrap();
-    let acknowledged: Vec<AtomicU64> = (0..WRITERS * KEYS).map(|_| AtomicU64::new(0)).collect();
-    let done = AtomicBool::new(false);
+    let acknowledged: Vec<AtomicU64> = (0..WRITER_COUNT * KEYS_PER_WRITER).map(|_| AtomicU64::new(0)).collect();
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let writers: Vec<_> = (0..WRITERS)
+        let writers: Vec<_> = (0..WRITER_COUNT)
             .map(|writer| {
                 let (db, other, acknowledged) = (&db, &other, &acknowledged);
                 scope.spawn(move || {
                     let mut random = Random::new(writer);
-                    for round in 1..=ROUNDS {
-                        for at in 0..KEYS {
-                            let key = key(writer, at);
+                    for round in 1..=ROUND_COUNT {
+                        for key_index in 0..KEYS_PER_WRITER {
+                            let key = key(writer, key_index);
                             let mut value = round.to_be_bytes().to_vec();
                             value.resize(8 + random.below(200) as usize, b'x');
                             let mut batch = WriteBatch::new();
@@ -62,7 +62,7 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
                             };
                             db.write(&batch, &WriteOptions { durability: Some(durability) })
                                 .unwrap();
-                            acknowledged[(writer * KEYS + at) as usize]
+                            acknowledged[(writer * KEYS_PER_WRITER + key_index) as usize]
                                 .store(round, Ordering::Release);
                         }
                     }
@@ -70,15 +70,15 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
             })
             .collect();
         for reader in 0..2 {
-            let (db, other, acknowledged, done) = (&db, &other, &acknowledged, &done);
+            let (db, other, acknowledged, is_done) = (&db, &other, &acknowledged, &is_done);
             scope.spawn(move || {
                 let mut random = Random::new(100 + reader);
-                while !done.load(Ordering::Relaxed) {
-                    let (writer, at) = (random.below(WRITERS), random.below(KEYS));
-                    let slot = (writer * KEYS + at) as usize;
-                    let before = acknowledged[slot].load(Ordering::Acquire);
-                    let found = db.get(&key(writer, at)).unwrap().map_or(0, |value| number(&value));
-                    assert!(found >= before, "{found} < {before}");
+                while !is_done.load(Ordering::Relaxed) {
+                    let (writer, key_index) = (random.below(WRITER_COUNT), random.below(KEYS_PER_WRITER));
+                    let slot = (writer * KEYS_PER_WRITER + key_index) as usize;
+                    let acknowledged_round = acknowledged[slot].load(Ordering::Acquire);
+                    let read_round = db.get(&key(writer, key_index)).unwrap().map_or(0, |value| number(&value));
+                    assert!(read_round >= acknowledged_round, "{read_round} < {acknowledged_round}");
                     let minimum_rounds: Vec<u64> =
                         acknowledged.iter().map(|round| round.load(Ordering::Acquire)).collect();
                     let snapshot = db.snapshot();
@@ -97,18 +97,18 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
                             .map(|(key, value)| (key, number(&value)))
                             .collect::<Vec<_>>()
                     };
-                    let seen = scan(false);
-                    assert_eq!(seen, scan(true));
-                    let keys: Vec<&[u8]> = seen.iter().map(|(key, _)| &key[..]).collect();
+                    let scanned = scan(false);
+                    assert_eq!(scanned, scan(true));
+                    let keys: Vec<&[u8]> = scanned.iter().map(|(key, _)| &key[..]).collect();
                     let values = db.default_keyspace().multi_get(&keys, &options);
-                    for ((key, round), value) in seen.iter().zip(values) {
+                    for ((key, round), value) in scanned.iter().zip(values) {
                         let value = value.unwrap().map(|value| number(&value));
                         assert_eq!(value, Some(*round), "{}", key.escape_ascii());
                     }
                     let round_of_slot = |slot: usize| {
-                        let key = key(slot as u64 / KEYS, slot as u64 % KEYS);
-                        seen.binary_search_by(|(other, _)| other.cmp(&key))
-                            .map_or(0, |at| seen[at].1)
+                        let key = key(slot as u64 / KEYS_PER_WRITER, slot as u64 % KEYS_PER_WRITER);
+                        scanned.binary_search_by(|(other, _)| other.cmp(&key))
+                            .map_or(0, |key_index| scanned[key_index].1)
                     };
                     for (slot, round) in minimum_rounds.iter().enumerate() {
                         assert!(
@@ -116,14 +116,14 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
                             "slot {slot} is older than acknowledged round {round}"
                         );
                     }
-                    assert_eq!(seen, scan(random.one_in(2)));
+                    assert_eq!(scanned, scan(random.one_in(2)));
                 }
             });
         }
-        let (db, done) = (&db, &done);
+        let (db, is_done) = (&db, &is_done);
         scope.spawn(move || {
             let mut random = Random::new(7);
-            while !done.load(Ordering::Relaxed) {
+            while !is_done.load(Ordering::Relaxed) {
                 match random.below(3) {
                     0 => db.flush().unwrap(),
                     1 => db.compact().unwrap(),
@@ -132,15 +132,15 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
             }
         });
         writers.into_iter().for_each(|writer| writer.join().unwrap());
-        done.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
     });
     db.verify().unwrap();
     db.flush().unwrap();
     db.close().unwrap();
     let db = open_threaded(&disk, &options);
-    for writer in 0..WRITERS {
-        for at in 0..KEYS {
-            assert_eq!(number(&db.get(&key(writer, at)).unwrap().unwrap()), ROUNDS);
+    for writer in 0..WRITER_COUNT {
+        for key_index in 0..KEYS_PER_WRITER {
+            assert_eq!(number(&db.get(&key(writer, key_index)).unwrap().unwrap()), ROUND_COUNT);
         }
     }
 }

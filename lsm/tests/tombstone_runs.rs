@@ -12,7 +12,7 @@ use treering_lsm::{
     Background, Db, Durability, Environment, Isolation, ReadOptions, WriteBatch, WriteOptions,
 };
 
-const DELETED: u32 = 100;
+const DELETED_COUNT: u32 = 100;
 
 fn key(number: u32) -> [u8; 4] {
     number.to_be_bytes()
@@ -21,8 +21,8 @@ fn key(number: u32) -> [u8; 4] {
 /// Creates a database with 120 keys and deletes the first 100.
 fn db_with_tombstone_run(disk: &SimDisk) -> Db {
     let db = common::open(disk, &tiny_options()).unwrap();
-    (0..DELETED + 20).for_each(|number| db.put(&key(number), b"value").unwrap());
-    (0..DELETED).for_each(|number| db.delete(&key(number)).unwrap());
+    (0..DELETED_COUNT + 20).for_each(|number| db.put(&key(number), b"value").unwrap());
+    (0..DELETED_COUNT).for_each(|number| db.delete(&key(number)).unwrap());
     db
 }
 
@@ -38,26 +38,26 @@ fn count_keys(db: &Db) -> usize {
 
 #[test]
 fn only_the_first_scan_covers_a_run() {
-    for by_range in [false, true] {
+    for uses_range_iterator in [false, true] {
         let disk = SimDisk::new(1);
         let db = db_with_tombstone_run(&disk);
         let sequence = || db.snapshot().sequence();
-        let before = sequence();
-        match by_range {
-            false => assert_eq!(first_key(&db), key(DELETED)),
+        let sequence_before = sequence();
+        match uses_range_iterator {
+            false => assert_eq!(first_key(&db), key(DELETED_COUNT)),
             true => assert_eq!(count_keys(&db), 20),
         }
-        assert_eq!(sequence(), before + 1);
-        assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED).to_vec(), 20));
-        assert_eq!(sequence(), before + 1);
+        assert_eq!(sequence(), sequence_before + 1);
+        assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED_COUNT).to_vec(), 20));
+        assert_eq!(sequence(), sequence_before + 1);
         let db = common::open(&disk.after_kill(), &tiny_options()).unwrap();
-        assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED).to_vec(), 20));
+        assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED_COUNT).to_vec(), 20));
     }
 }
 
 #[test]
 fn writes_newer_than_the_scan_are_not_covered() {
-    let large = |db: &Db| {
+    let write_large_batch = |db: &Db| {
         let mut batch = WriteBatch::new();
         batch.put(db.default_keyspace(), &key(7), b"new").unwrap();
         for number in 1000..2000 {
@@ -77,19 +77,19 @@ fn writes_newer_than_the_scan_are_not_covered() {
             db.flush().unwrap();
             while db.step().unwrap() {}
         },
-        &large,
+        &write_large_batch,
     ];
-    for (at, write) in writes.into_iter().enumerate() {
+    for (index, write) in writes.into_iter().enumerate() {
         let db = db_with_tombstone_run(&SimDisk::new(1));
         let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
         write(&db);
         assert!(cursor.seek_to_first().unwrap());
         assert_eq!(
             cursor.key(),
-            key(DELETED),
+            key(DELETED_COUNT),
             "the cursor must not see writes made after its creation"
         );
-        assert_eq!(db.get(&key(7)).unwrap().as_deref(), Some(&b"new"[..]), "write {at}");
+        assert_eq!(db.get(&key(7)).unwrap().as_deref(), Some(&b"new"[..]), "write {index}");
         assert_eq!(first_key(&db), key(7));
     }
 }
@@ -120,7 +120,7 @@ fn scan_does_not_cause_a_transaction_conflict() {
     let db = db_with_tombstone_run(&SimDisk::new(1));
     let mut transaction = db.transaction(Isolation::Serializable);
     assert_eq!(transaction.get(db.default_keyspace(), &key(7)).unwrap(), None);
-    assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED).to_vec(), 20));
+    assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED_COUNT).to_vec(), 20));
     transaction.put(db.default_keyspace(), &key(7), b"new").unwrap();
     transaction.commit(&WriteOptions::default()).unwrap();
     assert_eq!(first_key(&db), key(7));
@@ -131,18 +131,18 @@ fn concurrent_scans_do_not_hide_writes() {
     let mut environment = Environment::manual(Arc::new(SimDisk::new(1)));
     environment.background = Background::Threads;
     let db = Db::open_in(environment, "/db", tiny_options()).unwrap();
-    db.put(&key(DELETED), b"value").unwrap();
+    db.put(&key(DELETED_COUNT), b"value").unwrap();
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        for by_range in [false, true] {
+        for uses_range_iterator in [false, true] {
             let (db, is_done) = (&db, &is_done);
             scope.spawn(move || {
                 while !is_done.load(Ordering::Relaxed) {
-                    let (_all, _first) = (by_range.then(|| count_keys(db)), first_key(db));
+                    let (_all, _first) = (uses_range_iterator.then(|| count_keys(db)), first_key(db));
                 }
             });
         }
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             for round in 0..2000 {
                 (0..30).for_each(|number| db.delete(&key(number)).unwrap());
                 for number in [round % 30, (round + 7) % 30] {
@@ -154,6 +154,6 @@ fn concurrent_scans_do_not_hide_writes() {
             }
         }));
         is_done.store(true, Ordering::Relaxed);
-        outcome.unwrap();
+        result.unwrap();
     });
 }

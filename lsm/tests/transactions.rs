@@ -96,24 +96,24 @@ fn write_conflict_is_detected_in_memtable_and_tables() {
 
 #[test]
 fn write_skew_is_prevented_by_serializable_or_get_for_update() {
-    let skew = |isolation: Isolation, for_update: bool| {
+    let write_skew_conflicts = |isolation: Isolation, for_update: bool| {
         let db = new_db();
         let keyspace = db.default_keyspace().clone();
-        let (mut one, mut two) = (db.transaction(isolation), db.transaction(isolation));
-        for (transaction, read, written) in [(&mut one, b"a", b"b"), (&mut two, b"b", b"a")] {
-            let found = match for_update {
+        let (mut first, mut second) = (db.transaction(isolation), db.transaction(isolation));
+        for (transaction, read, written) in [(&mut first, b"a", b"b"), (&mut second, b"b", b"a")] {
+            let actual = match for_update {
                 true => transaction.get_for_update(&keyspace, read),
                 false => transaction.get(&keyspace, read),
             };
-            assert!(found.unwrap().is_none());
+            assert!(actual.unwrap().is_none());
             transaction.put(&keyspace, written, b"1").unwrap();
         }
-        commit(one).unwrap();
-        commit_conflicts(two)
+        commit(first).unwrap();
+        commit_conflicts(second)
     };
-    assert!(!skew(Isolation::Snapshot, false));
-    assert!(skew(Isolation::Snapshot, true));
-    assert!(skew(Isolation::Serializable, false));
+    assert!(!write_skew_conflicts(Isolation::Snapshot, false));
+    assert!(write_skew_conflicts(Isolation::Snapshot, true));
+    assert!(write_skew_conflicts(Isolation::Serializable, false));
 }
 
 #[test]
@@ -155,14 +155,14 @@ fn transaction_scan_ends_at_the_first_read_error() {
         if !from_the_start {
             assert!(range.by_ref().take(3).all(|entry| entry.is_ok()));
         }
-        let fired = disk.fired();
+        let faults_before = disk.fault_count();
         // The last argument of `fail_matching` is `once`: if false, the fault repeats.
         disk.fail_matching(|call, _| call == Call::Read, libc::EIO, false);
-        let rest: Vec<_> = range.by_ref().collect();
+        let remaining_entries: Vec<_> = range.by_ref().collect();
         disk.clear_faults();
-        assert!(disk.fired() > fired);
-        assert!(rest.last().unwrap().is_err(), "the scan returned pending writes after the error");
-        assert_eq!(rest.iter().filter(|entry| entry.is_err()).count(), 1);
+        assert!(disk.fault_count() > faults_before);
+        assert!(remaining_entries.last().unwrap().is_err(), "the scan returned pending writes after the error");
+        assert_eq!(remaining_entries.iter().filter(|entry| entry.is_err()).count(), 1);
         assert!(range.next().is_none());
     }
 }
@@ -212,7 +212,7 @@ type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 
 /// An open transaction and its model.
 struct OpenTransaction {
-    real: Transaction,
+    transaction: Transaction,
     isolation: Isolation,
     log_start: usize,
     snapshot: Map,
@@ -221,8 +221,8 @@ struct OpenTransaction {
 }
 
 /// Returns whether a commit made since the transaction began conflicts with it.
-fn model_conflicts(running: &OpenTransaction, log: &[Vec<(u8, Vec<u8>)>]) -> bool {
-    log[running.log_start..].iter().flatten().any(|(keyspace, key)| {
+fn model_conflicts(running: &OpenTransaction, commit_log: &[Vec<(u8, Vec<u8>)>]) -> bool {
+    commit_log[running.log_start..].iter().flatten().any(|(keyspace, key)| {
         let reads = |(keyspace_id, from, to): &(u8, Vec<u8>, Vec<u8>)| {
             keyspace_id == keyspace && from <= key && key < to
         };
@@ -240,7 +240,7 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
     let keyspaces =
         [db.default_keyspace().clone(), db.create_keyspace("other", other_options()).unwrap()];
     let mut state = Map::new();
-    let mut log: Vec<Vec<(u8, Vec<u8>)>> = Vec::new();
+    let mut commit_log: Vec<Vec<(u8, Vec<u8>)>> = Vec::new();
     let mut running: Vec<OpenTransaction> = Vec::new();
     let (mut committed, mut conflicted) = (0, 0);
     let random_key = |random: &mut Random| {
@@ -253,9 +253,9 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
             0..=3 if running.len() < 6 => {
                 let isolation = ISOLATIONS[random.below(2) as usize];
                 running.push(OpenTransaction {
-                    real: db.transaction(isolation),
+                    transaction: db.transaction(isolation),
                     isolation,
-                    log_start: log.len(),
+                    log_start: commit_log.len(),
                     snapshot: state.clone(),
                     writes: BTreeMap::new(),
                     read_ranges: Vec::new(),
@@ -274,39 +274,39 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
                         state.insert((id, key.clone()), value);
                     }
                 }
-                log.push(vec![(id, key)]);
+                commit_log.push(vec![(id, key)]);
             }
             6 => drop(db.step().unwrap()),
             7 if random.one_in(10) => db.flush().unwrap(),
             8 if random.one_in(20) => db.compact().unwrap(),
             9..=14 if !running.is_empty() => {
-                let at = random.below(running.len() as u64) as usize;
-                let open_transaction = &mut running[at];
+                let index = random.below(running.len() as u64) as usize;
+                let open_transaction = &mut running[index];
                 let (id, key) = random_key(&mut random);
                 let keyspace = &keyspaces[usize::from(id)];
                 match random.one_in(4) {
                     true => {
-                        open_transaction.real.delete(keyspace, &key).unwrap();
+                        open_transaction.transaction.delete(keyspace, &key).unwrap();
                         open_transaction.writes.insert((id, key), None);
                     }
                     false => {
-                        open_transaction.real.put(keyspace, &key, &value).unwrap();
+                        open_transaction.transaction.put(keyspace, &key, &value).unwrap();
                         open_transaction.writes.insert((id, key), Some(value));
                     }
                 }
             }
             15..=17 if !running.is_empty() => {
-                let at = random.below(running.len() as u64) as usize;
-                let open_transaction = &mut running[at];
+                let index = random.below(running.len() as u64) as usize;
+                let open_transaction = &mut running[index];
                 let (id, key) = random_key(&mut random);
-                let found = open_transaction.real.get(&keyspaces[usize::from(id)], &key).unwrap();
+                let actual = open_transaction.transaction.get(&keyspaces[usize::from(id)], &key).unwrap();
                 let model_key = (id, key);
                 let expected = match open_transaction.writes.get(&model_key) {
                     Some(pending) => pending.as_ref(),
                     None => open_transaction.snapshot.get(&model_key),
                 };
                 assert_eq!(
-                    found.as_deref(),
+                    actual.as_deref(),
                     expected.map(Vec::as_slice),
                     "seed {seed} step {step}"
                 );
@@ -316,50 +316,50 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
                 }
             }
             18 if !running.is_empty() => {
-                let at = random.below(running.len() as u64) as usize;
-                let open_transaction = &mut running[at];
+                let index = random.below(running.len() as u64) as usize;
+                let open_transaction = &mut running[index];
                 let (id, from) = random_key(&mut random);
                 let to = [&from[..4], b"9"].concat();
                 let range = open_transaction
-                    .real
+                    .transaction
                     .range(&keyspaces[usize::from(id)], &from[..]..&to[..])
                     .unwrap();
-                let found: Vec<_> = range
+                let actual: Vec<_> = range
                     .map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap())
                     .collect();
-                let mut seen = open_transaction.snapshot.clone();
+                let mut visible_state = open_transaction.snapshot.clone();
                 for (model_key, pending) in &open_transaction.writes {
                     match pending {
-                        Some(value) => seen.insert(model_key.clone(), value.clone()),
-                        None => seen.remove(model_key),
+                        Some(value) => visible_state.insert(model_key.clone(), value.clone()),
+                        None => visible_state.remove(model_key),
                     };
                 }
-                let within = |(keyspace_id, key): &(u8, Vec<u8>)| {
+                let is_in_range = |(keyspace_id, key): &(u8, Vec<u8>)| {
                     *keyspace_id == id && from <= *key && *key < to
                 };
-                let expected: Vec<_> = seen
+                let expected: Vec<_> = visible_state
                     .into_iter()
-                    .filter(|(model_key, _)| within(model_key))
+                    .filter(|(model_key, _)| is_in_range(model_key))
                     .map(|((_, key), value)| (key, value))
                     .collect();
-                assert_eq!(found, expected, "seed {seed} step {step}");
+                assert_eq!(actual, expected, "seed {seed} step {step}");
                 open_transaction.read_ranges.push((id, from, to));
             }
             19..=20 if !running.is_empty() => {
-                let at = random.below(running.len() as u64) as usize;
-                let open_transaction = running.swap_remove(at);
+                let index = random.below(running.len() as u64) as usize;
+                let open_transaction = running.swap_remove(index);
                 let expected =
-                    !open_transaction.writes.is_empty() && model_conflicts(&open_transaction, &log);
+                    !open_transaction.writes.is_empty() && model_conflicts(&open_transaction, &commit_log);
                 let writes = open_transaction.writes.clone();
                 assert_eq!(
-                    commit_conflicts(open_transaction.real),
+                    commit_conflicts(open_transaction.transaction),
                     expected,
                     "seed {seed} step {step}"
                 );
                 conflicted += usize::from(expected);
                 if !expected && !writes.is_empty() {
                     committed += 1;
-                    log.push(writes.keys().cloned().collect());
+                    commit_log.push(writes.keys().cloned().collect());
                     for (model_key, pending) in writes {
                         match pending {
                             Some(value) => state.insert(model_key, value),
@@ -369,23 +369,23 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
                 }
             }
             21 if !running.is_empty() => {
-                let at = random.below(running.len() as u64) as usize;
-                running.swap_remove(at).real.rollback();
+                let index = random.below(running.len() as u64) as usize;
+                running.swap_remove(index).transaction.rollback();
             }
             _ => {}
         }
     }
     drop(running);
     for (id, keyspace) in keyspaces.iter().enumerate() {
-        let found = keyspace.range(.., &ReadOptions::default()).unwrap();
-        let found: Vec<_> =
-            found.map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap()).collect();
+        let actual = keyspace.range(.., &ReadOptions::default()).unwrap();
+        let actual: Vec<_> =
+            actual.map(|entry| entry.map(|(key, value)| (key, value.to_vec())).unwrap()).collect();
         let expected: Vec<_> = state
             .iter()
             .filter(|((keyspace_id, _), _)| usize::from(*keyspace_id) == id)
             .map(|((_, key), value)| (key.clone(), value.clone()))
             .collect();
-        assert_eq!(found, expected, "seed {seed}");
+        assert_eq!(actual, expected, "seed {seed}");
     }
     (committed, conflicted)
 }
@@ -407,20 +407,20 @@ fn concurrent_increments_lose_no_updates() {
     const INCREMENTS_PER_THREAD: u32 = 300;
     let directory = tempfile::tempdir().unwrap();
     let db = Db::open(directory.path(), tiny_options()).unwrap();
-    let count = |found: Option<treering_lsm::PinnedSlice>| {
-        found.map_or(0, |value| u32::from_be_bytes(value[..].try_into().unwrap()))
+    let count = |stored: Option<treering_lsm::PinnedSlice>| {
+        stored.map_or(0, |value| u32::from_be_bytes(value[..].try_into().unwrap()))
     };
     std::thread::scope(|scope| {
         for isolation in [Isolation::Snapshot, Isolation::Serializable, Isolation::Snapshot] {
             let db = &db;
             scope.spawn(move || {
-                let mut done = 0;
-                while done < INCREMENTS_PER_THREAD {
+                let mut committed = 0;
+                while committed < INCREMENTS_PER_THREAD {
                     let mut transaction = db.transaction(isolation);
-                    let before = count(transaction.get(db.default_keyspace(), b"count").unwrap());
-                    let after = (before + 1).to_be_bytes();
-                    transaction.put(db.default_keyspace(), b"count", &after).unwrap();
-                    done += u32::from(!commit_conflicts(transaction));
+                    let old_value = count(transaction.get(db.default_keyspace(), b"count").unwrap());
+                    let new_value = (old_value + 1).to_be_bytes();
+                    transaction.put(db.default_keyspace(), b"count", &new_value).unwrap();
+                    committed += u32::from(!commit_conflicts(transaction));
                 }
             });
         }
@@ -440,9 +440,9 @@ fn transaction_is_atomic_across_power_cut() {
         for number in 1..=20u32 {
             let mut transaction = db.transaction(Isolation::Serializable);
             let value = number.to_be_bytes();
-            let before = transaction.get(&other, b"number").unwrap();
+            let old_value = transaction.get(&other, b"number").unwrap();
             assert_eq!(
-                before.map_or(0, |v| u32::from_be_bytes(v[..].try_into().unwrap())),
+                old_value.map_or(0, |v| u32::from_be_bytes(v[..].try_into().unwrap())),
                 number - 1
             );
             transaction.put(db.default_keyspace(), b"number", &value).unwrap();
@@ -462,8 +462,8 @@ fn transaction_is_atomic_across_power_cut() {
         ] {
             let db = open(&image, &tiny_options()).unwrap();
             let other = db.keyspace("other").unwrap();
-            let number = |found: Option<treering_lsm::PinnedSlice>| {
-                found.map_or(0, |value| u32::from_be_bytes(value[..].try_into().unwrap()))
+            let number = |stored: Option<treering_lsm::PinnedSlice>| {
+                stored.map_or(0, |value| u32::from_be_bytes(value[..].try_into().unwrap()))
             };
             let survived = number(other.get(b"number").unwrap());
             assert_eq!(survived, number(db.get(b"number").unwrap()), "seed {seed}");
@@ -472,8 +472,8 @@ fn transaction_is_atomic_across_power_cut() {
                 "seed {seed}: {survived} transactions survived, but {synced} were synced"
             );
             for entry in 1..=20u32 {
-                let found = other.get(format!("entry{entry}").as_bytes()).unwrap();
-                assert_eq!(found.is_some(), entry <= survived, "seed {seed}");
+                let stored = other.get(format!("entry{entry}").as_bytes()).unwrap();
+                assert_eq!(stored.is_some(), entry <= survived, "seed {seed}");
             }
             total_survived += survived;
         }

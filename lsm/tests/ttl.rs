@@ -50,10 +50,10 @@ fn contents(db: &Db) -> BTreeMap<Vec<u8>, Vec<u8>> {
 /// Advances the clock by `time` in steps of up to 1 second, running all background work after each.
 fn advance(db: &Db, clock: &ManualClock, time: Duration) {
     let step = Duration::from_secs(1);
-    let mut left = time;
-    while left > Duration::ZERO {
-        clock.sleep(step.min(left));
-        left = left.saturating_sub(step);
+    let mut remaining = time;
+    while remaining > Duration::ZERO {
+        clock.sleep(step.min(remaining));
+        remaining = remaining.saturating_sub(step);
         while db.step().unwrap() {}
     }
 }
@@ -85,8 +85,8 @@ fn entries_expire_soon_after_their_ttl() {
                 0 => db.compact().unwrap(),
                 1 => db.flush().unwrap(),
                 2 | 3 => {
-                    let clean = random.one_in(2);
-                    if clean {
+                    let closes_cleanly = random.one_in(2);
+                    if closes_cleanly {
                         db.close().unwrap()
                     } else {
                         drop(db)
@@ -102,30 +102,30 @@ fn entries_expire_soon_after_their_ttl() {
                 }
                 _ => {}
             }
-            let found = contents(&db);
+            let actual = contents(&db);
             let now = clock.wall();
-            for (key, (written, value)) in &model {
-                match found.get(key) {
-                    Some(found_value) => {
-                        assert_eq!(found_value, value, "{context}");
+            for (key, (write_time, value)) in &model {
+                match actual.get(key) {
+                    Some(actual_value) => {
+                        assert_eq!(actual_value, value, "{context}");
                         assert!(
-                            now < *written + TTL + EXPIRY_DELAY_MAX,
+                            now < *write_time + TTL + EXPIRY_DELAY_MAX,
                             "{context}: an entry outlived its TTL"
                         );
                     }
                     None => {
                         assert!(
-                            now >= *written + TTL,
+                            now >= *write_time + TTL,
                             "{context}: an entry expired {:?} too early",
-                            *written + TTL - now
+                            *write_time + TTL - now
                         );
                         expired += 1;
                     }
                 }
-                assert_eq!(db.get(key).unwrap().is_some(), found.contains_key(key), "{context}");
+                assert_eq!(db.get(key).unwrap().is_some(), actual.contains_key(key), "{context}");
             }
-            assert!(found.keys().all(|key| model.contains_key(key)), "{context}");
-            model.retain(|key, _| found.contains_key(key));
+            assert!(actual.keys().all(|key| model.contains_key(key)), "{context}");
+            model.retain(|key, _| actual.contains_key(key));
         }
         advance(&db, &clock, TTL + EXPIRY_DELAY_MAX);
         assert!(contents(&db).is_empty(), "seed {seed}");
@@ -156,11 +156,11 @@ fn writes_after_a_power_cut_do_not_expire_early() {
         for n in 0..300u64 {
             db.put(format!("new{n:03}").as_bytes(), &[1; 50]).unwrap();
         }
-        let written = clock.wall();
+        let write_time = clock.wall();
         advance(&db, &clock, TTL - Duration::from_secs(2));
-        assert!(clock.wall() < written + TTL);
-        let new = contents(&db).keys().filter(|key| key.starts_with(b"new")).count();
-        assert_eq!(new, 300, "seed {seed}");
+        assert!(clock.wall() < write_time + TTL);
+        let new_key_count = contents(&db).keys().filter(|key| key.starts_with(b"new")).count();
+        assert_eq!(new_key_count, 300, "seed {seed}");
         advance(&db, &clock, EXPIRY_DELAY_MAX + Duration::from_secs(3));
         assert!(contents(&db).is_empty(), "seed {seed}");
     }
@@ -171,24 +171,24 @@ fn merge_operands_expire_and_other_keyspaces_are_unaffected() {
     let disk = SimDisk::new(1);
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
-    let mut counting = keyspace_options();
-    counting.merge_operator = Some(Counter::NAME.to_owned());
-    let recent = db.create_keyspace("recent", counting).unwrap();
-    let kept = db.create_keyspace("kept", tiny_options().default_keyspace).unwrap();
+    let mut counter_options = keyspace_options();
+    counter_options.merge_operator = Some(Counter::NAME.to_owned());
+    let counters = db.create_keyspace("recent", counter_options).unwrap();
+    let retained_keyspace = db.create_keyspace("kept", tiny_options().default_keyspace).unwrap();
     // Count one event per second. Combined operands expire with the newest of them.
     for _ in 0..300 {
-        recent.merge(b"events", &Counter::add(1)).unwrap();
-        kept.put(b"k", b"v").unwrap();
+        counters.merge(b"events", &Counter::add(1)).unwrap();
+        retained_keyspace.put(b"k", b"v").unwrap();
         advance(&db, &clock, Duration::from_secs(1));
     }
-    let count = Counter::value(&recent.get(b"events").unwrap().unwrap()).unwrap();
+    let count = Counter::value(&counters.get(b"events").unwrap().unwrap()).unwrap();
     assert!((64..300).contains(&count), "{count}");
     advance(&db, &clock, TTL + EXPIRY_DELAY_MAX);
-    assert!(recent.get(b"events").unwrap().is_none());
-    assert_eq!(kept.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
-    let mut bad = keyspace_options();
-    bad.ttl = Some(Duration::from_millis(3));
-    assert!(db.create_keyspace("bad", bad).is_err());
+    assert!(counters.get(b"events").unwrap().is_none());
+    assert_eq!(retained_keyspace.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
+    let mut invalid_options = keyspace_options();
+    invalid_options.ttl = Some(Duration::from_millis(3));
+    assert!(db.create_keyspace("bad", invalid_options).is_err());
 }
 
 #[test]
@@ -200,27 +200,27 @@ fn existing_entries_age_from_when_the_ttl_is_added() {
         let clock = Arc::new(ManualClock::default());
         // The default keyspace has a TTL, so the database records time marks from the start.
         let db = open(&disk, &clock);
-        let kept = db.create_keyspace("kept", tiny_options().default_keyspace).unwrap();
+        let retained_keyspace = db.create_keyspace("kept", tiny_options().default_keyspace).unwrap();
         for number in 0..200u32 {
-            kept.put(&number.to_be_bytes(), &[1; 100]).unwrap();
+            retained_keyspace.put(&number.to_be_bytes(), &[1; 100]).unwrap();
             db.put(b"tick", b"1").unwrap();
             advance(&db, &clock, Duration::from_secs(1));
         }
         db.compact().unwrap();
         // Leave one entry in an L0 table and one in the memtable.
-        kept.put(b"flushed", b"1").unwrap();
+        retained_keyspace.put(b"flushed", b"1").unwrap();
         db.flush().unwrap();
-        kept.put(b"fresh", b"1").unwrap();
+        retained_keyspace.put(b"fresh", b"1").unwrap();
         advance(&db, &clock, TTL);
         let count = |db: &Db| {
-            let kept = db.keyspace("kept").unwrap();
-            kept.range(.., &ReadOptions::default()).unwrap().count()
+            let retained_keyspace = db.keyspace("kept").unwrap();
+            retained_keyspace.range(.., &ReadOptions::default()).unwrap().count()
         };
-        kept.set_options(keyspace_options()).unwrap();
+        retained_keyspace.set_options(keyspace_options()).unwrap();
         advance(&db, &clock, Duration::from_secs(30));
         assert_eq!(count(&db), 202);
         let image = if is_killed { disk.after_kill() } else { disk.clone() };
-        drop((kept, db));
+        drop((retained_keyspace, db));
         let db = open(&image, &clock);
         advance(&db, &clock, TTL - Duration::from_secs(31));
         assert_eq!(count(&db), 202, "killed: {is_killed}");
@@ -236,16 +236,16 @@ fn existing_entries_age_from_when_the_ttl_is_added() {
 #[test]
 fn entries_expire_on_time_across_ttl_changes() {
     /// The time at which a key was written, and whether it may have expired.
-    type Written = (Duration, bool);
+    type WriteRecord = (Duration, bool);
     let (mut expired, mut outlived) = (0, 0);
     for seed in 0..12 {
         let (disk, mut random) = (SimDisk::new(seed), Random::new(seed));
         let clock = Arc::new(ManualClock::default());
         let mut db = open(&disk, &clock);
-        let mut model: BTreeMap<Vec<u8>, Written> = BTreeMap::new();
+        let mut model: BTreeMap<Vec<u8>, WriteRecord> = BTreeMap::new();
         let mut ttl = Some(TTL);
         // The time of the last TTL change, and the last time that the keyspace had no TTL.
-        let (mut set_at, mut enabled_at) = (Duration::ZERO, Duration::ZERO);
+        let (mut ttl_changed_at, mut ttl_enabled_at) = (Duration::ZERO, Duration::ZERO);
         for step in 0..500 {
             let context = format!("seed {seed} step {step}");
             for _ in 0..random.below(6) {
@@ -263,39 +263,39 @@ fn entries_expire_on_time_across_ttl_changes() {
                 }
                 _ => {}
             }
-            let (now, found) = (clock.wall(), contents(&db));
-            for (key, (written, may_expire)) in &mut model {
-                *may_expire |= ttl.is_some_and(|ttl| now >= enabled_at.max(*written) + ttl);
-                let is_present = found.contains_key(key);
+            let (now, actual) = (clock.wall(), contents(&db));
+            for (key, (write_time, may_expire)) in &mut model {
+                *may_expire |= ttl.is_some_and(|ttl| now >= ttl_enabled_at.max(*write_time) + ttl);
+                let is_present = actual.contains_key(key);
                 assert!(
                     is_present || *may_expire,
                     "{context}: {} expired too early",
                     key.escape_ascii()
                 );
-                let until = ttl.map(|ttl| set_at.max(*written) + ttl + ttl / 8);
-                let is_late = until.is_some_and(|until| now >= until);
+                let deadline = ttl.map(|ttl| ttl_changed_at.max(*write_time) + ttl + ttl / 8);
+                let is_late = deadline.is_some_and(|deadline| now >= deadline);
                 assert!(
                     !is_present || !is_late,
                     "{context}: {} outlived its TTL",
                     key.escape_ascii()
                 );
                 expired += u32::from(!is_present);
-                outlived += u32::from(is_present && now > *written + 4 * TTL);
+                outlived += u32::from(is_present && now > *write_time + 4 * TTL);
             }
             assert!(
-                found.keys().all(|key| model.contains_key(key)),
+                actual.keys().all(|key| model.contains_key(key)),
                 "{context}: an expired key reappeared"
             );
-            model.retain(|key, _| found.contains_key(key));
+            model.retain(|key, _| actual.contains_key(key));
             if random.one_in(25) {
-                let next = [None, Some(TTL / 2), Some(TTL), Some(3 * TTL)];
-                let next = next[random.below(4) as usize];
-                if next != ttl {
+                let next_ttl = [None, Some(TTL / 2), Some(TTL), Some(3 * TTL)];
+                let next_ttl = next_ttl[random.below(4) as usize];
+                if next_ttl != ttl {
                     let mut options = db.default_keyspace().options().unwrap();
-                    options.ttl = next;
+                    options.ttl = next_ttl;
                     db.default_keyspace().set_options(options).unwrap();
-                    enabled_at = if ttl.is_none() { now } else { enabled_at };
-                    (ttl, set_at) = (next, now);
+                    ttl_enabled_at = if ttl.is_none() { now } else { ttl_enabled_at };
+                    (ttl, ttl_changed_at) = (next_ttl, now);
                 }
             }
         }
@@ -316,7 +316,7 @@ fn expiry_does_not_resurrect_range_deleted_keys() {
     let db = open(&disk, &clock);
     db.put(b"x", b"1").unwrap();
     db.flush().unwrap();
-    let _held = db.snapshot();
+    let _snapshot = db.snapshot();
     db.default_keyspace().delete_range(&b"x"[..]..&b"y"[..]).unwrap();
     db.put(b"z", b"1").unwrap();
     for second in 0..90 {
@@ -332,11 +332,11 @@ fn snapshot_does_not_block_expiry_of_an_idle_keyspace() {
     let clock = Arc::new(ManualClock::default());
     let db = open(&disk, &clock);
     db.put(b"x", b"1").unwrap();
-    let held = db.snapshot();
+    let snapshot = db.snapshot();
     advance(&db, &clock, TTL + EXPIRY_DELAY_MAX);
     assert!(db.get(b"x").unwrap().is_none());
     let image = disk.after_kill();
-    drop((held, db));
+    drop((snapshot, db));
     let db = open(&image, &clock);
     assert!(db.get(b"x").unwrap().is_none());
     db.put(b"x", b"2").unwrap();
@@ -360,17 +360,17 @@ fn expiry_before_flush_keeps_range_delete_visible_to_snapshots() {
     db.put(b"zz", b"1").unwrap();
     // Fail the pending compaction once, to delay it until after the expiry.
     let is_table = |path: &std::path::Path| path.extension().is_some_and(|e| e == "sst");
-    let at_table = move |call, path: &std::path::Path| call == Call::Write && is_table(path);
+    let is_table_write = move |call, path: &std::path::Path| call == Call::Write && is_table(path);
     // The last argument of `fail_matching` is `once`: if false, the fault repeats.
-    disk.fail_matching(at_table, libc::EIO, true);
+    disk.fail_matching(is_table_write, libc::EIO, true);
     clock.sleep(Duration::from_secs(1));
-    assert!(db.step().is_err() && disk.fired() == 1);
+    assert!(db.step().is_err() && disk.fault_count() == 1);
     clock.sleep(TTL + Duration::from_secs(4));
     db.put(b"w", b"1").unwrap();
     for step in 0..10 {
         db.step().unwrap();
-        let found = db.default_keyspace().get_with(b"x", &snapshot_options).unwrap();
-        assert!(found.is_none(), "step {step}");
+        let actual = db.default_keyspace().get_with(b"x", &snapshot_options).unwrap();
+        assert!(actual.is_none(), "step {step}");
     }
 }
 
@@ -488,18 +488,18 @@ fn assert_no_resurrection(
     time: Duration,
     keys: &[&[u8]],
 ) {
-    let mut gone = vec![false; keys.len()];
-    let until = clock.wall() + time;
-    while clock.wall() < until {
+    let mut was_absent = vec![false; keys.len()];
+    let deadline = clock.wall() + time;
+    while clock.wall() < deadline {
         clock.sleep(Duration::from_millis(200));
         loop {
-            let worked = db.step().unwrap();
-            for (key, gone) in keys.iter().zip(&mut gone) {
+            let has_worked = db.step().unwrap();
+            for (key, was_absent) in keys.iter().zip(&mut was_absent) {
                 let is_present = keyspace.get(key).unwrap().is_some();
-                assert!(!(*gone && is_present), "{} reappeared", key.escape_ascii());
-                *gone = !is_present;
+                assert!(!(*was_absent && is_present), "{} reappeared", key.escape_ascii());
+                *was_absent = !is_present;
             }
-            if !worked {
+            if !has_worked {
                 break;
             }
         }

@@ -39,11 +39,11 @@ use treering_replication::node::{Event, Node, create_engine};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::sim::SimRandom;
 use treering_replication::store::{
-    Call, Change, Key, LsmStore, Reply, Store, StoreError, Table, matches_hashes,
+    StoreRequest, Change, Key, LsmStore, StoreResponse, Store, StoreError, ColumnFamily, matches_hashes,
 };
 use treering_replication::version::{Conflict, OperationId};
 
-type Failure = Box<dyn std::error::Error>;
+type BoxError = Box<dyn std::error::Error>;
 
 const VALUE_BYTES: usize = 100;
 /// The number of keys in the `steps` benchmark. Each round writes all of them.
@@ -95,8 +95,8 @@ fn key(number: u64) -> Key {
 /// Formats samples as "median (minimum to maximum)".
 fn summarize(mut samples: Vec<f64>) -> String {
     samples.sort_unstable_by(f64::total_cmp);
-    let (first, last) = (samples[0], samples[samples.len() - 1]);
-    format!("{:.2} ({first:.2} to {last:.2})", samples[samples.len() / 2])
+    let (min, max) = (samples[0], samples[samples.len() - 1]);
+    format!("{:.2} ({min:.2} to {max:.2})", samples[samples.len() / 2])
 }
 
 /// Returns the CPU time that the thread or process has used, depending on `clock`.
@@ -109,8 +109,8 @@ fn cpu_time(clock: ClockId) -> Duration {
 fn clock_overhead() -> Duration {
     let mut samples: Vec<Duration> = (0..10_001)
         .map(|_| {
-            let began = cpu_time(ClockId::ThreadCPUTime);
-            cpu_time(ClockId::ThreadCPUTime) - began
+            let start = cpu_time(ClockId::ThreadCPUTime);
+            cpu_time(ClockId::ThreadCPUTime) - start
         })
         .collect();
     samples.sort_unstable();
@@ -120,19 +120,19 @@ fn clock_overhead() -> Duration {
 /// An in-memory store that keeps only records, and discards digests and system state. It copies
 /// values in and out, as a real store does.
 #[derive(Default)]
-struct Records(RefCell<HashMap<Bytes, Vec<u8>>>);
+struct RecordStore(RefCell<HashMap<Bytes, Vec<u8>>>);
 
-impl Records {
-    fn read(&self, keys: &[Bytes]) -> Reply {
+impl RecordStore {
+    fn read(&self, keys: &[Bytes]) -> StoreResponse {
         let records = self.0.borrow();
         let value = |key| records.get(key).map(|value| Bytes::from_owner(value.clone()));
-        Reply::Values(keys.iter().map(value).collect())
+        StoreResponse::Values(keys.iter().map(value).collect())
     }
 
-    fn write(&self, changes: &[Change]) -> Reply {
+    fn write(&self, changes: &[Change]) -> StoreResponse {
         let mut records = self.0.borrow_mut();
         for change in changes {
-            let Change::Put(Table::Records(_), key, value) = change else { continue };
+            let Change::Put(ColumnFamily::Records(_), key, value) = change else { continue };
             if !records.contains_key(key) {
                 records.insert(Bytes::copy_from_slice(key), Vec::with_capacity(512));
             }
@@ -140,20 +140,20 @@ impl Records {
             record.clear();
             record.extend_from_slice(value);
         }
-        Reply::Written
+        StoreResponse::Written
     }
 }
 
-impl Store for Records {
-    fn carry_out(&self, call: &Call) -> Result<Reply, StoreError> {
-        Ok(match call {
-            Call::Read(Table::Records(_), keys) => self.read(keys),
-            Call::Read(_, keys) => Reply::Values(vec![None; keys.len()]),
-            Call::Scan(..) => Reply::Page { entries: Vec::new(), is_last: true },
-            Call::Write { changes, .. } => self.write(changes),
-            Call::WriteIf { keys, hashes, changes, .. } => match self.read(keys) {
-                Reply::Values(values) if matches_hashes(&values, hashes) => self.write(changes),
-                differs => differs,
+impl Store for RecordStore {
+    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+        Ok(match request {
+            StoreRequest::Read(ColumnFamily::Records(_), keys) => self.read(keys),
+            StoreRequest::Read(_, keys) => StoreResponse::Values(vec![None; keys.len()]),
+            StoreRequest::Scan(..) => StoreResponse::Page { entries: Vec::new(), is_last: true },
+            StoreRequest::Write { changes, .. } => self.write(changes),
+            StoreRequest::WriteIf { keys, hashes, changes, .. } => match self.read(keys) {
+                StoreResponse::Values(values) if matches_hashes(&values, hashes) => self.write(changes),
+                mismatch => mismatch,
             },
         })
     }
@@ -167,17 +167,17 @@ struct Harness<S> {
     nodes: Vec<Node>,
     stores: Vec<S>,
     /// Whether to drop the Merkle digest updates from store requests.
-    skips_sums: bool,
+    skips_digests: bool,
     key_count: u64,
     now_us: u64,
     queue: Vec<QueuedEvent>,
     /// A buffer that is reused across batches, as in the server.
     actions: Vec<Action>,
-    acknowledged: u64,
+    acknowledged_count: u64,
     /// The CPU time of steps caused by writes (index 0), and of background steps (index 1).
     step_time: [Duration; 2],
     /// The number of steps, indexed like `step_time`.
-    steps: [u64; 2],
+    step_counts: [u64; 2],
     /// The allocations in steps caused by writes.
     allocations: u64,
     /// The cost of reading the clock, which is subtracted from each measurement.
@@ -188,7 +188,7 @@ struct Harness<S> {
 
 impl<S: Store> Harness<S> {
     /// Creates one node per store, and a keyspace that is replicated to all nodes.
-    fn new(stores: Vec<S>, key_count: u64) -> Result<(Harness<S>, KeyspaceId), Failure> {
+    fn new(stores: Vec<S>, key_count: u64) -> Result<(Harness<S>, KeyspaceId), BoxError> {
         let node_count = stores.len() as u64;
         let mut cluster = Cluster::default();
         for _ in 0..node_count {
@@ -206,20 +206,20 @@ impl<S: Store> Harness<S> {
         let mut harness = Harness {
             nodes: (1..=node_count).map(|id| Node::new(NodeId(id), id, create_engine)).collect(),
             stores,
-            skips_sums: false,
+            skips_digests: false,
             key_count,
             now_us: 1_000_000,
             queue: Vec::new(),
             actions: Vec::new(),
-            acknowledged: 0,
+            acknowledged_count: 0,
             step_time: [Duration::ZERO; 2],
-            steps: [0; 2],
+            step_counts: [0; 2],
             allocations: 0,
             clock_overhead: clock_overhead(),
             request_build_time: (Duration::ZERO, Duration::ZERO),
         };
         let state_events =
-            (0..node_count as usize).map(|at| (at, false, Event::Cluster(cluster.clone())));
+            (0..node_count as usize).map(|node_index| (node_index, false, Event::Cluster(cluster.clone())));
         harness.queue = state_events.collect();
         // Give the nodes 2 simulated seconds to start and exchange heartbeats.
         for _ in 0..2000 {
@@ -235,7 +235,7 @@ impl<S: Store> Harness<S> {
         let is_due = |node: &Node| node.next_us().is_some_and(|next_us| next_us <= self.now_us);
         let due = self.nodes.iter().enumerate().filter(|(_, node)| is_due(node));
         // Fire the timers first, so that their work is not charged to a write.
-        let mut batch: Vec<QueuedEvent> = due.map(|(at, _)| (at, false, Event::Time)).collect();
+        let mut batch: Vec<QueuedEvent> = due.map(|(node_index, _)| (node_index, false, Event::Time)).collect();
         let now = Now { steady_us: self.now_us, wall_us: WALL_MS * 1000 + self.now_us };
         while !batch.is_empty() || !self.queue.is_empty() {
             if batch.is_empty() {
@@ -249,70 +249,70 @@ impl<S: Store> Harness<S> {
                     continue;
                 }
                 // For each step, the node's index and the end of its actions in `actions`.
-                let mut done = Vec::with_capacity(events.len());
+                let mut action_ends = Vec::with_capacity(events.len());
                 let mut actions = std::mem::take(&mut self.actions);
-                self.steps[usize::from(!is_write)] += events.len() as u64;
-                let allocated = ALLOCATIONS.get();
-                let began = cpu_time(ClockId::ThreadCPUTime);
-                for (at, _, event) in events {
-                    self.nodes[at].step_into(now, event, &mut actions);
-                    done.push((at, actions.len()));
+                self.step_counts[usize::from(!is_write)] += events.len() as u64;
+                let allocations_at_start = ALLOCATIONS.get();
+                let start = cpu_time(ClockId::ThreadCPUTime);
+                for (node_index, _, event) in events {
+                    self.nodes[node_index].step_into(now, event, &mut actions);
+                    action_ends.push((node_index, actions.len()));
                 }
-                self.allocations += u64::from(is_write) * (ALLOCATIONS.get() - allocated);
+                self.allocations += u64::from(is_write) * (ALLOCATIONS.get() - allocations_at_start);
                 self.step_time[usize::from(!is_write)] +=
-                    (cpu_time(ClockId::ThreadCPUTime) - began).saturating_sub(self.clock_overhead);
+                    (cpu_time(ClockId::ThreadCPUTime) - start).saturating_sub(self.clock_overhead);
                 // Perform each step's actions, outside the timed section.
-                let mut taken = actions.drain(..);
-                let mut first = 0;
-                for (at, end) in done {
-                    let own = taken.by_ref().take(end - first);
-                    own.for_each(|action| self.execute_action(at, is_write, action));
-                    first = end;
+                let mut remaining_actions = actions.drain(..);
+                let mut actions_start = 0;
+                for (node_index, end) in action_ends {
+                    let step_actions = remaining_actions.by_ref().take(end - actions_start);
+                    step_actions.for_each(|action| self.execute_action(node_index, is_write, action));
+                    actions_start = end;
                 }
-                drop(taken);
+                drop(remaining_actions);
                 self.actions = actions;
             }
         }
     }
 
-    fn execute_action(&mut self, at: usize, is_write: bool, action: Action) {
+    fn execute_action(&mut self, node_index: usize, is_write: bool, action: Action) {
         match action {
             Action::Send { to, message } => {
-                let from = self.nodes[at].id();
+                let from = self.nodes[node_index].id();
                 self.queue.push((to.0 as usize - 1, is_write, Event::Message { from, message }));
             }
-            Action::Store { ticket, mut call } => {
-                if let Call::Write { changes, .. } | Call::WriteIf { changes, .. } = &mut call {
-                    changes.retain(|change| !self.skips_sums || !matches!(change, Change::Add(..)));
+            Action::Store { ticket, call: mut request } => {
+                if let StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. } = &mut request {
+                    changes.retain(|change| !self.skips_digests || !matches!(change, Change::Add(..)));
                 }
-                let reply = self.stores[at].carry_out(&call);
-                self.queue.push((at, is_write, Event::Stored { ticket, reply }));
+                let reply = self.stores[node_index].carry_out(&request);
+                self.queue.push((node_index, is_write, Event::Stored { ticket, reply }));
             }
-            Action::Answer { answer: Response::Written(_), .. } => self.acknowledged += 1,
-            Action::Answer { answer, .. } => panic!("a write failed: {answer:?}"),
+            Action::Answer { answer: Response::Written(_), .. } => self.acknowledged_count += 1,
+            Action::Answer { answer: response, .. } => panic!("a write failed: {response:?}"),
             Action::Propose(_) => {}
         }
     }
 
     /// Writes every key once in scattered order, `concurrency` at a time. Returns the CPU
     /// microseconds per write, indexed like `step_time`.
-    fn round(
+    fn run_round(
         &mut self,
         keyspace: KeyspaceId,
         random: &mut SimRandom,
         concurrency: u64,
     ) -> [f64; 2] {
-        (self.step_time, self.steps, self.acknowledged) = ([Duration::ZERO; 2], [0; 2], 0);
+        (self.step_time, self.step_counts, self.acknowledged_count) = ([Duration::ZERO; 2], [0; 2], 0);
         self.allocations = 0;
         let (key_count, node_count) = (self.key_count, self.nodes.len() as u64);
-        let first = random.below(key_count);
-        for from in (0..key_count).step_by(concurrency as usize) {
+        let first_key = random.below(key_count);
+        for batch_start in (0..key_count).step_by(concurrency as usize) {
             // Building the requests is timed (wall, CPU), so that it can be subtracted.
-            let began = (Instant::now(), cpu_time(ClockId::ThreadCPUTime));
-            let numbers = from..(from + concurrency).min(key_count);
+            let start = (Instant::now(), cpu_time(ClockId::ThreadCPUTime));
+            let numbers = batch_start..(batch_start + concurrency).min(key_count);
             for number in numbers {
                 // 7919 is coprime to the key count, so each key occurs once.
-                let key = key((first + number * 7919) % key_count);
+                let key = key((first_key + number * 7919) % key_count);
                 let value = Some(Bytes::from(vec![number as u8; VALUE_BYTES]));
                 let write = Write {
                     entries: vec![Entry { key, value, seen: None, expires: None }],
@@ -328,27 +328,27 @@ impl<S: Store> Harness<S> {
                 let event = Event::Request { id: RequestId(number), keyspace, request };
                 self.queue.push((random.below(node_count) as usize, true, event));
             }
-            self.request_build_time.0 += began.0.elapsed();
-            self.request_build_time.1 += cpu_time(ClockId::ThreadCPUTime) - began.1;
+            self.request_build_time.0 += start.0.elapsed();
+            self.request_build_time.1 += cpu_time(ClockId::ThreadCPUTime) - start.1;
             self.advance(concurrency * WRITE_US);
         }
-        assert_eq!(self.acknowledged, key_count, "every write must be acknowledged");
-        self.step_time.map(|taken| taken.as_secs_f64() * 1e6 / key_count as f64)
+        assert_eq!(self.acknowledged_count, key_count, "every write must be acknowledged");
+        self.step_time.map(|time| time.as_secs_f64() * 1e6 / key_count as f64)
     }
 }
 
 /// Runs the `steps` benchmark, after one warm-up round.
-fn steps(rounds: usize) -> Result<(), Failure> {
-    let stores = (0..3).map(|_| Records::default()).collect();
+fn bench_steps(rounds: usize) -> Result<(), BoxError> {
+    let stores = (0..3).map(|_| RecordStore::default()).collect();
     let (mut harness, keyspace) = Harness::new(stores, KEY_COUNT)?;
     let mut random = SimRandom::new(1);
-    harness.round(keyspace, &mut random, 64);
+    harness.run_round(keyspace, &mut random, 64);
     let mut samples = CONCURRENCY_LEVELS.map(|_| Vec::new());
     let mut background = Vec::new();
     for _ in 0..rounds {
         for (concurrency, samples) in CONCURRENCY_LEVELS.into_iter().zip(&mut samples) {
-            let [taken, background_us] = harness.round(keyspace, &mut random, concurrency);
-            samples.push(taken);
+            let [write_us, background_us] = harness.run_round(keyspace, &mut random, concurrency);
+            samples.push(write_us);
             background.push(background_us);
         }
     }
@@ -359,74 +359,74 @@ fn steps(rounds: usize) -> Result<(), Failure> {
         println!("  {concurrency:2} in flight:    {}", summarize(samples));
     }
     println!("  background:      {}", summarize(background));
-    println!("  steps per write: {:.2}", harness.steps[0] as f64 / KEY_COUNT as f64);
+    println!("  steps per write: {:.2}", harness.step_counts[0] as f64 / KEY_COUNT as f64);
     println!("  allocations:     {:.2}", harness.allocations as f64 / KEY_COUNT as f64);
     Ok(())
 }
 
 /// Writes to a single node with a new database. Returns thousands of writes per second, then the
 /// process's CPU microseconds per write. The CPU time includes flushes and compactions.
-fn write_locally(has_sums: bool, seed: u64) -> Result<[f64; 2], Failure> {
+fn write_locally(has_digests: bool, seed: u64) -> Result<[f64; 2], BoxError> {
     let directory = std::env::temp_dir().join(format!("treering-cost-{}", std::process::id()));
     let mut options = Options::default();
     // Use small memtables, so that each run has about 12 flushes and some compactions.
     options.write_buffer_bytes = Some(8 << 20);
     let store = LsmStore::new(Db::open(&directory, options)?, KeyspaceOptions::default());
     let (mut harness, keyspace) = Harness::new(vec![store], LSM_KEY_COUNT)?;
-    harness.skips_sums = !has_sums;
+    harness.skips_digests = !has_digests;
     let mut random = SimRandom::new(seed);
-    let began = (Instant::now(), cpu_time(ClockId::ProcessCPUTime));
+    let start = (Instant::now(), cpu_time(ClockId::ProcessCPUTime));
     for _ in 0..2 {
-        harness.round(keyspace, &mut random, 64);
+        harness.run_round(keyspace, &mut random, 64);
     }
-    let taken = began.0.elapsed() - harness.request_build_time.0;
-    let cpu_used = cpu_time(ClockId::ProcessCPUTime) - began.1 - harness.request_build_time.1;
+    let wall_time = start.0.elapsed() - harness.request_build_time.0;
+    let cpu_used = cpu_time(ClockId::ProcessCPUTime) - start.1 - harness.request_build_time.1;
     drop(harness);
     std::fs::remove_dir_all(&directory)?;
-    let count = 2.0 * LSM_KEY_COUNT as f64;
-    Ok([count / taken.as_secs_f64() / 1e3, cpu_used.as_secs_f64() * 1e6 / count])
+    let write_count = 2.0 * LSM_KEY_COUNT as f64;
+    Ok([write_count / wall_time.as_secs_f64() / 1e3, cpu_used.as_secs_f64() * 1e6 / write_count])
 }
 
 /// Runs the `sums` benchmark, which measures the overhead of the Merkle leaf digests.
-fn sums(rounds: usize) -> Result<(), Failure> {
+fn bench_digests(rounds: usize) -> Result<(), BoxError> {
     // One pair of runs per round. `pair[0]` is the run without digests and `pair[1]` the run with
     // them. Each is [throughput, CPU time per write].
     let mut samples = Vec::new();
     for round in 0..rounds {
         // Alternate the order, because the first run of a pair has an idle disk.
         let mut pair = [[0.0; 2]; 2];
-        for has_sums in [round % 2 == 0, round % 2 != 0] {
-            pair[usize::from(has_sums)] = write_locally(has_sums, round as u64)?;
+        for has_digests in [round % 2 == 0, round % 2 != 0] {
+            pair[usize::from(has_digests)] = write_locally(has_digests, round as u64)?;
         }
         samples.push(pair);
     }
-    let column = |of: &dyn Fn(&[[f64; 2]; 2]) -> f64| summarize(samples.iter().map(of).collect());
+    let summarize_metric = |metric: &dyn Fn(&[[f64; 2]; 2]) -> f64| summarize(samples.iter().map(metric).collect());
     println!("writes to a single node on the LSM engine: median (min to max)");
-    println!("  without digests, 1000 writes/s:   {}", column(&|it| it[0][0]));
-    println!("  with digests, 1000 writes/s:      {}", column(&|it| it[1][0]));
+    println!("  without digests, 1000 writes/s:   {}", summarize_metric(&|pair| pair[0][0]));
+    println!("  with digests, 1000 writes/s:      {}", summarize_metric(&|pair| pair[1][0]));
     println!(
         "  throughput loss, percent:         {}",
-        column(&|it| 100.0 * (1.0 - it[1][0] / it[0][0]))
+        summarize_metric(&|pair| 100.0 * (1.0 - pair[1][0] / pair[0][0]))
     );
-    println!("  without digests, CPU us/write:    {}", column(&|it| it[0][1]));
-    println!("  with digests, CPU us/write:       {}", column(&|it| it[1][1]));
+    println!("  without digests, CPU us/write:    {}", summarize_metric(&|pair| pair[0][1]));
+    println!("  with digests, CPU us/write:       {}", summarize_metric(&|pair| pair[1][1]));
     println!(
         "  CPU increase, percent:            {}",
-        column(&|it| 100.0 * (it[1][1] / it[0][1] - 1.0))
+        summarize_metric(&|pair| 100.0 * (pair[1][1] / pair[0][1] - 1.0))
     );
     Ok(())
 }
 
-fn main() -> Result<(), Failure> {
+fn main() -> Result<(), BoxError> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let rounds = args.iter().find_map(|arg| arg.parse().ok()).unwrap_or(7);
     let is_selected =
         |part: &str| args.iter().all(|arg| arg.parse::<usize>().is_ok() || arg == part);
     if is_selected("steps") {
-        steps(rounds)?;
+        bench_steps(rounds)?;
     }
     if is_selected("sums") {
-        sums(rounds)?;
+        bench_digests(rounds)?;
     }
     Ok(())
 }

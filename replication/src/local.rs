@@ -8,10 +8,10 @@
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, Found, Level, PAGE_BYTES_MAX, Page,
-    ReadTarget, Receipt, Request, RequestError, RequestId, Response, Value,
+    Capabilities, DirectReads, Engine, EngineContext, ReadEntry, Level, PAGE_BYTES_MAX, Page,
+    ReadTarget, WriteReceipt, Request, RequestError, RequestId, Response, Value,
 };
-use crate::store::{Call, Change, Key, Reply, StoreError, Table};
+use crate::store::{StoreRequest, Change, Key, StoreResponse, StoreError, ColumnFamily};
 use crate::version::{CausalContext, OperationId, RecordView};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -24,15 +24,15 @@ const ACCEPT_INTERVAL_US: u64 = 500_000;
 /// The `local` engine for one keyspace on one node.
 #[derive(Debug, Default)]
 pub struct Local {
-    last_id: u64,
+    last_token: u64,
     /// Requests in flight, by the token of their store request.
     in_flight: BTreeMap<u64, (RequestId, PendingRequest)>,
     /// Set when the engine starts.
-    direct: Option<Arc<LocalReads>>,
+    direct_reads: Option<Arc<LocalReads>>,
     /// The store reported a full disk. Writes are rejected until a probe succeeds.
     is_disk_full: bool,
     /// The token of the probe in flight.
-    probe: Option<u64>,
+    probe_token: Option<u64>,
     /// Whether clients understand [`RequestError::UnknownNoSpace`].
     reports_full_disk: bool,
 }
@@ -63,14 +63,14 @@ impl DirectReads for LocalReads {
     }
 }
 
-fn found(key: Key, value: Option<Bytes>) -> Found {
+fn read_entry(key: Key, value: Option<Bytes>) -> ReadEntry {
     let value = value.map(|value| Value { value, time: Timestamp(0), expires: None });
-    let (values, seen) = (value.into_iter().collect(), CausalContext::EMPTY);
-    Found { key, values, seen, time: Timestamp(0) }
+    let (values, causal_context) = (value.into_iter().collect(), CausalContext::EMPTY);
+    ReadEntry { key, values, seen: causal_context, time: Timestamp(0) }
 }
 
 fn page(entries: impl Iterator<Item = (Key, Option<Bytes>)>) -> Page {
-    let entries = entries.map(|(key, value)| found(key, value)).collect();
+    let entries = entries.map(|(key, value)| read_entry(key, value)).collect();
     Page { entries, next: None, replica_count: 1 }
 }
 
@@ -94,7 +94,7 @@ impl Local {
     }
 
     /// Returns the error for a write that hit a full disk and may have been applied.
-    fn unknown_for_lack_of_space(&self, operation: OperationId) -> RequestError {
+    fn disk_full_error(&self, operation: OperationId) -> RequestError {
         match self.reports_full_disk {
             true => RequestError::UnknownNoSpace { operation, acknowledged: 0 },
             false => RequestError::Unknown { operation, acknowledged: 0 },
@@ -102,11 +102,11 @@ impl Local {
     }
 
     /// Checks with an empty synced write whether a full disk has space again.
-    fn probe_disk(&mut self, scope: &mut EngineContext<'_>) {
-        if self.is_disk_full && self.probe.is_none() {
-            self.last_id += 1;
-            self.probe = Some(self.last_id);
-            scope.store(self.last_id, Call::Write { changes: Vec::new(), is_synced: true });
+    fn probe_disk(&mut self, cx: &mut EngineContext<'_>) {
+        if self.is_disk_full && self.probe_token.is_none() {
+            self.last_token += 1;
+            self.probe_token = Some(self.last_token);
+            cx.store(self.last_token, StoreRequest::Write { changes: Vec::new(), is_synced: true });
         }
     }
 }
@@ -116,12 +116,12 @@ impl Engine for Local {
         Capabilities { scans: true, ..Capabilities::default() }
     }
 
-    fn start(&mut self, scope: &mut EngineContext<'_>) {
-        self.direct = Some(Arc::new(LocalReads { is_dropped: AtomicBool::new(false) }));
-        scope.wake_after(0, 0);
+    fn start(&mut self, cx: &mut EngineContext<'_>) {
+        self.direct_reads = Some(Arc::new(LocalReads { is_dropped: AtomicBool::new(false) }));
+        cx.wake_after(0, 0);
     }
 
-    fn request(&mut self, scope: &mut EngineContext<'_>, id: RequestId, request: Request) {
+    fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request) {
         let level = match &request {
             Request::Write(write) => write.level,
             Request::Read(read) => read.level,
@@ -133,79 +133,79 @@ impl Engine for Local {
                 "the consistency level requires {count} replicas, but the replication engine \
                  \"local\" has only 1"
             );
-            return scope.respond_error(id, RequestError::invalid(detail));
+            return cx.respond_error(id, RequestError::invalid(detail));
         }
-        let table = Table::Records(scope.id);
-        let (pending, call) = match request {
+        let column_family = ColumnFamily::Records(cx.id);
+        let (pending, store_request) = match request {
             Request::Write(write) => {
                 if write.entries.iter().any(|entry| entry.expires.is_some()) {
                     let detail = "the replication engine \"local\" does not support TTLs";
-                    return scope.respond_error(id, RequestError::invalid(detail));
+                    return cx.respond_error(id, RequestError::invalid(detail));
                 }
                 if self.is_disk_full {
                     let error = match write.age_ms {
                         // An earlier attempt may have been applied.
-                        Some(_) => self.unknown_for_lack_of_space(write.operation),
+                        Some(_) => self.disk_full_error(write.operation),
                         None => RequestError::NoSpace,
                     };
-                    return scope.respond_error(id, error);
+                    return cx.respond_error(id, error);
                 }
                 let change = |entry: crate::engine::Entry| match entry.value {
-                    Some(value) => Change::Put(table, entry.key.stored().clone(), value),
-                    None => Change::Delete(table, entry.key.stored().clone()),
+                    Some(value) => Change::Put(column_family, entry.key.stored().clone(), value),
+                    None => Change::Delete(column_family, entry.key.stored().clone()),
                 };
                 let changes = write.entries.into_iter().map(change).collect();
                 let (operation, is_synced) = (write.operation, write.is_synced);
-                (PendingRequest::Write { operation, is_synced }, Call::Write { changes, is_synced })
+                (PendingRequest::Write { operation, is_synced }, StoreRequest::Write { changes, is_synced })
             }
             Request::Read(read) => match read.what {
                 ReadTarget::Keys(keys) => {
-                    let stored = keys.iter().map(|key| key.stored().clone()).collect();
-                    (PendingRequest::Read(keys), Call::Read(table, stored))
+                    let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
+                    (PendingRequest::Read(keys), StoreRequest::Read(column_family, stored_keys))
                 }
                 ReadTarget::Span { span, bytes_max } => {
                     let bytes_max = bytes_max.min(PAGE_BYTES_MAX) as usize;
-                    (PendingRequest::Read(Vec::new()), Call::Scan(table, span, bytes_max))
+                    (PendingRequest::Read(Vec::new()), StoreRequest::Scan(column_family, span, bytes_max))
                 }
             },
         };
-        self.last_id += 1;
-        self.in_flight.insert(self.last_id, (id, pending));
-        scope.store(self.last_id, call);
+        self.last_token += 1;
+        self.in_flight.insert(self.last_token, (id, pending));
+        cx.store(self.last_token, store_request);
     }
 
     fn receive(&mut self, _: &mut EngineContext<'_>, _: NodeId, _: Epoch, _: Bytes) {}
 
     fn stored(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         token: u64,
-        reply: Result<Reply, StoreError>,
+        store_response: Result<StoreResponse, StoreError>,
     ) {
-        if reply == Err(StoreError::NoSpace) {
+        if store_response == Err(StoreError::NoSpace) {
             self.is_disk_full = true;
         }
-        if self.probe.take_if(|probe| *probe == token).is_some() {
-            self.is_disk_full = reply == Err(StoreError::NoSpace);
+        if self.probe_token.take_if(|probe| *probe == token).is_some() {
+            self.is_disk_full = store_response == Err(StoreError::NoSpace);
         }
         let Some((request, pending)) = self.in_flight.remove(&token) else { return };
-        let response = match (pending, reply) {
+        let response = match (pending, store_response) {
             (PendingRequest::Write { is_synced, .. }, Ok(_)) => {
                 let (replica_count, rack_count, synced_count) = (1, 1, u8::from(is_synced));
-                let counts =
-                    Receipt { replica_count, rack_count, synced_count, ..Receipt::default() };
-                Response::Written(counts)
+                let receipt =
+                    WriteReceipt { replica_count, rack_count, synced_count, ..WriteReceipt::default() };
+                Response::Written(receipt)
             }
-            (PendingRequest::Read(keys), Ok(Reply::Values(values))) => {
+            (PendingRequest::Read(keys), Ok(StoreResponse::Values(values))) => {
                 Response::Read(page(keys.into_iter().zip(values)))
             }
-            (PendingRequest::Read(_), Ok(Reply::Page { entries, is_last })) => {
+            (PendingRequest::Read(_), Ok(StoreResponse::Page { entries, is_last })) => {
                 let last = entries.last().filter(|_| !is_last);
                 let next = last.map(|(key, _)| Bytes::from([&key[..], &[0]].concat()));
                 let entry = |(key, value)| Some((Key::from_stored(key).ok()?, Some(value)));
                 Response::Read(Page { next, ..page(entries.into_iter().filter_map(entry)) })
             }
-            (PendingRequest::Read(_), Ok(Reply::Written)) => {
+            (PendingRequest::Read(_), Ok(StoreResponse::Written)) => {
                 unreachable!("the store returned a write reply to a read")
             }
             // Excludes synced writes, which may have been applied before the sync ran out of space.
@@ -214,7 +214,7 @@ impl Engine for Local {
                 Err(StoreError::NoSpace),
             ) => Response::Refused(RequestError::NoSpace),
             (PendingRequest::Write { operation, .. }, Err(StoreError::NoSpace)) => {
-                Response::Refused(self.unknown_for_lack_of_space(operation))
+                Response::Refused(self.disk_full_error(operation))
             }
             // The write may still appear when the store is reopened.
             (PendingRequest::Write { operation, .. }, Err(_)) => {
@@ -224,29 +224,29 @@ impl Engine for Local {
                 Response::Refused(RequestError::StoreFailed { detail: error.to_string() })
             }
         };
-        scope.respond(request, response);
+        cx.respond(request, response);
     }
 
-    fn wake(&mut self, scope: &mut EngineContext<'_>, _: u64) {
-        scope.accept_tablets();
-        scope.wake_after(ACCEPT_INTERVAL_US, 0);
-        self.probe_disk(scope);
+    fn wake(&mut self, cx: &mut EngineContext<'_>, _: u64) {
+        cx.accept_tablets();
+        cx.wake_after(ACCEPT_INTERVAL_US, 0);
+        self.probe_disk(cx);
     }
 
-    fn cluster_changed(&mut self, scope: &mut EngineContext<'_>) {
-        scope.accept_tablets();
+    fn cluster_changed(&mut self, cx: &mut EngineContext<'_>) {
+        cx.accept_tablets();
     }
 
     fn direct_reads(&self) -> Option<Arc<dyn DirectReads>> {
-        self.direct.clone().map(|direct| direct as Arc<dyn DirectReads>)
+        self.direct_reads.clone().map(|direct| direct as Arc<dyn DirectReads>)
     }
 
-    fn dropped(&mut self, scope: &mut EngineContext<'_>) {
-        if let Some(direct) = &self.direct {
+    fn dropped(&mut self, cx: &mut EngineContext<'_>) {
+        if let Some(direct) = &self.direct_reads {
             direct.is_dropped.store(true, Ordering::Release);
         }
         for (request, _) in std::mem::take(&mut self.in_flight).into_values() {
-            scope.respond_error(request, RequestError::dropped());
+            cx.respond_error(request, RequestError::dropped());
         }
     }
 }

@@ -12,7 +12,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Outcome, Settings};
 use treering_replication::engine::{Entry, Level, ReadTarget, Response};
 use treering_replication::node::create_engine;
-use treering_replication::store::{Call, Reply, Span, Table};
+use treering_replication::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
 use treering_replication::version::Conflict;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -24,8 +24,8 @@ const SHORT_TTL_MS: u64 = 1000;
 fn put_with_ttl(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, name: &str, ttl_ms: u64) {
     let expires = Some(mini.cluster_time_ms(NodeId(node)).unwrap() + ttl_ms);
     let entry = Entry { expires, ..entry(&key(name, ""), Some("value")) };
-    let written = mini.execute(node, keyspace, write(vec![entry], Level::All, true));
-    assert!(matches!(written, Response::Written(_)), "{written:?}");
+    let response = mini.execute(node, keyspace, write(vec![entry], Level::All, true));
+    assert!(matches!(response, Response::Written(_)), "{response:?}");
 }
 
 /// Returns a cluster with one tablet that holds the keys "live" and, past its TTL, "expired".
@@ -46,9 +46,9 @@ fn assert_ttls_hold(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, lev
     for (name, value_count) in [("live", 1), ("expired", 0)] {
         let key = key(name, "");
         let span = Span::partition(name.as_bytes());
-        for what in [ReadTarget::Keys(vec![key]), ReadTarget::Span { span, bytes_max: 1000 }] {
-            let found = page(mini.execute(node, keyspace, read(what, level)));
-            let values = found.entries.iter().flat_map(|entry| &entry.values);
+        for target in [ReadTarget::Keys(vec![key]), ReadTarget::Span { span, bytes_max: 1000 }] {
+            let result = page(mini.execute(node, keyspace, read(target, level)));
+            let values = result.entries.iter().flat_map(|entry| &entry.values);
             assert_eq!(values.count(), value_count, "{name}: {context}");
         }
     }
@@ -60,11 +60,11 @@ fn restart(mini: &mut MiniCluster, node: u64) {
 }
 
 /// Returns which of the keys "live" and "expired" have a record in the store of `node`.
-fn stored(mini: &MiniCluster, node: NodeId, keyspace: KeyspaceId) -> [bool; 2] {
+fn stored_keys(mini: &MiniCluster, node: NodeId, keyspace: KeyspaceId) -> [bool; 2] {
     ["live", "expired"].map(|name| {
-        let call = Call::Read(Table::Records(keyspace), [key(name, "").stored().clone()].into());
-        let reply = mini.nodes[&node].1.carry_out(&call);
-        let Ok(Reply::Values(values)) = reply else { panic!("{reply:?}") };
+        let request = StoreRequest::Read(ColumnFamily::Records(keyspace), [key(name, "").stored().clone()].into());
+        let response = mini.nodes[&node].1.carry_out(&request);
+        let Ok(StoreResponse::Values(values)) = response else { panic!("{response:?}") };
         values[0].is_some()
     })
 }
@@ -162,9 +162,9 @@ fn unconfirmed_time_covers_the_later_clock() {
 fn only_replica_with_a_clock_ahead_purges_only_expired_values() {
     for is_isolated in [false, true] {
         let (mut mini, keyspace) = cluster_with_ttls(3, 1);
-        let tablets = mini.cluster.keyspace(keyspace).unwrap();
-        let replica = tablets.tablets().next().unwrap().1.members().read[0];
-        let purge_us = 2 * u64::from(tablets.settings().retry_ms) * 1000 + 10 * SECOND_US;
+        let state = mini.cluster.keyspace(keyspace).unwrap();
+        let replica = state.tablets().next().unwrap().1.members().read[0];
+        let purge_us = 2 * u64::from(state.settings().retry_ms) * 1000 + 10 * SECOND_US;
         mini.clock_offsets_ms.insert(replica, HOUR_MS);
         if is_isolated {
             // Restart the replica in isolation, so that it has no other clock to compare with.
@@ -172,11 +172,11 @@ fn only_replica_with_a_clock_ahead_purges_only_expired_values() {
             mini.partition(&[replica.0], &others);
             restart(&mut mini, replica.0);
             mini.advance_time(purge_us);
-            assert_eq!(stored(&mini, replica, keyspace), [true, true]);
+            assert_eq!(stored_keys(&mini, replica, keyspace), [true, true]);
             mini.cut.clear();
         }
         mini.advance_time(purge_us);
-        assert_eq!(stored(&mini, replica, keyspace), [true, false]);
+        assert_eq!(stored_keys(&mini, replica, keyspace), [true, false]);
         mini.clock_offsets_ms.clear();
         assert_ttls_hold(&mut mini, replica.0, keyspace, Level::Quorum);
     }
@@ -189,8 +189,8 @@ fn every_node_measures_the_skew_until_the_clock_is_corrected() {
         mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
         mini.advance_time(SECOND_US);
         let peers = |node| mini.nodes[&NodeId(node)].0.peers();
-        let own = |node| peers(node).own_clock_skew_ms(mini.now_us, mini.wall_ms(NodeId(node)));
-        assert_eq!([own(1), own(2), own(3)], [Some(0), Some(0), Some(offset_ms)]);
+        let own_skew_ms = |node| peers(node).own_clock_skew_ms(mini.now_us, mini.wall_ms(NodeId(node)));
+        assert_eq!([own_skew_ms(1), own_skew_ms(2), own_skew_ms(3)], [Some(0), Some(0), Some(offset_ms)]);
         assert_eq!(peers(1).peer_clock_skew_ms(NodeId(3), mini.now_us), Some(offset_ms));
         assert_eq!(peers(3).peer_clock_skew_ms(NodeId(1), mini.now_us), Some(0));
     }
@@ -201,22 +201,22 @@ fn corrected_clock_does_not_leave_future_timestamps() {
     // A timestamp from a fast clock is harmless in a keyspace with siblings. It must not advance
     // the node's later timestamps in a last-writer-wins keyspace.
     let mut mini = MiniCluster::new(create_engine, 3);
-    let siblings = mini.create("quorum", 3, 1);
-    let settings = mini.cluster.keyspace(siblings).unwrap().settings().clone();
+    let siblings_keyspace = mini.create("quorum", 3, 1);
+    let settings = mini.cluster.keyspace(siblings_keyspace).unwrap().settings().clone();
     let (name, conflict) = ("last".to_owned(), Conflict::LastWriterWins);
-    let created = mini.command(&Command::CreateKeyspace(Settings { name, conflict, ..settings }));
-    let Outcome::Keyspace(last) = created else { panic!("{created:?}") };
+    let outcome = mini.command(&Command::CreateKeyspace(Settings { name, conflict, ..settings }));
+    let Outcome::Keyspace(lww_keyspace) = outcome else { panic!("{outcome:?}") };
     mini.broadcast_state();
     mini.advance_time(1_000_000);
 
-    let tree = key("tree", "");
-    let put = |value| write(vec![entry(&tree, Some(value))], Level::ONE, false);
+    let tree_key = key("tree", "");
+    let put = |value| write(vec![entry(&tree_key, Some(value))], Level::ONE, false);
     mini.clock_offsets_ms.insert(NodeId(1), HOUR_MS);
-    assert!(matches!(mini.execute(1, siblings, put("oak")), Response::Written(_)));
+    assert!(matches!(mini.execute(1, siblings_keyspace, put("oak")), Response::Written(_)));
     mini.clock_offsets_ms.clear();
-    assert!(matches!(mini.execute(1, last, put("elm")), Response::Written(_)));
-    let found = page(mini.execute(1, last, read(ReadTarget::Keys(vec![tree.clone()]), Level::ONE)));
-    let written_ms = found.entries[0].values[0].time.millis();
+    assert!(matches!(mini.execute(1, lww_keyspace, put("elm")), Response::Written(_)));
+    let result = page(mini.execute(1, lww_keyspace, read(ReadTarget::Keys(vec![tree_key.clone()]), Level::ONE)));
+    let written_ms = result.entries[0].values[0].time.millis();
     assert!(written_ms <= mini.wall_ms(NodeId(1)), "{written_ms}");
 }
 
@@ -226,14 +226,14 @@ fn skewed_node_timestamps_writes_with_the_cluster_time() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.advance_time(1_000_000);
-    let tree = key("tree", "");
+    let tree_key = key("tree", "");
     for offset_ms in [HOUR_MS, -HOUR_MS] {
         mini.clock_offsets_ms.insert(NodeId(1), offset_ms);
         // Check right after the jump, and again after heartbeats have been exchanged.
         for _ in 0..2 {
-            let written =
-                mini.execute(1, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
-            let Response::Written(receipt) = written else { panic!("{written:?}") };
+            let response =
+                mini.execute(1, keyspace, write(vec![entry(&tree_key, None)], Level::ONE, false));
+            let Response::Written(receipt) = response else { panic!("{response:?}") };
             assert!(receipt.time.millis().abs_diff(mini.wall_ms(NodeId(2))) < 1000, "{offset_ms}");
             mini.advance_time(1_000_000);
         }

@@ -33,7 +33,7 @@ impl CheckedCluster {
         for _ in 0..node_count {
             checked.apply(&add_node(100)).unwrap();
         }
-        checked.apply(&create("k", factor, tablets)).unwrap();
+        checked.apply(&create_keyspace("k", factor, tablets)).unwrap();
         checked
     }
 
@@ -58,26 +58,26 @@ impl CheckedCluster {
             for (tablet, new) in keyspace.tablets() {
                 let old = old.tablet(tablet);
                 self.transitions.insert((old.phase() as u8, new.phase() as u8));
-                let what = format!("{command:?}: {tablet} went from {old:?} to {new:?}");
-                check_replica_sets(&before, &self.cluster, old, new, &what);
-                self.check_switch((id, tablet), old, new, &what);
+                let context = format!("{command:?}: {tablet} went from {old:?} to {new:?}");
+                check_replica_sets(&before, &self.cluster, old, new, &context);
+                self.check_switch((id, tablet), old, new, &context);
             }
         }
         outcome
     }
 
     /// Checks that after a switch, no read quorum consists only of replicas that may lack a write.
-    fn check_switch(&self, at: (KeyspaceId, TabletId), old: &Tablet, new: &Tablet, what: &str) {
+    fn check_switch(&self, tablet_key: (KeyspaceId, TabletId), old: &Tablet, new: &Tablet, context: &str) {
         if new.phase() != Phase::Switched || old.members().since == new.members().since {
             return;
         }
-        let copied = self.copied.get(&(at.0, at.1, old.members().since));
-        let has_all = |node: &NodeId| copied.is_some_and(|copied| copied.contains(node));
+        let copied = self.copied.get(&(tablet_key.0, tablet_key.1, old.members().since));
+        let has_copied = |node: &NodeId| copied.is_some_and(|copied| copied.contains(node));
         let [source, _] = new.members().write;
         for quorum in majorities(new.members().read) {
             let sees_all_writes =
-                quorum.iter().any(has_all) || intersects_write_quorums(&quorum, &[source]);
-            assert!(sees_all_writes, "{what}; a read from {quorum:?} may miss a write");
+                quorum.iter().any(has_copied) || intersects_write_quorums(&quorum, &[source]);
+            assert!(sees_all_writes, "{context}; a read from {quorum:?} may miss a write");
         }
     }
 
@@ -86,8 +86,8 @@ impl CheckedCluster {
         let epoch = self.cluster.epoch();
         let adopted = self.cluster.nodes().map(|node| Command::Adopted { node: node.id, epoch });
         let mut reports: Vec<Command> = adopted.collect();
-        for (keyspace, it) in self.cluster.keyspaces() {
-            for (tablet, state) in it.tablets() {
+        for (keyspace, keyspace_state) in self.cluster.keyspaces() {
+            for (tablet, state) in keyspace_state.tablets() {
                 let since = state.members().since;
                 let copied = |node| Command::Copied { keyspace, tablet, node, since };
                 reports.extend(state.copying().map(copied));
@@ -136,58 +136,58 @@ impl CheckedCluster {
 
 /// Returns every minimal majority of `set`.
 fn majorities(set: &[NodeId]) -> Vec<Vec<NodeId>> {
-    let wanted = set.len() / 2 + 1;
-    let subsets = (0u32..1 << set.len()).filter(|bits| bits.count_ones() as usize == wanted);
-    let members = |bits: u32| {
-        let is_in = |at: &usize| bits & (1 << at) != 0;
-        (0..set.len()).filter(is_in).map(|at| set[at]).collect()
+    let quorum_size = set.len() / 2 + 1;
+    let subsets = (0u32..1 << set.len()).filter(|bits| bits.count_ones() as usize == quorum_size);
+    let replicas = |bits: u32| {
+        let is_in = |index: &usize| bits & (1 << index) != 0;
+        (0..set.len()).filter(is_in).map(|index| set[index]).collect()
     };
-    subsets.map(members).collect()
+    subsets.map(replicas).collect()
 }
 
 /// Returns true if `quorum` intersects every write that reached a majority of each write set.
 fn intersects_write_quorums(quorum: &[NodeId], write_sets: &[&[NodeId]]) -> bool {
     write_sets.iter().any(|set| {
-        let others = set.iter().filter(|node| !quorum.contains(node)).count();
-        others < set.len() / 2 + 1
+        let outside_count = set.iter().filter(|node| !quorum.contains(node)).count();
+        outside_count < set.len() / 2 + 1
     })
 }
 
 /// Checks that read and write quorums intersect even if one coordinator has the old state and the
 /// other has the new one. Also checks that the tablet's epoch advances exactly when its replicas
 /// change.
-fn check_replica_sets(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tablet, what: &str) {
+fn check_replica_sets(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tablet, context: &str) {
     let (old, new) = (old.members(), new.members());
     for (reads, writes) in [(new.read, old), (old.read, new), (new.read, new)] {
         let write_sets: Vec<&[NodeId]> = writes.write_sets().collect();
         // A removed node cannot be part of a read quorum.
-        let can_answer =
+        let can_respond =
             |quorum: &Vec<NodeId>| quorum.iter().all(|node| after.node(*node).is_some());
-        for quorum in majorities(reads).into_iter().filter(can_answer) {
+        for quorum in majorities(reads).into_iter().filter(can_respond) {
             assert!(
                 intersects_write_quorums(&quorum, &write_sets),
-                "{what}; the read quorum {quorum:?} may miss a write quorum"
+                "{context}; the read quorum {quorum:?} may miss a write quorum"
             );
         }
     }
-    let sets = |members: treering_replication::cluster::ReplicaSet<'_>| {
+    let sets = |replicas: treering_replication::cluster::ReplicaSet<'_>| {
         let set = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<NodeId>>();
-        (set(members.read), members.write.map(set))
+        (set(replicas.read), replicas.write.map(set))
     };
     if sets(old) == sets(new) {
         assert_eq!(
             old.since, new.since,
-            "{what}: the tablet's epoch changed although its replicas did not"
+            "{context}: the tablet's epoch changed although its replicas did not"
         );
     } else {
         assert!(
             after.epoch() > before.epoch(),
-            "{what}: the replicas changed without a new cluster epoch"
+            "{context}: the replicas changed without a new cluster epoch"
         );
         assert_eq!(
             new.since,
             after.epoch(),
-            "{what}: requests from the old epoch would not be rejected"
+            "{context}: requests from the old epoch would not be rejected"
         );
     }
 }
@@ -220,7 +220,7 @@ fn add_node(weight: u32) -> Command {
     Command::AddNode { weight, datacenter: "east".to_owned(), rack: "a".to_owned() }
 }
 
-fn create(name: &str, factor: u16, tablets: u32) -> Command {
+fn create_keyspace(name: &str, factor: u16, tablets: u32) -> Command {
     Command::CreateKeyspace(Settings {
         name: name.to_owned(),
         engine: "quorum".to_owned(),
@@ -240,7 +240,7 @@ fn random_command(checked: &CheckedCluster, random: &mut SimRandom) -> Command {
         0..=2 => add_node(weight),
         3..=4 => Command::ChangeNode(Node::new(node, weight, "east", "b")),
         5..=6 => Command::RemoveNode { node, is_dead: random.per_mille(300) },
-        7 => create(["k", "l", "m", ""][random.below(4) as usize], random.below(6) as u16, 8),
+        7 => create_keyspace(["k", "l", "m", ""][random.below(4) as usize], random.below(6) as u16, 8),
         8 => Command::DropKeyspace(keyspace),
         9..=10 => Command::SetFactor {
             keyspace,
@@ -286,10 +286,10 @@ fn random_commands_preserve_invariants() {
         "TooFewNodes",
     ];
     assert_eq!(errors, expected.map(str::to_owned).into(), "every kind of error must occur");
-    for step in [(0, 1), (1, 0), (1, 2), (2, 0)] {
+    for transition in [(0, 1), (1, 0), (1, 2), (2, 0)] {
         assert!(
-            transitions.contains(&step),
-            "no tablet made the phase transition {step:?}; observed {transitions:?}"
+            transitions.contains(&transition),
+            "no tablet made the phase transition {transition:?}; observed {transitions:?}"
         );
     }
 }
@@ -305,7 +305,7 @@ fn node_and_keyspace_ids_are_never_reused() {
         checked.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
         checked.apply(&Command::DropKeyspace(checked.keyspace())).unwrap();
         checked.cluster = Cluster::decode(&checked.cluster.encode()).unwrap();
-        checked.apply(&create("k", 1, 8)).unwrap();
+        checked.apply(&create_keyspace("k", 1, 8)).unwrap();
     }
     assert_eq!((checked.nodes.len(), checked.keyspaces.len()), (6, 4));
 }
@@ -321,8 +321,8 @@ fn drain_completes_with_reports_in_any_order() {
         let node = NodeId(1);
         assert!(checked.is_held_by(node));
         checked.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
-        let too_early = checked.apply(&Command::RemoveNode { node, is_dead: false });
-        assert_eq!(too_early, Err(Error::NodeHoldsData { node }), "seed {seed}");
+        let result = checked.apply(&Command::RemoveNode { node, is_dead: false });
+        assert_eq!(result, Err(Error::NodeHoldsData { node }), "seed {seed}");
         late_count += checked.finish_moves(&mut random);
         assert!(!checked.is_held_by(node), "seed {seed}");
         checked.apply(&Command::RemoveNode { node, is_dead: false }).unwrap();
@@ -335,13 +335,13 @@ fn tablets_of_a_dead_node_get_new_replicas() {
     for factor in 1..=4 {
         let mut checked = CheckedCluster::new(6, factor, 8);
         let node = NodeId(2);
-        let alive = checked.apply(&Command::RemoveNode { node, is_dead: false });
-        assert_eq!(alive, Err(Error::NodeHoldsData { node }));
+        let result = checked.apply(&Command::RemoveNode { node, is_dead: false });
+        assert_eq!(result, Err(Error::NodeHoldsData { node }));
         checked.apply(&Command::RemoveNode { node, is_dead: true }).unwrap();
         checked.finish_moves(&mut SimRandom::new(u64::from(factor)));
         assert!(!checked.is_held_by(node));
         let keyspace = checked.cluster.keyspace(checked.keyspace()).unwrap();
-        assert!(keyspace.tablets().all(|it| it.1.members().read.len() == usize::from(factor)));
+        assert!(keyspace.tablets().all(|entry| entry.1.members().read.len() == usize::from(factor)));
     }
 }
 
@@ -374,11 +374,11 @@ fn adding_and_immediately_draining_a_node_moves_nothing() {
         };
         checked.apply(&Command::ChangeNode(Node::new(node, 0, "east", "a"))).unwrap();
         let after = checked.cluster.keyspace(checked.keyspace()).unwrap();
-        let joins = |(id, tablet): (TabletId, &Tablet)| {
+        let new_replica_count = |(id, tablet): (TabletId, &Tablet)| {
             let goal = after.goal().replicas(id).iter();
             goal.filter(|node| !tablet.members().read.contains(node)).count()
         };
-        assert_eq!(before.tablets().map(joins).sum::<usize>(), 0, "factor {factor}");
+        assert_eq!(before.tablets().map(new_replica_count).sum::<usize>(), 0, "factor {factor}");
     }
 }
 
@@ -441,10 +441,10 @@ fn corrupt_state_fails_to_decode() {
     let mut random = SimRandom::new(1);
     for _ in 0..20_000 {
         let mut corrupt = bytes.clone();
-        let at = random.below(corrupt.len() as u64) as usize;
-        corrupt[at] = random.below(256) as u8;
+        let index = random.below(corrupt.len() as u64) as usize;
+        corrupt[index] = random.below(256) as u8;
         // An undetected bit flip could drop a keyspace and its data.
-        assert!(corrupt == bytes || Cluster::decode(&corrupt).is_err(), "byte {at}");
+        assert!(corrupt == bytes || Cluster::decode(&corrupt).is_err(), "byte {index}");
     }
 }
 
@@ -457,16 +457,16 @@ fn inconsistent_state_fails_to_decode() {
     for _ in 0..4 {
         other.apply(&add_node(100)).unwrap();
     }
-    let Command::CreateKeyspace(settings) = create("k", 3, 8) else { unreachable!() };
-    let more = Settings { tablets: Tablets::new(16).unwrap(), ..settings };
-    other.apply(&Command::CreateKeyspace(more)).unwrap();
+    let Command::CreateKeyspace(settings) = create_keyspace("k", 3, 8) else { unreachable!() };
+    let larger_settings = Settings { tablets: Tablets::new(16).unwrap(), ..settings };
+    other.apply(&Command::CreateKeyspace(larger_settings)).unwrap();
     let other = other.cluster.encode();
     // The encodings first differ at the tablet count. Combine the count of one with the tablets of
     // the other.
-    let at = bytes.iter().zip(&other).position(|(a, b)| a != b).unwrap();
-    assert_eq!((bytes[at], other[at]), (8, 16));
+    let index = bytes.iter().zip(&other).position(|(a, b)| a != b).unwrap();
+    assert_eq!((bytes[index], other[index]), (8, 16));
     let mut mixed = bytes.clone();
-    mixed[at] = 16;
+    mixed[index] = 16;
     // Recompute the checksum.
     mixed.truncate(bytes.len() - 8);
     let checksum = xxhash_rust::xxh3::xxh3_64(&mixed);
@@ -491,7 +491,7 @@ fn stop_moves_still_replaces_dead_replicas() {
         for ((_, old), (id, new)) in old.unwrap().tablets().zip(new.unwrap().tablets()) {
             let (old, new) = (old.members().read, new.members().read);
             assert_eq!(old.len(), new.len());
-            let stays = old.iter().all(|member| *member == node || new.contains(member));
+            let stays = old.iter().all(|replica| *replica == node || new.contains(replica));
             assert!(stays, "seed {seed}: {id} went from {old:?} to {new:?}");
         }
     }
@@ -526,7 +526,7 @@ fn tablet_settles_once_no_datacenter_has_a_stale_quorum() {
             checked.apply(&Command::AddNode { weight: 100, datacenter, rack }).unwrap();
         }
     }
-    let Command::CreateKeyspace(settings) = create("k", 6, 8) else { unreachable!() };
+    let Command::CreateKeyspace(settings) = create_keyspace("k", 6, 8) else { unreachable!() };
     let counts = BTreeMap::from([("east".to_owned(), 3), ("west".to_owned(), 3)]);
     let settings = Settings {
         factor: ReplicationFactor::PerDatacenter(counts),
@@ -541,7 +541,7 @@ fn tablet_settles_once_no_datacenter_has_a_stale_quorum() {
     let east: Vec<NodeId> = old.iter().copied().filter(|node| node.0 <= 4).collect();
     checked.apply(&Command::ChangeNode(Node::new(east[0], 0, "east", "a"))).unwrap();
     while tablet(&checked).phase() == Phase::Copying {
-        let copied = checked.reports().into_iter().find(|it| matches!(it, Command::Copied { .. }));
+        let copied = checked.reports().into_iter().find(|report| matches!(report, Command::Copied { .. }));
         checked.apply(&copied.unwrap()).unwrap();
     }
     let epoch = checked.cluster.epoch();
@@ -560,7 +560,7 @@ fn tablet_settles_once_no_datacenter_has_a_stale_quorum() {
 
 #[test]
 fn zero_retry_window_is_rejected() {
-    let Command::CreateKeyspace(settings) = create("k", 1, 8) else { unreachable!() };
+    let Command::CreateKeyspace(settings) = create_keyspace("k", 1, 8) else { unreachable!() };
     let mut cluster = CheckedCluster::new(1, 1, 8).cluster;
     let zero_window = Settings { name: "hasty".to_owned(), retry_ms: 0, ..settings };
     let error = cluster.apply(&Command::CreateKeyspace(zero_window)).unwrap_err();

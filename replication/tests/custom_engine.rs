@@ -27,10 +27,10 @@ use std::collections::BTreeMap;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::engine::{
-    Capabilities, Engine, EngineContext, Entry, Found, Level, Page, ReadTarget, Receipt, Request,
+    Capabilities, Engine, EngineContext, Entry, ReadEntry, Level, Page, ReadTarget, WriteReceipt, Request,
     RequestError, RequestId, Response, Value,
 };
-use treering_replication::store::{Call, Change, Key, Reply, Span, StoreError, Table};
+use treering_replication::store::{StoreRequest, Change, Key, StoreResponse, Span, StoreError, ColumnFamily};
 use treering_replication::version::CausalContext;
 
 /// The store token for writes replicated from another node. They need no response.
@@ -53,28 +53,28 @@ impl Engine for Mirror {
     }
 
     fn request(&mut self, context: &mut EngineContext<'_>, id: RequestId, request: Request) {
-        let (keys, call) = match request {
+        let (keys, store_request) = match request {
             Request::Write(write) => {
                 if let Err(error) = write.check() {
                     return context.respond_error(id, error);
                 }
                 let message = postcard::to_allocvec(&write.entries).unwrap();
-                let (cluster, own) = (context.cluster, context.node);
-                for other in cluster.nodes().filter(|node| node.id != own) {
+                let (cluster, local_node) = (context.cluster, context.node);
+                for other in cluster.nodes().filter(|node| node.id != local_node) {
                     context.send(other.id, &message);
                 }
-                (Vec::new(), store(context, write.entries, write.is_synced))
+                (Vec::new(), write_request(context, write.entries, write.is_synced))
             }
             Request::Read(read) => {
                 let ReadTarget::Keys(keys) = read.what else {
                     unreachable!("the node rejects scans for this engine")
                 };
-                let stored = keys.iter().map(|key| key.stored().clone()).collect();
-                (keys, Call::Read(Table::Records(context.id), stored))
+                let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
+                (keys, StoreRequest::Read(ColumnFamily::Records(context.id), stored_keys))
             }
         };
         self.in_flight.insert(id.0, keys);
-        context.store(id.0, call);
+        context.store(id.0, store_request);
     }
 
     fn receive(
@@ -86,23 +86,23 @@ impl Engine for Mirror {
     ) {
         // Ignore a message that does not decode. This engine did not send it.
         let Ok(entries) = postcard::from_bytes(&message) else { return };
-        let call = store(context, entries, false);
-        context.store(REPLICATED_WRITE, call);
+        let store_request = write_request(context, entries, false);
+        context.store(REPLICATED_WRITE, store_request);
     }
 
     fn stored(
         &mut self,
         context: &mut EngineContext<'_>,
         token: u64,
-        reply: Result<Reply, StoreError>,
+        store_response: Result<StoreResponse, StoreError>,
     ) {
         let Some(keys) = self.in_flight.remove(&token) else { return };
-        let response = match reply {
-            Ok(Reply::Values(values)) => {
-                let entries = keys.into_iter().zip(values).map(found).collect();
+        let response = match store_response {
+            Ok(StoreResponse::Values(values)) => {
+                let entries = keys.into_iter().zip(values).map(read_entry).collect();
                 Response::Read(Page { entries, next: None, replica_count: 1 })
             }
-            Ok(_) => Response::Written(Receipt { replica_count: 1, ..Receipt::default() }),
+            Ok(_) => Response::Written(WriteReceipt { replica_count: 1, ..WriteReceipt::default() }),
             Err(error) => {
                 Response::Refused(RequestError::StoreFailed { detail: error.to_string() })
             }
@@ -128,18 +128,18 @@ impl Engine for Mirror {
     }
 }
 
-fn store(context: &EngineContext<'_>, entries: Vec<Entry>, is_synced: bool) -> Call {
-    let table = Table::Records(context.id);
+fn write_request(context: &EngineContext<'_>, entries: Vec<Entry>, is_synced: bool) -> StoreRequest {
+    let column_family = ColumnFamily::Records(context.id);
     let change = |entry: Entry| match entry.value {
-        Some(value) => Change::Put(table, entry.key.stored().clone(), value),
-        None => Change::Delete(table, entry.key.stored().clone()),
+        Some(value) => Change::Put(column_family, entry.key.stored().clone(), value),
+        None => Change::Delete(column_family, entry.key.stored().clone()),
     };
-    Call::Write { changes: entries.into_iter().map(change).collect(), is_synced }
+    StoreRequest::Write { changes: entries.into_iter().map(change).collect(), is_synced }
 }
 
-fn found((key, value): (Key, Option<Bytes>)) -> Found {
+fn read_entry((key, value): (Key, Option<Bytes>)) -> ReadEntry {
     let value = value.map(|value| Value { value, time: Timestamp(0), expires: None });
-    Found {
+    ReadEntry {
         key,
         values: value.into_iter().collect(),
         seen: CausalContext::EMPTY,
@@ -159,17 +159,17 @@ fn create_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
 fn write_reaches_every_node() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("mirror", 1, 1);
-    let (tree, ring) = (key("tree", ""), key("ring", ""));
-    let entries = vec![entry(&tree, Some("oak"))];
-    let written = mini.execute(1, keyspace, write(entries, Level::ONE, false));
-    assert!(matches!(written, Response::Written(_)), "{written:?}");
+    let (tree_key, ring_key) = (key("tree", ""), key("ring", ""));
+    let entries = vec![entry(&tree_key, Some("oak"))];
+    let response = mini.execute(1, keyspace, write(entries, Level::ONE, false));
+    assert!(matches!(response, Response::Written(_)), "{response:?}");
     for node in 1..=3 {
-        let what = ReadTarget::Keys(vec![tree.clone(), ring.clone()]);
-        let page = page(mini.execute(node, keyspace, read(what, Level::ONE)));
+        let target = ReadTarget::Keys(vec![tree_key.clone(), ring_key.clone()]);
+        let page = page(mini.execute(node, keyspace, read(target, Level::ONE)));
         assert_eq!(values(&page), [Some("oak"), None], "n{node}");
     }
-    mini.execute(3, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
-    let page = page(mini.execute(2, keyspace, read(ReadTarget::Keys(vec![tree]), Level::ONE)));
+    mini.execute(3, keyspace, write(vec![entry(&tree_key, None)], Level::ONE, false));
+    let page = page(mini.execute(2, keyspace, read(ReadTarget::Keys(vec![tree_key]), Level::ONE)));
     assert_eq!(values(&page), [None]);
 }
 
@@ -177,10 +177,10 @@ fn write_reaches_every_node() {
 fn node_rejects_requests_that_the_engine_does_not_support() {
     let mut mini = MiniCluster::new(create_engine, 2);
     let keyspace = mini.create("mirror", 1, 1);
-    let tree = key("tree", "");
-    let keys = || ReadTarget::Keys(vec![tree.clone()]);
+    let tree_key = key("tree", "");
+    let keys = || ReadTarget::Keys(vec![tree_key.clone()]);
     let scan = ReadTarget::Span { span: Span::partition(b"tree"), bytes_max: 1000 };
-    let with_context = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree, Some("oak")) };
+    let with_context = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree_key, Some("oak")) };
     for (request, missing) in [
         (read(scan, Level::ONE), "scans"),
         (read(keys(), Level::Linearizable), "linearizable reads and writes"),

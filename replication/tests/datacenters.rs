@@ -46,10 +46,10 @@ fn replicas_and_spare(
     datacenter: [u64; 4],
 ) -> (Vec<u64>, u64) {
     let tablet = mini.cluster.keyspace(keyspace).unwrap().tablet(TabletId(0));
-    let members = tablet.members().read;
-    let (inside, outside): (Vec<u64>, Vec<u64>) =
-        datacenter.into_iter().partition(|node| members.contains(&NodeId(*node)));
-    (inside, outside[0])
+    let replicas = tablet.members().read;
+    let (replicas_here, non_replicas): (Vec<u64>, Vec<u64>) =
+        datacenter.into_iter().partition(|node| replicas.contains(&NodeId(*node)));
+    (replicas_here, non_replicas[0])
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn local_quorum_uses_the_datacenter_of_the_receiving_node() {
         assert!(matches!(response, Response::Written(_)), "{response:?}");
         mini.partition(&WEST, &EAST);
         for reader in EAST {
-            let found = page(mini.execute(reader, keyspace, get(key, Level::LocalQuorum)));
-            assert_eq!(values(&found), [Some("oak")], "written through n{node}, read at n{reader}");
+            let result = page(mini.execute(reader, keyspace, get(key, Level::LocalQuorum)));
+            assert_eq!(values(&result), [Some("oak")], "written through n{node}, read at n{reader}");
         }
     }
 }
@@ -89,17 +89,17 @@ fn local_quorum_read_contacts_no_remote_replica() {
 #[test]
 fn datacenter_quorums_succeed_while_a_dead_replica_is_replaced() {
     let (mut mini, keyspace) = two_datacenters(1);
-    let (members, _) = replicas_and_spare(&mini, keyspace, EAST);
-    mini.stop(NodeId(members[0]), true, 0);
-    mini.command(&Command::RemoveNode { node: NodeId(members[0]), is_dead: true });
+    let (replicas, _) = replicas_and_spare(&mini, keyspace, EAST);
+    mini.stop(NodeId(replicas[0]), true, 0);
+    mini.command(&Command::RemoveNode { node: NodeId(replicas[0]), is_dead: true });
     mini.broadcast_state();
     assert!(mini.cluster.is_moving(), "the dead replica must not have been replaced yet");
-    let tree = key("tree", "");
+    let tree_key = key("tree", "");
     for level in [Level::EachQuorum, Level::LocalQuorum] {
-        let response = mini.execute(members[1], keyspace, put(&tree, "oak", level));
+        let response = mini.execute(replicas[1], keyspace, put(&tree_key, "oak", level));
         assert!(matches!(response, Response::Written(_)), "{level:?}: {response:?}");
-        let found = page(mini.execute(members[2], keyspace, get(&tree, level)));
-        assert_eq!(values(&found), [Some("oak")]);
+        let result = page(mini.execute(replicas[2], keyspace, get(&tree_key, level)));
+        assert_eq!(values(&result), [Some("oak")]);
     }
 }
 
@@ -108,19 +108,19 @@ fn new_replica_receives_local_quorum_writes() {
     // A majority of all replicas is not a sufficient source. It could consist of replicas, mostly
     // remote, that have not received the write.
     let (mut mini, keyspace) = two_datacenters(1);
-    let (members, new) = replicas_and_spare(&mini, keyspace, EAST);
-    let (writers, other) = (&members[..2], members[2]);
-    let elsewhere: Vec<u64> = WEST.into_iter().chain([other, new]).collect();
+    let (replicas, new_replica) = replicas_and_spare(&mini, keyspace, EAST);
+    let (writers, other) = (&replicas[..2], replicas[2]);
+    let elsewhere: Vec<u64> = WEST.into_iter().chain([other, new_replica]).collect();
     mini.partition(writers, &elsewhere);
-    let tree = key("tree", "");
-    let response = mini.execute(writers[0], keyspace, put(&tree, "oak", Level::LocalQuorum));
+    let tree_key = key("tree", "");
+    let response = mini.execute(writers[0], keyspace, put(&tree_key, "oak", Level::LocalQuorum));
     assert!(matches!(response, Response::Written(_)), "{response:?}");
     mini.command(&Command::ChangeNode(Place::new(NodeId(writers[1]), 0, "east", "a")));
     mini.broadcast_state();
     mini.advance_time(20_000_000);
     for is_healed in [false, true] {
-        for reader in [other, new] {
-            match mini.execute(reader, keyspace, get(&tree, Level::LocalQuorum)) {
+        for reader in [other, new_replica] {
+            match mini.execute(reader, keyspace, get(&tree_key, Level::LocalQuorum)) {
                 Response::Read(page) => assert_eq!(values(&page), [Some("oak")], "n{reader}"),
                 response => assert!(!is_healed, "{response:?}"),
             }

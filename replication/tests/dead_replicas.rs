@@ -33,14 +33,14 @@ fn tablet_recovers_after_losing_some_or_all_replicas() {
         assert!(!mini.cluster.is_moving(), "factor {factor}: {:?}", mini.cluster);
         let mut lost_count = 0;
         for key in &keys {
-            let what = || ReadTarget::Keys(vec![key.clone()]);
-            let found = page(mini.execute(3, keyspace, read(what(), Level::Quorum)));
-            lost_count += usize::from(values(&found) == [None]);
+            let target = || ReadTarget::Keys(vec![key.clone()]);
+            let result = page(mini.execute(3, keyspace, read(target(), Level::Quorum)));
+            lost_count += usize::from(values(&result) == [None]);
             let request = write(vec![entry(key, Some("elm"))], Level::All, false);
             let response = mini.execute(4, keyspace, request);
             assert!(matches!(response, Response::Written(_)), "factor {factor}: {response:?}");
-            let found = page(mini.execute(1, keyspace, read(what(), Level::ONE)));
-            assert_eq!(values(&found), [Some("elm")]);
+            let result = page(mini.execute(1, keyspace, read(target(), Level::ONE)));
+            assert_eq!(values(&result), [Some("elm")]);
         }
         match factor {
             1 => {

@@ -14,10 +14,10 @@ use treering_replication::engine::{
 };
 use treering_replication::node::create_engine;
 use treering_replication::placement::Node;
-use treering_replication::store::{Call, Key, Reply, Span, Store, StoreError};
+use treering_replication::store::{StoreRequest, Key, StoreResponse, Span, Store, StoreError};
 use treering_replication::version::CausalContext;
 
-fn local(node_count: u64) -> (MiniCluster, KeyspaceId) {
+fn local_cluster(node_count: u64) -> (MiniCluster, KeyspaceId) {
     let mut mini = MiniCluster::new(create_engine, node_count);
     let keyspace = mini.create("local", 1, 4);
     (mini, keyspace)
@@ -45,54 +45,54 @@ fn get(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId, key: &Key) -> Op
 
 #[test]
 fn put_and_delete_affect_only_the_local_node() {
-    let (mut mini, keyspace) = local(2);
-    let (tree, ring) = (key("tree", ""), key("ring", ""));
-    put(&mut mini, keyspace, &tree, "oak", false);
-    put(&mut mini, keyspace, &tree, "elm", false);
-    assert_eq!(get(&mut mini, 1, keyspace, &tree).as_deref(), Some("elm"), "the last write wins");
-    assert_eq!(get(&mut mini, 1, keyspace, &ring), None);
+    let (mut mini, keyspace) = local_cluster(2);
+    let (tree_key, ring_key) = (key("tree", ""), key("ring", ""));
+    put(&mut mini, keyspace, &tree_key, "oak", false);
+    put(&mut mini, keyspace, &tree_key, "elm", false);
+    assert_eq!(get(&mut mini, 1, keyspace, &tree_key).as_deref(), Some("elm"), "the last write wins");
+    assert_eq!(get(&mut mini, 1, keyspace, &ring_key), None);
     mini.advance_time(10_000_000);
-    assert_eq!(get(&mut mini, 2, keyspace, &tree), None, "the write must not reach another node");
-    mini.execute(1, keyspace, write(vec![entry(&tree, None)], Level::ONE, false));
-    assert_eq!(get(&mut mini, 1, keyspace, &tree), None);
+    assert_eq!(get(&mut mini, 2, keyspace, &tree_key), None, "the write must not reach another node");
+    mini.execute(1, keyspace, write(vec![entry(&tree_key, None)], Level::ONE, false));
+    assert_eq!(get(&mut mini, 1, keyspace, &tree_key), None);
 }
 
 #[test]
 fn paged_scan_returns_each_key_once() {
-    let (mut mini, keyspace) = local(1);
-    let sorts: Vec<String> = (0..100).map(|number| format!("{number:03}")).collect();
-    let entries = sorts.iter().map(|sort| entry(&key("tree", sort), Some("oak"))).collect();
+    let (mut mini, keyspace) = local_cluster(1);
+    let sort_keys: Vec<String> = (0..100).map(|number| format!("{number:03}")).collect();
+    let entries = sort_keys.iter().map(|sort| entry(&key("tree", sort), Some("oak"))).collect();
     mini.execute(1, keyspace, write(entries, Level::ONE, false));
     put(&mut mini, keyspace, &key("tre", "e"), "of another partition", false);
     put(&mut mini, keyspace, &key("treee", ""), "of another partition", false);
     for bytes_max in [0, 1, 100, 333, 1 << 20] {
         let mut span = Span::partition(b"tree");
-        let (mut found, mut pages) = (Vec::new(), 0);
+        let (mut scanned, mut page_count) = (Vec::new(), 0);
         loop {
             let target = ReadTarget::Span { span: span.clone(), bytes_max };
             let page = page(mini.execute(1, keyspace, read(target, Level::ONE)));
             assert!(values(&page).iter().all(|value| *value == Some("oak")));
-            found.extend(page.entries.into_iter().map(|found| found.key));
-            pages += 1;
+            scanned.extend(page.entries.into_iter().map(|scanned| scanned.key));
+            page_count += 1;
             let Some(next) = page.next else { break };
             span.start = next;
         }
-        let expected: Vec<Key> = sorts.iter().map(|sort| key("tree", sort)).collect();
-        assert_eq!(found, expected, "in pages of {bytes_max} bytes");
+        let expected: Vec<Key> = sort_keys.iter().map(|sort| key("tree", sort)).collect();
+        assert_eq!(scanned, expected, "in pages of {bytes_max} bytes");
         let page_count_expected = match bytes_max {
             0 | 1 => 100..=100,
             1_048_576 => 1..=1,
             _ => 2..=99,
         };
-        assert!(page_count_expected.contains(&pages), "{pages} pages of {bytes_max} bytes");
+        assert!(page_count_expected.contains(&page_count), "{page_count} pages of {bytes_max} bytes");
     }
 }
 
 #[test]
 fn unsupported_requests_are_rejected_without_writing() {
-    let (mut mini, keyspace) = local(2);
-    let tree = key("tree", "");
-    let plain = || entry(&tree, Some("oak"));
+    let (mut mini, keyspace) = local_cluster(2);
+    let tree_key = key("tree", "");
+    let plain = || entry(&tree_key, Some("oak"));
     let with_context = Entry { seen: Some(CausalContext::EMPTY), ..plain() };
     let with_ttl = Entry { expires: Some(u64::MAX), ..plain() };
     for (entry, level, missing) in [
@@ -107,17 +107,17 @@ fn unsupported_requests_are_rejected_without_writing() {
         assert!(message.contains("\"local\"") && message.contains(missing), "{message}");
     }
     for level in [Level::Linearizable, Level::LocalQuorum, Level::EachQuorum, Level::TWO] {
-        let target = ReadTarget::Keys(vec![tree.clone()]);
+        let target = ReadTarget::Keys(vec![tree_key.clone()]);
         let message = invalid_message(mini.execute(1, keyspace, read(target, level)));
         assert!(message.contains("\"local\""), "{message}");
     }
-    assert_eq!(get(&mut mini, 1, keyspace, &tree), None);
+    assert_eq!(get(&mut mini, 1, keyspace, &tree_key), None);
 }
 
 #[test]
 fn node_can_be_drained_without_copying() {
     // A tablet move must not wait forever for a report that the copy is complete.
-    let (mut mini, keyspace) = local(3);
+    let (mut mini, keyspace) = local_cluster(3);
     for node in [1, 2].map(NodeId) {
         mini.command(&Command::ChangeNode(Node::new(node, 0, "east", "a")));
         mini.broadcast_state();
@@ -130,7 +130,7 @@ fn node_can_be_drained_without_copying() {
 
 #[test]
 fn receipt_reports_one_replica_and_whether_it_synced() {
-    let (mut mini, keyspace) = local(1);
+    let (mut mini, keyspace) = local_cluster(1);
     for is_synced in [false, true] {
         let request = write(vec![entry(&key("tree", ""), Some("oak"))], Level::ONE, is_synced);
         let response = mini.execute(1, keyspace, request);
@@ -144,14 +144,14 @@ fn receipt_reports_one_replica_and_whether_it_synced() {
 struct FailingStore;
 
 impl Store for FailingStore {
-    fn carry_out(&self, _: &Call) -> Result<Reply, StoreError> {
+    fn carry_out(&self, _: &StoreRequest) -> Result<StoreResponse, StoreError> {
         Err(StoreError::Failed)
     }
 }
 
 #[test]
 fn failed_store_write_reports_an_unknown_outcome() {
-    let (mut mini, keyspace) = local(1);
+    let (mut mini, keyspace) = local_cluster(1);
     mini.nodes.get_mut(&NodeId(1)).unwrap().1 = Box::new(FailingStore);
     let request = || write(vec![entry(&key("tree", ""), Some("oak"))], Level::ONE, false);
     let response = mini.execute(1, keyspace, request());
@@ -166,7 +166,7 @@ fn failed_store_write_reports_an_unknown_outcome() {
 
 #[test]
 fn write_limits_are_enforced() {
-    let (mut mini, keyspace) = local(1);
+    let (mut mini, keyspace) = local_cluster(1);
     let put = |partition| entry(&key(partition, ""), Some("oak"));
     let large = Entry::put(&key("tree", ""), vec![0; VALUE_BYTES_MAX + 1]);
     for (entries, limit) in [
@@ -184,37 +184,37 @@ fn write_limits_are_enforced() {
 fn single_node_keeps_keyspace_and_data_across_a_restart() {
     // A process crash loses no writes, synced or not. With no peers, the node must recover its
     // keyspaces from its own store.
-    let (mut mini, keyspace) = local(1);
-    let tree = key("tree", "");
-    put(&mut mini, keyspace, &tree, "oak", false);
+    let (mut mini, keyspace) = local_cluster(1);
+    let tree_key = key("tree", "");
+    put(&mut mini, keyspace, &tree_key, "oak", false);
     mini.stop(NodeId(1), false, 0);
     mini.start(NodeId(1));
-    assert_eq!(get(&mut mini, 1, keyspace, &tree).as_deref(), Some("oak"));
+    assert_eq!(get(&mut mini, 1, keyspace, &tree_key).as_deref(), Some("oak"));
 }
 
 #[test]
 fn power_loss_discards_only_a_suffix_of_unsynced_writes() {
-    let mut kept_counts = std::collections::BTreeSet::new();
+    let mut survivor_counts = std::collections::BTreeSet::new();
     for seed in 0..40 {
-        let (mut mini, keyspace) = local(1);
+        let (mut mini, keyspace) = local_cluster(1);
         let keys: Vec<Key> = (0..6).map(|number| key(&format!("tree {number}"), "")).collect();
         for (number, key) in keys.iter().enumerate() {
             put(&mut mini, keyspace, key, "oak", number == 2);
         }
         mini.stop(NodeId(1), true, seed);
         mini.start(NodeId(1));
-        let kept = keys.iter().map(|key| get(&mut mini, 1, keyspace, key).is_some());
-        let kept: Vec<bool> = kept.collect();
-        let count = kept.iter().take_while(|is_kept| **is_kept).count();
+        let survived = keys.iter().map(|key| get(&mut mini, 1, keyspace, key).is_some());
+        let survived: Vec<bool> = survived.collect();
+        let count = survived.iter().take_while(|has_survived| **has_survived).count();
         assert!(
             count >= 3,
             "seed {seed}: the synced third write and all earlier writes must survive"
         );
-        assert!(!kept[count..].contains(&true), "seed {seed}: {kept:?}");
-        kept_counts.insert(count);
+        assert!(!survived[count..].contains(&true), "seed {seed}: {survived:?}");
+        survivor_counts.insert(count);
     }
     assert_eq!(
-        kept_counts,
+        survivor_counts,
         (3..=6).collect(),
         "every possible number of surviving writes must occur"
     );

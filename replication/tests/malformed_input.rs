@@ -23,10 +23,10 @@ fn corrupt_messages_do_not_crash_a_node() {
         let keyspace = mini.create("quorum", 3, 4);
         // Hold back every message, then deliver a corrupt copy followed by the original.
         for node in 1..=3 {
-            mini.partition(&[node], &(1..=3).filter(|it| *it != node).collect::<Vec<u64>>());
+            mini.partition(&[node], &(1..=3).filter(|other| *other != node).collect::<Vec<u64>>());
         }
         for step in 0..300 {
-            let tree = key(&format!("tree {}", random.below(5)), "");
+            let tree_key = key(&format!("tree {}", random.below(5)), "");
             let node = 1 + random.below(3);
             let level = [Level::Quorum, Level::Linearizable][random.below(2) as usize];
             let value = [None, Some("oak")][random.below(2) as usize];
@@ -34,16 +34,16 @@ fn corrupt_messages_do_not_crash_a_node() {
                 node,
                 keyspace,
                 match step % 3 {
-                    0 => read(ReadTarget::Keys(vec![tree]), level),
-                    _ => write(vec![entry(&tree, value)], level, false),
+                    0 => read(ReadTarget::Keys(vec![tree_key]), level),
+                    _ => write(vec![entry(&tree_key, value)], level, false),
                 },
             );
             mini.advance_time(10_000);
             for (from, to, message) in std::mem::take(&mut mini.held) {
                 let mut corrupt = message.to_vec();
                 for _ in 0..=random.below(2) {
-                    let at = random.below(corrupt.len().min(40) as u64) as usize;
-                    corrupt[at] =
+                    let index = random.below(corrupt.len().min(40) as u64) as usize;
+                    corrupt[index] =
                         [0, 1, 0x7f, 0xff, random.below(256) as u8][random.below(5) as usize];
                 }
                 mini.deliver(from, to, Bytes::from(corrupt));
@@ -56,13 +56,13 @@ fn corrupt_messages_do_not_crash_a_node() {
 #[test]
 fn corrupt_key_fails_to_decode() {
     // A key whose token does not match its partition key would be stored where no read finds it.
-    let tree = key("tree", "ring");
-    let bytes = postcard::to_allocvec(&tree).unwrap();
-    assert_eq!(postcard::from_bytes::<Key>(&bytes).unwrap(), tree);
-    for at in 1..12 {
+    let tree_key = key("tree", "ring");
+    let bytes = postcard::to_allocvec(&tree_key).unwrap();
+    assert_eq!(postcard::from_bytes::<Key>(&bytes).unwrap(), tree_key);
+    for index in 1..12 {
         let mut corrupt = bytes.clone();
-        corrupt[at] ^= 1;
-        assert!(postcard::from_bytes::<Key>(&corrupt).is_err(), "byte {at}");
+        corrupt[index] ^= 1;
+        assert!(postcard::from_bytes::<Key>(&corrupt).is_err(), "byte {index}");
     }
 }
 
@@ -71,16 +71,16 @@ fn every_engine_rejects_invalid_writes() {
     for engine in ["quorum", "local"] {
         let mut mini = MiniCluster::new(create_engine, 2);
         let keyspace = mini.create(engine, 1, 4);
-        let one = |value: Option<Bytes>| Entry { value, ..entry(&key("tree", ""), None) };
-        let numbered = |number: usize| entry(&key("tree", &number.to_string()), Some("oak"));
+        let with_value = |value: Option<Bytes>| Entry { value, ..entry(&key("tree", ""), None) };
+        let numbered_entry = |number: usize| entry(&key("tree", &number.to_string()), Some("oak"));
         let large = Bytes::from(vec![0; VALUE_BYTES_MAX]);
-        let many_large = (0..40).map(|at| Entry { value: Some(large.clone()), ..numbered(at) });
+        let many_large = (0..40).map(|index| Entry { value: Some(large.clone()), ..numbered_entry(index) });
         for (entries, expected) in [
             (vec![], "without entries"),
             (vec![entry(&key("tree", ""), None), entry(&key("ring", ""), None)], "one partition"),
-            (vec![one(None), one(None)], "twice"),
-            (vec![one(Some(vec![0; VALUE_BYTES_MAX + 1].into()))], "bytes; the limit is"),
-            ((0..=ENTRY_COUNT_MAX).map(numbered).collect(), "entries; the limit is"),
+            (vec![with_value(None), with_value(None)], "twice"),
+            (vec![with_value(Some(vec![0; VALUE_BYTES_MAX + 1].into()))], "bytes; the limit is"),
+            ((0..=ENTRY_COUNT_MAX).map(numbered_entry).collect(), "entries; the limit is"),
             (many_large.collect(), "bytes; the limit is"),
         ] {
             for node in 1..=2 {
@@ -107,7 +107,7 @@ fn total_size_of_siblings_is_limited() {
         responses.push(mini.execute(1, keyspace, write(vec![entry.clone()], Level::Quorum, false)));
     }
     let rejected_count =
-        responses.iter().filter(|it| format!("{it:?}").contains("Siblings")).count();
+        responses.iter().filter(|response| format!("{response:?}").contains("Siblings")).count();
     assert_eq!(rejected_count, 2, "only 1 of the values fits in the record");
     let without_context = Entry { seen: None, ..entry };
     let response = mini.execute(1, keyspace, write(vec![without_context], Level::Quorum, false));

@@ -12,7 +12,7 @@ use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
 use treering_replication::engine::{Level, Response};
 use treering_replication::node::create_engine;
-use treering_replication::store::{Call, Reply, Span, Table};
+use treering_replication::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
 
 /// A replayed acknowledgement must not count for a new write that no other replica has.
 #[test]
@@ -49,8 +49,8 @@ fn saved_cluster_state_is_restored_from_deltas() {
         let name = format!("small{round}");
         mini.create_with(Settings { name, ..MiniCluster::settings("quorum", 1, 16) });
         if round % 13 == 0 {
-            let deltas = Call::Scan(Table::System, Span::prefix(b"cluster/"), usize::MAX);
-            let Ok(Reply::Page { entries, .. }) = mini.nodes[&NodeId(1)].1.carry_out(&deltas)
+            let deltas = StoreRequest::Scan(ColumnFamily::System, Span::prefix(b"cluster/"), usize::MAX);
+            let Ok(StoreResponse::Page { entries, .. }) = mini.nodes[&NodeId(1)].1.carry_out(&deltas)
             else {
                 panic!("failed to scan the store");
             };
@@ -72,19 +72,19 @@ fn incarnation_follows_the_number_that_a_point_read_returns() {
     use treering_replication::engine::{Action, Now};
     use treering_replication::node::{Event, Node};
     use treering_replication::store::Change;
-    let (mut node, stored) = (Node::new(NodeId(1), 0, create_engine), 1_u64 << 30);
+    let (mut node, stored_number) = (Node::new(NodeId(1), 0, create_engine), 1_u64 << 30);
     let mut event = Event::Time;
-    let written = loop {
+    let written_changes = loop {
         let actions = node.step(Now { steady_us: 1, wall_us: 0 }, event);
         let [Action::Store { ticket, call }] = &actions[..] else { panic!("{actions:?}") };
         let reply = match call {
-            Call::Read(..) => Reply::Values(vec![Some(stored.to_le_bytes().to_vec().into())]),
-            Call::Scan(..) => Reply::Page { entries: Vec::new(), is_last: true },
-            Call::Write { changes, .. } => break changes.clone(),
+            StoreRequest::Read(..) => StoreResponse::Values(vec![Some(stored_number.to_le_bytes().to_vec().into())]),
+            StoreRequest::Scan(..) => StoreResponse::Page { entries: Vec::new(), is_last: true },
+            StoreRequest::Write { changes, .. } => break changes.clone(),
             other => panic!("{other:?}"),
         };
         event = Event::Stored { ticket: *ticket, reply: Ok(reply) };
     };
-    let next = (stored + 1).to_le_bytes().to_vec().into();
-    assert_eq!(written, [Change::Put(Table::System, "birth".into(), next)]);
+    let next_number = (stored_number + 1).to_le_bytes().to_vec().into();
+    assert_eq!(written_changes, [Change::Put(ColumnFamily::System, "birth".into(), next_number)]);
 }

@@ -46,7 +46,7 @@ fn guarantees_hold_under_random_faults() {
             "unknown planted bug {name:?}"
         );
     }
-    let mut fired: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut fault_counts: BTreeMap<&str, u64> = BTreeMap::new();
     let mut failures = Vec::new();
     for seed in seeds(0..60) {
         let mut plan = Plan::from_seed(seed);
@@ -54,7 +54,7 @@ fn guarantees_hold_under_random_faults() {
         match run(&plan, &mut MemoryStores::default()) {
             Ok(report) => {
                 for (fault, count) in report.fired {
-                    *fired.entry(fault).or_default() += count;
+                    *fault_counts.entry(fault).or_default() += count;
                 }
             }
             Err(failure) => {
@@ -66,7 +66,7 @@ fn guarantees_hold_under_random_faults() {
             }
         }
     }
-    println!("{fired:?}");
+    println!("{fault_counts:?}");
     let count = failures.len();
     let first = failures.into_iter().next().unwrap_or_default();
     assert_eq!(count, 0, "{first}\nset TREERING_SEEDS=FIRST..END to rerun specific seeds");

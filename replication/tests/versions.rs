@@ -28,7 +28,7 @@ use treering_replication::version::{
 };
 
 /// The model's causal history: the dots of all writes that have been seen.
-type History = BTreeSet<Dot>;
+type CausalHistory = BTreeSet<Dot>;
 
 fn dot(node: u64, incarnation_number: u64, counter: u64) -> Dot {
     Dot { incarnation: Incarnation { node: NodeId(node), birth: incarnation_number }, counter }
@@ -36,13 +36,13 @@ fn dot(node: u64, incarnation_number: u64, counter: u64) -> Dot {
 
 /// Creates a sibling that was not retried. `operation` 0 means no operation id, and a `value` of
 /// `None` is a tombstone.
-fn write(dot: Dot, time: u64, operation: u64, value: Option<&'static [u8]>) -> Sibling {
+fn new_sibling(dot: Dot, time: u64, operation: u64, value: Option<&'static [u8]>) -> Sibling {
     let value = value.map(Bytes::from_static);
     let operation = OperationId(operation);
     Sibling { dot, time: Timestamp(time), operation, is_again: false, expires: None, value }
 }
 
-fn dots(record: &Record) -> Vec<Dot> {
+fn sibling_dots(record: &Record) -> Vec<Dot> {
     record.siblings().iter().map(|sibling| sibling.dot).collect()
 }
 
@@ -53,9 +53,9 @@ fn merge(record: &mut Record, other: &Record) {
 
 /// A replica of one key, with the explicit set of writes that it has seen.
 #[derive(Clone, Default)]
-struct Replica {
+struct ModelReplica {
     record: Record,
-    history: History,
+    history: CausalHistory,
     incarnation_number: u64,
     counter: u64,
 }
@@ -66,59 +66,59 @@ fn siblings_match_the_causal_history_model() {
     let mut siblings_max = 0;
     for seed in 0..3000 {
         let mut random = Random::new(seed);
-        let mut replicas = vec![Replica::default(); 3];
+        let mut replicas = vec![ModelReplica::default(); 3];
         // Each client's last read, as the record's context and as the model's history.
-        let mut clients: Vec<(CausalContext, History)> = vec![Default::default(); 3];
+        let mut clients: Vec<(CausalContext, CausalHistory)> = vec![Default::default(); 3];
         // Every write, with the writes that it had seen.
-        let mut writes: Vec<(Dot, History)> = Vec::new();
+        let mut writes: Vec<(Dot, CausalHistory)> = Vec::new();
         for time in 1..=random.below(40) + 2 {
-            let at = random.below(3) as usize;
+            let replica_index = random.below(3) as usize;
             let client = random.below(3) as usize;
             match random.below(8) {
                 // The client reads from the replica.
                 0..=1 => {
-                    let replica = &replicas[at];
+                    let replica = &replicas[replica_index];
                     clients[client] = (replica.record.causal_context(), replica.history.clone());
                 }
                 // The client writes, either blindly or with the context of its last read.
                 2..=4 => {
-                    let replica = &mut replicas[at];
+                    let replica = &mut replicas[replica_index];
                     replica.counter += 1;
-                    let dot = dot(at as u64, replica.incarnation_number, replica.counter);
-                    let (seen, history) = match random.below(2) {
+                    let dot = dot(replica_index as u64, replica.incarnation_number, replica.counter);
+                    let (causal_context, history) = match random.below(2) {
                         0 => (None, replica.history.clone()),
                         _ => (Some(clients[client].0.clone()), clients[client].1.clone()),
                     };
-                    let sibling = write(dot, time, 0, Some(b"value"));
-                    replica.record.put(Put { sibling, seen }, Conflict::Siblings);
+                    let sibling = new_sibling(dot, time, 0, Some(b"value"));
+                    replica.record.put(Put { sibling, seen: causal_context }, Conflict::Siblings);
                     replica.history.extend(history.iter().copied());
                     replica.history.insert(dot);
                     writes.push((dot, history));
                 }
                 5 => {
                     // The replica loses all state and starts a new incarnation.
-                    let incarnation_number = replicas[at].incarnation_number + 1;
-                    let lost = std::mem::take(&mut replicas[at]);
-                    replicas[at].incarnation_number = incarnation_number;
+                    let incarnation_number = replicas[replica_index].incarnation_number + 1;
+                    let lost_replica = std::mem::take(&mut replicas[replica_index]);
+                    replicas[replica_index].incarnation_number = incarnation_number;
                     // Copy its data to another replica, so that no write is lost.
-                    let next = (at + 1) % 3;
-                    merge(&mut replicas[next].record, &lost.record);
-                    replicas[next].history.extend(lost.history);
+                    let next_index = (replica_index + 1) % 3;
+                    merge(&mut replicas[next_index].record, &lost_replica.record);
+                    replicas[next_index].history.extend(lost_replica.history);
                 }
                 // The replica merges the record of the next replica.
                 _ => {
-                    let from = replicas[(at + 1) % 3].clone();
-                    merge(&mut replicas[at].record, &from.record);
-                    replicas[at].history.extend(from.history);
+                    let source = replicas[(replica_index + 1) % 3].clone();
+                    merge(&mut replicas[replica_index].record, &source.record);
+                    replicas[replica_index].history.extend(source.history);
                 }
             }
-            siblings_max = siblings_max.max(replicas[at].record.siblings().len());
+            siblings_max = siblings_max.max(replicas[replica_index].record.siblings().len());
         }
         // Merge in several orders, and merge each replica twice.
-        let mut orders = [[0, 1, 2], [2, 0, 1], [1, 2, 0]].map(|order| {
+        let mut merged_records = [[0, 1, 2], [2, 0, 1], [1, 2, 0]].map(|order| {
             let mut record = Record::default();
-            for at in order.iter().chain(&order) {
-                merge(&mut record, &replicas[*at].record);
+            for replica_index in order.iter().chain(&order) {
+                merge(&mut record, &replicas[*replica_index].record);
             }
             record
         });
@@ -128,12 +128,12 @@ fn siblings_match_the_causal_history_model() {
             .filter(|dot| !writes.iter().any(|(_, history)| history.contains(dot)))
             .collect();
         expected.sort_unstable();
-        for record in &mut orders {
-            assert_eq!(dots(record), expected, "seed {seed}");
+        for record in &mut merged_records {
+            assert_eq!(sibling_dots(record), expected, "seed {seed}");
             let bytes = Bytes::from(record.encode());
             assert_eq!(&Record::decode(&bytes).unwrap(), record, "seed {seed}");
         }
-        assert_eq!(orders[0].version_hash(b"k"), orders[1].version_hash(b"k"));
+        assert_eq!(merged_records[0].version_hash(b"k"), merged_records[1].version_hash(b"k"));
     }
     assert!(
         siblings_max >= 4,
@@ -146,12 +146,12 @@ fn alternating_writers_leave_at_most_two_siblings() {
     // Guarantee 3 (siblings are bounded by concurrency). With plain version vectors, this
     // interleaving keeps every value (Baquero et al., `sib.erl`).
     let mut record = Record::default();
-    let mut stale = [CausalContext::EMPTY, CausalContext::EMPTY];
+    let mut last_read_contexts = [CausalContext::EMPTY, CausalContext::EMPTY];
     for counter in 1..=100 {
         let client = counter as usize % 2;
-        let sibling = write(dot(1, 1, counter), counter, 0, Some(b"v"));
-        record.put(Put { sibling, seen: Some(stale[client].clone()) }, Conflict::Siblings);
-        stale[client] = record.causal_context();
+        let sibling = new_sibling(dot(1, 1, counter), counter, 0, Some(b"v"));
+        record.put(Put { sibling, seen: Some(last_read_contexts[client].clone()) }, Conflict::Siblings);
+        last_read_contexts[client] = record.causal_context();
     }
     assert!(record.siblings().len() <= 2, "{record:?}");
 }
@@ -162,34 +162,34 @@ fn retry_through_another_replica_yields_one_value() {
     // second was replaced. Operation 77 is attempted on nodes 1 and 2, and operation 78 replaces
     // it. `find_operation` returns `Some(true)` for a current sibling, and `Some(false)` for a
     // superseded one.
-    let mut first = Record::default();
-    first.put(
-        Put { sibling: write(dot(1, 1, 1), 1, 77, Some(b"a")), seen: None },
+    let mut first_replica = Record::default();
+    first_replica.put(
+        Put { sibling: new_sibling(dot(1, 1, 1), 1, 77, Some(b"a")), seen: None },
         Conflict::Siblings,
     );
-    let mut second = Record::default();
-    second.put(
-        Put { sibling: write(dot(2, 1, 1), 2, 77, Some(b"a")), seen: None },
+    let mut second_replica = Record::default();
+    second_replica.put(
+        Put { sibling: new_sibling(dot(2, 1, 1), 2, 77, Some(b"a")), seen: None },
         Conflict::Siblings,
     );
-    let mut both = first.clone();
-    merge(&mut both, &second);
-    assert_eq!(both.live(0).len(), 1, "both attempts must count as 1 value");
-    assert_eq!(both.find_operation(OperationId(77)), Some(true));
+    let mut merged = first_replica.clone();
+    merge(&mut merged, &second_replica);
+    assert_eq!(merged.live(0).len(), 1, "both attempts must count as 1 value");
+    assert_eq!(merged.find_operation(OperationId(77)), Some(true));
 
-    second.put(
-        Put { sibling: write(dot(2, 1, 2), 3, 78, Some(b"b")), seen: None },
+    second_replica.put(
+        Put { sibling: new_sibling(dot(2, 1, 2), 3, 78, Some(b"b")), seen: None },
         Conflict::Siblings,
     );
-    assert_eq!(second.find_operation(OperationId(77)), Some(false));
-    merge(&mut second, &first);
+    assert_eq!(second_replica.find_operation(OperationId(77)), Some(false));
+    merge(&mut second_replica, &first_replica);
     assert_eq!(
-        dots(&second),
+        sibling_dots(&second_replica),
         [dot(2, 1, 2)],
         "the first attempt must not reappear as a sibling of the new value"
     );
-    merge(&mut both, &second);
-    assert_eq!(dots(&both), dots(&second));
+    merge(&mut merged, &second_replica);
+    assert_eq!(sibling_dots(&merged), sibling_dots(&second_replica));
 }
 
 #[test]
@@ -198,16 +198,16 @@ fn replacing_one_attempt_replaces_all_attempts() {
     // the other.
     let put = |dot, value| {
         let mut record = Record::default();
-        let sibling = write(dot, 1, 77, Some(value));
+        let sibling = new_sibling(dot, 1, 77, Some(value));
         record.put(Put { sibling, seen: None }, Conflict::Siblings);
         record
     };
-    let (mut first, second) = (put(dot(1, 1, 1), b"a"), put(dot(2, 1, 1), b"a"));
-    let sibling = write(dot(1, 1, 2), 2, 78, Some(b"b"));
-    first.put(Put { sibling, seen: Some(second.causal_context()) }, Conflict::Siblings);
-    assert_eq!(dots(&first), [dot(1, 1, 2)]);
-    merge(&mut first, &second);
-    assert_eq!(dots(&first), [dot(1, 1, 2)]);
+    let (mut first_replica, second_replica) = (put(dot(1, 1, 1), b"a"), put(dot(2, 1, 1), b"a"));
+    let sibling = new_sibling(dot(1, 1, 2), 2, 78, Some(b"b"));
+    first_replica.put(Put { sibling, seen: Some(second_replica.causal_context()) }, Conflict::Siblings);
+    assert_eq!(sibling_dots(&first_replica), [dot(1, 1, 2)]);
+    merge(&mut first_replica, &second_replica);
+    assert_eq!(sibling_dots(&first_replica), [dot(1, 1, 2)]);
 }
 
 #[test]
@@ -218,14 +218,14 @@ fn only_the_oldest_superseded_operations_are_evicted() {
         // older ones. This is the number evicted so far.
         let evicted_count = (counter - 1).saturating_sub(1 + SUPERSEDED_COUNT_MAX as u64);
         // A retry is safe only if every evicted write is known to predate its first attempt.
-        let mut before = Watermark::NONE;
-        assert_eq!(record.may_have_evicted(&before), evicted_count > 0);
-        before.raise(dot(1, 1, evicted_count));
-        assert!(!record.may_have_evicted(&before), "all evicted dots predate the first attempt");
-        before = Watermark::NONE;
-        before.raise(dot(1, 1, evicted_count.saturating_sub(1)));
-        assert_eq!(record.may_have_evicted(&before), evicted_count > 0);
-        let sibling = write(dot(1, 1, counter), counter, counter, None);
+        let mut earlier_writes = Watermark::NONE;
+        assert_eq!(record.may_have_evicted(&earlier_writes), evicted_count > 0);
+        earlier_writes.raise(dot(1, 1, evicted_count));
+        assert!(!record.may_have_evicted(&earlier_writes), "all evicted dots predate the first attempt");
+        earlier_writes = Watermark::NONE;
+        earlier_writes.raise(dot(1, 1, evicted_count.saturating_sub(1)));
+        assert_eq!(record.may_have_evicted(&earlier_writes), evicted_count > 0);
+        let sibling = new_sibling(dot(1, 1, counter), counter, counter, None);
         record.put(Put { sibling, seen: None }, Conflict::Siblings);
     }
     assert_eq!(record.find_operation(OperationId(20)), Some(true));
@@ -238,23 +238,23 @@ fn only_the_oldest_superseded_operations_are_evicted() {
 fn retried_operation_is_retained_until_its_dots_are_stable() {
     // The first attempt has its own dot, on a replica that is unreachable while the key is
     // overwritten many times.
-    let (mut unreachable, mut record) = (Record::default(), Record::default());
-    let sibling = write(dot(1, 1, 1), 1, 77, Some(b"old"));
-    unreachable.put(Put { sibling: sibling.clone(), seen: None }, Conflict::Siblings);
-    let again = Sibling { dot: dot(2, 1, 1), is_again: true, ..sibling };
-    record.put(Put { sibling: again, seen: None }, Conflict::Siblings);
+    let (mut isolated, mut record) = (Record::default(), Record::default());
+    let sibling = new_sibling(dot(1, 1, 1), 1, 77, Some(b"old"));
+    isolated.put(Put { sibling: sibling.clone(), seen: None }, Conflict::Siblings);
+    let retry = Sibling { dot: dot(2, 1, 1), is_again: true, ..sibling };
+    record.put(Put { sibling: retry, seen: None }, Conflict::Siblings);
     for counter in 2..50 {
-        let sibling = write(dot(2, 1, counter), counter, 100 + counter, Some(b"new"));
+        let sibling = new_sibling(dot(2, 1, counter), counter, 100 + counter, Some(b"new"));
         record.put(Put { sibling, seen: None }, Conflict::Siblings);
     }
     let mut watermark = Watermark::NONE;
     watermark.raise(dot(2, 1, 49));
-    let mut later = record.clone();
-    merge(&mut record, &unreachable);
-    assert_eq!(dots(&record), [dot(2, 1, 49)]);
+    let mut resolved = record.clone();
+    merge(&mut record, &isolated);
+    assert_eq!(sibling_dots(&record), [dot(2, 1, 49)]);
     assert!(record.has_unresolved_retries());
-    later.resolve_retries(&watermark);
-    assert!(!later.has_unresolved_retries(), "all replicas have seen every dot of the operation");
+    resolved.resolve_retries(&watermark);
+    assert!(!resolved.has_unresolved_retries(), "all replicas have seen every dot of the operation");
     let bytes = Bytes::from(record.encode());
     assert_eq!(Record::decode(&bytes).unwrap(), record);
 }
@@ -270,39 +270,39 @@ fn random_retries_converge_and_keep_a_value() {
             record.merge(other, conflict, &Watermark::NONE, &Watermark::NONE);
         };
         let mut records = vec![Record::default(); 3];
-        let mut sent: Vec<Record> = Vec::new();
+        let mut messages: Vec<Record> = Vec::new();
         for counter in 1..=3 + random.below(8) {
-            let at = random.below(3) as usize;
+            let replica_index = random.below(3) as usize;
             let operation = 1 + random.below(4);
-            if records[at].find_operation(OperationId(operation)).is_none() {
-                let latest = records[at].latest().map_or(0, |it| it.time.0);
+            if records[replica_index].find_operation(OperationId(operation)).is_none() {
+                let latest = records[replica_index].latest().map_or(0, |sibling| sibling.time.0);
                 let time = (counter * 10 + random.below(30)).max(latest + 1);
                 let sibling = Sibling {
                     is_again: random.below(2) == 0,
-                    ..write(dot(at as u64 + 1, 1, counter), time, operation, Some(b"a"))
+                    ..new_sibling(dot(replica_index as u64 + 1, 1, counter), time, operation, Some(b"a"))
                 };
-                let blind = random.below(3) > 0;
-                let seen = (!blind).then_some(CausalContext::EMPTY);
-                records[at].put(Put { sibling, seen }, conflict);
-                sent.push(records[at].clone());
+                let is_blind = random.below(3) > 0;
+                let causal_context = (!is_blind).then_some(CausalContext::EMPTY);
+                records[replica_index].put(Put { sibling, seen: causal_context }, conflict);
+                messages.push(records[replica_index].clone());
             }
             // Messages may be reordered, delayed or lost.
-            if random.below(2) == 0 && !sent.is_empty() {
-                let message = sent[random.below(sent.len() as u64) as usize].clone();
+            if random.below(2) == 0 && !messages.is_empty() {
+                let message = messages[random.below(messages.len() as u64) as usize].clone();
                 merge(&mut records[random.below(3) as usize], &message);
             }
         }
         // Anti-entropy: every replica repeatedly merges the others' records.
         for _ in 0..3 {
-            for at in 0..3 {
-                let others = [(at + 1) % 3, (at + 2) % 3];
+            for replica_index in 0..3 {
+                let others = [(replica_index + 1) % 3, (replica_index + 2) % 3];
                 for other in others {
                     let other = records[other].clone();
-                    merge(&mut records[at], &other);
+                    merge(&mut records[replica_index], &other);
                 }
             }
         }
-        assert!(!dots(&records[0]).is_empty(), "seed {seed} {conflict:?}: no sibling survived");
+        assert!(!sibling_dots(&records[0]).is_empty(), "seed {seed} {conflict:?}: no sibling survived");
         for record in &records[1..] {
             assert!(record.is_same_version(&records[0]), "seed {seed} {conflict:?}: {records:#?}");
         }
@@ -313,7 +313,7 @@ fn random_retries_converge_and_keep_a_value() {
 fn last_writer_wins_in_any_merge_order() {
     let put = |node, time, value| {
         let mut record = Record::default();
-        let sibling = write(dot(node, 1, 1), time, node, value);
+        let sibling = new_sibling(dot(node, 1, 1), time, node, value);
         record.put(Put { sibling, seen: None }, Conflict::LastWriterWins);
         record
     };
@@ -325,58 +325,58 @@ fn last_writer_wins_in_any_merge_order() {
         for other in order {
             record.merge(other, Conflict::LastWriterWins, &Watermark::NONE, &Watermark::NONE);
         }
-        assert_eq!(dots(&record), [dot(2, 1, 1)]);
+        assert_eq!(sibling_dots(&record), [dot(2, 1, 1)]);
     }
 }
 
 #[test]
 fn purged_key_is_not_resurrected() {
     // The watermark lets a replica without any record recognize an old copy as obsolete.
-    let mut old = Record::default();
-    old.put(Put { sibling: write(dot(1, 1, 4), 4, 0, Some(b"v")), seen: None }, Conflict::Siblings);
-    let mut deleted = old.clone();
-    deleted.put(Put { sibling: write(dot(2, 3, 1), 5, 0, None), seen: None }, Conflict::Siblings);
+    let mut old_copy = Record::default();
+    old_copy.put(Put { sibling: new_sibling(dot(1, 1, 4), 4, 0, Some(b"v")), seen: None }, Conflict::Siblings);
+    let mut deleted = old_copy.clone();
+    deleted.put(Put { sibling: new_sibling(dot(2, 3, 1), 5, 0, None), seen: None }, Conflict::Siblings);
     let mut watermark = Watermark::NONE;
     // The tombstone can be purged only once the watermark covers both writes.
     assert!(!deleted.can_be_purged(&watermark, u64::MAX));
     watermark.raise(dot(1, 2, 1));
     watermark.raise(dot(2, 3, 1));
     assert!(deleted.can_be_purged(&watermark, u64::MAX));
-    assert!(!old.can_be_purged(&watermark, u64::MAX), "a live value must not be purged");
+    assert!(!old_copy.can_be_purged(&watermark, u64::MAX), "a live value must not be purged");
 
     // The old copy reaches a replica that has purged the key.
     let mut purged = Record::default();
-    purged.merge(&old, Conflict::Siblings, &watermark, &Watermark::NONE);
-    assert_eq!(dots(&purged), []);
+    purged.merge(&old_copy, Conflict::Siblings, &watermark, &Watermark::NONE);
+    assert_eq!(sibling_dots(&purged), []);
     // A replica with the old copy merges from one that has purged the key.
-    let mut behind = old.clone();
-    behind.merge(&Record::default(), Conflict::Siblings, &Watermark::NONE, &watermark);
-    assert_eq!(dots(&behind), []);
+    let mut stale_replica = old_copy.clone();
+    stale_replica.merge(&Record::default(), Conflict::Siblings, &Watermark::NONE, &watermark);
+    assert_eq!(sibling_dots(&stale_replica), []);
     // The key is written again by a coordinator that does not know the old value.
-    let mut again = Record::default();
-    again.put(
-        Put { sibling: write(dot(3, 1, 1), 9, 0, Some(b"n")), seen: None },
+    let mut rewritten = Record::default();
+    rewritten.put(
+        Put { sibling: new_sibling(dot(3, 1, 1), 9, 0, Some(b"n")), seen: None },
         Conflict::Siblings,
     );
-    again.merge(&old, Conflict::Siblings, &watermark, &Watermark::NONE);
-    assert_eq!(dots(&again), [dot(3, 1, 1)]);
+    rewritten.merge(&old_copy, Conflict::Siblings, &watermark, &Watermark::NONE);
+    assert_eq!(sibling_dots(&rewritten), [dot(3, 1, 1)]);
 }
 
 #[test]
 fn record_view_agrees_with_decode_on_mutated_bytes() {
     let mut record = Record::default();
     for number in [1, 1 << 20, 1 << 62] {
-        let sibling = write(dot(number, number, number), number, number, Some(b"some value"));
+        let sibling = new_sibling(dot(number, number, number), number, number, Some(b"some value"));
         record.put(Put { sibling, seen: Some(record.causal_context()) }, Conflict::Siblings);
     }
     let bytes = record.encode();
     assert!(RecordView::parse(&bytes, 0).is_some());
-    for at in 0..bytes.len() {
-        assert_eq!(RecordView::parse(&bytes[..at], 0), None);
+    for offset in 0..bytes.len() {
+        assert_eq!(RecordView::parse(&bytes[..offset], 0), None);
         for byte in 0..=u8::MAX {
-            let changed = Bytes::from([&bytes[..at], &[byte], &bytes[at + 1..]].concat());
+            let mutated = Bytes::from([&bytes[..offset], &[byte], &bytes[offset + 1..]].concat());
             if let (Some(view), Ok(record)) =
-                (RecordView::parse(&changed, 0), Record::decode(&changed))
+                (RecordView::parse(&mutated, 0), Record::decode(&mutated))
             {
                 let [sibling] = record.siblings() else { panic!("{record:?}") };
                 assert_eq!((view.value, view.time), (sibling.value.as_deref(), sibling.time));
@@ -390,7 +390,7 @@ fn record_view_agrees_with_decode_on_mutated_bytes() {
 fn decoding_corrupt_bytes_never_panics() {
     let mut record = Record::default();
     for node in 1..=3 {
-        let mut sibling = write(dot(node, node, node), node, node, Some(b"some value"));
+        let mut sibling = new_sibling(dot(node, node, node), node, node, Some(b"some value"));
         sibling.expires = (node == 2).then_some(99);
         record.put(Put { sibling, seen: Some(CausalContext::EMPTY) }, Conflict::Siblings);
     }
@@ -402,12 +402,12 @@ fn decoding_corrupt_bytes_never_panics() {
     for _ in 0..100_000 {
         let mut corrupt = bytes.clone();
         for _ in 0..=random.below(3) {
-            let at = random.below(corrupt.len() as u64) as usize;
-            corrupt[at] = random.below(256) as u8;
+            let offset = random.below(corrupt.len() as u64) as usize;
+            corrupt[offset] = random.below(256) as u8;
         }
         if let Ok(decoded) = Record::decode(&Bytes::from(corrupt)) {
-            let again = Bytes::from(decoded.encode());
-            assert_eq!(Record::decode(&again).unwrap(), decoded);
+            let reencoded = Bytes::from(decoded.encode());
+            assert_eq!(Record::decode(&reencoded).unwrap(), decoded);
         }
     }
     let context = record.context().encode();
@@ -420,29 +420,29 @@ fn decoding_corrupt_bytes_never_panics() {
 
 #[test]
 fn blind_write_replaces_earlier_siblings_unless_it_was_superseded() {
-    let put = |record: &mut Record, sibling: Sibling, seen: Option<CausalContext>| {
-        record.put(Put { sibling, seen }, Conflict::Siblings);
+    let put = |record: &mut Record, sibling: Sibling, causal_context: Option<CausalContext>| {
+        record.put(Put { sibling, seen: causal_context }, Conflict::Siblings);
     };
     let operation = OperationId(1);
-    let mut blind = Record::default();
-    put(&mut blind, write(dot(1, 1, 1), 100, 1, Some(b"blind")), None);
+    let mut coordinator = Record::default();
+    put(&mut coordinator, new_sibling(dot(1, 1, 1), 100, 1, Some(b"blind")), None);
     // Another replica holds the blind write and 2 concurrent values, one with an earlier timestamp
     // and one with a later one. Only the earlier one may be replaced.
-    let mut held = blind.clone();
-    put(&mut held, write(dot(2, 1, 1), 99, 2, Some(b"earlier")), Some(CausalContext::EMPTY));
-    put(&mut held, write(dot(3, 1, 1), 101, 3, Some(b"later")), Some(CausalContext::EMPTY));
-    let mut updated = blind.clone();
-    assert!(updated.replace_earlier(operation, &held.without_values()));
+    let mut remote = coordinator.clone();
+    put(&mut remote, new_sibling(dot(2, 1, 1), 99, 2, Some(b"earlier")), Some(CausalContext::EMPTY));
+    put(&mut remote, new_sibling(dot(3, 1, 1), 101, 3, Some(b"later")), Some(CausalContext::EMPTY));
+    let mut updated = coordinator.clone();
+    assert!(updated.replace_earlier(operation, &remote.without_values()));
     assert!(
-        !updated.replace_earlier(operation, &held.without_values()),
+        !updated.replace_earlier(operation, &remote.without_values()),
         "a second call must change nothing"
     );
-    merge(&mut held, &updated);
-    assert_eq!(dots(&held), [dot(1, 1, 1), dot(3, 1, 1)]);
+    merge(&mut remote, &updated);
+    assert_eq!(sibling_dots(&remote), [dot(1, 1, 1), dot(3, 1, 1)]);
     // On a third replica, a write from a node with a slow clock has replaced the blind write, which
     // must then replace nothing.
-    let mut held = blind.clone();
-    put(&mut held, write(dot(2, 1, 1), 90, 2, Some(b"over it")), None);
-    put(&mut held, write(dot(3, 1, 1), 91, 3, Some(b"beside")), Some(CausalContext::EMPTY));
-    assert!(!blind.clone().replace_earlier(operation, &held.without_values()));
+    let mut remote = coordinator.clone();
+    put(&mut remote, new_sibling(dot(2, 1, 1), 90, 2, Some(b"over it")), None);
+    put(&mut remote, new_sibling(dot(3, 1, 1), 91, 3, Some(b"beside")), Some(CausalContext::EMPTY));
+    assert!(!coordinator.clone().replace_earlier(operation, &remote.without_values()));
 }

@@ -23,14 +23,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 type BoxError = Box<dyn std::error::Error>;
 
 /// A `Kv` service that returns the same value for every key.
-struct Empty;
+struct ConstantKv;
 
 fn unsupported<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("this server implements only Get"))
 }
 
 #[tonic::async_trait]
-impl Kv for Empty {
+impl Kv for ConstantKv {
     type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
 
     async fn get(&self, _: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
@@ -72,26 +72,26 @@ impl Kv for Empty {
 fn main() -> Result<(), BoxError> {
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:4300".to_owned());
     let address: SocketAddr = address.parse()?;
-    let mut threads = Vec::new();
+    let mut socket_senders = Vec::new();
     for _ in 0..std::thread::available_parallelism()?.get() {
-        let (sender, socket_sender) = std::sync::mpsc::channel();
+        let (handoff_sender, socket_sender) = std::sync::mpsc::channel();
         std::thread::Builder::new().spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let serve = async {
                 let (socket_sender, connections) = accept::spawn_receiver(None);
-                let _ = sender.send(socket_sender);
-                let routes = Routes::new(KvServer::new(Empty)).prepare();
+                let _ = handoff_sender.send(socket_sender);
+                let routes = Routes::new(KvServer::new(ConstantKv)).prepare();
                 let connections = ReceiverStream::new(connections);
                 Server::builder().add_routes(routes).serve_with_incoming(connections).await
             };
             runtime.map(|runtime| runtime.block_on(serve))
         })?;
-        threads.push(socket_sender.recv()?);
+        socket_senders.push(socket_sender.recv()?);
     }
     println!("serving a constant Get on {address}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        accept::accept(accept::listen(address).await?, threads).await;
+        accept::accept(accept::listen(address).await?, socket_senders).await;
         Ok(())
     })
 }

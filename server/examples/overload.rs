@@ -71,28 +71,28 @@ struct Arguments {
 /// A server process, killed on drop.
 struct Node {
     process: Child,
-    client: String,
-    peer: String,
+    client_address: String,
+    peer_address: String,
     _directory: tempfile::TempDir,
 }
 
 impl Node {
     fn start(arguments: &Arguments, seed: Option<&Node>) -> Result<Node> {
-        let free = || TcpListener::bind("127.0.0.1:0")?.local_addr();
-        let (client, peer) = (free()?.to_string(), free()?.to_string());
+        let free_address = || TcpListener::bind("127.0.0.1:0")?.local_addr();
+        let (client_address, peer_address) = (free_address()?.to_string(), free_address()?.to_string());
         let directory = tempfile::tempdir()?;
         let mut command = Command::new(&arguments.program);
-        command.args(["serve", "--listen", &client, "--peer-listen", &peer, "--log", "off"]);
+        command.args(["serve", "--listen", &client_address, "--peer-listen", &peer_address, "--log", "off"]);
         command.args(["--memory", &arguments.memory, "--data"]).arg(directory.path());
-        command.args(seed.iter().flat_map(|seed| ["--join", &seed.peer]));
+        command.args(seed.iter().flat_map(|seed| ["--join", &seed.peer_address]));
         let process = command.stdout(Stdio::piped()).spawn()?;
-        let mut node = Node { process, client, peer, _directory: directory };
+        let mut node = Node { process, client_address, peer_address, _directory: directory };
         let output = node.process.stdout.as_mut().ok_or("the node has no output")?;
         BufReader::new(output).lines().next().ok_or("the node did not start")??;
         Ok(node)
     }
 
-    fn peak_mib(&self) -> Option<u64> {
+    fn peak_rss_mib(&self) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
         Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? >> 10)
@@ -131,9 +131,9 @@ impl Phase {
         Ok(PutRequest { key, value: self.value.clone(), ..PutRequest::default() })
     }
 
-    fn record(&self, sent: Instant, error: Option<String>) {
+    fn record(&self, send_time: Instant, error: Option<String>) {
         if error.is_none() && Instant::now() < self.end {
-            self.latencies.borrow_mut().push(sent.elapsed());
+            self.latencies.borrow_mut().push(send_time.elapsed());
         }
         *self.outcomes.borrow_mut().entry(error.unwrap_or("OK".to_owned())).or_default() += 1;
     }
@@ -149,14 +149,14 @@ impl Phase {
 }
 
 async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -> Result<()> {
-    let slots = Semaphore::new(if let Load::InFlight(count) = load { count } else { 1 << 30 });
+    let in_flight_slots = Semaphore::new(if let Load::InFlight(count) = load { count } else { 1 << 30 });
     let (requests, queue) = mpsc::channel(16);
     let mut responses = client.pipe(ReceiverStream::new(queue)).await?.into_inner();
     let (sent, start) = (RefCell::new(HashMap::new()), Instant::now());
     let sending = async {
         let requests = requests;
         for id in 1.. {
-            slots.acquire().await?.forget();
+            in_flight_slots.acquire().await?.forget();
             if !phase.wait_until_due(start, id, load).await {
                 break;
             }
@@ -168,7 +168,7 @@ async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -
     };
     let receiving = async {
         while let Some(response) = responses.message().await? {
-            slots.add_permits(1);
+            in_flight_slots.add_permits(1);
             let error = match response.outcome {
                 Some(Outcome::Error(error)) => Some(error.reason().as_str_name()),
                 _ => None,
@@ -177,7 +177,7 @@ async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -
                 .borrow_mut()
                 .remove(&response.id)
                 .ok_or("received a response with an unknown ID")?;
-            phase.record(sent, error.map(|it| it.trim_start_matches("ERROR_REASON_").to_owned()));
+            phase.record(sent, error.map(|reason| reason.trim_start_matches("ERROR_REASON_").to_owned()));
         }
         Ok(())
     };
@@ -186,29 +186,29 @@ async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -
 
 async fn run_unary(client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -> Result<()> {
     let count = if let Load::InFlight(count) = load { count } else { CALL_COUNT_MAX };
-    let (slots, start) = (Arc::new(Semaphore::new(count)), Instant::now());
+    let (in_flight_slots, start) = (Arc::new(Semaphore::new(count)), Instant::now());
     for number in 1.. {
-        let slot = Arc::clone(&slots).acquire_owned().await?;
+        let slot = Arc::clone(&in_flight_slots).acquire_owned().await?;
         if !phase.wait_until_due(start, number, load).await {
             break;
         }
         let (mut client, put, phase) = (client.clone(), phase.next_put()?, Rc::clone(&phase));
         tokio::task::spawn_local(async move {
-            let sent = Instant::now();
+            let send_time = Instant::now();
             let reason = |status: tonic::Status| match status.get_details_error_info() {
                 Some(info) => info.reason,
                 None => format!("{:?}: {}", status.code(), status.message()),
             };
-            phase.record(sent, client.put(put).await.err().map(reason));
+            phase.record(send_time, client.put(put).await.err().map(reason));
             drop(slot);
         });
     }
-    drop(slots.acquire_many(count as u32).await?);
+    drop(in_flight_slots.acquire_many(count as u32).await?);
     Ok(())
 }
 
 /// Runs one phase, prints its line and returns its goodput in puts per second.
-async fn run(
+async fn run_phase(
     arguments: &Arguments,
     nodes: &[Node],
     name: &str,
@@ -219,7 +219,7 @@ async fn run(
     getrandom::fill(&mut value).map_err(|error| error.to_string())?;
     let mut clients = Vec::new();
     for node in nodes.iter().cycle().take(arguments.connections) {
-        clients.push(KvClient::connect(format!("http://{}", node.client)).await?);
+        clients.push(KvClient::connect(format!("http://{}", node.client_address)).await?);
     }
     let phase = Rc::new(Phase {
         end: Instant::now() + Duration::from_secs(seconds),
@@ -228,13 +228,13 @@ async fn run(
         outcomes: RefCell::default(),
         latencies: RefCell::default(),
     });
-    let share = match load {
+    let connection_load = match load {
         Load::PerSecond(rate) => Load::PerSecond(rate / arguments.connections as f64),
         other => other,
     };
     let connections = clients.into_iter().map(async |client| match arguments.unary {
-        true => run_unary(client, Rc::clone(&phase), share).await,
-        false => run_pipe(client, Rc::clone(&phase), share).await,
+        true => run_unary(client, Rc::clone(&phase), connection_load).await,
+        false => run_pipe(client, Rc::clone(&phase), connection_load).await,
     });
     join_all(connections).await.into_iter().collect::<Result<()>>()?;
     let mut outcomes = phase.outcomes.take();
@@ -245,7 +245,7 @@ async fn run(
     let mut latencies = phase.latencies.take();
     latencies.sort_unstable();
     let percentile_ms =
-        |it: usize| latencies.get(latencies.len() * it / 100).map_or(0, Duration::as_millis);
+        |percent: usize| latencies.get(latencies.len() * percent / 100).map_or(0, Duration::as_millis);
     let goodput = latencies.len() as f64 / seconds as f64;
     println!(
         "{name:<9} {goodput:>7.0}/s  p50 {:>5} ms  p99 {:>5} ms  drained in {:.1} s  \
@@ -253,7 +253,7 @@ async fn run(
         percentile_ms(50),
         percentile_ms(99),
         phase.end.elapsed().as_secs_f64(),
-        nodes.iter().filter_map(Node::peak_mib).collect::<Vec<u64>>(),
+        nodes.iter().filter_map(Node::peak_rss_mib).collect::<Vec<u64>>(),
     );
     Ok(goodput)
 }
@@ -266,14 +266,14 @@ async fn measure(arguments: &Arguments, name: &str, load: Load, peak: Option<f64
     }
     let first = nodes.first().ok_or("at least one node is required")?;
     Command::new(&arguments.program)
-        .args(["status", "--wait", "--node", &first.client])
+        .args(["status", "--wait", "--node", &first.client_address])
         .output()?;
     if arguments.node_down {
         nodes.pop();
     }
-    let goodput = run(arguments, &nodes, name, load, arguments.seconds).await?;
-    let quiet = Load::PerSecond(peak.unwrap_or(goodput) / 5.0);
-    run(arguments, &nodes, "  after", quiet, 3).await?;
+    let goodput = run_phase(arguments, &nodes, name, load, arguments.seconds).await?;
+    let light_load = Load::PerSecond(peak.unwrap_or(goodput) / 5.0);
+    run_phase(arguments, &nodes, "  after", light_load, 3).await?;
     Ok(goodput)
 }
 

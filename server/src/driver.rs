@@ -37,7 +37,7 @@ pub use direct::{DIRECT_BYTES_MAX, Get};
 
 use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
-use crate::base::gate::Permit;
+use crate::base::semaphore::Permit;
 use crate::net::links::Links;
 use alarm::Alarm;
 use cluster_time::AtomicClusterTime;
@@ -57,7 +57,7 @@ use treering_replication::engine::{
     Action, DirectReads, Request, RequestError, RequestId, Response, Ticket,
 };
 use treering_replication::node::{Event, Node};
-use treering_replication::store::{Call, LsmStore, Progress, Reply, StoreError};
+use treering_replication::store::{StoreRequest, LsmStore, Progress, StoreResponse, StoreError};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -92,7 +92,7 @@ enum Input {
     Release(Permit),
 }
 
-type Scan = (Ticket, Box<dyn FnOnce() -> Result<Reply, StoreError> + Send>);
+type ScanJob = (Ticket, Box<dyn FnOnce() -> Result<StoreResponse, StoreError> + Send>);
 
 /// Owns a node's replication state machine and connects it to the store, the peer links and the
 /// clock.
@@ -108,9 +108,9 @@ pub struct Driver {
     results: ResultSink,
     clock: Clock,
     runtime: Handle,
-    syncs: mpsc::Sender<Vec<Ticket>>,
-    scans: mpsc::Sender<Scan>,
-    proposals: tokio::sync::mpsc::Sender<Command>,
+    sync_queue: mpsc::Sender<Vec<Ticket>>,
+    scan_queue: mpsc::Sender<ScanJob>,
+    proposal_queue: tokio::sync::mpsc::Sender<Command>,
     /// Wakes the state machine when its next timer is due.
     alarm: Arc<Alarm>,
     /// Total size of the peer messages in the inbox.
@@ -129,10 +129,10 @@ struct DriverState {
     /// Reusable buffer for the state machine's actions. Empty between steps.
     actions: Vec<Action>,
     /// Store requests that have not been started yet, and their IDs in the same order.
-    calls: Vec<Call>,
-    tickets: Vec<Ticket>,
+    store_requests: Vec<StoreRequest>,
+    store_request_ids: Vec<Ticket>,
     /// Writes that have been applied but not yet passed to the sync thread.
-    unsynced: Vec<Ticket>,
+    unsynced_ids: Vec<Ticket>,
     /// Buffered outputs for peers, clients and the metadata log. Empty between batches.
     messages: Vec<(NodeId, bytes::Bytes)>,
     responses: Vec<(ResponseCallback, Response)>,
@@ -154,21 +154,21 @@ impl DriverState {
             Action::Send { to, message } => {
                 // Copies of one message for several peers share a buffer, which counts once.
                 let is_shared =
-                    self.messages.last().is_some_and(|it| it.1.as_ptr() == message.as_ptr());
+                    self.messages.last().is_some_and(|previous| previous.1.as_ptr() == message.as_ptr());
                 if is_shared || self.message_bytes < message_bytes_max {
                     self.message_bytes += if is_shared { 0 } else { message.len() };
                     self.messages.push((to, message));
                 }
             }
-            Action::Answer { request, answer: response } => {
-                if let Some(callback) = self.callbacks.remove(&request.0) {
+            Action::Answer { request: request_id, answer: response } => {
+                if let Some(callback) = self.callbacks.remove(&request_id.0) {
                     self.responses.push((callback, response));
                 }
             }
             Action::Propose(command) => self.commands.push(command),
-            Action::Store { ticket, call } => {
-                self.tickets.push(ticket);
-                self.calls.push(call);
+            Action::Store { ticket: store_request_id, call: store_request } => {
+                self.store_request_ids.push(store_request_id);
+                self.store_requests.push(store_request);
             }
         }
     }
@@ -208,9 +208,9 @@ impl Driver {
     ) -> std::io::Result<(Arc<Driver>, tokio::sync::mpsc::Receiver<Command>)> {
         let clock = admission.clock;
         node.limit_request_memory(admission.plan.replication_bytes);
-        let (syncs, unsynced) = mpsc::channel();
-        let (scans, pending_scans) = mpsc::channel::<Scan>();
-        let (proposals, proposed) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
+        let (sync_queue, sync_receiver) = mpsc::channel();
+        let (scan_queue, scan_receiver) = mpsc::channel::<ScanJob>();
+        let (proposal_queue, proposal_receiver) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
         let state = DriverState {
             node,
             epoch: Epoch(0),
@@ -218,9 +218,9 @@ impl Driver {
             callbacks: IdMap::default(),
             events: VecDeque::new(),
             actions: Vec::new(),
-            calls: Vec::new(),
-            tickets: Vec::new(),
-            unsynced: Vec::new(),
+            store_requests: Vec::new(),
+            store_request_ids: Vec::new(),
+            unsynced_ids: Vec::new(),
             messages: Vec::new(),
             responses: Vec::new(),
             commands: Vec::new(),
@@ -232,19 +232,19 @@ impl Driver {
             // If the channel is full, the pending wake-up covers this one too.
             let _ = wake_worker.try_send(());
         });
-        let driver = Arc::new_cyclic(|me| Driver {
+        let driver = Arc::new_cyclic(|weak_driver| Driver {
             node_lock,
             direct_reads: RwLock::default(),
             cluster_time: AtomicClusterTime::default(),
             store,
             links,
             admission,
-            results: ResultSink::new(Weak::clone(me)),
+            results: ResultSink::new(Weak::clone(weak_driver)),
             clock,
             runtime: Handle::current(),
-            syncs,
-            scans,
-            proposals,
+            sync_queue,
+            scan_queue,
+            proposal_queue,
             alarm: Arc::default(),
             received_bytes: AtomicUsize::new(0),
             is_draining: AtomicBool::new(false),
@@ -259,13 +259,13 @@ impl Driver {
         })?;
         let sync_driver = Arc::downgrade(&driver);
         std::thread::Builder::new().name("treering-sync".to_owned()).spawn(move || {
-            sync::run(&sync_driver, &unsynced);
+            sync::run(&sync_driver, &sync_receiver);
         })?;
         let (results, runtime) = (driver.results.clone(), driver.runtime.clone());
         std::thread::Builder::new().name("treering-scan".to_owned()).spawn(move || {
-            while let Ok((ticket, scan)) = pending_scans.recv() {
+            while let Ok((store_request_id, scan)) = scan_receiver.recv() {
                 runtime.block_on(results.await_capacity());
-                results.deliver(ticket, scan());
+                results.deliver(store_request_id, scan());
             }
         })?;
         let (timer_driver, alarm) = (Arc::downgrade(&driver), Arc::clone(&driver.alarm));
@@ -276,7 +276,7 @@ impl Driver {
                 alarm.wait(clock.elapsed()).await;
             }
         });
-        Ok((driver, proposed))
+        Ok((driver, proposal_receiver))
     }
 
     /// Submits a client request. `callback` is called once, on any thread. It must not block or
@@ -467,7 +467,7 @@ impl Driver {
                     .drain(..)
                     .for_each(|action| state.buffer_action(action, self.admission.plan.link_bytes));
             }
-            self.start_store_calls(state);
+            self.start_store_requests(state);
         }
         state.actions = actions;
         self.send_outputs(state);
@@ -489,26 +489,26 @@ impl Driver {
         for command in state.commands.drain(..) {
             // If the queue is full, the proposal is dropped. The state machine repeats it for as
             // long as it is needed.
-            let _ = self.proposals.try_send(command);
+            let _ = self.proposal_queue.try_send(command);
         }
-        if !state.unsynced.is_empty() {
+        if !state.unsynced_ids.is_empty() {
             // Sending cannot fail: the sync thread runs until the driver is dropped.
-            let _ = self.syncs.send(std::mem::take(&mut state.unsynced));
+            let _ = self.sync_queue.send(std::mem::take(&mut state.unsynced_ids));
         }
     }
 
     /// Starts the buffered store requests. Those that complete immediately become new events.
-    fn start_store_calls(&self, state: &mut DriverState) {
-        let started = self.store.begin_all(&state.calls);
-        state.calls.clear();
-        for (ticket, progress) in state.tickets.drain(..).zip(started) {
+    fn start_store_requests(&self, state: &mut DriverState) {
+        let started = self.store.begin_all(&state.store_requests);
+        state.store_requests.clear();
+        for (store_request_id, progress) in state.store_request_ids.drain(..).zip(started) {
             match progress {
-                Progress::Done(reply) => state.events.push_back(Event::Stored { ticket, reply }),
+                Progress::Done(store_response) => state.events.push_back(Event::Stored { ticket: store_request_id, reply: store_response }),
                 Progress::Reading(read) => {
-                    drop(self.runtime.spawn(self.results.clone().read(ticket, read)))
+                    drop(self.runtime.spawn(self.results.clone().read(store_request_id, read)))
                 }
-                Progress::Scanning(scan) => drop(self.scans.send((ticket, scan))),
-                Progress::Unsynced => state.unsynced.push(ticket),
+                Progress::Scanning(scan) => drop(self.scan_queue.send((store_request_id, scan))),
+                Progress::Unsynced => state.unsynced_ids.push(store_request_id),
             }
         }
     }

@@ -67,14 +67,14 @@ pub async fn serve(
     let hangup = signal(SignalKind::hangup())
         .map_err(|error| Error::Refused(format!("cannot install the SIGHUP handler: {error}")))?;
     // Bind the ports before opening the database, so that a port conflict changes nothing on disk.
-    let clients = accept::listen(settings.listen).await?;
-    let peers = accept::listen(settings.peer_listen).await?;
+    let client_listener = accept::listen(settings.listen).await?;
+    let peer_listener = accept::listen(settings.peer_listen).await?;
     let certificates = load_certificates(&settings)?;
     let tokens = settings.tokens.as_deref().map(Tokens::load).transpose()?.map(Arc::new);
     let db = open(&settings)?;
     let dialer = settings.dialer();
     let advertised = |port| format!("{}:{port}", settings.advertise);
-    let [peer, client] = [settings.peer_listen, settings.listen].map(|it| advertised(it.port()));
+    let [peer, client] = [settings.peer_listen, settings.listen].map(|socket_address| advertised(socket_address.port()));
     // `moves` is the version of the address, which `identify` sets.
     let mut address = Address { peer, client, moves: 0 };
     // The incarnation identifies this run of the process.
@@ -87,9 +87,9 @@ pub async fn serve(
         identity::check_cluster(identity, &settings, &dialer).await?;
     }
     meta.learn_address(identity.node, address.clone());
-    let (seeds, own) = (settings.join.clone(), address.peer.clone());
+    let (seeds, own_address) = (settings.join.clone(), address.peer.clone());
     let node = identity.node;
-    let discovery = PeerDiscovery { meta: meta.clone(), dialer: dialer.clone(), seeds, own, node };
+    let discovery = PeerDiscovery { meta: meta.clone(), dialer: dialer.clone(), seeds, own: own_address, node };
     let mut threads = Threads::start(settings.threads)?;
     // Run the peer links on a serving thread. Most outgoing messages result from a request that
     // arrived there, so sending them does not have to wake another thread.
@@ -103,9 +103,9 @@ pub async fn serve(
         _ => create_engine(name),
     });
     let store = Arc::new(LsmStore::new(db.clone(), KeyspaceOptions::default()));
-    let (driver, proposed) = Driver::start_with(node, store, Arc::clone(&links), admission)
+    let (driver, proposals) = Driver::start_with(node, store, Arc::clone(&links), admission)
         .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;
-    let names = Arc::new(KeyspaceNames::closed(meta.watch()));
+    let names = Arc::new(KeyspaceNames::new_closed(meta.watch()));
     let (run_state, mut run_state_receiver) = watch::channel(RunState::Serving);
     let removal_sender = run_state.clone();
     let state_sync = StateSync {
@@ -116,9 +116,9 @@ pub async fn serve(
         names: Arc::clone(&names),
     };
     tokio::spawn(state_sync.clone().run(run_state));
-    let moves = Arc::new(RebalanceProgress::default());
-    tokio::spawn(track_rebalancing(meta.watch(), Arc::clone(&moves), clock));
-    tokio::spawn(meta.clone().propose_all(proposed));
+    let rebalance_progress = Arc::new(RebalanceProgress::default());
+    tokio::spawn(track_rebalancing(meta.watch(), Arc::clone(&rebalance_progress), clock));
+    tokio::spawn(meta.clone().propose_all(proposals));
     tokio::spawn(meta.clone().maintain_voters());
     tokio::spawn(crate::node::events::log_events(meta.clone(), Arc::clone(&driver), clock));
 
@@ -140,7 +140,7 @@ pub async fn serve(
         node: identity.node,
         mover: BackupStreamer::new(&checkpoints),
         checkpoints,
-        moves,
+        moves: rebalance_progress,
         tokens: tokens.clone(),
         is_for_nodes: false,
     };
@@ -156,10 +156,10 @@ pub async fn serve(
 
     let (shutdown_sender, shutdown) = watch::channel(false);
     threads.serve(&services, &certificates, driver.admission(), &shutdown)?;
-    tokio::spawn(accept::accept(clients, threads.clients.clone()));
-    tokio::spawn(accept::accept(peers, threads.peers.clone()));
+    tokio::spawn(accept::accept(client_listener, threads.client_senders.clone()));
+    tokio::spawn(accept::accept(peer_listener, threads.peer_senders.clone()));
     let startup = async {
-        let newest = discovery.poll_peers().await.map_err(|Removed| RunState::removed_error())?;
+        let newest_epoch = discovery.poll_peers().await.map_err(|Removed| RunState::removed_error())?;
         let background_discovery = discovery.clone();
         tokio::spawn(async move {
             let Removed = background_discovery.run().await;
@@ -167,7 +167,7 @@ pub async fn serve(
         });
         bootstrap_or_register(&meta, identity, &settings, &address).await?;
         state_sync
-            .catch_up(&discovery, newest)
+            .catch_up(&discovery, newest_epoch)
             .await
             .map_err(|Removed| RunState::removed_error())?;
         driver.wait_for_cluster_time().await;
@@ -175,13 +175,13 @@ pub async fn serve(
         started(&settings, identity);
         std::future::pending::<Result<Infallible>>().await
     };
-    let mut failure = None;
+    let mut startup_error = None;
     tokio::select! {
         () = stop => tracing::info!(
             "shutting down: rejecting new requests and waiting up to {} s for those in \
              flight", DRAIN_TIMEOUT.as_secs()),
         _ = run_state_receiver.wait_for(|run_state| *run_state != RunState::Serving) => {}
-        Err(error) = startup => failure = Some(error),
+        Err(error) = startup => startup_error = Some(error),
         () = reload(hangup, certificates, tokens) => {}
     }
     let run_state = *run_state_receiver.borrow();
@@ -193,7 +193,7 @@ pub async fn serve(
     drop((state_sync, driver));
     db.close().map_err(|source| Error::Database { path: settings.data, source })?;
     match run_state {
-        RunState::Serving => failure.map_or(Ok(()), Err),
+        RunState::Serving => startup_error.map_or(Ok(()), Err),
         RunState::Removed => Err(RunState::removed_error()),
         RunState::Failed => Err(Error::Refused(
             "the metadata log failed on this node; check the errors above and restart the node"
@@ -244,8 +244,8 @@ fn load_certificates(settings: &Settings) -> Result<PortCertificates> {
     let load = |callers| Certificates::load(&tls.certificate, &tls.key, callers).map(Arc::new);
     let clients = tls.client_ca.clone();
     let clients = clients.map(|authorities| Callers { authorities, name: None });
-    let nodes = Callers { authorities: tls.peer_ca.clone(), name: tls.peer_name.clone() };
-    Ok([Some(load(clients)?), Some(load(Some(nodes))?)])
+    let peers = Callers { authorities: tls.peer_ca.clone(), name: tls.peer_name.clone() };
+    Ok([Some(load(clients)?), Some(load(Some(peers))?)])
 }
 
 /// Reloads the certificates and tokens periodically and on SIGHUP. Never returns.
@@ -336,13 +336,13 @@ fn warn_about_ignored_settings(state: &MetaState, identity: Identity, settings: 
             );
         }
     }
-    if let Some(other) = settings.replace
-        && other != id.0
-        && state.cluster.node(NodeId(other)).is_some()
+    if let Some(replaced_id) = settings.replace
+        && replaced_id != id.0
+        && state.cluster.node(NodeId(replaced_id)).is_some()
     {
         tracing::warn!(
-            "node {other} was not replaced, because this node is already a member of the cluster; \
-             if node {other} is permanently dead, run `treering node remove {other} --dead`"
+            "node {replaced_id} was not replaced, because this node is already a member of the cluster; \
+             if node {replaced_id} is permanently dead, run `treering node remove {replaced_id} --dead`"
         );
     }
 }
@@ -350,15 +350,15 @@ fn warn_about_ignored_settings(state: &MetaState, identity: Identity, settings: 
 /// Records the number of pending tablet moves after each metadata change.
 async fn track_rebalancing(
     mut states: watch::Receiver<Arc<MetaState>>,
-    moves: Arc<RebalanceProgress>,
+    rebalance_progress: Arc<RebalanceProgress>,
     clock: Clock,
 ) {
     states.mark_changed();
     while states.changed().await.is_ok() {
         let state = Arc::clone(&states.borrow_and_update());
-        moves.record(
+        rebalance_progress.record(
             clock.elapsed(),
-            state.cluster.keyspaces().map(|(id, it)| (id, it.moves_left())),
+            state.cluster.keyspaces().map(|(id, keyspace)| (id, keyspace.moves_left())),
         );
     }
 }

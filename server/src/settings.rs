@@ -221,7 +221,7 @@ impl PartialSettings {
                     name or IP address that other nodes use to reach this node";
                 return Err(Error::setting("advertise", detail));
             }
-            None => host(listen),
+            None => format_host(listen),
         };
         let weight = self.weight.unwrap_or(100);
         if weight > WEIGHT_MAX {
@@ -230,10 +230,10 @@ impl PartialSettings {
         }
         let tls = match (self.tls_certificate, self.tls_key) {
             (Some(certificate), Some(key)) => {
-                let needed =
+                let detail =
                     "required with tls-certificate, to verify the certificates of other nodes";
                 let peer_ca =
-                    self.tls_peer_ca.ok_or_else(|| Error::setting("tls-peer-ca", needed))?;
+                    self.tls_peer_ca.ok_or_else(|| Error::setting("tls-peer-ca", detail))?;
                 let (peer_name, client_ca) = (self.tls_peer_name, self.tls_client_ca);
                 if client_ca.is_some() && peer_name.is_none() {
                     let detail = "required with tls-client-ca, so that a client cannot impersonate \
@@ -347,7 +347,7 @@ fn default_peer_listen(listen: SocketAddr) -> Result<SocketAddr> {
 
 fn is_host_and_port(address: &str) -> bool {
     let parsed = address.parse::<Authority>();
-    parsed.is_ok_and(|it| !it.host().is_empty() && it.port().is_some() && !address.contains('@'))
+    parsed.is_ok_and(|authority| !authority.host().is_empty() && authority.port().is_some() && !address.contains('@'))
 }
 
 /// Returns the host in a form to which a port can be appended.
@@ -366,7 +366,7 @@ fn check_advertise(host: &str) -> Result<String> {
 
 /// Returns the seed addresses without blanks and empty entries.
 fn check_join(seeds: &[String]) -> Result<Vec<String>> {
-    let seeds = seeds.iter().flat_map(|it| it.split(',')).map(str::trim);
+    let seeds = seeds.iter().flat_map(|list| list.split(',')).map(str::trim);
     let check = |seed: &str| match is_host_and_port(seed) {
         true => Ok(seed.to_owned()),
         false => {
@@ -378,7 +378,7 @@ fn check_join(seeds: &[String]) -> Result<Vec<String>> {
 }
 
 /// Returns the IP address in a form to which a port can be appended.
-fn host(address: SocketAddr) -> String {
+fn format_host(address: SocketAddr) -> String {
     match address {
         SocketAddr::V4(address) => address.ip().to_string(),
         SocketAddr::V6(address) => format!("[{}]", address.ip()),
@@ -400,9 +400,9 @@ fn with_unit<S: serde::Serializer>(
 /// and `2GB` mean the same. Returns `None` if the text is invalid or the size overflows.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
-    let digits = text.find(|it: char| !it.is_ascii_digit()).unwrap_or(text.len());
-    let number: u64 = text[..digits].parse().ok()?;
-    let shift = match text[digits..].trim().to_ascii_lowercase().as_str() {
+    let digit_count = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
+    let number: u64 = text[..digit_count].parse().ok()?;
+    let shift = match text[digit_count..].trim().to_ascii_lowercase().as_str() {
         "" | "b" => 0,
         "k" | "kb" | "kib" => 10,
         "m" | "mb" | "mib" => 20,
@@ -423,10 +423,10 @@ mod tests {
 
     #[test]
     fn non_loopback_address_requires_security_or_insecure_flag() {
-        let refused = parse("listen = '192.0.2.1:4200'").complete().unwrap_err().to_string();
-        assert!(refused.contains("--insecure"), "{refused}");
-        let refused = parse("listen = '0.0.0.0:4200'\ninsecure = true").complete().unwrap_err();
-        assert!(refused.to_string().contains("advertise"), "{refused}");
+        let error = parse("listen = '192.0.2.1:4200'").complete().unwrap_err().to_string();
+        assert!(error.contains("--insecure"), "{error}");
+        let error = parse("listen = '0.0.0.0:4200'\ninsecure = true").complete().unwrap_err();
+        assert!(error.to_string().contains("advertise"), "{error}");
         let settings = parse("listen = '192.0.2.1:4200'\ninsecure = true").complete().unwrap();
         assert_eq!(settings.peer_listen.port(), 4201);
         assert_eq!(settings.advertise, "192.0.2.1");
@@ -435,8 +435,8 @@ mod tests {
     #[test]
     fn printed_settings_round_trip() {
         let settings = parse("").complete().unwrap();
-        let again = parse(&settings.to_toml()).complete().unwrap();
-        assert_eq!(again.to_toml(), settings.to_toml());
+        let reparsed = parse(&settings.to_toml()).complete().unwrap();
+        assert_eq!(reparsed.to_toml(), settings.to_toml());
         assert!(
             toml::from_str::<PartialSettings>("listen = '1'").is_err(),
             "an invalid address is rejected"

@@ -2,11 +2,11 @@
 //! (flushed commits retained for the change feed) of a closed database, without modifying it.
 
 use crate::database::{Database, DirectoryEntry};
-use crate::failure::{Failure, Verdict};
+use crate::error::{CommandError, Verdict};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
 use crate::repair::execute::find_interrupted_repair;
-use crate::report::{self, bytes, count};
+use crate::report::{self, format_bytes, format_count};
 use crate::verify::read_changes;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -27,14 +27,14 @@ pub(crate) struct Findings {
     /// Descriptions of the files that are not part of the database: obsolete files, which the next
     /// open deletes, and unrecognized files.
     pub(crate) orphans: Vec<String>,
-    tables: u64,
-    entries: u64,
-    bytes: u64,
+    table_count: u64,
+    entry_count: u64,
+    table_bytes: u64,
     wal: Recovered,
 }
 
 /// Runs the `check` command.
-pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
+pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
     let mut database = Database::from_directory(directory)?;
     database.require_database_files()?;
     database.lock()?;
@@ -43,9 +43,9 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<V
     if json {
         let document = json!({
             "verdict": if is_intact { "sound" } else { "damaged" },
-            "tables": findings.tables,
-            "entries": findings.entries,
-            "table_bytes": findings.bytes,
+            "tables": findings.table_count,
+            "entries": findings.entry_count,
+            "table_bytes": findings.table_bytes,
             "log_records": findings.wal.records,
             "log_torn_tail": findings.wal.torn_tail,
             "damage": findings.errors.iter().map(report::error_json).collect::<Vec<_>>(),
@@ -60,14 +60,14 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<V
     for orphan in &findings.orphans {
         writeln!(out, "orphaned file: {orphan}")?;
     }
-    let torn = if findings.wal.torn_tail { ", followed by a torn tail" } else { "" };
+    let torn_tail_text = if findings.wal.torn_tail { ", followed by a torn tail" } else { "" };
     writeln!(
         out,
-        "{}, {}, {} in tables; {} in the WAL{torn}",
-        count(findings.tables, "table"),
-        count(findings.entries, "entry"),
-        bytes(findings.bytes),
-        count(findings.wal.records, "record"),
+        "{}, {}, {} in tables; {} in the WAL{torn_tail_text}",
+        format_count(findings.table_count, "table"),
+        format_count(findings.entry_count, "entry"),
+        format_bytes(findings.table_bytes),
+        format_count(findings.wal.records, "record"),
     )?;
     match is_intact {
         true => writeln!(out, "OK: {}", directory.display())?,
@@ -75,19 +75,19 @@ pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<V
             out,
             "CORRUPT: {}: {} found; see docs/durability.md for how to recover",
             directory.display(),
-            count(findings.errors.len() as u64, "error")
+            format_count(findings.errors.len() as u64, "error")
         )?,
     }
     Ok(Verdict::intact_if(is_intact))
 }
 
 /// Checks the whole database. Corruption is returned in the findings, not as an error.
-pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
+pub(crate) fn check(database: &Database) -> Result<Findings, CommandError> {
     let mut findings = Findings::default();
-    if let Some((lost, _)) = find_interrupted_repair(database)? {
+    if let Some((lost_directory, _)) = find_interrupted_repair(database)? {
         let detail = "a repair was interrupted and the original WAL is in this directory; run \
              `treering-tool repair` to restore it and start over";
-        findings.errors.push(Error::corruption(&lost, 0, detail));
+        findings.errors.push(Error::corruption(&lost_directory, 0, detail));
     }
     let manifest = match Manifest::read_current(database) {
         Ok(manifest) => manifest,
@@ -106,15 +106,15 @@ pub(crate) fn check(database: &Database) -> Result<Findings, Failure> {
         }
         Err(error) => return Err(error.into()),
     };
-    findings.errors.extend(manifest.walked.corruption.clone());
+    findings.errors.extend(manifest.contents.corruption.clone());
     check_levels(database, &manifest, &mut findings);
     check_tables(database, &manifest, &mut findings)?;
     check_wal(database, &manifest, &mut findings)?;
     let entries = database.entries()?;
     for entry in &entries {
-        let Some(FileKind::Changes(first)) = entry.kind else { continue };
-        if first <= manifest.state.change_log_sequence {
-            match read_changes(database, first) {
+        let Some(FileKind::Changes(first_sequence)) = entry.kind else { continue };
+        if first_sequence <= manifest.state.change_log_sequence {
+            match read_changes(database, first_sequence) {
                 Err(error @ (Error::Corruption { .. } | Error::NewerFormat { .. })) => {
                     findings.errors.push(error);
                 }
@@ -137,9 +137,9 @@ fn check_levels(database: &Database, manifest: &Manifest, findings: &mut Finding
             "tables {left} and {right} overlap in L{level} of keyspace {keyspace:?}"
         ));
     }
-    let mut seen = BTreeSet::new();
+    let mut table_ids = BTreeSet::new();
     for (keyspace, level, table) in state.tables() {
-        if !seen.insert(table.table_id) {
+        if !table_ids.insert(table.table_id) {
             let name = &keyspace.record.name;
             add_error(format!(
                 "table {} is listed a second time, in L{level} of keyspace {name:?}",
@@ -160,7 +160,7 @@ fn check_tables(
     database: &Database,
     manifest: &Manifest,
     findings: &mut Findings,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let total = manifest.state.tables().map(|(_, _, table)| table.file_bytes).sum();
     let progress = Progress::new("checking", total);
     for (keyspace, _, info) in manifest.state.tables() {
@@ -168,9 +168,9 @@ fn check_tables(
         progress.set_file(&format!("{:06}.sst", info.table_id));
         match check_table(database, info, keyspace.record.id.0) {
             Ok(()) => {
-                findings.tables += 1;
-                findings.entries += info.entry_count;
-                findings.bytes += info.file_bytes;
+                findings.table_count += 1;
+                findings.entry_count += info.entry_count;
+                findings.table_bytes += info.file_bytes;
             }
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 let detail = "the table is listed in the manifest, but the file does not exist";
@@ -187,12 +187,12 @@ fn check_tables(
 /// Checks that a table matches its manifest entry, and verifies all of its contents.
 fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(), Error> {
     let reader = database.open_table_with_info(info)?;
-    let written_for = reader.properties().keyspace;
+    let table_keyspace = reader.properties().keyspace;
     // An ingested file was written without knowing its keyspace.
-    if written_for != keyspace && info.ingested.is_none() {
+    if table_keyspace != keyspace && info.ingested.is_none() {
         let path = name::table(&database.path, FileNumber(info.table_id));
         let detail = format!(
-            "the table belongs to keyspace {written_for}, but the manifest lists it in keyspace \
+            "the table belongs to keyspace {table_keyspace}, but the manifest lists it in keyspace \
              {keyspace}"
         );
         return Err(Error::corruption(&path, info.tail_offset, detail));
@@ -204,10 +204,10 @@ fn check_wal(
     database: &Database,
     manifest: &Manifest,
     findings: &mut Findings,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let wal_start = manifest.state.wal_start;
     let start = WalStart { epoch: wal_start.epoch, lsn: wal_start.lsn };
-    let keyspaces = manifest.state.keyspaces.len();
+    let keyspace_count = manifest.state.keyspaces.len();
     let path = &database.path;
     let mut order = RecordOrder::default();
     let apply = &mut |sequence: u64, count: u32, batch: &[u8]| {
@@ -215,13 +215,13 @@ fn check_wal(
             let detail = format!("WAL record with sequence number {sequence}: {detail}");
             Err(Error::corruption(path, 0, detail))
         };
-        if let Err(detail) = order.next(sequence, count) {
+        if let Err(detail) = order.check_next(sequence, count) {
             return corruption(detail);
         }
         for item in BatchReader::new(batch, count) {
             match item {
                 Err(error) => return corruption(error.detail.to_owned()),
-                Ok(operation) if operation.keyspace.0 as usize >= keyspaces => {
+                Ok(operation) if operation.keyspace.0 as usize >= keyspace_count => {
                     return corruption(format!("keyspace {} does not exist", operation.keyspace.0));
                 }
                 Ok(_) => {}
@@ -251,7 +251,7 @@ fn describe_orphan(entry: &DirectoryEntry, manifest: &Manifest) -> Option<String
         Some(FileKind::Manifest(number)) if number != manifest.number => {
             Some(format!("{name} (not the current manifest; the next open deletes it)"))
         }
-        Some(FileKind::Changes(first)) if first > manifest.state.change_log_sequence => {
+        Some(FileKind::Changes(first_sequence)) if first_sequence > manifest.state.change_log_sequence => {
             Some(format!("{name} (not recorded in the manifest; the next open deletes it)"))
         }
         Some(FileKind::Temporary) => {

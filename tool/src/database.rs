@@ -4,7 +4,7 @@
 //! I/O goes through the engine's `Disk` trait with the POSIX backend. The tool does not need
 //! io_uring.
 
-use crate::failure::Failure;
+use crate::error::CommandError;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_lsm::base::key::FileNumber;
@@ -40,10 +40,10 @@ pub(crate) struct DirectoryEntry {
 
 impl Database {
     /// Creates a handle for the directory `path`, which must exist. Opens no files.
-    pub(crate) fn from_directory(path: &Path) -> std::result::Result<Database, Failure> {
+    pub(crate) fn from_directory(path: &Path) -> std::result::Result<Database, CommandError> {
         if !path.is_dir() {
             let problem = if path.exists() { "is not a directory" } else { "does not exist" };
-            return Failure::usage(format!(
+            return CommandError::usage(format!(
                 "{} {problem}; pass a database directory",
                 path.display()
             ));
@@ -58,13 +58,13 @@ impl Database {
     /// file must exist.
     pub(crate) fn from_file(
         file: &Path,
-    ) -> std::result::Result<(Database, Option<FileKind>), Failure> {
+    ) -> std::result::Result<(Database, Option<FileKind>), CommandError> {
         if !file.is_file() {
             let problem = match file.is_dir() {
                 true => "is a directory; pass one of its files, or `check` the whole database",
                 false => "does not exist",
             };
-            return Failure::usage(format!("{} {problem}", file.display()));
+            return CommandError::usage(format!("{} {problem}", file.display()));
         }
         let database = Database::from_directory(&treering_lsm::io::parent(file))?;
         let name = file.file_name().map(|name| name.to_string_lossy().into_owned());
@@ -75,7 +75,7 @@ impl Database {
     ///
     /// A directory without a `LOCK` file, such as a checkpoint that was never opened, cannot be in
     /// use. In that case no lock is taken and no file is created.
-    pub(crate) fn lock(&mut self) -> std::result::Result<(), Failure> {
+    pub(crate) fn lock(&mut self) -> std::result::Result<(), CommandError> {
         let path = self.path.join(name::LOCK);
         if !path.exists() {
             return Ok(());
@@ -95,7 +95,7 @@ impl Database {
     /// Lists the directory, and fails if it contains no database files.
     pub(crate) fn require_database_files(
         &self,
-    ) -> std::result::Result<Vec<DirectoryEntry>, Failure> {
+    ) -> std::result::Result<Vec<DirectoryEntry>, CommandError> {
         let entries = self.entries()?;
         if entries.iter().all(|entry| entry.kind.is_none()) {
             let detail = "it contains no database files".to_owned();
@@ -142,10 +142,10 @@ impl Database {
         let cache = Arc::clone(&self.cache);
         // `false` selects buffered I/O instead of direct I/O.
         let reader = TableReader::open(&self.disk, &path, info, false, cache, &self.budget)?;
-        let found = &reader.properties().info;
-        if found != info {
+        let stored_info = &reader.properties().info;
+        if stored_info != info {
             let detail = format!(
-                "the table's metadata {found:?} does not match the manifest entry {info:?}"
+                "the table's metadata {stored_info:?} does not match the manifest entry {info:?}"
             );
             return Err(Error::corruption(&path, info.tail_offset, detail));
         }

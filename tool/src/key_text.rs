@@ -22,9 +22,9 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
 
 /// Like [`escape`], but truncates input longer than 32 bytes and appends an ellipsis.
 pub(crate) fn escape_short(bytes: &[u8]) -> String {
-    const SHOWN_MAX: usize = 32;
-    match bytes.get(..SHOWN_MAX) {
-        Some(shown) if bytes.len() > SHOWN_MAX => format!("{}...", escape(shown)),
+    const SHOWN_BYTES_MAX: usize = 32;
+    match bytes.get(..SHOWN_BYTES_MAX) {
+        Some(shown) if bytes.len() > SHOWN_BYTES_MAX => format!("{}...", escape(shown)),
         _ => escape(bytes),
     }
 }
@@ -42,13 +42,13 @@ pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
 pub(crate) fn parse(text: &str) -> Result<Key, String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
+    while let Some((&byte, tail)) = rest.split_first() {
+        rest = tail;
         if byte != b'\\' {
             bytes.push(byte);
             continue;
         }
-        let (escaped, used) = match after {
+        let (escaped, escape_length) = match tail {
             [b'\\', ..] => (Some(b'\\'), 1),
             [b'n', ..] => (Some(b'\n'), 1),
             [b't', ..] => (Some(b'\t'), 1),
@@ -57,11 +57,11 @@ pub(crate) fn parse(text: &str) -> Result<Key, String> {
             _ => (None, 0),
         };
         let invalid = || {
-            let at = text.len() - after.len() - 1;
-            format!("invalid escape sequence at byte {at}; expected \\xNN, \\n, \\r, \\t or \\\\")
+            let offset = text.len() - tail.len() - 1;
+            format!("invalid escape sequence at byte {offset}; expected \\xNN, \\n, \\r, \\t or \\\\")
         };
         bytes.push(escaped.ok_or_else(invalid)?);
-        rest = &after[used..];
+        rest = &tail[escape_length..];
     }
     Ok(Key(bytes))
 }
@@ -79,8 +79,8 @@ mod tests {
 
     #[test]
     fn escaped_keys_round_trip_and_invalid_escapes_are_rejected() {
-        let all: Vec<u8> = (0..=255).collect();
-        assert_eq!(parse(&escape(&all)), Ok(Key(all)));
+        let all_bytes: Vec<u8> = (0..=255).collect();
+        assert_eq!(parse(&escape(&all_bytes)), Ok(Key(all_bytes)));
         assert_eq!(escape(b"a\\b\0\xff"), "a\\\\b\\x00\\xff");
         assert_eq!(parse("caf\u{e9}\\n"), Ok(Key("caf\u{e9}\n".into())));
         for invalid in ["\\", "\\x", "\\x4", "\\x+4", "\\q"] {

@@ -14,7 +14,7 @@
 mod arguments;
 mod check;
 mod database;
-mod failure;
+mod error;
 mod key_text;
 mod manifest;
 mod progress;
@@ -29,34 +29,34 @@ mod wal;
 
 use arguments::{Arguments, Command};
 use clap::Parser;
-use failure::{Failure, Verdict};
+use error::{CommandError, Verdict};
 use std::io::{BufWriter, Write};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let mut out = BufWriter::new(std::io::stdout().lock());
-    let outcome = run(&arguments, &mut out).and_then(|verdict| {
+    let result = run(&arguments, &mut out).and_then(|verdict| {
         out.flush()?;
         Ok(verdict)
     });
-    match outcome {
+    match result {
         Ok(Verdict::Intact) => ExitCode::SUCCESS,
         Ok(Verdict::Corrupt) => ExitCode::from(1),
         // The reader closed the pipe early, as `head` does. This is not an error.
-        Err(Failure::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
+        Err(CommandError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
-        Err(failure) => {
+        Err(error) => {
             // Flush any partial output. A flush error is ignored in favor of the original error.
             let _ = out.flush();
-            eprintln!("treering-tool: {failure}");
-            ExitCode::from(failure.exit_code())
+            eprintln!("treering-tool: {error}");
+            ExitCode::from(error.exit_code())
         }
     }
 }
 
-fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<Verdict, Failure> {
+fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<Verdict, CommandError> {
     let json = arguments.json;
     match &arguments.command {
         Command::Manifest { target } => manifest::run(target, json, out),

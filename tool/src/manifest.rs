@@ -2,9 +2,9 @@
 //! Other commands read manifests through this module's [`Manifest`] type.
 
 use crate::database::{Database, file_name};
-use crate::failure::{Failure, Verdict};
+use crate::error::{CommandError, Verdict};
 use crate::key_text::escape;
-use crate::report::{self, count};
+use crate::report::{self, format_count};
 use crate::state::ManifestState;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::path::Path;
 use treering_lsm::Error;
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::base::key::KeyspaceId;
-use treering_lsm::base::range_deletes::RangeDelete;
+use treering_lsm::base::range_tombstones::RangeTombstone;
 use treering_lsm::file::manifest::walk::{self, WalkResult};
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::format::edit::VersionEdit;
@@ -22,7 +22,7 @@ use treering_lsm::format::edit::VersionEdit;
 #[derive(Debug)]
 pub(crate) struct Manifest {
     pub(crate) number: FileNumber,
-    pub(crate) walked: WalkResult,
+    pub(crate) contents: WalkResult,
     /// The result of applying the edits, up to the first one that is inconsistent with earlier
     /// ones.
     pub(crate) state: ManifestState,
@@ -41,23 +41,23 @@ impl Manifest {
         number: FileNumber,
         durable_bytes: Option<u64>,
     ) -> Result<Manifest, Error> {
-        let mut walked =
+        let mut contents =
             walk::walk(&database.disk, &database.path, number, durable_bytes.unwrap_or(0))?;
         let mut state = ManifestState::default();
-        for record in &walked.records {
+        for record in &contents.records {
             let Some(edit) = &record.edit else { continue };
             if let Err(detail) = state.apply(edit) {
                 let path = name::manifest(&database.path, number);
-                walked.corruption = Some(Error::corruption(&path, record.offset, detail));
+                contents.corruption = Some(Error::corruption(&path, record.offset, detail));
                 break;
             }
         }
-        if walked.corruption.is_none() && state.keyspaces.is_empty() {
+        if contents.corruption.is_none() && state.keyspaces.is_empty() {
             let path = name::manifest(&database.path, number);
-            walked.corruption =
+            contents.corruption =
                 Some(Error::corruption(&path, 0, "the manifest has no default keyspace"));
         }
-        Ok(Manifest { number, walked, state, durable_bytes })
+        Ok(Manifest { number, contents, state, durable_bytes })
     }
 
     /// Reads the current manifest, which is the one that `CURRENT` points to.
@@ -66,7 +66,7 @@ impl Manifest {
     /// [`Error::NotADatabase`] if `CURRENT` is missing, and the errors of [`Manifest::read`].
     pub(crate) fn read_current(database: &Database) -> Result<Manifest, Error> {
         match walk::read_current(&database.disk, &database.path)? {
-            Some((number, durable)) => Manifest::read(database, number, Some(durable)),
+            Some((number, durable_length)) => Manifest::read(database, number, Some(durable_length)),
             None => {
                 let detail = "CURRENT is missing; run `treering-tool repair` to rebuild it";
                 let path = database.path.clone();
@@ -81,7 +81,7 @@ impl Manifest {
     /// Any corruption in the manifest, and the errors of [`Manifest::read_current`].
     pub(crate) fn read_intact(database: &Database) -> Result<Manifest, Error> {
         let manifest = Manifest::read_current(database)?;
-        match &manifest.walked.corruption {
+        match &manifest.contents.corruption {
             Some(error) => Err(error.clone()),
             None => Ok(manifest),
         }
@@ -89,7 +89,7 @@ impl Manifest {
 }
 
 /// Runs the `manifest` command.
-pub(crate) fn run(target: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
+pub(crate) fn run(target: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
     let manifest = read_target(target)?;
     if json {
         let json_document = json_document(&manifest);
@@ -98,10 +98,10 @@ pub(crate) fn run(target: &Path, json: bool, out: &mut dyn Write) -> Result<Verd
     } else {
         print(&manifest, out)?;
     }
-    Ok(Verdict::intact_if(manifest.walked.corruption.is_none()))
+    Ok(Verdict::intact_if(manifest.contents.corruption.is_none()))
 }
 
-fn read_target(target: &Path) -> Result<Manifest, Failure> {
+fn read_target(target: &Path) -> Result<Manifest, CommandError> {
     if target.is_dir() {
         return Ok(Manifest::read_current(&Database::from_directory(target)?)?);
     }
@@ -111,12 +111,12 @@ fn read_target(target: &Path) -> Result<Manifest, Failure> {
             let current = walk::read_current(&database.disk, &database.path).unwrap_or(None);
             let durable_bytes = current
                 .filter(|(current_number, _)| *current_number == number)
-                .map(|(_, durable)| durable);
+                .map(|(_, durable_length)| durable_length);
             Ok(Manifest::read(&database, number, durable_bytes)?)
         }
         _ => {
             let name = file_name(target);
-            Failure::usage(format!(
+            CommandError::usage(format!(
                 "{name} is not a manifest file name; expected a name like MANIFEST-000012"
             ))
         }
@@ -124,23 +124,23 @@ fn read_target(target: &Path) -> Result<Manifest, Failure> {
 }
 
 fn print(manifest: &Manifest, out: &mut dyn Write) -> std::io::Result<()> {
-    let Manifest { number, walked, state, durable_bytes } = manifest;
-    let edits = walked.records.iter().filter(|record| record.edit.is_some()).count();
-    write!(out, "MANIFEST-{:06}: {}, ", number.0, count(edits as u64, "edit"))?;
-    write!(out, "{} of {} bytes valid; ", walked.end, walked.file_bytes)?;
+    let Manifest { number, contents, state, durable_bytes } = manifest;
+    let edit_count = contents.records.iter().filter(|record| record.edit.is_some()).count();
+    write!(out, "MANIFEST-{:06}: {}, ", number.0, format_count(edit_count as u64, "edit"))?;
+    write!(out, "{} of {} bytes valid; ", contents.end, contents.file_bytes)?;
     match durable_bytes {
-        Some(durable) => writeln!(out, "current manifest, durable length {durable} bytes")?,
+        Some(durable_length) => writeln!(out, "current manifest, durable length {durable_length} bytes")?,
         None => writeln!(out, "not referenced by CURRENT")?,
     }
-    let mut created = BTreeSet::new();
-    for record in &walked.records {
+    let mut created_keyspaces = BTreeSet::new();
+    for record in &contents.records {
         if let Some(edit) = &record.edit {
-            writeln!(out, "@{:<8} {}", record.offset, edit_line(edit, &mut created))?;
+            writeln!(out, "@{:<8} {}", record.offset, edit_line(edit, &mut created_keyspaces))?;
         }
     }
-    match &walked.corruption {
+    match &contents.corruption {
         Some(error) => writeln!(out, "corrupt: {}", report::error_line(error))?,
-        None if walked.end < walked.file_bytes => {
+        None if contents.end < contents.file_bytes => {
             writeln!(out, "torn tail: the last edit is incomplete and was never acknowledged")?;
         }
         None => {}
@@ -169,8 +169,8 @@ fn print_state(state: &ManifestState, out: &mut dyn Write) -> std::io::Result<()
                 continue;
             }
             let size = tables.iter().map(|table| table.file_bytes).sum();
-            let tables_count = count(tables.len() as u64, "table");
-            writeln!(out, "  L{level}: {tables_count}, {}", report::bytes(size))?;
+            let table_count = format_count(tables.len() as u64, "table");
+            writeln!(out, "  L{level}: {table_count}, {}", report::format_bytes(size))?;
             for table in tables {
                 writeln!(out, "    {}", report::table_line(table))?;
             }
@@ -181,21 +181,21 @@ fn print_state(state: &ManifestState, out: &mut dyn Write) -> std::io::Result<()
 
 /// Formats an edit on one line. `created_keyspaces` tracks the keyspaces created so far, to
 /// distinguish the creation of a keyspace from a change of its options.
-fn edit_line(edit: &VersionEdit, created: &mut BTreeSet<KeyspaceId>) -> String {
+fn edit_line(edit: &VersionEdit, created_keyspaces: &mut BTreeSet<KeyspaceId>) -> String {
     let mut parts = Vec::new();
     for record in &edit.keyspaces {
-        let verb = if created.insert(record.id) { "create" } else { "change options of" };
+        let verb = if created_keyspaces.insert(record.id) { "create" } else { "change options of" };
         parts.push(format!("{verb} keyspace {} \"{}\"", record.id.0, record.name.escape_debug()));
     }
-    for (keyspace, level, number) in &edit.removed {
+    for (keyspace, level, number) in &edit.removed_tables {
         parts.push(format!("- {:06}.sst from L{level} of keyspace {}", number.0, keyspace.0));
     }
-    for (keyspace, level, info) in &edit.added {
+    for (keyspace, level, info) in &edit.added_tables {
         parts.push(format!(
             "+ {:06}.sst to L{level} of keyspace {} ({}, seq {}..={})",
             info.table_id,
             keyspace.0,
-            report::bytes(info.file_bytes),
+            report::format_bytes(info.file_bytes),
             info.sequence_min,
             info.sequence_max
         ));
@@ -217,17 +217,17 @@ fn edit_line(edit: &VersionEdit, created: &mut BTreeSet<KeyspaceId>) -> String {
             ));
         }
     }
-    for (keyspace, sequence) in &edit.expired {
+    for (keyspace, sequence) in &edit.expiry_sequences {
         parts.push(format!("keyspace {} expired up to seq {sequence}", keyspace.0));
     }
-    if let Some(changes) = edit.changes {
-        parts.push(format!("change files valid up to seq {changes}"));
+    if let Some(sequence) = edit.valid_changes_sequence {
+        parts.push(format!("change files valid up to seq {sequence}"));
     }
-    for keyspace in &edit.dropped {
+    for keyspace in &edit.dropped_keyspaces {
         parts.push(format!("drop keyspace {}", keyspace.0));
     }
-    for (keyspace, guards) in &edit.guards {
-        let keys = report::count(guards.keys().len() as u64, "guard key");
+    for (keyspace, guards) in &edit.guard_keys {
+        let keys = report::format_count(guards.keys().len() as u64, "guard key");
         parts.push(format!("{keys} in keyspace {}", keyspace.0));
     }
     for mark in &edit.time_marks {
@@ -242,13 +242,13 @@ fn edit_line(edit: &VersionEdit, created: &mut BTreeSet<KeyspaceId>) -> String {
     if let Some(sequence) = edit.last_sequence {
         parts.push(format!("last sequence {sequence}"));
     }
-    if let Some(next) = edit.next_file {
-        parts.push(format!("next file {next}"));
+    if let Some(next_file) = edit.next_file_number {
+        parts.push(format!("next file {next_file}"));
     }
     parts.join("; ")
 }
 
-fn ranges_json(ranges: &[(KeyspaceId, RangeDelete)]) -> Vec<Value> {
+fn ranges_json(ranges: &[(KeyspaceId, RangeTombstone)]) -> Vec<Value> {
     ranges
         .iter()
         .map(|(keyspace, range)| {
@@ -266,39 +266,39 @@ fn ranges_json(ranges: &[(KeyspaceId, RangeDelete)]) -> Vec<Value> {
 /// the durable LSN, `range_forgets` the removed range tombstones, `in_force` whether the manifest
 /// is current, `vouched_bytes` its durable length, and `damage` the corruption.
 fn json_document(manifest: &Manifest) -> Value {
-    let Manifest { number, walked, state, durable_bytes } = manifest;
-    let edits: Vec<Value> = walked
+    let Manifest { number, contents, state, durable_bytes } = manifest;
+    let edits: Vec<Value> = contents
         .records
         .iter()
         .filter_map(|record| {
             let edit = record.edit.as_ref()?;
             Some(json!({
                 "offset": record.offset,
-                "next_file": edit.next_file,
+                "next_file": edit.next_file_number,
                 "last_sequence": edit.last_sequence,
-                "log": edit.wal_start.map(|it| json!({ "epoch": it.epoch, "lsn": it.lsn })),
+                "log": edit.wal_start.map(|wal| json!({ "epoch": wal.epoch, "lsn": wal.lsn })),
                 "promised": edit.durable_lsn,
                 "keyspaces": edit.keyspaces.iter()
                     .map(|record| json!({ "id": record.id.0, "name": record.name }))
                     .collect::<Vec<_>>(),
-                "added": edit.added.iter()
+                "added": edit.added_tables.iter()
                     .map(|(keyspace, level, info)| json!({
                         "keyspace": keyspace.0, "level": level, "table": report::table_json(info)
                     }))
                     .collect::<Vec<_>>(),
-                "removed": edit.removed.iter()
+                "removed": edit.removed_tables.iter()
                     .map(|(keyspace, level, number)| json!({
                         "keyspace": keyspace.0, "level": level, "number": number.0
                     }))
                     .collect::<Vec<_>>(),
                 "range_deletes": ranges_json(&edit.range_deletes),
                 "range_forgets": ranges_json(&edit.removed_range_deletes),
-                "expired": edit.expired.iter()
+                "expired": edit.expiry_sequences.iter()
                     .map(|(id, sequence)| json!({ "keyspace": id.0, "sequence": sequence }))
                     .collect::<Vec<_>>(),
-                "changes": edit.changes,
-                "dropped": edit.dropped.iter().map(|id| id.0).collect::<Vec<_>>(),
-                "guard_keys": edit.guards.iter()
+                "changes": edit.valid_changes_sequence,
+                "dropped": edit.dropped_keyspaces.iter().map(|id| id.0).collect::<Vec<_>>(),
+                "guard_keys": edit.guard_keys.iter()
                     .map(|(keyspace, guards)| json!({
                         "keyspace": keyspace.0,
                         "keys": guards.keys().iter().map(|key| escape(key)).collect::<Vec<_>>()
@@ -331,9 +331,9 @@ fn json_document(manifest: &Manifest) -> Value {
         "number": number.0,
         "in_force": durable_bytes.is_some(),
         "vouched_bytes": durable_bytes,
-        "record_bytes": walked.end,
-        "file_bytes": walked.file_bytes,
-        "damage": walked.corruption.as_ref().map(report::error_json),
+        "record_bytes": contents.end,
+        "file_bytes": contents.file_bytes,
+        "damage": contents.corruption.as_ref().map(report::error_json),
         "edits": edits,
         "next_file": state.next_file,
         "last_sequence": state.last_sequence,

@@ -9,12 +9,12 @@ use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::{Error, FilterPolicy, KeyspaceOptions};
 
 /// Formats a size in the largest binary unit for which the number is at least 1.
-pub(crate) fn bytes(count: u64) -> String {
+pub(crate) fn format_bytes(byte_count: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if count < 1024 {
-        return format!("{count} B");
+    if byte_count < 1024 {
+        return format!("{byte_count} B");
     }
-    let mut size = count as f64 / 1024.0;
+    let mut size = byte_count as f64 / 1024.0;
     let mut unit = 0;
     while size >= 1024.0 && unit + 1 < UNITS.len() {
         size /= 1024.0;
@@ -24,7 +24,7 @@ pub(crate) fn bytes(count: u64) -> String {
 }
 
 /// Formats a count with a singular or plural noun: "1 table", "2 tables".
-pub(crate) fn count(number: u64, noun: &str) -> String {
+pub(crate) fn format_count(number: u64, noun: &str) -> String {
     // "entry" becomes "entries", but "key" becomes "keys".
     match (number, noun.strip_suffix('y').filter(|stem| !stem.ends_with('e'))) {
         (1, _) => format!("1 {noun}"),
@@ -38,11 +38,11 @@ pub(crate) fn table_line(info: &TableInfo) -> String {
     format!(
         "{:06}.sst {:>10}  seq {}..={}  {}, {}  \"{}\" to \"{}\"",
         info.table_id,
-        bytes(info.file_bytes),
+        format_bytes(info.file_bytes),
         info.sequence_min,
         info.sequence_max,
-        count(info.entry_count, "entry"),
-        count(info.tombstone_count, "tombstone"),
+        format_count(info.entry_count, "entry"),
+        format_count(info.tombstone_count, "tombstone"),
         escape_short(&info.smallest),
         escape_short(&info.largest),
     )
@@ -66,7 +66,7 @@ pub(crate) fn table_json(info: &TableInfo) -> Value {
 }
 
 /// Describes a filter policy. The text also appears in JSON output.
-pub(crate) fn filter(policy: FilterPolicy) -> String {
+pub(crate) fn format_filter(policy: FilterPolicy) -> String {
     match policy {
         FilterPolicy::None => "none".to_owned(),
         FilterPolicy::Blocked { bits } => format!("blocked, {bits} bits per key"),
@@ -81,11 +81,11 @@ pub(crate) fn options_line(options: &KeyspaceOptions) -> String {
     let mut line = format!(
         "block size {}, compression {}, filter {}, table size {}, level base {}, fanout {}, L0 \
          trigger {}",
-        bytes(u64::from(options.block_bytes)),
+        format_bytes(u64::from(options.block_bytes)),
         compression.join("/"),
-        filter(options.filter),
-        bytes(options.table_bytes),
-        bytes(options.level_base_bytes),
+        format_filter(options.filter),
+        format_bytes(options.table_bytes),
+        format_bytes(options.level_base_bytes),
         options.level_fanout,
         options.level0_tables,
     );
@@ -108,7 +108,7 @@ pub(crate) fn options_json(options: &KeyspaceOptions) -> Value {
     json!({
         "block_bytes": options.block_bytes,
         "compression": compression,
-        "filter": filter(options.filter),
+        "filter": format_filter(options.filter),
         "table_bytes": options.table_bytes,
         "level_base_bytes": options.level_base_bytes,
         "level_fanout": options.level_fanout,

@@ -4,14 +4,14 @@
 
 use crate::arguments::Scan;
 use crate::database::Database;
-use crate::failure::{Failure, Verdict};
+use crate::error::{CommandError, Verdict};
 use crate::key_text::{escape, hexadecimal};
 use serde_json::json;
 use std::io::Write;
 use treering_lsm::{Db, Error, Keyspace, Options, Range, ReadOptions};
 
 /// Runs the `scan` command.
-pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
+pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
     Database::from_directory(&arguments.directory)?;
     let mut options = Options::default();
     // The memory is for replaying the WAL. A scan reads each block once, so it needs no cache.
@@ -20,7 +20,7 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     let keyspace = match db.keyspace(&arguments.keyspace) {
         Err(Error::KeyspaceNotFound { name }) => {
             let available = db.keyspace_names().join(", ");
-            return Failure::usage(format!(
+            return CommandError::usage(format!(
                 "no keyspace named {name:?}; available keyspaces: {available}"
             ));
         }
@@ -28,7 +28,7 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     };
     let mut count = 0u64;
     let limit = arguments.limit.unwrap_or(u64::MAX);
-    for entry in range(&keyspace, arguments)?.take(usize::try_from(limit).unwrap_or(usize::MAX)) {
+    for entry in open_range(&keyspace, arguments)?.take(usize::try_from(limit).unwrap_or(usize::MAX)) {
         let (key, value) = entry?;
         count += 1;
         if !arguments.count {
@@ -40,14 +40,14 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     } else if arguments.count {
         writeln!(out, "{count}")?;
     }
-    let others = db.keyspace_names().split_off(1).join(", ");
+    let other_keyspaces = db.keyspace_names().split_off(1).join(", ");
     let is_full_scan =
         arguments.from.is_none() && arguments.to.is_none() && arguments.prefix.is_none();
-    if count == 0 && is_full_scan && limit > 0 && keyspace.id().0 == 0 && !others.is_empty() {
+    if count == 0 && is_full_scan && limit > 0 && keyspace.id().0 == 0 && !other_keyspaces.is_empty() {
         // Print the hint to stderr, because stdout may be piped to another program.
         eprintln!(
             "treering-tool: the keyspace \"default\" is empty; use --keyspace to scan another: \
-             {others}"
+             {other_keyspaces}"
         );
     }
     drop(keyspace);
@@ -55,7 +55,7 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     Ok(Verdict::Intact)
 }
 
-fn range(keyspace: &Keyspace, arguments: &Scan) -> Result<Range, Error> {
+fn open_range(keyspace: &Keyspace, arguments: &Scan) -> Result<Range, Error> {
     let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     if let Some(prefix) = &arguments.prefix {
         return keyspace.prefix(&prefix.0, &options);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use treering_lsm::KeyspaceOptions;
 use treering_lsm::base::guard_keys::GuardKeys;
 use treering_lsm::base::key::FileNumber;
-use treering_lsm::base::range_deletes::{RangeDelete, RangeDeletes};
+use treering_lsm::base::range_tombstones::{RangeTombstone, RangeTombstones};
 use treering_lsm::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::limits::LEVEL_COUNT;
@@ -21,13 +21,13 @@ pub(crate) struct KeyspaceState {
     /// The tables of each level. L0 is ordered newest first, and the other levels by key.
     pub(crate) levels: [Vec<TableInfo>; LEVEL_COUNT],
     /// Range tombstones that may still cover entries in the tables.
-    pub(crate) ranges: RangeDeletes,
+    pub(crate) range_tombstones: RangeTombstones,
     /// Sequence number of the newest TTL expiry.
-    pub(crate) expired: u64,
+    pub(crate) expiry_sequence: u64,
     /// Whether the keyspace was dropped, in which case it is empty.
     pub(crate) is_dropped: bool,
     /// Guard keys, at which the keyspace's tables are split.
-    pub(crate) guards: GuardKeys,
+    pub(crate) guard_keys: GuardKeys,
 }
 
 /// The cumulative result of a sequence of version edits.
@@ -43,9 +43,9 @@ pub(crate) struct ManifestState {
     pub(crate) change_log_sequence: u64,
     pub(crate) time_marks: Vec<TimeMark>,
     /// Tables that were removed and not added again.
-    pub(crate) removed: BTreeSet<u64>,
+    pub(crate) removed_tables: BTreeSet<u64>,
     /// Every table that any edit added.
-    pub(crate) ever_added: BTreeSet<u64>,
+    pub(crate) added_tables: BTreeSet<u64>,
 }
 
 impl ManifestState {
@@ -56,8 +56,8 @@ impl ManifestState {
     pub(crate) fn apply(&mut self, edit: &VersionEdit) -> Result<(), String> {
         let mut next = self.clone();
         for record in &edit.keyspaces {
-            let known = next.keyspaces.get_mut(record.id.0 as usize);
-            if let Some(state) = known.filter(|state| !state.is_dropped) {
+            let existing = next.keyspaces.get_mut(record.id.0 as usize);
+            if let Some(state) = existing.filter(|state| !state.is_dropped) {
                 // A record for an existing keyspace changes its options.
                 state.record = record.clone();
                 continue;
@@ -69,45 +69,45 @@ impl ManifestState {
             next.keyspaces.push(KeyspaceState {
                 record: record.clone(),
                 levels,
-                ranges: RangeDeletes::default(),
-                expired: 0,
-                guards: GuardKeys::default(),
+                range_tombstones: RangeTombstones::default(),
+                expiry_sequence: 0,
+                guard_keys: GuardKeys::default(),
                 is_dropped: false,
             });
         }
-        for id in &edit.dropped {
+        for id in &edit.dropped_keyspaces {
             let state = next.keyspaces.get_mut(id.0 as usize).filter(|state| !state.is_dropped);
             let state = state
                 .ok_or_else(|| format!("the edit drops keyspace {}, which does not exist", id.0))?;
             let tables = state.levels.iter_mut().flat_map(std::mem::take);
-            next.removed.extend(tables.map(|table| table.table_id));
-            state.ranges = RangeDeletes::default();
-            state.expired = 0;
-            state.guards = GuardKeys::default();
+            next.removed_tables.extend(tables.map(|table| table.table_id));
+            state.range_tombstones = RangeTombstones::default();
+            state.expiry_sequence = 0;
+            state.guard_keys = GuardKeys::default();
             state.record.options = KeyspaceOptions::default();
             state.record.expires_from = 0;
             state.is_dropped = true;
         }
-        for (keyspace, level, number) in &edit.removed {
-            let tables = next.level(keyspace.0, *level)?;
-            let before = tables.len();
+        for (keyspace, level, number) in &edit.removed_tables {
+            let tables = next.level_mut(keyspace.0, *level)?;
+            let previous_count = tables.len();
             tables.retain(|table| table.table_id != number.0);
-            if tables.len() == before {
+            if tables.len() == previous_count {
                 return Err(format!(
                     "the edit removes table {}, which is not in L{level}",
                     number.0
                 ));
             }
-            next.removed.insert(number.0);
+            next.removed_tables.insert(number.0);
         }
-        for (keyspace, level, info) in &edit.added {
+        for (keyspace, level, info) in &edit.added_tables {
             if next.keyspaces.get(keyspace.0 as usize).is_some_and(|state| state.is_dropped) {
                 return Err(format!(
                     "the edit adds a table to keyspace {}, which was dropped",
                     keyspace.0
                 ));
             }
-            let tables = next.level(keyspace.0, *level)?;
+            let tables = next.level_mut(keyspace.0, *level)?;
             if tables.iter().any(|table| table.table_id == info.table_id) {
                 return Err(format!(
                     "the edit adds table {}, which is already in L{level}",
@@ -120,58 +120,58 @@ impl ManifestState {
             } else {
                 tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
             }
-            next.removed.remove(&info.table_id);
-            next.ever_added.insert(info.table_id);
+            next.removed_tables.remove(&info.table_id);
+            next.added_tables.insert(info.table_id);
         }
-        for (keyspace, RangeDelete { start, end, sequence }) in &edit.removed_range_deletes {
-            next.ranges(keyspace.0)?.remove_up_to(start, end, *sequence);
+        for (keyspace, RangeTombstone { start, end, sequence }) in &edit.removed_range_deletes {
+            next.range_tombstones_mut(keyspace.0)?.remove_up_to(start, end, *sequence);
         }
-        for (keyspace, RangeDelete { start, end, sequence }) in &edit.range_deletes {
-            next.ranges(keyspace.0)?.add_superseding(start, end, *sequence, 0);
+        for (keyspace, RangeTombstone { start, end, sequence }) in &edit.range_deletes {
+            next.range_tombstones_mut(keyspace.0)?.add_superseding(start, end, *sequence, 0);
         }
-        for (keyspace, sequence) in &edit.expired {
+        for (keyspace, sequence) in &edit.expiry_sequences {
             let state = next.keyspaces.get_mut(keyspace.0 as usize);
-            let unknown = || {
+            let unknown_keyspace_error = || {
                 format!("the edit expires entries in keyspace {}, which does not exist", keyspace.0)
             };
-            let state = state.ok_or_else(unknown)?;
-            state.expired = state.expired.max(*sequence);
+            let state = state.ok_or_else(unknown_keyspace_error)?;
+            state.expiry_sequence = state.expiry_sequence.max(*sequence);
         }
-        for (keyspace, guards) in &edit.guards {
+        for (keyspace, guards) in &edit.guard_keys {
             let state = next.keyspaces.get_mut(keyspace.0 as usize);
-            let unknown = || {
+            let unknown_keyspace_error = || {
                 format!(
                     "the edit sets guard keys for keyspace {}, which does not exist",
                     keyspace.0
                 )
             };
-            state.ok_or_else(unknown)?.guards = guards.clone();
+            state.ok_or_else(unknown_keyspace_error)?.guard_keys = guards.clone();
         }
         next.time_marks.extend(&edit.time_marks);
-        next.next_file = next.next_file.max(edit.next_file.unwrap_or(0));
+        next.next_file = next.next_file.max(edit.next_file_number.unwrap_or(0));
         next.last_sequence = next.last_sequence.max(edit.last_sequence.unwrap_or(0));
         next.wal_start = edit.wal_start.unwrap_or(next.wal_start);
         next.durable_lsn = next.durable_lsn.max(edit.durable_lsn.unwrap_or(0));
-        next.change_log_sequence = next.change_log_sequence.max(edit.changes.unwrap_or(0));
+        next.change_log_sequence = next.change_log_sequence.max(edit.valid_changes_sequence.unwrap_or(0));
         *self = next;
         Ok(())
     }
 
-    fn ranges(&mut self, keyspace: u32) -> Result<&mut RangeDeletes, String> {
+    fn range_tombstones_mut(&mut self, keyspace: u32) -> Result<&mut RangeTombstones, String> {
         let state = self.keyspaces.get_mut(keyspace as usize);
-        state.map(|state| &mut state.ranges).ok_or_else(|| {
+        state.map(|state| &mut state.range_tombstones).ok_or_else(|| {
             format!("the edit has a range delete for keyspace {keyspace}, which does not exist")
         })
     }
 
-    fn level(&mut self, keyspace: u32, level: u8) -> Result<&mut Vec<TableInfo>, String> {
-        let count = self.keyspaces.len();
+    fn level_mut(&mut self, keyspace: u32, level: u8) -> Result<&mut Vec<TableInfo>, String> {
+        let keyspace_count = self.keyspaces.len();
         let state = self.keyspaces.get_mut(keyspace as usize);
         let levels = state.map(|state| &mut state.levels);
         levels.and_then(|levels| levels.get_mut(usize::from(level))).ok_or_else(|| {
             format!(
                 "the edit refers to L{level} of keyspace {keyspace}, which does not exist \
-                 (keyspace count: {count})"
+                 (keyspace count: {keyspace_count})"
             )
         })
     }
@@ -187,7 +187,7 @@ impl ManifestState {
     }
 
     /// Returns the keyspace id and metadata of table `number`, if it is a live ingested table.
-    pub(crate) fn ingested(&self, number: FileNumber) -> Option<(u32, &TableInfo)> {
+    pub(crate) fn ingested_table(&self, number: FileNumber) -> Option<(u32, &TableInfo)> {
         let mut tables = self.tables().map(|(keyspace, _, info)| (keyspace.record.id.0, info));
         tables.find(|(_, info)| info.table_id == number.0 && info.ingested.is_some())
     }
@@ -195,15 +195,15 @@ impl ManifestState {
     /// Returns the adjacent tables that overlap in levels below L0, as (keyspace name, level, left
     /// table number, right table number).
     pub(crate) fn overlaps(&self) -> Vec<(String, usize, u64, u64)> {
-        let mut found = Vec::new();
+        let mut overlapping_pairs = Vec::new();
         for keyspace in &self.keyspaces {
             for (level, tables) in keyspace.levels.iter().enumerate().skip(1) {
                 for pair in tables.windows(2).filter(|pair| pair[0].largest >= pair[1].smallest) {
                     let name = keyspace.record.name.clone();
-                    found.push((name, level, pair[0].table_id, pair[1].table_id));
+                    overlapping_pairs.push((name, level, pair[0].table_id, pair[1].table_id));
                 }
             }
         }
-        found
+        overlapping_pairs
     }
 }

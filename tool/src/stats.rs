@@ -1,9 +1,9 @@
 //! The `stats` command: prints per-level statistics from the manifest and the table properties.
 
 use crate::database::Database;
-use crate::failure::{Failure, Verdict};
+use crate::error::{CommandError, Verdict};
 use crate::manifest::Manifest;
-use crate::report::bytes;
+use crate::report::format_bytes;
 use crate::table::compression_ratio;
 use serde_json::{Value, json};
 use std::io::Write;
@@ -30,7 +30,7 @@ struct LevelTotals {
 }
 
 impl LevelTotals {
-    fn ratio(&self) -> f64 {
+    fn compression_ratio(&self) -> f64 {
         if self.stored_bytes == 0.0 { 1.0 } else { self.data_bytes as f64 / self.stored_bytes }
     }
 
@@ -40,7 +40,7 @@ impl LevelTotals {
 }
 
 /// Runs the `stats` command.
-pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
+pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
     let database = Database::from_directory(directory)?;
     database.require_database_files()?;
     let manifest = Manifest::read_intact(&database)?;
@@ -85,17 +85,17 @@ fn print(levels: &[LevelTotals; LEVEL_COUNT], out: &mut dyn Write) -> std::io::R
         out,
         "  level tables      bytes     entries tombstones  ratio filter b/key  key B  value B"
     )?;
-    let largest = levels.iter().map(|totals| totals.bytes).max().unwrap_or(0).max(1);
+    let largest_bytes = levels.iter().map(|totals| totals.bytes).max().unwrap_or(0).max(1);
     for (level, totals) in levels.iter().enumerate().filter(|(_, totals)| totals.tables > 0) {
-        let columns = (totals.bytes as f64 / largest as f64 * BAR_COLUMNS as f64).ceil() as usize;
+        let columns = (totals.bytes as f64 / largest_bytes as f64 * BAR_COLUMNS as f64).ceil() as usize;
         writeln!(
             out,
             "  L{level}    {:>6} {:>10} {:>11} {:>10} {:>6.2} {:>12.1} {:>6.1} {:>8.1}  {}",
             totals.tables,
-            bytes(totals.bytes),
+            format_bytes(totals.bytes),
             totals.entries,
             totals.tombstones,
-            totals.ratio(),
+            totals.compression_ratio(),
             LevelTotals::mean(totals.filter_bytes * 8, totals.keys),
             LevelTotals::mean(totals.key_bytes, totals.entries),
             LevelTotals::mean(totals.value_bytes, totals.entries - totals.tombstones),
@@ -114,7 +114,7 @@ fn level_json(totals: &LevelTotals) -> Value {
         "bytes": totals.bytes,
         "entries": totals.entries,
         "tombstones": totals.tombstones,
-        "compression_ratio": totals.ratio(),
+        "compression_ratio": totals.compression_ratio(),
         "filter_bits_per_key": LevelTotals::mean(totals.filter_bytes * 8, totals.keys),
         "key_bytes_mean": LevelTotals::mean(totals.key_bytes, totals.entries),
         "value_bytes_mean":

@@ -3,7 +3,7 @@
 
 use crate::arguments::Table;
 use crate::database::{Database, file_name};
-use crate::failure::{Failure, Verdict};
+use crate::error::{CommandError, Verdict};
 use crate::key_text::{escape, escape_short};
 use crate::progress::Progress;
 use crate::report;
@@ -24,11 +24,11 @@ pub(crate) const SCAN_OPTIONS: TableCursorOptions = TableCursorOptions {
 };
 
 /// Runs the `table` command.
-pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
+pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
     let (database, kind) = Database::from_file(&arguments.file)?;
     let Some(FileKind::Table(number)) = kind else {
         let name = file_name(&arguments.file);
-        return Failure::usage(format!(
+        return CommandError::usage(format!(
             "{name} is not a table file name; expected a name like 000012.sst"
         ));
     };
@@ -36,20 +36,20 @@ pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<
         Err(error @ Error::Corruption { .. }) => return print_corruption(&error, json, out),
         other => other?,
     };
-    let checked = arguments.verify.then(|| {
+    let verify_result = arguments.verify.then(|| {
         let progress = Progress::new("verifying", table.properties().info.file_bytes);
         progress.set_file(&file_name(&arguments.file));
         table.verify()
     });
     if json {
-        print_json(table.properties(), checked.as_ref(), out)?;
+        print_json(table.properties(), verify_result.as_ref(), out)?;
     } else {
         print(table.properties(), out)?;
     }
     if arguments.entries {
         print_entries(&table, json, out)?;
     }
-    match checked {
+    match verify_result {
         Some(Err(error @ Error::Corruption { .. })) if !json => print_corruption(&error, json, out),
         Some(Err(Error::Corruption { .. })) => Ok(Verdict::Corrupt),
         Some(Err(error)) => Err(error.into()),
@@ -65,14 +65,14 @@ pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<
 pub(crate) fn check_line(check: &TableCheck) -> String {
     format!(
         "{}, {}, {} of them {}",
-        report::count(check.blocks, "block"),
-        report::count(check.entries, "entry"),
+        report::format_count(check.blocks, "block"),
+        report::format_count(check.entries, "entry"),
         check.tombstones,
         if check.tombstones == 1 { "a tombstone" } else { "tombstones" },
     )
 }
 
-fn print_corruption(error: &Error, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
+fn print_corruption(error: &Error, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
     if json {
         writeln!(out, "{}", json!({ "damage": report::error_json(error) }))?;
     } else {
@@ -84,13 +84,13 @@ fn print_corruption(error: &Error, json: bool, out: &mut dyn Write) -> Result<Ve
 /// Estimates the compression ratio of the data blocks: uncompressed size divided by stored size.
 pub(crate) fn compression_ratio(properties: &Properties) -> f64 {
     let metadata_bytes = properties.index_bytes + properties.filter_bytes;
-    let stored = properties.info.file_bytes.saturating_sub(metadata_bytes);
-    properties.data_bytes as f64 / stored.max(1) as f64
+    let stored_bytes = properties.info.file_bytes.saturating_sub(metadata_bytes);
+    properties.data_bytes as f64 / stored_bytes.max(1) as f64
 }
 
 fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
     let info = &properties.info;
-    let per_key = |bytes: u64| bytes as f64 * 8.0 / properties.key_count.max(1) as f64;
+    let bits_per_key = |bytes: u64| bytes as f64 * 8.0 / properties.key_count.max(1) as f64;
     let mean = |bytes: u64| bytes as f64 / info.entry_count.max(1) as f64;
     writeln!(out, "table {:06}.sst", info.table_id)?;
     if let Some(ingested) = info.ingested {
@@ -106,13 +106,13 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
         out,
         "  file           {} bytes ({})",
         info.file_bytes,
-        report::bytes(info.file_bytes)
+        report::format_bytes(info.file_bytes)
     )?;
     writeln!(
         out,
         "  entries        {}, including {}; {} distinct keys",
         info.entry_count,
-        report::count(info.tombstone_count, "tombstone"),
+        report::format_count(info.tombstone_count, "tombstone"),
         properties.key_count
     )?;
     writeln!(out, "  sequences      {} to {}", info.sequence_min, info.sequence_max)?;
@@ -128,23 +128,23 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
         out,
         "  data           {} blocks of about {}, largest {}, compression {:?}, ratio {:.2}",
         properties.block_count,
-        report::bytes(u64::from(properties.block_bytes)),
-        report::bytes(u64::from(properties.largest_block)),
+        report::format_bytes(u64::from(properties.block_bytes)),
+        report::format_bytes(u64::from(properties.largest_block)),
         properties.compression,
         compression_ratio(properties)
     )?;
     writeln!(
         out,
         "  index          {}, {:.1} bits per key",
-        report::bytes(properties.index_bytes),
-        per_key(properties.index_bytes)
+        report::format_bytes(properties.index_bytes),
+        bits_per_key(properties.index_bytes)
     )?;
     writeln!(
         out,
         "  filter         {}: {}, {:.1} actual bits per key",
-        report::filter(properties.filter),
-        report::bytes(properties.filter_bytes),
-        per_key(properties.filter_bytes)
+        report::format_filter(properties.filter),
+        report::format_bytes(properties.filter_bytes),
+        bits_per_key(properties.filter_bytes)
     )?;
     match properties.prefix_bytes {
         Some(bytes) => writeln!(out, "  filter prefix  {bytes} bytes"),
@@ -154,10 +154,10 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
 
 fn print_json(
     properties: &Properties,
-    checked: Option<&Result<TableCheck, Error>>,
+    verify_result: Option<&Result<TableCheck, Error>>,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    let corruption = match checked {
+    let corruption = match verify_result {
         Some(Err(error)) => report::error_json(error),
         _ => serde_json::Value::Null,
     };
@@ -167,7 +167,7 @@ fn print_json(
         "keyspace": properties.keyspace,
         "level": properties.level,
         "compression": format!("{:?}", properties.compression).to_lowercase(),
-        "filter": report::filter(properties.filter),
+        "filter": report::format_filter(properties.filter),
         "prefix_bytes": properties.prefix_bytes,
         "block_bytes": properties.block_bytes,
         "largest_block": properties.largest_block,
@@ -176,13 +176,13 @@ fn print_json(
         "index_bytes": properties.index_bytes,
         "filter_bytes": properties.filter_bytes,
         "data_bytes": properties.data_bytes,
-        "verified": checked.map(Result::is_ok),
+        "verified": verify_result.map(Result::is_ok),
         "damage": corruption,
     });
     writeln!(out, "{document}")
 }
 
-fn print_entries(table: &Arc<TableReader>, json: bool, out: &mut dyn Write) -> Result<(), Failure> {
+fn print_entries(table: &Arc<TableReader>, json: bool, out: &mut dyn Write) -> Result<(), CommandError> {
     let mut cursor = table.cursor(SCAN_OPTIONS);
     cursor.seek_to_first()?;
     while cursor.valid() {

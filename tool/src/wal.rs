@@ -6,10 +6,10 @@
 
 use crate::arguments;
 use crate::database::{Database, file_name};
-use crate::failure::{Failure, Verdict};
+use crate::error::{CommandError, Verdict};
 use crate::key_text::escape;
 use crate::manifest::Manifest;
-use crate::report::{self, count};
+use crate::report::{self, format_count};
 use serde_json::{Value, json};
 use std::io::Write;
 use treering_lsm::Error;
@@ -67,10 +67,10 @@ impl WalFiles {
         let mut files = WalFiles::default();
         for entry in database.entries()? {
             let path = database.path.join(&entry.name);
-            let newer = |error| match error {
-                HeaderError::NewerFormat(found) => Some(Error::NewerFormat {
+            let newer_format_error = |error| match error {
+                HeaderError::NewerFormat(version) => Some(Error::NewerFormat {
                     path: path.clone(),
-                    found,
+                    found: version,
                     supported: FORMAT_VERSION,
                 }),
                 HeaderError::Invalid => None,
@@ -81,16 +81,16 @@ impl WalFiles {
                 }
                 _ => continue,
             };
-            let failed = |error| Error::io("read", &path, error);
-            let file = file.map_err(failed)?;
+            let read_error = |error| Error::io("read", &path, error);
+            let file = file.map_err(read_error)?;
             let mut block = AlignedBuffer::zeroed(WAL_HEADER_BYTES);
-            let length = read_full(&*file, 0, &mut block).map_err(failed)?;
-            let file_bytes = file.size().map_err(failed)?;
+            let length = read_full(&*file, 0, &mut block).map_err(read_error)?;
+            let file_bytes = file.size().map_err(read_error)?;
             match entry.kind {
                 Some(FileKind::Wal(slot)) => {
                     let header = match SegmentHeader::decode(slot, &block[..length]) {
                         Ok(header) => Some(header),
-                        Err(error) => newer(error).map_or(Ok(None), Err)?,
+                        Err(error) => newer_format_error(error).map_or(Ok(None), Err)?,
                     };
                     let is_spare = block.iter().all(|&byte| byte == 0);
                     files.segments.push(Segment { slot, header, is_spare, file_bytes });
@@ -99,14 +99,14 @@ impl WalFiles {
                     files.has_ring = true;
                     files.ring = match RingHeader::decode(&block[..length]) {
                         Ok(header) => Some(header),
-                        Err(error) => newer(error).map_or(Ok(None), Err)?,
+                        Err(error) => newer_format_error(error).map_or(Ok(None), Err)?,
                     };
                     let Some(header) = files.ring else { continue };
                     files.ring_durable_lsn = decode_durable_lsn(header.epoch, &block);
                     if header.capacity <= RING_BYTES_MAX.min(file_bytes) {
                         files.ring_bytes = vec![0; header.capacity as usize];
                         read_full(&*file, WAL_HEADER_BYTES as u64, &mut files.ring_bytes)
-                            .map_err(failed)?;
+                            .map_err(read_error)?;
                     }
                 }
             }
@@ -121,7 +121,7 @@ impl WalFiles {
     }
 
     /// Returns the first LSN of each segment of `epoch`, in ascending order.
-    pub(crate) fn bases(&self, epoch: u64) -> Vec<u64> {
+    pub(crate) fn base_lsns(&self, epoch: u64) -> Vec<u64> {
         let headers = self.segments.iter().filter_map(|segment| segment.header);
         let mut bases: Vec<u64> =
             headers.filter(|header| header.epoch == epoch).map(|header| header.base).collect();
@@ -131,7 +131,7 @@ impl WalFiles {
 
     /// Returns the lowest LSN at which `epoch` may have data.
     pub(crate) fn lowest_lsn(&self, epoch: u64) -> Option<u64> {
-        self.bases(epoch).first().copied().into_iter().chain(self.lowest_lsn_in_ring(epoch)).min()
+        self.base_lsns(epoch).first().copied().into_iter().chain(self.lowest_lsn_in_ring(epoch)).min()
     }
 
     /// Returns the lowest LSN of a frame of `epoch` in the ring buffer.
@@ -144,29 +144,29 @@ impl WalFiles {
         let ring = self.ring.filter(|ring| ring.epoch == epoch && !self.ring_bytes.is_empty())?;
         let capacity = ring.capacity;
         let frame = |offset: u64| &self.ring_bytes[offset as usize..offset as usize + FRAME_BYTES];
-        let validates =
+        let is_valid_at =
             |offset: u64, lsn: u64| decode_fragment(epoch, lsn, frame(offset)).is_some();
         let offsets = || (0..capacity).step_by(FRAME_BYTES);
         // Byte 6 of a frame is the type of its first fragment, which is never 0.
-        let written = |offset: &u64| frame(*offset)[6] != 0;
-        let ends = self.segments.iter().filter_map(|segment| segment.header).map(|h| h.base);
-        let known = ends.chain(self.ring_durable_lsn).max().unwrap_or(0);
+        let is_written = |offset: &u64| frame(*offset)[6] != 0;
+        let segment_bases = self.segments.iter().filter_map(|segment| segment.header).map(|header| header.base);
+        let highest_known_lsn = segment_bases.chain(self.ring_durable_lsn).max().unwrap_or(0);
         // Try the nearby laps first. LSNs grow for the life of a database, so they can exceed the
         // limit of the exhaustive search.
-        let near = ((known / capacity).saturating_sub(1)..)
+        let nearby_laps = ((highest_known_lsn / capacity).saturating_sub(1)..)
             .take(NEARBY_LAPS)
             .map(|index| index * capacity);
-        let all = (0..SEARCH_LSN_MAX / capacity).map(|index| index * capacity);
-        let any = |lap_start: &u64| {
-            offsets().filter(written).any(|offset| validates(offset, lap_start + offset))
+        let all_laps = (0..SEARCH_LSN_MAX / capacity).map(|index| index * capacity);
+        let has_valid_frame = |lap_start: &u64| {
+            offsets().filter(is_written).any(|offset| is_valid_at(offset, lap_start + offset))
         };
-        let lap_start = near.chain(all).find(any)?;
+        let lap_start = nearby_laps.chain(all_laps).find(has_valid_frame)?;
         let lap_starts = [lap_start.saturating_sub(capacity), lap_start, lap_start + capacity];
-        let found = offsets().filter(written).flat_map(|offset| {
-            let is_valid = move |lap_start: &u64| validates(offset, lap_start + offset);
+        let valid_lsns = offsets().filter(is_written).flat_map(|offset| {
+            let is_valid = move |lap_start: &u64| is_valid_at(offset, lap_start + offset);
             lap_starts.into_iter().filter(is_valid).map(move |lap_start| lap_start + offset)
         });
-        found.min()
+        valid_lsns.min()
     }
 }
 
@@ -175,7 +175,7 @@ pub(crate) fn run(
     arguments: &arguments::Wal,
     json: bool,
     out: &mut dyn Write,
-) -> Result<Verdict, Failure> {
+) -> Result<Verdict, CommandError> {
     let (database, lsn_range) = target(arguments)?;
     let files = WalFiles::read(&database)?;
     // Without an intact manifest the start of the WAL is unknown, so use its lowest LSN.
@@ -198,20 +198,20 @@ pub(crate) fn run(
     let mut records = 0u64;
     let mut operations = 0u64;
     let mut output_error: Option<std::io::Error> = None;
-    let walked = walk::walk(&database.disk, &database.path, start, &mut |record| {
+    let walk_result = walk::walk(&database.disk, &database.path, start, &mut |record| {
         if lsn_range.as_ref().is_some_and(|range| !range.contains(&record.lsn)) {
             return Ok(());
         }
         records += 1;
         operations += u64::from(record.count);
-        let printed = if json {
+        let print_result = if json {
             print_record_json(&record, arguments, out)
         } else {
             print_record(&record, arguments, out)
         };
         // The callback can only return engine errors. Save the output error, and stop the walk with
         // a placeholder error that is discarded below.
-        printed.map_err(|error| {
+        print_result.map_err(|error| {
             output_error = Some(error);
             Error::Closed
         })
@@ -219,25 +219,25 @@ pub(crate) fn run(
     if let Some(error) = output_error {
         return Err(error.into());
     }
-    let walked = walked?;
-    let durable_lsn = walked.durable_lsn.max(durable_lsn);
-    let intact = is_intact(&walked, durable_lsn);
+    let walk_result = walk_result?;
+    let durable_lsn = walk_result.durable_lsn.max(durable_lsn);
+    let intact = is_intact(&walk_result, durable_lsn);
     if json {
         let ending = json!({
-            "end": ending_json(&walked, durable_lsn, intact),
+            "end": ending_json(&walk_result, durable_lsn, intact),
             "records": records, "operations": operations
         });
         writeln!(out, "{ending}")?;
     } else {
-        let counts = (count(records, "record"), count(operations, "operation"));
+        let counts = (format_count(records, "record"), format_count(operations, "operation"));
         writeln!(out, "{}, {}", counts.0, counts.1)?;
-        print_ending(&walked, durable_lsn, intact, out)?;
+        print_ending(&walk_result, durable_lsn, intact, out)?;
     }
     Ok(Verdict::intact_if(intact))
 }
 
 /// Returns the database, and the LSN range to print if the argument is a single segment.
-fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Range<u64>>), Failure> {
+fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Range<u64>>), CommandError> {
     let target = &arguments.target;
     if target.is_dir() {
         let database = Database::from_directory(target)?;
@@ -262,7 +262,7 @@ fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Rang
         (database, Some(FileKind::Ring)) => Ok((database, None)),
         _ => {
             let name = file_name(target);
-            Failure::usage(format!(
+            CommandError::usage(format!(
                 "{name} is not a WAL file name; expected a name like 000003.wal"
             ))
         }
@@ -271,9 +271,9 @@ fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Rang
 
 /// Returns true if nothing is missing below the durable LSN and the first gap is not a malformed
 /// fragment. Holes after the durable LSN are torn writes.
-pub(crate) fn is_intact(walked: &WalkResult, durable_lsn: u64) -> bool {
-    let first = walked.holes.first().unwrap_or(&walked.end);
-    first.invalid_content.is_none() && durable_lsn <= first.lsns.start
+pub(crate) fn is_intact(walk_result: &WalkResult, durable_lsn: u64) -> bool {
+    let first_gap = walk_result.holes.first().unwrap_or(&walk_result.end);
+    first_gap.invalid_content.is_none() && durable_lsn <= first_gap.lsns.start
 }
 
 fn print_files(
@@ -291,7 +291,7 @@ fn print_files(
     }
     writeln!(out, "WAL starts at epoch {}, LSN {}", start.epoch, frame_ceil(start.lsn))?;
     for Segment { slot, header, is_spare, file_bytes } in &files.segments {
-        write!(out, "{slot:06}.wal {:>10}  ", report::bytes(*file_bytes))?;
+        write!(out, "{slot:06}.wal {:>10}  ", report::format_bytes(*file_bytes))?;
         match header {
             Some(header) => writeln!(
                 out,
@@ -309,7 +309,7 @@ fn print_files(
         Some(ring) => writeln!(
             out,
             "RING       {:>10}  epoch {}, durable LSN {}",
-            report::bytes(ring.capacity),
+            report::format_bytes(ring.capacity),
             ring.epoch,
             files.ring_durable_lsn.map_or("unknown".to_owned(), |lsn| lsn.to_string())
         ),
@@ -347,11 +347,11 @@ fn print_record(
     arguments: &arguments::Wal,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    let last = record.sequence + u64::from(record.count).saturating_sub(1);
-    let operations = count(u64::from(record.count), "operation");
+    let last_sequence = record.sequence + u64::from(record.count).saturating_sub(1);
+    let operations = format_count(u64::from(record.count), "operation");
     writeln!(
         out,
-        "LSN {:<10} seq {}..={last}  {operations}, {} bytes",
+        "LSN {:<10} seq {}..={last_sequence}  {operations}, {} bytes",
         record.lsn,
         record.sequence,
         record.batch.len()
@@ -407,15 +407,15 @@ fn print_record_json(
 }
 
 fn print_ending(
-    walked: &WalkResult,
+    walk_result: &WalkResult,
     durable_lsn: u64,
     intact: bool,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    let first = walked.holes.first().unwrap_or(&walked.end);
-    let end = first.lsns.start;
-    let location = format!("LSN {end} ({} at offset {})", file_name(&first.path), first.offset);
-    if let Some(detail) = first.invalid_content {
+    let first_gap = walk_result.holes.first().unwrap_or(&walk_result.end);
+    let end_lsn = first_gap.lsns.start;
+    let location = format!("LSN {end_lsn} ({} at offset {})", file_name(&first_gap.path), first_gap.offset);
+    if let Some(detail) = first_gap.invalid_content {
         writeln!(out, "corrupt at {location}: {detail}")?;
     } else if !intact {
         writeln!(
@@ -423,12 +423,12 @@ fn print_ending(
             "corrupt at {location}: no valid fragment here, but the WAL was durable up to LSN \
              {durable_lsn}"
         )?;
-    } else if walked.unfinished || !walked.holes.is_empty() {
+    } else if walk_result.has_partial_record || !walk_result.holes.is_empty() {
         writeln!(
             out,
             "torn tail at {location}: the data after it was never acknowledged as durable"
         )?;
-    } else if durable_lsn == end {
+    } else if durable_lsn == end_lsn {
         writeln!(out, "clean end at {location}: all records are durable")?;
     } else {
         writeln!(
@@ -437,7 +437,7 @@ fn print_ending(
              buffered"
         )?;
     }
-    for hole in &walked.holes {
+    for hole in &walk_result.holes {
         writeln!(
             out,
             "records resume at LSN {}, after a hole that starts at LSN {}",
@@ -449,20 +449,20 @@ fn print_ending(
 
 /// Describes the end of the WAL as JSON. The key `promised` holds the durable LSN, and the reason
 /// `damage` means corruption.
-fn ending_json(walked: &WalkResult, durable_lsn: u64, intact: bool) -> Value {
-    let first = walked.holes.first().unwrap_or(&walked.end);
-    let torn = walked.unfinished || !walked.holes.is_empty();
-    let why = match (intact, torn) {
+fn ending_json(walk_result: &WalkResult, durable_lsn: u64, intact: bool) -> Value {
+    let first_gap = walk_result.holes.first().unwrap_or(&walk_result.end);
+    let is_torn = walk_result.has_partial_record || !walk_result.holes.is_empty();
+    let end_kind = match (intact, is_torn) {
         (false, _) => "damage",
         (true, true) => "torn tail",
         (true, false) => "clean end",
     };
     json!({
-        "why": why,
-        "lsn": first.lsns.start,
-        "file": file_name(&first.path),
-        "offset": first.offset,
+        "why": end_kind,
+        "lsn": first_gap.lsns.start,
+        "file": file_name(&first_gap.path),
+        "offset": first_gap.offset,
         "promised": durable_lsn,
-        "reason": first.invalid_content,
+        "reason": first_gap.invalid_content,
     })
 }

@@ -43,7 +43,7 @@ fn manifest_prints_edits_and_resulting_state() {
     let fixture = small_database();
     let path = fixture.path();
     let stdout = run(0, &["manifest", path_str(&path)]);
-    for part in [
+    for expected in [
         "create keyspace 1 \"ages\"",
         "change options of keyspace 1 \"ages\"",
         "L0 trigger 2, TTL 3600s",
@@ -51,7 +51,7 @@ fn manifest_prints_edits_and_resulting_state() {
         "L0: 1 table",
         "\"ash\" to \"yew",
     ] {
-        assert!(stdout.contains(part), "{part}: {stdout}");
+        assert!(stdout.contains(expected), "{expected}: {stdout}");
     }
     let document = &json_lines(&run(0, &["--json", "manifest", path_str(&path)]))[0];
     assert_eq!(document["keyspaces"][1]["name"], "ages");
@@ -66,8 +66,8 @@ fn wal_prints_records_operations_and_end() {
     let fixture = small_database();
     let path = fixture.path();
     let stdout = run(0, &["wal", path_str(&path), "--operations", "--values"]);
-    for part in ["put keyspace 1 \"elm\" = \"300\"", "delete keyspace 0 \"oak\"", "clean end"] {
-        assert!(stdout.contains(part), "{part}: {stdout}");
+    for expected in ["put keyspace 1 \"elm\" = \"300\"", "delete keyspace 0 \"oak\"", "clean end"] {
+        assert!(stdout.contains(expected), "{expected}: {stdout}");
     }
     let end = json_lines(&run(0, &["wal", path_str(&path), "--json"])).pop().unwrap();
     assert_eq!((&end["records"], &end["operations"]), (&Value::from(1), &Value::from(2)));
@@ -84,18 +84,18 @@ fn table_prints_properties_and_entries() {
     let fixture = small_database();
     let table = fixture.files(|name| name.ends_with(".sst")).pop().unwrap();
     let stdout = run(0, &["table", path_str(&table), "--entries", "--verify"]);
-    for part in [
+    for expected in [
         "1 tombstone",
         "blocked, 10 bits per key",
         "yew\\x00\\xff @2 put 4",
         "ash @3 delete 0",
         "OK: ",
     ] {
-        assert!(stdout.contains(part), "{part}: {stdout}");
+        assert!(stdout.contains(expected), "{expected}: {stdout}");
     }
-    let printed = json_lines(&run(0, &["table", path_str(&table), "--entries", "--json"]));
-    assert_eq!(printed[0]["table"]["entries"], 3);
-    assert_eq!(printed[2]["key"], "oak");
+    let documents = json_lines(&run(0, &["table", path_str(&table), "--entries", "--json"]));
+    assert_eq!(documents[0]["table"]["entries"], 3);
+    assert_eq!(documents[2]["key"], "oak");
     // A printed key is accepted as an argument.
     assert_eq!(
         run(0, &["scan", path_str(&fixture.path()), "--from", "yew\\x00\\xff", "--keys-only"]),
@@ -106,28 +106,28 @@ fn table_prints_properties_and_entries() {
 #[test]
 fn check_and_verify_report_the_file_with_a_bit_flip() {
     // `check` must detect a bit flip in a table, the manifest or `CURRENT`, and report that file.
-    let mut fixture = Fixture::filled(21);
+    let mut fixture = Fixture::with_data(21);
     let path = fixture.path();
     let stdout = run(0, &["check", path_str(&path)]);
     assert!(stdout.contains("OK: "), "{stdout}");
-    let all = fixture.files(|_| true);
-    let files: Vec<&str> = all.iter().map(|file| path_str(file)).collect();
+    let all_paths = fixture.files(|_| true);
+    let files: Vec<&str> = all_paths.iter().map(|file| path_str(file)).collect();
     run(0, &[&["verify"], &files[..]].concat());
     for file in fixture
         .files(|name| name.ends_with(".sst") || name.starts_with("MANIFEST") || name == "CURRENT")
     {
-        let intact = fs::read(&file).unwrap();
+        let original_bytes = fs::read(&file).unwrap();
         let name = file.file_name().unwrap().to_str().unwrap();
         for _ in 0..2 {
             // Avoid the end of the file. A corrupt final mark record in a manifest counts as a torn
             // tail, and a table has 4 bytes that are never read.
-            let at = fixture.random.below(intact.len() as u64 * 3 / 4);
-            flip_bit(&file, at);
+            let offset = fixture.random.below(original_bytes.len() as u64 * 3 / 4);
+            flip_bit(&file, offset);
             let stdout = run(1, &["check", path_str(&path)]);
-            assert!(stdout.contains(name), "{name} at {at}: {stdout}");
+            assert!(stdout.contains(name), "{name} at {offset}: {stdout}");
             let stdout = run(1, &["verify", path_str(&file)]);
             assert!(stdout.contains("corrupt: ") && stdout.contains(name), "{stdout}");
-            fs::write(&file, &intact).unwrap();
+            fs::write(&file, &original_bytes).unwrap();
         }
     }
     run(0, &["check", path_str(&path)]);
@@ -183,15 +183,15 @@ fn checking_an_unopened_checkpoint_creates_no_files() {
     let db = Db::open(fixture.path(), options()).unwrap();
     db.checkpoint(&copy).unwrap();
     db.close().unwrap();
-    let before = common::files(&copy, |_| true);
+    let initial_files = common::files(&copy, |_| true);
     run(0, &["check", path_str(&copy)]);
     run(0, &["stats", path_str(&copy)]);
-    assert_eq!(common::files(&copy, |_| true), before);
+    assert_eq!(common::files(&copy, |_| true), initial_files);
 }
 
 #[test]
 fn stats_totals_match_check() {
-    let fixture = Fixture::filled(22);
+    let fixture = Fixture::with_data(22);
     let path = fixture.path();
     let stdout = run(0, &["stats", path_str(&path)]);
     assert!(stdout.contains("keyspace 1 \"other\"") && stdout.contains("####"), "{stdout}");
@@ -203,8 +203,8 @@ fn stats_totals_match_check() {
         keyspaces.iter().flat_map(levels).map(|level| level["entries"].as_u64().unwrap()).sum();
     assert_eq!(Some(entries), check["entries"].as_u64());
     // The repair tests rely on this fixture having several levels.
-    let used = levels(&keyspaces[0]).iter().filter(|level| level["tables"] != 0).count();
-    assert!(used >= 3, "{stdout}");
+    let nonempty_levels = levels(&keyspaces[0]).iter().filter(|level| level["tables"] != 0).count();
+    assert!(nonempty_levels >= 3, "{stdout}");
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn wrong_keyspace_or_path_prints_a_hint() {
 fn scan_honors_range_and_format_options() {
     let fixture = small_database();
     let path = fixture.path();
-    let scan = |more: &[&str]| run(0, &[&["scan", path_str(&path)], more].concat());
+    let scan = |flags: &[&str]| run(0, &[&["scan", path_str(&path)], flags].concat());
     assert_eq!(scan(&[]), "yew\\x00\\xff = 2000\n");
     assert_eq!(scan(&["--keyspace", "ages"]), "elm = 300\n");
     assert_eq!(scan(&["--keyspace", "ages", "--hex"]), "656c6d = 333030\n");
@@ -251,7 +251,7 @@ fn scan_honors_range_and_format_options() {
 fn invalid_arguments_print_helpful_errors() {
     let fixture = small_database();
     let path = fixture.path();
-    for (arguments, part) in [
+    for (arguments, expected) in [
         (&["chek", path_str(&path)][..], "'check'"),
         (&["scan", path_str(&path), "--from", "a\\q"], "invalid escape sequence"),
         (&["scan", path_str(&path), "--prefix", "a", "--from", "b"], "cannot be used with"),
@@ -261,7 +261,7 @@ fn invalid_arguments_print_helpful_errors() {
         (&["verify"], "FILE"),
     ] {
         let stderr = run_failing(arguments);
-        assert!(stderr.contains(part), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
     }
     assert!(run(0, &["repair", "--help"]).contains("may reappear"));
     assert!(run(0, &["scan", "--help"]).contains("read-only"));

@@ -40,10 +40,10 @@ fn repair(fixture: &Fixture) -> String {
     let path = fixture.path();
     let path = path.to_str().unwrap();
     let names = || files(Path::new(path), |_| true);
-    let before = names();
+    let initial_names = names();
     let plan = run(0, &["repair", path, "--dry-run"]);
     assert!(plan.contains("nothing was changed"), "{plan}");
-    assert_eq!(names(), before, "the dry run added or removed files");
+    assert_eq!(names(), initial_names, "the dry run added or removed files");
     let stdout = run(0, &["repair", path]);
     run(0, &["check", path]);
     stdout
@@ -54,7 +54,7 @@ fn data_survives_loss_of_current_and_manifest() {
     // The data in intact tables and in the WAL must survive the loss of the metadata files.
     for seed in seeds(2) {
         for (lose_current, lose_manifest) in [(true, false), (false, true), (true, true)] {
-            let fixture = Fixture::filled(seed);
+            let fixture = Fixture::with_data(seed);
             let current = fixture.path().join("CURRENT");
             if lose_current {
                 fs::remove_file(&current).unwrap();
@@ -78,15 +78,15 @@ fn data_survives_loss_of_current_and_manifest() {
 }
 
 #[test]
-fn range_deletes_and_merge_operands_survive_loss_of_current() {
+fn range_tombstones_and_merge_operands_survive_loss_of_current() {
     // Both are recovered with the manifest. Without a manifest, the plan warns that range
     // tombstones are lost.
-    let mut fixture = Fixture::filled(11);
+    let mut fixture = Fixture::with_data(11);
     let db = fixture.open();
-    let mut counting = common::keyspace_options();
-    counting.merge_operator = Some("counter".to_owned());
-    counting.ttl = Some(std::time::Duration::from_secs(1 << 30));
-    let counts = db.create_keyspace("counts", counting).unwrap();
+    let mut counter_options = common::keyspace_options();
+    counter_options.merge_operator = Some("counter".to_owned());
+    counter_options.ttl = Some(std::time::Duration::from_secs(1 << 30));
+    let counts = db.create_keyspace("counts", counter_options).unwrap();
     let keys: Vec<Vec<u8>> = fixture.model["default"].keys().cloned().collect();
     let (from, to) = (keys[keys.len() / 4].clone(), keys[keys.len() / 2].clone());
     db.delete_range(&from[..]..&to[..]).unwrap();
@@ -97,10 +97,10 @@ fn range_deletes_and_merge_operands_survive_loss_of_current() {
     }
     let model = BTreeMap::from([(b"n".to_vec(), 6i64.to_le_bytes().to_vec())]);
     fixture.model.insert("counts".to_owned(), model);
-    let unapplied = db.stats().keyspaces[0].range_deletes;
+    let unapplied_count = db.stats().keyspaces[0].range_deletes;
     drop(counts);
     db.close().unwrap();
-    assert!(unapplied > 0, "the range delete must still be unapplied");
+    assert!(unapplied_count > 0, "the range delete must still be unapplied");
     let path = fixture.path();
     assert!(run(0, &["manifest", path.to_str().unwrap()]).contains("delete range"));
     fs::remove_file(path.join("CURRENT")).unwrap();
@@ -112,7 +112,7 @@ fn range_deletes_and_merge_operands_survive_loss_of_current() {
     fixture
         .files(|name| name.starts_with("MANIFEST"))
         .iter()
-        .for_each(|m| fs::remove_file(m).unwrap());
+        .for_each(|manifest| fs::remove_file(manifest).unwrap());
     assert!(repair(&fixture).contains("range deletes"));
 }
 
@@ -120,7 +120,7 @@ fn range_deletes_and_merge_operands_survive_loss_of_current() {
 fn ingested_table_is_kept_with_a_manifest_and_set_aside_without() {
     // Repair keeps an ingested table that a manifest describes. Without a manifest, it sets the
     // file aside unchanged and prints how to restore it.
-    let mut fixture = Fixture::filled(12);
+    let mut fixture = Fixture::with_data(12);
     let file = fixture.directory.path().join("made.sst");
     let mut writer = SstFileWriter::create(&file, &common::keyspace_options()).unwrap();
     // Use a separate keyspace, so that no compaction rewrites the file.
@@ -148,16 +148,16 @@ fn ingested_table_is_kept_with_a_manifest_and_set_aside_without() {
     fixture
         .files(|name| name.starts_with("MANIFEST"))
         .iter()
-        .for_each(|m| fs::remove_file(m).unwrap());
+        .for_each(|manifest| fs::remove_file(manifest).unwrap());
     let stdout = repair(&fixture);
     assert!(stdout.contains("ingest it again"), "{stdout}");
-    let lost = files(&path.join("lost-2"), |name| name.ends_with(".sst"));
-    assert_eq!(lost.len(), 1, "{stdout}");
-    let dump = run(0, &["table", lost[0].to_str().unwrap(), "--entries"]);
+    let lost_tables = files(&path.join("lost-2"), |name| name.ends_with(".sst"));
+    assert_eq!(lost_tables.len(), 1, "{stdout}");
+    let dump = run(0, &["table", lost_tables[0].to_str().unwrap(), "--entries"]);
     assert!(dump.contains("external SST file") && dump.contains("kez"), "{dump}");
     let db = fixture.open();
     let keyspace = db.create_keyspace("taken", common::keyspace_options()).unwrap();
-    keyspace.ingest(&lost, &IngestOptions::default()).unwrap();
+    keyspace.ingest(&lost_tables, &IngestOptions::default()).unwrap();
     drop(keyspace);
     db.close().unwrap();
     let ingested = fixture.model.remove("taken").unwrap();
@@ -171,7 +171,7 @@ fn large_batch_table_is_set_aside_without_a_manifest() {
     // A batch that bypasses the memtable has its sequence number only in the manifest. If that is
     // lost, older values must not silently shadow the batch.
     let fixture = Fixture::new(13);
-    let db = open_idle(&fixture.path());
+    let db = open_manual(&fixture.path());
     db.put(b"k", b"old").unwrap();
     db.put(b"gone", b"old").unwrap();
     db.flush().unwrap();
@@ -189,9 +189,9 @@ fn large_batch_table_is_set_aside_without_a_manifest() {
         .for_each(|path| fs::remove_file(path).unwrap());
     let stdout = repair(&fixture);
     assert!(stdout.contains("ingest it again"), "{stdout}");
-    let db = open_idle(&fixture.path());
-    let lost = files(&fixture.path().join("lost-1"), |name| name.ends_with(".sst"));
-    db.default_keyspace().ingest(&lost, &IngestOptions::default()).unwrap();
+    let db = open_manual(&fixture.path());
+    let lost_tables = files(&fixture.path().join("lost-1"), |name| name.ends_with(".sst"));
+    db.default_keyspace().ingest(&lost_tables, &IngestOptions::default()).unwrap();
     assert_eq!(db.get(b"k").unwrap().as_deref(), Some(&b"new"[..]));
     assert!(db.get(b"gone").unwrap().is_none() && db.get(b"m\x05").unwrap().is_some());
     db.close().unwrap();
@@ -205,22 +205,22 @@ fn wal_records_older_than_an_ingest_are_replayed() {
     let mut writer = SstFileWriter::create(&file, &common::keyspace_options()).unwrap();
     writer.put(b"m", b"ingested").unwrap();
     writer.finish().unwrap();
-    let busy = fixture.directory.path().join("busy");
-    let db = open_idle(&busy);
+    let live_path = fixture.directory.path().join("busy");
+    let db = open_manual(&live_path);
     db.put(b"before", b"1").unwrap();
     db.default_keyspace().ingest(&[&file], &IngestOptions::default()).unwrap();
     db.default_keyspace().put_with(b"later", b"1", &WriteOptions::sync()).unwrap();
     db.create_keyspace("damaged", common::keyspace_options()).unwrap();
     // Simulate a kill by copying the open database.
     fs::create_dir(fixture.path()).unwrap();
-    for path in files(&busy, |name| name != "LOCK") {
+    for path in files(&live_path, |name| name != "LOCK") {
         fs::copy(&path, fixture.path().join(path.file_name().unwrap())).unwrap();
     }
     drop(db);
     let manifest = fixture.files(|name| name.starts_with("MANIFEST")).remove(0);
     let bytes = fs::read(&manifest).unwrap();
-    let at = bytes.windows(7).position(|window| window == b"damaged").unwrap();
-    flip_bit(&manifest, at as u64);
+    let offset = bytes.windows(7).position(|window| window == b"damaged").unwrap();
+    flip_bit(&manifest, offset as u64);
     repair(&fixture);
     let db = Db::open(fixture.path(), large_l0_options()).unwrap();
     for key in [&b"before"[..], b"m", b"later"] {
@@ -256,7 +256,7 @@ fn filter_prefix_option_is_inferred_from_tables() {
 #[test]
 fn data_survives_a_truncated_manifest() {
     for (seed, keep_current) in [(4, true), (5, false), (6, true)] {
-        let fixture = Fixture::filled(seed);
+        let fixture = Fixture::with_data(seed);
         let manifest = fixture.files(|name| name.starts_with("MANIFEST")).pop().unwrap();
         let bytes = fs::read(&manifest).unwrap();
         fs::write(&manifest, &bytes[..bytes.len() / 2]).unwrap();
@@ -293,9 +293,9 @@ fn compaction_outputs_survive_a_manifest_without_tables() {
     let disk: Arc<dyn Disk> = Arc::new(PosixDisk::new());
     let number = FileNumber(number.parse().unwrap());
     let walked = walk::walk(&disk, &fixture.path(), number, 0).unwrap();
-    let adds_table = |edit: &VersionEdit| !edit.added.is_empty();
-    let first = walked.records.iter().find(|record| record.edit.as_ref().is_some_and(adds_table));
-    let end = first.unwrap().offset as usize;
+    let adds_table = |edit: &VersionEdit| !edit.added_tables.is_empty();
+    let first_add = walked.records.iter().find(|record| record.edit.as_ref().is_some_and(adds_table));
+    let end = first_add.unwrap().offset as usize;
     assert!(end < bytes.len());
     fs::write(&manifest, &bytes[..end]).unwrap();
     repair(&fixture);
@@ -332,13 +332,13 @@ fn leftover_compaction_inputs_do_not_change_contents() {
         let db = fixture.open();
         fixture.write(&db, 3000, 1500);
         db.flush().unwrap();
-        let kept = fixture.directory.path().join("kept");
+        let checkpoint_path = fixture.directory.path().join("kept");
         // The checkpoint preserves the input tables of the compaction.
-        db.checkpoint(&kept).unwrap();
+        db.checkpoint(&checkpoint_path).unwrap();
         db.compact().unwrap();
         fixture.write(&db, 300, 1500);
         db.close().unwrap();
-        for path in files(&kept, |name| name.ends_with(".sst")) {
+        for path in files(&checkpoint_path, |name| name.ends_with(".sst")) {
             let to = fixture.path().join(path.file_name().unwrap());
             if !to.exists() {
                 fs::copy(&path, to).unwrap();
@@ -356,7 +356,7 @@ fn leftover_compaction_inputs_do_not_change_contents() {
 
 #[test]
 fn corrupt_table_is_moved_to_lost_directory() {
-    let fixture = Fixture::filled(10);
+    let fixture = Fixture::with_data(10);
     let table = fixture.files(|name| name.ends_with(".sst")).pop().unwrap();
     flip_bit(&table, 200);
     fs::write(fixture.path().join("CURRENT.tmp"), b"half-made").unwrap();
@@ -370,7 +370,7 @@ fn corrupt_table_is_moved_to_lost_directory() {
 #[test]
 fn tables_of_a_dropped_keyspace_are_excluded() {
     // If the new manifest listed a table of a dropped keyspace, the database would fail to open.
-    let fixture = Fixture::filled(15);
+    let fixture = Fixture::with_data(15);
     let db = fixture.open();
     db.create_keyspace("gone", common::keyspace_options()).unwrap();
     db.drop_keyspace("gone").unwrap();
@@ -392,7 +392,7 @@ fn corrupt_wal_keeps_all_readable_records() {
     let mut fixture = Fixture::new(11);
     let db = fixture.open();
     fixture.write(&db, 60, 2000);
-    let before = fixture.model.clone();
+    let expected = fixture.model.clone();
     fixture.write(&db, 1, 2000);
     let segment_count = fixture.files(|name| name.ends_with(".wal")).len();
     db.close().unwrap();
@@ -401,16 +401,16 @@ fn corrupt_wal_keeps_all_readable_records() {
     let wal = run(0, &["--json", "wal", path.to_str().unwrap()]);
     let lines: Vec<serde_json::Value> =
         wal.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let last = lines.iter().rev().find(|line| line["sequence"].is_u64()).unwrap();
+    let last_record = lines.iter().rev().find(|line| line["sequence"].is_u64()).unwrap();
     let start = lines[0]["start"]["lsn"].as_u64().unwrap();
-    let offset = 4096 + last["lsn"].as_u64().unwrap() - start;
+    let offset = 4096 + last_record["lsn"].as_u64().unwrap() - start;
     // Corrupt the last record in both the segment and the ring buffer.
     for path in fixture.files(|name| name.ends_with(".wal")) {
         flip_bit(&path, offset + 20);
     }
     let ring = fixture.path().join("RING");
     let capacity = fs::metadata(&ring).unwrap().len() - 4096;
-    flip_bit(&ring, 4096 + last["lsn"].as_u64().unwrap() % capacity + 20);
+    flip_bit(&ring, 4096 + last_record["lsn"].as_u64().unwrap() % capacity + 20);
     let path = path.to_str().unwrap();
     assert!(run(1, &["check", path]).contains("corrupt: "));
     // Simulate a repair that was killed just after it removed the old WAL.
@@ -424,19 +424,19 @@ fn corrupt_wal_keeps_all_readable_records() {
     let stdout = run(0, &["repair", path]);
     assert!(stdout.contains("to a new WAL"), "{stdout}");
     run(0, &["check", path]);
-    assert!(fixture.contents() == before);
+    assert!(fixture.contents() == expected);
 }
 
 #[test]
 fn intact_database_is_not_modified() {
-    let fixture = Fixture::filled(12);
+    let fixture = Fixture::with_data(12);
     let path = fixture.path();
-    let before: Vec<Vec<u8>> =
-        fixture.files(|_| true).iter().map(|p| fs::read(p).unwrap()).collect();
+    let initial_contents: Vec<Vec<u8>> =
+        fixture.files(|_| true).iter().map(|file| fs::read(file).unwrap()).collect();
     assert!(run(0, &["repair", path.to_str().unwrap()]).contains("nothing to repair"));
-    let after: Vec<Vec<u8>> =
-        fixture.files(|_| true).iter().map(|p| fs::read(p).unwrap()).collect();
-    assert!(before == after);
+    let final_contents: Vec<Vec<u8>> =
+        fixture.files(|_| true).iter().map(|file| fs::read(file).unwrap()).collect();
+    assert!(initial_contents == final_contents);
 }
 
 #[test]
@@ -487,7 +487,7 @@ fn change_feed_options() -> Options {
 }
 
 /// Opens a database that flushes and compacts only on request.
-fn open_idle(path: &Path) -> Db {
+fn open_manual(path: &Path) -> Db {
     let environment = Environment::manual(Arc::new(PosixDisk::new()));
     Db::open_in(environment, path, large_l0_options()).unwrap()
 }
@@ -497,22 +497,22 @@ fn corrupt_change_file_is_moved_to_lost_directory() {
     // The repaired database passes `check`, and the change feed reports the missing changes.
     let fixture = Fixture::new(15);
     let db = Db::open(fixture.path(), change_feed_options()).unwrap();
-    let before = db.snapshot().sequence();
+    let initial_sequence = db.snapshot().sequence();
     db.put(b"a", &[7; 100]).unwrap();
     db.flush().unwrap();
-    let after = db.snapshot().sequence();
+    let flushed_sequence = db.snapshot().sequence();
     db.put(b"b", &[7; 100]).unwrap();
     db.flush().unwrap();
     db.close().unwrap();
-    let name = format!("{:06}.chg", before + 1);
+    let name = format!("{:06}.chg", initial_sequence + 1);
     flip_bit(&fixture.path().join(&name), 60);
     assert!(repair(&fixture).contains(&format!("set aside {name}: ")));
     assert!(fixture.path().join("lost-1").join(&name).exists());
     let db = Db::open(fixture.path(), change_feed_options()).unwrap();
     assert!(db.get(b"a").unwrap().is_some());
-    assert!(matches!(db.changes(before), Err(Error::ChangesGone { .. })));
-    let commit = db.changes(after).unwrap().next().unwrap().unwrap();
-    assert_eq!(commit.first(), after + 1);
+    assert!(matches!(db.changes(initial_sequence), Err(Error::ChangesGone { .. })));
+    let commit = db.changes(flushed_sequence).unwrap().next().unwrap().unwrap();
+    assert_eq!(commit.first(), flushed_sequence + 1);
     db.close().unwrap();
 }
 
@@ -523,7 +523,7 @@ fn change_feed_reports_a_gap_after_manifest_truncation() {
     let db = Db::open(fixture.path(), change_feed_options()).unwrap();
     db.put(b"a", &[7; 100]).unwrap();
     db.flush().unwrap();
-    let after = db.snapshot().sequence();
+    let flushed_sequence = db.snapshot().sequence();
     let manifest = fixture.files(|name| name.starts_with("MANIFEST")).remove(0);
     let size = manifest.metadata().unwrap().len();
     for _ in 0..8 {
@@ -538,7 +538,7 @@ fn change_feed_reports_a_gap_after_manifest_truncation() {
     let db = Db::open(fixture.path(), change_feed_options()).unwrap();
     assert!(db.get(b"b").unwrap().is_some());
     db.put(b"d", b"1").unwrap();
-    assert!(matches!(db.changes(after), Err(Error::ChangesGone { .. })));
+    assert!(matches!(db.changes(flushed_sequence), Err(Error::ChangesGone { .. })));
     db.close().unwrap();
 }
 

@@ -35,7 +35,7 @@ impl Zipf {
     }
 
     /// Returns a random popularity rank. Rank 0 is the most frequent.
-    pub(crate) fn rank(&self, rng: &mut Random) -> u64 {
+    pub(crate) fn random_rank(&self, rng: &mut Random) -> u64 {
         let uniform = uniform(rng);
         let scaled = uniform * self.zeta;
         if scaled < 1.0 {
@@ -49,8 +49,8 @@ impl Zipf {
     }
 
     /// Returns a random record number. Popular records are scattered across the key range.
-    pub(crate) fn record(&self, rng: &mut Random) -> u64 {
-        scramble(self.rank(rng).wrapping_add(1)) % self.count
+    pub(crate) fn random_record(&self, rng: &mut Random) -> u64 {
+        scramble(self.random_rank(rng).wrapping_add(1)) % self.count
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
     fn rank_frequencies_follow_zipf_distribution() {
         let (zipf, mut rng) = (Zipf::new(1000), Random::new(7));
         let mut counts = vec![0_u32; 1000];
-        (0..200_000).for_each(|_| counts[zipf.rank(&mut rng) as usize] += 1);
+        (0..200_000).for_each(|_| counts[zipf.random_rank(&mut rng) as usize] += 1);
         let expected = 200_000.0 / zipf.zeta;
         assert!(
             (f64::from(counts[0]) / expected - 1.0).abs() < 0.05,

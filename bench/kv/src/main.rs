@@ -22,7 +22,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use target::{Failure, Target, TargetKind};
+use target::{BoxError, Target, TargetKind};
 use treering_client::Level;
 use treering_random::Random;
 use workload::{Operation, Workload};
@@ -116,8 +116,8 @@ fn main() -> ExitCode {
     // On a single thread, concurrent requests are sent as one batch. With several threads each
     // request is sent separately, at about 10 times the cost.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let done = runtime.map_err(Failure::from).and_then(|runtime| runtime.block_on(run(settings)));
-    match done {
+    let result = runtime.map_err(BoxError::from).and_then(|runtime| runtime.block_on(run(settings)));
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("kv_bench: {error}");
@@ -126,7 +126,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(settings: Settings) -> Result<(), Failure> {
+async fn run(settings: Settings) -> Result<(), BoxError> {
     if settings.records == 0 || settings.clients == 0 {
         return Err("--records and --clients must be at least 1".into());
     }
@@ -146,7 +146,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
         load(&settings, &targets).await?;
     }
     let zipf = (!settings.uniform).then(|| Zipf::new(settings.records));
-    let mut count = settings.records;
+    let mut record_count = settings.records;
     for workload in settings.workload.clone() {
         let start = Instant::now();
         let run = Arc::new(Run {
@@ -154,12 +154,12 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             targets: targets.clone(),
             zipf: zipf.clone(),
             workload,
-            record_count: AtomicU64::new(count),
+            record_count: AtomicU64::new(record_count),
             next_operation: AtomicU64::new(0),
             start,
             histograms: Mutex::default(),
             deadline: start + Duration::from_secs_f64(settings.seconds),
-            progress: bar(
+            progress: progress_bar(
                 &settings,
                 (settings.seconds * 1000.0) as u64,
                 "{prefix} {wide_bar} {eta} left",
@@ -173,18 +173,18 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             client.await??;
         }
         run.progress.finish_and_clear();
-        report(&run, &run.histograms());
-        count = run.record_count.load(Ordering::Relaxed);
+        print_report(&run, &run.histograms());
+        record_count = run.record_count.load(Ordering::Relaxed);
     }
     Ok(())
 }
 
-fn bar(settings: &Settings, length: u64, template: &str) -> ProgressBar {
-    let bar = ProgressBar::new(length);
+fn progress_bar(settings: &Settings, length: u64, template: &str) -> ProgressBar {
+    let progress_bar = ProgressBar::new(length);
     if settings.json {
-        bar.set_draw_target(ProgressDrawTarget::hidden());
+        progress_bar.set_draw_target(ProgressDrawTarget::hidden());
     }
-    bar.with_style(
+    progress_bar.with_style(
         ProgressStyle::with_template(template).expect("the progress bar template is valid"),
     )
 }
@@ -205,28 +205,28 @@ fn value(settings: &Settings, rng: &mut Random) -> Bytes {
     value.into()
 }
 
-async fn load(settings: &Settings, targets: &[Target]) -> Result<(), Failure> {
-    let progress = bar(
+async fn load(settings: &Settings, targets: &[Target]) -> Result<(), BoxError> {
+    let progress = progress_bar(
         settings,
         settings.records,
         "loading {wide_bar} {human_pos} of {human_len}, {eta} left",
     );
-    let next = Arc::new(AtomicU64::new(0));
-    let is_sorted = settings.workload.contains(&Workload::E);
+    let next_record = Arc::new(AtomicU64::new(0));
+    let needs_sorted_keys = settings.workload.contains(&Workload::E);
     let clients: Vec<_> = (0..settings.clients)
         .map(|client| {
-            let (settings, next, progress) =
-                (settings.clone(), Arc::clone(&next), progress.clone());
+            let (settings, next_record, progress) =
+                (settings.clone(), Arc::clone(&next_record), progress.clone());
             let target = targets[client as usize % targets.len()].clone();
             tokio::spawn(async move {
                 let mut rng = Random::new(settings.seed ^ client << 32);
                 loop {
-                    let record = next.fetch_add(1, Ordering::Relaxed);
+                    let record = next_record.fetch_add(1, Ordering::Relaxed);
                     if record >= settings.records {
-                        return Ok::<(), Failure>(());
+                        return Ok::<(), BoxError>(());
                     }
                     let value = value(&settings, &mut rng);
-                    if is_sorted {
+                    if needs_sorted_keys {
                         target
                             .insert_sorted(
                                 record / RECORDS_PER_PARTITION,
@@ -255,15 +255,15 @@ impl Run {
 
     /// Runs one client until the workload ends. With `--rate`, the client claims the next scheduled
     /// operation and waits for its start time.
-    async fn run_client(self: Arc<Run>, client: u64) -> Result<(), Failure> {
+    async fn run_client(self: Arc<Run>, client: u64) -> Result<(), BoxError> {
         let target = &self.targets[client as usize % self.targets.len()];
         let mut rng = Random::new(self.settings.seed.wrapping_mul(31).wrapping_add(client));
         loop {
             let scheduled_at = match self.settings.rate {
                 None => Instant::now(),
                 Some(rate) => {
-                    let number = self.next_operation.fetch_add(1, Ordering::Relaxed);
-                    let scheduled_at = self.start + Duration::from_secs_f64(number as f64 / rate);
+                    let operation_number = self.next_operation.fetch_add(1, Ordering::Relaxed);
+                    let scheduled_at = self.start + Duration::from_secs_f64(operation_number as f64 / rate);
                     tokio::time::sleep_until(scheduled_at.into()).await;
                     scheduled_at
                 }
@@ -271,14 +271,14 @@ impl Run {
             if scheduled_at >= self.deadline {
                 return Ok(());
             }
-            let count = self.record_count.load(Ordering::Relaxed);
-            let operation = self.workload.next(self.zipf.as_ref(), count, &mut rng);
+            let record_count = self.record_count.load(Ordering::Relaxed);
+            let operation = self.workload.random_operation(self.zipf.as_ref(), record_count, &mut rng);
             self.execute(target, operation, &mut rng).await?;
             let latency_us = scheduled_at.elapsed().as_micros() as u64;
             let mut histograms = self.histograms();
             let histogram = match histograms.entry(operation.name()) {
-                std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
-                std::collections::btree_map::Entry::Vacant(new) => new.insert(Histogram::new(3)?),
+                std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
+                std::collections::btree_map::Entry::Vacant(entry) => entry.insert(Histogram::new(3)?),
             };
             histogram.record(latency_us.max(1))?;
             if client == 0 {
@@ -292,11 +292,11 @@ impl Run {
         target: &Target,
         operation: Operation,
         rng: &mut Random,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BoxError> {
         let key = |record| key(Some(self.workload), record);
         let require_found = |is_found: bool, record: u64| match is_found {
             true => Ok(()),
-            false => Err(Failure::from(format!(
+            false => Err(BoxError::from(format!(
                 "record {record} was not found; omit --loaded, or pass the --records value that \
                  was used for loading"
             ))),
@@ -333,11 +333,11 @@ impl Run {
     }
 }
 
-fn report(run: &Run, histograms: &Histograms) {
+fn print_report(run: &Run, histograms: &Histograms) {
     let seconds = run.start.elapsed().as_secs_f64();
     let total: u64 = histograms.values().map(|histogram| histogram.len()).sum();
     let percentiles =
-        |it: &Histogram<u64>| [50.0, 99.0, 99.9].map(|percent| it.value_at_percentile(percent));
+        |histogram: &Histogram<u64>| [50.0, 99.0, 99.9].map(|percent| histogram.value_at_percentile(percent));
     if run.settings.json {
         let operations: serde_json::Map<String, serde_json::Value> = histograms
             .iter()

@@ -15,7 +15,7 @@ mod etcd {
 use etcd::kv_client::KvClient;
 
 /// Number of connections per node for `TargetKind::Calls`.
-const CONNECTIONS: usize = 4;
+const CONNECTIONS_PER_NODE: usize = 4;
 
 /// The system under test and the way to access it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
@@ -44,7 +44,7 @@ pub(crate) enum Target {
 }
 
 /// Any error that ends the benchmark.
-pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 impl Target {
     /// Connects to `nodes`. Returns one target for the Treering client, which manages its own
@@ -55,7 +55,7 @@ impl Target {
         keyspace: &str,
         level: Level,
         is_synced: bool,
-    ) -> Result<Vec<Target>, Failure> {
+    ) -> Result<Vec<Target>, BoxError> {
         let mut targets = Vec::new();
         match kind {
             TargetKind::Treering => {
@@ -69,7 +69,7 @@ impl Target {
             TargetKind::Calls => {
                 for node in nodes {
                     // Use several connections to spread the load over the server's threads.
-                    for _ in 0..CONNECTIONS {
+                    for _ in 0..CONNECTIONS_PER_NODE {
                         let endpoint =
                             Endpoint::from_shared(format!("http://{node}"))?.tcp_nodelay(true);
                         let client = TreeringClient::new(endpoint.connect().await?);
@@ -95,7 +95,7 @@ impl Target {
     }
 
     /// Reads a record and returns whether it exists.
-    pub(crate) async fn read(&self, key: Bytes) -> Result<bool, Failure> {
+    pub(crate) async fn read(&self, key: Bytes) -> Result<bool, BoxError> {
         Ok(match self {
             Target::Treering(keyspace) => keyspace.get(key).await?.value().is_some(),
             Target::Calls(client, keyspace) => {
@@ -116,7 +116,7 @@ impl Target {
     }
 
     /// Writes a record.
-    pub(crate) async fn write(&self, key: Bytes, value: Bytes) -> Result<(), Failure> {
+    pub(crate) async fn write(&self, key: Bytes, value: Bytes) -> Result<(), BoxError> {
         match self {
             Target::Treering(keyspace) => drop(keyspace.put(key, value).await?),
             Target::Calls(client, keyspace) => {
@@ -143,7 +143,7 @@ impl Target {
         partition: u64,
         key: Bytes,
         value: Bytes,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BoxError> {
         match self {
             Target::Treering(keyspace) => {
                 let entry = Mutation { sort: key, value: Some(value), ..Mutation::default() };
@@ -162,7 +162,7 @@ impl Target {
 
     /// Reads up to `count` records in key order, starting at `key`. In Treering the scan is limited
     /// to `partition`.
-    pub(crate) async fn scan(&self, partition: u64, key: Bytes, count: u64) -> Result<(), Failure> {
+    pub(crate) async fn scan(&self, partition: u64, key: Bytes, count: u64) -> Result<(), BoxError> {
         match self {
             Target::Treering(keyspace) => {
                 keyspace.scan(format!("group{partition}"), key, count).await?;

@@ -57,24 +57,24 @@ impl Operation {
 impl Workload {
     /// Returns a random operation over `record_count` existing records. Records are selected
     /// uniformly if `zipf` is `None`.
-    pub(crate) fn next(self, zipf: Option<&Zipf>, count: u64, rng: &mut Random) -> Operation {
-        let roll = uniform(rng);
-        let pick_record = |rng: &mut Random| match zipf {
-            Some(zipf) => zipf.record(rng).min(count - 1),
-            None => rng.below(count),
+    pub(crate) fn random_operation(self, zipf: Option<&Zipf>, record_count: u64, rng: &mut Random) -> Operation {
+        let sample = uniform(rng);
+        let random_record = |rng: &mut Random| match zipf {
+            Some(zipf) => zipf.random_record(rng).min(record_count - 1),
+            None => rng.below(record_count),
         };
         match self {
-            Workload::Puts => Operation::Update(pick_record(rng)),
-            Workload::A if roll < 0.5 => Operation::Update(pick_record(rng)),
-            Workload::B if roll < 0.05 => Operation::Update(pick_record(rng)),
-            Workload::D | Workload::E if roll < 0.05 => Operation::Insert,
+            Workload::Puts => Operation::Update(random_record(rng)),
+            Workload::A if sample < 0.5 => Operation::Update(random_record(rng)),
+            Workload::B if sample < 0.05 => Operation::Update(random_record(rng)),
+            Workload::D | Workload::E if sample < 0.05 => Operation::Insert,
             Workload::D => Operation::Read(match zipf {
-                Some(zipf) => count - 1 - zipf.rank(rng).min(count - 1),
-                None => pick_record(rng),
+                Some(zipf) => record_count - 1 - zipf.random_rank(rng).min(record_count - 1),
+                None => random_record(rng),
             }),
-            Workload::E => Operation::Scan(pick_record(rng), 1 + rng.next_u64() % SCAN_COUNT_MAX),
-            Workload::F if roll < 0.5 => Operation::ReadModifyWrite(pick_record(rng)),
-            _ => Operation::Read(pick_record(rng)),
+            Workload::E => Operation::Scan(random_record(rng), 1 + rng.next_u64() % SCAN_COUNT_MAX),
+            Workload::F if sample < 0.5 => Operation::ReadModifyWrite(random_record(rng)),
+            _ => Operation::Read(random_record(rng)),
         }
     }
 }
@@ -88,7 +88,7 @@ mod tests {
         let (zipf, mut rng) = (Zipf::new(100), Random::new(3));
         let mut fraction_of = |workload: Workload, name: &str| {
             let matching =
-                (0..20_000).filter(|_| workload.next(Some(&zipf), 100, &mut rng).name() == name);
+                (0..20_000).filter(|_| workload.random_operation(Some(&zipf), 100, &mut rng).name() == name);
             matching.count() as f64 / 20_000.0
         };
         for (workload, name, expected) in [

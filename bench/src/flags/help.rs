@@ -38,18 +38,18 @@ pub(crate) fn help() -> String {
         };
         write_entry(&mut text, &title, flag.help);
     }
-    let names = |text: &mut String, title: &str, list: Vec<&str>| {
+    let write_flag_list = |text: &mut String, title: &str, list: Vec<&str>| {
         let _ = write!(text, "\n{title}\n");
         wrap(text, 2, 2, &list.join(" "));
     };
     let fixed: Vec<String> =
         FIXED_VALUE_FLAGS.iter().map(|(name, _, value)| format!("{name}={value}")).collect();
-    names(
+    write_flag_list(
         &mut text,
         "Flags of RocksDB that are accepted but ignored",
         IGNORED_FLAGS.iter().map(|(name, _)| *name).collect(),
     );
-    names(
+    write_flag_list(
         &mut text,
         "Flags of RocksDB that accept only the value shown",
         fixed.iter().map(String::as_str).collect(),
@@ -62,15 +62,15 @@ pub(crate) fn help() -> String {
 }
 
 fn write_entry(text: &mut String, title: &str, help: &str) {
-    const COLUMN: usize = 36;
+    const HELP_COLUMN: usize = 36;
     let _ = write!(text, "  {title}");
-    let used = title.len() + 2;
-    if used + 1 > COLUMN {
+    let title_width = title.len() + 2;
+    if title_width + 1 > HELP_COLUMN {
         text.push('\n');
-        wrap(text, COLUMN, COLUMN, help);
+        wrap(text, HELP_COLUMN, HELP_COLUMN, help);
     } else {
-        let _ = write!(text, "{:1$}", "", COLUMN - used);
-        wrap(text, 0, COLUMN, help);
+        let _ = write!(text, "{:1$}", "", HELP_COLUMN - title_width);
+        wrap(text, 0, HELP_COLUMN, help);
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct CommandLine {
 }
 
 struct Parser {
-    line: CommandLine,
+    command_line: CommandLine,
     undefok: BTreeSet<String>,
     /// Unknown flags. They are checked after parsing, because `--undefok` may follow them.
     unknown: Vec<String>,
@@ -50,7 +50,7 @@ struct Parser {
 /// Returns a one-line message if a flag is unknown or has an invalid value.
 pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<CommandLine, String> {
     let mut parser = Parser {
-        line: CommandLine {
+        command_line: CommandLine {
             flags: Flags::default(),
             explicit: BTreeSet::new(),
             ignored: BTreeSet::new(),
@@ -67,12 +67,12 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Comma
     };
     match parser.unknown.iter().find(|name| !is_allowed(name)) {
         Some(name) => {
-            let all = TABLE.iter().map(|flag| flag.name);
-            let all = all.chain(IGNORED_FLAGS.iter().map(|(name, _)| *name));
-            let all = all.chain(FIXED_VALUE_FLAGS.iter().map(|(name, _, _)| *name));
-            Err(format!("--{name}: unknown flag; {}", hint(nearest(name, all), "--")))
+            let known_names = TABLE.iter().map(|flag| flag.name);
+            let known_names = known_names.chain(IGNORED_FLAGS.iter().map(|(name, _)| *name));
+            let known_names = known_names.chain(FIXED_VALUE_FLAGS.iter().map(|(name, _, _)| *name));
+            Err(format!("--{name}: unknown flag; {}", hint(nearest(name, known_names), "--")))
         }
-        None => Ok(parser.line),
+        None => Ok(parser.command_line),
     }
 }
 
@@ -99,9 +99,9 @@ impl Parser {
                 None => (body, None),
             };
             let kind = kind_of(name);
-            let takes_next = matches!(name, "undefok" | "flagfile")
+            let takes_value = matches!(name, "undefok" | "flagfile")
                 || kind.is_some_and(|kind| kind != Kind::Bool);
-            if value.is_none() && takes_next {
+            if value.is_none() && takes_value {
                 value = arguments.next();
                 if value.is_none() {
                     return Err(format!("--{name}: missing value"));
@@ -130,8 +130,8 @@ impl Parser {
         depth: usize,
     ) -> Result<(), String> {
         match (name, kind) {
-            ("help" | "helpfull" | "h", _) => self.line.wants_help = true,
-            ("version", _) => self.line.wants_version = true,
+            ("help" | "helpfull" | "h", _) => self.command_line.wants_help = true,
+            ("version", _) => self.command_line.wants_version = true,
             ("undefok", _) => {
                 let names = value.unwrap_or_default();
                 self.undefok.extend(names.split(',').map(|name| name.trim().to_owned()));
@@ -139,8 +139,8 @@ impl Parser {
             ("flagfile", _) => self.read_flagfile(&value.unwrap_or_default(), depth)?,
             (_, Some(_)) => self.set(name, &value.unwrap_or_else(|| "true".to_owned()))?,
             (_, None) => match name.strip_prefix("no") {
-                Some(positive) if kind_of(positive) == Some(Kind::Bool) && value.is_none() => {
-                    self.set(positive, "false")?;
+                Some(flag_name) if kind_of(flag_name) == Some(Kind::Bool) && value.is_none() => {
+                    self.set(flag_name, "false")?;
                 }
                 _ => self.unknown.push(name.to_owned()),
             },
@@ -149,18 +149,18 @@ impl Parser {
     }
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
-        if let Some(result) = self.line.flags.set(name, value) {
+        if let Some(result) = self.command_line.flags.set(name, value) {
             result.map_err(|reason| format!("--{name}={value}: {reason}"))?;
-            self.line.explicit.insert(name.to_owned());
-        } else if let Some((_, kind, only)) = FIXED_VALUE_FLAGS.iter().find(|flag| flag.0 == name) {
-            if !values_equal(*kind, value, only) {
-                return Err(match *only {
+            self.command_line.explicit.insert(name.to_owned());
+        } else if let Some((_, kind, allowed_value)) = FIXED_VALUE_FLAGS.iter().find(|flag| flag.0 == name) {
+            if !values_equal(*kind, value, allowed_value) {
+                return Err(match *allowed_value {
                     "" => format!("--{name}={value}: not supported by Treering; remove the flag"),
-                    only => format!("--{name}={value}: Treering supports only the value {only}"),
+                    allowed_value => format!("--{name}={value}: Treering supports only the value {allowed_value}"),
                 });
             }
         } else {
-            self.line.ignored.insert(name.to_owned());
+            self.command_line.ignored.insert(name.to_owned());
         }
         Ok(())
     }
@@ -194,60 +194,60 @@ fn values_equal(kind: Kind, text: &str, other: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn parsed(line: &str) -> Result<CommandLine, String> {
+    fn parse_line(line: &str) -> Result<CommandLine, String> {
         parse(line.split_whitespace().map(str::to_owned))
     }
 
     #[test]
     fn all_gflags_syntaxes_are_accepted() {
         for line in ["--num=5", "-num=5", "--num 5", "-num 5", "--num=7 --num=0x5"] {
-            assert_eq!(parsed(line).unwrap().flags.num, 5, "{line}");
+            assert_eq!(parse_line(line).unwrap().flags.num, 5, "{line}");
         }
         for line in ["--sync", "-sync", "--sync=1", "--sync=true", "--nosync --sync=yes"] {
-            assert!(parsed(line).unwrap().flags.sync, "{line}");
+            assert!(parse_line(line).unwrap().flags.sync, "{line}");
         }
-        assert!(!parsed("--nosync").unwrap().flags.sync);
-        assert!(!parsed("--noprogress_reports").unwrap().flags.progress_reports);
-        assert_eq!(parsed("--reads -1").unwrap().flags.reads, -1);
-        assert_eq!(parsed("--num=5 -- --num=6").unwrap().flags.num, 5);
-        assert!(parsed("--help").unwrap().wants_help);
+        assert!(!parse_line("--nosync").unwrap().flags.sync);
+        assert!(!parse_line("--noprogress_reports").unwrap().flags.progress_reports);
+        assert_eq!(parse_line("--reads -1").unwrap().flags.reads, -1);
+        assert_eq!(parse_line("--num=5 -- --num=6").unwrap().flags.num, 5);
+        assert!(parse_line("--help").unwrap().wants_help);
     }
 
     #[test]
     fn unknown_flag_error_suggests_nearest_name() {
-        let error = parsed("--bloom_bit=10").unwrap_err();
+        let error = parse_line("--bloom_bit=10").unwrap_err();
         assert_eq!(error, "--bloom_bit: unknown flag; did you mean --bloom_bits?");
-        let error = parsed("--zzzzqqq=10").unwrap_err();
+        let error = parse_line("--zzzzqqq=10").unwrap_err();
         assert_eq!(error, "--zzzzqqq: unknown flag; see --help");
-        assert!(parsed("10").unwrap_err().contains("not a flag"));
+        assert!(parse_line("10").unwrap_err().contains("not a flag"));
     }
 
     #[test]
     fn undefok_covers_names_before_and_after_it() {
-        assert!(parsed("--shiny=1 --undefok=shiny,other --noother").is_ok());
-        assert!(parsed("--undefok shiny --shiny 7 --num=3").is_ok_and(|line| line.flags.num == 3));
-        assert!(parsed("--undefok=shiny --other").is_err());
+        assert!(parse_line("--shiny=1 --undefok=shiny,other --noother").is_ok());
+        assert!(parse_line("--undefok shiny --shiny 7 --num=3").is_ok_and(|line| line.flags.num == 3));
+        assert!(parse_line("--undefok=shiny --other").is_err());
     }
 
     #[test]
     fn fixed_value_flags_reject_other_values() {
         assert!(
-            parsed("--compaction_style=0 --noenable_blob_files --inplace_update_support=0").is_ok()
+            parse_line("--compaction_style=0 --noenable_blob_files --inplace_update_support=0").is_ok()
         );
-        let error = parsed("--compaction_style=1").unwrap_err();
+        let error = parse_line("--compaction_style=1").unwrap_err();
         assert_eq!(error, "--compaction_style=1: Treering supports only the value 0");
-        assert!(parsed("--use_uint64_comparator").is_err());
+        assert!(parse_line("--use_uint64_comparator").is_err());
         let line =
-            parsed("--cache_numshardbits=6 --memtablerep=skip_list --num_levels -1").unwrap();
+            parse_line("--cache_numshardbits=6 --memtablerep=skip_list --num_levels -1").unwrap();
         let names: Vec<&str> = line.ignored.iter().map(String::as_str).collect();
         assert_eq!(names, ["cache_numshardbits", "memtablerep", "num_levels"]);
     }
 
     #[test]
     fn invalid_value_error_names_flag_and_reason() {
-        assert_eq!(parsed("--num=many").unwrap_err(), "--num=many: not an integer");
-        assert_eq!(parsed("--num").unwrap_err(), "--num: missing value");
-        assert!(parsed("--sync=maybe").unwrap_err().contains("not a boolean"));
+        assert_eq!(parse_line("--num=many").unwrap_err(), "--num=many: not an integer");
+        assert_eq!(parse_line("--num").unwrap_err(), "--num: missing value");
+        assert!(parse_line("--sync=maybe").unwrap_err().contains("not a boolean"));
     }
 
     #[test]

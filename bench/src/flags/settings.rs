@@ -82,7 +82,7 @@ pub(crate) struct SineRate {
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) flags: Flags,
-    pub(crate) items: Vec<ListEntry>,
+    pub(crate) entries: Vec<ListEntry>,
     /// From `--verify_benchmarks`: the benchmark list of each earlier process that wrote the data.
     pub(crate) previous_lists: Option<Vec<Vec<ListEntry>>>,
     pub(crate) directory: PathBuf,
@@ -94,8 +94,8 @@ pub(crate) struct Settings {
     pub(crate) may_destroy: bool,
     pub(crate) create_if_missing: bool,
     pub(crate) value_size: ValueSize,
-    pub(crate) tuning: EngineSettings,
-    pub(crate) sine: Option<SineRate>,
+    pub(crate) engine: EngineSettings,
+    pub(crate) sine_rate: Option<SineRate>,
     /// Notices for stderr about flags that were ignored or adjusted.
     pub(crate) notes: Vec<String>,
 }
@@ -105,14 +105,14 @@ impl Settings {
     ///
     /// # Errors
     /// Returns a one-line message that names the invalid flag or benchmark.
-    pub(crate) fn new(line: CommandLine, clock_seed: u64) -> Result<Settings, String> {
-        let flags = line.flags;
+    pub(crate) fn new(command_line: CommandLine, clock_seed: u64) -> Result<Settings, String> {
+        let flags = command_line.flags;
         let mut notes = Vec::new();
-        if !line.ignored.is_empty() {
-            let names: Vec<String> = line.ignored.iter().map(|name| format!("--{name}")).collect();
+        if !command_line.ignored.is_empty() {
+            let names: Vec<String> = command_line.ignored.iter().map(|name| format!("--{name}")).collect();
             notes.push(format!("ignored flags: {}", names.join(" ")));
         }
-        let items = benchmarks::parse(&flags.benchmarks)?;
+        let entries = benchmarks::parse(&flags.benchmarks)?;
         let previous_lists = match flags.verify_benchmarks.as_str() {
             "" => None,
             lists => Some(benchmarks::parse_previous_lists(lists)?),
@@ -120,25 +120,25 @@ impl Settings {
         check_ranges(&flags)?;
         check_benchmarks(
             &flags,
-            &items,
+            &entries,
             previous_lists.as_deref().unwrap_or_default(),
-            &line.explicit,
+            &command_line.explicit,
         )?;
-        let tuning = tuning(&flags, &mut notes)?;
-        let keep = flags.use_existing_db || flags.readonly;
-        let is_compute = items.iter().all(|item| item.benchmark.is_compute());
-        let fills = items.iter().any(|item| item.benchmark.effect == Effect::Fills);
+        let engine_settings = engine_settings(&flags, &mut notes)?;
+        let uses_existing_db = flags.use_existing_db || flags.readonly;
+        let is_compute = entries.iter().all(|entry| entry.benchmark.is_compute());
+        let has_fill = entries.iter().any(|entry| entry.benchmark.effect == Effect::Fills);
         Ok(Settings {
-            keep_database: keep || is_compute,
-            may_destroy: !keep && (fills || line.explicit.contains("use_existing_db")),
-            create_if_missing: !keep,
-            items,
+            keep_database: uses_existing_db || is_compute,
+            may_destroy: !uses_existing_db && (has_fill || command_line.explicit.contains("use_existing_db")),
+            create_if_missing: !uses_existing_db,
+            entries,
             previous_lists,
             directory: directory(&flags),
             seed: if flags.seed == 0 { clock_seed } else { flags.seed as u64 },
             value_size: value_size(&flags)?,
-            tuning,
-            sine: sine(&flags)?,
+            engine: engine_settings,
+            sine_rate: parse_sine_rate(&flags)?,
             notes,
             flags,
         })
@@ -170,8 +170,8 @@ impl Settings {
             ],
             keyrange_num: flags.keyrange_num.max(1) as u64,
             key_dist: [flags.key_dist_a, flags.key_dist_b],
-            value: [flags.value_theta, flags.value_k, flags.value_sigma],
-            scan: [flags.iter_theta, flags.iter_k, flags.iter_sigma],
+            value_size_pareto: [flags.value_theta, flags.value_k, flags.value_sigma],
+            scan_length_pareto: [flags.iter_theta, flags.iter_k, flags.iter_sigma],
             value_bytes_max: flags.mix_max_value_size,
             scan_length_max: flags.mix_max_scan_len,
         }
@@ -251,19 +251,19 @@ fn check_ranges(flags: &Flags) -> Result<(), String> {
 
 fn check_benchmarks(
     flags: &Flags,
-    items: &[ListEntry],
+    entries: &[ListEntry],
     previous_lists: &[Vec<ListEntry>],
     explicit: &std::collections::BTreeSet<String>,
 ) -> Result<(), String> {
-    let has = |effect| items.iter().find(|item| item.benchmark.effect == effect);
+    let find_with_effect = |effect| entries.iter().find(|entry| entry.benchmark.effect == effect);
     let previous_lists = previous_lists.iter().flatten();
     let has_name = |name: &str| {
-        items.iter().chain(previous_lists.clone()).any(|item| item.benchmark.name == name)
+        entries.iter().chain(previous_lists.clone()).any(|entry| entry.benchmark.name == name)
     };
     if flags.readonly
-        && let Some(item) = has(Effect::Writes).or(has(Effect::Fills))
+        && let Some(entry) = find_with_effect(Effect::Writes).or(find_with_effect(Effect::Fills))
     {
-        let name = item.benchmark.name;
+        let name = entry.benchmark.name;
         return Err(format!(
             "--readonly: benchmark {name} writes to the database; remove the flag or the benchmark"
         ));
@@ -315,7 +315,7 @@ fn value_size(flags: &Flags) -> Result<ValueSize, String> {
     }
 }
 
-fn sine(flags: &Flags) -> Result<Option<SineRate>, String> {
+fn parse_sine_rate(flags: &Flags) -> Result<Option<SineRate>, String> {
     check_range("sine_mix_rate_noise", flags.sine_mix_rate_noise, 0.0, 1.0)?;
     Ok(flags.sine_mix_rate.then_some(SineRate {
         curve: [flags.sine_a, flags.sine_b, flags.sine_c, flags.sine_d],
@@ -324,14 +324,14 @@ fn sine(flags: &Flags) -> Result<Option<SineRate>, String> {
     }))
 }
 
-fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSettings, String> {
+fn engine_settings(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSettings, String> {
     let cache_bytes = check_range("cache_size", flags.cache_size, 0, 1 << 50)? as u64;
     let write_buffer_bytes =
         check_range("write_buffer_size", flags.write_buffer_size, 16 << 10, 1 << 30)? as u64;
-    let buffers =
+    let write_buffer_count =
         check_range("max_write_buffer_number", flags.max_write_buffer_number, 1, 1 << 20)?;
-    let derived = cache_bytes
-        + write_buffer_bytes * u64::from(buffers.max(3) as u32)
+    let default_memory_limit = cache_bytes
+        + write_buffer_bytes * u64::from(write_buffer_count.max(3) as u32)
         + METADATA_AND_JOBS_BYTES;
     let trigger = check_range(
         "level0_file_num_compaction_trigger",
@@ -351,7 +351,7 @@ fn tuning(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSettings, Stri
     let jobs = clamp_to_max("max_background_jobs", jobs as u64, 64) as usize;
     let codec = codec(&flags.compression_type, notes)?;
     Ok(EngineSettings {
-        memory_limit: if flags.memory_limit == 0 { derived } else { flags.memory_limit },
+        memory_limit: if flags.memory_limit == 0 { default_memory_limit } else { flags.memory_limit },
         write_buffer_bytes,
         jobs,
         io: match flags.io.as_str() {
@@ -434,14 +434,14 @@ mod tests {
     fn default_flags_are_valid() {
         let settings = settings("").unwrap();
         assert_eq!(settings.seed, 77);
-        assert_eq!(settings.tuning.memory_limit, (8 + 3 * 64 + 64) << 20);
+        assert_eq!(settings.engine.memory_limit, (8 + 3 * 64 + 64) << 20);
         assert_eq!(settings.value_size, ValueSize::Fixed(100));
         assert!(settings.notes.is_empty());
     }
 
     #[test]
     fn invalid_values_give_one_line_errors() {
-        for (line, start) in [
+        for (line, expected_prefix) in [
             ("--num=0", "--num=0: must be between 1 and "),
             ("--threads=0", "--threads=0: must be between 1 and 1024"),
             (
@@ -471,13 +471,13 @@ mod tests {
             ("--value_size=-1", "--value_size=-1: must be between 0 and "),
         ] {
             let error = settings(line).map(|_| ()).unwrap_err();
-            assert!(error.starts_with(start) && !error.contains('\n'), "{line}: {error}");
+            assert!(error.starts_with(expected_prefix) && !error.contains('\n'), "{line}: {error}");
         }
     }
 
     #[test]
     fn open_files_is_passed_to_engine() {
-        assert_eq!(settings("--open_files=500").unwrap().tuning.open_files, Some(500));
+        assert_eq!(settings("--open_files=500").unwrap().engine.open_files, Some(500));
     }
 
     #[test]
@@ -501,11 +501,11 @@ mod tests {
              --disable_wal=1 --seed=1 --report_file=/tmp/x.csv --merge_operator=\"put\"",
         )
         .unwrap();
-        assert_eq!(settings.tuning.level0_tables, 64);
+        assert_eq!(settings.engine.level0_tables, 64);
         assert_eq!(settings.notes.len(), 2);
-        assert_eq!(settings.tuning.filter, Filter::Blocked(10));
-        assert_eq!(settings.tuning.level_fanout, 8);
-        assert_eq!(settings.tuning.open_files, None);
-        assert_eq!(settings.tuning.codec, Codec::Zstd);
+        assert_eq!(settings.engine.filter, Filter::Blocked(10));
+        assert_eq!(settings.engine.level_fanout, 8);
+        assert_eq!(settings.engine.open_files, None);
+        assert_eq!(settings.engine.codec, Codec::Zstd);
     }
 }

@@ -296,9 +296,9 @@ mod tests {
     #[test]
     fn no_flag_is_listed_twice() {
         let mut names = HashSet::new();
-        let all = TABLE.iter().map(|flag| flag.name);
-        let all = all.chain(IGNORED_FLAGS.iter().map(|(name, _)| *name));
-        for name in all.chain(FIXED_VALUE_FLAGS.iter().map(|(name, _, _)| *name)) {
+        let all_names = TABLE.iter().map(|flag| flag.name);
+        let all_names = all_names.chain(IGNORED_FLAGS.iter().map(|(name, _)| *name));
+        for name in all_names.chain(FIXED_VALUE_FLAGS.iter().map(|(name, _, _)| *name)) {
             assert!(names.insert(name), "{name}");
         }
     }

@@ -24,9 +24,9 @@ pub(crate) fn shuffled(count: u32, seed: u64) -> Vec<u32> {
         }
         while i < count {
             let range = i + 1;
-            let both = random.below(range * (range + 1));
-            numbers.swap(i as usize, (both / (range + 1)) as usize);
-            numbers.swap(i as usize + 1, (both % (range + 1)) as usize);
+            let position_pair = random.below(range * (range + 1));
+            numbers.swap(i as usize, (position_pair / (range + 1)) as usize);
+            numbers.swap(i as usize + 1, (position_pair % (range + 1)) as usize);
             i += 2;
         }
     } else {

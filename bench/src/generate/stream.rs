@@ -25,7 +25,7 @@ pub(crate) struct WriteStream {
     order: KeyOrder,
     pub(crate) values: ValueStream,
     entries_per_batch: u64,
-    written: u64,
+    write_count: u64,
 }
 
 impl WriteStream {
@@ -36,24 +36,24 @@ impl WriteStream {
         values: ValueStream,
         entries_per_batch: u64,
     ) -> WriteStream {
-        WriteStream { random, order, values, entries_per_batch, written: 0 }
+        WriteStream { random, order, values, entries_per_batch, write_count: 0 }
     }
 
     /// Returns the next key number and the location of its value in the value buffer.
     #[inline]
     pub(crate) fn next(&mut self) -> (u64, ValueSpan) {
-        let first_of_batch = self.written.is_multiple_of(self.entries_per_batch);
+        let is_first_of_batch = self.write_count.is_multiple_of(self.entries_per_batch);
         let number = match &self.order {
-            KeyOrder::Sequential => self.written,
+            KeyOrder::Sequential => self.write_count,
             KeyOrder::Random(bound) => {
-                if first_of_batch {
+                if is_first_of_batch {
                     self.random.next();
                 }
                 self.random.next() % bound
             }
-            KeyOrder::Unique(numbers) => u64::from(numbers[self.written as usize]),
+            KeyOrder::Unique(numbers) => u64::from(numbers[self.write_count as usize]),
         };
-        self.written += 1;
+        self.write_count += 1;
         (number, self.values.next())
     }
 }
@@ -64,7 +64,7 @@ pub(crate) struct DeleteStream {
     /// Exclusive upper bound of random key numbers, or `None` to delete sequentially.
     bound: Option<u64>,
     entries_per_batch: u64,
-    deleted: u64,
+    delete_count: u64,
 }
 
 impl DeleteStream {
@@ -74,19 +74,19 @@ impl DeleteStream {
         bound: Option<u64>,
         entries_per_batch: u64,
     ) -> DeleteStream {
-        DeleteStream { random, bound, entries_per_batch, deleted: 0 }
+        DeleteStream { random, bound, entries_per_batch, delete_count: 0 }
     }
 
     /// Returns the next key number.
     #[inline]
     pub(crate) fn next(&mut self) -> u64 {
-        let first_of_batch = self.deleted.is_multiple_of(self.entries_per_batch);
-        let in_order = self.deleted;
-        self.deleted += 1;
+        let is_first_of_batch = self.delete_count.is_multiple_of(self.entries_per_batch);
+        let sequential_number = self.delete_count;
+        self.delete_count += 1;
         match self.bound {
-            None => in_order,
+            None => sequential_number,
             Some(bound) => {
-                if first_of_batch {
+                if is_first_of_batch {
                     self.random.next();
                 }
                 self.random.next() % bound
@@ -102,7 +102,7 @@ pub(crate) struct ReadWriteStream {
     bound: u64,
     pub(crate) values: ValueStream,
     read_percent: u64,
-    done: u64,
+    operation_count: u64,
 }
 
 impl ReadWriteStream {
@@ -113,7 +113,7 @@ impl ReadWriteStream {
         values: ValueStream,
         read_percent: u64,
     ) -> ReadWriteStream {
-        ReadWriteStream { random, bound, values, read_percent, done: 0 }
+        ReadWriteStream { random, bound, values, read_percent, operation_count: 0 }
     }
 
     /// Returns the next key number, with a value for a write or `None` for a read.
@@ -121,8 +121,8 @@ impl ReadWriteStream {
     pub(crate) fn next(&mut self) -> (u64, Option<ValueSpan>) {
         self.random.next();
         let number = self.random.next() % self.bound;
-        let is_read = self.done % 100 < self.read_percent;
-        self.done += 1;
+        let is_read = self.operation_count % 100 < self.read_percent;
+        self.operation_count += 1;
         (number, if is_read { None } else { Some(self.values.next()) })
     }
 }
@@ -156,16 +156,16 @@ impl ReadKeyStream {
     /// Returns a key number, skewed according to `exp_range`.
     #[inline]
     pub(crate) fn next_number(&mut self) -> u64 {
-        let draw = self.random.next();
-        if self.exp_range == 0.0 { draw % self.num } else { self.skewed(draw) }
+        let random_number = self.random.next();
+        if self.exp_range == 0.0 { random_number % self.num } else { self.skewed_number(random_number) }
     }
 
     /// Maps `random_number` to an exponentially skewed key number. RocksDB uses 80-bit floats here,
     /// so the 64-bit computation occasionally selects an adjacent rank.
-    fn skewed(&self, draw: u64) -> u64 {
-        const BIG: u64 = 1 << 62;
-        let order = -((draw % BIG) as f64) / BIG as f64 * self.exp_range;
-        let rank = (order.exp() * self.num as f64) as u64;
+    fn skewed_number(&self, random_number: u64) -> u64 {
+        const RANDOM_RANGE: u64 = 1 << 62;
+        let exponent = -((random_number % RANDOM_RANGE) as f64) / RANDOM_RANGE as f64 * self.exp_range;
+        let rank = (exponent.exp() * self.num as f64) as u64;
         rank.wrapping_mul(0x5bd1_e995) % self.num
     }
 }
@@ -186,7 +186,7 @@ mod tests {
         let mut entries = BTreeMap::new();
         for _ in 0..count {
             let (number, span) = stream.next();
-            let value = stream.values.at(span);
+            let value = stream.values.slice(span);
             entries.insert(number, [value[0], value[1], value[2], value[3]]);
         }
         entries
@@ -196,7 +196,7 @@ mod tests {
     fn fillrandom_matches_rocksdb() {
         // The data written by RocksDB 7.8.3 for `db_bench --benchmarks=fillrandom --num=100
         // --writes=5 --seed=7`, dumped with `ldb`.
-        let written = BTreeMap::from([
+        let expected = BTreeMap::from([
             (0x0e, *b"L*bQ"),
             (0x45, *b"axew"),
             (0x46, *b"bO{\\"),
@@ -205,7 +205,7 @@ mod tests {
         let random = Mersenne64::new(7 + 1);
         assert_eq!(
             contents(WriteStream::new(random, KeyOrder::Random(100), values(), 1), 5),
-            written
+            expected
         );
     }
 
@@ -221,8 +221,8 @@ mod tests {
         ] {
             let order = KeyOrder::Unique(Arc::new(shuffled(num, 7)));
             let stream = WriteStream::new(Mersenne64::new(8), order, values(), 1);
-            let written: Vec<u64> = contents(stream, 6).into_keys().collect();
-            assert_eq!(written, numbers, "{num}");
+            let written_numbers: Vec<u64> = contents(stream, 6).into_keys().collect();
+            assert_eq!(written_numbers, numbers, "{num}");
         }
     }
 
@@ -231,10 +231,10 @@ mod tests {
         let mut single = WriteStream::new(Mersenne64::new(8), KeyOrder::Random(1000), values(), 1);
         let mut batched = WriteStream::new(Mersenne64::new(8), KeyOrder::Random(1000), values(), 3);
         let mut random = Mersenne64::new(8);
-        let draws: Vec<u64> = (0..8).map(|_| random.next() % 1000).collect();
-        assert_eq!([single.next().0, single.next().0], [draws[1], draws[3]]);
+        let random_numbers: Vec<u64> = (0..8).map(|_| random.next() % 1000).collect();
+        assert_eq!([single.next().0, single.next().0], [random_numbers[1], random_numbers[3]]);
         let numbers: Vec<u64> = (0..6).map(|_| batched.next().0).collect();
-        assert_eq!(numbers, [draws[1], draws[2], draws[3], draws[5], draws[6], draws[7]]);
+        assert_eq!(numbers, [random_numbers[1], random_numbers[2], random_numbers[3], random_numbers[5], random_numbers[6], random_numbers[7]]);
     }
 
     #[test]

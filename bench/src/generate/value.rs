@@ -61,7 +61,7 @@ impl ValueBuffer {
 
     /// Returns the bytes of the value at `span`.
     #[inline]
-    pub(crate) fn at(&self, span: ValueSpan) -> &[u8] {
+    pub(crate) fn slice(&self, span: ValueSpan) -> &[u8] {
         &self.0[span.position..span.position + span.length]
     }
 
@@ -102,14 +102,14 @@ impl ValueStream {
             ValueSize::Uniform(min, max) => {
                 min + (self.random.next() % (max - min + 1) as u64) as usize
             }
-            ValueSize::Normal(min, max) => self.normal(min, max),
+            ValueSize::Normal(min, max) => self.random_normal_size(min, max),
         };
-        self.take(length)
+        self.next_with_length(length)
     }
 
     /// Returns the next value with the given `length`, which must not exceed the buffer size.
     #[inline]
-    pub(crate) fn take(&mut self, length: usize) -> ValueSpan {
+    pub(crate) fn next_with_length(&mut self, length: usize) -> ValueSpan {
         if self.position + length > self.buffer.0.len() {
             self.position = 0;
         }
@@ -120,14 +120,14 @@ impl ValueStream {
 
     /// Returns the bytes of the value at `span`.
     #[inline]
-    pub(crate) fn at(&self, span: ValueSpan) -> &[u8] {
-        self.buffer.at(span)
+    pub(crate) fn slice(&self, span: ValueSpan) -> &[u8] {
+        self.buffer.slice(span)
     }
 
-    fn normal(&mut self, min: usize, max: usize) -> usize {
-        let unit = |word: u64| ((word >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
-        let radius = (-2.0 * unit(self.random.next()).ln()).sqrt();
-        let angle = std::f64::consts::TAU * unit(self.random.next());
+    fn random_normal_size(&mut self, min: usize, max: usize) -> usize {
+        let to_unit_interval = |word: u64| ((word >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
+        let radius = (-2.0 * to_unit_interval(self.random.next()).ln()).sqrt();
+        let angle = std::f64::consts::TAU * to_unit_interval(self.random.next());
         let mean = (min + max) as f64 / 2.0;
         let deviation = (max - min) as f64 / 6.0;
         ((mean + deviation * radius * angle.cos()) as usize).clamp(min, max)
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(spans[1].position, 100);
         assert_eq!(spans[10_485].position, 1_048_500);
         assert_eq!(spans[10_486].position, 0);
-        let first = values.at(spans[0]);
+        let first = values.slice(spans[0]);
         assert_eq!(first[..50], first[50..], "the second half of a piece must repeat the first");
     }
 
@@ -159,12 +159,12 @@ mod tests {
                 let mut values = ValueStream::new(Arc::clone(&buffer), size, seed);
                 (0..5000).map(|_| values.next().length).collect::<Vec<_>>()
             };
-            let drawn = lengths(7);
-            assert!(drawn.iter().all(|length| (10..=500).contains(length)));
-            let mean = drawn.iter().sum::<usize>() as f64 / 5000.0;
+            let sampled_lengths = lengths(7);
+            assert!(sampled_lengths.iter().all(|length| (10..=500).contains(length)));
+            let mean = sampled_lengths.iter().sum::<usize>() as f64 / 5000.0;
             assert!((230.0..280.0).contains(&mean), "{mean}");
-            assert_eq!(drawn, lengths(7));
-            assert_ne!(drawn, lengths(8));
+            assert_eq!(sampled_lengths, lengths(7));
+            assert_ne!(sampled_lengths, lengths(8));
         }
     }
 }

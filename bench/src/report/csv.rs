@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 /// # Errors
 /// Returns a one-line message with the path and the I/O error.
 pub(crate) fn create(path: &Path) -> Result<File, String> {
-    let fail = |error| format!("--report_file={}: {error}", path.display());
-    let mut file = File::create(path).map_err(fail)?;
-    file.write_all(b"secs_elapsed,interval_qps\n").map_err(fail)?;
+    let to_message = |error| format!("--report_file={}: {error}", path.display());
+    let mut file = File::create(path).map_err(to_message)?;
+    file.write_all(b"secs_elapsed,interval_qps\n").map_err(to_message)?;
     Ok(file)
 }
 

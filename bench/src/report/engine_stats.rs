@@ -16,12 +16,12 @@ const GB: f64 = MB * 1024.0;
 /// Compaction counters of one level, or their sum over several levels.
 #[derive(Clone, Copy, Default)]
 struct CompactionCounters {
-    read_upper: u64,
-    read_lower: u64,
-    write: u64,
-    moved: u64,
+    read_bytes_upper: u64,
+    read_bytes_lower: u64,
+    write_bytes: u64,
+    moved_bytes: u64,
     time: Duration,
-    cpu: Duration,
+    cpu_time: Duration,
     compactions: u64,
     keys_in: u64,
     keys_dropped: u64,
@@ -58,42 +58,42 @@ impl StatsFormatter {
         let mut total = CompactionCounters::default();
         let (mut files, mut bytes) = (0, 0);
         for keyspace in &stats.keyspaces {
-            level_header(text, &keyspace.name, "Level");
+            write_level_header(text, &keyspace.name, "Level");
             for level in &keyspace.levels {
                 let counters = CompactionCounters {
-                    read_upper: level.read_bytes_upper,
-                    read_lower: level.read_bytes_lower,
-                    write: level.write_bytes,
-                    moved: level.moved_bytes,
+                    read_bytes_upper: level.read_bytes_upper,
+                    read_bytes_lower: level.read_bytes_lower,
+                    write_bytes: level.write_bytes,
+                    moved_bytes: level.moved_bytes,
                     time: level.time,
-                    cpu: level.cpu,
+                    cpu_time: level.cpu_time,
                     compactions: level.compactions,
                     keys_in: level.keys_in,
                     keys_dropped: level.keys_dropped,
                 };
-                let input = if level.level == 0 { stats.flush_bytes } else { counters.read_upper };
+                let input_bytes = if level.level == 0 { stats.flush_bytes } else { counters.read_bytes_upper };
                 total = total.plus(counters);
                 files += level.files;
                 bytes += level.bytes;
                 if level.files > 0 || !counters.time.is_zero() {
                     let name = format!("L{}", level.level);
-                    let amplification = ratio(counters.write, input);
-                    level_line(
+                    let write_amplification = ratio(counters.write_bytes, input_bytes);
+                    write_level_line(
                         text,
                         &name,
                         level.files,
                         level.bytes,
                         level.score,
-                        amplification,
+                        write_amplification,
                         counters,
                     );
                 }
             }
         }
-        level_line(text, "Sum", files, bytes, 0.0, ratio(total.write, stats.flush_bytes), total);
-        let flushed = stats.flush_bytes.saturating_sub(self.previous.flush_bytes);
+        write_level_line(text, "Sum", files, bytes, 0.0, ratio(total.write_bytes, stats.flush_bytes), total);
+        let flushed_bytes = stats.flush_bytes.saturating_sub(self.previous.flush_bytes);
         let interval = total.minus(self.previous_counters);
-        level_line(text, "Int", 0, 0, 0.0, ratio(interval.write, flushed), interval);
+        write_level_line(text, "Int", 0, 0, 0.0, ratio(interval.write_bytes, flushed_bytes), interval);
         total
     }
 
@@ -120,15 +120,15 @@ impl StatsFormatter {
         for (label, counters, seconds) in
             [("Cumulative", total, seconds), ("Interval", interval, interval_seconds)]
         {
-            let read = counters.read_upper + counters.read_lower;
+            let read_bytes = counters.read_bytes_upper + counters.read_bytes_lower;
             let _ = writeln!(
                 text,
                 "{label} compaction: {:.2} GB write, {:.2} MB/s write, {:.2} GB read, {:.2} MB/s \
                  read, {:.1} seconds",
-                gb(counters.write),
-                rate(counters.write, seconds),
-                gb(read),
-                rate(read, seconds),
+                gb(counters.write_bytes),
+                rate(counters.write_bytes, seconds),
+                gb(read_bytes),
+                rate(read_bytes, seconds),
                 counters.time.as_secs_f64(),
             );
         }
@@ -146,7 +146,7 @@ impl StatsFormatter {
             human_bytes(stats.block_cache_bytes),
             stats.block_cache_hits,
             stats.block_cache_misses,
-            human_bytes(stats.debt_bytes),
+            human_bytes(stats.compaction_debt_bytes),
         );
     }
 
@@ -158,27 +158,27 @@ impl StatsFormatter {
             text,
             "\n** DB Stats **\nUptime(secs): {seconds:.1} total, {interval_seconds:.1} interval\n"
         );
-        let whole = WriteStats {
+        let cumulative = WriteStats {
             label: "Cumulative",
             seconds,
             writes,
             keys: stats.keys_written,
-            user: stats.user_bytes_written,
-            wal: stats.wal_bytes,
+            user_bytes: stats.user_bytes_written,
+            wal_bytes: stats.wal_bytes,
             syncs: stats.wal_syncs,
-            stall: stats.stall,
+            stall_time: stats.stall_time,
         };
         let interval = WriteStats {
             label: "Interval",
             seconds: interval_seconds,
             writes: writes.saturating_sub(self.previous_writes),
             keys: stats.keys_written.saturating_sub(previous.keys_written),
-            user: stats.user_bytes_written.saturating_sub(previous.user_bytes_written),
-            wal: stats.wal_bytes.saturating_sub(previous.wal_bytes),
+            user_bytes: stats.user_bytes_written.saturating_sub(previous.user_bytes_written),
+            wal_bytes: stats.wal_bytes.saturating_sub(previous.wal_bytes),
             syncs: stats.wal_syncs.saturating_sub(previous.wal_syncs),
-            stall: stats.stall.saturating_sub(previous.stall),
+            stall_time: stats.stall_time.saturating_sub(previous.stall_time),
         };
-        whole.write(text);
+        cumulative.write(text);
         interval.write(text);
     }
 }
@@ -189,10 +189,10 @@ struct WriteStats {
     seconds: f64,
     writes: u64,
     keys: u64,
-    user: u64,
-    wal: u64,
+    user_bytes: u64,
+    wal_bytes: u64,
     syncs: u64,
-    stall: Duration,
+    stall_time: Duration,
 }
 
 impl WriteStats {
@@ -201,8 +201,8 @@ impl WriteStats {
         let seconds = self.seconds.max(0.001);
         // RocksDB reports the interval's ingest in MB and the cumulative ingest in GB.
         let ingest = match label {
-            "Interval" => format!("{:.2} MB", self.user as f64 / MB),
-            _ => format!("{:.2} GB", self.user as f64 / GB),
+            "Interval" => format!("{:.2} MB", self.user_bytes as f64 / MB),
+            _ => format!("{:.2} GB", self.user_bytes as f64 / GB),
         };
         let _ = write!(
             text,
@@ -211,14 +211,14 @@ impl WriteStats {
              stall: {}, {:.1} percent\n",
             human_number(self.writes),
             human_number(self.keys),
-            self.user as f64 / MB / seconds,
+            self.user_bytes as f64 / MB / seconds,
             human_number(self.writes),
             human_number(self.syncs),
             self.writes as f64 / (self.syncs.max(1)) as f64,
-            self.wal as f64 / GB,
-            self.wal as f64 / MB / seconds,
-            hours_minutes_seconds(self.stall),
-            100.0 * self.stall.as_secs_f64() / seconds,
+            self.wal_bytes as f64 / GB,
+            self.wal_bytes as f64 / MB / seconds,
+            hours_minutes_seconds(self.stall_time),
+            100.0 * self.stall_time.as_secs_f64() / seconds,
         );
     }
 }
@@ -227,19 +227,19 @@ impl CompactionCounters {
     fn combine(
         self,
         other: CompactionCounters,
-        bytes: fn(u64, u64) -> u64,
-        time: fn(Duration, Duration) -> Duration,
+        combine_counts: fn(u64, u64) -> u64,
+        combine_times: fn(Duration, Duration) -> Duration,
     ) -> CompactionCounters {
         CompactionCounters {
-            read_upper: bytes(self.read_upper, other.read_upper),
-            read_lower: bytes(self.read_lower, other.read_lower),
-            write: bytes(self.write, other.write),
-            moved: bytes(self.moved, other.moved),
-            time: time(self.time, other.time),
-            cpu: time(self.cpu, other.cpu),
-            compactions: bytes(self.compactions, other.compactions),
-            keys_in: bytes(self.keys_in, other.keys_in),
-            keys_dropped: bytes(self.keys_dropped, other.keys_dropped),
+            read_bytes_upper: combine_counts(self.read_bytes_upper, other.read_bytes_upper),
+            read_bytes_lower: combine_counts(self.read_bytes_lower, other.read_bytes_lower),
+            write_bytes: combine_counts(self.write_bytes, other.write_bytes),
+            moved_bytes: combine_counts(self.moved_bytes, other.moved_bytes),
+            time: combine_times(self.time, other.time),
+            cpu_time: combine_times(self.cpu_time, other.cpu_time),
+            compactions: combine_counts(self.compactions, other.compactions),
+            keys_in: combine_counts(self.keys_in, other.keys_in),
+            keys_dropped: combine_counts(self.keys_dropped, other.keys_dropped),
         }
     }
 
@@ -256,7 +256,7 @@ fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
 }
 
-fn level_header(text: &mut String, keyspace: &str, group: &str) {
+fn write_level_header(text: &mut String, keyspace: &str, group: &str) {
     let columns = format!(
         "{group}    Files   Size     Score Read(GB)  Rn(GB) Rnp1(GB) Write(GB) Wnew(GB) Moved(GB) \
          W-Amp Rd(MB/s) Wr(MB/s) Comp(sec) CompMergeCPU(sec) Comp(cnt) Avg(sec) KeyIn KeyDrop \
@@ -266,37 +266,37 @@ fn level_header(text: &mut String, keyspace: &str, group: &str) {
     let _ = write!(text, "\n** Compaction Stats [{keyspace}] **\n{columns}\n{dashes}\n");
 }
 
-fn level_line(
+fn write_level_line(
     text: &mut String,
     name: &str,
     files: u64,
     bytes: u64,
     score: f64,
-    amplification: f64,
+    write_amplification: f64,
     counters: CompactionCounters,
 ) {
     let gb = |bytes: u64| bytes as f64 / GB;
-    let read = counters.read_upper + counters.read_lower;
+    let read_bytes = counters.read_bytes_upper + counters.read_bytes_lower;
     let seconds = counters.time.as_secs_f64();
     let rate = |bytes: u64| bytes as f64 / MB / (seconds + 1e-6);
-    let new = gb(counters.write) - gb(counters.read_lower);
+    let net_write_gb = gb(counters.write_bytes) - gb(counters.read_bytes_lower);
     let average_seconds =
         if counters.compactions == 0 { 0.0 } else { seconds / counters.compactions as f64 };
     let _ = writeln!(
         text,
-        "{name:>4} {files:6}/{:<3} {:>8} {score:5.1} {:8.1} {:7.1} {:8.1} {:9.1} {new:8.1} {:9.1} \
-         {amplification:5.1} {:8.1} {:8.1} {seconds:9.2} {:17.2} {:9} {average_seconds:8.3} {:>7} \
+        "{name:>4} {files:6}/{:<3} {:>8} {score:5.1} {:8.1} {:7.1} {:8.1} {:9.1} {net_write_gb:8.1} {:9.1} \
+         {write_amplification:5.1} {:8.1} {:8.1} {seconds:9.2} {:17.2} {:9} {average_seconds:8.3} {:>7} \
          {:>6} {:9.1} {:9.1}",
         0,
         human_bytes(bytes),
-        gb(read),
-        gb(counters.read_upper),
-        gb(counters.read_lower),
-        gb(counters.write),
-        gb(counters.moved),
-        rate(read),
-        rate(counters.write),
-        counters.cpu.as_secs_f64(),
+        gb(read_bytes),
+        gb(counters.read_bytes_upper),
+        gb(counters.read_bytes_lower),
+        gb(counters.write_bytes),
+        gb(counters.moved_bytes),
+        rate(read_bytes),
+        rate(counters.write_bytes),
+        counters.cpu_time.as_secs_f64(),
         counters.compactions,
         human_number(counters.keys_in),
         human_number(counters.keys_dropped),
@@ -346,7 +346,7 @@ pub(crate) fn counters_text(stats: &Stats) -> String {
         ("rocksdb.flush.write.bytes", stats.flush_bytes),
         ("rocksdb.compact.read.bytes", stats.compaction_read_bytes),
         ("rocksdb.compact.write.bytes", stats.compaction_write_bytes),
-        ("rocksdb.stall.micros", stats.stall.as_micros() as u64),
+        ("rocksdb.stall.micros", stats.stall_time.as_micros() as u64),
         ("treering.flushes", stats.flush_count),
         ("treering.compactions", stats.compaction_count),
     ];
@@ -381,8 +381,8 @@ fn human_bytes(bytes: u64) -> String {
 
 fn hours_minutes_seconds(time: Duration) -> String {
     let seconds = time.as_secs();
-    let rest = (seconds % 60) as f64 + f64::from(time.subsec_micros()) / 1e6;
-    format!("{:02}:{:02}:{rest:05.3} H:M:S", seconds / 3600, seconds / 60 % 60)
+    let fractional_seconds = (seconds % 60) as f64 + f64::from(time.subsec_micros()) / 1e6;
+    format!("{:02}:{:02}:{fractional_seconds:05.3} H:M:S", seconds / 3600, seconds / 60 % 60)
 }
 
 #[cfg(test)]
@@ -392,7 +392,7 @@ mod tests {
     #[test]
     fn level_table_matches_rocksdb_columns() {
         let mut text = String::new();
-        level_line(&mut text, "Sum", 0, 0, 0.0, 0.0, CompactionCounters::default());
+        write_level_line(&mut text, "Sum", 0, 0, 0.0, 0.0, CompactionCounters::default());
         assert_eq!(
             text,
             " Sum      0/0    0.00 KB   0.0      0.0     0.0      0.0       0.0      0.0       \
@@ -400,7 +400,7 @@ mod tests {
              0      0       0.0       0.0\n"
         );
         let mut text = String::new();
-        level_header(&mut text, "default", "Level");
+        write_level_header(&mut text, "default", "Level");
         let dashes = text.lines().last().map(str::len);
         assert_eq!(dashes, Some(192));
     }
@@ -409,7 +409,7 @@ mod tests {
     fn output_has_lines_parsed_by_benchmark_sh() {
         let stats = Stats {
             uptime: Duration::from_millis(2500),
-            stall: Duration::from_millis(500),
+            stall_time: Duration::from_millis(500),
             stall_count: 7,
             flush_bytes: 1 << 30,
             keys_written: 84_000,
@@ -435,8 +435,8 @@ mod tests {
         assert_eq!(field(" Sum", 15), "0.00");
         assert!(line("Blob file count:").starts_with("Blob file count: 0"));
         assert_eq!(hours_minutes_seconds(Duration::from_millis(3_723_045)), "01:02:3.045 H:M:S");
-        let again = formatter.format(&stats, 42_000);
-        assert!(again.contains("Interval writes: 0 writes, 0 keys, ingest: 0.00 MB, 0.00 MB/s"));
+        let second_report = formatter.format(&stats, 42_000);
+        assert!(second_report.contains("Interval writes: 0 writes, 0 keys, ingest: 0.00 MB, 0.00 MB/s"));
     }
 
     #[test]

@@ -27,7 +27,7 @@ impl Cpu {
 }
 
 /// Returns the part of the header for stderr: the version, date and CPU.
-pub(crate) fn environment() -> String {
+pub(crate) fn environment_text() -> String {
     let cpu = Cpu::read();
     format!(
         "Treering:   version {}\nDate:       {}\nCPU:        {} * {}\nCPUCache:   {}",
@@ -43,31 +43,31 @@ pub(crate) fn environment() -> String {
 pub(crate) fn text(settings: &Settings, io_backend: &str) -> String {
     let flags = &settings.flags;
     let ratio = flags.compression_ratio;
-    let compressed_size = |size: i32| (f64::from(size) * ratio + 0.5) as i32;
+    let compressed_size = |value_size: i32| (f64::from(value_size) * ratio + 0.5) as i32;
     let mut text =
         format!("Keys:       {} bytes each (+ 0 bytes user-defined timestamp)\n", flags.key_size);
     // Writing to a `String` cannot fail.
-    let size = match settings.value_size {
+    let value_size = match settings.value_size {
         ValueSize::Fixed(_) => {
-            let size = flags.value_size;
-            let compressed = compressed_size(size);
+            let value_size = flags.value_size;
+            let compressed = compressed_size(value_size);
             let _ = writeln!(
                 text,
-                "Values:     {size} bytes each ({compressed} bytes after compression)"
+                "Values:     {value_size} bytes each ({compressed} bytes after compression)"
             );
-            size
+            value_size
         }
         ValueSize::Uniform(..) | ValueSize::Normal(..) => {
             let (min, max) = (flags.value_size_min, flags.value_size_max);
-            let size = min + (max - min) / 2;
+            let value_size = min + (max - min) / 2;
             let _ = write!(
                 text,
-                "Values:     {size} avg bytes each ({} bytes after compression)\n\
+                "Values:     {value_size} avg bytes each ({} bytes after compression)\n\
                  Values Distribution: {} (min: {min}, max: {max})\n",
-                compressed_size(size),
+                compressed_size(value_size),
                 flags.value_size_distribution_type
             );
-            size
+            value_size
         }
     };
     let mb = |bytes_each: f64| bytes_each * flags.num as f64 / 1048576.0;
@@ -89,12 +89,12 @@ pub(crate) fn text(settings: &Settings, io_backend: &str) -> String {
         flags.num,
         flags.prefix_size,
         flags.keys_per_prefix,
-        mb(f64::from(flags.key_size + size)),
-        mb(f64::from(flags.key_size) + f64::from(size) * ratio),
+        mb(f64::from(flags.key_size + value_size)),
+        mb(f64::from(flags.key_size) + f64::from(value_size) * ratio),
         flags.benchmark_write_rate_limit,
         flags.benchmark_read_rate_limit,
-        settings.tuning.codec.header_name(),
-        settings.tuning.memory_limit as f64 / 1048576.0,
+        settings.engine.codec.header_name(),
+        settings.engine.memory_limit as f64 / 1048576.0,
     );
     if cfg!(debug_assertions) {
         text.push_str("WARNING: Assertions are enabled; benchmarks unnecessarily slow\n");

@@ -84,8 +84,8 @@ impl Histogram {
 
     /// Adds all values of `other` to this histogram.
     pub(crate) fn merge(&mut self, other: &Histogram) {
-        for (count, added) in self.counts.iter_mut().zip(&other.counts) {
-            *count += added;
+        for (count, other_count) in self.counts.iter_mut().zip(&other.counts) {
+            *count += other_count;
         }
         self.min = self.min.min(other.min);
         self.max = self.max.max(other.max);
@@ -97,16 +97,16 @@ impl Histogram {
     /// Returns the given percentile, interpolated linearly within its bucket.
     pub(crate) fn percentile(&self, percent: f64) -> f64 {
         let threshold = self.count as f64 * (percent / 100.0);
-        let mut below = 0u64;
+        let mut cumulative_count = 0u64;
         for (i, count) in self.counts.iter().enumerate() {
-            let before = below;
-            below += count;
-            if below as f64 >= threshold {
-                let left = if i == 0 { 0 } else { BUCKETS.bounds[i - 1] };
-                let width = (BUCKETS.bounds[i] - left) as f64;
-                let part =
-                    if *count == 0 { 0.0 } else { (threshold - before as f64) / *count as f64 };
-                let value = left as f64 + width * part;
+            let previous_count = cumulative_count;
+            cumulative_count += count;
+            if cumulative_count as f64 >= threshold {
+                let lower_bound = if i == 0 { 0 } else { BUCKETS.bounds[i - 1] };
+                let width = (BUCKETS.bounds[i] - lower_bound) as f64;
+                let fraction =
+                    if *count == 0 { 0.0 } else { (threshold - previous_count as f64) / *count as f64 };
+                let value = lower_bound as f64 + width * fraction;
                 // `clamp` would panic on an empty histogram, where `min` is greater than `max`.
                 return value.max(self.min as f64).min(self.max as f64);
             }
@@ -149,18 +149,18 @@ impl Histogram {
             percentile(99.9),
             percentile(99.99),
         );
-        let share = 100.0 / self.count as f64;
+        let percent_per_sample = 100.0 / self.count as f64;
         let mut total = 0;
         for (i, count) in self.counts.iter().enumerate().filter(|(_, count)| **count > 0) {
             total += count;
-            let (open, left) = if i == 0 { ('[', 0) } else { ('(', BUCKETS.bounds[i - 1]) };
-            let right = BUCKETS.bounds[i];
-            let percent = share * *count as f64;
+            let (bracket, lower_bound) = if i == 0 { ('[', 0) } else { ('(', BUCKETS.bounds[i - 1]) };
+            let upper_bound = BUCKETS.bounds[i];
+            let percent = percent_per_sample * *count as f64;
             let marks = "#".repeat((percent / 5.0 + 0.5) as usize);
-            let cumulative = share * total as f64;
+            let cumulative = percent_per_sample * total as f64;
             let _ = writeln!(
                 text,
-                "{open} {left:7}, {right:7} ] {count:8} {percent:7.3}% {cumulative:7.3}% {marks}"
+                "{bracket} {lower_bound:7}, {upper_bound:7} ] {count:8} {percent:7.3}% {cumulative:7.3}% {marks}"
             );
         }
         text

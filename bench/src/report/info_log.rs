@@ -21,12 +21,12 @@ pub(crate) fn write(directory: &Path) -> Result<(), String> {
 }
 
 fn text() -> String {
-    let (stamp, process) = (local_time::timestamp(), std::process::id());
+    let (timestamp, process_id) = (local_time::timestamp(), std::process::id());
     let version = env!("CARGO_PKG_VERSION");
     let commit = env!("TREERING_COMMIT");
     format!(
-        "{stamp}{process} RocksDB version: treering-{version}\n\
-         {stamp}{process} Git sha {commit}\n"
+        "{timestamp}{process_id} RocksDB version: treering-{version}\n\
+         {timestamp}{process_id} Git sha {commit}\n"
     )
 }
 

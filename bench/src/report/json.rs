@@ -22,40 +22,40 @@ impl JsonReport {
     pub(crate) fn add(
         &mut self,
         name: &str,
-        run: u32,
-        warmup: bool,
+        run_index: u32,
+        is_warmup: bool,
         threads: usize,
-        outcome: &BenchmarkResult,
+        result: &BenchmarkResult,
     ) {
         let mut latencies = Map::new();
-        for (kind, recorded) in &outcome.latencies {
-            if let Some(all) = &recorded.percentiles {
-                let at = |percent| all.value_at_percentile(percent);
+        for (kind, kind_latencies) in &result.latencies {
+            if let Some(histogram) = &kind_latencies.percentiles {
+                let value_at = |percent| histogram.value_at_percentile(percent);
                 latencies.insert(
                     kind.name().to_owned(),
                     json!({
-                        "count": all.len(), "min": all.min(), "mean": all.mean(),
-                        "stddev": all.stdev(),
-                        "p50": at(50.0), "p75": at(75.0), "p90": at(90.0),
-                        "p95": at(95.0), "p99": at(99.0),
-                        "p99.9": at(99.9), "p99.99": at(99.99), "max": all.max(),
+                        "count": histogram.len(), "min": histogram.min(), "mean": histogram.mean(),
+                        "stddev": histogram.stdev(),
+                        "p50": value_at(50.0), "p75": value_at(75.0), "p90": value_at(90.0),
+                        "p95": value_at(95.0), "p99": value_at(99.0),
+                        "p99.9": value_at(99.9), "p99.99": value_at(99.99), "max": histogram.max(),
                     }),
                 );
             }
         }
         self.benchmarks.push(json!({
             "name": name,
-            "run": run,
-            "warmup": warmup,
+            "run": run_index,
+            "warmup": is_warmup,
             "threads": threads,
-            "operations": outcome.operations,
-            "bytes": outcome.bytes,
-            "elapsed_seconds": outcome.elapsed_seconds,
-            "thread_seconds": outcome.thread_seconds,
-            "ops_per_second": outcome.operations_per_second(),
-            "mb_per_second": outcome.megabytes_per_second(),
-            "micros_per_op": outcome.micros_per_operation(),
-            "message": outcome.message.trim(),
+            "operations": result.operations,
+            "bytes": result.bytes,
+            "elapsed_seconds": result.elapsed_seconds,
+            "thread_seconds": result.thread_seconds,
+            "ops_per_second": result.operations_per_second(),
+            "mb_per_second": result.megabytes_per_second(),
+            "micros_per_op": result.micros_per_operation(),
+            "message": result.message.trim(),
             "latency_nanos": latencies,
         }));
     }
@@ -94,7 +94,7 @@ impl JsonReport {
             "benchmarks": self.benchmarks,
             "memory": {
                 "peak_resident_bytes": memory::peak_resident_bytes(),
-                "limit_bytes": settings.tuning.memory_limit,
+                "limit_bytes": settings.engine.memory_limit,
             },
             "stats": stats_value(stats),
         })
@@ -129,7 +129,7 @@ fn stats_value(stats: &Stats) -> Value {
         "io_backend": stats.io_backend,
         "uptime_seconds": stats.uptime.as_secs_f64(),
         "keys_written": stats.keys_written,
-        "debt_bytes": stats.debt_bytes,
+        "debt_bytes": stats.compaction_debt_bytes,
         "user_bytes_written": stats.user_bytes_written,
         "wal_bytes": stats.wal_bytes,
         "wal_syncs": stats.wal_syncs,
@@ -138,7 +138,7 @@ fn stats_value(stats: &Stats) -> Value {
         "compaction_read_bytes": stats.compaction_read_bytes,
         "compaction_write_bytes": stats.compaction_write_bytes,
         "compaction_count": stats.compaction_count,
-        "stall_seconds": stats.stall.as_secs_f64(),
+        "stall_seconds": stats.stall_time.as_secs_f64(),
         "stall_count": stats.stall_count,
         "block_cache_hits": stats.block_cache_hits,
         "block_cache_misses": stats.block_cache_misses,

@@ -3,19 +3,19 @@
 /// The throughput of each completed run of a benchmark.
 #[derive(Default)]
 pub(crate) struct Repeats {
-    operations: Vec<f64>,
-    megabytes: Vec<f64>,
+    operation_rates: Vec<f64>,
+    megabyte_rates: Vec<f64>,
 }
 
 impl Repeats {
     /// Records a run's operations per second and, if it counted bytes, its MB per second.
-    pub(crate) fn add(&mut self, operations: f64, megabytes: Option<f64>) {
-        self.operations.push(operations);
-        self.megabytes.extend(megabytes);
+    pub(crate) fn add(&mut self, operation_rate: f64, megabyte_rate: Option<f64>) {
+        self.operation_rates.push(operation_rate);
+        self.megabyte_rates.extend(megabyte_rate);
     }
 
     fn has_bytes(&self) -> bool {
-        self.megabytes.len() == self.operations.len()
+        self.megabyte_rates.len() == self.operation_rates.len()
     }
 
     /// Returns the running average line, or `None` before the second run.
@@ -24,15 +24,15 @@ impl Repeats {
     }
 
     fn average_line(&self, name: &str, label: &str) -> Option<String> {
-        let runs = self.operations.len();
-        if runs < 2 {
+        let run_count = self.operation_rates.len();
+        if run_count < 2 {
             return None;
         }
-        let (average, interval) = average_and_confidence(&self.operations);
+        let (average, interval) = average_and_confidence(&self.operation_rates);
         let (average, interval) = (average as i64, interval as i64);
-        let mut line = format!("{name} [{label}{runs} runs] : {average} (± {interval}) ops/sec");
+        let mut line = format!("{name} [{label}{run_count} runs] : {average} (± {interval}) ops/sec");
         if self.has_bytes() {
-            let (average, interval) = average_and_confidence(&self.megabytes);
+            let (average, interval) = average_and_confidence(&self.megabyte_rates);
             line += &format!("; {average:6.1} (± {interval:.1}) MB/sec");
         }
         Some(line)
@@ -40,16 +40,16 @@ impl Repeats {
 
     /// Returns the line for `--confidence_interval_only`, or `None` before the second run.
     pub(crate) fn confidence_line(&self, name: &str) -> Option<String> {
-        let runs = self.operations.len();
-        if runs < 2 {
+        let run_count = self.operation_rates.len();
+        if run_count < 2 {
             return None;
         }
-        let (average, interval) = average_and_confidence(&self.operations);
+        let (average, interval) = average_and_confidence(&self.operation_rates);
         let (average, interval) = (average as i64, interval as i64);
         let (low, high) = (average - interval, average + interval);
-        let mut line = format!("{name} [CI95 {runs} runs] : ({low}, {high}) ops/sec");
+        let mut line = format!("{name} [CI95 {run_count} runs] : ({low}, {high}) ops/sec");
         if self.has_bytes() {
-            let (average, interval) = average_and_confidence(&self.megabytes);
+            let (average, interval) = average_and_confidence(&self.megabyte_rates);
             line += &format!("; ({:.1}, {:.1}) MB/sec", average - interval, average + interval);
         }
         Some(line)
@@ -58,13 +58,13 @@ impl Repeats {
     /// Returns the final average and median lines, or `None` if there were fewer than 2 runs.
     pub(crate) fn summary(&self, name: &str) -> Option<String> {
         let average = self.average_line(name, "AVG    ")?;
-        let runs = self.operations.len();
+        let run_count = self.operation_rates.len();
         let mut line = format!(
-            "{average}\n{name} [MEDIAN {runs} runs] : {} ops/sec",
-            median(&self.operations) as i64
+            "{average}\n{name} [MEDIAN {run_count} runs] : {} ops/sec",
+            median(&self.operation_rates) as i64
         );
         if self.has_bytes() {
-            line += &format!("; {:6.1} MB/sec", median(&self.megabytes));
+            line += &format!("; {:6.1} MB/sec", median(&self.megabyte_rates));
         }
         Some(line)
     }

@@ -22,26 +22,26 @@ pub(crate) struct BenchmarkResult {
 impl BenchmarkResult {
     /// Merges the statistics of the threads of one run.
     pub(crate) fn merge(threads: &[ThreadStats<'_>]) -> BenchmarkResult {
-        let counted = || threads.iter().filter(|thread| !thread.excluded);
-        let start = counted().map(|thread| thread.start).min();
-        let finish = counted().map(|thread| thread.finish).max();
+        let included_threads = || threads.iter().filter(|thread| !thread.is_excluded);
+        let start = included_threads().map(|thread| thread.start).min();
+        let finish = included_threads().map(|thread| thread.finish).max();
         let seconds = |from: Instant, to: Instant| to.duration_since(from).as_secs_f64();
         let mut latencies = Vec::new();
         for (i, kind) in Operation::ALL.into_iter().enumerate() {
-            let mut all = counted().filter_map(|thread| thread.latencies[i].as_deref());
-            if let Some(first) = all.next() {
+            let mut thread_latencies = included_threads().filter_map(|thread| thread.latencies[i].as_deref());
+            if let Some(first) = thread_latencies.next() {
                 let mut merged = first.clone();
-                all.for_each(|other| merged.merge(other));
+                thread_latencies.for_each(|other| merged.merge(other));
                 latencies.push((kind, merged));
             }
         }
         BenchmarkResult {
             elapsed_seconds: start.zip(finish).map_or(0.0, |(from, to)| seconds(from, to)),
-            thread_seconds: counted().map(|thread| seconds(thread.start, thread.finish)).sum(),
-            operations: counted().map(|thread| thread.done).sum(),
-            bytes: counted().map(|thread| thread.bytes).sum(),
+            thread_seconds: included_threads().map(|thread| seconds(thread.start, thread.finish)).sum(),
+            operations: included_threads().map(|thread| thread.operation_count).sum(),
+            bytes: included_threads().map(|thread| thread.bytes).sum(),
             // Like RocksDB, keep only the first non-empty message.
-            message: counted()
+            message: included_threads()
                 .map(|thread| thread.message.as_str())
                 .find(|message| !message.is_empty())
                 .unwrap_or_default()
@@ -73,7 +73,7 @@ impl BenchmarkResult {
 
     /// Formats RocksDB's result line, without appending a newline. If `show_histograms` is true,
     /// the latency histograms follow it.
-    pub(crate) fn text(&self, name: &str, histogram: bool) -> String {
+    pub(crate) fn text(&self, name: &str, show_histograms: bool) -> String {
         let mut text = format!(
             "{name:<12} : {:11.3} micros/op {} ops/sec {:.3} seconds {} operations;",
             self.micros_per_operation(),
@@ -88,10 +88,10 @@ impl BenchmarkResult {
         if !self.message.is_empty() {
             let _ = write!(text, " {}", self.message);
         }
-        if histogram {
+        if show_histograms {
             for (kind, latencies) in &self.latencies {
-                let word = kind.name();
-                let _ = write!(text, "\nMicroseconds per {word}:\n{}", latencies.histogram.text());
+                let operation_name = kind.name();
+                let _ = write!(text, "\nMicroseconds per {operation_name}:\n{}", latencies.histogram.text());
             }
         }
         text
@@ -102,7 +102,7 @@ impl BenchmarkResult {
 mod tests {
     use super::*;
 
-    fn outcome() -> BenchmarkResult {
+    fn sample_result() -> BenchmarkResult {
         BenchmarkResult {
             elapsed_seconds: 0.030,
             thread_seconds: 0.060,
@@ -117,11 +117,11 @@ mod tests {
     #[test]
     fn result_line_matches_rocksdb() {
         assert_eq!(
-            outcome().text("readrandom", false),
+            sample_result().text("readrandom", false),
             "readrandom   :       3.000 micros/op 666666 ops/sec 0.030 seconds 20000 operations;   \
              73.8 MB/s (12545 of 20000 found)\n"
         );
-        let bare = BenchmarkResult { bytes: 0, message: String::new(), operations: 0, ..outcome() };
+        let bare = BenchmarkResult { bytes: 0, message: String::new(), operations: 0, ..sample_result() };
         assert_eq!(
             bare.text("seekrandomwhilewriting", false),
             "seekrandomwhilewriting :   60000.000 micros/op 33 ops/sec 0.030 seconds 1 operations;"
@@ -132,7 +132,7 @@ mod tests {
     fn result_line_has_columns_parsed_by_benchmark_sh() {
         // The awk script checks `NF >= 10 && $8 == "seconds"`, then reads ops/sec from `$5` and
         // MB/s from `$11`.
-        let line = outcome().text("readrandom", false);
+        let line = sample_result().text("readrandom", false);
         let fields: Vec<&str> = line.split_whitespace().collect();
         assert_eq!((fields[7], fields[4], fields[10]), ("seconds", "666666", "73.8"));
     }

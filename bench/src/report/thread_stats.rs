@@ -69,19 +69,19 @@ pub(crate) struct Latencies {
 }
 
 impl Latencies {
-    fn new(precise: bool) -> Latencies {
+    fn new(records_nanos: bool) -> Latencies {
         // The histogram resizes automatically. The constructor fails only for an invalid precision,
         // and 3 significant digits is valid.
-        let percentiles = if precise { Percentiles::new(3).ok() } else { None };
+        let percentiles = if records_nanos { Percentiles::new(3).ok() } else { None };
         Latencies { histogram: Histogram::new(), percentiles }
     }
 
     /// Adds another thread's latencies.
     pub(crate) fn merge(&mut self, other: &Latencies) {
         self.histogram.merge(&other.histogram);
-        if let (Some(mine), Some(theirs)) = (&mut self.percentiles, &other.percentiles) {
+        if let (Some(histogram), Some(other_histogram)) = (&mut self.percentiles, &other.percentiles) {
             // This fails only for out-of-range values, and the histogram resizes automatically.
-            let _ = mine.add(theirs);
+            let _ = histogram.add(other_histogram);
         }
     }
 }
@@ -89,9 +89,9 @@ impl Latencies {
 /// Controls what threads record and print during a benchmark. All threads use the same options.
 #[derive(Clone, Copy)]
 pub(crate) struct ReportOptions<'a> {
-    pub(crate) latencies: bool,
+    pub(crate) records_latencies: bool,
     /// Whether to also record latencies in nanoseconds, for the JSON report.
-    pub(crate) precise: bool,
+    pub(crate) records_nanos: bool,
     pub(crate) slow_micros: u64,
     /// Operations between status lines. With `--stats_interval_seconds`, operations between clock
     /// checks.
@@ -99,9 +99,9 @@ pub(crate) struct ReportOptions<'a> {
     pub(crate) interval_seconds: u64,
     /// Whether to show progress, which requires stderr to be a terminal. Ignored if `interval` is
     /// set.
-    pub(crate) progress: bool,
+    pub(crate) shows_progress: bool,
     /// Called after each status line of thread 0.
-    pub(crate) per_interval: Option<&'a (dyn Fn() + Sync)>,
+    pub(crate) on_status_line: Option<&'a (dyn Fn() + Sync)>,
 }
 
 /// An operation count padded to its own cache line. One benchmark thread writes it, and the CSV
@@ -115,23 +115,23 @@ pub(crate) struct ThreadStats<'a> {
     pub(crate) id: usize,
     pub(crate) start: Instant,
     pub(crate) finish: Instant,
-    pub(crate) done: u64,
+    pub(crate) operation_count: u64,
     pub(crate) bytes: u64,
     /// Number of keys put or deleted. `verify` uses it to replay the run.
     pub(crate) keys_written: u64,
     pub(crate) writes: u64,
     pub(crate) message: String,
     /// Whether to exclude this thread from the result, as for the background writer.
-    pub(crate) excluded: bool,
+    pub(crate) is_excluded: bool,
     pub(crate) latencies: [Option<Box<Latencies>>; Operation::ALL.len()],
     report_options: ReportOptions<'a>,
-    count: Option<&'a SharedCount>,
+    shared_count: Option<&'a SharedCount>,
     /// True if latencies are recorded or the count is published to the CSV reporter.
     needs_recording: bool,
     next_report: u64,
     last_operation: Instant,
     last_report: Instant,
-    last_report_done: u64,
+    last_report_count: u64,
 }
 
 impl<'a> ThreadStats<'a> {
@@ -139,31 +139,31 @@ impl<'a> ThreadStats<'a> {
     pub(crate) fn start(
         id: usize,
         report_options: ReportOptions<'a>,
-        count: Option<&'a SharedCount>,
+        shared_count: Option<&'a SharedCount>,
     ) -> ThreadStats<'a> {
         let now = Instant::now();
         ThreadStats {
             id,
             start: now,
             finish: now,
-            done: 0,
+            operation_count: 0,
             bytes: 0,
             keys_written: 0,
             writes: 0,
             message: String::new(),
-            excluded: false,
+            is_excluded: false,
             latencies: Default::default(),
             report_options,
-            count,
-            needs_recording: report_options.latencies || count.is_some(),
+            shared_count,
+            needs_recording: report_options.records_latencies || shared_count.is_some(),
             next_report: match report_options.interval {
                 Some(operations) => operations,
-                None if report_options.progress => 100,
+                None if report_options.shows_progress => 100,
                 None => u64::MAX,
             },
             last_operation: now,
             last_report: now,
-            last_report_done: 0,
+            last_report_count: 0,
         }
     }
 
@@ -175,11 +175,11 @@ impl<'a> ThreadStats<'a> {
     /// Records the completion of `operations` operations as one latency sample.
     #[inline]
     pub(crate) fn finish_operations(&mut self, operations: u64, kind: Operation) {
-        self.done += operations;
+        self.operation_count += operations;
         if self.needs_recording {
             self.record(kind);
         }
-        if self.done >= self.next_report {
+        if self.operation_count >= self.next_report {
             self.report();
         }
     }
@@ -194,7 +194,7 @@ impl<'a> ThreadStats<'a> {
     /// Excludes the time since the last operation, such as a rate limiter delay, from the next
     /// latency sample.
     pub(crate) fn reset_latency_timer(&mut self) {
-        if self.report_options.latencies {
+        if self.report_options.records_latencies {
             self.last_operation = Instant::now();
         }
     }
@@ -214,19 +214,19 @@ impl<'a> ThreadStats<'a> {
 
     #[inline(never)]
     fn record(&mut self, kind: Operation) {
-        if let Some(count) = self.count {
+        if let Some(count) = self.shared_count {
             // Only this thread writes the counter, so a plain store is sufficient.
-            count.0.store(self.done, Ordering::Relaxed);
+            count.0.store(self.operation_count, Ordering::Relaxed);
         }
-        if !self.report_options.latencies {
+        if !self.report_options.records_latencies {
             return;
         }
         let now = Instant::now();
         let nanos = now.duration_since(self.last_operation).as_nanos() as u64;
         self.last_operation = now;
-        let precise = self.report_options.precise;
+        let records_nanos = self.report_options.records_nanos;
         let latencies =
-            self.latencies[kind.index()].get_or_insert_with(|| Box::new(Latencies::new(precise)));
+            self.latencies[kind.index()].get_or_insert_with(|| Box::new(Latencies::new(records_nanos)));
         latencies.histogram.add(nanos / 1000);
         if let Some(percentiles) = &mut latencies.percentiles {
             // This fails only for out-of-range values, and the histogram resizes automatically.
@@ -242,51 +242,51 @@ impl<'a> ThreadStats<'a> {
     fn report(&mut self) {
         match self.report_options.interval {
             None => {
-                eprint!("... finished {} ops{:30}\r", self.done, "");
+                eprint!("... finished {} ops{:30}\r", self.operation_count, "");
                 let _ = std::io::stderr().flush();
-                while self.next_report <= self.done {
+                while self.next_report <= self.operation_count {
                     self.next_report += progress_step(self.next_report);
                 }
             }
             Some(operations) => {
-                while self.next_report <= self.done {
+                while self.next_report <= self.operation_count {
                     self.next_report += operations;
                 }
                 let seconds = self.last_report.elapsed().as_secs_f64();
                 if seconds >= self.report_options.interval_seconds as f64 {
-                    self.interval_line();
+                    self.print_status_line();
                 }
             }
         }
     }
 
-    fn interval_line(&mut self) {
+    fn print_status_line(&mut self) {
         let now = Instant::now();
         let interval = now.duration_since(self.last_report).as_secs_f64();
         let total = now.duration_since(self.start).as_secs_f64();
-        let done = self.done - self.last_report_done;
+        let interval_ops = self.operation_count - self.last_report_count;
         eprintln!(
-            "{} ... thread {}: ({done},{}) ops and ({:.1},{:.1}) ops/second in \
+            "{} ... thread {}: ({interval_ops},{}) ops and ({:.1},{:.1}) ops/second in \
              ({interval:.6},{total:.6}) seconds",
             local_time::timestamp(),
             self.id,
-            self.done,
-            done as f64 / interval,
-            self.done as f64 / total,
+            self.operation_count,
+            interval_ops as f64 / interval,
+            self.operation_count as f64 / total,
         );
         if self.id == 0
-            && let Some(print) = self.report_options.per_interval
+            && let Some(print) = self.report_options.on_status_line
         {
             print();
         }
         self.last_report = now;
-        self.last_report_done = self.done;
+        self.last_report_count = self.operation_count;
     }
 }
 
 /// Returns the number of operations until the next progress line, following RocksDB's schedule.
-fn progress_step(at: u64) -> u64 {
-    match at {
+fn progress_step(operation_count: u64) -> u64 {
+    match operation_count {
         0..1000 => 100,
         1000..5000 => 500,
         5000..10_000 => 1000,
@@ -299,13 +299,13 @@ fn progress_step(at: u64) -> u64 {
 
 #[cfg(test)]
 pub(crate) const QUIET: ReportOptions<'static> = ReportOptions {
-    latencies: false,
-    precise: false,
+    records_latencies: false,
+    records_nanos: false,
     slow_micros: u64::MAX,
     interval: None,
     interval_seconds: 0,
-    progress: false,
-    per_interval: None,
+    shows_progress: false,
+    on_status_line: None,
 };
 
 #[cfg(test)]
@@ -319,18 +319,18 @@ mod tests {
         stats.finish_operations(5, Operation::Read);
         assert!(stats.latencies.iter().all(Option::is_none));
         assert_eq!(count.0.load(Ordering::Relaxed), 5);
-        let report_options = ReportOptions { latencies: true, precise: true, ..QUIET };
+        let report_options = ReportOptions { records_latencies: true, records_nanos: true, ..QUIET };
         let mut stats = ThreadStats::start(0, report_options, None);
         stats.finish_operations(1, Operation::Read);
         stats.finish_operations(1, Operation::Write);
         stats.finish_operations(1, Operation::Write);
-        let counted: Vec<u64> = stats
+        let sample_counts: Vec<u64> = stats
             .latencies
             .iter()
             .flatten()
-            .filter_map(|latencies| latencies.percentiles.as_ref().map(|all| all.len()))
+            .filter_map(|latencies| latencies.percentiles.as_ref().map(|histogram| histogram.len()))
             .collect();
-        assert_eq!(counted, [1, 2]);
+        assert_eq!(sample_counts, [1, 2]);
     }
 
     #[test]
@@ -343,7 +343,7 @@ mod tests {
         assert!(percentiles.max() >= 90_000_000_000);
         let mut other = Latencies::new(true);
         other.merge(&latencies);
-        assert!(other.percentiles.is_some_and(|all| all.max() >= 90_000_000_000));
+        assert!(other.percentiles.is_some_and(|histogram| histogram.max() >= 90_000_000_000));
     }
 
     #[test]

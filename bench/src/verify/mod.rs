@@ -18,21 +18,21 @@ mod replay;
 mod slices;
 
 use crate::benchmarks::FILL_100K_BYTES;
-use crate::engine::{Engine, Failure, ReadOptions, to_failure};
+use crate::engine::{Engine, ErrorMessage, ReadOptions, to_message};
 use crate::flags::Settings;
 use crate::generate::value::{ValueBuffer, ValueSize};
-use replay::{Expected, Replay};
+use replay::{ExpectedState, Replay};
 use serde_json::{Value, json};
 use slices::SliceIndex;
 
-pub(crate) use replay::{Run, plan};
+pub(crate) use replay::{Run, plan_runs};
 
 /// The hash value that represents a missing key.
 const ABSENT: u32 = 0;
 /// The scan also looks up one in every `GET_EVERY` keys with a get.
 const GET_EVERY: u64 = 16;
 /// Maximum number of mismatches that the error message describes.
-const DESCRIBED_MAX: usize = 3;
+const DESCRIPTIONS_MAX: usize = 3;
 
 /// The result of a successful verification.
 pub(crate) struct Report {
@@ -61,22 +61,22 @@ fn hash(value: &[u8]) -> u32 {
 #[derive(Default)]
 struct Mismatches {
     count: u64,
-    described: Vec<String>,
+    descriptions: Vec<String>,
 }
 
 impl Mismatches {
     fn add(&mut self, describe: impl FnOnce() -> String) {
         self.count += 1;
-        if self.described.len() < DESCRIBED_MAX {
-            self.described.push(describe());
+        if self.descriptions.len() < DESCRIPTIONS_MAX {
+            self.descriptions.push(describe());
         }
     }
 
-    fn into_result(self) -> Result<(), Failure> {
+    fn into_result(self) -> Result<(), ErrorMessage> {
         if self.count == 0 {
             return Ok(());
         }
-        Err(format!("{} mismatches: {}", self.count, self.described.join("; ")))
+        Err(format!("{} mismatches: {}", self.count, self.descriptions.join("; ")))
     }
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn verify(
     settings: &Settings,
     engine: &Engine,
     runs: Option<&[Run]>,
-) -> Result<Report, Failure> {
+) -> Result<Report, ErrorMessage> {
     engine.verify_tables()?;
     let Some(runs) = runs else {
         return verify_format(settings, engine);
@@ -108,7 +108,7 @@ fn scan(
     engine: &Engine,
     mismatches: &mut Mismatches,
     mut visit: impl FnMut(&[u8], &[u8], &mut Mismatches),
-) -> Result<Report, Failure> {
+) -> Result<Report, ErrorMessage> {
     // A full scan must not evict the working set from the block cache.
     let options = ReadOptions {
         snapshot: Some(engine.snapshot()),
@@ -116,7 +116,7 @@ fn scan(
         ..ReadOptions::default()
     };
     let mut cursor = engine.cursor(&options)?;
-    let mut is_valid = cursor.seek_to_first().map_err(to_failure)?;
+    let mut is_valid = cursor.seek_to_first().map_err(to_message)?;
     let mut report = Report { keys: 0, bytes: 0, checked: String::new(), gets: 0 };
     let mut previous_key: Option<Vec<u8>> = None;
     while is_valid {
@@ -141,18 +141,18 @@ fn scan(
         }
         report.keys += 1;
         report.bytes += (key.len() + value.len()) as u64;
-        is_valid = cursor.next().map_err(to_failure)?;
+        is_valid = cursor.next().map_err(to_message)?;
     }
     Ok(report)
 }
 
-fn verify_format(settings: &Settings, engine: &Engine) -> Result<Report, Failure> {
+fn verify_format(settings: &Settings, engine: &Engine) -> Result<Report, ErrorMessage> {
     let flags = &settings.flags;
     let format = settings.key_format(flags.key_size as usize);
-    let longest = settings.value_size.max().max(FILL_100K_BYTES);
-    let buffer = ValueBuffer::new(flags.compression_ratio, longest);
+    let value_bytes_max = settings.value_size.max().max(FILL_100K_BYTES);
+    let buffer = ValueBuffer::new(flags.compression_ratio, value_bytes_max);
     let mut slices = SliceIndex::new(&buffer);
-    let has_length = |length: usize| match settings.value_size {
+    let is_valid_length = |length: usize| match settings.value_size {
         // `fill100K` has its own value size, and `mixgraph` writes values of many sizes.
         _ if length == FILL_100K_BYTES || flags.mix_put_ratio > 0.0 => true,
         ValueSize::Fixed(size) => length == size,
@@ -162,7 +162,7 @@ fn verify_format(settings: &Settings, engine: &Engine) -> Result<Report, Failure
     let mut report = scan(engine, &mut mismatches, |key, value, mismatches| {
         if format.decode(key).is_none() {
             mismatches.add(|| format!("key {} does not match the flags", hexadecimal(key)));
-        } else if !has_length(value.len()) || !slices.contains(value) {
+        } else if !is_valid_length(value.len()) || !slices.contains(value) {
             let (key, length) = (hexadecimal(key), value.len());
             mismatches
                 .add(|| format!("key {key}: its {length}-byte value does not match the flags"));
@@ -178,17 +178,17 @@ fn verify_format(settings: &Settings, engine: &Engine) -> Result<Report, Failure
 fn verify_exact_state(
     settings: &Settings,
     engine: &Engine,
-    expected: &Expected,
-) -> Result<Report, Failure> {
+    expected: &ExpectedState,
+) -> Result<Report, ErrorMessage> {
     let flags = &settings.flags;
     let format = settings.key_format(flags.key_size as usize);
     let mut mismatches = Mismatches::default();
-    let mut seen = vec![0u64; (format.num as usize).div_ceil(64)];
+    let mut found_bitmap = vec![0u64; (format.num as usize).div_ceil(64)];
     let mut report = scan(engine, &mut mismatches, |key, value, mismatches| {
         let Some(number) = format.decode(key) else {
             return mismatches.add(|| format!("key {} was never written", hexadecimal(key)));
         };
-        seen[number as usize / 64] |= 1 << (number % 64);
+        found_bitmap[number as usize / 64] |= 1 << (number % 64);
         if !expected.allows(number, hash(value)) {
             let key = hexadecimal(key);
             mismatches.add(|| match expected.allows(number, ABSENT) {
@@ -201,8 +201,8 @@ fn verify_exact_state(
     })?;
     let mut key = format.buffer();
     for number in 0..format.num {
-        let is_seen = seen[number as usize / 64] >> (number % 64) & 1 == 1;
-        if !is_seen && !expected.allows(number, ABSENT) {
+        let is_found = found_bitmap[number as usize / 64] >> (number % 64) & 1 == 1;
+        if !is_found && !expected.allows(number, ABSENT) {
             format.write(number, &mut key);
             mismatches.add(|| format!("key {} (number {number}) is missing", hexadecimal(&key)));
         }
@@ -217,19 +217,19 @@ fn verify_write_prefix(
     engine: &Engine,
     replay: &Replay<'_>,
     run: &Run,
-) -> Result<Report, Failure> {
+) -> Result<Report, ErrorMessage> {
     let flags = &settings.flags;
     let format = settings.key_format(flags.key_size as usize);
     let mut mismatches = Mismatches::default();
-    let mut actual = vec![ABSENT; format.num as usize];
+    let mut actual_hashes = vec![ABSENT; format.num as usize];
     let mut report =
         scan(engine, &mut mismatches, |key, value, mismatches| match format.decode(key) {
-            Some(number) => actual[number as usize] = hash(value),
+            Some(number) => actual_hashes[number as usize] = hash(value),
             None => mismatches.add(|| format!("key {} was never written", hexadecimal(key))),
         })?;
     mismatches.into_result()?;
     let name = run.benchmark.name;
-    let (writes, mismatch_count) = replay.nearest_prefix(run, &actual);
+    let (writes, mismatch_count) = replay.nearest_prefix(run, &actual_hashes);
     if mismatch_count > 0 {
         return Err(format!(
             "{mismatch_count} keys differ from the closest expected state, which is after {writes} \
@@ -244,13 +244,13 @@ fn verify_write_prefix(
 
 fn hexadecimal(key: &[u8]) -> String {
     use std::fmt::Write;
-    const SHOWN_MAX: usize = 40;
+    const SHOWN_BYTES_MAX: usize = 40;
     let mut text = String::from("0x");
-    for byte in key.iter().take(SHOWN_MAX) {
+    for byte in key.iter().take(SHOWN_BYTES_MAX) {
         // Writing to a `String` cannot fail.
         let _ = write!(text, "{byte:02X}");
     }
-    if key.len() > SHOWN_MAX {
+    if key.len() > SHOWN_BYTES_MAX {
         text.push_str("...");
     }
     text
@@ -274,7 +274,7 @@ mod tests {
         flags: &str,
         history: &str,
         tamper: impl FnOnce(&Engine),
-    ) -> Result<Report, Failure> {
+    ) -> Result<Report, ErrorMessage> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db");
         crate::run::run(&settings(&path, &format!("--benchmarks={list} {flags}")))?;
@@ -291,7 +291,7 @@ mod tests {
             .previous_lists
             .iter()
             .flatten()
-            .flat_map(|items| plan(&settings, items))
+            .flat_map(|entries| plan_runs(&settings, entries))
             .collect();
         let has_history = settings.previous_lists.is_some();
         let report = verify(&settings, &engine, has_history.then_some(&runs[..]));
@@ -334,14 +334,14 @@ mod tests {
             };
             run_and_verify(list, "", list, tamper).map(|_| ()).unwrap_err()
         };
-        let lost = error(&|engine, writes, key| engine.delete(key, writes).unwrap());
+        let lost = error(&|engine, write_options, key| engine.delete(key, write_options).unwrap());
         assert!(lost.starts_with("1 mismatches: ") && lost.ends_with("is missing"), "{lost}");
-        let changed = error(&|engine, writes, key| engine.put(key, b"other", writes).unwrap());
+        let changed = error(&|engine, write_options, key| engine.put(key, b"other", write_options).unwrap());
         assert!(changed.contains("does not have its last written value"), "{changed}");
-        let unexpected = error(&|engine, writes, _| {
+        let unexpected = error(&|engine, write_options, _| {
             let mut key = format.buffer();
             format.write(3001, &mut key);
-            engine.put(&key, b"other", writes).unwrap();
+            engine.put(&key, b"other", write_options).unwrap();
         });
         assert!(unexpected.contains("was never written"), "{unexpected}");
         let wrong_history = run_and_verify(list, "", "fillrandom", |_| {});
@@ -379,7 +379,7 @@ mod tests {
     fn prefix_search_fails_at_end_of_run() {
         let tamper = |engine: &Engine| {
             let key = engine.cursor(&ReadOptions::default()).and_then(|mut cursor| {
-                cursor.seek_to_first().map_err(to_failure)?;
+                cursor.seek_to_first().map_err(to_message)?;
                 Ok(cursor.key().to_vec())
             });
             engine.put(&key.unwrap(), b"other", &WriteOptions::new(false, false)).unwrap();
@@ -389,8 +389,8 @@ mod tests {
                 run_and_verify(list, "", &format!("{list}[N?]"), tamper).map(|_| ()).unwrap_err();
             assert!(error.starts_with("1 keys differ"), "{list}: {error}");
         }
-        let beyond = run_and_verify("fillseq", "--writes=4000", "fillseq", |_| {});
-        assert!(beyond.is_err_and(|error| error.contains("exceeded --num")));
+        let result_beyond_num = run_and_verify("fillseq", "--writes=4000", "fillseq", |_| {});
+        assert!(result_beyond_num.is_err_and(|error| error.contains("exceeded --num")));
     }
 
     #[test]
@@ -398,8 +398,8 @@ mod tests {
         let report = run_and_verify("fillrandom", "", "", |_| {}).unwrap();
         assert!(report.checked.contains("matches the flags"));
         let tamper = |engine: &Engine| {
-            let writes = WriteOptions::new(false, false);
-            engine.put(b"a strange key", b"", &writes).unwrap();
+            let write_options = WriteOptions::new(false, false);
+            engine.put(b"a strange key", b"", &write_options).unwrap();
         };
         let error = run_and_verify("fillrandom", "", "", tamper).map(|_| ()).unwrap_err();
         assert!(error.contains("does not match the flags"), "{error}");

@@ -2,7 +2,7 @@
 
 use super::{ABSENT, hash};
 use crate::benchmarks::{Benchmark, BenchmarkParams, Effect, Form, ListEntry};
-use crate::engine::Failure;
+use crate::engine::ErrorMessage;
 use crate::flags::Settings;
 use crate::generate::mersenne::Mersenne64;
 use crate::generate::mixgraph::{MixOperation, MixStream};
@@ -32,13 +32,13 @@ pub(crate) struct Run {
     /// Whether the database was recreated before this run.
     pub(crate) is_fresh: bool,
     /// Number of keys that each thread wrote. Empty if the flags determine it or it is unknown.
-    pub(crate) written: Vec<u64>,
+    pub(crate) keys_written: Vec<u64>,
     /// Whether the process ended during this run, at an unknown point.
     pub(crate) is_interrupted: bool,
 }
 
 /// Returns the runs of a process that executed the benchmark list `entries`.
-pub(crate) fn plan(settings: &Settings, entries: &[ListEntry]) -> Vec<Run> {
+pub(crate) fn plan_runs(settings: &Settings, entries: &[ListEntry]) -> Vec<Run> {
     let mut runs = Vec::new();
     let mut first_thread = 0;
     for entry in entries.iter().filter(|entry| entry.benchmark.form != Form::Command) {
@@ -49,7 +49,7 @@ pub(crate) fn plan(settings: &Settings, entries: &[ListEntry]) -> Vec<Run> {
                 params,
                 first_thread,
                 is_fresh: i == 0 && entry.benchmark.effect == Effect::Fills,
-                written: entry.written.clone(),
+                keys_written: entry.keys_written.clone(),
                 is_interrupted: entry.is_interrupted,
             });
             first_thread += params.threads as u64;
@@ -77,20 +77,20 @@ impl WriteSource {
             }
             WriteSource::Delete(stream) => (stream.next(), None, 1),
             WriteSource::ReadWrite(stream) => {
-                let mut steps = 0;
+                let mut operation_count = 0;
                 loop {
-                    steps += 1;
+                    operation_count += 1;
                     if let (number, Some(span)) = stream.next() {
-                        return (number, Some(span), steps);
+                        return (number, Some(span), operation_count);
                     }
                 }
             }
             WriteSource::Mix(stream) => {
-                let mut steps = 0;
+                let mut operation_count = 0;
                 loop {
-                    steps += 1;
+                    operation_count += 1;
                     if let MixOperation::Put { number, value } = stream.next() {
-                        return (number, Some(value), steps);
+                        return (number, Some(value), operation_count);
                     }
                 }
             }
@@ -102,7 +102,7 @@ impl WriteSource {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum RunLength {
     /// A number of writes.
-    WriteSource(u64),
+    Writes(u64),
     /// A number of operations, some of which are writes.
     Operations(u64),
     /// The length is unknown.
@@ -113,7 +113,7 @@ impl Run {
     /// Returns true if the number of writes was not recorded and cannot be derived from the flags.
     pub(crate) fn has_unknown_write_count(&self, settings: &Settings) -> bool {
         let is_unknown = |thread| self.length(settings, thread) == RunLength::Unknown;
-        self.writes_anything() && (0..self.writers()).any(is_unknown)
+        self.writes_anything() && (0..self.writer_count()).any(is_unknown)
     }
 
     fn writes_anything(&self) -> bool {
@@ -121,8 +121,8 @@ impl Run {
     }
 
     /// Returns the number of writer threads.
-    pub(crate) fn writers(&self) -> usize {
-        if self.benchmark.form == Form::ThreadsAndOne { 1 } else { self.params.threads }
+    pub(crate) fn writer_count(&self) -> usize {
+        if self.benchmark.form == Form::ThreadsAndBackground { 1 } else { self.params.threads }
     }
 
     fn length(&self, settings: &Settings, thread: usize) -> RunLength {
@@ -131,8 +131,8 @@ impl Run {
 
     /// Returns the length of a thread's run, assuming that it was not interrupted.
     fn full_length(&self, settings: &Settings, thread: usize) -> RunLength {
-        if let Some(written) = self.written.get(thread) {
-            return RunLength::WriteSource(*written);
+        if let Some(keys_written) = self.keys_written.get(thread) {
+            return RunLength::Writes(*keys_written);
         }
         let flags = &settings.flags;
         let params = &self.params;
@@ -140,18 +140,18 @@ impl Run {
             |count: u64| count / params.entries_per_batch * params.entries_per_batch;
         let is_timed = flags.duration > 0;
         match self.benchmark.name {
-            _ if params.num == 0 => RunLength::WriteSource(0),
+            _ if params.num == 0 => RunLength::Writes(0),
             "fillseq" | "fillbatch" | "filluniquerandom" => {
-                RunLength::WriteSource(whole_batches(params.writes))
+                RunLength::Writes(whole_batches(params.writes))
             }
-            "deleteseq" => RunLength::WriteSource(whole_batches(params.deletes)),
+            "deleteseq" => RunLength::Writes(whole_batches(params.deletes)),
             _ if is_timed => RunLength::Unknown,
-            "deleterandom" => RunLength::WriteSource(whole_batches(params.deletes)),
+            "deleterandom" => RunLength::Writes(whole_batches(params.deletes)),
             "readwhilewriting" | "seekrandomwhilewriting" => RunLength::Unknown,
-            "updaterandom" => RunLength::WriteSource(params.read_writes),
+            "updaterandom" => RunLength::Writes(params.read_writes),
             "readrandomwriterandom" => RunLength::Operations(params.read_writes),
             "mixgraph" => RunLength::Operations(params.reads),
-            _ => RunLength::WriteSource(whole_batches(params.writes)),
+            _ => RunLength::Writes(whole_batches(params.writes)),
         }
     }
 
@@ -162,24 +162,24 @@ impl Run {
         let size = workload::value_size(settings, &self.params);
         let values = ValueStream::new(Arc::clone(buffer), size, seed);
         let num = flags.num as u64;
-        let entries = self.params.entries_per_batch;
+        let entries_per_batch = self.params.entries_per_batch;
         match self.benchmark.name {
-            "deleteseq" => WriteSource::Delete(DeleteStream::new(random, None, entries)),
-            "deleterandom" => WriteSource::Delete(DeleteStream::new(random, Some(num), entries)),
+            "deleteseq" => WriteSource::Delete(DeleteStream::new(random, None, entries_per_batch)),
+            "deleterandom" => WriteSource::Delete(DeleteStream::new(random, Some(num), entries_per_batch)),
             "readrandomwriterandom" => {
                 let percent = flags.readwritepercent as u64;
                 WriteSource::ReadWrite(ReadWriteStream::new(random, num, values, percent))
             }
             "mixgraph" => {
-                let draws = ReadKeyStream::new(random, num, flags.read_random_exp_range);
-                WriteSource::Mix(MixStream::new(draws, values, settings.mix_options()))
+                let read_keys = ReadKeyStream::new(random, num, flags.read_random_exp_range);
+                WriteSource::Mix(MixStream::new(read_keys, values, settings.mix_options()))
             }
             "updaterandom" | "readwhilewriting" | "seekrandomwhilewriting" => {
                 WriteSource::Fill(WriteStream::new(random, KeyOrder::Random(num), values, 1))
             }
             name => {
-                let order = workload::order(name, self.params.num, settings.seed);
-                WriteSource::Fill(WriteStream::new(random, order, values, entries))
+                let order = workload::key_order(name, self.params.num, settings.seed);
+                WriteSource::Fill(WriteStream::new(random, order, values, entries_per_batch))
             }
         }
     }
@@ -191,40 +191,40 @@ impl Run {
 }
 
 /// The expected value hashes of all keys.
-pub(super) struct Expected {
+pub(super) struct ExpectedState {
     num: usize,
     /// The hash of each thread's last write to each key, at index `thread * num + key number`.
     hashes: Vec<u32>,
     /// The 1-based run number of each write in `hashes`. Empty if every run had a single writer.
-    runs: Vec<u16>,
+    run_numbers: Vec<u16>,
 }
 
-impl Expected {
-    fn new(num: usize, threads: usize) -> Expected {
-        let runs = if threads > 1 { vec![0; num * threads] } else { Vec::new() };
-        Expected { num, hashes: vec![ABSENT; num * threads], runs }
+impl ExpectedState {
+    fn new(num: usize, threads: usize) -> ExpectedState {
+        let run_numbers = if threads > 1 { vec![0; num * threads] } else { Vec::new() };
+        ExpectedState { num, hashes: vec![ABSENT; num * threads], run_numbers }
     }
 
-    fn set(&mut self, number: u64, thread: usize, run: u16, hash: u32) {
+    fn set(&mut self, number: u64, thread: usize, run_number: u16, hash: u32) {
         let i = thread * self.num + number as usize;
         self.hashes[i] = hash;
-        if let Some(last_run) = self.runs.get_mut(i) {
-            *last_run = run;
+        if let Some(last_run) = self.run_numbers.get_mut(i) {
+            *last_run = run_number;
         }
     }
 
     /// Returns true if `hash` is valid for key `number`. It must match the last write of some
     /// thread in the last run that wrote the key.
     pub(super) fn allows(&self, number: u64, hash: u32) -> bool {
-        let at = |thread: usize| thread * self.num + number as usize;
-        if self.runs.is_empty() {
-            return self.hashes[at(0)] == hash;
+        let index_of = |thread: usize| thread * self.num + number as usize;
+        if self.run_numbers.is_empty() {
+            return self.hashes[index_of(0)] == hash;
         }
         let threads = 0..self.hashes.len() / self.num;
-        let last = threads.clone().map(|thread| self.runs[at(thread)]).max().unwrap_or(0);
+        let last_run = threads.clone().map(|thread| self.run_numbers[index_of(thread)]).max().unwrap_or(0);
         threads
-            .filter(|thread| self.runs[at(*thread)] == last)
-            .any(|thread| self.hashes[at(thread)] == hash)
+            .filter(|thread| self.run_numbers[index_of(*thread)] == last_run)
+            .any(|thread| self.hashes[index_of(thread)] == hash)
     }
 }
 
@@ -239,14 +239,14 @@ impl<'a> Replay<'a> {
     ///
     /// # Errors
     /// Returns the reason if these runs cannot be replayed.
-    pub(super) fn new(settings: &'a Settings, runs: &'a [Run]) -> Result<Replay<'a>, Failure> {
+    pub(super) fn new(settings: &'a Settings, runs: &'a [Run]) -> Result<Replay<'a>, ErrorMessage> {
         let format = settings.key_format(settings.flags.key_size as usize);
         if !format.is_invertible() {
             return Err("keys are too short to encode --num distinct numbers; increase --key_size"
                 .to_owned());
         }
-        let first = runs.iter().rposition(|run| run.is_fresh).unwrap_or(0);
-        let runs: Vec<&Run> = runs[first..].iter().filter(|run| run.writes_anything()).collect();
+        let last_fill_index = runs.iter().rposition(|run| run.is_fresh).unwrap_or(0);
+        let runs: Vec<&Run> = runs[last_fill_index..].iter().filter(|run| run.writes_anything()).collect();
         if runs.len() > WRITING_RUNS_MAX {
             return Err(format!(
                 "cannot replay more than {WRITING_RUNS_MAX} writing runs since the last fill"
@@ -286,11 +286,11 @@ impl<'a> Replay<'a> {
 
     /// Checks that only the last run has an unknown write count, and only if it has a single
     /// writer.
-    fn check_unknown_lengths(&self) -> Result<(), Failure> {
-        let last = self.runs.len().saturating_sub(1);
+    fn check_unknown_lengths(&self) -> Result<(), ErrorMessage> {
+        let last_index = self.runs.len().saturating_sub(1);
         for (i, run) in self.runs.iter().enumerate() {
             let has_unknown_write_count = self.has_unknown_write_count(run);
-            if has_unknown_write_count && (i < last || run.writers() > 1) {
+            if has_unknown_write_count && (i < last_index || run.writer_count() > 1) {
                 let name = run.benchmark.name;
                 return Err(format!(
                     "the write count of {name} is unknown; specify it in --verify_benchmarks as \
@@ -311,20 +311,20 @@ impl<'a> Replay<'a> {
     }
 
     /// Returns the expected state after all runs with a known write count.
-    pub(super) fn expected(&self) -> Expected {
-        let threads = self.runs.iter().map(|run| run.writers()).max().unwrap_or(1);
-        let mut expected = Expected::new(self.settings.flags.num as usize, threads);
+    pub(super) fn expected(&self) -> ExpectedState {
+        let threads = self.runs.iter().map(|run| run.writer_count()).max().unwrap_or(1);
+        let mut expected = ExpectedState::new(self.settings.flags.num as usize, threads);
         for (i, run) in
             self.runs.iter().enumerate().filter(|(_, run)| !self.has_unknown_write_count(run))
         {
             let buffer = run.buffer(self.settings);
-            for thread in 0..run.writers() {
+            for thread in 0..run.writer_count() {
                 let length = run.length(self.settings, thread);
                 let mut stream = run.stream(self.settings, &buffer, thread);
                 let (mut writes, mut operations) = (0, 0);
                 loop {
                     let is_done = match length {
-                        RunLength::WriteSource(count) => writes == count,
+                        RunLength::Writes(count) => writes == count,
                         RunLength::Operations(count) => {
                             operations == count || !can_write(self.settings, run)
                         }
@@ -333,13 +333,13 @@ impl<'a> Replay<'a> {
                     if is_done {
                         break;
                     }
-                    let (number, span, steps) = stream.next();
+                    let (number, span, operation_count) = stream.next();
                     writes += 1;
-                    operations += steps;
+                    operations += operation_count;
                     if matches!(length, RunLength::Operations(count) if operations > count) {
                         break;
                     }
-                    let hash = span.map_or(ABSENT, |span| hash(buffer.at(span)));
+                    let hash = span.map_or(ABSENT, |span| hash(buffer.slice(span)));
                     expected.set(number, thread, i as u16 + 1, hash);
                 }
             }
@@ -351,12 +351,12 @@ impl<'a> Replay<'a> {
     /// Returns the length of the prefix and the number of keys that still differ.
     ///
     /// Each write changes one key, so the mismatch count is updated incrementally.
-    pub(super) fn nearest_prefix(&self, run: &Run, actual: &[u32]) -> (u64, u64) {
+    pub(super) fn nearest_prefix(&self, run: &Run, actual_hashes: &[u32]) -> (u64, u64) {
         let mut expected = self.expected();
         let key_matches =
-            |expected: &Expected, number: u64| expected.allows(number, actual[number as usize]);
+            |expected: &ExpectedState, number: u64| expected.allows(number, actual_hashes[number as usize]);
         let mut mismatch_count =
-            (0..actual.len() as u64).filter(|n| !key_matches(&expected, *n)).count() as u64;
+            (0..actual_hashes.len() as u64).filter(|n| !key_matches(&expected, *n)).count() as u64;
         // `best` is (prefix length, mismatch count) for the closest state so far.
         let (mut best, mut writes) = ((0, mismatch_count), 0u64);
         let buffer = run.buffer(self.settings);
@@ -365,7 +365,7 @@ impl<'a> Replay<'a> {
         // After the true end of the run, almost every write adds a mismatch, so the search stops
         // soon after that point.
         let writes_max = match run.full_length(self.settings, 0) {
-            RunLength::WriteSource(count) => count,
+            RunLength::Writes(count) => count,
             RunLength::Operations(_) if !can_write(self.settings, run) => 0,
             RunLength::Operations(_) | RunLength::Unknown => u64::MAX,
         };
@@ -376,7 +376,7 @@ impl<'a> Replay<'a> {
         {
             let (number, span, _) = stream.next();
             mismatch_count -= u64::from(!key_matches(&expected, number));
-            let hash = span.map_or(ABSENT, |span| hash(buffer.at(span)));
+            let hash = span.map_or(ABSENT, |span| hash(buffer.slice(span)));
             expected.set(number, 0, run_number, hash);
             mismatch_count += u64::from(!key_matches(&expected, number));
             writes += 1;

@@ -9,10 +9,10 @@ mod read;
 mod seek;
 mod write;
 
-pub(crate) use write::order;
+pub(crate) use write::key_order;
 
 use crate::benchmarks::BenchmarkParams;
-use crate::engine::{Engine, Failure, WriteOptions};
+use crate::engine::{Engine, ErrorMessage, WriteOptions};
 use crate::flags::Settings;
 use crate::generate::mersenne::Mersenne64;
 use crate::generate::stream::ReadKeyStream;
@@ -23,13 +23,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// State shared by the threads of one run. Operations only read it, except for the rate limiters.
-pub(crate) struct Shared {
+pub(crate) struct SharedState {
     /// Number of foreground threads that are still running.
-    pub(crate) foreground: AtomicUsize,
+    pub(crate) foreground_count: AtomicUsize,
     /// Set when a thread fails, to stop the other threads.
     pub(crate) stop: AtomicBool,
-    pub(crate) read_rate: Option<RateLimiter>,
-    pub(crate) write_rate: Option<RateLimiter>,
+    pub(crate) read_limiter: Option<RateLimiter>,
+    pub(crate) write_limiter: Option<RateLimiter>,
 }
 
 /// The inputs of a workload that are the same for all threads.
@@ -38,8 +38,8 @@ pub(crate) struct Context<'a> {
     pub(crate) engine: &'a Engine,
     pub(crate) params: BenchmarkParams,
     pub(crate) write_options: WriteOptions,
-    pub(crate) buffer: Arc<ValueBuffer>,
-    pub(crate) shared: &'a Shared,
+    pub(crate) value_buffer: Arc<ValueBuffer>,
+    pub(crate) shared: &'a SharedState,
 }
 
 impl Context<'_> {
@@ -48,13 +48,13 @@ impl Context<'_> {
         value_size(self.settings, &self.params)
     }
 
-    fn limit(&self, operations: u64) -> RunLimit<'_> {
-        self.limit_for(self.settings.flags.duration as u64, operations)
+    fn run_limit(&self, operations: u64) -> RunLimit<'_> {
+        self.timed_run_limit(self.settings.flags.duration as u64, operations)
     }
 
-    fn limit_for(&self, seconds: u64, operations: u64) -> RunLimit<'_> {
-        let every = self.settings.flags.ops_between_duration_checks as u64;
-        RunLimit::new(seconds, operations, every, &self.shared.stop)
+    fn timed_run_limit(&self, seconds: u64, operations: u64) -> RunLimit<'_> {
+        let check_every = self.settings.flags.ops_between_duration_checks as u64;
+        RunLimit::new(seconds, operations, check_every, &self.shared.stop)
     }
 }
 
@@ -78,17 +78,17 @@ pub(crate) struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    fn random(&self) -> Mersenne64 {
+    fn new_random(&self) -> Mersenne64 {
         Mersenne64::new(self.seed)
     }
 
-    fn values(&self, context: &Context<'_>) -> ValueStream {
-        ValueStream::new(Arc::clone(&context.buffer), context.value_size(), self.seed)
+    fn value_stream(&self, context: &Context<'_>) -> ValueStream {
+        ValueStream::new(Arc::clone(&context.value_buffer), context.value_size(), self.seed)
     }
 
-    fn read_keys(&self, context: &Context<'_>) -> ReadKeyStream {
+    fn read_key_stream(&self, context: &Context<'_>) -> ReadKeyStream {
         let flags = &context.settings.flags;
-        ReadKeyStream::new(self.random(), flags.num as u64, flags.read_random_exp_range)
+        ReadKeyStream::new(self.new_random(), flags.num as u64, flags.read_random_exp_range)
     }
 }
 
@@ -100,8 +100,8 @@ pub(crate) fn run(
     name: &str,
     context: &Context<'_>,
     worker: &mut Worker<'_>,
-) -> Result<(), Failure> {
-    let in_background = worker.id == 0;
+) -> Result<(), ErrorMessage> {
+    let is_background = worker.id == 0;
     match name {
         "fillseq" | "fillbatch" | "fillrandom" | "fillsync" | "fill100K" | "overwrite"
         | "filluniquerandom" => write::fill(name, context, worker),
@@ -109,14 +109,14 @@ pub(crate) fn run(
         "deleterandom" => write::delete(context, worker, Some(context.settings.flags.num as u64)),
         "readseq" | "readtocache" => read::scan(context, worker, true),
         "readreverse" => read::scan(context, worker, false),
-        "readrandom" | "readmissing" => read::random(context, worker),
+        "readrandom" | "readmissing" => read::get_random(context, worker),
         "multireadrandom" => read::multi_get(context, worker),
-        "readwhilewriting" | "seekrandomwhilewriting" if in_background => {
-            write::background(context, worker)
+        "readwhilewriting" | "seekrandomwhilewriting" if is_background => {
+            write::write_in_background(context, worker)
         }
-        "readwhilescanning" if in_background => read::background_scan(context, worker),
-        "readwhilewriting" | "readwhilescanning" => read::random(context, worker),
-        "seekrandom" | "seekrandomwhilewriting" => seek::random(context, worker),
+        "readwhilescanning" if is_background => read::background_scan(context, worker),
+        "readwhilewriting" | "readwhilescanning" => read::get_random(context, worker),
+        "seekrandom" | "seekrandomwhilewriting" => seek::seek_random(context, worker),
         "newiterator" => seek::new_iterator(context, worker),
         "readrandomwriterandom" => mixed::read_write(context, worker),
         "updaterandom" => mixed::update(context, worker),
@@ -129,8 +129,8 @@ pub(crate) fn run(
     }
 }
 
-impl Shared {
-    fn has_foreground(&self) -> bool {
-        self.foreground.load(Ordering::Relaxed) > 0
+impl SharedState {
+    fn has_foreground_threads(&self) -> bool {
+        self.foreground_count.load(Ordering::Relaxed) > 0
     }
 }

@@ -1,6 +1,6 @@
 //! Iterator workloads: random seeks and iterator creation.
 
-use crate::engine::{Failure, ReadOptions, to_failure};
+use crate::engine::{ErrorMessage, ReadOptions, to_message};
 use crate::report::thread_stats::Operation;
 use crate::workload::read::RATE_CHUNK;
 use crate::workload::{Context, Worker};
@@ -11,15 +11,15 @@ const COPIED_BYTES: usize = 256;
 
 /// Runs `seekrandom`. Each operation creates an iterator, seeks to a random key and takes up to
 /// `--seek_nexts` steps.
-pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
+pub(super) fn seek_random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
     let (params, flags) = (&context.params, &context.settings.flags);
-    let mut read_keys = worker.read_keys(context);
+    let mut read_keys = worker.read_key_stream(context);
     let format = context.settings.key_format(params.key_size);
     let mut key = format.buffer();
     let mut options = ReadOptions::default();
     let mut copy = [0; COPIED_BYTES];
-    let (mut read, mut found) = (0, 0u64);
-    let mut limit = context.limit(params.reads);
+    let (mut seek_count, mut found_count) = (0, 0u64);
+    let mut limit = context.run_limit(params.reads);
     while !limit.should_stop(1) {
         let number = read_keys.next_uniform();
         format.write(number, &mut key);
@@ -38,10 +38,10 @@ pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
             }
         }
         let mut cursor = context.engine.cursor(&options)?;
-        let mut is_valid = cursor.seek(&key).map_err(to_failure)?;
-        read += 1;
+        let mut is_valid = cursor.seek(&key).map_err(to_message)?;
+        seek_count += 1;
         if is_valid && cursor.key() == key {
-            found += 1;
+            found_count += 1;
         }
         for _ in 0..flags.seek_nexts {
             if !is_valid {
@@ -53,23 +53,23 @@ pub(super) fn random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(
             black_box(&copy);
             worker.stats.bytes += (cursor.key().len() + value.len()) as u64;
             is_valid = if flags.reverse_iterator { cursor.prev() } else { cursor.next() }
-                .map_err(to_failure)?;
+                .map_err(to_message)?;
         }
-        if let Some(rate) = &context.shared.read_rate
-            && read % RATE_CHUNK == RATE_CHUNK - 1
+        if let Some(limiter) = &context.shared.read_limiter
+            && seek_count % RATE_CHUNK == RATE_CHUNK - 1
         {
-            rate.acquire(RATE_CHUNK);
+            limiter.acquire(RATE_CHUNK);
         }
         worker.stats.finish_operations(1, Operation::Seek);
     }
-    worker.stats.add_message(&format!("({found} of {read} found)\n"));
+    worker.stats.add_message(&format!("({found_count} of {seek_count} found)\n"));
     Ok(())
 }
 
 /// Runs `newiterator`, which creates and drops iterators.
-pub(super) fn new_iterator(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), Failure> {
+pub(super) fn new_iterator(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
     let options = ReadOptions::default();
-    let mut limit = context.limit(context.params.reads);
+    let mut limit = context.run_limit(context.params.reads);
     while !limit.should_stop(1) {
         black_box(context.engine.cursor(&options)?);
         worker.stats.finish_operations(1, Operation::Other);

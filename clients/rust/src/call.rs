@@ -129,7 +129,7 @@ impl AttemptError {
             AttemptError::OtherCluster(message) if may_be_applied => {
                 Error::Refused { reason: ErrorReason::UnknownOutcome, message }
             }
-            failed => failed.into_error(),
+            error => error.into_error(),
         }
     }
 
@@ -198,8 +198,8 @@ impl Inner {
     /// Fetches and caches the routing table of a keyspace from the first node that responds. Tries
     /// the nodes of the previous table, then the seeds.
     async fn fetch_routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
-        let old = self.routes.lock().get(keyspace).map(|(_, routes)| Arc::clone(routes));
-        let nodes = old.iter().flat_map(|routes| &routes.nodes).map(|node| &node.address);
+        let old_routes = self.routes.lock().get(keyspace).map(|(_, routes)| Arc::clone(routes));
+        let nodes = old_routes.iter().flat_map(|routes| &routes.nodes).map(|node| &node.address);
         // Rotate the starting node, so that a dead node is not always tried first.
         let offset =
             self.lookup_count.fetch_add(1, Ordering::Relaxed) % nodes.clone().count().max(1);
@@ -208,8 +208,8 @@ impl Inner {
         for address in known.chain(&self.seeds) {
             let channel = match self.channel(address) {
                 Ok(channel) => channel,
-                Err(failed) => {
-                    last_error = failed;
+                Err(error) => {
+                    last_error = error;
                     continue;
                 }
             };
@@ -219,11 +219,11 @@ impl Inner {
                 Ok(Ok(response)) => {
                     let mut routes = Routes::new(response.into_inner(), &self.nodes);
                     // Only the first cluster ID is kept.
-                    let (new, order) = (routes.cluster, Ordering::Relaxed);
-                    let _ = self.cluster.compare_exchange(0, new, order, order);
+                    let (cluster_id, ordering) = (routes.cluster, Ordering::Relaxed);
+                    let _ = self.cluster.compare_exchange(0, cluster_id, ordering, ordering);
                     let mut known = self.routes.lock();
-                    if let Some((_, old)) = known.get(keyspace) {
-                        routes.latest_timestamp = Arc::clone(&old.latest_timestamp);
+                    if let Some((_, old_routes)) = known.get(keyspace) {
+                        routes.latest_timestamp = Arc::clone(&old_routes.latest_timestamp);
                     }
                     let routes = Arc::new(routes);
                     let entry = (self.clock.elapsed(), Arc::clone(&routes));
@@ -264,16 +264,16 @@ impl Inner {
     }
 
     async fn routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
-        let known = self.routes.lock().get(keyspace).cloned();
-        match known {
-            Some((at, routes)) if self.clock.elapsed() < at + ROUTES_TTL => Ok(routes),
-            Some((_, old)) => {
+        let cached = self.routes.lock().get(keyspace).cloned();
+        match cached {
+            Some((requested_at, routes)) if self.clock.elapsed() < requested_at + ROUTES_TTL => Ok(routes),
+            Some((_, old_routes)) => {
                 // Renew the timestamp, so that other tasks use the old table during the refresh.
-                let entry = (self.clock.elapsed(), Arc::clone(&old));
+                let entry = (self.clock.elapsed(), Arc::clone(&old_routes));
                 self.routes.lock().insert(keyspace.to_owned(), entry);
                 let timeout = self.options.timeout / 4;
-                let found = tokio::time::timeout(timeout, self.fetch_routes(keyspace)).await;
-                Ok(found.ok().and_then(Result::ok).unwrap_or(old))
+                let fetched = tokio::time::timeout(timeout, self.fetch_routes(keyspace)).await;
+                Ok(fetched.ok().and_then(Result::ok).unwrap_or(old_routes))
             }
             None => self.fetch_initial_routes(keyspace).await,
         }
@@ -293,14 +293,14 @@ impl Inner {
     /// operations that notice it together cause one lookup.
     async fn refresh_routes(&self, keyspace: &str) {
         let now = self.clock.elapsed();
-        let is_old = |entry: &mut (Duration, Arc<Routes>)| {
-            let is_old = entry.0 + ROUTES_REFRESH_INTERVAL_MIN < now;
-            if is_old {
+        let may_refresh = |entry: &mut (Duration, Arc<Routes>)| {
+            let may_refresh = entry.0 + ROUTES_REFRESH_INTERVAL_MIN < now;
+            if may_refresh {
                 entry.0 = now;
             }
-            is_old
+            may_refresh
         };
-        if self.routes.lock().get_mut(keyspace).is_none_or(is_old) {
+        if self.routes.lock().get_mut(keyspace).is_none_or(may_refresh) {
             // On failure, keep using the old table.
             let _ = self.fetch_routes(keyspace).await;
         }
@@ -354,7 +354,7 @@ impl Inner {
     /// Makes one attempt on `node`, and records the outcome in the node's health state.
     ///
     /// `first_attempt_at` is the start time of a write whose earlier attempt may have been applied.
-    async fn try_once(
+    async fn attempt_on(
         &self,
         node: &Node,
         operation: Operation,
@@ -416,9 +416,9 @@ impl Inner {
         let deadline = start + self.options.timeout;
         // Reading the clock costs about 15% of the client's time per read, so read it again only
         // after a wait.
-        let known = self.routes.lock().get(keyspace).cloned();
-        let (routes, mut now) = match known {
-            Some((at, routes)) if start < at + ROUTES_TTL => (routes, start),
+        let cached = self.routes.lock().get(keyspace).cloned();
+        let (routes, mut now) = match cached {
+            Some((requested_at, routes)) if start < requested_at + ROUTES_TTL => (routes, start),
             _ => (Box::pin(self.routes(keyspace)).await?, self.clock.elapsed()),
         };
         if let Some(options) = write_options(&mut operation) {
@@ -437,7 +437,7 @@ impl Inner {
             if remaining.is_zero() || nodes.is_empty() {
                 break;
             }
-            let (node, next) =
+            let (node, next_node) =
                 (nodes[attempt_index % nodes.len()], nodes[(attempt_index + 1) % nodes.len()]);
             match write_options(&mut operation) {
                 Some(options) => options.timeout_ms = remaining.as_millis() as u32 + 1,
@@ -450,10 +450,10 @@ impl Inner {
                 false => remaining.min(write_timeout),
             };
             let attempt =
-                pin!(self.try_once(node, operation.clone(), now, may_be_applied.then_some(start)));
+                pin!(self.attempt_on(node, operation.clone(), now, may_be_applied.then_some(start)));
             let result = match is_read {
                 true if nodes.len() > 1 => {
-                    self.hedge(attempt, next, &operation, now, attempt_timeout).await
+                    self.hedge(attempt, next_node, &operation, now, attempt_timeout).await
                 }
                 _ => timeout_at(self.clock.at(now + attempt_timeout), attempt)
                     .await
@@ -469,10 +469,10 @@ impl Inner {
                     routes.latest_timestamp.fetch_max(timestamp(&outcome), Ordering::Relaxed);
                     return Ok(outcome);
                 }
-                Err(failed @ AttemptError::Returned(_)) if failed.is_permanent() => {
-                    return Err(failed.into_final_error(may_be_applied));
+                Err(error @ AttemptError::Returned(_)) if error.is_permanent() => {
+                    return Err(error.into_final_error(may_be_applied));
                 }
-                Err(failed) => failed,
+                Err(error) => error,
             };
             may_be_applied |= !is_read && last_error.is_outcome_unknown();
             if let AttemptError::OtherCluster(_) = last_error {
@@ -481,7 +481,7 @@ impl Inner {
                 Box::pin(self.refresh_routes(keyspace)).await;
             }
             // Try the next node immediately. Back off only once all nodes have been tried.
-            let pause = match &last_error {
+            let backoff_ms = match &last_error {
                 AttemptError::Returned(error) if attempt_index + 1 >= nodes.len() => {
                     error.retry_after_ms
                 }
@@ -494,8 +494,8 @@ impl Inner {
                 }
                 _ => 0,
             };
-            if pause > 0 {
-                tokio::time::sleep(Duration::from_millis(pause.into()).min(remaining)).await;
+            if backoff_ms > 0 {
+                tokio::time::sleep(Duration::from_millis(backoff_ms.into()).min(remaining)).await;
             }
             now = self.clock.elapsed();
         }
@@ -569,7 +569,7 @@ impl Inner {
     async fn hedge(
         &self,
         mut attempt: Pin<&mut impl Future<Output = Result<Outcome, AttemptError>>>,
-        next: &Node,
+        next_node: &Node,
         operation: &Operation,
         start: Duration,
         timeout: Duration,
@@ -586,15 +586,15 @@ impl Inner {
             return tokio::time::timeout(timeout, attempt).await.unwrap_or_else(|_| timed_out());
         }
         self.hedge_count.fetch_add(1, Ordering::Relaxed);
-        let mut second =
-            Box::pin(self.try_once(next, operation.clone(), self.clock.elapsed(), None));
+        let mut hedged_attempt =
+            Box::pin(self.attempt_on(next_node, operation.clone(), self.clock.elapsed(), None));
         let both = async {
             tokio::select! {
-                first = &mut attempt => match first {
+                first_result = &mut attempt => match first_result {
                     Ok(outcome) => Ok(outcome),
-                    Err(_) => second.await,
+                    Err(_) => hedged_attempt.await,
                 },
-                other = &mut second => match other {
+                second_result = &mut hedged_attempt => match second_result {
                     Ok(outcome) => Ok(outcome),
                     Err(_) => attempt.await,
                 },
@@ -620,8 +620,8 @@ fn convert_error(error: crate::proto::Error) -> Error {
 /// Returns the timestamp of the write or of the entry that was read, or 0 for an error.
 fn timestamp(outcome: &Outcome) -> u64 {
     match outcome {
-        Outcome::Found(found) => found.time,
-        Outcome::Written(written) => written.time,
+        Outcome::Found(response) => response.time,
+        Outcome::Written(response) => response.time,
         Outcome::Error(_) => 0,
     }
 }
@@ -651,23 +651,23 @@ mod tests {
             let (reason, message) = (reason as i32, "no".to_owned());
             AttemptError::Returned(crate::proto::Error { reason, message, ..Default::default() })
         };
-        let end = |reason, may_be_applied| match returned(reason).into_final_error(may_be_applied) {
+        let final_reason = |reason, may_be_applied| match returned(reason).into_final_error(may_be_applied) {
             Error::Refused { reason, .. } => reason,
             other => panic!("{other}"),
         };
-        assert_eq!(end(ErrorReason::Overloaded, false), ErrorReason::Overloaded);
-        assert_eq!(end(ErrorReason::Overloaded, true), ErrorReason::UnknownOutcome);
-        assert_eq!(end(ErrorReason::Forgotten, true), ErrorReason::Forgotten);
+        assert_eq!(final_reason(ErrorReason::Overloaded, false), ErrorReason::Overloaded);
+        assert_eq!(final_reason(ErrorReason::Overloaded, true), ErrorReason::UnknownOutcome);
+        assert_eq!(final_reason(ErrorReason::Forgotten, true), ErrorReason::Forgotten);
     }
 
     #[tokio::test]
     async fn hung_node_does_not_block_connecting_to_another() {
         let inner = Inner::new(Vec::new(), Options::default());
-        let hanging = Arc::clone(inner.pipe_flights.lock().entry("hangs".to_owned()).or_default());
-        let _opening = hanging.lock().await;
+        let hung_flight = Arc::clone(inner.pipe_flights.lock().entry("hangs".to_owned()).or_default());
+        let _guard = hung_flight.lock().await;
         // The listener is dropped immediately, so connections to this address are refused.
-        let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let opened = inner.pipe(&closed.to_string()).await;
+        let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let opened = inner.pipe(&closed_address.to_string()).await;
         assert!(matches!(opened, Err(AttemptError::NotSent(_))));
     }
 }

@@ -271,7 +271,7 @@ impl Keyspace {
         let options = Some(ReadOptions { level: self.level as i32, ..ReadOptions::default() });
         let get = GetRequest { keyspace, key: key.clone(), sort: sort.into(), options };
         match self.client.0.call(&self.name, &key, Operation::Get(get)).await? {
-            Outcome::Found(found) => Ok(Entry(found)),
+            Outcome::Found(response) => Ok(Entry(response)),
             other => Err(unexpected_response(&other)),
         }
     }
@@ -375,7 +375,7 @@ impl Keyspace {
 
     async fn send_write(&self, key: &Bytes, operation: Operation) -> Result<Receipt, Error> {
         match self.client.0.call(&self.name, key, operation).await? {
-            Outcome::Written(written) => Ok(written),
+            Outcome::Written(receipt) => Ok(receipt),
             other => Err(unexpected_response(&other)),
         }
     }

@@ -21,11 +21,11 @@ use std::time::Duration;
 /// next node.
 const BUSY_IN_FLIGHT_COUNT: usize = 128;
 /// The initial backoff period.
-const BACKOFF: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum number of times that the backoff doubles.
 const DOUBLING_COUNT_MAX: u32 = 5;
 /// A node whose response takes longer than this is avoided briefly, because others may be faster.
-const SLOW_RESPONSE: Duration = Duration::from_millis(300);
+const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(300);
 
 /// The load and health of a node, as observed by this client.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub(super) struct Node {
 pub(super) struct InFlight<'a> {
     node: &'a Node,
     clock: Clock,
-    since: Duration,
+    started_at: Duration,
     /// An operation that is cancelled sooner than this does not count against the node.
     failure_threshold: Duration,
     is_write: bool,
@@ -69,9 +69,9 @@ impl InFlight<'_> {
 
     /// Records the success of a single-key operation. If it was slow, the node is avoided briefly.
     pub(super) fn succeed_unless_slow(self) {
-        match self.clock.elapsed().saturating_sub(self.since) <= SLOW_RESPONSE {
+        match self.clock.elapsed().saturating_sub(self.started_at) <= SLOW_RESPONSE_THRESHOLD {
             true => self.succeed(),
-            false => self.back_off(BACKOFF),
+            false => self.back_off(INITIAL_BACKOFF),
         }
     }
 
@@ -95,7 +95,7 @@ impl Drop for InFlight<'_> {
             return;
         }
         let now = self.clock.elapsed();
-        if now.saturating_sub(self.since) >= self.failure_threshold {
+        if now.saturating_sub(self.started_at) >= self.failure_threshold {
             self.node.has_failed_write.fetch_or(self.is_write, Ordering::Relaxed);
             let failure_count = self.node.failure_count.fetch_max(1, Ordering::Relaxed).max(1);
             let until_us = backoff_end_us(now, failure_count);
@@ -109,12 +109,12 @@ impl Node {
     pub(super) fn begin(
         &self,
         clock: Clock,
-        since: Duration,
+        started_at: Duration,
         failure_threshold: Duration,
         is_write: bool,
     ) -> InFlight<'_> {
         self.in_flight_count.fetch_add(1, Ordering::Relaxed);
-        InFlight { node: self, clock, since, failure_threshold, is_write, has_response: false }
+        InFlight { node: self, clock, started_at, failure_threshold, is_write, has_response: false }
     }
 
     fn record_response(&self, is_write: bool, avoided_until_us: u64) {
@@ -128,12 +128,12 @@ impl Node {
     /// Returns the node's sort key (health, load, rank); lower is better. Among avoided nodes, one
     /// that is only overloaded sorts before one that does not respond.
     fn sort_key(&self, now_us: u64) -> (u32, usize, u64) {
-        let failure_count = match self.avoided_until_us.load(Ordering::Relaxed) > now_us {
+        let penalty = match self.avoided_until_us.load(Ordering::Relaxed) > now_us {
             true => 1 + self.failure_count.load(Ordering::Relaxed),
             false => 0,
         };
         (
-            failure_count,
+            penalty,
             self.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT,
             self.rank,
         )
@@ -148,9 +148,9 @@ impl Node {
             return true;
         }
         let failure_count = self.failure_count.load(Ordering::Relaxed) + 1;
-        let (next_us, order) = (backoff_end_us(now, failure_count), Ordering::Relaxed);
+        let (next_until_us, ordering) = (backoff_end_us(now, failure_count), Ordering::Relaxed);
         let is_probe =
-            self.avoided_until_us.compare_exchange(until_us, next_us, order, order).is_ok();
+            self.avoided_until_us.compare_exchange(until_us, next_until_us, ordering, ordering).is_ok();
         if is_probe {
             self.failure_count.store(failure_count, Ordering::Relaxed);
         }
@@ -160,7 +160,7 @@ impl Node {
 
 /// Returns the end of the backoff period after `failure_count` consecutive failures.
 fn backoff_end_us(now: Duration, failure_count: u32) -> u64 {
-    let backoff = BACKOFF * (1 << (failure_count - 1).min(DOUBLING_COUNT_MAX));
+    let backoff = INITIAL_BACKOFF * (1 << (failure_count - 1).min(DOUBLING_COUNT_MAX));
     (now + backoff).as_micros() as u64
 }
 
@@ -182,19 +182,19 @@ pub(super) fn sort(nodes: &mut [&Arc<Node>], now: Duration) {
 #[derive(Debug)]
 pub(super) struct Nodes {
     seed: u64,
-    known: Mutex<HashMap<String, Arc<Node>>>,
+    by_address: Mutex<HashMap<String, Arc<Node>>>,
 }
 
 impl Nodes {
     /// Creates an empty set. The seed determines the order of preference.
     pub(super) fn new(seed: u64) -> Nodes {
-        Nodes { seed, known: Mutex::default() }
+        Nodes { seed, by_address: Mutex::default() }
     }
 
     /// Returns the node at `address`, adding it if it is new.
     pub(super) fn get_or_insert(&self, address: &str) -> Arc<Node> {
-        let mut known = self.known.lock();
-        if let Some(node) = known.get(address) {
+        let mut by_address = self.by_address.lock();
+        if let Some(node) = by_address.get(address) {
             return Arc::clone(node);
         }
         let mut hasher = DefaultHasher::new();
@@ -207,7 +207,7 @@ impl Nodes {
             failure_count: AtomicU32::new(0),
             has_failed_write: AtomicBool::new(false),
         });
-        known.insert(address.to_owned(), Arc::clone(&node));
+        by_address.insert(address.to_owned(), Arc::clone(&node));
         node
     }
 }
@@ -224,75 +224,75 @@ mod tests {
     /// Returns 3 nodes in order of preference.
     fn three_nodes(seed: u64) -> [Arc<Node>; 3] {
         let nodes = Nodes::new(seed);
-        let mut all = ["a", "b", "c"].map(|address| nodes.get_or_insert(address));
-        all.sort_by_key(|node| node.rank);
-        all
+        let mut ranked_nodes = ["a", "b", "c"].map(|address| nodes.get_or_insert(address));
+        ranked_nodes.sort_by_key(|node| node.rank);
+        ranked_nodes
     }
 
     /// Returns the index of the node that the next operation would try first.
-    fn first(all: &[Arc<Node>; 3], now: Duration) -> usize {
-        let mut order: Vec<&Arc<Node>> = all.iter().collect();
+    fn first_choice(ranked_nodes: &[Arc<Node>; 3], now: Duration) -> usize {
+        let mut order: Vec<&Arc<Node>> = ranked_nodes.iter().collect();
         sort(&mut order, now);
-        all.iter().position(|node| Arc::ptr_eq(node, order[0])).unwrap()
+        ranked_nodes.iter().position(|node| Arc::ptr_eq(node, order[0])).unwrap()
     }
 
     #[test]
     fn same_node_is_preferred_until_it_is_busy() {
-        let (all, clock) = (three_nodes(7), Clock::start());
+        let (ranked_nodes, clock) = (three_nodes(7), Clock::start());
         let mut in_flight: Vec<InFlight<'_>> = Vec::new();
         for _ in 0..BUSY_IN_FLIGHT_COUNT {
-            assert_eq!(first(&all, START), 0);
-            in_flight.push(all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true));
+            assert_eq!(first_choice(&ranked_nodes, START), 0);
+            in_flight.push(ranked_nodes[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true));
         }
-        assert_eq!(first(&all, START), 1);
+        assert_eq!(first_choice(&ranked_nodes, START), 1);
         in_flight.pop();
-        assert_eq!(first(&all, START), 0);
+        assert_eq!(first_choice(&ranked_nodes, START), 0);
     }
 
     #[test]
     fn unresponsive_node_gets_single_probes_with_exponential_backoff() {
-        let (all, clock) = (three_nodes(7), Clock::start());
+        let (ranked_nodes, clock) = (three_nodes(7), Clock::start());
         // Operations that fail together count as one failure.
-        let together = [(); 9].map(|()| all[0].begin(clock, clock.elapsed(), NO_THRESHOLD, true));
-        drop(together);
-        assert_eq!(first(&all, START), 1);
-        let mut now = clock.elapsed() + BACKOFF;
+        let concurrent = [(); 9].map(|()| ranked_nodes[0].begin(clock, clock.elapsed(), NO_THRESHOLD, true));
+        drop(concurrent);
+        assert_eq!(first_choice(&ranked_nodes, START), 1);
+        let mut now = clock.elapsed() + INITIAL_BACKOFF;
         for doubling in 1..10 {
-            assert_eq!(first(&all, now), 0, "{doubling}");
-            assert_eq!(first(&all, now), 1, "only one operation may probe the node");
-            let backoff = BACKOFF * (1 << doubling.min(DOUBLING_COUNT_MAX));
-            assert_eq!(first(&all, now + backoff / 2), 1, "{doubling}");
+            assert_eq!(first_choice(&ranked_nodes, now), 0, "{doubling}");
+            assert_eq!(first_choice(&ranked_nodes, now), 1, "only one operation may probe the node");
+            let backoff = INITIAL_BACKOFF * (1 << doubling.min(DOUBLING_COUNT_MAX));
+            assert_eq!(first_choice(&ranked_nodes, now + backoff / 2), 1, "{doubling}");
             now += backoff;
         }
-        all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, false).succeed();
+        ranked_nodes[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, false).succeed();
         assert_eq!(
-            first(&all, now - BACKOFF),
+            first_choice(&ranked_nodes, now - INITIAL_BACKOFF),
             1,
             "a successful read must not clear a write failure"
         );
-        all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).succeed();
-        assert_eq!([first(&all, now), first(&all, now)], [0, 0]);
+        ranked_nodes[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).succeed();
+        assert_eq!([first_choice(&ranked_nodes, now), first_choice(&ranked_nodes, now)], [0, 0]);
     }
 
     #[test]
     fn overloaded_node_is_preferred_to_an_unresponsive_one() {
-        let (all, clock) = (three_nodes(7), Clock::start());
-        all[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).fail();
-        all[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).back_off(BACKOFF);
-        assert_eq!(first(&all, START), 2);
-        all[2].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).back_off(BACKOFF);
-        assert_eq!(first(&all, START), 1);
+        let (ranked_nodes, clock) = (three_nodes(7), Clock::start());
+        ranked_nodes[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).fail();
+        ranked_nodes[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).back_off(INITIAL_BACKOFF);
+        assert_eq!(first_choice(&ranked_nodes, START), 2);
+        ranked_nodes[2].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).back_off(INITIAL_BACKOFF);
+        assert_eq!(first_choice(&ranked_nodes, START), 1);
         // An operation that is cancelled early does not count against the node.
-        drop(all[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true));
-        assert_eq!(first(&all, START), 1);
+        drop(ranked_nodes[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true));
+        assert_eq!(first_choice(&ranked_nodes, START), 1);
     }
 
     #[test]
     fn clients_prefer_different_nodes() {
-        let firsts = (0..300).map(|seed| three_nodes(seed)[0].address.clone());
-        let firsts: Vec<String> = firsts.collect();
+        let first_choices = (0..300).map(|seed| three_nodes(seed)[0].address.clone());
+        let first_choices: Vec<String> = first_choices.collect();
         for address in ["a", "b", "c"] {
-            assert!(firsts.iter().filter(|first| *first == address).count() > 60, "{address}");
+            assert!(first_choices.iter().filter(|first| *first == address).count() > 60, "{address}");
         }
     }
 }

@@ -28,16 +28,16 @@ const BUSY_WEIGHT: usize = 256;
 /// from waiting behind large ones while another stream is idle.
 const BYTES_PER_WEIGHT: usize = 4 << 10;
 
-type SharedPending = Mutex<Option<Pending>>;
+type SharedPending = Mutex<Option<PendingOperations>>;
 
 /// The operations that await a response, with the weight of each and the total.
 #[derive(Default)]
-struct Pending {
+struct PendingOperations {
     by_id: HashMap<u64, (oneshot::Sender<Outcome>, usize)>,
     weight: usize,
 }
 
-impl Pending {
+impl PendingOperations {
     fn insert(&mut self, id: u64, sender: oneshot::Sender<Outcome>, weight: usize) {
         self.by_id.insert(id, (sender, weight));
         self.weight += weight;
@@ -60,7 +60,7 @@ pub(super) struct Pipe {
 
 /// The error when the stream has broken. The outcome of its pending operations is unknown.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Broken;
+pub(super) struct PipeBroken;
 
 impl Pipe {
     pub(super) async fn open(
@@ -72,10 +72,10 @@ impl Pipe {
         let mut client = KvClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let request = with_headers(Requests { queue, batch: Vec::new() }, options, cluster)
+        let request = with_headers(RequestStream { queue, batch: Vec::new() }, options, cluster)
             .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
         let responses = client.pipe(request).await?.into_inner();
-        let pending: Arc<SharedPending> = Arc::new(Mutex::new(Some(Pending::default())));
+        let pending: Arc<SharedPending> = Arc::new(Mutex::new(Some(PendingOperations::default())));
         tokio::spawn(deliver_responses(responses, Arc::clone(&pending)));
         Ok(Pipe { requests, pending, next_id: AtomicU64::new(0) })
     }
@@ -87,35 +87,35 @@ impl Pipe {
     }
 
     /// Sends an operation and waits for its response. Cancel safe: the response is then discarded.
-    pub(super) async fn call(&self, operation: Operation) -> Result<Outcome, Broken> {
+    pub(super) async fn call(&self, operation: Operation) -> Result<Outcome, PipeBroken> {
         // Reserve the queue slot first. If the caller were cancelled between registering the
         // operation and sending it, no response would ever remove it from the pending set.
         let permit = match self.requests.try_reserve() {
             Ok(permit) => permit,
-            Err(_) => Box::pin(self.requests.reserve()).await.map_err(|_| Broken)?,
+            Err(_) => Box::pin(self.requests.reserve()).await.map_err(|_| PipeBroken)?,
         };
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, response) = oneshot::channel();
         let weight = 1 + operation.encoded_len() / BYTES_PER_WEIGHT;
-        self.pending.lock().as_mut().ok_or(Broken)?.insert(id, sender, weight);
+        self.pending.lock().as_mut().ok_or(PipeBroken)?.insert(id, sender, weight);
         permit.send(PipeRequest { id, operation: Some(operation) });
-        response.await.map_err(|_| Broken)
+        response.await.map_err(|_| PipeBroken)
     }
 }
 
 /// The request stream, which drains the send queue in batches. If requests were received one by
 /// one, Tokio's cooperative scheduling would cut them into packets of 128.
-struct Requests {
+struct RequestStream {
     queue: mpsc::Receiver<PipeRequest>,
     /// The current batch, in reverse order.
     batch: Vec<PipeRequest>,
 }
 
-impl Stream for Requests {
+impl Stream for RequestStream {
     type Item = PipeRequest;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PipeRequest>> {
-        let Requests { queue, batch } = self.get_mut();
+        let RequestStream { queue, batch } = self.get_mut();
         if batch.is_empty() {
             ready!(queue.poll_recv_many(context, batch, BUSY_WEIGHT));
             batch.reverse();

@@ -23,13 +23,13 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn new(response: RouteResponse, known: &Nodes) -> Routes {
-        let node = |id: &u64| Some(known.get_or_insert(response.addresses.get(id)?));
+    pub(super) fn new(response: RouteResponse, known_nodes: &Nodes) -> Routes {
+        let node = |id: &u64| Some(known_nodes.get_or_insert(response.addresses.get(id)?));
         let replicas =
             response.tablets.iter().map(|tablet| tablet.members.iter().filter_map(node).collect());
         let replicas = replicas.collect();
         let nodes =
-            response.addresses.values().map(|address| known.get_or_insert(address)).collect();
+            response.addresses.values().map(|address| known_nodes.get_or_insert(address)).collect();
         Routes { replicas, nodes, cluster: response.cluster, latest_timestamp: Arc::default() }
     }
 
@@ -84,7 +84,7 @@ mod tests {
             let candidates = routes.nodes_for(b"oak", now);
             let tablet = Tablets::new(2).unwrap().of(Token::of(b"oak")).0 as usize;
             let is_replica =
-                |node: &Arc<Node>| routes.replicas[tablet].iter().any(|it| Arc::ptr_eq(it, node));
+                |node: &Arc<Node>| routes.replicas[tablet].iter().any(|replica| Arc::ptr_eq(replica, node));
             assert!(is_replica(candidates[0]) && is_replica(candidates[1]));
             let mut candidates: Vec<&str> =
                 candidates.iter().map(|node| &node.address[..]).collect();

@@ -20,16 +20,16 @@ pub(super) async fn find_or_create<T, E: Clone>(
     create: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let start = clock.elapsed();
-    let mut failure = flight.lock().await;
-    if let Some(found) = find() {
-        return Ok(found);
+    let mut last_failure = flight.lock().await;
+    if let Some(value) = find() {
+        return Ok(value);
     }
-    if let Some((at, error)) = &*failure
-        && start <= *at + error_ttl
+    if let Some((failed_at, error)) = &*last_failure
+        && start <= *failed_at + error_ttl
     {
         return Err(error.clone());
     }
-    let created = create.await;
-    *failure = created.as_ref().err().map(|error| (clock.elapsed(), error.clone()));
-    created
+    let result = create.await;
+    *last_failure = result.as_ref().err().map(|error| (clock.elapsed(), error.clone()));
+    result
 }

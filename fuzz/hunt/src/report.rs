@@ -15,7 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The path of the generated page, relative to the repository root.
-pub const PAGE: &str = "docs/internals/test-results.md";
+pub const PAGE_PATH: &str = "docs/internals/test-results.md";
 
 const INTRODUCTION: &str = "\
 # Test results
@@ -53,20 +53,20 @@ Each target ran under libFuzzer with AddressSanitizer.
 | --- | --- | --- | --- | --- |
 ";
 
-const PLANTED_COLUMNS: &str = "
+const PLANTED_HEADER: &str = "
 | Suite | Bugs caught | Of those, by a hang or crash |
 | --- | --- | --- |
 ";
 
 fn path() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(PAGE)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(PAGE_PATH)
 }
 
 /// Returns the text of the page for the recorded results.
 ///
 /// # Errors
 /// Returns an I/O error if the results cannot be read.
-pub fn text() -> io::Result<String> {
+pub fn page_text() -> io::Result<String> {
     let records: Vec<Fields> = lines()?.iter().map(|line| fields(line)).collect();
     Ok(render(&records))
 }
@@ -113,10 +113,10 @@ fn push_suites(text: &mut String, records: &[Fields]) {
         let cells = [
             suite_label(number),
             suite.guarantee.to_owned(),
-            format!("{} {}{exhaustive}", grouped(&get("n")), get("unit")),
-            grouped(&get("fired")),
+            format!("{} {}{exhaustive}", with_thousands_separators(&get("n")), get("unit")),
+            with_thousands_separators(&get("fired")),
             get("bad"),
-            duration(&get("secs")),
+            format_duration(&get("secs")),
             get("seed"),
             get("commit"),
         ];
@@ -135,7 +135,7 @@ fn push_targets(text: &mut String, records: &[Fields]) {
     for record in targets {
         let get = |key: &str| field(record, key).to_owned();
         let cells =
-            [get("target"), grouped(&get("n")), get("bad"), duration(&get("secs")), get("commit")];
+            [get("target"), with_thousands_separators(&get("n")), get("bad"), format_duration(&get("secs")), get("commit")];
         push_table_row(text, &cells);
     }
 }
@@ -152,15 +152,15 @@ fn push_planted(text: &mut String, records: &[Fields]) {
     }
     text.push_str("\n## Planted bugs\n\n");
     text.push_str(&format!("The suites caught {} of {total} planted bugs.\n", caught.len()));
-    text.push_str(PLANTED_COLUMNS);
+    text.push_str(PLANTED_HEADER);
     let mut by_suite: BTreeMap<u8, Vec<&Fields>> = BTreeMap::new();
     for record in caught {
         by_suite.entry(suite_number(record)).or_default().push(record);
     }
     for (number, bugs) in by_suite {
         // `how` is recorded only if the process hung or died.
-        let abnormal = bugs.iter().filter(|record| record.contains_key("how")).count();
-        push_table_row(text, &[suite_label(number), bugs.len().to_string(), abnormal.to_string()]);
+        let hang_or_crash_count = bugs.iter().filter(|record| record.contains_key("how")).count();
+        push_table_row(text, &[suite_label(number), bugs.len().to_string(), hang_or_crash_count.to_string()]);
     }
     if !missed.is_empty() {
         text.push_str("\nNot caught:\n\n");
@@ -193,7 +193,7 @@ fn suite_label(number: u8) -> String {
 }
 
 /// Adds thousands separators to an integer. Other text is returned unchanged.
-fn grouped(text: &str) -> String {
+fn with_thousands_separators(text: &str) -> String {
     if !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return text.to_owned();
     }
@@ -208,7 +208,7 @@ fn grouped(text: &str) -> String {
 }
 
 /// Formats a number of seconds, switching to minutes at 120 s.
-fn duration(seconds: &str) -> String {
+fn format_duration(seconds: &str) -> String {
     match seconds.parse::<f64>() {
         Ok(seconds) if seconds >= 120.0 => format!("{:.0} min", seconds / 60.0),
         Ok(seconds) => format!("{seconds:.1} s"),
@@ -222,10 +222,10 @@ mod tests {
 
     #[test]
     fn only_integers_get_thousands_separators() {
-        assert_eq!(grouped("1234567"), "1,234,567");
-        assert_eq!(grouped("1234"), "1,234");
-        assert_eq!(grouped("123"), "123");
-        assert_eq!(grouped("1234.5"), "1234.5");
+        assert_eq!(with_thousands_separators("1234567"), "1,234,567");
+        assert_eq!(with_thousands_separators("1234"), "1,234");
+        assert_eq!(with_thousands_separators("123"), "123");
+        assert_eq!(with_thousands_separators("1234.5"), "1234.5");
     }
 
     #[test]

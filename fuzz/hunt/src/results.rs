@@ -30,7 +30,7 @@ pub fn fields(line: &str) -> Fields {
 
 /// Returns the subject of a line: a suite, fuzz target or planted bug. The file is sorted by this
 /// key and holds one line per key.
-fn key(line: &str) -> (String, u32, String) {
+fn subject_key(line: &str) -> (String, u32, String) {
     let fields = fields(line);
     let get = |name: &str| fields.get(name).cloned().unwrap_or_default();
     match fields.get("planted") {
@@ -56,17 +56,17 @@ pub fn lines() -> io::Result<Vec<String>> {
 /// # Errors
 /// Returns an I/O error if the file cannot be read or written.
 pub fn record(line: &str) -> io::Result<()> {
-    let line = format!("{line} commit={} machine={}", commit(), machine());
-    let mut all = lines()?;
-    all.retain(|old| key(old) != key(&line));
-    all.push(line);
-    all.sort_by_cached_key(|line| key(line));
-    fs::write(path(), all.join("\n") + "\n")
+    let line = format!("{line} commit={} machine={}", current_commit(), machine_description());
+    let mut recorded_lines = lines()?;
+    recorded_lines.retain(|old| subject_key(old) != subject_key(&line));
+    recorded_lines.push(line);
+    recorded_lines.sort_by_cached_key(|line| subject_key(line));
+    fs::write(path(), recorded_lines.join("\n") + "\n")
 }
 
 /// Returns the current commit's short hash, followed by `+` if the working tree has changes other
 /// than to the files that `hunt` writes.
-fn commit() -> String {
+fn current_commit() -> String {
     let git = |arguments: &[&str]| {
         let output = Command::new("git")
             .current_dir(env!("CARGO_MANIFEST_DIR"))
@@ -85,7 +85,7 @@ fn commit() -> String {
 }
 
 /// Describes the CPU, core count, memory and kernel, with underscores instead of spaces.
-fn machine() -> String {
+fn machine_description() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
         let line = text.lines().find(|line| line.starts_with(name));

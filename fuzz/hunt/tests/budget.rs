@@ -4,83 +4,83 @@ use treering_hunt::runner::{Budget, Verdict, regression_seeds, run};
 use treering_hunt::suites::{CANARY, SUITES, find};
 use treering_hunt::workload::set_program;
 
-fn small(name: &str) {
+fn run_with_ci_budget(name: &str) {
     set_program(env!("CARGO_BIN_EXE_hunt"));
     let suite = find(name).expect("the suite exists");
     let budget = Budget { seed: 1, cases: Some(suite.ci_cases), ..Budget::default() };
-    let line = run(suite, &budget, &());
-    println!("{line}");
-    if line.verdict == Verdict::Unsupported {
+    let run_result = run(suite, &budget, &());
+    println!("{run_result}");
+    if run_result.verdict == Verdict::Unsupported {
         println!("skipped: this machine cannot run suite {}", suite.number);
         return;
     }
-    assert!(line.failures.is_empty(), "{:#?}", line.failures);
-    assert_eq!(line.verdict, Verdict::Passed, "no fault fired, so the run tested nothing");
+    assert!(run_result.failures.is_empty(), "{:#?}", run_result.failures);
+    assert_eq!(run_result.verdict, Verdict::Passed, "no fault fired, so the run tested nothing");
 }
 
 #[test]
 fn suite_01_crash_exhaustive() {
-    small("crash-exhaustive");
+    run_with_ci_budget("crash-exhaustive");
 }
 
 #[test]
 fn suite_02_crash_random() {
-    small("crash-random");
+    run_with_ci_budget("crash-random");
 }
 
 #[test]
 fn suite_03_power_cut() {
-    small("power-cut");
+    run_with_ci_budget("power-cut");
 }
 
 #[test]
 fn suite_04_kill() {
-    small("kill");
+    run_with_ci_budget("kill");
 }
 
 #[test]
 fn suite_05_io_error() {
-    small("io-error");
+    run_with_ci_budget("io-error");
 }
 
 #[test]
 fn suite_06_fsync_failure() {
-    small("fsync-failure");
+    run_with_ci_budget("fsync-failure");
 }
 
 #[test]
 fn suite_14_clusters() {
-    small("clusters");
+    run_with_ci_budget("clusters");
 }
 
 #[test]
 fn suite_17_soak() {
-    small("soak");
+    run_with_ci_budget("soak");
 }
 
 #[test]
 fn suite_07_bit_flip() {
-    small("bit-flip");
+    run_with_ci_budget("bit-flip");
 }
 
 #[test]
 fn suite_08_misplaced_data() {
-    small("misplaced-data");
+    run_with_ci_budget("misplaced-data");
 }
 
 #[test]
 fn suite_09_model() {
-    small("model");
+    run_with_ci_budget("model");
 }
 
 #[test]
 fn suite_10_metamorphic() {
-    small("metamorphic");
+    run_with_ci_budget("metamorphic");
 }
 
 #[test]
 fn suite_12_io_uring_contract() {
-    small("io-uring-contract");
+    run_with_ci_budget("io-uring-contract");
 }
 
 #[test]
@@ -97,8 +97,8 @@ fn every_suite_has_a_test() {
 
 #[test]
 fn canary_fails() {
-    let line = run(&CANARY, &Budget { cases: Some(1), ..Budget::default() }, &());
-    assert_eq!(line.verdict, Verdict::Failed);
+    let run_result = run(&CANARY, &Budget { cases: Some(1), ..Budget::default() }, &());
+    assert_eq!(run_result.verdict, Verdict::Failed);
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn regression_seeds_pass() {
     for regression in regression_seeds().expect("the seeds directory is readable") {
         let suite = find(&regression.suite.to_string()).expect("the seed's suite exists");
         let budget = Budget { seed: regression.seed, cases: Some(1), jobs: 1, ..Budget::default() };
-        let line = run(suite, &budget, &());
-        assert!(line.failures.is_empty(), "{:#?}", line.failures);
+        let run_result = run(suite, &budget, &());
+        assert!(run_result.failures.is_empty(), "{:#?}", run_result.failures);
     }
 }

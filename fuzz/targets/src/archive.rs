@@ -27,11 +27,11 @@ const BYTES_MAX: usize = 1 << 20;
 const FILES_MAX: usize = 24;
 /// Minimum length of a run of zeros that [`pack`] encodes as a count.
 const ZEROS_MIN: usize = 16;
-const KINDS: u8 = 8;
+const KIND_COUNT: u8 = 8;
 
 fn file_name(kind: u8, number: u8) -> String {
     let directory = Path::new("");
-    let path = match kind % KINDS {
+    let path = match kind % KIND_COUNT {
         0 => return name::CURRENT.into(),
         1 => return name::RING.into(),
         2 => return name::BALLAST.into(),
@@ -47,7 +47,7 @@ fn file_name(kind: u8, number: u8) -> String {
 /// Decodes the files in `input`.
 pub(crate) fn unpack(input: &mut Input<'_>) -> Files {
     let mut files = Files::new();
-    let mut remaining = BYTES_MAX;
+    let mut remaining_bytes = BYTES_MAX;
     while !input.is_empty() && files.len() < FILES_MAX {
         let name = file_name(input.u8(), input.u8());
         let mut bytes = Vec::new();
@@ -58,9 +58,9 @@ pub(crate) fn unpack(input: &mut Input<'_>) -> Files {
             if length == 0 && zeros == 0 {
                 break;
             }
-            let run = &run[..run.len().min(remaining)];
-            let zeros = zeros.min(remaining - run.len());
-            remaining -= run.len() + zeros;
+            let run = &run[..run.len().min(remaining_bytes)];
+            let zeros = zeros.min(remaining_bytes - run.len());
+            remaining_bytes -= run.len() + zeros;
             bytes.extend_from_slice(run);
             bytes.resize(bytes.len() + zeros, 0);
         }
@@ -74,20 +74,20 @@ pub(crate) fn pack(files: &Files) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, bytes) in files {
         let of_kind = |kind| (0..=u8::MAX).map(move |number| (kind, number));
-        let known =
-            (0..KINDS).flat_map(of_kind).find(|&(kind, number)| file_name(kind, number) == *name);
-        let Some((kind, number)) = known else { continue };
+        let encoded_name =
+            (0..KIND_COUNT).flat_map(of_kind).find(|&(kind, number)| file_name(kind, number) == *name);
+        let Some((kind, number)) = encoded_name else { continue };
         out.extend_from_slice(&[kind, number]);
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let is_zero_run = |window: &[u8]| window.iter().all(|&byte| byte == 0);
-            let literal = rest.windows(ZEROS_MIN).position(is_zero_run).unwrap_or(rest.len());
-            let literal = literal.min(usize::from(u16::MAX));
-            let zeros = rest[literal..].iter().take_while(|&&byte| byte == 0).count();
-            out.extend_from_slice(&(literal as u16).to_le_bytes());
-            out.extend_from_slice(&rest[..literal]);
+            let literal_bytes = rest.windows(ZEROS_MIN).position(is_zero_run).unwrap_or(rest.len());
+            let literal_bytes = literal_bytes.min(usize::from(u16::MAX));
+            let zeros = rest[literal_bytes..].iter().take_while(|&&byte| byte == 0).count();
+            out.extend_from_slice(&(literal_bytes as u16).to_le_bytes());
+            out.extend_from_slice(&rest[..literal_bytes]);
             out.extend_from_slice(&(zeros as u32).to_le_bytes());
-            rest = &rest[literal + zeros..];
+            rest = &rest[literal_bytes + zeros..];
         }
         out.extend_from_slice(&[0; 6]);
     }

@@ -39,8 +39,8 @@ fn run(data: &[u8]) {
     assert_eq!(operations.len(), count as usize);
     let mut builder = BatchBuilder::new();
     for operation in &operations {
-        let bound = usize::from(operation.kind == Kind::DeleteRange);
-        assert!((1..=KEY_BYTES_MAX + bound).contains(&operation.key.len()));
+        let bound_extra_bytes = usize::from(operation.kind == Kind::DeleteRange);
+        assert!((1..=KEY_BYTES_MAX + bound_extra_bytes).contains(&operation.key.len()));
         assert!(operation.value.len() <= VALUE_BYTES_MAX);
         let pushed = match operation.kind {
             Kind::Put => builder.push_put(operation.keyspace, operation.key, operation.value),

@@ -34,18 +34,18 @@ type Frames = Vec<(FrameHeader, Vec<u8>)>;
 fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let mode = input.u8();
-    let first = input.u64() & SEQUENCE_MAX;
+    let first_sequence = input.u64() & SEQUENCE_MAX;
     let mut bytes = input.rest().to_vec();
     if !mode.is_multiple_of(2) {
         fix_checksums::changes(&mut bytes);
     }
-    let name = name::changes(Path::new(""), first).to_string_lossy().into_owned();
+    let name = name::changes(Path::new(""), first_sequence).to_string_lossy().into_owned();
     let files = Files::from([(name, bytes)]);
     let disk = create_disk(&files);
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let outcome = frames(&handle, first);
+    let result = read_frames(&handle, first_sequence);
     assert_eq!(read_files(&disk), files, "reading modified the file");
-    match outcome {
+    match result {
         Ok(frames) => check(&frames),
         Err(Error::Corruption { path, detail, .. }) => {
             assert!(path.starts_with(DIRECTORY) && !detail.is_empty());
@@ -55,9 +55,9 @@ fn run(data: &[u8]) {
     }
 }
 
-fn frames(disk: &Arc<dyn Disk>, first: u64) -> Result<Frames> {
-    let mut reader = ChangeReader::open(disk, Path::new(DIRECTORY), first)?;
-    assert!(reader.last() <= SEQUENCE_MAX);
+fn read_frames(disk: &Arc<dyn Disk>, first_sequence: u64) -> Result<Frames> {
+    let mut reader = ChangeReader::open(disk, Path::new(DIRECTORY), first_sequence)?;
+    assert!(reader.last_sequence() <= SEQUENCE_MAX);
     let mut frames = Frames::new();
     while let Some((header, payload)) = reader.next_frame()? {
         assert_eq!(header.length as usize, payload.len());
@@ -66,9 +66,9 @@ fn frames(disk: &Arc<dyn Disk>, first: u64) -> Result<Frames> {
     Ok(frames)
 }
 
-fn check(read: &Frames) {
-    for (header, payload) in read {
-        assert!(header.last() <= SEQUENCE_MAX);
+fn check(frames: &Frames) {
+    for (header, payload) in frames {
+        assert!(header.last_sequence() <= SEQUENCE_MAX);
         match header.kind {
             FrameKind::Batch => {
                 let is_valid = BatchReader::new(payload, header.count).all(|item| item.is_ok());
@@ -79,23 +79,23 @@ fn check(read: &Frames) {
             FrameKind::Ingest => {
                 let mut rest = &payload[..];
                 while !rest.is_empty() {
-                    let before = rest.len();
+                    let length_before = rest.len();
                     if take_ingested(&mut rest).is_none() {
                         break;
                     }
-                    assert!(rest.len() < before, "decoding an ingested range consumed no input");
+                    assert!(rest.len() < length_before, "decoding an ingested range consumed no input");
                 }
             }
             FrameKind::Lost | FrameKind::Void => {}
             FrameKind::End => panic!("the reader returned the End frame"),
         }
     }
-    let Some((header, _)) = read.first() else { return };
+    let Some((header, _)) = frames.first() else { return };
     let disk: Arc<dyn Disk> = Arc::new(create_disk(&Files::new()));
-    let again = read.iter().map(|(header, payload)| (*header, &payload[..]));
-    write(&disk, Path::new(DIRECTORY), again).expect("no faults are injected");
-    let again = frames(&disk, header.sequence).expect("a newly written file is valid");
-    assert_eq!(again, *read);
+    let rewritten = frames.iter().map(|(header, payload)| (*header, &payload[..]));
+    write(&disk, Path::new(DIRECTORY), rewritten).expect("no faults are injected");
+    let rewritten = read_frames(&disk, header.sequence).expect("a newly written file is valid");
+    assert_eq!(rewritten, *frames);
 }
 
 /// Returns the bytes of a change file that contains `frames`.
@@ -108,10 +108,10 @@ fn encode_file(frames: &[(FrameKind, u64, u32, &[u8])]) -> Vec<u8> {
         length: payload.len() as u32,
     };
     let frames =
-        frames.iter().map(|&(kind, at, count, bytes)| (header(kind, at, count, bytes), bytes));
-    let first = frames.clone().next().map_or(0, |(header, _)| header.sequence);
+        frames.iter().map(|&(kind, sequence, count, bytes)| (header(kind, sequence, count, bytes), bytes));
+    let first_sequence = frames.clone().next().map_or(0, |(header, _)| header.sequence);
     write(&disk, Path::new(DIRECTORY), frames).expect("no faults are injected");
-    let path = name::changes(Path::new(DIRECTORY), first);
+    let path = name::changes(Path::new(DIRECTORY), first_sequence);
     read_whole(&*disk, &path, u64::MAX).expect("the file was just written")
 }
 
@@ -139,9 +139,9 @@ fn seeds() -> Vec<Vec<u8>> {
         (1, encode_file(&[(FrameKind::Ingest, 1, 1, &ingested)])),
     ];
     let mut seeds = Vec::new();
-    for (first, bytes) in files {
+    for (first_sequence, bytes) in files {
         for mode in [0, 1] {
-            let input = |bytes: &[u8]| [&[mode][..], &u64::to_le_bytes(first), bytes].concat();
+            let input = |bytes: &[u8]| [&[mode][..], &u64::to_le_bytes(first_sequence), bytes].concat();
             seeds.push(input(&bytes));
             seeds.push(input(&bytes[..bytes.len() - 5]));
         }

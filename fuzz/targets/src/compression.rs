@@ -62,15 +62,15 @@ fn check_decompress(kind: Compression, payload: &[u8], limit: usize) {
 
 fn check_round_trip(kind: Compression, raw: &[u8]) {
     let mut compressor = Compressor::new(kind);
-    let (used, payload) = compressor.compress(raw);
-    if used == Compression::None {
+    let (used_kind, payload) = compressor.compress(raw);
+    if used_kind == Compression::None {
         return assert_eq!(payload, raw);
     }
     assert!(payload.len() <= raw.len() - raw.len() / 8);
     let mut out = Vec::new();
-    decompress(used, payload, raw.len(), &mut out).expect("compressed data decompresses");
+    decompress(used_kind, payload, raw.len(), &mut out).expect("compressed data decompresses");
     assert_eq!(out, raw);
-    assert!(decompress(used, payload, raw.len() - 1, &mut out).is_err());
+    assert!(decompress(used_kind, payload, raw.len() - 1, &mut out).is_err());
 }
 
 fn seeds() -> Vec<Vec<u8>> {
@@ -79,12 +79,12 @@ fn seeds() -> Vec<Vec<u8>> {
     for (mode, kind) in [(1, Compression::Lz4), (2, Compression::Zstd)] {
         for length in [100, 2000] {
             let mut compressor = Compressor::new(kind);
-            let (used, payload) = compressor.compress(&text[..length]);
-            let trailer = frame::trailer(7, 64, payload, used);
-            let head = |mode: u8| [&[mode, 7][..], &4096u32.to_le_bytes()].concat();
-            seeds.push([&head(mode), payload].concat());
-            seeds.push([&head(0), payload, &trailer].concat());
-            seeds.push([&head(3), &text[..length]].concat());
+            let (used_kind, payload) = compressor.compress(&text[..length]);
+            let trailer = frame::trailer(7, 64, payload, used_kind);
+            let header = |mode: u8| [&[mode, 7][..], &4096u32.to_le_bytes()].concat();
+            seeds.push([&header(mode), payload].concat());
+            seeds.push([&header(0), payload, &trailer].concat());
+            seeds.push([&header(3), &text[..length]].concat());
         }
     }
     seeds

@@ -54,9 +54,9 @@ fn run(data: &[u8]) {
         Ok(db) => db,
         Err(error) => {
             assert_is_corruption(&error);
-            let after = read_files(&disk);
+            let files_after = read_files(&disk);
             for (name, bytes) in &files {
-                assert!(after.get(name) == Some(bytes), "the failed open modified {name}: {error}");
+                assert!(files_after.get(name) == Some(bytes), "the failed open modified {name}: {error}");
             }
             return;
         }
@@ -86,41 +86,41 @@ fn assert_is_corruption(error: &Error) {
 /// checked.
 fn exercise(disk: &SimDisk, db: Db, strict: bool) -> Result<()> {
     let names = db.keyspace_names();
-    let mut before = Vec::new();
+    let mut expected = Vec::new();
     for name in &names {
-        before.push(scan(&db.keyspace(name)?, strict)?);
+        expected.push(scan(&db.keyspace(name)?, strict)?);
     }
     let keyspace = db.default_keyspace().clone();
     keyspace.put(b"~put", b"value")?;
     keyspace.delete(b"~gone")?;
-    if let Some(map) = &mut before[0] {
+    if let Some(map) = &mut expected[0] {
         map.insert(b"~put".to_vec(), b"value".to_vec());
         map.remove(&b"~gone"[..]);
     }
-    check(&db, &names, &before, strict)?;
+    check(&db, &names, &expected, strict)?;
     db.flush()?;
     for _ in 0..BACKGROUND_STEPS_MAX {
         if !db.step()? {
             break;
         }
     }
-    check(&db, &names, &before, strict)?;
+    check(&db, &names, &expected, strict)?;
     let verified = db.verify();
     drop(keyspace);
     db.close()?;
 
     let db = open(disk).expect("a cleanly closed database reopens");
-    check(&db, &names, &before, strict)?;
+    check(&db, &names, &expected, strict)?;
     verified?;
     db.compact()?;
-    check(&db, &names, &before, strict)
+    check(&db, &names, &expected, strict)
 }
 
 fn check(db: &Db, names: &[String], expected: &[Option<Map>], strict: bool) -> Result<()> {
     for (name, expected) in names.iter().zip(expected) {
         let keyspace = db.keyspace(name)?;
-        let (Some(found), Some(expected)) = (scan(&keyspace, strict)?, expected) else { continue };
-        assert!(!strict || found == *expected, "the contents of keyspace {name:?} changed");
+        let (Some(actual), Some(expected)) = (scan(&keyspace, strict)?, expected) else { continue };
+        assert!(!strict || actual == *expected, "the contents of keyspace {name:?} changed");
     }
     Ok(())
 }
@@ -140,22 +140,22 @@ fn scan(keyspace: &Keyspace, strict: bool) -> Result<Option<Map>> {
         entries.push((cursor.key().to_vec(), cursor.value().to_vec()));
         valid = cursor.next()?;
     }
-    let ordered = entries.windows(2).all(|pair| pair[0].0 < pair[1].0);
-    let mut backward = entries.len();
+    let is_sorted = entries.windows(2).all(|pair| pair[0].0 < pair[1].0);
+    let mut backward_index = entries.len();
     let mut valid = cursor.seek_to_last()?;
-    let mut same = true;
-    while valid && backward > 0 {
-        backward -= 1;
-        same &= cursor.key() == entries[backward].0 && cursor.value() == entries[backward].1;
+    let mut entries_match = true;
+    while valid && backward_index > 0 {
+        backward_index -= 1;
+        entries_match &= cursor.key() == entries[backward_index].0 && cursor.value() == entries[backward_index].1;
         valid = cursor.prev()?;
     }
     if strict {
-        assert!(ordered && same && !valid && backward == 0, "forward and backward scans differ");
+        assert!(is_sorted && entries_match && !valid && backward_index == 0, "forward and backward scans differ");
     }
     for (key, value) in entries.iter().step_by(entries.len() / 32 + 1) {
-        let found = keyspace.get(key)?;
+        let actual = keyspace.get(key)?;
         assert!(
-            !strict || found.as_deref() == Some(&value[..]),
+            !strict || actual.as_deref() == Some(&value[..]),
             "a point lookup disagrees with the scan"
         );
     }
@@ -182,19 +182,19 @@ fn extreme_manifests() -> Vec<Files> {
         let name = samples::KEYSPACE_NAMES[id as usize].to_owned();
         KeyspaceRecord { id: KeyspaceId(id), name, options, expires_from: 0 }
     };
-    let first = VersionEdit {
+    let initial_edit = VersionEdit {
         keyspaces: vec![record(0, samples::tiny_options().default_keyspace)],
         wal_start: Some(WalPosition { epoch: 1, lsn: 0 }),
         ..VersionEdit::default()
     };
-    let mut large = KeyspaceOptions::default();
-    large.block_bytes = 1 << 20;
-    large.table_bytes = 1 << 30;
-    large.level_base_bytes = u64::MAX;
-    large.level_fanout = 100;
-    large.level0_tables = 64;
+    let mut largest_options = KeyspaceOptions::default();
+    largest_options.block_bytes = 1 << 20;
+    largest_options.table_bytes = 1 << 30;
+    largest_options.level_base_bytes = u64::MAX;
+    largest_options.level_fanout = 100;
+    largest_options.level0_tables = 64;
     let edits = [
-        VersionEdit { next_file: Some(NUMBER_MAX), ..VersionEdit::default() },
+        VersionEdit { next_file_number: Some(NUMBER_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX), ..VersionEdit::default() },
         VersionEdit { last_sequence: Some(SEQUENCE_MAX - 1), ..VersionEdit::default() },
         VersionEdit {
@@ -206,9 +206,9 @@ fn extreme_manifests() -> Vec<Files> {
             ..VersionEdit::default()
         },
         VersionEdit { durable_lsn: Some(LSN_MAX), ..VersionEdit::default() },
-        VersionEdit { keyspaces: vec![record(1, large)], ..VersionEdit::default() },
+        VersionEdit { keyspaces: vec![record(1, largest_options)], ..VersionEdit::default() },
     ];
-    edits.iter().map(|edit| write_manifest(&[&first, edit])).collect()
+    edits.iter().map(|edit| write_manifest(&[&initial_edit, edit])).collect()
 }
 
 fn write_manifest(edits: &[&VersionEdit]) -> Files {

@@ -40,7 +40,7 @@ fn seeds() -> Vec<Vec<u8>> {
         ingested: None,
     };
     let numbers = VersionEdit {
-        next_file: Some(300),
+        next_file_number: Some(300),
         last_sequence: Some(1 << 40),
         wal_start: Some(WalPosition { epoch: 4, lsn: 1 << 20 }),
         durable_lsn: Some(1 << 21),
@@ -54,11 +54,11 @@ fn seeds() -> Vec<Vec<u8>> {
     };
     let created = VersionEdit { keyspaces: vec![keyspace], ..numbers.clone() };
     let moved = VersionEdit {
-        added: vec![
+        added_tables: vec![
             (KeyspaceId(0), 2, info.clone()),
             (KeyspaceId(1), 0, info.ingested_as(11, 301)),
         ],
-        removed: vec![(KeyspaceId(0), 1, FileNumber(9))],
+        removed_tables: vec![(KeyspaceId(0), 1, FileNumber(9))],
         ..VersionEdit::default()
     };
     let encode = |edit: VersionEdit| {

@@ -83,8 +83,8 @@ fn seeds() -> Vec<Vec<u8>> {
         }
     }
     for mode in [1, 3] {
-        let members: Vec<u8> = hashes[..20].iter().flat_map(|hash| hash.to_le_bytes()).collect();
-        seeds.push([&[mode, 9][..], &members].concat());
+        let hash_bytes: Vec<u8> = hashes[..20].iter().flat_map(|hash| hash.to_le_bytes()).collect();
+        seeds.push([&[mode, 9][..], &hash_bytes].concat());
         seeds.push(vec![mode, 0]);
     }
     seeds

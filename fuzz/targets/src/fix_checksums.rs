@@ -25,16 +25,16 @@ use treering_lsm::io::AlignedBuffer;
 /// Number of earlier laps of the WAL ring buffer to check when detecting stale fragments.
 const LAPS_MAX: u64 = 16;
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    bytes.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |b| u32::from_le_bytes(*b))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    bytes.get(offset..).and_then(|rest| rest.first_chunk()).map_or(0, |b| u32::from_le_bytes(*b))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    bytes.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |b| u64::from_le_bytes(*b))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    bytes.get(offset..).and_then(|rest| rest.first_chunk()).map_or(0, |b| u64::from_le_bytes(*b))
 }
 
-fn put_checksum(bytes: &mut [u8], at: usize, crc: u32) {
-    if let Some(field) = bytes.get_mut(at..at + 4) {
+fn put_checksum(bytes: &mut [u8], offset: usize, crc: u32) {
+    if let Some(field) = bytes.get_mut(offset..offset + 4) {
         field.copy_from_slice(&crc.to_le_bytes());
     }
 }
@@ -58,12 +58,12 @@ fn frame(table: &mut [u8], table_id: u64, range: Range<usize>) {
 
 /// Returns the file ranges of the blocks referenced by the index at `range`. The result is empty if
 /// that is not a valid index.
-fn handles(table: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
+fn block_ranges(table: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
     let payload = range.start..range.end.saturating_sub(TRAILER_BYTES);
     let Some(payload) = table.get(payload) else { return Vec::new() };
     let bytes = Arc::new(AlignedBuffer::copy_of(payload));
-    let all = 0..payload.len();
-    let Ok(index) = Index::parse(bytes, all, 0..table.len() as u64) else { return Vec::new() };
+    let payload_range = 0..payload.len();
+    let Ok(index) = Index::parse(bytes, payload_range, 0..table.len() as u64) else { return Vec::new() };
     let block_range = |i| {
         let handle = index.handle(i);
         handle.offset as usize..handle.end() as usize
@@ -73,23 +73,23 @@ fn handles(table: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
 
 /// Fixes the checksums of a table: its footer, its metadata blocks, and every block in its index.
 pub fn table(bytes: &mut [u8]) {
-    let Some(at) = bytes.len().checked_sub(FOOTER_BYTES) else { return };
-    footer(&mut bytes[at..], at as u64);
-    let table_id = u64_at(bytes, at + 16);
-    let part = |bytes: &[u8], field: usize| {
-        let start = u32_at(bytes, at + field) as usize;
-        start..start + u32_at(bytes, at + field + 4) as usize
+    let Some(footer_offset) = bytes.len().checked_sub(FOOTER_BYTES) else { return };
+    footer(&mut bytes[footer_offset..], footer_offset as u64);
+    let table_id = u64_at(bytes, footer_offset + 16);
+    let section_range = |bytes: &[u8], field: usize| {
+        let start = u32_at(bytes, footer_offset + field) as usize;
+        start..start + u32_at(bytes, footer_offset + field + 4) as usize
     };
     for field in [24, 32, 40] {
-        let range = part(bytes, field);
+        let range = section_range(bytes, field);
         frame(bytes, table_id, range);
     }
-    let mut blocks = handles(bytes, part(bytes, 32));
-    if u32_at(bytes, at + 12) == 2 {
+    let mut blocks = block_ranges(bytes, section_range(bytes, 32));
+    if u32_at(bytes, footer_offset + 12) == 2 {
         let partitions = std::mem::take(&mut blocks);
         for partition in partitions {
             frame(bytes, table_id, partition.clone());
-            blocks.extend(handles(bytes, partition));
+            blocks.extend(block_ranges(bytes, partition));
         }
     }
     for block in blocks {
@@ -104,27 +104,27 @@ pub fn manifest(bytes: &mut [u8], number: FileNumber) {
     }
     let crc = context_checksum(number.0, 0, &bytes[..24]);
     put_checksum(bytes, 24, crc);
-    let mut at = HEADER_BYTES;
-    while let Some(end) = record_end(bytes, at) {
-        let crc = context_checksum(number.0, at as u64, &bytes[at + 4..end]);
-        put_checksum(bytes, at, crc);
-        at = end;
+    let mut offset = HEADER_BYTES;
+    while let Some(end) = record_end(bytes, offset) {
+        let crc = context_checksum(number.0, offset as u64, &bytes[offset + 4..end]);
+        put_checksum(bytes, offset, crc);
+        offset = end;
     }
 }
 
-fn record_end(bytes: &[u8], at: usize) -> Option<usize> {
-    let end = at.checked_add(RECORD_HEADER_BYTES)?;
-    bytes.get(at..end)?;
-    let end = end.checked_add(u32_at(bytes, at + 4) as usize)?;
+fn record_end(bytes: &[u8], offset: usize) -> Option<usize> {
+    let end = offset.checked_add(RECORD_HEADER_BYTES)?;
+    bytes.get(offset..end)?;
+    let end = end.checked_add(u32_at(bytes, offset + 4) as usize)?;
     (end <= bytes.len()).then_some(end)
 }
 
 /// Fixes the checksum in the contents of `CURRENT`.
 pub fn current(bytes: &mut Vec<u8>) {
     let marker = b" crc32c=";
-    if let Some(at) = bytes.windows(marker.len()).position(|window| window == marker) {
-        let crc = extend(0, &bytes[..at]);
-        bytes.truncate(at);
+    if let Some(offset) = bytes.windows(marker.len()).position(|window| window == marker) {
+        let crc = extend(0, &bytes[..offset]);
+        bytes.truncate(offset);
         bytes.extend_from_slice(format!(" crc32c={crc:08x}\n").as_bytes());
     }
 }
@@ -149,26 +149,26 @@ pub fn fragments(bytes: &mut [u8], epoch: u64, lsn: u64) {
 fn fix_fragments(bytes: &mut [u8], epoch: u64, mut lsn: u64, lap: Option<u64>) {
     let start = lsn;
     loop {
-        let at = (lsn - start) as usize;
+        let offset = (lsn - start) as usize;
         let remaining = frame_remaining(lsn);
         if remaining < FRAGMENT_HEADER_BYTES {
             lsn += remaining as u64;
             continue;
         }
-        let Some(header) = bytes.get(at..at + FRAGMENT_HEADER_BYTES) else { return };
+        let Some(header) = bytes.get(offset..offset + FRAGMENT_HEADER_BYTES) else { return };
         let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
-        let end = at + FRAGMENT_HEADER_BYTES + length;
+        let end = offset + FRAGMENT_HEADER_BYTES + length;
         let Some(kind) = kind_of(header[6]) else { return };
         if FRAGMENT_HEADER_BYTES + length > remaining || end > bytes.len() {
             return;
         }
-        let before = |laps: u64| lap.and_then(|lap| lsn.checked_sub(lap.checked_mul(laps)?));
-        let validates_at = |lsn: u64| decode_fragment(epoch, lsn, &bytes[at..end]).is_some();
-        if (1..=LAPS_MAX).filter_map(before).any(validates_at) {
+        let earlier_lsn = |laps: u64| lap.and_then(|lap| lsn.checked_sub(lap.checked_mul(laps)?));
+        let validates_at = |lsn: u64| decode_fragment(epoch, lsn, &bytes[offset..end]).is_some();
+        if (1..=LAPS_MAX).filter_map(earlier_lsn).any(validates_at) {
             return;
         }
-        write_fragment_header(epoch, lsn, kind, &mut bytes[at..end]);
-        lsn += (end - at) as u64;
+        write_fragment_header(epoch, lsn, kind, &mut bytes[offset..end]);
+        lsn += (end - offset) as u64;
         if kind == FragmentKind::Seal {
             lsn = lsn.next_multiple_of(FRAME_BYTES as u64);
         }
@@ -224,23 +224,23 @@ pub fn changes(bytes: &mut [u8]) {
     let first = u64_at(header, 16);
     let crc = context_checksum(first, 0, header);
     put_checksum(bytes, 24, crc);
-    let seal = |bytes: &mut [u8], at: usize, end: usize| {
-        let crc = context_checksum(first, at as u64, &bytes[at + 4..end]);
-        put_checksum(bytes, at, crc);
+    let fix_frame = |bytes: &mut [u8], offset: usize, end: usize| {
+        let crc = context_checksum(first, offset as u64, &bytes[offset + 4..end]);
+        put_checksum(bytes, offset, crc);
     };
-    let frame_end = |bytes: &[u8], at: usize| {
-        let payload = at.checked_add(change::FRAME_HEADER_BYTES)?;
-        let end = payload.checked_add(u32_at(bytes, at + 4) as usize)?;
+    let frame_end = |bytes: &[u8], offset: usize| {
+        let payload = offset.checked_add(change::FRAME_HEADER_BYTES)?;
+        let end = payload.checked_add(u32_at(bytes, offset + 4) as usize)?;
         (end <= bytes.len()).then_some(end)
     };
-    if let Some(at) = bytes.len().checked_sub(change::FRAME_HEADER_BYTES) {
+    if let Some(offset) = bytes.len().checked_sub(change::FRAME_HEADER_BYTES) {
         let end = bytes.len();
-        seal(bytes, at, end);
+        fix_frame(bytes, offset, end);
     }
-    let mut at = change::HEADER_BYTES;
-    while let Some(end) = frame_end(bytes, at) {
-        seal(bytes, at, end);
-        at = end;
+    let mut offset = change::HEADER_BYTES;
+    while let Some(end) = frame_end(bytes, offset) {
+        fix_frame(bytes, offset, end);
+        offset = end;
     }
 }
 
@@ -264,16 +264,16 @@ pub(crate) fn files(files: &mut Files) {
 
 /// Returns the start of the WAL according to the manifests.
 fn wal_start(files: &Files) -> WalPosition {
-    let mut mark = WalPosition::default();
+    let mut position = WalPosition::default();
     for (_, bytes) in files.iter().filter(|(name, _)| name.starts_with("MANIFEST-")) {
-        let mut at = HEADER_BYTES;
-        while let Some(end) = record_end(bytes, at) {
-            let edit = VersionEdit::decode(&bytes[at + RECORD_HEADER_BYTES..end]);
-            mark = edit.ok().and_then(|edit| edit.wal_start).unwrap_or(mark);
-            at = end;
+        let mut offset = HEADER_BYTES;
+        while let Some(end) = record_end(bytes, offset) {
+            let edit = VersionEdit::decode(&bytes[offset + RECORD_HEADER_BYTES..end]);
+            position = edit.ok().and_then(|edit| edit.wal_start).unwrap_or(position);
+            offset = end;
         }
     }
-    mark
+    position
 }
 
 #[cfg(test)]
@@ -285,12 +285,12 @@ mod tests {
     #[test]
     fn valid_files_are_unchanged() {
         for close in [true, false] {
-            let good = samples::database(30, close);
-            let mut repaired = good.clone();
+            let original = samples::database(30, close);
+            let mut repaired = original.clone();
             files(&mut repaired);
-            for (name, bytes) in &good {
-                let at = bytes.iter().zip(&repaired[name]).position(|(good, found)| good != found);
-                assert_eq!(at, None, "{name} changed (closed: {close})");
+            for (name, bytes) in &original {
+                let offset = bytes.iter().zip(&repaired[name]).position(|(original, actual)| original != actual);
+                assert_eq!(offset, None, "{name} changed (closed: {close})");
             }
         }
     }
@@ -298,14 +298,14 @@ mod tests {
     /// Otherwise mutated inputs would never get past checksum verification.
     #[test]
     fn mutated_files_get_new_checksums() {
-        let good = samples::database(30, true);
-        let (name, table_bytes) = good.iter().find(|(name, _)| name.ends_with(".sst")).unwrap();
+        let original = samples::database(30, true);
+        let (name, table_bytes) = original.iter().find(|(name, _)| name.ends_with(".sst")).unwrap();
         let mut bytes = table_bytes.clone();
         bytes[5] ^= 1;
         let changed = bytes.clone();
         table(&mut bytes);
         assert_ne!(bytes, changed, "{name}");
-        let mut text = good["CURRENT"].clone();
+        let mut text = original["CURRENT"].clone();
         text[9] ^= 1;
         let changed = text.clone();
         current(&mut text);

@@ -29,9 +29,9 @@ fn run(data: &[u8]) {
     }
     match Footer::decode(&bytes, offset) {
         Ok(footer) => {
-            for part in [&footer.filter, &footer.index, &footer.properties] {
-                assert!(footer.tail_offset <= part.start && part.start <= part.end);
-                assert!(part.end <= offset);
+            for section in [&footer.filter, &footer.index, &footer.properties] {
+                assert!(footer.tail_offset <= section.start && section.start <= section.end);
+                assert!(section.end <= offset);
             }
             assert!(footer.data_end <= footer.tail_offset);
             assert_eq!(Footer::decode(&footer.encode(offset), offset), Ok(footer));
@@ -44,18 +44,18 @@ fn run(data: &[u8]) {
 fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for (offset, partitioned) in [(6100u32, false), (200, true), (1 << 31, false)] {
-        let at = u64::from(offset);
+        let footer_offset = u64::from(offset);
         let footer = Footer {
             table_id: 9,
             partitioned,
-            filter: at - 100..at - 100,
-            index: at - 100..at - 60,
-            properties: at - 60..at,
-            data_end: at - 150,
-            tail_offset: at - 128,
+            filter: footer_offset - 100..footer_offset - 100,
+            index: footer_offset - 100..footer_offset - 60,
+            properties: footer_offset - 60..footer_offset,
+            data_end: footer_offset - 150,
+            tail_offset: footer_offset - 128,
         };
         for mode in [0, 1] {
-            seeds.push([&[mode][..], &offset.to_le_bytes(), &footer.encode(at)].concat());
+            seeds.push([&[mode][..], &offset.to_le_bytes(), &footer.encode(footer_offset)].concat());
         }
     }
     seeds

@@ -39,33 +39,33 @@ fn run(data: &[u8]) {
     check_fragments(&bytes, epoch, start);
     for (number, frame) in bytes.chunks(FRAME_BYTES).enumerate() {
         let lsn = start + (number * FRAME_BYTES) as u64;
-        let valid =
-            |at: usize| decode_fragment(epoch, lsn + at as u64, &frame[at..])?.durable_lsn();
-        assert_eq!(find_durable_lsn(frame, valid), (0..frame.len()).filter_map(valid).max());
+        let durable_lsn_at =
+            |offset: usize| decode_fragment(epoch, lsn + offset as u64, &frame[offset..])?.durable_lsn();
+        assert_eq!(find_durable_lsn(frame, durable_lsn_at), (0..frame.len()).filter_map(durable_lsn_at).max());
     }
 }
 
 fn check_fragments(bytes: &[u8], epoch: u64, start: u64) {
     let mut lsn = start;
     let mut assembler = Assembler::default();
-    let mut recovered = 0;
+    let mut recovered_bytes = 0;
     loop {
         if frame_remaining(lsn) < FRAGMENT_HEADER_BYTES {
             lsn = frame_ceil(lsn);
         }
-        let at = (lsn - start) as usize;
-        let Some(fragment) = bytes.get(at..).and_then(|rest| decode_fragment(epoch, lsn, rest))
+        let offset = (lsn - start) as usize;
+        let Some(fragment) = bytes.get(offset..).and_then(|rest| decode_fragment(epoch, lsn, rest))
         else {
             break;
         };
-        let stored = &bytes[at..at + fragment.total_bytes()];
+        let stored = &bytes[offset..offset + fragment.total_bytes()];
         assert!(stored.len() <= frame_remaining(lsn));
         let mut reencoded = stored.to_vec();
         write_fragment_header(epoch, lsn, fragment.kind, &mut reencoded);
         assert_eq!(reencoded, stored);
         let Ok(record) = assembler.take_record(Some(fragment.kind)) else { return };
         if let Some(record) = record {
-            recovered += record.batch.len();
+            recovered_bytes += record.batch.len();
             BatchReader::new(record.batch, record.count).for_each(drop);
         }
         if assembler.push(fragment).is_err() {
@@ -77,8 +77,8 @@ fn check_fragments(bytes: &[u8], epoch: u64, start: u64) {
         }
     }
     // The input may end in the middle of a record.
-    let _may_be_truncated = assembler.take_record(None);
-    assert!(recovered <= bytes.len());
+    let _last_record = assembler.take_record(None);
+    assert!(recovered_bytes <= bytes.len());
 }
 
 /// Encodes consecutive WAL fragments with the given kinds and payloads, starting at `frame`.
@@ -100,21 +100,21 @@ fn seeds() -> Vec<Vec<u8>> {
     let record = |sequence: u64| {
         [&encode_record_header(sequence, 1)[..], &[1, 0, 1, 2, b'k', b'v', b'v']].concat()
     };
-    let mark = 40_000u64.to_le_bytes().to_vec();
+    let sync_mark = 40_000u64.to_le_bytes().to_vec();
     let wals = [
         wal_bytes(
             3,
             1,
-            &[(Full, record(7)), (SyncMark, mark.clone()), (Full, record(8)), (Seal, vec![])],
+            &[(Full, record(7)), (SyncMark, sync_mark.clone()), (Full, record(8)), (Seal, vec![])],
         ),
         wal_bytes(3, 1, &[(First, record(7)), (Middle, vec![9; 300]), (Last, vec![1; 20])]),
         wal_bytes(0, 0, &[(Full, record(1)), (Cancel, vec![]), (First, vec![]), (Full, record(2))]),
-        wal_bytes(1, 2, &[(Full, vec![5; 32_700]), (SyncMark, mark)]),
+        wal_bytes(1, 2, &[(Full, vec![5; 32_700]), (SyncMark, sync_mark)]),
     ];
     let mut seeds = Vec::new();
-    for (head, wal_bytes) in [[3, 1], [3, 1], [0, 0], [1, 2]].iter().zip(wals) {
+    for (header, wal_bytes) in [[3, 1], [3, 1], [0, 0], [1, 2]].iter().zip(wals) {
         for mode in [0, 1] {
-            seeds.push([&[mode], &head[..], &wal_bytes].concat());
+            seeds.push([&[mode], &header[..], &wal_bytes].concat());
         }
     }
     seeds

@@ -48,10 +48,10 @@ fn run(data: &[u8]) {
         Ok(header) => {
             assert!(header.capacity > 0);
             assert_eq!(RingHeader::decode(&header.encode()), Ok(header));
-            if let Some(durable) = decode_durable_lsn(header.epoch, &block) {
+            if let Some(durable_lsn) = decode_durable_lsn(header.epoch, &block) {
                 let stored = &block[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES];
-                assert_eq!(encode_durable_lsn(header.epoch, durable), *stored);
-                assert!(durable <= LSN_MAX);
+                assert_eq!(encode_durable_lsn(header.epoch, durable_lsn), *stored);
+                assert!(durable_lsn <= LSN_MAX);
             }
         }
         Err(error) => check_error(error),

@@ -71,21 +71,21 @@ fn check(index: &Index, end: u64) -> Option<Vec<Vec<u8>>> {
             return None;
         }
     }
-    let sorted = separators.is_sorted();
+    let is_sorted = separators.is_sorted();
     let step = count.div_ceil(200);
     for key in separators.iter().step_by(step) {
-        let longer = [&key[..], &[0]].concat();
-        let mut below = key.clone();
-        if let Some(last) = below.last_mut() {
+        let successor = [&key[..], &[0]].concat();
+        let mut smaller_key = key.clone();
+        if let Some(last) = smaller_key.last_mut() {
             *last = last.wrapping_sub(1);
         }
-        for probe in [&key[..], &longer, &below, &key[..key.len() / 2], &[], &[0xff; 9]] {
-            let found = index.search(probe);
-            assert!(found.is_none_or(|found| found < count));
-            if sorted {
+        for probe in [&key[..], &successor, &smaller_key, &key[..key.len() / 2], &[], &[0xff; 9]] {
+            let actual = index.search(probe);
+            assert!(actual.is_none_or(|actual| actual < count));
+            if is_sorted {
                 let expected = separators.partition_point(|separator| &separator[..] < probe);
                 assert_eq!(
-                    found,
+                    actual,
                     (expected < count).then_some(expected),
                     "{}",
                     probe.escape_ascii()
@@ -105,17 +105,17 @@ fn check_built(entries: &[(Vec<u8>, u32)], flat_bytes_max: usize) {
         offset += bytes;
     }
     let expected: Vec<&[u8]> = entries.iter().map(|(separator, _)| &separator[..]).collect();
-    let mut found = Vec::new();
+    let mut actual = Vec::new();
     match builder.finish(offset, flat_bytes_max) {
-        BuiltIndex::Flat(bytes) => found.extend(check_encoded(&bytes, offset)),
+        BuiltIndex::Flat(bytes) => actual.extend(check_encoded(&bytes, offset)),
         BuiltIndex::Partitioned(partitions) => {
             for (separator, bytes) in partitions {
-                found.extend(check_encoded(&bytes, offset));
-                assert_eq!(found.last(), Some(&separator));
+                actual.extend(check_encoded(&bytes, offset));
+                assert_eq!(actual.last(), Some(&separator));
             }
         }
     }
-    assert!(found.iter().map(Vec::as_slice).eq(expected));
+    assert!(actual.iter().map(Vec::as_slice).eq(expected));
 }
 
 fn check_encoded(bytes: &[u8], end: u32) -> Vec<Vec<u8>> {
@@ -123,7 +123,7 @@ fn check_encoded(bytes: &[u8], end: u32) -> Vec<Vec<u8>> {
     check(&index, end.into()).expect("the input is smaller than BYTES_MAX")
 }
 
-fn encoded(keys: &[Vec<u8>], flat_bytes_max: usize) -> Vec<Vec<u8>> {
+fn encode_indexes(keys: &[Vec<u8>], flat_bytes_max: usize) -> Vec<Vec<u8>> {
     let mut builder = IndexBuilder::new();
     for (i, key) in keys.iter().enumerate() {
         builder.add(key, i as u32 * 100);
@@ -138,7 +138,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     let numbers: Vec<Vec<u8>> = (0..80u64).map(|i| (i * 1000).to_be_bytes().to_vec()).collect();
     for keys in [samples::keys(1), samples::keys(6), samples::keys(40), numbers] {
-        for bytes in encoded(&keys, usize::MAX).into_iter().chain(encoded(&keys, 300)).take(3) {
+        for bytes in encode_indexes(&keys, usize::MAX).into_iter().chain(encode_indexes(&keys, 300)).take(3) {
             seeds.push([&[0][..], &100_000u32.to_le_bytes(), &bytes].concat());
         }
         let list = keys.iter().flat_map(|key| [&[key.len() as u8], &key[..], &[9]].concat());

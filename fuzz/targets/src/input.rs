@@ -18,9 +18,9 @@ impl<'a> Input<'a> {
 
     /// Consumes and returns `length` bytes, or fewer at the end of the input.
     pub(crate) fn take(&mut self, length: usize) -> &'a [u8] {
-        let (taken, rest) = self.rest.split_at(length.min(self.rest.len()));
+        let (bytes, rest) = self.rest.split_at(length.min(self.rest.len()));
         self.rest = rest;
-        taken
+        bytes
     }
 
     pub(crate) fn rest(self) -> &'a [u8] {
@@ -28,22 +28,22 @@ impl<'a> Input<'a> {
     }
 
     pub(crate) fn u8(&mut self) -> u8 {
-        self.number(1) as u8
+        self.read_integer(1) as u8
     }
 
     pub(crate) fn u16(&mut self) -> u16 {
-        self.number(2) as u16
+        self.read_integer(2) as u16
     }
 
     pub(crate) fn u32(&mut self) -> u32 {
-        self.number(4) as u32
+        self.read_integer(4) as u32
     }
 
     pub(crate) fn u64(&mut self) -> u64 {
-        self.number(8)
+        self.read_integer(8)
     }
 
-    fn number(&mut self, width: usize) -> u64 {
+    fn read_integer(&mut self, width: usize) -> u64 {
         self.take(width).iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
     }
 }

@@ -38,9 +38,9 @@ fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let mode = input.u8();
     let number = FileNumber(input.u8().into());
-    let durable = input.u16();
+    let durable_bytes = input.u16();
     let name = name::manifest(Path::new(""), number).to_string_lossy().into_owned();
-    let mut current = format!("{name} durable={durable} crc32c=").into_bytes();
+    let mut current = format!("{name} durable={durable_bytes} crc32c=").into_bytes();
     let should_fix = !mode.is_multiple_of(2);
     if mode & 4 != 0 {
         let length = usize::from(input.u8());
@@ -55,9 +55,9 @@ fn run(data: &[u8]) {
     }
     let files = Files::from([(name::CURRENT.to_owned(), current), (name, manifest)]);
     let disk = create_disk(&files);
-    let outcome = check(&disk);
+    let result = check(&disk);
     assert_eq!(read_files(&disk), files, "reading modified the files");
-    match outcome {
+    match result {
         Ok(()) => {}
         Err(Error::Corruption { path, detail, .. }) => {
             assert!(path.starts_with(DIRECTORY) && !detail.is_empty());
@@ -83,19 +83,19 @@ fn check(disk: &SimDisk) -> Result<()> {
         budget,
         pending_deletions: Default::default(),
     });
-    let set = VersionSet::recover(context)?.expect("CURRENT exists");
-    for keyspace in set.keyspaces() {
+    let version_set = VersionSet::recover(context)?.expect("CURRENT exists");
+    for keyspace in version_set.keyspaces() {
         keyspace.record.options.validate().expect("options are validated when decoded");
         for level in &keyspace.version.levels()[1..] {
-            let ordered = |pair: &[Arc<_>]| key_range(&pair[0]).1 < key_range(&pair[1]).0;
-            assert!(level.tables().windows(2).all(ordered));
+            let is_ordered = |pair: &[Arc<_>]| key_range(&pair[0]).1 < key_range(&pair[1]).0;
+            assert!(level.tables().windows(2).all(is_ordered));
             for table in level.tables() {
-                let found = level.find(&table.info().smallest).map(|found| found.number());
-                assert_eq!(found, Some(table.number()));
+                let actual = level.find(&table.info().smallest).map(|actual| actual.number());
+                assert_eq!(actual, Some(table.number()));
             }
         }
     }
-    assert!(set.next_file() > contents.number.0);
+    assert!(version_set.next_file_number() > contents.number.0);
     Ok(())
 }
 
@@ -110,8 +110,8 @@ fn check_round_trip(edits: &[treering_lsm::format::edit::VersionEdit]) -> Result
     let mut writer = ManifestWriter::create(&disk, directory, FileNumber(7), first)?;
     rest.iter().try_for_each(|edit| writer.append(edit))?;
     writer.make_current(&disk, directory)?;
-    let again = read(&disk, directory)?.expect("CURRENT was just written");
-    assert_eq!(again.edits, edits);
+    let reread = read(&disk, directory)?.expect("CURRENT was just written");
+    assert_eq!(reread.edits, edits);
     Ok(())
 }
 
@@ -120,18 +120,18 @@ fn seeds() -> Vec<Vec<u8>> {
     for (commits, close) in [(1, true), (40, true), (60, false)] {
         let files = samples::database(commits, close);
         let current = &files[name::CURRENT];
-        let found = files.iter().find_map(|(name, bytes)| match name::parse(name)? {
+        let manifest_file = files.iter().find_map(|(name, bytes)| match name::parse(name)? {
             name::FileKind::Manifest(number) => Some((number.0 as u8, bytes)),
             _ => None,
         });
-        let (number, manifest) = found.expect("a database has a manifest");
+        let (number, manifest) = manifest_file.expect("a database has a manifest");
         for mode in [0, 1] {
             seeds.push([&[mode, number, 0, 0], &manifest[..]].concat());
             let length = current.len() as u8;
             seeds.push([&[mode | 4, number, 0, 0, length], &current[..], manifest].concat());
         }
-        let torn = HEADER_BYTES + RECORD_HEADER_BYTES + 3;
-        seeds.push([&[1, number, 0, 0], &manifest[..torn]].concat());
+        let torn_length = HEADER_BYTES + RECORD_HEADER_BYTES + 3;
+        seeds.push([&[1, number, 0, 0], &manifest[..torn_length]].concat());
     }
     seeds
 }

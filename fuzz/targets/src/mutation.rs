@@ -9,7 +9,7 @@ const MUTATIONS_MAX: u64 = 8;
 const BYTES_MAX: usize = 1 << 20;
 
 /// Boundary values that tend to expose errors in length and overflow checks.
-const INTERESTING: [u64; 22] = [
+const BOUNDARY_VALUES: [u64; 22] = [
     0,
     1,
     7,
@@ -56,21 +56,21 @@ fn mutate_once(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
         bytes.extend((0..length).map(|_| random.next_u64() as u8));
         return;
     }
-    let at = random.below(bytes.len() as u64) as usize;
-    let range = at..at + random_length(bytes.len() - at, random);
+    let offset = random.below(bytes.len() as u64) as usize;
+    let range = offset..offset + random_length(bytes.len() - offset, random);
     match random.below(10) {
-        0 | 1 => bytes[at] ^= 1 << random.below(8),
-        2 => bytes[at] = random.next_u64() as u8,
+        0 | 1 => bytes[offset] ^= 1 << random.below(8),
+        2 => bytes[offset] = random.next_u64() as u8,
         3 => {
-            let number = number(bytes.len(), random);
+            let number = boundary_number(bytes.len(), random);
             let width = range.len().min(8);
-            bytes[at..at + width].copy_from_slice(&number.to_le_bytes()[..width]);
+            bytes[offset..offset + width].copy_from_slice(&number.to_le_bytes()[..width]);
         }
         4 => {
-            let (number, width) = (number(bytes.len(), random), 1 << random.below(4));
-            bytes.splice(at..at, number.to_le_bytes()[..width].iter().copied());
+            let (number, width) = (boundary_number(bytes.len(), random), 1 << random.below(4));
+            bytes.splice(offset..offset, number.to_le_bytes()[..width].iter().copied());
         }
-        5 => bytes.truncate(at),
+        5 => bytes.truncate(offset),
         6 => drop(bytes.drain(range)),
         7 => {
             let copy = bytes[range].to_vec();
@@ -81,9 +81,9 @@ fn mutate_once(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
         _ if other.is_empty() => {}
         _ => {
             let from = random.below(other.len() as u64) as usize;
-            let taken = &other[from..from + random_length(other.len() - from, random)];
-            let replaced = if random.one_in(2) { at..at } else { range };
-            bytes.splice(replaced, taken.iter().copied());
+            let fragment = &other[from..from + random_length(other.len() - from, random)];
+            let replaced = if random.one_in(2) { offset..offset } else { range };
+            bytes.splice(replaced, fragment.iter().copied());
         }
     }
 }
@@ -94,10 +94,10 @@ fn random_length(max: usize, random: &mut Random) -> usize {
     1 + random.below(bound as u64) as usize
 }
 
-fn number(length: usize, random: &mut Random) -> u64 {
+fn boundary_number(length: usize, random: &mut Random) -> u64 {
     let base = match random.below(4) {
         0 => length as u64,
-        _ => INTERESTING[random.below(INTERESTING.len() as u64) as usize],
+        _ => BOUNDARY_VALUES[random.below(BOUNDARY_VALUES.len() as u64) as usize],
     };
     base.wrapping_add(random.below(3)).wrapping_sub(1)
 }
@@ -110,12 +110,12 @@ mod tests {
     #[test]
     fn mutations_are_deterministic_and_vary_with_the_seed() {
         let corpus = vec![b"one input".to_vec(), vec![7; 300]];
-        let all: Vec<_> = (0..1000).map(|seed| mutate(seed, &corpus)).collect();
-        let again: Vec<_> = (0..1000).map(|seed| mutate(seed, &corpus)).collect();
-        assert_eq!(all, again);
-        let distinct: std::collections::BTreeSet<_> = all.iter().collect();
+        let first_run: Vec<_> = (0..1000).map(|seed| mutate(seed, &corpus)).collect();
+        let second_run: Vec<_> = (0..1000).map(|seed| mutate(seed, &corpus)).collect();
+        assert_eq!(first_run, second_run);
+        let distinct: std::collections::BTreeSet<_> = first_run.iter().collect();
         assert!(distinct.len() > 800, "only {} of 1000 inputs are distinct", distinct.len());
-        assert!(all.iter().filter(|input| corpus.contains(input)).count() < 100);
+        assert!(first_run.iter().filter(|input| corpus.contains(input)).count() < 100);
         mutate(3, &[]);
     }
 }

@@ -33,7 +33,7 @@ pub(crate) const TARGET: Target = Target {
 
 const OPERATIONS_MAX: usize = 300;
 const SNAPSHOTS_MAX: usize = 4;
-const KEYS: u8 = 48;
+const KEY_COUNT: u8 = 48;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 /// The model: one map per keyspace.
@@ -58,8 +58,8 @@ fn run(data: &[u8]) {
         }
         harness.step(&mut input);
     }
-    harness.close();
-    harness.kill();
+    harness.close_and_reopen();
+    harness.kill_and_reopen();
 }
 
 /// The database under test and its model.
@@ -72,7 +72,7 @@ struct Harness {
     /// Commits since `base`, in order. The first `synced_count` of them must survive a power
     /// failure.
     commits: Vec<Vec<Change>>,
-    synced: usize,
+    synced_count: usize,
     /// The expected current contents.
     current: Maps,
     snapshots: Vec<(Snapshot, Maps)>,
@@ -93,7 +93,7 @@ fn apply(maps: &mut Maps, commit: &[Change]) {
 
 /// Maps `number` to a key. The keys are a mix of single bytes, shared prefixes and long keys.
 fn key(number: u8) -> Vec<u8> {
-    let number = number % KEYS;
+    let number = number % KEY_COUNT;
     match number % 4 {
         0 => vec![number],
         1 => format!("user{number:04}").into_bytes(),
@@ -129,7 +129,7 @@ impl Harness {
             keyspaces: Vec::new(),
             base: Maps::default(),
             commits: Vec::new(),
-            synced: 0,
+            synced_count: 0,
             current: Maps::default(),
             snapshots: Vec::new(),
         };
@@ -139,7 +139,7 @@ impl Harness {
 
     fn step(&mut self, input: &mut Input<'_>) {
         let code = input.u8();
-        let outcome = match code % 32 {
+        let result = match code % 32 {
             0..=5 => self.put(input, code),
             7 if code & 64 != 0 => self.delete_range(input, code),
             6 | 7 => self.delete(input, code),
@@ -153,8 +153,8 @@ impl Harness {
             21 => self.scan(),
             22..=24 => self.check_cursor(input),
             25 => return self.snapshot(input),
-            26 => return self.close(),
-            27 => return self.kill(),
+            26 => return self.close_and_reopen(),
+            27 => return self.kill_and_reopen(),
             28 => return self.cut_power(input),
             29 => {
                 // Schedule a power failure in the middle of a later operation.
@@ -164,7 +164,7 @@ impl Harness {
             30 => self.db().verify(),
             _ => self.fill(input),
         };
-        match outcome {
+        match result {
             Ok(()) => {}
             Err(_) if self.disk.power_is_cut() => {
                 self.recover_from_power_cut(u64::from(code), code)
@@ -177,48 +177,48 @@ impl Harness {
         self.db.as_ref().expect("the database is open between operations")
     }
 
-    fn durability(code: u8) -> WriteOptions {
+    fn write_options(code: u8) -> WriteOptions {
         let durability = if code >= 224 { Durability::Sync } else { Durability::Buffered };
         WriteOptions { durability: Some(durability) }
     }
 
     /// Records a commit before it is attempted, because a commit that fails may still survive.
-    fn begin(&mut self, commit: Vec<Change>) {
+    fn begin_commit(&mut self, commit: Vec<Change>) {
         self.commits.push(commit);
     }
 
     /// Applies the last commit to the model, after the database has acknowledged it.
-    fn acknowledge(&mut self, options: &WriteOptions) {
+    fn acknowledge_commit(&mut self, options: &WriteOptions) {
         let last = self.commits.last().expect("a commit is in progress");
         apply(&mut self.current, last);
         if options.durability == Some(Durability::Sync) {
-            self.synced = self.commits.len();
+            self.synced_count = self.commits.len();
         }
     }
 
     fn put(&mut self, input: &mut Input<'_>, code: u8) -> Result<()> {
-        let options = Harness::durability(code);
+        let options = Harness::write_options(code);
         let number = input.u8();
         let (keyspace_index, key) = (usize::from(number >> 7), key(number));
         let value = value(input.u8(), code);
-        self.begin(vec![(keyspace_index, key.clone(), Operation::Put(value.clone()))]);
+        self.begin_commit(vec![(keyspace_index, key.clone(), Operation::Put(value.clone()))]);
         self.keyspaces[keyspace_index].put_with(&key, &value, &options)?;
-        self.acknowledge(&options);
+        self.acknowledge_commit(&options);
         Ok(())
     }
 
     fn delete(&mut self, input: &mut Input<'_>, code: u8) -> Result<()> {
-        let options = Harness::durability(code);
+        let options = Harness::write_options(code);
         let number = input.u8();
         let (keyspace_index, key) = (usize::from(number >> 7), key(number));
-        self.begin(vec![(keyspace_index, key.clone(), Operation::Delete)]);
+        self.begin_commit(vec![(keyspace_index, key.clone(), Operation::Delete)]);
         self.keyspaces[keyspace_index].delete_with(&key, &options)?;
-        self.acknowledge(&options);
+        self.acknowledge_commit(&options);
         Ok(())
     }
 
     fn delete_range(&mut self, input: &mut Input<'_>, code: u8) -> Result<()> {
-        let options = Harness::durability(code);
+        let options = Harness::write_options(code);
         let (a, b) = (input.u8(), input.u8());
         let keyspace_index = usize::from(a >> 7);
         let change = range_delete(keyspace_index, a, b);
@@ -226,16 +226,16 @@ impl Harness {
             (_, start, Operation::DeleteRange(end)) => (start.clone(), end.clone()),
             other => unreachable!("expected a range delete, got {other:?}"),
         };
-        self.begin(vec![change]);
+        self.begin_commit(vec![change]);
         self.keyspaces[keyspace_index].delete_range_with(bounds(&start, &end), &options)?;
-        self.acknowledge(&options);
+        self.acknowledge_commit(&options);
         Ok(())
     }
 
     fn batch(&mut self, input: &mut Input<'_>) -> Result<()> {
-        let head = input.u8();
+        let header = input.u8();
         let mut commit = Vec::new();
-        for _ in 0..head % 8 {
+        for _ in 0..header % 8 {
             let (number, length) = (input.u8(), input.u8());
             let keyspace_index = usize::from(number >> 7);
             commit.push(match length % 4 {
@@ -244,7 +244,7 @@ impl Harness {
                 _ => (keyspace_index, key(number), Operation::Put(value(length, number))),
             });
         }
-        self.write(commit, &Harness::durability(head))
+        self.write(commit, &Harness::write_options(header))
     }
 
     fn write(&mut self, commit: Vec<Change>, options: &WriteOptions) -> Result<()> {
@@ -257,9 +257,9 @@ impl Harness {
                 Operation::DeleteRange(end) => batch.delete_range(keyspace, bounds(key, end))?,
             }
         }
-        self.begin(commit);
+        self.begin_commit(commit);
         self.db().write(&batch, options)?;
-        self.acknowledge(options);
+        self.acknowledge_commit(options);
         Ok(())
     }
 
@@ -268,7 +268,7 @@ impl Harness {
         let (keyspace_index, length) = (usize::from(input.u8() % 2), input.u8() % 128);
         let change =
             |number: u8| (keyspace_index, key(number), Operation::Put(value(length, number)));
-        self.write((0..KEYS).map(change).collect(), &WriteOptions::default())
+        self.write((0..KEY_COUNT).map(change).collect(), &WriteOptions::default())
     }
 
     fn flush(&mut self) -> Result<()> {
@@ -300,8 +300,8 @@ impl Harness {
     fn get(&self, input: &mut Input<'_>) -> Result<()> {
         let key = key(input.u8());
         let (keyspace_index, options, maps) = self.choose_read(input.u8());
-        let found = self.keyspaces[keyspace_index].get_with(&key, &options)?;
-        assert_eq!(found.as_deref(), maps[keyspace_index].get(&key).map(Vec::as_slice));
+        let actual = self.keyspaces[keyspace_index].get_with(&key, &options)?;
+        assert_eq!(actual.as_deref(), maps[keyspace_index].get(&key).map(Vec::as_slice));
         Ok(())
     }
 
@@ -309,10 +309,10 @@ impl Harness {
         let (keyspace_index, options, maps) = self.choose_read(input.u8());
         let keys: Vec<_> = (0..input.u8() % 16).map(|_| key(input.u8())).collect();
         let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-        for (key, found) in
+        for (key, actual) in
             keys.iter().zip(self.keyspaces[keyspace_index].multi_get(&slices, &options))
         {
-            assert_eq!(found?.as_deref(), maps[keyspace_index].get(key).map(Vec::as_slice));
+            assert_eq!(actual?.as_deref(), maps[keyspace_index].get(key).map(Vec::as_slice));
         }
         Ok(())
     }
@@ -347,11 +347,11 @@ impl Harness {
         if bounds & 2 != 0 {
             options.upper_bound = Some(key(bounds.rotate_left(3)));
         }
-        let inside = |key: &[u8]| {
+        let is_in_bounds = |key: &[u8]| {
             options.lower_bound.as_deref().is_none_or(|bound| key >= bound)
                 && options.upper_bound.as_deref().is_none_or(|bound| key < bound)
         };
-        let entries: Vec<_> = maps[keyspace_index].iter().filter(|(key, _)| inside(key)).collect();
+        let entries: Vec<_> = maps[keyspace_index].iter().filter(|(key, _)| is_in_bounds(key)).collect();
         let mut cursor = self.keyspaces[keyspace_index].cursor(&options)?;
         // Index in `entries` of the cursor's current entry.
         let mut position: Option<usize> = None;
@@ -359,7 +359,7 @@ impl Harness {
             let code = input.u8();
             let probe = key(code >> 2);
             let last = entries.len().checked_sub(1);
-            let (found, expected) = match (code % 4, position) {
+            let (is_valid, expected) = match (code % 4, position) {
                 (0, Some(position)) => (cursor.next()?, Some(position + 1)),
                 (1, Some(position)) => (cursor.prev()?, position.checked_sub(1)),
                 (0, None) => (cursor.seek_to_first()?, Some(0)),
@@ -368,12 +368,12 @@ impl Harness {
                     (cursor.seek(&probe)?, Some(entries.partition_point(|entry| *entry.0 < probe)))
                 }
                 _ => {
-                    let above = entries.partition_point(|entry| *entry.0 <= probe);
-                    (cursor.seek_for_prev(&probe)?, above.checked_sub(1))
+                    let upper_index = entries.partition_point(|entry| *entry.0 <= probe);
+                    (cursor.seek_for_prev(&probe)?, upper_index.checked_sub(1))
                 }
             };
             position = expected.filter(|&expected| expected < entries.len());
-            assert_eq!(found, position.is_some());
+            assert_eq!(is_valid, position.is_some());
             check_position(&cursor, position.map(|position| entries[position]));
         }
         self.check_prefix_scan(keyspace_index, maps, input)
@@ -391,11 +391,11 @@ impl Harness {
         let expected = self.current[keyspace_index]
             .range(from_prefix)
             .take_while(|(key, _)| key.starts_with(prefix));
-        let found = self.keyspaces[keyspace_index].prefix(prefix, &ReadOptions::default())?;
-        let found: Result<Vec<_>> = found.collect();
-        let found = found?;
+        let actual = self.keyspaces[keyspace_index].prefix(prefix, &ReadOptions::default())?;
+        let actual: Result<Vec<_>> = actual.collect();
+        let actual = actual?;
         assert!(
-            found
+            actual
                 .iter()
                 .map(|(key, value)| (key, &value[..]))
                 .eq(expected.map(|(k, v)| (k, &v[..])))
@@ -413,29 +413,29 @@ impl Harness {
     }
 
     /// Drops the snapshots and keyspace handles, which keep the database open, and takes the `Db`.
-    fn release(&mut self) -> Option<Db> {
+    fn release_db(&mut self) -> Option<Db> {
         self.snapshots.clear();
         self.keyspaces.clear();
         self.db.take()
     }
 
-    fn close(&mut self) {
-        let closed = self.release().map_or(Ok(()), Db::close);
+    fn close_and_reopen(&mut self) {
+        let closed = self.release_db().map_or(Ok(()), Db::close);
         match closed {
-            Ok(()) => self.synced = self.commits.len(),
+            Ok(()) => self.synced_count = self.commits.len(),
             Err(_) if self.disk.power_is_cut() => return self.recover_from_power_cut(1, 0),
             Err(error) => panic!("close failed: {error}"),
         }
         self.reopen();
     }
 
-    fn kill(&mut self) {
+    fn kill_and_reopen(&mut self) {
         if self.disk.power_is_cut() {
             return self.recover_from_power_cut(2, 0);
         }
-        let next = self.disk.after_kill();
-        self.release();
-        self.disk = next;
+        let next_disk = self.disk.after_kill();
+        self.release_db();
+        self.disk = next_disk;
         // No commit is in doubt here. Only a power failure can fail a commit, and that case is
         // handled by `recover_from_power_cut`.
         self.reopen();
@@ -450,30 +450,30 @@ impl Harness {
     /// that includes all synced ones.
     fn recover_from_power_cut(&mut self, seed: u64, model: u8) {
         let model = LossModel::ALL[usize::from(model) % LossModel::ALL.len()];
-        let next = self.disk.after_power_cut(seed, model);
-        self.release();
-        self.disk = next;
+        let next_disk = self.disk.after_power_cut(seed, model);
+        self.release_db();
+        self.disk = next_disk;
         let db = self.open().expect("the database opens after a power failure");
-        let found = contents(&db).expect("the database is readable after a power failure");
+        let actual = contents(&db).expect("the database is readable after a power failure");
         let mut state = self.base.clone();
-        let mut survived = None;
+        let mut surviving_count = None;
         for number in 0..=self.commits.len() {
-            if number >= self.synced && state == found {
-                survived = Some(number);
+            if number >= self.synced_count && state == actual {
+                surviving_count = Some(number);
             }
             if let Some(commit) = self.commits.get(number) {
                 apply(&mut state, commit);
             }
         }
         assert!(
-            survived.is_some(),
+            surviving_count.is_some(),
             "{model:?}: recovered keys {:?} and {:?} match no prefix of {} to {} commits",
-            found[0].keys().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
-            found[1].keys().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
-            self.synced,
+            actual[0].keys().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
+            actual[1].keys().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
+            self.synced_count,
             self.commits.len()
         );
-        self.current = found;
+        self.current = actual;
         self.attach(db);
     }
 
@@ -500,7 +500,7 @@ impl Harness {
     fn attach(&mut self, db: Db) {
         self.base = self.current.clone();
         self.commits.clear();
-        self.synced = 0;
+        self.synced_count = 0;
         let other = match db.keyspace(KEYSPACE_NAMES[1]) {
             Ok(other) => Ok(other),
             Err(_) => db.create_keyspace(KEYSPACE_NAMES[1], other_options()),

@@ -147,19 +147,19 @@ fn scan(
 /// Checks point lookups and seeks for a sample of the entries of a verified table.
 fn search(table: &Arc<TableReader>, entries: &[Entry]) -> Result<()> {
     let mut cursor = table.cursor(TableCursorOptions::default());
-    for (number, (key, tag, value)) in entries.iter().enumerate().step_by(entries.len() / 64 + 1) {
+    for (index, (key, tag, value)) in entries.iter().enumerate().step_by(entries.len() / 64 + 1) {
         let hash = key_hash(key);
         assert!(table.may_contain(hash));
-        let found = table.get(key, hash, tag.sequence(), true)?;
-        let found = found.as_ref().map(|(tag, value)| (*tag, &value[..]));
-        assert_eq!(found, Some((*tag, &value[..])));
+        let actual = table.get(key, hash, tag.sequence(), true)?;
+        let actual = actual.as_ref().map(|(tag, value)| (*tag, &value[..]));
+        assert_eq!(actual, Some((*tag, &value[..])));
         cursor.seek(key, *tag)?;
         assert!(cursor.valid() && cursor.key() == key && cursor.tag() == *tag);
-        let first = entries.partition_point(|entry| entry.0 < *key);
+        let first_index = entries.partition_point(|entry| entry.0 < *key);
         cursor.seek_before(key)?;
-        assert_eq!(cursor.valid(), first > 0);
-        if first > 0 {
-            assert!(cursor.key() == entries[first - 1].0 && number >= first);
+        assert_eq!(cursor.valid(), first_index > 0);
+        if first_index > 0 {
+            assert!(cursor.key() == entries[first_index - 1].0 && index >= first_index);
         }
     }
     Ok(())

@@ -53,9 +53,9 @@ fn run(data: &[u8]) {
         other => panic!("two recoveries of the same files differ: {other:?}"),
     }
     match first {
-        Ok((found, _)) => {
-            assert!(found.end_lsn >= start.lsn && found.max_lsn >= found.end_lsn);
-            assert!(found.max_lsn >= durable_lsn);
+        Ok((summary, _)) => {
+            assert!(summary.end_lsn >= start.lsn && summary.max_lsn >= summary.end_lsn);
+            assert!(summary.max_lsn >= durable_lsn);
         }
         Err(Error::Corruption { path, detail, .. }) => {
             assert!(path.starts_with(DIRECTORY) && !detail.is_empty());
@@ -87,10 +87,10 @@ fn replay(disk: &SimDisk, start: WalStart, durable_lsn: u64) -> Result<(Recovere
         records.push((sequence, count, batch.len()));
         Ok(())
     };
-    let found = recover(&disk, Path::new(DIRECTORY), start, durable_lsn, apply)?;
-    assert_eq!(found.records, records.len() as u64);
-    assert_eq!(found.bytes, records.iter().map(|record| record.2 as u64).sum::<u64>());
-    Ok((found, records))
+    let summary = recover(&disk, Path::new(DIRECTORY), start, durable_lsn, apply)?;
+    assert_eq!(summary.records, records.len() as u64);
+    assert_eq!(summary.bytes, records.iter().map(|record| record.2 as u64).sum::<u64>());
+    Ok((summary, records))
 }
 
 /// Returns the files of a WAL with records of the given lengths, as left by a kill. The WAL is

@@ -37,9 +37,9 @@ mod tests {
 
     #[test]
     fn checksum_depends_on_owner_and_offset() {
-        let here = context_checksum(7, 4096, b"block");
-        assert_ne!(here, context_checksum(7, 8192, b"block"));
-        assert_ne!(here, context_checksum(8, 4096, b"block"));
-        assert_eq!(here, extend(context_seed(7, 4096), b"block"));
+        let checksum = context_checksum(7, 4096, b"block");
+        assert_ne!(checksum, context_checksum(7, 8192, b"block"));
+        assert_ne!(checksum, context_checksum(8, 4096, b"block"));
+        assert_eq!(checksum, extend(context_seed(7, 4096), b"block"));
     }
 }

@@ -29,7 +29,7 @@ pub struct FilterEntry<'a> {
 /// A [`CompactionFilter`]'s decision for one entry.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
-pub enum FilterVerdict {
+pub enum FilterDecision {
     /// Keep the entry unchanged.
     #[default]
     Keep,
@@ -72,15 +72,15 @@ pub enum FilterVerdict {
 ///
 /// ```
 /// use std::sync::Arc;
-/// use treering_lsm::{CompactionFilter, Db, FilterEntry, FilterVerdict, Options};
+/// use treering_lsm::{CompactionFilter, Db, FilterEntry, FilterDecision, Options};
 ///
 /// /// Removes sessions whose counter has reached zero.
 /// #[derive(Debug)]
 /// struct Sessions;
 ///
 /// impl CompactionFilter for Sessions {
-///     fn filter(&self, entry: &FilterEntry<'_>) -> FilterVerdict {
-///         if entry.value == b"0" { FilterVerdict::Remove } else { FilterVerdict::Keep }
+///     fn filter(&self, entry: &FilterEntry<'_>) -> FilterDecision {
+///         if entry.value == b"0" { FilterDecision::Remove } else { FilterDecision::Keep }
 ///     }
 /// }
 ///
@@ -98,7 +98,7 @@ pub trait CompactionFilter: Send + Sync + Debug {
     /// Decides whether to keep, remove or replace `entry`.
     ///
     /// Background threads call this method concurrently. It must not access the database.
-    fn filter(&self, entry: &FilterEntry<'_>) -> FilterVerdict;
+    fn filter(&self, entry: &FilterEntry<'_>) -> FilterDecision;
 }
 
 /// The compaction filters of a database, indexed by keyspace name.
@@ -126,15 +126,15 @@ impl CompactionFilters {
 
     /// Returns the filter for `keyspace`, if it has one.
     pub fn get(&self, keyspace: &str) -> Option<Arc<dyn CompactionFilter>> {
-        let found = self.list.iter().find(|(name, _)| name == keyspace);
-        found.map(|(_, filter)| Arc::clone(filter))
+        let entry = self.list.iter().find(|(name, _)| name == keyspace);
+        entry.map(|(_, filter)| Arc::clone(filter))
     }
 }
 
 /// Runs `filter` on `entry`. Returns `None` if the filter panics or returns an oversized value.
-pub fn run_filter(filter: &dyn CompactionFilter, entry: &FilterEntry<'_>) -> Option<FilterVerdict> {
+pub fn run_filter(filter: &dyn CompactionFilter, entry: &FilterEntry<'_>) -> Option<FilterDecision> {
     match catch_unwind(AssertUnwindSafe(|| filter.filter(entry))).ok()? {
-        FilterVerdict::Replace(value) if value.len() > VALUE_BYTES_MAX => None,
-        verdict => Some(verdict),
+        FilterDecision::Replace(value) if value.len() > VALUE_BYTES_MAX => None,
+        decision => Some(decision),
     }
 }

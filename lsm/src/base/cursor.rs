@@ -7,7 +7,7 @@ use crate::base::slice::PinnedSlice;
 
 /// The destination of a seek.
 #[derive(Clone, Copy, Debug)]
-pub enum Target<'a> {
+pub enum SeekTarget<'a> {
     /// The first entry.
     First,
     /// The last entry.
@@ -52,23 +52,23 @@ pub trait EntryCursor {
     /// Always advances by at least one entry. May advance as far as the first key at or after
     /// `key`, provided that every skipped entry is older than the tombstone. Requires a valid
     /// cursor at a key less than `key`.
-    fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
-        let _one_step = (key, below);
+    fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
+        let _unused = (key, tombstone_sequence);
         self.next()
     }
     /// Like `next_skipping_covered`, but skips backward, at most to the last key less than `key`.
     /// Requires a valid cursor at a key greater than or equal to `key`.
-    fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
-        let _one_step = (key, below);
+    fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
+        let _unused = (key, tombstone_sequence);
         self.prev()
     }
     /// Moves to `target`.
-    fn seek_to(&mut self, target: Target<'_>) -> Result<()> {
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
         match target {
-            Target::First => self.seek_to_first(),
-            Target::Last => self.seek_to_last(),
-            Target::At(key, tag) => self.seek(key, tag),
-            Target::Before(key) => self.seek_before(key),
+            SeekTarget::First => self.seek_to_first(),
+            SeekTarget::Last => self.seek_to_last(),
+            SeekTarget::At(key, tag) => self.seek(key, tag),
+            SeekTarget::Before(key) => self.seek_before(key),
         }
     }
     /// Moves to the first key at or after `key`, or past the last entry if `key` is `None`.
@@ -102,7 +102,7 @@ pub trait EntryCursor {
     }
     /// Moves all `cursors` to `target`. Implementations may overlap the cursors' disk reads and CPU
     /// cache misses.
-    fn seek_all(cursors: &mut [Self], target: Target<'_>) -> Result<()>
+    fn seek_all(cursors: &mut [Self], target: SeekTarget<'_>) -> Result<()>
     where
         Self: Sized,
     {

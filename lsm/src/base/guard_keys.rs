@@ -28,13 +28,13 @@ impl GuardKeys {
     /// [`GUARD_BYTES_MAX`], and [`Error::KeyTooLarge`] if a key is empty or too long.
     pub fn new<'k>(keys: impl IntoIterator<Item = &'k [u8]>) -> Result<GuardKeys> {
         let mut sorted: Vec<Vec<u8>> = Vec::new();
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         for key in keys {
             if key.is_empty() || key.len() > KEY_BYTES_MAX {
                 return Err(Error::KeyTooLarge { length: key.len(), max: KEY_BYTES_MAX });
             }
-            bytes += key.len();
-            if sorted.len() == GUARD_COUNT_MAX || bytes > GUARD_BYTES_MAX {
+            total_bytes += key.len();
+            if sorted.len() == GUARD_COUNT_MAX || total_bytes > GUARD_BYTES_MAX {
                 let detail = format!(
                     "the limit is {GUARD_COUNT_MAX} keys with a total size of {GUARD_BYTES_MAX} \
                      bytes; use fewer or shorter guard keys"
@@ -61,14 +61,14 @@ impl GuardKeys {
 
     /// Returns a tracker that detects guard crossings in an ascending sequence of keys.
     pub fn tracker(&self) -> GuardTracker<'_> {
-        GuardTracker { rest: &self.keys }
+        GuardTracker { remaining_guards: &self.keys }
     }
 }
 
 /// Detects when an ascending sequence of keys crosses a guard key.
 #[derive(Debug)]
 pub struct GuardTracker<'a> {
-    rest: &'a [Vec<u8>],
+    remaining_guards: &'a [Vec<u8>],
 }
 
 impl GuardTracker<'_> {
@@ -76,10 +76,10 @@ impl GuardTracker<'_> {
     /// than or equal to `key`.
     #[inline]
     pub fn crosses_guard(&mut self, key: &[u8]) -> bool {
-        match self.rest.first() {
+        match self.remaining_guards.first() {
             Some(guard) if &guard[..] <= key => {
-                let passed = self.rest.partition_point(|guard| &guard[..] <= key);
-                self.rest = &self.rest[passed..];
+                let crossed_count = self.remaining_guards.partition_point(|guard| &guard[..] <= key);
+                self.remaining_guards = &self.remaining_guards[crossed_count..];
                 true
             }
             _ => false,
@@ -95,23 +95,23 @@ mod tests {
     fn tables_split_just_before_a_guard_key() {
         let guards = GuardKeys::new([&b"m"[..], b"c", b"m"]).unwrap();
         assert_eq!(guards.keys(), [b"c", b"m"]);
-        let cuts = [("a", "b", false), ("a", "c", true), ("c", "l", false), ("d", "z", true)];
-        for (smallest, largest, expected) in cuts {
+        let cases = [("a", "b", false), ("a", "c", true), ("c", "l", false), ("d", "z", true)];
+        for (smallest, largest, expected) in cases {
             assert_eq!(guards.splits(smallest.as_bytes(), largest.as_bytes()), expected);
         }
-        let mut walk = guards.tracker();
-        let passed = ["a", "b", "c", "d", "z", "zz"].map(|key| walk.crosses_guard(key.as_bytes()));
-        assert_eq!(passed, [false, false, true, false, true, false]);
+        let mut tracker = guards.tracker();
+        let crossed = ["a", "b", "c", "d", "z", "zz"].map(|key| tracker.crosses_guard(key.as_bytes()));
+        assert_eq!(crossed, [false, false, true, false, true, false]);
     }
 
     #[test]
     fn invalid_or_excess_guard_keys_are_rejected() {
         assert!(matches!(GuardKeys::new([&b""[..]]), Err(Error::KeyTooLarge { .. })));
-        let many: Vec<[u8; 4]> = (0..=GUARD_COUNT_MAX as u32).map(u32::to_be_bytes).collect();
-        let error = GuardKeys::new(many.iter().map(|key| &key[..])).unwrap_err();
+        let too_many_keys: Vec<[u8; 4]> = (0..=GUARD_COUNT_MAX as u32).map(u32::to_be_bytes).collect();
+        let error = GuardKeys::new(too_many_keys.iter().map(|key| &key[..])).unwrap_err();
         assert!(matches!(error, Error::InvalidOption { option: "guard_keys", .. }), "{error}");
-        assert!(GuardKeys::new(many[1..].iter().map(|key| &key[..])).is_ok());
-        let large = vec![vec![1; KEY_BYTES_MAX]; GUARD_BYTES_MAX / KEY_BYTES_MAX + 1];
-        assert!(GuardKeys::new(large.iter().map(|key| &key[..])).is_err());
+        assert!(GuardKeys::new(too_many_keys[1..].iter().map(|key| &key[..])).is_ok());
+        let large_keys = vec![vec![1; KEY_BYTES_MAX]; GUARD_BYTES_MAX / KEY_BYTES_MAX + 1];
+        assert!(GuardKeys::new(large_keys.iter().map(|key| &key[..])).is_err());
     }
 }

@@ -27,12 +27,12 @@ const SUB_BUCKET_BITS: u32 = 6;
 const SUB_BUCKETS: usize = 1 << SUB_BUCKET_BITS;
 /// Longest duration that can be recorded, about 73 minutes. Longer ones are clamped to it.
 const NANOS_MAX: u64 = (1 << 42) - 1;
-const BUCKETS: usize = bucket_of(NANOS_MAX) + 1;
+const BUCKET_COUNT: usize = bucket_index(NANOS_MAX) + 1;
 /// Number of copies of the counters. More copies reduce contention between threads.
-const STRIPES: usize = 4;
+const STRIPE_COUNT: usize = 4;
 
 /// Returns the index of the bucket that contains `nanos`.
-const fn bucket_of(nanos: u64) -> usize {
+const fn bucket_index(nanos: u64) -> usize {
     let shift = (63 - (nanos | 1).leading_zeros()).saturating_sub(SUB_BUCKET_BITS);
     ((shift as usize) << SUB_BUCKET_BITS) + (nanos >> shift) as usize
 }
@@ -47,28 +47,28 @@ fn upper_bound(bucket: usize) -> u64 {
     ((first + 1) << shift) - 1
 }
 
-const _: () = assert!(bucket_of(127) == 127 && bucket_of(128) == 128 && bucket_of(256) == 192);
+const _: () = assert!(bucket_index(127) == 127 && bucket_index(128) == 128 && bucket_index(256) == 192);
 
 #[repr(align(128))]
 struct Stripe {
-    smallest: AtomicU64,
-    largest: AtomicU64,
+    min_nanos: AtomicU64,
+    max_nanos: AtomicU64,
     counts: Box<[AtomicU64]>,
 }
 
 impl Stripe {
     fn new() -> Stripe {
         Stripe {
-            smallest: AtomicU64::new(u64::MAX),
-            largest: AtomicU64::new(0),
-            counts: (0..BUCKETS).map(|_| AtomicU64::new(0)).collect(),
+            min_nanos: AtomicU64::new(u64::MAX),
+            max_nanos: AtomicU64::new(0),
+            counts: (0..BUCKET_COUNT).map(|_| AtomicU64::new(0)).collect(),
         }
     }
 }
 
 /// A lock-free histogram of durations.
 pub struct Histogram {
-    stripes: [Stripe; STRIPES],
+    stripes: [Stripe; STRIPE_COUNT],
 }
 
 impl Default for Histogram {
@@ -82,56 +82,56 @@ impl Histogram {
     #[inline]
     pub fn record(&self, duration: Duration) {
         let nanos = duration.as_nanos().min(u128::from(NANOS_MAX)) as u64;
-        let stripe = &self.stripes[stripe_of_thread()];
-        stripe.counts[bucket_of(nanos)].fetch_add(1, Ordering::Relaxed);
-        if nanos > stripe.largest.load(Ordering::Relaxed) {
-            stripe.largest.fetch_max(nanos, Ordering::Relaxed);
+        let stripe = &self.stripes[thread_stripe_index()];
+        stripe.counts[bucket_index(nanos)].fetch_add(1, Ordering::Relaxed);
+        if nanos > stripe.max_nanos.load(Ordering::Relaxed) {
+            stripe.max_nanos.fetch_max(nanos, Ordering::Relaxed);
         }
-        if nanos < stripe.smallest.load(Ordering::Relaxed) {
-            stripe.smallest.fetch_min(nanos, Ordering::Relaxed);
+        if nanos < stripe.min_nanos.load(Ordering::Relaxed) {
+            stripe.min_nanos.fetch_min(nanos, Ordering::Relaxed);
         }
     }
 
     /// Returns a summary of the samples recorded so far.
     pub fn snapshot(&self) -> Latency {
-        let mut counts = vec![0u64; BUCKETS];
+        let mut counts = vec![0u64; BUCKET_COUNT];
         for stripe in &self.stripes {
-            for (count, counted) in counts.iter_mut().zip(&stripe.counts) {
-                *count += counted.load(Ordering::Relaxed);
+            for (count, counter) in counts.iter_mut().zip(&stripe.counts) {
+                *count += counter.load(Ordering::Relaxed);
             }
         }
         let count: u64 = counts.iter().sum();
         if count == 0 {
             return Latency::default();
         }
-        let loads = |part: fn(&Stripe) -> &AtomicU64| {
-            self.stripes.iter().map(move |stripe| part(stripe).load(Ordering::Relaxed))
+        let load_from_stripes = |field: fn(&Stripe) -> &AtomicU64| {
+            self.stripes.iter().map(move |stripe| field(stripe).load(Ordering::Relaxed))
         };
-        let lower = |bucket: usize| bucket.checked_sub(1).map_or(0, |below| upper_bound(below) + 1);
-        let middle = |bucket: usize| (lower(bucket) + upper_bound(bucket)) / 2;
+        let lower_bound = |bucket: usize| bucket.checked_sub(1).map_or(0, |previous| upper_bound(previous) + 1);
+        let midpoint = |bucket: usize| (lower_bound(bucket) + upper_bound(bucket)) / 2;
         let sum: u128 =
-            counts.iter().enumerate().map(|(b, &n)| u128::from(n) * u128::from(middle(b))).sum();
-        let largest = loads(|stripe| &stripe.largest).max().unwrap_or(0);
-        let smallest = loads(|stripe| &stripe.smallest).min().unwrap_or(0).min(largest);
-        let quantile = |share: f64| {
-            let rank = ((count as f64 * share).ceil() as u64).clamp(1, count);
-            let mut seen = 0;
+            counts.iter().enumerate().map(|(b, &n)| u128::from(n) * u128::from(midpoint(b))).sum();
+        let max_nanos = load_from_stripes(|stripe| &stripe.max_nanos).max().unwrap_or(0);
+        let min_nanos = load_from_stripes(|stripe| &stripe.min_nanos).min().unwrap_or(0).min(max_nanos);
+        let value_at_quantile = |quantile: f64| {
+            let rank = ((count as f64 * quantile).ceil() as u64).clamp(1, count);
+            let mut cumulative_count = 0;
             let bucket = counts.iter().position(|bucket| {
-                seen += bucket;
-                seen >= rank
+                cumulative_count += bucket;
+                cumulative_count >= rank
             });
-            Duration::from_nanos(bucket.map_or(largest, upper_bound).clamp(smallest, largest))
+            Duration::from_nanos(bucket.map_or(max_nanos, upper_bound).clamp(min_nanos, max_nanos))
         };
         Latency {
             count,
-            min: Duration::from_nanos(smallest),
-            mean: Duration::from_nanos(((sum / u128::from(count)) as u64).clamp(smallest, largest)),
-            p50: quantile(0.5),
-            p90: quantile(0.9),
-            p99: quantile(0.99),
-            p99_9: quantile(0.999),
-            p99_99: quantile(0.9999),
-            max: Duration::from_nanos(largest),
+            min: Duration::from_nanos(min_nanos),
+            mean: Duration::from_nanos(((sum / u128::from(count)) as u64).clamp(min_nanos, max_nanos)),
+            p50: value_at_quantile(0.5),
+            p90: value_at_quantile(0.9),
+            p99: value_at_quantile(0.99),
+            p99_9: value_at_quantile(0.999),
+            p99_99: value_at_quantile(0.9999),
+            max: Duration::from_nanos(max_nanos),
         }
     }
 
@@ -139,17 +139,17 @@ impl Histogram {
     pub fn reset(&self) {
         for stripe in &self.stripes {
             stripe.counts.iter().for_each(|count| count.store(0, Ordering::Relaxed));
-            stripe.largest.store(0, Ordering::Relaxed);
-            stripe.smallest.store(u64::MAX, Ordering::Relaxed);
+            stripe.max_nanos.store(0, Ordering::Relaxed);
+            stripe.min_nanos.store(u64::MAX, Ordering::Relaxed);
         }
     }
 }
 
 #[inline]
-fn stripe_of_thread() -> usize {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
+fn thread_stripe_index() -> usize {
+    static NEXT_STRIPE: AtomicU64 = AtomicU64::new(0);
     thread_local! {
-        static STRIPE_INDEX: usize = NEXT.fetch_add(1, Ordering::Relaxed) as usize % STRIPES;
+        static STRIPE_INDEX: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) as usize % STRIPE_COUNT;
     }
     STRIPE_INDEX.with(|index| *index)
 }
@@ -194,41 +194,41 @@ mod tests {
 
     #[test]
     fn buckets_are_contiguous_and_ordered() {
-        let mut edge = 0;
-        for bucket in 0..BUCKETS {
+        let mut lower_bound = 0;
+        for bucket in 0..BUCKET_COUNT {
             let upper = upper_bound(bucket);
-            assert_eq!(bucket_of(upper), bucket);
-            assert_eq!(bucket_of(edge), bucket, "lower bound {edge}");
-            edge = upper + 1;
+            assert_eq!(bucket_index(upper), bucket);
+            assert_eq!(bucket_index(lower_bound), bucket, "lower bound {lower_bound}");
+            lower_bound = upper + 1;
         }
-        assert_eq!(edge, NANOS_MAX + 1);
+        assert_eq!(lower_bound, NANOS_MAX + 1);
     }
 
     #[test]
     fn quantiles_are_within_one_bucket_of_exact_values() {
         for seed in 0..20 {
             let (mut random, histogram) = (Random::new(seed), Histogram::default());
-            let mut all: Vec<u64> = Vec::new();
+            let mut samples: Vec<u64> = Vec::new();
             for _ in 0..random.below(5000) + 1 {
-                let size = random.below(42);
-                all.push(random.below(1 << size) + 1);
+                let bits = random.below(42);
+                samples.push(random.below(1 << bits) + 1);
             }
-            all.iter().for_each(|&nanos| histogram.record(Duration::from_nanos(nanos)));
-            all.sort_unstable();
-            let found = histogram.snapshot();
-            assert_eq!(found.count, all.len() as u64);
-            assert_eq!(found.min.as_nanos() as u64, all[0]);
-            assert_eq!(found.max.as_nanos() as u64, all[all.len() - 1]);
+            samples.iter().for_each(|&nanos| histogram.record(Duration::from_nanos(nanos)));
+            samples.sort_unstable();
+            let latency = histogram.snapshot();
+            assert_eq!(latency.count, samples.len() as u64);
+            assert_eq!(latency.min.as_nanos() as u64, samples[0]);
+            assert_eq!(latency.max.as_nanos() as u64, samples[samples.len() - 1]);
             let (mean, exact) =
-                (found.mean.as_nanos() as u64, all.iter().sum::<u64>() / found.count);
+                (latency.mean.as_nanos() as u64, samples.iter().sum::<u64>() / latency.count);
             assert!(
                 mean.abs_diff(exact) <= exact / 64 + 1,
                 "seed {seed}: mean {mean}, expected {exact}"
             );
-            for (share, quantile) in [(0.5, found.p50), (0.9, found.p90), (0.999, found.p99_9)] {
-                let rank = (all.len() as f64 * share).ceil() as usize;
-                let (exact, quantile) = (all[rank - 1], quantile.as_nanos() as u64);
-                assert!(exact <= quantile && quantile <= exact + exact / 64, "seed {seed}");
+            for (quantile, reported) in [(0.5, latency.p50), (0.9, latency.p90), (0.999, latency.p99_9)] {
+                let rank = (samples.len() as f64 * quantile).ceil() as usize;
+                let (exact, reported) = (samples[rank - 1], reported.as_nanos() as u64);
+                assert!(exact <= reported && reported <= exact + exact / 64, "seed {seed}");
             }
             histogram.reset();
             assert_eq!(histogram.snapshot(), Latency::default());

@@ -110,8 +110,8 @@ impl Tag {
 /// For keys that share the skipped prefix, unequal heads order the same way as the keys. If the
 /// heads are equal, the caller must compare the full keys.
 #[inline]
-pub fn head(key: &[u8], skip: usize) -> u64 {
-    let rest = key.get(skip..).unwrap_or(&[]);
+pub fn abbreviated_key(key: &[u8], prefix_len: usize) -> u64 {
+    let rest = key.get(prefix_len..).unwrap_or(&[]);
     match rest.first_chunk::<8>() {
         Some(bytes) => u64::from_be_bytes(*bytes),
         None => {
@@ -125,19 +125,19 @@ pub fn head(key: &[u8], skip: usize) -> u64 {
 /// Returns the length of the common prefix of two keys. Compares 8 bytes at a time, because block
 /// builders call it for every entry.
 #[inline]
-pub fn common_prefix(left: &[u8], right: &[u8]) -> usize {
+pub fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
     let length = left.len().min(right.len());
     let (left, right) = (&left[..length], &right[..length]);
-    let mut done = 0;
+    let mut offset = 0;
     for (a, b) in left.chunks_exact(8).zip(right.chunks_exact(8)) {
         let (Some(a), Some(b)) = (a.first_chunk::<8>(), b.first_chunk::<8>()) else { break };
         let difference = u64::from_le_bytes(*a) ^ u64::from_le_bytes(*b);
         if difference != 0 {
-            return done + difference.trailing_zeros() as usize / 8;
+            return offset + difference.trailing_zeros() as usize / 8;
         }
-        done += 8;
+        offset += 8;
     }
-    done + left[done..].iter().zip(&right[done..]).take_while(|(a, b)| a == b).count()
+    offset + left[offset..].iter().zip(&right[offset..]).take_while(|(a, b)| a == b).count()
 }
 
 #[cfg(test)]
@@ -145,25 +145,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_preserve_key_order() {
+    fn abbreviated_keys_preserve_key_order() {
         let keys: [&[u8]; 6] = [b"", b"a", b"a\0", b"ab", b"abcdefgh", b"b"];
         for pair in keys.windows(2) {
-            assert!(head(pair[0], 0) <= head(pair[1], 0));
+            assert!(abbreviated_key(pair[0], 0) <= abbreviated_key(pair[1], 0));
         }
-        assert_eq!(head(b"user0001", 4), u64::from_be_bytes(*b"0001\0\0\0\0"));
+        assert_eq!(abbreviated_key(b"user0001", 4), u64::from_be_bytes(*b"0001\0\0\0\0"));
     }
 
     #[test]
     fn common_prefix_ends_at_first_difference() {
         let key = b"0123456789abcdefghijk";
-        for cut in 0..=key.len() {
-            assert_eq!(common_prefix(key, &key[..cut]), cut);
+        for split in 0..=key.len() {
+            assert_eq!(common_prefix_len(key, &key[..split]), split);
             let mut other = key.to_vec();
-            if let Some(byte) = other.get_mut(cut) {
+            if let Some(byte) = other.get_mut(split) {
                 *byte ^= 0x80;
             }
-            assert_eq!(common_prefix(key, &other), cut);
-            assert_eq!(common_prefix(&other, key), cut);
+            assert_eq!(common_prefix_len(key, &other), split);
+            assert_eq!(common_prefix_len(&other, key), split);
         }
     }
 }

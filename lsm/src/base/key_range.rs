@@ -70,16 +70,16 @@ key_range!(
 );
 
 /// Converts `range` to an inclusive lower bound and an exclusive upper bound. `None` is unbounded.
-pub(crate) fn bounds_of(range: &impl KeyRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
-    let after = |key: &[u8]| [key, &[0]].concat();
+pub(crate) fn half_open_bounds(range: &impl KeyRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
+    let successor = |key: &[u8]| [key, &[0]].concat();
     let (start, end) = range.bounds();
     let lower = match start {
         Bound::Included(key) => Some(key.to_vec()),
-        Bound::Excluded(key) => Some(after(key)),
+        Bound::Excluded(key) => Some(successor(key)),
         Bound::Unbounded => None,
     };
     let upper = match end {
-        Bound::Included(key) => Some(after(key)),
+        Bound::Included(key) => Some(successor(key)),
         Bound::Excluded(key) => Some(key.to_vec()),
         Bound::Unbounded => None,
     };
@@ -88,8 +88,8 @@ pub(crate) fn bounds_of(range: &impl KeyRange) -> (Option<Vec<u8>>, Option<Vec<u
 
 /// Converts `range` to the bounds of a range delete: an inclusive start and an exclusive end, where
 /// an empty end is unbounded. Returns `None` for an empty range and an error for an inverted one.
-pub(crate) fn range_to_delete(range: &impl KeyRange) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-    let (lower, upper) = bounds_of(range);
+pub(crate) fn range_delete_bounds(range: &impl KeyRange) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
+    let (lower, upper) = half_open_bounds(range);
     // `[0]` is the smallest valid key.
     let start = lower.filter(|start| !start.is_empty()).unwrap_or_else(|| vec![0]);
     match upper {
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     fn to_bounds(range: impl KeyRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
-        bounds_of(&range)
+        half_open_bounds(&range)
     }
 
     #[test]

@@ -93,7 +93,7 @@ impl MergeOperators {
         let mut operators = MergeOperators::default();
         for operator in custom {
             let name = operator.name();
-            if name.is_empty() || operators.list.iter().any(|known| known.name() == name) {
+            if name.is_empty() || operators.list.iter().any(|existing| existing.name() == name) {
                 let detail = format!(
                     "operator name {name:?} is empty or already in use; give each operator a \
                      unique, non-empty name"
@@ -111,13 +111,13 @@ impl MergeOperators {
     /// Returns [`Error::InvalidOption`] if no operator has that name.
     pub fn find(&self, name: Option<&str>) -> Result<Option<Arc<dyn MergeOperator>>> {
         let Some(name) = name else { return Ok(None) };
-        let found = self.list.iter().find(|operator| operator.name() == name);
-        found.cloned().map(Some).ok_or_else(|| {
-            let known: Vec<&str> = self.list.iter().map(|operator| operator.name()).collect();
+        let registered = self.list.iter().find(|operator| operator.name() == name);
+        registered.cloned().map(Some).ok_or_else(|| {
+            let known_names: Vec<&str> = self.list.iter().map(|operator| operator.name()).collect();
             let detail = format!(
                 "a keyspace requires the merge operator {name:?}, which is not registered; add it \
                  to Options::merge_operators (available: {})",
-                known.join(", ")
+                known_names.join(", ")
             );
             Error::invalid_option("merge_operators", detail)
         })
@@ -135,11 +135,11 @@ pub fn full_merge(
     existing: Option<&[u8]>,
     operands: &[&[u8]],
 ) -> Result<Vec<u8>> {
-    let failed = |operator: &str, detail: String| {
+    let merge_error = |operator: &str, detail: String| {
         Err(Error::Merge { operator: operator.to_owned(), key: key.to_vec(), detail })
     };
     let Some(operator) = operator else {
-        return failed("none", "the keyspace has no merge operator".to_owned());
+        return merge_error("none", "the keyspace has no merge operator".to_owned());
     };
     match catch_unwind(AssertUnwindSafe(|| operator.merge(key, existing, operands))) {
         Ok(Ok(value)) if value.len() > VALUE_BYTES_MAX => {
@@ -147,11 +147,11 @@ pub fn full_merge(
                 "the merged value of {} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes",
                 value.len()
             );
-            failed(operator.name(), detail)
+            merge_error(operator.name(), detail)
         }
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(detail)) => failed(operator.name(), detail),
-        Err(_) => failed(operator.name(), "the operator panicked".to_owned()),
+        Ok(Err(detail)) => merge_error(operator.name(), detail),
+        Err(_) => merge_error(operator.name(), "the operator panicked".to_owned()),
     }
 }
 
@@ -162,8 +162,8 @@ pub fn partial_merge(
     key: &[u8],
     operands: &[&[u8]],
 ) -> Option<Vec<u8>> {
-    let partial_merge = catch_unwind(AssertUnwindSafe(|| operator.combine(key, operands))).ok()?;
-    partial_merge.filter(|operand| operand.len() <= VALUE_BYTES_MAX)
+    let combined = catch_unwind(AssertUnwindSafe(|| operator.combine(key, operands))).ok()?;
+    combined.filter(|operand| operand.len() <= VALUE_BYTES_MAX)
 }
 
 #[cfg(test)]
@@ -204,8 +204,8 @@ mod tests {
             .is_err()
         );
         assert!(MergeOperators::with_custom(&[Arc::new(Counter)]).is_err());
-        let bad = operators.find(Some("bad")).unwrap();
-        let error = full_merge(bad.as_deref(), b"k", None, &[b"x"]).unwrap_err();
+        let panicking = operators.find(Some("bad")).unwrap();
+        let error = full_merge(panicking.as_deref(), b"k", None, &[b"x"]).unwrap_err();
         assert!(
             matches!(error, Error::Merge { ref detail, .. } if detail == "the operator panicked")
         );

@@ -19,6 +19,6 @@ pub mod perf;
 pub mod planted;
 pub(crate) mod prefetch;
 pub(crate) mod process;
-pub mod range_deletes;
+pub mod range_tombstones;
 pub mod slice;
 pub mod sync;

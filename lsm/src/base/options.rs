@@ -27,7 +27,7 @@ pub enum Durability {
 
 /// Selects the I/O backend for file access.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub enum IoChoice {
+pub enum IoBackend {
     /// Use io_uring if the kernel allows it, and fall back to `Posix` otherwise. Setting the
     /// environment variable `TREERING_IO` to `posix` or `uring` overrides this choice.
     #[default]
@@ -153,7 +153,7 @@ pub struct Options {
     /// The I/O backend for file access.
     ///
     /// Default: [`IoBackend::Auto`].
-    pub io: IoChoice,
+    pub io: IoBackend,
     /// If true, tables are read and written with `O_DIRECT`, bypassing the page cache.
     ///
     /// With direct I/O, `memory_limit` also bounds the kernel memory used to cache tables, and
@@ -216,7 +216,7 @@ impl Default for Options {
             create_if_missing: true,
             error_if_exists: false,
             background_jobs: None,
-            io: IoChoice::Auto,
+            io: IoBackend::Auto,
             direct_io: false,
             max_open_files: None,
             merge_operators: Vec::new(),
@@ -263,9 +263,9 @@ impl Options {
     /// `memory_limit`. Each job needs the key hashes for one table's filter, write buffers, and
     /// read buffers for about 12 inputs.
     pub fn job_bytes_max(&self, jobs: usize) -> u64 {
-        let hashes = self.default_keyspace.table_bytes / 8;
-        let buffers = (self.default_keyspace.table_bytes / 4).min(12 << 20);
-        ((hashes + buffers) * jobs as u64).min(self.memory_limit / 4)
+        let hash_bytes = self.default_keyspace.table_bytes / 8;
+        let buffer_bytes = (self.default_keyspace.table_bytes / 4).min(12 << 20);
+        ((hash_bytes + buffer_bytes) * jobs as u64).min(self.memory_limit / 4)
     }
 
     /// Checks that every option is in range and that the options are consistent with each other.
@@ -385,10 +385,10 @@ pub struct KeyspaceOptions {
 
 impl Default for KeyspaceOptions {
     fn default() -> Self {
-        let fast = if cfg!(feature = "lz4") { Compression::Lz4 } else { Compression::None };
+        let compression = if cfg!(feature = "lz4") { Compression::Lz4 } else { Compression::None };
         KeyspaceOptions {
             block_bytes: 4 << 10,
-            compression: [fast; LEVEL_COUNT],
+            compression: [compression; LEVEL_COUNT],
             filter: FilterPolicy::Blocked { bits: 10 },
             table_bytes: 64 << 20,
             level_base_bytes: 256 << 20,

@@ -48,7 +48,7 @@ pub struct PerfContext {
 
 thread_local! {
     static IS_MEASURED: Cell<bool> = const { Cell::new(false) };
-    static MEASURED: RefCell<Option<(PerfContext, Arc<dyn Clock>)>> = const { RefCell::new(None) };
+    static MEASUREMENT: RefCell<Option<(PerfContext, Arc<dyn Clock>)>> = const { RefCell::new(None) };
 }
 
 /// Calls `add` to update the counters if this thread is being measured.
@@ -61,7 +61,7 @@ pub(crate) fn count(add: impl FnOnce(&mut PerfContext)) {
 
 #[cold]
 fn count_measured(add: impl FnOnce(&mut PerfContext)) {
-    MEASURED.with_borrow_mut(|measured| {
+    MEASUREMENT.with_borrow_mut(|measured| {
         if let Some((context, _)) = measured {
             add(context);
         }
@@ -78,7 +78,7 @@ pub(crate) fn timed<T>(
         return work();
     }
     let now = || {
-        let clock = MEASURED.with_borrow(|m| m.as_ref().map(|(_, clock)| Arc::clone(clock)));
+        let clock = MEASUREMENT.with_borrow(|m| m.as_ref().map(|(_, clock)| Arc::clone(clock)));
         clock.map_or(Duration::ZERO, |clock| clock.now())
     };
     let start = now();
@@ -97,8 +97,8 @@ struct Measurement {
 impl Measurement {
     fn end(&mut self) -> Option<PerfContext> {
         IS_MEASURED.set(self.outer.is_some());
-        let ended = MEASURED.replace(self.outer.take());
-        ended.map(|(context, _)| context)
+        let finished = MEASUREMENT.replace(self.outer.take());
+        finished.map(|(context, _)| context)
     }
 }
 
@@ -111,7 +111,7 @@ impl Drop for Measurement {
 /// Runs `work` and returns its result with the counters for the calling thread. The counts of a
 /// nested measurement are not added to the enclosing one.
 pub(crate) fn measure<T>(clock: Arc<dyn Clock>, work: impl FnOnce() -> T) -> (T, PerfContext) {
-    let outer = MEASURED.replace(Some((PerfContext::default(), clock)));
+    let outer = MEASUREMENT.replace(Some((PerfContext::default(), clock)));
     IS_MEASURED.set(true);
     let mut measurement = Measurement { outer };
     let result = work();

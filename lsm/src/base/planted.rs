@@ -155,7 +155,7 @@ pub(crate) fn planted(bug: Bug) -> bool {
     return ENABLED.load(std::sync::atomic::Ordering::Relaxed) == bug as usize + 1;
     #[cfg(not(planted))]
     {
-        let _never_enabled = bug;
+        let _unused = bug;
         false
     }
 }

@@ -29,14 +29,14 @@ impl Snapshots {
     pub(crate) fn take(self: &Arc<Self>, current: &CurrentReadState) -> Snapshot {
         if !self.process.is_current() {
             let registration =
-                Registration { sequence: current.visible(), snapshots: Arc::clone(self) };
+                Registration { sequence: current.visible_sequence(), snapshots: Arc::clone(self) };
             return Snapshot { registration: Arc::new(registration) };
         }
         let _creation_guard = self.creation_lock.lock();
         let mut live = self.live.lock();
         // Read the sequence number under the lock. A job that listed the snapshots earlier misses
         // this one, but that is safe, because all of its input is already visible to this snapshot.
-        let sequence = current.visible();
+        let sequence = current.visible_sequence();
         *live.entry(sequence).or_insert(0) += 1;
         Snapshot { registration: Arc::new(Registration { sequence, snapshots: Arc::clone(self) }) }
     }

@@ -21,9 +21,9 @@ impl Bounds {
         // `upper` is at most the prefix's successor.
         let prefix = self.lower.as_ref()?.get(..length)?;
         let upper = self.upper.as_deref();
-        let Some(last) = prefix.iter().rposition(|&byte| byte != 0xff) else { return Some(prefix) };
-        let end = prefix[..last].iter().copied().chain([prefix[last] + 1]);
-        upper.is_some_and(|upper| upper.iter().copied().le(end)).then_some(prefix)
+        let Some(last_index) = prefix.iter().rposition(|&byte| byte != 0xff) else { return Some(prefix) };
+        let successor = prefix[..last_index].iter().copied().chain([prefix[last_index] + 1]);
+        upper.is_some_and(|upper| upper.iter().copied().le(successor)).then_some(prefix)
     }
 
     /// Returns true if every key from `smallest` upwards is past the upper bound.
@@ -67,24 +67,24 @@ mod tests {
     #[test]
     fn every_key_in_range_starts_with_the_prefix() {
         // Exhaustive over all keys of up to 3 bytes from a 3-byte alphabet.
-        let bytes = [0u8, 1, 0xff];
+        let alphabet = [0u8, 1, 0xff];
         let mut keys: Vec<Vec<u8>> = vec![Vec::new()];
         for length in 0..3 {
-            let longer = keys.iter().filter(|key| key.len() == length);
-            let longer = longer.flat_map(|key| bytes.map(|byte| [&key[..], &[byte]].concat()));
-            let longer: Vec<_> = longer.collect();
-            keys.extend(longer);
+            let longer_keys = keys.iter().filter(|key| key.len() == length);
+            let longer_keys = longer_keys.flat_map(|key| alphabet.map(|byte| [&key[..], &[byte]].concat()));
+            let longer_keys: Vec<_> = longer_keys.collect();
+            keys.extend(longer_keys);
         }
-        let ends = keys.iter().cloned().map(Some).chain([None]);
+        let upper_bounds = keys.iter().cloned().map(Some).chain([None]);
         for (lower, upper) in
-            keys.iter().flat_map(|lower| ends.clone().map(move |end| (lower, end)))
+            keys.iter().flat_map(|lower| upper_bounds.clone().map(move |end| (lower, end)))
         {
             let bounds = Bounds { lower: Some(lower.clone()), upper };
             let Some(prefix) = bounds.prefix(2) else { continue };
-            let inside = keys.iter().filter(|key| {
+            let keys_in_range = keys.iter().filter(|key| {
                 *key >= lower && bounds.upper.as_ref().is_none_or(|upper| *key < upper)
             });
-            inside.for_each(|key| assert!(key.starts_with(prefix), "{bounds:?} {key:?}"));
+            keys_in_range.for_each(|key| assert!(key.starts_with(prefix), "{bounds:?} {key:?}"));
         }
     }
 }

@@ -38,17 +38,17 @@ pub fn write<'a>(
     frames: impl Iterator<Item = Frame<'a>>,
 ) -> Result<u64> {
     let mut frames = frames.peekable();
-    let first = frames.peek().map_or(0, |(head, _)| head.sequence);
-    let path = name::changes(directory, first);
+    let first_sequence = frames.peek().map_or(0, |(header, _)| header.sequence);
+    let path = name::changes(directory, first_sequence);
     let temp_path = path.with_extension("chg.tmp");
     // An earlier attempt may have left the temporary file behind.
     let _may_not_exist = disk.remove(&temp_path);
-    let written = write_to(disk, &temp_path, first, frames).and_then(|bytes| {
+    let result = write_to(disk, &temp_path, first_sequence, frames).and_then(|bytes| {
         disk.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
         disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))?;
         Ok(bytes)
     });
-    written.inspect_err(|_| {
+    result.inspect_err(|_| {
         let _best_effort = disk.remove(&temp_path);
     })
 }
@@ -56,19 +56,19 @@ pub fn write<'a>(
 fn write_to<'a>(
     disk: &Arc<dyn Disk>,
     path: &Path,
-    first: SequenceNumber,
+    first_sequence: SequenceNumber,
     frames: impl Iterator<Item = Frame<'a>>,
 ) -> Result<u64> {
     let mut output = Output::create(disk, path, true)?; // Direct I/O.
-    output.append(&encode_header(first))?;
-    let (mut last, mut count) = (first, 0);
-    for (head, payload) in frames {
-        output.append(&encode_frame_header(first, output.offset(), head, payload))?;
+    output.append(&encode_header(first_sequence))?;
+    let (mut last_sequence, mut count) = (first_sequence, 0);
+    for (header, payload) in frames {
+        output.append(&encode_frame_header(first_sequence, output.offset(), header, payload))?;
         output.append(payload)?;
-        (last, count) = (head.last(), count + 1);
+        (last_sequence, count) = (header.last_sequence(), count + 1);
     }
-    let end = FrameHeader { kind: FrameKind::End, sequence: last, count, length: 0 };
-    output.append(&encode_frame_header(first, output.offset(), end, &[]))?;
+    let end = FrameHeader { kind: FrameKind::End, sequence: last_sequence, count, length: 0 };
+    output.append(&encode_frame_header(first_sequence, output.offset(), end, &[]))?;
     let bytes = output.offset();
     output.finish()?;
     Ok(bytes)
@@ -79,15 +79,15 @@ fn write_to<'a>(
 pub struct ChangeReader {
     file: Arc<dyn File>,
     path: PathBuf,
-    first: SequenceNumber,
-    last: SequenceNumber,
+    first_sequence: SequenceNumber,
+    last_sequence: SequenceNumber,
     size: u64,
     /// Offset of the next frame.
     offset: u64,
     saw_lost_frame: bool,
     /// Read buffer: the file's contents starting at `chunk_offset`.
     chunk: Vec<u8>,
-    chunk_at: u64,
+    chunk_offset: u64,
 }
 
 impl ChangeReader {
@@ -99,64 +99,64 @@ impl ChangeReader {
     pub fn open(
         disk: &Arc<dyn Disk>,
         directory: &Path,
-        first: SequenceNumber,
+        first_sequence: SequenceNumber,
     ) -> Result<ChangeReader> {
-        let path = name::changes(directory, first);
-        let io = |operation| {
+        let path = name::changes(directory, first_sequence);
+        let io_error = |operation| {
             let path = path.clone();
             move |error| Error::io(operation, &path, error)
         };
-        let file = disk.open(&path, OpenMode::READ).map_err(io("open"))?;
-        let size = file.size().map_err(io("stat"))?;
+        let file = disk.open(&path, OpenMode::READ).map_err(io_error("open"))?;
+        let size = file.size().map_err(io_error("stat"))?;
         let mut reader = ChangeReader {
             file,
             path: path.clone(),
-            first,
-            last: 0,
+            first_sequence,
+            last_sequence: 0,
             size,
             offset: HEADER_BYTES as u64,
             saw_lost_frame: false,
             chunk: Vec::new(),
-            chunk_at: 0,
+            chunk_offset: 0,
         };
-        let Some(end_at) = size.checked_sub(FRAME_HEADER_BYTES as u64) else {
+        let Some(end_frame_offset) = size.checked_sub(FRAME_HEADER_BYTES as u64) else {
             return Err(reader.corruption(
                 0,
                 format!("change file of {size} bytes is too short for its end frame"),
             ));
         };
-        let mut head = [0; HEADER_BYTES];
-        let read = read_full(&*reader.file, 0, &mut head).map_err(io("read"))?;
-        match decode_header(&head) {
-            Ok(found) if found == first && read == HEADER_BYTES => {}
-            Ok(found) => {
+        let mut header = [0; HEADER_BYTES];
+        let bytes_read = read_full(&*reader.file, 0, &mut header).map_err(io_error("read"))?;
+        match decode_header(&header) {
+            Ok(decoded) if decoded == first_sequence && bytes_read == HEADER_BYTES => {}
+            Ok(decoded) => {
                 let detail = format!(
-                    "change file header has first sequence number {found}, but the file name has \
-                     {first}"
+                    "change file header has first sequence number {decoded}, but the file name has \
+                     {first_sequence}"
                 );
                 return Err(reader.corruption(0, detail));
             }
-            Err(ChangeFileError::NewerFormat(found)) => {
-                return Err(Error::NewerFormat { path, found, supported: FORMAT_VERSION });
+            Err(ChangeFileError::NewerFormat(decoded)) => {
+                return Err(Error::NewerFormat { path, found: decoded, supported: FORMAT_VERSION });
             }
             Err(ChangeFileError::Corrupt(detail)) => return Err(reader.corruption(0, detail)),
         }
-        let mut end = [0; FRAME_HEADER_BYTES];
-        read_full(&*reader.file, end_at, &mut end).map_err(io("read"))?;
-        match decode_frame_header(&end) {
-            Ok(found) if found.kind == FrameKind::End && check_frame(first, end_at, &end, &[]) => {
-                reader.last = found.sequence;
+        let mut end_frame = [0; FRAME_HEADER_BYTES];
+        read_full(&*reader.file, end_frame_offset, &mut end_frame).map_err(io_error("read"))?;
+        match decode_frame_header(&end_frame) {
+            Ok(decoded) if decoded.kind == FrameKind::End && check_frame(first_sequence, end_frame_offset, &end_frame, &[]) => {
+                reader.last_sequence = decoded.sequence;
             }
             _ => {
-                return Err(reader.corruption(end_at, "end frame is missing or corrupt".to_owned()));
+                return Err(reader.corruption(end_frame_offset, "end frame is missing or corrupt".to_owned()));
             }
         }
         Ok(reader)
     }
 
     /// Returns the last sequence number in the file.
-    pub fn last(&self) -> SequenceNumber {
-        self.last
+    pub fn last_sequence(&self) -> SequenceNumber {
+        self.last_sequence
     }
 
     /// Returns true if a [`FrameKind::Lost`] frame has been read, meaning that a crash rolled back
@@ -166,7 +166,7 @@ impl ChangeReader {
     }
 
     /// Returns the file size.
-    pub fn bytes(&self) -> u64 {
+    pub fn file_bytes(&self) -> u64 {
         self.size
     }
 
@@ -177,29 +177,29 @@ impl ChangeReader {
     /// [`Error::Io`], [`Error::Corruption`].
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>> {
         let offset = self.offset;
-        let head = self.read_array::<FRAME_HEADER_BYTES>(offset)?;
+        let header_bytes = self.read_array::<FRAME_HEADER_BYTES>(offset)?;
         let frame_header =
-            decode_frame_header(&head).map_err(|detail| self.corruption(offset, detail))?;
-        let at = offset + FRAME_HEADER_BYTES as u64;
-        self.load(at, frame_header.length as usize)?;
-        let from = (at - self.chunk_at) as usize;
-        let payload = from..from + frame_header.length as usize;
-        if !check_frame(self.first, offset, &head, &self.chunk[payload.clone()]) {
+            decode_frame_header(&header_bytes).map_err(|detail| self.corruption(offset, detail))?;
+        let payload_offset = offset + FRAME_HEADER_BYTES as u64;
+        self.load(payload_offset, frame_header.length as usize)?;
+        let start = (payload_offset - self.chunk_offset) as usize;
+        let payload = start..start + frame_header.length as usize;
+        if !check_frame(self.first_sequence, offset, &header_bytes, &self.chunk[payload.clone()]) {
             return Err(self.corruption(offset, "frame checksum mismatch".to_owned()));
         }
         if frame_header.kind == FrameKind::End {
             return Ok(None);
         }
-        self.offset = at + u64::from(frame_header.length);
+        self.offset = payload_offset + u64::from(frame_header.length);
         self.saw_lost_frame |= frame_header.kind == FrameKind::Lost;
         Ok(Some((frame_header, &self.chunk[payload])))
     }
 
     fn read_array<const N: usize>(&mut self, offset: u64) -> Result<[u8; N]> {
         self.load(offset, N)?;
-        let from = (offset - self.chunk_at) as usize;
+        let start = (offset - self.chunk_offset) as usize;
         let mut out = [0; N];
-        out.copy_from_slice(&self.chunk[from..from + N]);
+        out.copy_from_slice(&self.chunk[start..start + N]);
         Ok(out)
     }
 
@@ -211,16 +211,16 @@ impl ChangeReader {
                 self.corruption(offset, "change file is truncated within a frame".to_owned())
             );
         }
-        if offset >= self.chunk_at && end <= self.chunk_at + self.chunk.len() as u64 {
+        if offset >= self.chunk_offset && end <= self.chunk_offset + self.chunk.len() as u64 {
             return Ok(());
         }
-        let wanted = length.max(CHUNK_BYTES).min((self.size - offset) as usize);
-        self.chunk.resize(wanted, 0);
-        self.chunk_at = offset;
-        let read = read_full(&*self.file, offset, &mut self.chunk)
+        let read_length = length.max(CHUNK_BYTES).min((self.size - offset) as usize);
+        self.chunk.resize(read_length, 0);
+        self.chunk_offset = offset;
+        let bytes_read = read_full(&*self.file, offset, &mut self.chunk)
             .map_err(|error| Error::io("read", &self.path, error))?;
-        self.chunk.truncate(read);
-        if read < length {
+        self.chunk.truncate(bytes_read);
+        if bytes_read < length {
             return Err(
                 self.corruption(offset, "change file is truncated within a frame".to_owned())
             );

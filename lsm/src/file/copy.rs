@@ -30,11 +30,11 @@ pub fn copy(
     let mut offset = 0;
     loop {
         check_cancelled()?;
-        let read = read_full(&*source, offset, &mut buffer)
+        let bytes_read = read_full(&*source, offset, &mut buffer)
             .map_err(|error| Error::io("read", from, error))?;
-        target.append(&buffer[..read])?;
-        offset += read as u64;
-        if read < CHUNK_BYTES {
+        target.append(&buffer[..bytes_read])?;
+        offset += bytes_read as u64;
+        if bytes_read < CHUNK_BYTES {
             return target.finish();
         }
     }

@@ -26,7 +26,7 @@ const RELOAD_BYTES: u64 = 128 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct DropBehind {
     /// Everything before this offset has been evicted.
-    dropped: AtomicU64,
+    evicted_end: AtomicU64,
     /// Set by `undo`. Nothing is evicted afterwards.
     is_undone: AtomicBool,
 }
@@ -36,20 +36,20 @@ impl DropBehind {
     /// any.
     #[inline]
     pub(crate) fn advance(&self, offset: u64) -> Option<Range<u64>> {
-        let dropped = self.dropped.load(Ordering::Relaxed);
+        let evicted_end = self.evicted_end.load(Ordering::Relaxed);
         let end = offset / EVICT_BYTES * EVICT_BYTES;
-        if end <= dropped || self.is_undone.load(Ordering::Relaxed) {
+        if end <= evicted_end || self.is_undone.load(Ordering::Relaxed) {
             return None;
         }
-        self.dropped.store(end, Ordering::Relaxed);
-        Some(dropped / FOLIO_BYTES_MAX * FOLIO_BYTES_MAX..end)
+        self.evicted_end.store(end, Ordering::Relaxed);
+        Some(evicted_end / FOLIO_BYTES_MAX * FOLIO_BYTES_MAX..end)
     }
 
     /// Stops further eviction and returns the ranges to read back in.
     pub(crate) fn undo(&self) -> impl Iterator<Item = Range<u64>> {
         self.is_undone.store(true, Ordering::Relaxed);
-        let count = self.dropped.swap(0, Ordering::Relaxed) / RELOAD_BYTES;
-        (0..count).map(|piece| piece * RELOAD_BYTES..(piece + 1) * RELOAD_BYTES)
+        let count = self.evicted_end.swap(0, Ordering::Relaxed) / RELOAD_BYTES;
+        (0..count).map(|index| index * RELOAD_BYTES..(index + 1) * RELOAD_BYTES)
     }
 }
 
@@ -59,13 +59,13 @@ mod tests {
 
     #[test]
     fn evicts_only_read_ranges_and_undo_reloads_them_once() {
-        let behind = DropBehind::default();
-        let passed = [0, EVICT_BYTES - 1, EVICT_BYTES + 1, 7, 5 * EVICT_BYTES, 6 * EVICT_BYTES];
-        let dropped: Vec<_> =
-            passed.into_iter().filter_map(|offset| behind.advance(offset)).collect();
-        assert_eq!(dropped, [0..EVICT_BYTES, 0..5 * EVICT_BYTES, FOLIO_BYTES_MAX..6 * EVICT_BYTES]);
-        let end = behind.undo().try_fold(0, |end, back| (back.start == end).then_some(back.end));
+        let drop_behind = DropBehind::default();
+        let read_offsets = [0, EVICT_BYTES - 1, EVICT_BYTES + 1, 7, 5 * EVICT_BYTES, 6 * EVICT_BYTES];
+        let evicted: Vec<_> =
+            read_offsets.into_iter().filter_map(|offset| drop_behind.advance(offset)).collect();
+        assert_eq!(evicted, [0..EVICT_BYTES, 0..5 * EVICT_BYTES, FOLIO_BYTES_MAX..6 * EVICT_BYTES]);
+        let end = drop_behind.undo().try_fold(0, |end, range| (range.start == end).then_some(range.end));
         assert_eq!(end, Some(6 * EVICT_BYTES));
-        assert_eq!((behind.advance(9 * EVICT_BYTES), behind.undo().count()), (None, 0));
+        assert_eq!((drop_behind.advance(9 * EVICT_BYTES), drop_behind.undo().count()), (None, 0));
     }
 }

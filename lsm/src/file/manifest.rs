@@ -61,8 +61,8 @@ pub struct ManifestWriter {
     file: Arc<dyn File>,
     number: FileNumber,
     offset: u64,
-    durable: u64,
-    failed: Option<Error>,
+    durable_length: u64,
+    poison_error: Option<Error>,
 }
 
 impl ManifestWriter {
@@ -83,7 +83,7 @@ impl ManifestWriter {
         let file = disk.open(&path, mode).map_err(|e| Error::io("create", &path, e))?;
         file.set_size(0).map_err(|e| Error::io("truncate", &path, e))?;
         let mut writer =
-            ManifestWriter { file, number, offset: HEADER_BYTES as u64, durable: 0, failed: None };
+            ManifestWriter { file, number, offset: HEADER_BYTES as u64, durable_length: 0, poison_error: None };
         let header = encode_header(number);
         io::write_full(&*writer.file, 0, &header, false)
             .map_err(|e| Error::io("write", &path, e))?;
@@ -98,7 +98,7 @@ impl ManifestWriter {
     /// # Errors
     /// [`Error::Io`] or [`Error::NoSpace`]; see [`ManifestWriter::create`].
     pub fn make_current(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
-        set_current(disk, directory, Current { number: self.number, durable: self.durable })
+        set_current(disk, directory, Current { number: self.number, durable_length: self.durable_length })
     }
 
     /// Appends an edit and syncs it.
@@ -107,33 +107,33 @@ impl ManifestWriter {
     /// [`Error::NoSpace`] can be retried. Any other failure poisons the writer, and every later
     /// call returns the same error.
     pub fn append(&mut self, edit: &VersionEdit) -> Result<()> {
-        if let Some(failed) = &self.failed {
-            return Err(failed.clone());
+        if let Some(error) = &self.poison_error {
+            return Err(error.clone());
         }
         let mut payload = Vec::new();
         edit.encode(&mut payload);
         let path = self.file.path().to_owned();
-        let record = encode_record(self.number, self.offset, TYPE_EDIT, self.durable, &payload);
-        let written = io::write_full(&*self.file, self.offset, &record, false);
-        if let Err(error) = written.map_err(|e| Error::io("write", &path, e)) {
+        let record = encode_record(self.number, self.offset, TYPE_EDIT, self.durable_length, &payload);
+        let write_result = io::write_full(&*self.file, self.offset, &record, false);
+        if let Err(error) = write_result.map_err(|e| Error::io("write", &path, e)) {
             // A full disk is retryable: the next append overwrites the partial record at `offset`.
             if !matches!(error, Error::NoSpace { .. }) {
-                self.failed = Some(error.clone());
+                self.poison_error = Some(error.clone());
             }
             return Err(error);
         }
-        let skip = planted(Bug::ManifestSyncSkipped);
-        if let Err(source) = if skip { Ok(()) } else { self.file.sync_data() } {
+        let skip_sync = planted(Bug::ManifestSyncSkipped);
+        if let Err(source) = if skip_sync { Ok(()) } else { self.file.sync_data() } {
             let source = std::sync::Arc::new(source);
             let error = Error::Io { operation: "sync", path, source };
-            self.failed = Some(error.clone());
+            self.poison_error = Some(error.clone());
             return Err(error);
         }
         self.offset += record.len() as u64;
-        self.durable = self.offset;
+        self.durable_length = self.offset;
         // The edit is already durable, and the mark only improves corruption detection. If writing
         // it fails, the next record takes its offset.
-        let mark = encode_record(self.number, self.offset, TYPE_MARK, self.durable, &[]);
+        let mark = encode_record(self.number, self.offset, TYPE_MARK, self.durable_length, &[]);
         if io::write_full(&*self.file, self.offset, &mark, false).is_ok() {
             self.offset += mark.len() as u64;
         }
@@ -150,7 +150,7 @@ impl ManifestWriter {
         match self.make_current(disk, directory) {
             Err(Error::NoSpace { .. }) => Ok(()),
             Err(error) => {
-                self.failed = Some(error.clone());
+                self.poison_error = Some(error.clone());
                 Err(error)
             }
             Ok(()) => Ok(()),
@@ -160,11 +160,11 @@ impl ManifestWriter {
     /// Poisons the writer, so that every later append returns `error`. An earlier error takes
     /// precedence.
     pub fn poison(&mut self, error: &Error) {
-        self.failed.get_or_insert_with(|| error.clone());
+        self.poison_error.get_or_insert_with(|| error.clone());
     }
 
     /// Returns the number of bytes written so far.
-    pub fn bytes(&self) -> u64 {
+    pub fn file_bytes(&self) -> u64 {
         self.offset
     }
 
@@ -188,16 +188,16 @@ pub struct ManifestContents {
 /// # Errors
 /// [`Error::Corruption`] (a torn tail is not an error), [`Error::NewerFormat`], [`Error::Io`].
 pub fn read(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<ManifestContents>> {
-    let Some(Current { number, durable }) = current(disk, directory)? else { return Ok(None) };
+    let Some(Current { number, durable_length }) = current(disk, directory)? else { return Ok(None) };
     let path = name::manifest(directory, number);
     let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?.ok_or_else(|| {
         Error::corruption(&path, 0, "the manifest named by CURRENT does not exist")
     })?;
     check_header(&path, number, &bytes)?;
     let (edits, end) = read_records(&path, number, &bytes)?;
-    if end < durable || edits.is_empty() {
+    if end < durable_length || edits.is_empty() {
         let detail = format!(
-            "the manifest ends here, but CURRENT records that it was durable up to offset {durable}"
+            "the manifest ends here, but CURRENT records that it was durable up to offset {durable_length}"
         );
         return Err(Error::corruption(&path, end, detail));
     }
@@ -225,7 +225,7 @@ fn read_records(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<(Vec<Ve
         match kind {
             TYPE_EDIT => {
                 let edit = VersionEdit::decode(payload)
-                    .map_err(|what| Error::corruption(path, offset as u64, what))?;
+                    .map_err(|detail| Error::corruption(path, offset as u64, detail))?;
                 edits.push(edit);
             }
             TYPE_MARK => {}
@@ -238,7 +238,7 @@ fn read_records(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<(Vec<Ve
     }
     // No valid record starts here. That is a torn tail, unless a later record shows that this
     // offset was durable.
-    let later_records = (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, bytes));
+    let later_records = (offset + 1..bytes.len()).filter_map(|candidate| decode_record(number, candidate, bytes));
     if later_records.map(|record| record.durable).any(|durable| durable > offset as u64) {
         let detail = "corrupt record within the durable part of the manifest";
         return Err(Error::corruption(path, offset as u64, detail));
@@ -256,14 +256,14 @@ fn decode_record(number: FileNumber, offset: usize, bytes: &[u8]) -> Option<Reco
     let mut input = bytes.get(offset..)?;
     let crc = take_u32(&mut input)?;
     let length = u32::from_le_bytes(*input.first_chunk::<4>()?) as usize;
-    let covered = input.get(..RECORD_HEADER_BYTES - 4 + length)?;
-    let crc_matches = extend(context_seed(number.0, offset as u64), covered) == crc;
+    let checksummed = input.get(..RECORD_HEADER_BYTES - 4 + length)?;
+    let crc_matches = extend(context_seed(number.0, offset as u64), checksummed) == crc;
     if !crc_matches && !planted(Bug::ManifestChecksumSkipped) {
         return None;
     }
-    let mut fields = &covered[5..];
+    let mut fields = &checksummed[5..];
     let durable = take_u64(&mut fields)?;
-    Some(Record { kind: covered[4], durable, payload: fields })
+    Some(Record { kind: checksummed[4], durable, payload: fields })
 }
 
 fn encode_record(
@@ -304,9 +304,9 @@ fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
     // Trust the version only under a valid checksum, so that a flipped bit is not reported as a
     // newer format.
     let crc = extend(context_seed(number.0, 0), &header[..24]).to_le_bytes();
-    let (magic, version) = (header[..8] == MAGIC.to_le_bytes(), &mut &header[8..12]);
+    let (has_magic, version) = (header[..8] == MAGIC.to_le_bytes(), &mut &header[8..12]);
     let version = take_u32(version).unwrap_or(0);
-    if magic && header[24..28] == crc && version > FORMAT_VERSION {
+    if has_magic && header[24..28] == crc && version > FORMAT_VERSION {
         return Err(Error::NewerFormat {
             path: path.to_owned(),
             found: version,
@@ -327,7 +327,7 @@ fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
 #[derive(Clone, Copy, Debug)]
 struct Current {
     number: FileNumber,
-    durable: u64,
+    durable_length: u64,
 }
 
 fn current(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Current>> {
@@ -340,9 +340,9 @@ fn current(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Current>> {
         _ => None,
     };
     let durable = words.next().and_then(|word| word.strip_prefix("durable=")?.parse().ok());
-    let found = number.zip(durable).map(|(number, durable)| Current { number, durable });
-    match found.filter(|found| text == current_text(*found)) {
-        Some(found) => Ok(Some(found)),
+    let parsed = number.zip(durable).map(|(number, durable_length)| Current { number, durable_length });
+    match parsed.filter(|parsed| text == encode_current(*parsed)) {
+        Some(parsed) => Ok(Some(parsed)),
         None => {
             let detail = "invalid CURRENT file, expected \"MANIFEST-n durable=n crc32c=x\" with a \
                 valid checksum";
@@ -351,26 +351,26 @@ fn current(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Current>> {
     }
 }
 
-fn current_text(current: Current) -> String {
+fn encode_current(current: Current) -> String {
     let path = name::manifest(Path::new(""), current.number);
-    let text = format!("{} durable={}", path.display(), current.durable);
+    let text = format!("{} durable={}", path.display(), current.durable_length);
     format!("{text} crc32c={:08x}\n", crc32c::crc32c(text.as_bytes()))
 }
 
 /// Atomically replaces `CURRENT`.
 fn set_current(disk: &Arc<dyn Disk>, directory: &Path, current: Current) -> Result<()> {
     let path = directory.join(name::CURRENT);
-    let temporary = name::temp_current(directory);
+    let temp_path = name::temp_current(directory);
     let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
-    let file = disk.open(&temporary, mode).map_err(|e| Error::io("create", &temporary, e))?;
-    let text = current_text(current);
-    file.set_size(0).map_err(|e| Error::io("truncate", &temporary, e))?;
+    let file = disk.open(&temp_path, mode).map_err(|e| Error::io("create", &temp_path, e))?;
+    let text = encode_current(current);
+    file.set_size(0).map_err(|e| Error::io("truncate", &temp_path, e))?;
     io::write_full(&*file, 0, text.as_bytes(), false)
-        .map_err(|e| Error::io("write", &temporary, e))?;
+        .map_err(|e| Error::io("write", &temp_path, e))?;
     if !planted(Bug::CurrentNotSynced) {
-        file.sync_data().map_err(|e| Error::io("sync", &temporary, e))?;
+        file.sync_data().map_err(|e| Error::io("sync", &temp_path, e))?;
     }
-    disk.rename(&temporary, &path).map_err(|e| Error::io("rename", &temporary, e))?;
+    disk.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
     if planted(Bug::CurrentDirectorySyncSkipped) {
         return Ok(());
     }

@@ -104,8 +104,8 @@ pub fn parse(name: &str) -> Option<FileKind> {
         _ => {}
     }
     let number = |text: &str| -> Option<u64> {
-        let digits = text.len() >= 6 && text.bytes().all(|byte| byte.is_ascii_digit());
-        digits.then(|| text.parse().ok()).flatten().filter(|&number| number <= NUMBER_MAX)
+        let is_numeric = text.len() >= 6 && text.bytes().all(|byte| byte.is_ascii_digit());
+        is_numeric.then(|| text.parse().ok()).flatten().filter(|&number| number <= NUMBER_MAX)
     };
     if let Some(rest) = name.strip_prefix("MANIFEST-") {
         return number(rest).map(|n| FileKind::Manifest(FileNumber(n)));
@@ -122,8 +122,8 @@ pub fn parse(name: &str) -> Option<FileKind> {
     if let Some(rest) = name.strip_suffix(".chg") {
         return number(rest).map(FileKind::Changes);
     }
-    let known = |stem: &str| parse(stem).is_some();
-    name.strip_suffix(".tmp").filter(|stem| known(stem)).map(|_| FileKind::Temporary)
+    let is_known = |stem: &str| parse(stem).is_some();
+    name.strip_suffix(".tmp").filter(|stem| is_known(stem)).map(|_| FileKind::Temporary)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ mod read_ahead;
 mod release;
 pub(in crate::file) mod stream;
 
-use crate::base::cursor::{EntryCursor, Target};
+use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::Result;
 use crate::base::key::{SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
@@ -99,7 +99,7 @@ pub struct TableCursor {
     released: Option<Released>,
     /// Offset of the last released block, and the number of times it was released since the last
     /// seek.
-    releases: (u32, u8),
+    last_release: (u32, u8),
 }
 
 impl TableCursor {
@@ -107,7 +107,7 @@ impl TableCursor {
         TableCursor {
             has_large_blocks: table.properties().has_large_blocks(),
             released: None,
-            releases: (0, 0),
+            last_release: (0, 0),
             table,
             options,
             bounds: None,
@@ -153,8 +153,8 @@ impl TableCursor {
 
     /// Prefetches the part of the index that `begin_seek` will read into the CPU cache.
     #[inline]
-    pub(crate) fn prefetch_index(&self, target: Target<'_>) {
-        if let Target::At(key, _) | Target::Before(key) = target {
+    pub(crate) fn prefetch_index(&self, target: SeekTarget<'_>) {
+        if let SeekTarget::At(key, _) | SeekTarget::Before(key) = target {
             self.table.prefetch_index(key);
         }
     }
@@ -164,17 +164,17 @@ impl TableCursor {
     ///
     /// # Errors
     /// Fails if an index partition cannot be loaded.
-    pub fn begin_seek(&mut self, target: Target<'_>) -> Result<()> {
+    pub fn begin_seek(&mut self, target: SeekTarget<'_>) -> Result<()> {
         (self.valid, self.seek_pending) = (false, false);
-        (self.released, self.releases) = (None, (0, 0));
+        (self.released, self.last_release) = (None, (0, 0));
         if self.is_filtered_out {
             return Ok(());
         }
         self.seek_pending = match target {
-            Target::First => self.find_first_block().map(|()| true)?,
-            Target::Last => self.find_last_block().map(|()| true)?,
-            Target::At(key, _) => self.find_block(key)?,
-            Target::Before(key) => {
+            SeekTarget::First => self.find_first_block().map(|()| true)?,
+            SeekTarget::Last => self.find_last_block().map(|()| true)?,
+            SeekTarget::At(key, _) => self.find_block(key)?,
+            SeekTarget::Before(key) => {
                 if !self.find_block(key)? {
                     self.find_last_block()?;
                 }
@@ -207,14 +207,14 @@ impl TableCursor {
         }
         let handle = self.index().handle(self.block_index);
         if let Some((current, _)) = &self.block {
-            let adjoins = current.end() == u64::from(handle.offset)
+            let is_adjacent = current.end() == u64::from(handle.offset)
                 || handle.end() == u64::from(current.offset);
-            if *current == handle || (adjoins && self.options.read_ahead == ReadAhead::Auto) {
+            if *current == handle || (is_adjacent && self.options.read_ahead == ReadAhead::Auto) {
                 return None;
             }
         }
         self.read_ahead_buffer.record_move(false);
-        self.block = self.table.cached(handle).map(|block| (handle, block));
+        self.block = self.table.cached_block(handle).map(|block| (handle, block));
         // Blocks that may be large are left to `finish_seek`, so that a merge reads one at a time.
         (self.block.is_none() && !self.has_large_blocks).then_some(handle)
     }
@@ -238,16 +238,16 @@ impl TableCursor {
     /// # Errors
     /// [`Error::Io`](crate::base::error::Error::Io) or
     /// [`Error::Corruption`](crate::base::error::Error::Corruption) from reading a block.
-    pub fn finish_seek(&mut self, target: Target<'_>) -> Result<()> {
+    pub fn finish_seek(&mut self, target: SeekTarget<'_>) -> Result<()> {
         if !std::mem::take(&mut self.seek_pending) {
             self.drop_large_block();
             return Ok(());
         }
         match target {
-            Target::First => self.position_at_first(),
-            Target::Last => self.position_at_last(),
-            Target::At(key, tag) => self.position_at(key, tag),
-            Target::Before(key) => self.position_before(key),
+            SeekTarget::First => self.position_at_first(),
+            SeekTarget::Last => self.position_at_last(),
+            SeekTarget::At(key, tag) => self.position_at(key, tag),
+            SeekTarget::Before(key) => self.position_before(key),
         }
     }
 
@@ -259,7 +259,7 @@ impl TableCursor {
     }
 
     fn open_partition(&mut self, number: usize) -> Result<()> {
-        if !matches!(self.partition, Some((open, _)) if open == number) {
+        if !matches!(self.partition, Some((open_number, _)) if open_number == number) {
             self.partition = Some((number, self.table.partition(number)?));
         }
         Ok(())
@@ -268,20 +268,20 @@ impl TableCursor {
     /// Selects the block that may contain `key`, without reading it. Returns false if `key` is past
     /// the last block.
     fn find_block(&mut self, key: &[u8]) -> Result<bool> {
-        let Some(mut found) = self.table.top_index().search(key) else { return Ok(false) };
-        if self.table.partitioned() {
-            self.open_partition(found)?;
+        let Some(mut position) = self.table.top_index().search(key) else { return Ok(false) };
+        if self.table.is_partitioned() {
+            self.open_partition(position)?;
             match self.index().search(key) {
-                Some(inner) => found = inner,
+                Some(partition_position) => position = partition_position,
                 None => return Ok(false),
             }
         }
-        self.block_index = found;
+        self.block_index = position;
         Ok(true)
     }
 
     fn find_first_block(&mut self) -> Result<()> {
-        if self.table.partitioned() {
+        if self.table.is_partitioned() {
             self.open_partition(0)?;
         }
         self.block_index = 0;
@@ -289,7 +289,7 @@ impl TableCursor {
     }
 
     fn find_last_block(&mut self) -> Result<()> {
-        if self.table.partitioned() {
+        if self.table.is_partitioned() {
             self.open_partition(self.table.top_index().count() - 1)?;
         }
         self.block_index = self.index().count() - 1;
@@ -329,26 +329,26 @@ impl TableCursor {
     }
 
     /// Loads the selected block, unless it is already loaded.
-    fn load(&mut self) -> Result<()> {
+    fn load_block(&mut self) -> Result<()> {
         let handle = self.index().handle(self.block_index);
         if matches!(&self.block, Some((current, _)) if *current == handle) {
             return Ok(());
         }
-        let before = self.block.take();
+        let previous = self.block.take();
         let block = match self.options.read_ahead {
             _ if self.table.properties().is_large_block(handle.bytes as usize) => {
-                drop(before);
+                drop(previous);
                 self.load_large(handle)?
             }
             ReadAhead::Off => {
-                drop(before);
+                drop(previous);
                 self.table.block(handle, self.options.fill_cache)?
             }
             ReadAhead::Auto => {
-                self.load_with_read_ahead(handle, before.map(|(handle, _)| handle))?
+                self.load_with_read_ahead(handle, previous.map(|(handle, _)| handle))?
             }
             ReadAhead::Full { chunk_bytes } => {
-                self.load_from_stream(handle, before, chunk_bytes)?
+                self.load_from_stream(handle, previous, chunk_bytes)?
             }
         };
         self.block = Some((handle, block));
@@ -358,24 +358,24 @@ impl TableCursor {
     fn load_with_read_ahead(
         &mut self,
         handle: BlockHandle,
-        before: Option<BlockHandle>,
+        previous: Option<BlockHandle>,
     ) -> Result<Arc<Block>> {
-        let forward = before.is_some_and(|before| before.end() == u64::from(handle.offset));
-        let backward = before.is_some_and(|before| handle.end() == u64::from(before.offset));
+        let forward = previous.is_some_and(|previous| previous.end() == u64::from(handle.offset));
+        let backward = previous.is_some_and(|previous| handle.end() == u64::from(previous.offset));
         self.read_ahead_buffer.record_move(forward || backward);
         let table = &self.table;
         if !self.read_ahead_buffer.is_active() {
             return table.block(handle, self.options.fill_cache);
         }
-        if let Some(block) = table.cached(handle) {
+        if let Some(block) = table.cached_block(handle) {
             return Ok(block);
         }
         if !self.read_ahead_buffer.contains(handle) {
             let limits = self.read_ahead_range();
             self.read_ahead_buffer.fill(table, handle, backward, limits)?;
         }
-        let stored = self.read_ahead_buffer.stored(table, handle)?;
-        let block = Arc::new(table.decode(handle, stored, Vec::new())?);
+        let stored = self.read_ahead_buffer.stored_block(table, handle)?;
+        let block = Arc::new(table.decode_block(handle, stored, Vec::new())?);
         if self.options.fill_cache {
             table.insert_into_cache(handle, &block);
         }
@@ -386,35 +386,35 @@ impl TableCursor {
     /// partition that are within the bounds.
     fn read_ahead_range(&self) -> Range<u64> {
         let index = self.index();
-        let all = u64::from(index.handle(0).offset)..index.blocks_end();
-        let Some(bounds) = &self.bounds else { return all };
+        let index_range = u64::from(index.handle(0).offset)..index.blocks_end();
+        let Some(bounds) = &self.bounds else { return index_range };
         // With a partitioned index, a bound is resolved only within the current partition.
         let block_of = |bound: &Option<Vec<u8>>| {
-            bound.as_ref().and_then(|key| index.search(key)).map(|found| index.handle(found))
+            bound.as_ref().and_then(|key| index.search(key)).map(|position| index.handle(position))
         };
-        let start = block_of(&bounds.lower).map_or(all.start, |block| u64::from(block.offset));
-        let end = block_of(&bounds.upper).map_or(all.end, BlockHandle::end);
+        let start = block_of(&bounds.lower).map_or(index_range.start, |block| u64::from(block.offset));
+        let end = block_of(&bounds.upper).map_or(index_range.end, BlockHandle::end);
         start..end
     }
 
     fn load_from_stream(
         &mut self,
         handle: BlockHandle,
-        before: Option<(BlockHandle, Arc<Block>)>,
+        previous: Option<(BlockHandle, Arc<Block>)>,
         chunk_bytes: u64,
     ) -> Result<Arc<Block>> {
-        let memory = before.and_then(|(_, block)| Arc::into_inner(block)).map(Block::into_bytes);
+        let spare_buffer = previous.and_then(|(_, block)| Arc::into_inner(block)).map(Block::into_bytes);
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => self.stream.insert(Box::new(Stream::open(&self.table, chunk_bytes)?)),
         };
         let stored = stream.read(&self.table, handle)?;
-        Ok(Arc::new(self.table.decode(handle, stored, memory.unwrap_or_default())?))
+        Ok(Arc::new(self.table.decode_block(handle, stored, spare_buffer.unwrap_or_default())?))
     }
 
     /// Positions the cursor at the first entry of the selected block.
     fn position_at_first(&mut self) -> Result<()> {
-        self.load()?;
+        self.load_block()?;
         if let Some((_, block)) = &self.block {
             self.position.set(block, 0);
             self.valid = true;
@@ -424,7 +424,7 @@ impl TableCursor {
 
     /// Positions the cursor at the last entry of the selected block.
     fn position_at_last(&mut self) -> Result<()> {
-        self.load()?;
+        self.load_block()?;
         if let Some((_, block)) = &self.block {
             self.position.set(block, block.count() as u32 - 1);
             self.valid = true;
@@ -435,7 +435,7 @@ impl TableCursor {
     /// Positions the cursor at the first entry at or after (`key`, `tag`). That entry is in the
     /// selected block or is the first of the next one.
     fn position_at(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.load()?;
+        self.load_block()?;
         let Some((_, block)) = &self.block else { return Ok(()) };
         let index = block.lower_bound_version(key, tag);
         if index as usize == block.count() {
@@ -451,7 +451,7 @@ impl TableCursor {
     /// Positions the cursor at the last entry before `key`. That entry is in the selected block or
     /// is the last of the previous one.
     fn position_before(&mut self, key: &[u8]) -> Result<()> {
-        self.load()?;
+        self.load_block()?;
         let Some((_, block)) = &self.block else { return Ok(()) };
         match block.lower_bound(key) {
             0 => self.enter_adjacent_block(Ordering::Less, key),
@@ -468,11 +468,11 @@ impl TableCursor {
     #[cold]
     fn leave_block(&mut self, direction: Ordering) -> Result<()> {
         debug_assert!(self.released.is_none(), "a released cursor cannot step");
-        let mut left = std::mem::take(&mut self.boundary_key);
-        self.key().clone_into(&mut left);
-        let crossed = self.enter_adjacent_block(direction, &left);
-        self.boundary_key = left;
-        crossed
+        let mut boundary_key = std::mem::take(&mut self.boundary_key);
+        self.key().clone_into(&mut boundary_key);
+        let result = self.enter_adjacent_block(direction, &boundary_key);
+        self.boundary_key = boundary_key;
+        result
     }
 
     /// Positions the cursor at the nearest entry of the adjacent block, and checks that this entry
@@ -498,7 +498,7 @@ impl TableCursor {
     }
 
     #[inline]
-    fn current(&self) -> &Arc<Block> {
+    fn current_block(&self) -> &Arc<Block> {
         debug_assert!(self.valid, "the cursor is not positioned at an entry");
         &self.block.as_ref().expect("a valid cursor has a block").1
     }
@@ -512,7 +512,7 @@ impl EntryCursor for TableCursor {
 
     #[inline]
     fn key(&self) -> &[u8] {
-        self.position.key(self.current())
+        self.position.key(self.current_block())
     }
 
     #[inline]
@@ -523,33 +523,33 @@ impl EntryCursor for TableCursor {
     #[inline]
     fn value(&self) -> &[u8] {
         debug_assert!(self.released.is_none(), "the value is not loaded");
-        self.position.value(self.current())
+        self.position.value(self.current_block())
     }
 
     fn pin_value(&self) -> PinnedSlice {
-        let block = self.current();
+        let block = self.current_block();
         // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the
         // `Arc` is alive.
         unsafe { PinnedSlice::new(Arc::clone(block) as Arc<_>, self.position.value(block)) }
     }
 
     fn seek_to_first(&mut self) -> Result<()> {
-        self.seek_to(Target::First)
+        self.seek_to(SeekTarget::First)
     }
 
     fn seek_to_last(&mut self) -> Result<()> {
-        self.seek_to(Target::Last)
+        self.seek_to(SeekTarget::Last)
     }
 
     fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.seek_to(Target::At(key, tag))
+        self.seek_to(SeekTarget::At(key, tag))
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.seek_to(Target::Before(key))
+        self.seek_to(SeekTarget::Before(key))
     }
 
-    fn seek_to(&mut self, target: Target<'_>) -> Result<()> {
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
         self.begin_seek(target)?;
         self.finish_seek(target)
     }

@@ -30,7 +30,7 @@ use crate::file::bounds::Bounds;
 use crate::file::drop_behind::DropBehind;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
 use crate::format::block::{Block, frame};
-use crate::format::compression::{BLOCK_BYTES_MAX, decompress, stated_bytes};
+use crate::format::compression::{BLOCK_BYTES_MAX, decompress, declared_bytes};
 use crate::format::filter::Filter;
 use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::Index;
@@ -65,9 +65,9 @@ thread_local! {
 
 /// Returns a request buffer of `length` bytes with unspecified contents.
 fn take_buffer(length: usize) -> AlignedBuffer {
-    let spare = BUFFER_POOL.with_borrow_mut(|spares| {
-        let at = spares.iter().rposition(|spare| spare.capacity() >= length)?;
-        Some(spares.swap_remove(at))
+    let spare = BUFFER_POOL.with_borrow_mut(|pool| {
+        let index = pool.iter().rposition(|spare| spare.capacity() >= length)?;
+        Some(pool.swap_remove(index))
     });
     match spare {
         Some(mut spare) => {
@@ -80,16 +80,16 @@ fn take_buffer(length: usize) -> AlignedBuffer {
 
 fn recycle_buffer(buffer: AlignedBuffer) {
     if buffer.capacity() <= POOLED_BUFFER_BYTES_MAX {
-        BUFFER_POOL.with_borrow_mut(|spares| {
-            if spares.len() < POOLED_BUFFERS_MAX {
-                spares.push(buffer);
+        BUFFER_POOL.with_borrow_mut(|pool| {
+            if pool.len() < POOLED_BUFFERS_MAX {
+                pool.push(buffer);
             }
         });
     }
 }
 
 /// Number of blocks sampled by [`TableReader::cached_fraction`].
-const SAMPLES: usize = 64;
+const SAMPLE_BLOCK_COUNT: usize = 64;
 
 /// The intended use of an open table.
 #[derive(Debug)]
@@ -113,10 +113,10 @@ pub struct TableReader {
     checksum_context: u64,
     /// For an ingested table, the global sequence number of its entries, which are stored with
     /// sequence number 0.
-    sequence: Option<SequenceNumber>,
+    global_sequence: Option<SequenceNumber>,
     filter: Filter,
     top_index: Index,
-    partitioned: bool,
+    is_partitioned: bool,
     data_end: u64,
     properties: Properties,
     cache: Arc<BlockCache>,
@@ -155,8 +155,8 @@ impl TableReader {
         let mode = OpenMode { direct, ..OpenMode::READ };
         let file = disk.open(path, mode).map_err(|error| Error::io("open", path, error))?;
         let size = file.size().map_err(|error| Error::io("stat", path, error))?;
-        let fits = info.tail_offset.checked_add(FOOTER_BYTES as u64).is_some_and(|end| end <= size);
-        if size != info.file_bytes || size > TABLE_BYTES_MAX || !fits {
+        let tail_fits = info.tail_offset.checked_add(FOOTER_BYTES as u64).is_some_and(|end| end <= size);
+        if size != info.file_bytes || size > TABLE_BYTES_MAX || !tail_fits {
             let detail = format!(
                 "the table has {size} bytes, but the manifest records {} bytes with a tail at \
                  offset {}",
@@ -183,26 +183,26 @@ impl TableReader {
         let filter = if footer.filter.is_empty() {
             Filter::none()
         } else {
-            let range = tail.part(&footer, &footer.filter, path)?;
+            let range = tail.metadata_block(&footer, &footer.filter, path)?;
             Filter::parse(Arc::clone(&tail.bytes), range)
                 .map_err(corrupt_at(footer.filter.start))?
         };
-        let range = tail.part(&footer, &footer.index, path)?;
-        let (filter, kept, range) = match purpose {
+        let range = tail.metadata_block(&footer, &footer.index, path)?;
+        let (filter, index_buffer, range) = match purpose {
             OpenPurpose::General => (filter, Arc::clone(&tail.bytes), range),
             OpenPurpose::Compaction(_) => {
                 let index = &tail.bytes[range];
                 (Filter::none(), Arc::new(AlignedBuffer::copy_of(index)), 0..index.len())
             }
         };
-        let blocks = if footer.partitioned {
+        let indexed_range = if footer.partitioned {
             footer.data_end..footer.tail_offset
         } else {
             0..footer.data_end
         };
-        let top_index = Index::parse(Arc::clone(&kept), range, blocks)
+        let top_index = Index::parse(Arc::clone(&index_buffer), range, indexed_range)
             .map_err(corrupt_at(footer.index.start))?;
-        let range = tail.part(&footer, &footer.properties, path)?;
+        let range = tail.metadata_block(&footer, &footer.properties, path)?;
         let mut properties =
             Properties::decode(&tail.bytes[range]).map_err(corrupt_at(footer.properties.start))?;
         properties.compression.check_built_in(&path.display().to_string())?;
@@ -211,7 +211,7 @@ impl TableReader {
             properties.info = properties.info.ingested_as(info.table_id, ingested.sequence);
         }
 
-        let bytes = kept.capacity() + filter.heap_bytes() + top_index.heap_bytes();
+        let bytes = index_buffer.capacity() + filter.heap_bytes() + top_index.heap_bytes();
         let bytes = bytes + size_of::<TableReader>();
         Ok(Arc::new(TableReader {
             disk: Arc::clone(disk),
@@ -220,10 +220,10 @@ impl TableReader {
             purpose,
             table_id: info.table_id,
             checksum_context: info.checksum_context(),
-            sequence: info.ingested.map(|ingested| ingested.sequence),
+            global_sequence: info.ingested.map(|ingested| ingested.sequence),
             filter,
             top_index,
-            partitioned: footer.partitioned,
+            is_partitioned: footer.partitioned,
             data_end: footer.data_end,
             properties,
             cache,
@@ -265,7 +265,7 @@ impl TableReader {
         };
         let footer = Tail::read(&*file, footer_offset, size)?.footer(path)?;
         let tail = Tail::read(&*file, footer.properties.start, size)?;
-        let range = tail.part(&footer, &footer.properties, path)?;
+        let range = tail.metadata_block(&footer, &footer.properties, path)?;
         let properties = Properties::decode(&tail.bytes[range])
             .map_err(|detail| Error::corruption(path, footer.properties.start, detail))?;
         properties.compression.check_built_in(&path.display().to_string())?;
@@ -300,11 +300,11 @@ impl TableReader {
     pub fn may_contain_range(&self, bounds: &Bounds) -> bool {
         let Some(length) = self.properties.prefix_bytes else { return true };
         let Some(prefix) = bounds.prefix(usize::from(length)) else { return true };
-        let may_hold = self.filter.may_contain(prefix_hash(prefix));
-        if !may_hold {
+        let may_contain = self.filter.may_contain(prefix_hash(prefix));
+        if !may_contain {
             perf::count(|counts| counts.prefix_negatives += 1);
         }
-        may_hold
+        may_contain
     }
 
     /// Returns the newest version of `key` whose sequence number is at most `sequence`. `hash` is
@@ -321,7 +321,7 @@ impl TableReader {
     ) -> Result<Option<(Tag, PinnedSlice)>> {
         let Some(handle) = self.locate(key)? else { return Ok(None) };
         let block = self.block(handle, fill_cache)?;
-        Ok(pin(block, key, hash, sequence))
+        Ok(find_and_pin(block, key, hash, sequence))
     }
 
     /// Returns the handle of the only block that can contain `key`, or `None` if `key` is greater
@@ -331,22 +331,22 @@ impl TableReader {
     /// [`Error::Io`] or [`Error::Corruption`] from loading an index partition.
     #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Option<BlockHandle>> {
-        let Some(found) = self.top_index.search(key) else { return Ok(None) };
-        if self.partitioned {
-            return self.locate_in_partition(found, key);
+        let Some(position) = self.top_index.search(key) else { return Ok(None) };
+        if self.is_partitioned {
+            return self.locate_in_partition(position, key);
         }
-        Ok(Some(self.top_index.handle(found)))
+        Ok(Some(self.top_index.handle(position)))
     }
 
     #[cold]
     fn locate_in_partition(&self, number: usize, key: &[u8]) -> Result<Option<BlockHandle>> {
         let partition = self.partition(number)?;
-        Ok(partition.search(key).map(|found| partition.handle(found)))
+        Ok(partition.search(key).map(|position| partition.handle(position)))
     }
 
     /// Returns the block if it is in the block cache.
     #[inline]
-    pub fn cached(&self, handle: BlockHandle) -> Option<Arc<Block>> {
+    pub fn cached_block(&self, handle: BlockHandle) -> Option<Arc<Block>> {
         self.cache.get(self.table_id, handle.offset)
     }
 
@@ -387,12 +387,12 @@ impl TableReader {
         fill_cache: bool,
     ) -> Result<Arc<Block>> {
         let Completion { result, buffer, .. } = completion;
-        let read = result.map_err(|error| self.io_error("read", error))?;
-        let skew = self.offset_in_read(handle);
-        let stored = buffer[..read.min(buffer.len())]
-            .get(skew..skew + handle.bytes as usize)
+        let bytes_read = result.map_err(|error| self.io_error("read", error))?;
+        let block_start = self.offset_in_read(handle);
+        let stored = buffer[..bytes_read.min(buffer.len())]
+            .get(block_start..block_start + handle.bytes as usize)
             .ok_or_else(|| self.truncation_error(handle))?;
-        let block = Arc::new(self.decode(handle, stored, Vec::new())?);
+        let block = Arc::new(self.decode_block(handle, stored, Vec::new())?);
         recycle_buffer(buffer);
         if fill_cache {
             self.insert_into_cache(handle, &block);
@@ -448,17 +448,17 @@ impl TableReader {
         if fill_cache {
             return self
                 .cache
-                .get_or_load(self.table_id, handle.offset, || self.load(handle).map(Arc::new));
+                .get_or_load(self.table_id, handle.offset, || self.load_block(handle).map(Arc::new));
         }
-        match self.cached(handle) {
+        match self.cached_block(handle) {
             Some(block) => Ok(block),
-            None => self.load(handle).map(Arc::new),
+            None => self.load_block(handle).map(Arc::new),
         }
     }
 
     /// Reads a block from the file without a cache lookup, for callers that have already done one.
-    pub(crate) fn fetch(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
-        let block = Arc::new(self.load(handle)?);
+    pub(crate) fn fetch_block(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
+        let block = Arc::new(self.load_block(handle)?);
         if fill_cache {
             self.insert_into_cache(handle, &block);
         }
@@ -472,15 +472,15 @@ impl TableReader {
 
     /// Reads a block from the file and updates the perf counters.
     #[cold]
-    fn load(&self, handle: BlockHandle) -> Result<Block> {
+    fn load_block(&self, handle: BlockHandle) -> Result<Block> {
         let is_compressed = self.properties.compression != Compression::None;
-        let add = |counts: &mut PerfContext, time| {
+        let add_counts = |counts: &mut PerfContext, time| {
             counts.blocks_read += 1;
             counts.bytes_read += u64::from(handle.bytes);
             counts.decompressions += u64::from(is_compressed);
             counts.read_time += time;
         };
-        perf::timed(add, || self.read_block(handle))
+        perf::timed(add_counts, || self.read_block(handle))
     }
 
     fn read_block(&self, handle: BlockHandle) -> Result<Block> {
@@ -488,63 +488,63 @@ impl TableReader {
             return self.read_large(handle);
         }
         if self.properties.compression != Compression::None || self.file.direct() {
-            return self.with_stored(handle, |stored| self.decode(handle, stored, Vec::new()));
+            return self.with_stored_block(handle, |stored| self.decode_block(handle, stored, Vec::new()));
         }
         // Uncompressed table: parse the block in the buffer that it is read into.
         let mut bytes = self.cache.take_buffer(handle.bytes as usize);
         bytes.resize(handle.bytes as usize, 0);
-        let read = read_full(&*self.file, u64::from(handle.offset), &mut bytes)
+        let bytes_read = read_full(&*self.file, u64::from(handle.offset), &mut bytes)
             .map_err(|error| self.io_error("read", error))?;
-        if read < bytes.len() {
+        if bytes_read < bytes.len() {
             return Err(self.truncation_error(handle));
         }
         let (kind, payload) = frame::open(self.checksum_context, u64::from(handle.offset), &bytes)
             .map_err(|detail| self.corruption(handle, detail))?;
         if kind != Compression::None {
-            return self.decode(handle, &bytes, Vec::new());
+            return self.decode_block(handle, &bytes, Vec::new());
         }
         let length = payload.len();
         bytes.truncate(length);
-        self.parse(bytes).map_err(|detail| self.corruption(handle, detail))
+        self.parse_block(bytes).map_err(|detail| self.corruption(handle, detail))
     }
 
-    fn parse(&self, bytes: Vec<u8>) -> std::result::Result<Block, String> {
+    fn parse_block(&self, bytes: Vec<u8>) -> std::result::Result<Block, String> {
         let block = Block::parse(bytes)?;
-        match self.sequence {
+        match self.global_sequence {
             None => Ok(block),
             Some(sequence) => block.with_global_sequence(sequence),
         }
     }
 
     /// Verifies, decompresses and parses a stored block. Reuses `buffer` if it has any capacity.
-    pub(crate) fn decode(
+    pub(crate) fn decode_block(
         &self,
         handle: BlockHandle,
         stored: &[u8],
-        mut memory: Vec<u8>,
+        mut buffer: Vec<u8>,
     ) -> Result<Block> {
         if self.properties.is_large_block(frame::declared_bytes(stored)) {
             return self.decode_large(handle, stored);
         }
         let decoded = frame::open(self.checksum_context, u64::from(handle.offset), stored)
             .and_then(|(kind, payload)| {
-                if memory.capacity() == 0 {
-                    memory = self.cache.take_buffer(stated_bytes(kind, payload));
+                if buffer.capacity() == 0 {
+                    buffer = self.cache.take_buffer(declared_bytes(kind, payload));
                 }
                 if kind == Compression::None {
-                    memory.clear();
-                    memory.extend_from_slice(payload);
+                    buffer.clear();
+                    buffer.extend_from_slice(payload);
                 } else {
                     let bytes_max = self.properties.largest_block as usize;
-                    decompress(kind, payload, bytes_max.min(BLOCK_BYTES_MAX), &mut memory)?;
+                    decompress(kind, payload, bytes_max.min(BLOCK_BYTES_MAX), &mut buffer)?;
                 }
-                self.parse(memory)
+                self.parse_block(buffer)
             });
         decoded.map_err(|detail| self.corruption(handle, detail))
     }
 
     /// Reads a stored block into the per-thread buffer and passes it to `consume`.
-    fn with_stored<T>(
+    fn with_stored_block<T>(
         &self,
         handle: BlockHandle,
         consume: impl FnOnce(&[u8]) -> Result<T>,
@@ -552,11 +552,11 @@ impl TableReader {
         let (offset, length) = self.aligned_range(handle);
         let read_into = |buffer: &mut AlignedBuffer| {
             buffer.set_length(length);
-            let skew = self.offset_in_read(handle);
-            let end = skew + handle.bytes as usize;
-            let read = read_full(&*self.file, offset, buffer)
+            let block_start = self.offset_in_read(handle);
+            let end = block_start + handle.bytes as usize;
+            let bytes_read = read_full(&*self.file, offset, buffer)
                 .map_err(|error| self.io_error("read", error))?;
-            let stored = buffer[..read].get(skew..end);
+            let stored = buffer[..bytes_read].get(block_start..end);
             consume(stored.ok_or_else(|| self.truncation_error(handle))?)
         };
         // Shuttle runs all its threads on one OS thread, so they would share the thread-local
@@ -576,7 +576,7 @@ impl TableReader {
     pub(crate) fn partition(&self, number: usize) -> Result<Arc<Index>> {
         let handle = self.top_index.handle(number);
         self.cache.get_or_load_partition(self.table_id, handle.offset, || {
-            self.with_stored(handle, |stored| {
+            self.with_stored_block(handle, |stored| {
                 let (_, payload) =
                     frame::open(self.checksum_context, u64::from(handle.offset), stored)
                         .map_err(|detail| self.corruption(handle, detail))?;
@@ -593,11 +593,11 @@ impl TableReader {
     /// this to predict whether its output will be read.
     pub fn cached_fraction(&self) -> f64 {
         let is_cached = |handle: BlockHandle| self.cache.contains(self.table_id, handle.offset);
-        let (mut sampled, mut cached) = (0u32, 0u32);
-        let step = (self.top_index.count() / SAMPLES).max(1);
+        let (mut sampled_count, mut cached_count) = (0u32, 0u32);
+        let step = (self.top_index.count() / SAMPLE_BLOCK_COUNT).max(1);
         for i in (0..self.top_index.count()).step_by(step) {
             let handle = self.top_index.handle(i);
-            let found = match self.partitioned {
+            let is_hit = match self.is_partitioned {
                 false => is_cached(handle),
                 // If a partition is not cached, assume that its blocks are not being read either.
                 true => self
@@ -605,10 +605,10 @@ impl TableReader {
                     .peek_partition(self.table_id, handle.offset)
                     .is_some_and(|partition| is_cached(partition.handle(partition.count() / 2))),
             };
-            sampled += 1;
-            cached += u32::from(found);
+            sampled_count += 1;
+            cached_count += u32::from(is_hit);
         }
-        f64::from(cached) / f64::from(sampled.max(1))
+        f64::from(cached_count) / f64::from(sampled_count.max(1))
     }
 
     /// Evicts all of this table's blocks and index partitions from the cache. Called before the
@@ -616,7 +616,7 @@ impl TableReader {
     pub fn evict_blocks(&self) {
         for i in 0..self.top_index.count() {
             let handle = self.top_index.handle(i);
-            if self.partitioned
+            if self.is_partitioned
                 && let Some(partition) = self.cache.peek_partition(self.table_id, handle.offset)
             {
                 let handles = (0..partition.count()).map(|block| partition.handle(block));
@@ -630,8 +630,8 @@ impl TableReader {
         &self.top_index
     }
 
-    pub(crate) fn partitioned(&self) -> bool {
-        self.partitioned
+    pub(crate) fn is_partitioned(&self) -> bool {
+        self.is_partitioned
     }
 
     /// Returns the file offset at which the data blocks end.
@@ -652,9 +652,9 @@ impl TableReader {
     pub(in crate::file) fn drop_pages_before(&self, offset: u64) {
         if let OpenPurpose::Compaction(drop_behind) = &self.purpose
             && !self.file.direct()
-            && let Some(read) = drop_behind.advance(offset)
+            && let Some(range) = drop_behind.advance(offset)
         {
-            self.file.advise(read.start, read.end - read.start, Advice::DontNeed);
+            self.file.advise(range.start, range.end - range.start, Advice::DontNeed);
         }
     }
 
@@ -693,7 +693,7 @@ impl TableReader {
 }
 
 #[inline]
-fn pin(block: Arc<Block>, key: &[u8], hash: u64, sequence: u64) -> Option<(Tag, PinnedSlice)> {
+fn find_and_pin(block: Arc<Block>, key: &[u8], hash: u64, sequence: u64) -> Option<(Tag, PinnedSlice)> {
     let (tag, value) = block.find(key, hash, sequence)?;
     let value: *const [u8] = value;
     // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the

@@ -36,7 +36,7 @@ use crate::format::table_info::TableInfo;
 use crate::io::Disk;
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
-use crate::mem::large::{HUGE_VALUE_BYTES, Lease};
+use crate::mem::large::{HUGE_VALUE_BYTES, LargeBlockLease};
 use huge::StreamedBlock;
 use output::Output;
 use std::ops::Range;
@@ -78,28 +78,28 @@ pub struct TableWriter {
     index: IndexBuilder,
     hashes: Hashes,
     /// First user key of the open block.
-    block_first: Vec<u8>,
+    block_first_key: Vec<u8>,
     /// User key of the last entry.
     last_key: Vec<u8>,
     last_tag: Tag,
     last_hash: u64,
     /// Moving average of stored size to uncompressed size, in units of 1/256. Estimates the stored
     /// size of the open block.
-    ratio: u64,
+    compression_ratio: u64,
     /// Offset of the last finished block, whose last key is `pending_last_key`. Its index separator
     /// needs the first key of the next block.
-    pending: Option<u32>,
-    pending_last: Vec<u8>,
-    scratch: Vec<u8>,
+    pending_offset: Option<u32>,
+    pending_last_key: Vec<u8>,
+    separator_buffer: Vec<u8>,
     info: TableInfo,
     block_count: u64,
     key_count: u64,
-    largest_block: usize,
+    largest_block_bytes: usize,
     data_bytes: u64,
     flat_index_max: usize,
     /// If set, finished blocks are inserted into this cache.
     cache: Option<Arc<BlockCache>>,
-    streamed: Option<StreamedBlock>,
+    streamed_block: Option<StreamedBlock>,
     /// The open block holds a copy of a huge value (at least `HUGE_VALUE_BYTES`).
     has_huge_buffer: bool,
     /// Memory budget charge for the buffers of a block with a huge value.
@@ -118,14 +118,14 @@ impl TableWriter {
             compressor: Compressor::new(spec.compression),
             index: IndexBuilder::new(),
             hashes: Hashes::default(),
-            block_first: Vec::new(),
+            block_first_key: Vec::new(),
             last_key: Vec::new(),
             last_tag: Tag(0),
             last_hash: 0,
-            ratio: 256,
-            pending: None,
-            pending_last: Vec::new(),
-            scratch: Vec::new(),
+            compression_ratio: 256,
+            pending_offset: None,
+            pending_last_key: Vec::new(),
+            separator_buffer: Vec::new(),
             info: TableInfo {
                 table_id: spec.table_id,
                 sequence_min: u64::MAX,
@@ -134,11 +134,11 @@ impl TableWriter {
             },
             block_count: 0,
             key_count: 0,
-            largest_block: 0,
+            largest_block_bytes: 0,
             data_bytes: 0,
             flat_index_max: index::FLAT_BYTES_MAX,
             cache: None,
-            streamed: None,
+            streamed_block: None,
             has_huge_buffer: false,
             charge: None,
             spec,
@@ -217,12 +217,12 @@ impl TableWriter {
             self.finish_block()?;
         }
         if self.block.is_empty() {
-            if let Some(offset) = self.pending.take() {
-                separator(&self.pending_last, key, &mut self.scratch);
-                self.index.add(&self.scratch, offset);
+            if let Some(offset) = self.pending_offset.take() {
+                separator(&self.pending_last_key, key, &mut self.separator_buffer);
+                self.index.add(&self.separator_buffer, offset);
             }
-            self.block_first.clear();
-            self.block_first.extend_from_slice(key);
+            self.block_first_key.clear();
+            self.block_first_key.extend_from_slice(key);
             if self.info.entry_count == 0 {
                 self.info.smallest = key.to_vec();
             }
@@ -253,41 +253,41 @@ impl TableWriter {
     }
 
     fn finish_block(&mut self) -> Result<()> {
-        let (offset, bytes) = match self.streamed.take() {
+        let (offset, bytes) = match self.streamed_block.take() {
             None => self.finish_buffered()?,
             Some(block) => self.finish_streamed(block)?,
         };
-        self.largest_block = self.largest_block.max(bytes);
+        self.largest_block_bytes = self.largest_block_bytes.max(bytes);
         self.data_bytes += bytes as u64;
         self.block_count += 1;
         self.block.reset();
         if self.has_huge_buffer {
             self.free_huge_buffers();
         }
-        self.pending = Some(offset as u32);
-        self.pending_last.clear();
-        self.pending_last.extend_from_slice(&self.last_key);
+        self.pending_offset = Some(offset as u32);
+        self.pending_last_key.clear();
+        self.pending_last_key.extend_from_slice(&self.last_key);
         Ok(())
     }
 
     /// Compresses and writes the open block. Returns its offset and uncompressed size.
     fn finish_buffered(&mut self) -> Result<(u64, usize)> {
-        let raw = self.block.finish(&self.block_first, &self.last_key);
+        let raw = self.block.finish(&self.block_first_key, &self.last_key);
         let (kind, payload) = self.compressor.compress(raw);
         let offset = self.output.offset();
-        self.ratio = (payload.len() as u64 * 256 / raw.len() as u64 + self.ratio * 7) / 8;
+        self.compression_ratio = (payload.len() as u64 * 256 / raw.len() as u64 + self.compression_ratio * 7) / 8;
         append_frame(&mut self.output, self.spec.table_id, kind, payload)?;
         if let Some(cache) = &self.cache
             && cache.budget().is_cacheable(raw.len())
         {
-            let mut memory = cache.take_buffer(raw.len());
-            raw.clone_into(&mut memory);
+            let mut buffer = cache.take_buffer(raw.len());
+            raw.clone_into(&mut buffer);
             // A block that was just built always parses. If it did not, a later read would report
             // the error.
-            if let Ok(mut block) = Block::parse(memory) {
+            if let Ok(mut block) = Block::parse(buffer) {
                 if is_large_block(raw.len(), self.spec.block_bytes) {
                     block = block
-                        .with_reclaim(Lease::new(cache.budget().charge(MemoryCategory::Jobs, 0)));
+                        .with_reclaim(LargeBlockLease::new(cache.budget().charge(MemoryCategory::Jobs, 0)));
                 }
                 cache.insert(self.spec.table_id, offset as u32, Arc::new(block));
             }
@@ -298,7 +298,7 @@ impl TableWriter {
     /// Estimates the file size so far, including the open block but not the index and filter.
     #[inline]
     pub fn file_bytes(&self) -> u64 {
-        self.output.offset() + (self.block.bytes() as u64 * self.ratio) / 256
+        self.output.offset() + (self.block.bytes() as u64 * self.compression_ratio) / 256
     }
 
     /// Returns the number of entries added.
@@ -330,23 +330,23 @@ impl TableWriter {
         if !self.block.is_empty() {
             self.finish_block()?;
         }
-        if let Some(offset) = self.pending.take() {
-            self.index.add(&self.pending_last, offset);
+        if let Some(offset) = self.pending_offset.take() {
+            self.index.add(&self.pending_last_key, offset);
         }
         let data_end = self.output.offset();
         let table_id = self.spec.table_id;
         let mut index_bytes = 0;
-        let (partitioned, top) = match self.index.finish(data_end as u32, self.flat_index_max) {
+        let (partitioned, top_index) = match self.index.finish(data_end as u32, self.flat_index_max) {
             BuiltIndex::Flat(bytes) => (false, bytes),
             BuiltIndex::Partitioned(partitions) => {
-                let mut top = IndexBuilder::new();
-                for (last, bytes) in partitions {
-                    top.add(&last, self.output.offset() as u32);
+                let mut top_index = IndexBuilder::new();
+                for (last_separator, bytes) in partitions {
+                    top_index.add(&last_separator, self.output.offset() as u32);
                     let range =
                         append_frame(&mut self.output, table_id, Compression::None, &bytes)?;
                     index_bytes += range.end - range.start;
                 }
-                match top.finish(self.output.offset() as u32, usize::MAX) {
+                match top_index.finish(self.output.offset() as u32, usize::MAX) {
                     BuiltIndex::Flat(bytes) => (true, bytes),
                     // Unreachable: no index is larger than `usize::MAX`.
                     BuiltIndex::Partitioned(_) => return Err(versions_too_large()),
@@ -355,12 +355,12 @@ impl TableWriter {
         };
         self.output.pad(FILTER_ALIGN)?;
         let tail_offset = self.output.offset();
-        let none = Compression::None;
+        let uncompressed = Compression::None;
         let filter = match filter::build(self.spec.filter, &self.hashes) {
-            Some(bytes) => append_frame(&mut self.output, table_id, none, &bytes)?,
+            Some(bytes) => append_frame(&mut self.output, table_id, uncompressed, &bytes)?,
             None => tail_offset..tail_offset,
         };
-        let index = append_frame(&mut self.output, table_id, none, &top)?;
+        let index = append_frame(&mut self.output, table_id, uncompressed, &top_index)?;
         self.info.tail_offset = tail_offset;
         self.info.largest = std::mem::take(&mut self.last_key);
         let properties = Properties {
@@ -371,7 +371,7 @@ impl TableWriter {
             block_bytes: self.spec.block_bytes,
             keyspace: self.spec.keyspace.0,
             level: self.spec.level,
-            largest_block: self.largest_block as u32,
+            largest_block: self.largest_block_bytes as u32,
             block_count: self.block_count,
             key_count: self.key_count,
             index_bytes: index_bytes + index.end - index.start,
@@ -379,7 +379,7 @@ impl TableWriter {
             data_bytes: self.data_bytes,
             prefix_bytes: self.spec.prefix_bytes,
         };
-        let properties = append_frame(&mut self.output, table_id, none, &properties.encode())?;
+        let properties = append_frame(&mut self.output, table_id, uncompressed, &properties.encode())?;
         let offset = self.output.offset();
         let footer =
             Footer { table_id, partitioned, filter, index, properties, data_end, tail_offset };

@@ -74,7 +74,7 @@ impl OperationHeader {
             return Err(Error::ValueTooLarge { length: value.len(), max: VALUE_BYTES_MAX });
         }
         let mut header = OperationHeader::start(kind, keyspace, key);
-        header.varint(value.len() as u64);
+        header.put_varint(value.len() as u64);
         Ok(header)
     }
 
@@ -109,7 +109,7 @@ impl OperationHeader {
             check_length(end, BOUND_BYTES_MAX)?;
         }
         let mut header = OperationHeader::start(Kind::DeleteRange, keyspace, start);
-        header.varint(end.len() as u64);
+        header.put_varint(end.len() as u64);
         Ok(header)
     }
 
@@ -123,13 +123,13 @@ impl OperationHeader {
     fn start(kind: Kind, keyspace: KeyspaceId, key: &[u8]) -> OperationHeader {
         let mut header = OperationHeader { bytes: [0; OPERATION_HEADER_BYTES_MAX], length: 1 };
         header.bytes[0] = kind as u8;
-        header.varint(u64::from(keyspace.0));
-        header.varint(key.len() as u64);
+        header.put_varint(u64::from(keyspace.0));
+        header.put_varint(key.len() as u64);
         header
     }
 
     #[inline]
-    fn varint(&mut self, value: u64) {
+    fn put_varint(&mut self, value: u64) {
         let start = usize::from(self.length);
         self.length += write_varint(&mut self.bytes[start..], value) as u8;
     }
@@ -342,9 +342,9 @@ mod tests {
     use super::*;
     use treering_random::Random;
 
-    type Owned = (Kind, u32, Vec<u8>, Vec<u8>);
+    type OwnedOperation = (Kind, u32, Vec<u8>, Vec<u8>);
 
-    fn sample(random: &mut Random, count: u32) -> (BatchBuilder, Vec<Owned>) {
+    fn random_batch(random: &mut Random, count: u32) -> (BatchBuilder, Vec<OwnedOperation>) {
         let mut builder = BatchBuilder::new();
         let mut expected = Vec::new();
         for _ in 0..count {
@@ -374,14 +374,14 @@ mod tests {
     fn batch_round_trips_in_order() {
         let mut random = Random::new(1);
         for count in 0..50 {
-            let (builder, expected) = sample(&mut random, count);
+            let (builder, expected) = random_batch(&mut random, count);
             assert_eq!(builder.len(), count);
-            let found: Vec<Owned> = builder
+            let decoded: Vec<OwnedOperation> = builder
                 .reader()
                 .map(|operation| operation.unwrap())
                 .map(|o| (o.kind, o.keyspace.0, o.key.to_vec(), o.value.to_vec()))
                 .collect();
-            assert_eq!(found, expected);
+            assert_eq!(decoded, expected);
         }
     }
 
@@ -397,22 +397,22 @@ mod tests {
     #[test]
     fn malformed_batch_is_rejected_without_panic() {
         let mut random = Random::new(2);
-        let (builder, _) = sample(&mut random, 20);
+        let (builder, _) = random_batch(&mut random, 20);
         let bytes = builder.bytes();
         let is_malformed = |bytes: &[u8], count| {
             BatchReader::new(bytes, count).any(|operation| operation.is_err())
         };
         assert!(!is_malformed(bytes, 20));
-        for cut in 0..bytes.len() {
-            assert!(is_malformed(&bytes[..cut], 20), "truncated at {cut}");
+        for length in 0..bytes.len() {
+            assert!(is_malformed(&bytes[..length], 20), "truncated at {length}");
         }
         assert!(is_malformed(bytes, 19) && is_malformed(bytes, 21) && is_malformed(bytes, 0));
         assert!(is_malformed(&[bytes, &[0]].concat(), 20));
         let mut detected = 0;
         for _ in 0..20_000 {
             let mut copy = bytes.to_vec();
-            let at = random.below(copy.len() as u64) as usize;
-            copy[at] ^= 1 << random.below(8);
+            let offset = random.below(copy.len() as u64) as usize;
+            copy[offset] ^= 1 << random.below(8);
             // A bit flip in a key or value still decodes. Only the WAL checksum detects it.
             assert!(BatchReader::new(&copy, 20).count() <= 21);
             detected += u32::from(is_malformed(&copy, 20));
@@ -425,13 +425,13 @@ mod tests {
         let mut builder = BatchBuilder::new();
         let id = KeyspaceId(0);
         builder.push_put(id, b"k", b"v").unwrap();
-        let before = builder.bytes().to_vec();
-        let long = vec![0; KEY_BYTES_MAX + 1];
+        let bytes_before = builder.bytes().to_vec();
+        let oversized = vec![0; KEY_BYTES_MAX + 1];
         assert!(matches!(builder.push_put(id, b"", b""), Err(Error::KeyTooLarge { .. })));
-        assert!(matches!(builder.push_delete(id, &long), Err(Error::KeyTooLarge { .. })));
-        let long = vec![0; VALUE_BYTES_MAX + 1];
-        assert!(matches!(builder.push_put(id, b"k", &long), Err(Error::ValueTooLarge { .. })));
-        assert_eq!((builder.len(), builder.bytes()), (1, &before[..]));
-        builder.push_put(id, &[1; KEY_BYTES_MAX], &long[1..]).unwrap();
+        assert!(matches!(builder.push_delete(id, &oversized), Err(Error::KeyTooLarge { .. })));
+        let oversized = vec![0; VALUE_BYTES_MAX + 1];
+        assert!(matches!(builder.push_put(id, b"k", &oversized), Err(Error::ValueTooLarge { .. })));
+        assert_eq!((builder.len(), builder.bytes()), (1, &bytes_before[..]));
+        builder.push_put(id, &[1; KEY_BYTES_MAX], &oversized[1..]).unwrap();
     }
 }

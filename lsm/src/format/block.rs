@@ -47,7 +47,7 @@ pub use builder::BlockBuilder;
 pub use cursor::{BlockCursor, BlockPosition};
 
 use crate::base::coding::take_varint32;
-use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag, head};
+use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag, abbreviated_key};
 use crate::base::limits::KEY_BYTES_MAX;
 use crate::base::prefetch::prefetch;
 use std::cmp::Ordering;
@@ -95,10 +95,10 @@ pub struct Block {
     tag_mask: u64,
     entries_bytes: u32,
     count: u32,
-    tags_at: u32,
-    heads_at: u32,
-    fingerprints_at: u32,
-    prefix: u32,
+    tags_offset: u32,
+    heads_offset: u32,
+    fingerprints_offset: u32,
+    prefix_length: u32,
     offset_width: u8,
     tag_width: u8,
     restart_shift: u8,
@@ -120,9 +120,9 @@ impl Drop for Block {
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
     shared: u32,
-    suffix_at: u32,
+    suffix_offset: u32,
     suffix_length: u32,
-    value_at: u32,
+    value_offset: u32,
     value_length: u32,
 }
 
@@ -136,11 +136,11 @@ impl Block {
         let Some((body, footer)) = bytes.split_last_chunk::<FOOTER_BYTES>() else {
             return Err(format!("block of {} bytes is too short for its footer", bytes.len()));
         };
-        let word = |at: usize| {
-            u32::from_le_bytes([footer[at], footer[at + 1], footer[at + 2], footer[at + 3]])
+        let word = |offset: usize| {
+            u32::from_le_bytes([footer[offset], footer[offset + 1], footer[offset + 2], footer[offset + 3]])
         };
         let tag_min = u64::from(word(0)) | u64::from(word(4)) << 32;
-        let (entries_bytes, count, prefix) = (word(8), word(12), word(16));
+        let (entries_bytes, count, prefix_length) = (word(8), word(12), word(16));
         let [offset_width, tag_width, restart_shift, _] = word(20).to_le_bytes();
         let is_wide_enough = offset_width == 4 || offset_width == 2 && entries_bytes <= 1 << 16;
         if !is_wide_enough || tag_width > 8 || restart_shift > 8 || count == 0 {
@@ -150,11 +150,11 @@ impl Block {
             ));
         }
         let wide_count = u64::from(count);
-        let restarts = ((wide_count - 1) >> restart_shift) + 1;
-        let tags_at = u64::from(entries_bytes) + wide_count * u64::from(offset_width);
-        let heads_at = tags_at + wide_count * u64::from(tag_width);
-        let fingerprints_at = heads_at + restarts * 8;
-        let body_bytes = fingerprints_at + wide_count;
+        let restart_count = ((wide_count - 1) >> restart_shift) + 1;
+        let tags_offset = u64::from(entries_bytes) + wide_count * u64::from(offset_width);
+        let heads_offset = tags_offset + wide_count * u64::from(tag_width);
+        let fingerprints_offset = heads_offset + restart_count * 8;
+        let body_bytes = fingerprints_offset + wide_count;
         if body_bytes != body.len() as u64 || bytes.len() > super::compression::BLOCK_BYTES_MAX {
             return Err(format!(
                 "block body has {} bytes, but its footer implies {body_bytes}",
@@ -170,10 +170,10 @@ impl Block {
             tag_mask,
             entries_bytes,
             count,
-            tags_at: tags_at as u32,
-            heads_at: heads_at as u32,
-            fingerprints_at: fingerprints_at as u32,
-            prefix,
+            tags_offset: tags_offset as u32,
+            heads_offset: heads_offset as u32,
+            fingerprints_offset: fingerprints_offset as u32,
+            prefix_length,
             offset_width,
             tag_width,
             restart_shift,
@@ -191,20 +191,20 @@ impl Block {
         let restart_mask = (1u32 << self.restart_shift) - 1;
         let count = self.count;
         let mut end = 0u32;
-        let (mut restart_at, mut restart_length) = (0, 0);
+        let (mut restart_offset, mut restart_length) = (0, 0);
         // The previous entry. A restart point is treated as sharing its whole key with itself.
-        let (mut last, mut last_head) = (Entry::default(), 0);
+        let (mut previous, mut previous_head) = (Entry::default(), 0);
         for index in 0..count {
-            let corrupt = |what: &str| Err(format!("block entry {index} of {count}: {what}"));
-            let suffix_length = self.offset(index);
-            let Some(at) = end.checked_add(suffix_length).filter(|&at| at < self.entries_bytes)
+            let corrupt = |problem: &str| Err(format!("block entry {index} of {count}: {problem}"));
+            let suffix_length = self.header_offset(index);
+            let Some(header_offset) = end.checked_add(suffix_length).filter(|&header_offset| header_offset < self.entries_bytes)
             else {
                 return corrupt("key extends past the end of the block");
             };
             // The footer follows the entries, so 4 bytes are always readable.
-            let entry = match self.read_u32(at) {
-                word if word & 0x0080_8080 == 0 => short_entry(at, word),
-                _ => match checked_entry(self.entries(), at) {
+            let entry = match self.read_u32(header_offset) {
+                word if word & 0x0080_8080 == 0 => short_entry(header_offset, word),
+                _ => match checked_entry(self.entries(), header_offset) {
                     Some(entry) => entry,
                     None => return corrupt("header extends past the end of the block"),
                 },
@@ -213,37 +213,37 @@ impl Block {
                 return corrupt("suffix length in the header does not match the suffix column");
             }
             let length = u64::from(entry.shared) + u64::from(suffix_length);
-            let value_end = u64::from(entry.value_at) + u64::from(entry.value_length);
+            let value_end = u64::from(entry.value_offset) + u64::from(entry.value_length);
             if length > KEY_BYTES_MAX as u64 || value_end > u64::from(self.entries_bytes) {
                 return corrupt("key is too long or value extends past the end of the block");
             }
             let is_after = if index & restart_mask == 0 {
                 let key = self.slice(end, suffix_length);
-                if entry.shared != 0 || self.prefix > suffix_length {
+                if entry.shared != 0 || self.prefix_length > suffix_length {
                     return corrupt("restart point does not store its whole key");
                 }
-                if self.head(index >> self.restart_shift) != head(key, self.prefix as usize) {
+                if self.head(index >> self.restart_shift) != abbreviated_key(key, self.prefix_length as usize) {
                     return corrupt("stored head does not match the restart key");
                 }
-                let is_after = index == 0 || self.restart_is_after(index, key, restart_at, last);
-                (restart_at, restart_length) = (end, suffix_length);
-                last = Entry { shared: suffix_length, suffix_at: at, ..Entry::default() };
-                last_head = 0;
+                let is_after = index == 0 || self.restart_is_after(index, key, restart_offset, previous);
+                (restart_offset, restart_length) = (end, suffix_length);
+                previous = Entry { shared: suffix_length, suffix_offset: header_offset, ..Entry::default() };
+                previous_head = 0;
                 is_after
             } else {
                 if entry.shared > restart_length {
                     return corrupt("shared prefix is longer than the restart key");
                 }
                 let head = self.suffix_head(entry);
-                let is_after = if entry.shared == last.shared {
-                    head > last_head || head == last_head && self.is_after(index, entry, last)
+                let is_after = if entry.shared == previous.shared {
+                    head > previous_head || head == previous_head && self.is_after(index, entry, previous)
                 } else {
                     // The key must diverge from the restart key earlier than the previous key did,
                     // and with a greater byte.
-                    let left = self.bytes[(restart_at + entry.shared) as usize];
-                    entry.shared < last.shared && head >> 56 > u64::from(left)
+                    let restart_byte = self.bytes[(restart_offset + entry.shared) as usize];
+                    entry.shared < previous.shared && head >> 56 > u64::from(restart_byte)
                 };
-                (last, last_head) = (entry, head);
+                (previous, previous_head) = (entry, head);
                 is_after
             };
             if !is_after {
@@ -253,15 +253,15 @@ impl Block {
             if Kind::from_entry_byte(tag.kind_byte()).is_none() || tag.sequence() > SEQUENCE_MAX {
                 return corrupt("unknown entry kind or invalid sequence number");
             }
-            self.set_offset(index, at);
+            self.set_header_offset(index, header_offset);
             end = value_end as u32;
         }
-        if last.shared < self.prefix
-            || self.slice(restart_at, self.prefix) != self.slice(0, self.prefix)
+        if previous.shared < self.prefix_length
+            || self.slice(restart_offset, self.prefix_length) != self.slice(0, self.prefix_length)
         {
             return Err(format!(
                 "block keys do not share the declared prefix of {} bytes",
-                self.prefix
+                self.prefix_length
             ));
         }
         if end == self.entries_bytes {
@@ -275,25 +275,25 @@ impl Block {
     /// on the length, because the footer makes 8 bytes readable.
     #[inline]
     fn suffix_head(&self, entry: Entry) -> u64 {
-        self.read_u64(entry.suffix_at).swap_bytes()
+        self.read_u64(entry.suffix_offset).swap_bytes()
             & FIRST_BYTES[entry.suffix_length.min(8) as usize]
     }
 
     /// Returns true if `entry` sorts after the previous entry, `previous`. Both must have the same
     /// `shared` length.
     #[inline(never)]
-    fn is_after(&self, index: u32, entry: Entry, last: Entry) -> bool {
-        let suffix = |entry: Entry| self.slice(entry.suffix_at, entry.suffix_length);
-        let order = suffix(entry).cmp(suffix(last));
+    fn is_after(&self, index: u32, entry: Entry, previous: Entry) -> bool {
+        let suffix = |entry: Entry| self.slice(entry.suffix_offset, entry.suffix_length);
+        let order = suffix(entry).cmp(suffix(previous));
         order.then_with(|| self.tag(index - 1).cmp(&self.tag(index))).is_gt()
     }
 
     /// Returns true if the restart point with `key` sorts after the previous entry, `previous`,
     /// whose restart key is at `restart_offset`.
-    fn restart_is_after(&self, index: u32, key: &[u8], restart_at: u32, last: Entry) -> bool {
-        let (start, rest) = key.split_at(key.len().min(last.shared as usize));
-        let order = start.cmp(self.slice(restart_at, last.shared));
-        let order = order.then_with(|| rest.cmp(self.slice(last.suffix_at, last.suffix_length)));
+    fn restart_is_after(&self, index: u32, key: &[u8], restart_offset: u32, previous: Entry) -> bool {
+        let (start, rest) = key.split_at(key.len().min(previous.shared as usize));
+        let order = start.cmp(self.slice(restart_offset, previous.shared));
+        let order = order.then_with(|| rest.cmp(self.slice(previous.suffix_offset, previous.suffix_length)));
         order.then_with(|| self.tag(index - 1).cmp(&self.tag(index))).is_gt()
     }
 
@@ -304,9 +304,9 @@ impl Block {
     pub fn with_global_sequence(mut self, sequence: SequenceNumber) -> Result<Block, String> {
         match (0..self.count).find(|&index| self.tag(index).sequence() != 0) {
             Some(index) => {
-                let found = self.tag(index).sequence();
+                let stored_sequence = self.tag(index).sequence();
                 Err(format!(
-                    "block entry {index} of an ingested table has sequence number {found}, \
+                    "block entry {index} of an ingested table has sequence number {stored_sequence}, \
                      expected 0"
                 ))
             }
@@ -323,7 +323,7 @@ impl Block {
     /// If `index` is out of range.
     pub fn fingerprint_of(&self, index: usize) -> u8 {
         assert!(index < self.count());
-        self.bytes[self.fingerprints_at as usize + index]
+        self.bytes[self.fingerprints_offset as usize + index]
     }
 
     /// Returns the number of entries, which is at least 1.
@@ -405,7 +405,7 @@ impl Block {
         loop {
             let tag = self.tag(index);
             if tag.sequence() <= sequence {
-                return Some((tag, self.slice(entry.value_at, entry.value_length)));
+                return Some((tag, self.slice(entry.value_offset, entry.value_length)));
             }
             index += 1;
             if index == self.count {
@@ -422,25 +422,25 @@ impl Block {
     /// is none.
     pub fn lower_bound(&self, key: &[u8]) -> u32 {
         self.prefetch_columns();
-        let prefix = self.prefix as usize;
+        let prefix = self.prefix_length as usize;
         if prefix > 0 {
             let first = self.entry(0);
-            let common = self.slice(first.suffix_at, self.prefix);
+            let common = self.slice(first.suffix_offset, self.prefix_length);
             match key[..prefix.min(key.len())].cmp(common) {
                 Ordering::Less => return 0,
                 Ordering::Greater => return self.count,
                 Ordering::Equal => {}
             }
         }
-        let needle = head(key, prefix);
-        let restarts = ((self.count - 1) >> self.restart_shift) + 1;
+        let needle = abbreviated_key(key, prefix);
+        let restart_count = ((self.count - 1) >> self.restart_shift) + 1;
         // Restart keys before `low` are less than `key`. Those from `high` onwards are not.
-        let (mut low, mut high) = (0, restarts);
+        let (mut low, mut high) = (0, restart_count);
         while low < high {
             let middle = (low + high) / 2;
             let order = self.head(middle).cmp(&needle).then_with(|| {
                 let entry = self.entry(middle << self.restart_shift);
-                self.slice(entry.suffix_at, entry.suffix_length).cmp(key)
+                self.slice(entry.suffix_offset, entry.suffix_length).cmp(key)
             });
             if order == Ordering::Less {
                 low = middle + 1;
@@ -460,20 +460,20 @@ impl Block {
         let start = group << self.restart_shift;
         let end = (start + (1 << self.restart_shift)).min(self.count);
         for index in start..end {
-            self.prefetch(self.offset(index));
+            self.prefetch(self.header_offset(index));
         }
         let restart = self.entry(start);
-        let restart_key = self.slice(restart.suffix_at, restart.suffix_length);
-        let shared_with_key = crate::base::key::common_prefix(restart_key, key) as u32;
+        let restart_key = self.slice(restart.suffix_offset, restart.suffix_length);
+        let shared_with_key = crate::base::key::common_prefix_len(restart_key, key) as u32;
         let (mut low, mut high) = (start + 1, end);
         while low < high {
             let middle = (low + high) / 2;
             let entry = self.entry(middle);
             // An entry that shares more with the restart key than `key` does compares like the
             // restart key: it is less than `key`.
-            let below = entry.shared > shared_with_key
-                || self.slice(entry.suffix_at, entry.suffix_length) < &key[entry.shared as usize..];
-            if below {
+            let is_less = entry.shared > shared_with_key
+                || self.slice(entry.suffix_offset, entry.suffix_length) < &key[entry.shared as usize..];
+            if is_less {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -499,13 +499,13 @@ impl Block {
     fn key_equals(&self, index: u32, entry: Entry, key: &[u8]) -> bool {
         let shared = entry.shared as usize;
         if key.len() != shared + entry.suffix_length as usize
-            || self.slice(entry.suffix_at, entry.suffix_length) != &key[shared..]
+            || self.slice(entry.suffix_offset, entry.suffix_length) != &key[shared..]
         {
             return false;
         }
         shared == 0 || {
             let restart = self.entry(index >> self.restart_shift << self.restart_shift);
-            self.slice(restart.suffix_at, entry.shared) == &key[..shared]
+            self.slice(restart.suffix_offset, entry.shared) == &key[..shared]
         }
     }
 
@@ -513,24 +513,24 @@ impl Block {
     /// lines, because a search touches only a few lines of a large block.
     #[inline]
     pub(crate) fn prefetch_columns(&self) {
-        let mut at = self.entries_bytes;
-        let end = (self.bytes.len() as u32).min(at + 8 * 64);
-        while at < end {
-            self.prefetch(at);
-            at += 64;
+        let mut offset = self.entries_bytes;
+        let end = (self.bytes.len() as u32).min(offset + 8 * 64);
+        while offset < end {
+            self.prefetch(offset);
+            offset += 64;
         }
     }
 
     #[inline]
-    fn prefetch(&self, at: u32) {
-        prefetch(self.bytes.as_ptr().wrapping_add(at as usize));
+    fn prefetch(&self, offset: u32) {
+        prefetch(self.bytes.as_ptr().wrapping_add(offset as usize));
     }
 
     /// Returns a mask in which bit `i` is set if entry `base + i` has the fingerprint `needle`.
     #[inline]
     fn match_fingerprints(&self, base: u32, needle: u8) -> u32 {
-        let at = (self.fingerprints_at + base) as usize;
-        let valid = (self.count - base).min(16);
+        let at = (self.fingerprints_offset + base) as usize;
+        let valid_count = (self.count - base).min(16);
         debug_assert!(at + 16 <= self.bytes.len());
         #[cfg(target_arch = "x86_64")]
         let equal = {
@@ -549,26 +549,26 @@ impl Block {
             let group = &self.bytes[at..at + 16];
             (0..16).fold(0, |bits, i| bits | u32::from(group[i] == needle) << i)
         };
-        equal & ((1 << valid) - 1)
+        equal & ((1 << valid_count) - 1)
     }
 
     /// Decodes entry `index`, which must be less than `count`.
     #[inline]
     fn entry(&self, index: u32) -> Entry {
-        self.entry_at(self.offset(index))
+        self.entry_at(self.header_offset(index))
     }
 
     /// Decodes the entry whose header is at `offset`.
     #[inline]
-    fn entry_at(&self, at: u32) -> Entry {
-        let word = self.read_u32(at);
-        if word & 0x0080_8080 == 0 { short_entry(at, word) } else { self.long_entry(at) }
+    fn entry_at(&self, offset: u32) -> Entry {
+        let word = self.read_u32(offset);
+        if word & 0x0080_8080 == 0 { short_entry(offset, word) } else { self.long_entry(offset) }
     }
 
     #[cold]
-    fn long_entry(&self, at: u32) -> Entry {
+    fn long_entry(&self, offset: u32) -> Entry {
         // Cannot fail, because `parse` decoded the same bytes. An empty entry would be harmless.
-        checked_entry(self.entries(), at).unwrap_or_default()
+        checked_entry(self.entries(), offset).unwrap_or_default()
     }
 
     fn entries(&self) -> &[u8] {
@@ -577,86 +577,86 @@ impl Block {
 
     /// Returns the offset of an entry's header.
     #[inline]
-    fn offset(&self, index: u32) -> u32 {
+    fn header_offset(&self, index: u32) -> u32 {
         debug_assert!(index < self.count);
-        let at = self.entries_bytes + index * u32::from(self.offset_width);
-        let word = self.read_u32(at);
+        let position = self.entries_bytes + index * u32::from(self.offset_width);
+        let word = self.read_u32(position);
         if self.offset_width == 2 { word & 0xffff } else { word }
     }
 
     #[inline]
-    fn set_offset(&mut self, index: u32, offset: u32) {
-        let at = (self.entries_bytes + index * u32::from(self.offset_width)) as usize;
+    fn set_header_offset(&mut self, index: u32, offset: u32) {
+        let position = (self.entries_bytes + index * u32::from(self.offset_width)) as usize;
         if self.offset_width == 2 {
-            self.bytes[at..at + 2].copy_from_slice(&(offset as u16).to_le_bytes());
+            self.bytes[position..position + 2].copy_from_slice(&(offset as u16).to_le_bytes());
         } else {
-            self.bytes[at..at + 4].copy_from_slice(&offset.to_le_bytes());
+            self.bytes[position..position + 4].copy_from_slice(&offset.to_le_bytes());
         }
     }
 
     #[inline]
     pub(crate) fn tag(&self, index: u32) -> Tag {
         debug_assert!(index < self.count);
-        let delta = self.read_u64(self.tags_at + index * u32::from(self.tag_width)) & self.tag_mask;
+        let delta = self.read_u64(self.tags_offset + index * u32::from(self.tag_width)) & self.tag_mask;
         let packed = self.tag_min.wrapping_add(delta);
         Tag(packed >> KIND_BITS << 8 | packed & ((1 << KIND_BITS) - 1))
     }
 
     #[inline]
     fn head(&self, restart: u32) -> u64 {
-        self.read_u64(self.heads_at + restart * 8)
+        self.read_u64(self.heads_offset + restart * 8)
     }
 
     #[inline]
-    fn read_u32(&self, at: u32) -> u32 {
-        debug_assert!(at as usize + 4 <= self.bytes.len());
+    fn read_u32(&self, offset: u32) -> u32 {
+        debug_assert!(offset as usize + 4 <= self.bytes.len());
         // SAFETY: `offset` is the start of a header, column offset or tag, which precede the
         // footer. The footer is longer than 4 bytes (invariant 2).
-        u32::from_le(unsafe { self.bytes.as_ptr().add(at as usize).cast::<u32>().read_unaligned() })
+        u32::from_le(unsafe { self.bytes.as_ptr().add(offset as usize).cast::<u32>().read_unaligned() })
     }
 
     #[inline]
-    fn read_u64(&self, at: u32) -> u64 {
-        debug_assert!(at as usize + 8 <= self.bytes.len());
+    fn read_u64(&self, offset: u32) -> u64 {
+        debug_assert!(offset as usize + 8 <= self.bytes.len());
         // SAFETY: `offset` is the start of a suffix, tag or head, which precede the footer. The
         // footer is longer than 8 bytes (invariant 2).
-        u64::from_le(unsafe { self.bytes.as_ptr().add(at as usize).cast::<u64>().read_unaligned() })
+        u64::from_le(unsafe { self.bytes.as_ptr().add(offset as usize).cast::<u64>().read_unaligned() })
     }
 
     #[inline]
-    fn slice(&self, at: u32, length: u32) -> &[u8] {
-        debug_assert!(at as usize + length as usize <= self.bytes.len());
+    fn slice(&self, offset: u32, length: u32) -> &[u8] {
+        debug_assert!(offset as usize + length as usize <= self.bytes.len());
         // SAFETY: `offset` and `length` come from an entry that `parse` found to be in bounds
         // (invariant 2). Test: `malformed_block_is_rejected_or_read_in_bounds`.
-        unsafe { self.bytes.get_unchecked(at as usize..at as usize + length as usize) }
+        unsafe { self.bytes.get_unchecked(offset as usize..offset as usize + length as usize) }
     }
 }
 
 /// Decodes the entry whose header is at `offset` and consists of three 1-byte varints, the low
 /// bytes of `word`. The suffix offset can wrap around, but `parse` rejects such an entry.
 #[inline]
-fn short_entry(at: u32, word: u32) -> Entry {
+fn short_entry(offset: u32, word: u32) -> Entry {
     let suffix_length = word >> 8 & 0x7f;
     Entry {
         shared: word & 0x7f,
-        suffix_at: at.wrapping_sub(suffix_length),
+        suffix_offset: offset.wrapping_sub(suffix_length),
         suffix_length,
-        value_at: at + 3,
+        value_offset: offset + 3,
         value_length: word >> 16 & 0x7f,
     }
 }
 
 /// Like [`short_entry`], for varints of any length.
-fn checked_entry(entries: &[u8], at: u32) -> Option<Entry> {
-    let mut input = entries.get(at as usize..)?;
+fn checked_entry(entries: &[u8], offset: u32) -> Option<Entry> {
+    let mut input = entries.get(offset as usize..)?;
     let shared = take_varint32(&mut input)?;
     let suffix_length = take_varint32(&mut input)?;
     let value_length = take_varint32(&mut input)?;
     Some(Entry {
         shared,
-        suffix_at: at.wrapping_sub(suffix_length),
+        suffix_offset: offset.wrapping_sub(suffix_length),
         suffix_length,
-        value_at: (entries.len() - input.len()) as u32,
+        value_offset: (entries.len() - input.len()) as u32,
         value_length,
     })
 }

@@ -74,7 +74,7 @@ pub struct FrameHeader {
 
 impl FrameHeader {
     /// Returns the last sequence number that the frame covers.
-    pub fn last(&self) -> SequenceNumber {
+    pub fn last_sequence(&self) -> SequenceNumber {
         self.sequence + u64::from(self.count.max(1)) - 1
     }
 }
@@ -105,7 +105,7 @@ pub fn encode_header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
 /// [`ChangeFileError`] if the header is corrupt or has a newer format version.
 pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<SequenceNumber, ChangeFileError> {
     let word =
-        |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+        |offset: usize| u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]);
     let first = u64::from(word(16)) | u64::from(word(20)) << 32;
     if bytes[..8] != MAGIC || word(24) != context_checksum(first, 0, &bytes[..24]) {
         return Err(ChangeFileError::Corrupt(
@@ -125,14 +125,14 @@ pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<SequenceNumber, Chang
 pub fn encode_frame_header(
     first: SequenceNumber,
     offset: u64,
-    head: FrameHeader,
+    header: FrameHeader,
     payload: &[u8],
 ) -> [u8; FRAME_HEADER_BYTES] {
     let mut out = [0; FRAME_HEADER_BYTES];
-    out[4..8].copy_from_slice(&head.length.to_le_bytes());
-    out[8] = head.kind as u8;
-    out[9..17].copy_from_slice(&head.sequence.to_le_bytes());
-    out[17..].copy_from_slice(&head.count.to_le_bytes());
+    out[4..8].copy_from_slice(&header.length.to_le_bytes());
+    out[8] = header.kind as u8;
+    out[9..17].copy_from_slice(&header.sequence.to_le_bytes());
+    out[17..].copy_from_slice(&header.count.to_le_bytes());
     let crc = extend(extend(context_seed(first, offset), &out[4..]), payload);
     out[..4].copy_from_slice(&crc.to_le_bytes());
     out
@@ -144,7 +144,7 @@ pub fn encode_frame_header(
 /// Returns a description of the problem if the kind is unknown or a field is out of range.
 pub fn decode_frame_header(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHeader, String> {
     let word =
-        |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+        |offset: usize| u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]);
     let kind = match bytes[8] {
         1 => FrameKind::Batch,
         2 => FrameKind::Ingest,
@@ -154,15 +154,15 @@ pub fn decode_frame_header(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHead
         other => return Err(format!("unknown frame kind {other}")),
     };
     let sequence = u64::from(word(9)) | u64::from(word(13)) << 32;
-    let head = FrameHeader { kind, sequence, count: word(17), length: word(4) };
-    let too_long = head.length as usize > PAYLOAD_BYTES_MAX;
-    if too_long || sequence > SEQUENCE_MAX - u64::from(head.count) {
+    let header = FrameHeader { kind, sequence, count: word(17), length: word(4) };
+    let is_too_long = header.length as usize > PAYLOAD_BYTES_MAX;
+    if is_too_long || sequence > SEQUENCE_MAX - u64::from(header.count) {
         return Err(format!(
             "frame length {} or sequence number {sequence} is out of range",
-            head.length
+            header.length
         ));
     }
-    Ok(head)
+    Ok(header)
 }
 
 /// Returns true if a frame's checksum is valid for `offset` in the file whose first sequence number
@@ -170,11 +170,11 @@ pub fn decode_frame_header(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHead
 pub fn check_frame(
     first: SequenceNumber,
     offset: u64,
-    head: &[u8; FRAME_HEADER_BYTES],
+    header: &[u8; FRAME_HEADER_BYTES],
     payload: &[u8],
 ) -> bool {
-    let crc = extend(extend(context_seed(first, offset), &head[4..]), payload);
-    head[..4] == crc.to_le_bytes()
+    let crc = extend(extend(context_seed(first, offset), &header[4..]), payload);
+    header[..4] == crc.to_le_bytes()
 }
 
 /// Appends the description of one ingested file to an ingest payload.
@@ -196,14 +196,14 @@ mod tests {
 
     #[test]
     fn headers_round_trip_and_bit_flips_are_detected() {
-        let head = encode_header(77);
-        assert_eq!(decode_header(&head), Ok(77));
+        let header = encode_header(77);
+        assert_eq!(decode_header(&header), Ok(77));
         for bit in 0..HEADER_BYTES * 8 {
-            let mut corrupt = head;
+            let mut corrupt = header;
             corrupt[bit / 8] ^= 1 << (bit % 8);
             assert!(decode_header(&corrupt).is_err(), "bit {bit}");
         }
-        let mut newer = head;
+        let mut newer = header;
         newer[8..12].copy_from_slice(&9u32.to_le_bytes());
         let crc = context_checksum(77, 0, &newer[..24]);
         newer[24..28].copy_from_slice(&crc.to_le_bytes());
@@ -212,7 +212,7 @@ mod tests {
         let frame_header =
             FrameHeader { kind: FrameKind::Batch, sequence: 80, count: 3, length: 4 };
         let frame = encode_frame_header(77, 32, frame_header, b"abcd");
-        assert_eq!((decode_frame_header(&frame), frame_header.last()), (Ok(frame_header), 82));
+        assert_eq!((decode_frame_header(&frame), frame_header.last_sequence()), (Ok(frame_header), 82));
         assert!(check_frame(77, 32, &frame, b"abcd"));
         assert!(!check_frame(78, 32, &frame, b"abcd") && !check_frame(77, 33, &frame, b"abcd"));
         for bit in 0..FRAME_HEADER_BYTES * 8 {

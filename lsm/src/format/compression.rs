@@ -28,7 +28,7 @@ pub const BLOCK_BYTES_MAX: usize = 1 << 30;
 
 /// Output of at least this size uses a separate memory mapping, whose pages become resident only
 /// when used.
-const MAPPED_FROM_BYTES: usize = 512 << 10;
+const MAPPED_BYTES_MIN: usize = 512 << 10;
 
 /// Number and size of the samples used to estimate the compressibility of a large value.
 const SAMPLE_COUNT: usize = 4;
@@ -89,24 +89,24 @@ impl Compressor {
     /// Returns the compression type and payload to store for `raw`. The payload is `raw` itself if
     /// compression saves too little.
     pub fn compress<'a>(&'a mut self, raw: &'a [u8]) -> (Compression, &'a [u8]) {
-        let room = raw.len() - raw.len() / 8;
-        if self.kind == Compression::None || room < 16 || raw.len() > BLOCK_BYTES_MAX {
+        let output_bytes_max = raw.len() - raw.len() / 8;
+        if self.kind == Compression::None || output_bytes_max < 16 || raw.len() > BLOCK_BYTES_MAX {
             return (Compression::None, raw);
         }
-        let output: &mut [u8] = if room >= MAPPED_FROM_BYTES {
-            self.large_output.take_if(|buffer| buffer.len() < room);
-            self.large_output.get_or_insert_with(|| AlignedBuffer::zeroed(room))
+        let output: &mut [u8] = if output_bytes_max >= MAPPED_BYTES_MIN {
+            self.large_output.take_if(|buffer| buffer.len() < output_bytes_max);
+            self.large_output.get_or_insert_with(|| AlignedBuffer::zeroed(output_bytes_max))
         } else {
-            if self.output.len() < room {
-                self.output.resize(room, 0);
+            if self.output.len() < output_bytes_max {
+                self.output.resize(output_bytes_max, 0);
             }
             &mut self.output
         };
         #[allow(unused_variables, reason = "unused in a build without any compression codec")]
-        let (length, target) = output[..room].split_at_mut(4);
+        let (length, target) = output[..output_bytes_max].split_at_mut(4);
         length.copy_from_slice(&(raw.len() as u32).to_le_bytes());
         // An error means that the output does not fit in `target`, so the block stays uncompressed.
-        let packed: Option<usize> = match self.kind {
+        let compressed_bytes: Option<usize> = match self.kind {
             #[cfg(feature = "lz4")]
             Compression::Lz4 => lz4::block::compress_to_buffer(raw, None, false, target).ok(),
             #[cfg(feature = "zstd")]
@@ -115,7 +115,7 @@ impl Compressor {
             }
             _ => None,
         };
-        match packed {
+        match compressed_bytes {
             Some(bytes) => (self.kind, &output[..4 + bytes]),
             None => (Compression::None, raw),
         }
@@ -144,7 +144,7 @@ fn expansion_max(kind: Compression) -> usize {
 }
 
 /// Returns the uncompressed size that a payload declares. The value is not validated.
-pub fn stated_bytes(kind: Compression, mut payload: &[u8]) -> usize {
+pub fn declared_bytes(kind: Compression, mut payload: &[u8]) -> usize {
     match kind {
         Compression::None => payload.len(),
         _ => take_u32(&mut payload).unwrap_or(0) as usize,
@@ -177,7 +177,7 @@ pub fn decompress(
     }
     // Old contents need no clearing: success means that every byte was overwritten.
     out.resize(length, 0);
-    let done: usize = match kind {
+    let decompressed_bytes: usize = match kind {
         Compression::None => Err("cannot decompress an uncompressed block".into()),
         #[cfg(feature = "lz4")]
         Compression::Lz4 => lz4::block::decompress_to_buffer(payload, Some(length as i32), out)
@@ -194,10 +194,10 @@ pub fn decompress(
         #[cfg(not(all(feature = "lz4", feature = "zstd")))]
         _ => Err(format!("this build does not support {kind:?} compression")),
     }?;
-    if done == length {
+    if decompressed_bytes == length {
         Ok(())
     } else {
-        Err(format!("block decompressed to {done} bytes, expected {length}"))
+        Err(format!("block decompressed to {decompressed_bytes} bytes, expected {length}"))
     }
 }
 
@@ -222,8 +222,8 @@ mod tests {
             let mut out = Vec::new();
             for length in [0, 1, 15, 64, 1000, 4096] {
                 let raw = &text[..length];
-                let (used, payload) = compressor.compress(raw);
-                if used == Compression::None {
+                let (used_kind, payload) = compressor.compress(raw);
+                if used_kind == Compression::None {
                     assert_eq!(payload, raw);
                     continue;
                 }
@@ -232,8 +232,8 @@ mod tests {
                 decompress(kind, &payload, length, &mut out).expect("intact");
                 assert_eq!(out, raw);
                 assert!(decompress(kind, &payload, length - 1, &mut out).is_err());
-                for cut in 0..payload.len() {
-                    assert!(decompress(kind, &payload[..cut], length, &mut out).is_err());
+                for cut_length in 0..payload.len() {
+                    assert!(decompress(kind, &payload[..cut_length], length, &mut out).is_err());
                 }
             }
             assert_eq!(compressor.compress(&text).0, kind);
@@ -253,12 +253,12 @@ mod tests {
             assert_eq!(out.capacity(), 0, "{kind:?}");
             // Maximally compressible data must still round-trip.
             let raw = vec![7; 4 << 20];
-            let (used, payload) = {
+            let (used_kind, payload) = {
                 let mut compressor = Compressor::new(kind);
-                let (used, payload) = compressor.compress(&raw);
-                (used, payload.to_vec())
+                let (used_kind, payload) = compressor.compress(&raw);
+                (used_kind, payload.to_vec())
             };
-            decompress(used, &payload, raw.len(), &mut out).expect("intact");
+            decompress(used_kind, &payload, raw.len(), &mut out).expect("intact");
             assert!(out == raw, "{kind:?}");
         }
     }

@@ -31,7 +31,7 @@ use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::{KEYSPACE_NAME_BYTES_MAX, LEVEL_COUNT, NUMBER_MAX};
 use crate::base::options::{Compression, FilterPolicy, KeyspaceOptions};
-use crate::base::range_deletes::RangeDelete;
+use crate::base::range_tombstones::RangeTombstone;
 use crate::format::batch::BOUND_BYTES_MAX;
 use crate::format::log::LSN_MAX;
 use crate::format::table_info::TableInfo;
@@ -65,7 +65,7 @@ pub struct WalPosition {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VersionEdit {
     /// The next unused file number.
-    pub next_file: Option<u64>,
+    pub next_file_number: Option<u64>,
     /// Upper bound on the sequence numbers in tables.
     pub last_sequence: Option<u64>,
     /// The new start of the WAL.
@@ -75,27 +75,27 @@ pub struct VersionEdit {
     /// Keyspaces that were created, or whose options changed.
     pub keyspaces: Vec<KeyspaceRecord>,
     /// Added tables, as (keyspace, level, table).
-    pub added: Vec<(KeyspaceId, u8, TableInfo)>,
+    pub added_tables: Vec<(KeyspaceId, u8, TableInfo)>,
     /// Removed tables, as (keyspace, level, file number).
-    pub removed: Vec<(KeyspaceId, u8, FileNumber)>,
+    pub removed_tables: Vec<(KeyspaceId, u8, FileNumber)>,
     /// Range tombstones that moved from the WAL to the manifest.
-    pub range_deletes: Vec<(KeyspaceId, RangeDelete)>,
+    pub range_deletes: Vec<(KeyspaceId, RangeTombstone)>,
     /// Range tombstones that are no longer needed. Each item removes the range tombstones over its
     /// keys, up to its sequence number. Applied before `range_deletes`.
-    pub removed_range_deletes: Vec<(KeyspaceId, RangeDelete)>,
+    pub removed_range_deletes: Vec<(KeyspaceId, RangeTombstone)>,
     /// Sequence number of each keyspace's newest TTL expiry. Range tombstones up to that number may
     /// have been added after newer ones.
-    pub expired: Vec<(KeyspaceId, SequenceNumber)>,
+    pub expiry_sequences: Vec<(KeyspaceId, SequenceNumber)>,
     /// New time marks, which TTL expiry uses to map times to sequence numbers.
     pub time_marks: Vec<TimeMark>,
     /// Change files whose first sequence number is at most this value are valid. Later ones were
     /// left by an incomplete flush.
-    pub changes: Option<SequenceNumber>,
+    pub valid_changes_sequence: Option<SequenceNumber>,
     /// Dropped keyspaces. Applied after `keyspaces` and before everything else. Their ids are never
     /// reused.
-    pub dropped: Vec<KeyspaceId>,
+    pub dropped_keyspaces: Vec<KeyspaceId>,
     /// Guard keys, at which the new tables of a keyspace are split. They replace the previous set.
-    pub guards: Vec<(KeyspaceId, GuardKeys)>,
+    pub guard_keys: Vec<(KeyspaceId, GuardKeys)>,
 }
 
 /// Maps a wall-clock time to an upper bound on the sequence numbers written before that time.
@@ -126,55 +126,55 @@ impl VersionEdit {
     /// Appends the encoded edit to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut body = Vec::new();
-        let mut item = |tag: u64, write: &dyn Fn(&mut Vec<u8>)| {
+        let mut put_item = |tag: u64, write: &dyn Fn(&mut Vec<u8>)| {
             body.clear();
             write(&mut body);
             put_varint(out, tag);
             put_prefixed(out, &body);
         };
-        if let Some(next) = self.next_file {
-            item(TAG_NEXT_FILE, &|out| put_varint(out, next));
+        if let Some(next) = self.next_file_number {
+            put_item(TAG_NEXT_FILE, &|out| put_varint(out, next));
         }
         if let Some(sequence) = self.last_sequence {
-            item(TAG_LAST_SEQUENCE, &|out| put_varint(out, sequence));
+            put_item(TAG_LAST_SEQUENCE, &|out| put_varint(out, sequence));
         }
-        if let Some(log) = self.wal_start {
-            item(TAG_WAL_START, &|out| {
-                put_varint(out, log.epoch);
-                put_varint(out, log.lsn);
+        if let Some(wal_start) = self.wal_start {
+            put_item(TAG_WAL_START, &|out| {
+                put_varint(out, wal_start.epoch);
+                put_varint(out, wal_start.lsn);
             });
         }
         if let Some(durable_lsn) = self.durable_lsn {
-            item(TAG_DURABLE_LSN, &|out| put_varint(out, durable_lsn));
+            put_item(TAG_DURABLE_LSN, &|out| put_varint(out, durable_lsn));
         }
-        if let Some(changes) = self.changes {
-            item(TAG_CHANGES, &|out| put_varint(out, changes));
+        if let Some(changes) = self.valid_changes_sequence {
+            put_item(TAG_CHANGES, &|out| put_varint(out, changes));
         }
         for keyspace in &self.keyspaces {
-            item(TAG_KEYSPACE, &|out| {
+            put_item(TAG_KEYSPACE, &|out| {
                 put_varint(out, u64::from(keyspace.id.0));
                 put_prefixed(out, keyspace.name.as_bytes());
                 encode_options(&keyspace.options, keyspace.expires_from, out);
             });
         }
-        for keyspace in &self.dropped {
-            item(TAG_DROPPED, &|out| put_varint(out, u64::from(keyspace.0)));
+        for keyspace in &self.dropped_keyspaces {
+            put_item(TAG_DROPPED, &|out| put_varint(out, u64::from(keyspace.0)));
         }
-        for (keyspace, level, info) in &self.added {
-            item(TAG_ADDED, &|out| {
+        for (keyspace, level, info) in &self.added_tables {
+            put_item(TAG_ADDED, &|out| {
                 put_varint(out, u64::from(keyspace.0));
                 out.push(*level);
                 info.encode(out);
             });
         }
-        for (keyspace, guards) in &self.guards {
-            item(TAG_GUARDS, &|out| {
+        for (keyspace, guards) in &self.guard_keys {
+            put_item(TAG_GUARDS, &|out| {
                 put_varint(out, u64::from(keyspace.0));
                 guards.keys().iter().for_each(|key| put_prefixed(out, key));
             });
         }
         for mark in &self.time_marks {
-            item(TAG_TIME_MARK, &|out| {
+            put_item(TAG_TIME_MARK, &|out| {
                 put_varint(out, mark.millis);
                 put_varint(out, mark.sequence);
             });
@@ -183,21 +183,21 @@ impl VersionEdit {
             self.removed_range_deletes.iter().map(|range| (TAG_RANGE_DELETE_REMOVED, range));
         let deletes = self.range_deletes.iter().map(|range| (TAG_RANGE_DELETE, range));
         for (tag, (keyspace, range)) in removals.chain(deletes) {
-            item(tag, &|out| {
+            put_item(tag, &|out| {
                 put_varint(out, u64::from(keyspace.0));
                 put_varint(out, range.sequence);
                 put_prefixed(out, &range.start);
                 put_prefixed(out, &range.end);
             });
         }
-        for (keyspace, sequence) in &self.expired {
-            item(TAG_EXPIRED, &|out| {
+        for (keyspace, sequence) in &self.expiry_sequences {
+            put_item(TAG_EXPIRED, &|out| {
                 put_varint(out, u64::from(keyspace.0));
                 put_varint(out, *sequence);
             });
         }
-        for (keyspace, level, number) in &self.removed {
-            item(TAG_REMOVED, &|out| {
+        for (keyspace, level, number) in &self.removed_tables {
+            put_item(TAG_REMOVED, &|out| {
                 put_varint(out, u64::from(keyspace.0));
                 out.push(*level);
                 put_varint(out, number.0);
@@ -221,7 +221,7 @@ impl VersionEdit {
     fn decode_item(&mut self, tag: u64, mut body: &[u8]) -> Option<()> {
         let input = &mut body;
         match tag {
-            TAG_NEXT_FILE => self.next_file = Some(take_up_to(input, NUMBER_MAX)?),
+            TAG_NEXT_FILE => self.next_file_number = Some(take_up_to(input, NUMBER_MAX)?),
             TAG_LAST_SEQUENCE => self.last_sequence = Some(take_up_to(input, SEQUENCE_MAX)?),
             TAG_WAL_START => {
                 let epoch = take_up_to(input, NUMBER_MAX)?;
@@ -240,15 +240,15 @@ impl VersionEdit {
             TAG_ADDED => {
                 let keyspace = KeyspaceId(take_varint32(input)?);
                 let level = take_level(input)?;
-                self.added.push((keyspace, level, TableInfo::decode(input)?));
+                self.added_tables.push((keyspace, level, TableInfo::decode(input)?));
             }
             TAG_TIME_MARK => {
                 let millis = take_varint(input)?;
                 let sequence = take_up_to(input, SEQUENCE_MAX)?;
                 self.time_marks.push(TimeMark { millis, sequence });
             }
-            TAG_CHANGES => self.changes = Some(take_up_to(input, SEQUENCE_MAX)?),
-            TAG_DROPPED => self.dropped.push(KeyspaceId(take_varint32(input)?)),
+            TAG_CHANGES => self.valid_changes_sequence = Some(take_up_to(input, SEQUENCE_MAX)?),
+            TAG_DROPPED => self.dropped_keyspaces.push(KeyspaceId(take_varint32(input)?)),
             TAG_GUARDS => {
                 let keyspace = KeyspaceId(take_varint32(input)?);
                 let mut keys: Vec<&[u8]> = Vec::new();
@@ -259,19 +259,19 @@ impl VersionEdit {
                     }
                     keys.push(key);
                 }
-                self.guards.push((keyspace, GuardKeys::new(keys).ok()?));
+                self.guard_keys.push((keyspace, GuardKeys::new(keys).ok()?));
             }
             TAG_RANGE_DELETE | TAG_RANGE_DELETE_REMOVED => {
                 let keyspace = KeyspaceId(take_varint32(input)?);
                 let sequence = take_up_to(input, SEQUENCE_MAX)?;
                 let start = take_prefixed(input)?.to_vec();
                 let end = take_prefixed(input)?.to_vec();
-                let is_long = start.len().max(end.len()) > BOUND_BYTES_MAX;
+                let is_too_long = start.len().max(end.len()) > BOUND_BYTES_MAX;
                 let is_empty = start.is_empty() || (!end.is_empty() && start >= end);
-                if is_long || is_empty || sequence == 0 {
+                if is_too_long || is_empty || sequence == 0 {
                     return None;
                 }
-                let range = (keyspace, RangeDelete { start, end, sequence });
+                let range = (keyspace, RangeTombstone { start, end, sequence });
                 match tag {
                     TAG_RANGE_DELETE_REMOVED => self.removed_range_deletes.push(range),
                     _ => self.range_deletes.push(range),
@@ -279,12 +279,12 @@ impl VersionEdit {
             }
             TAG_EXPIRED => {
                 let keyspace = KeyspaceId(take_varint32(input)?);
-                self.expired.push((keyspace, take_up_to(input, SEQUENCE_MAX)?));
+                self.expiry_sequences.push((keyspace, take_up_to(input, SEQUENCE_MAX)?));
             }
             TAG_REMOVED => {
                 let keyspace = KeyspaceId(take_varint32(input)?);
                 let level = take_level(input)?;
-                self.removed.push((keyspace, level, FileNumber(take_varint(input)?)));
+                self.removed_tables.push((keyspace, level, FileNumber(take_varint(input)?)));
             }
             _ => return None,
         }
@@ -316,23 +316,23 @@ fn encode_options(options: &KeyspaceOptions, expires_from: SequenceNumber, out: 
     put_varint(out, u64::from(options.level_fanout));
     put_varint(out, u64::from(options.level0_tables));
     // The remaining fields are optional. Trailing fields that are unset are omitted.
-    let fields = match options {
+    let optional_field_count = match options {
         _ if expires_from > 0 => 4,
         KeyspaceOptions { prefix_bytes: Some(_), .. } => 3,
         KeyspaceOptions { ttl: Some(_), .. } => 2,
         KeyspaceOptions { merge_operator: Some(_), .. } => 1,
         _ => 0,
     };
-    if fields >= 1 {
+    if optional_field_count >= 1 {
         put_prefixed(out, options.merge_operator.as_deref().unwrap_or_default().as_bytes());
     }
-    if fields >= 2 {
+    if optional_field_count >= 2 {
         put_varint(out, options.ttl.map_or(0, |ttl| ttl.as_millis() as u64));
     }
-    if fields >= 3 {
+    if optional_field_count >= 3 {
         put_varint(out, u64::from(options.prefix_bytes.unwrap_or_default()));
     }
-    if fields >= 4 {
+    if optional_field_count >= 4 {
         put_varint(out, expires_from);
     }
 }
@@ -400,13 +400,13 @@ mod tests {
             applied: 6,
             ingested: None,
         };
-        let range = |start: &[u8], end: &[u8], sequence| RangeDelete {
+        let range = |start: &[u8], end: &[u8], sequence| RangeTombstone {
             start: start.to_vec(),
             end: end.to_vec(),
             sequence,
         };
         VersionEdit {
-            next_file: Some(10),
+            next_file_number: Some(10),
             last_sequence: Some(7),
             wal_start: Some(WalPosition { epoch: 2, lsn: 65_536 }),
             durable_lsn: Some(70_000),
@@ -422,17 +422,17 @@ mod tests {
                 },
                 expires_from: 6,
             }],
-            added: vec![
+            added_tables: vec![
                 (KeyspaceId(3), 1, info.clone()),
                 (KeyspaceId(3), 2, info.ingested_as(8, 99)),
             ],
-            removed: vec![(KeyspaceId(0), 6, FileNumber(4))],
+            removed_tables: vec![(KeyspaceId(0), 6, FileNumber(4))],
             removed_range_deletes: vec![(KeyspaceId(3), range(b"c", b"d", 76))],
-            expired: vec![(KeyspaceId(3), 75)],
+            expiry_sequences: vec![(KeyspaceId(3), 75)],
             time_marks: vec![TimeMark { millis: 1 << 41, sequence: 5 }],
-            changes: Some(70),
-            dropped: vec![KeyspaceId(2)],
-            guards: vec![(KeyspaceId(3), GuardKeys::new([&b"x"[..], b"c"]).unwrap())],
+            valid_changes_sequence: Some(70),
+            dropped_keyspaces: vec![KeyspaceId(2)],
+            guard_keys: vec![(KeyspaceId(3), GuardKeys::new([&b"x"[..], b"c"]).unwrap())],
             range_deletes: vec![
                 (KeyspaceId(3), range(b"a", b"bb", 77)),
                 (KeyspaceId(0), range(b"m", b"", 78)),
@@ -457,16 +457,16 @@ mod tests {
             bytes
         };
         let mut options = KeyspaceOptions::default();
-        let bare = encoded(&options);
+        let required_fields = encoded(&options);
         options.prefix_bytes = Some(150);
         let tail = [0, 0, 150, 1];
         assert_eq!(
             encoded(&options),
-            [&bare[..], &tail].concat(),
+            [&required_fields[..], &tail].concat(),
             "the unset merge operator and TTL encode as zeros"
         );
         for length in [0, 1, 2, 4] {
-            let bytes = [&bare[..], &tail[..length]].concat();
+            let bytes = [&required_fields[..], &tail[..length]].concat();
             let decoded = decode_options(&mut &bytes[..]).unwrap();
             options.prefix_bytes = (length == 4).then_some(150);
             assert_eq!(decoded, (options.clone(), 0), "{length} bytes of optional fields");
@@ -476,13 +476,13 @@ mod tests {
         encode_options(&options, 9, &mut bytes);
         assert_eq!(
             bytes,
-            [&bare[..], &[0, 0, 0, 9]].concat(),
+            [&required_fields[..], &[0, 0, 0, 9]].concat(),
             "the unset prefix length also encodes as zero"
         );
         assert_eq!(decode_options(&mut &bytes[..]), Some((options.clone(), 9)));
-        for wrong in [0, 257] {
-            options.prefix_bytes = Some(wrong);
-            assert_eq!(decode_options(&mut &encoded(&options)[..]), None, "{wrong}");
+        for invalid_length in [0, 257] {
+            options.prefix_bytes = Some(invalid_length);
+            assert_eq!(decode_options(&mut &encoded(&options)[..]), None, "{invalid_length}");
         }
     }
 

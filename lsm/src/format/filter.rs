@@ -37,7 +37,7 @@ const STANDARD: u8 = 2;
 pub fn build(policy: FilterPolicy, hashes: &Hashes) -> Option<Vec<u8>> {
     let count = hashes.len() - usize::from(planted(Bug::FilterOmitsKey));
     let members = hashes.iter().take(count);
-    let (id, bits, probes, mut out) = match policy {
+    let (policy_id, bits, probes, mut out) = match policy {
         FilterPolicy::None => return None,
         FilterPolicy::Blocked { bits } => {
             let probes = blocked::probes(bits);
@@ -47,7 +47,7 @@ pub fn build(policy: FilterPolicy, hashes: &Hashes) -> Option<Vec<u8>> {
             (STANDARD, bits, 0, standard::build(members, count, bits))
         }
     };
-    out.extend_from_slice(&[id, bits, probes, 0]);
+    out.extend_from_slice(&[policy_id, bits, probes, 0]);
     out.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes());
     out.extend_from_slice(&[0; 8]);
     Some(out)
@@ -56,12 +56,12 @@ pub fn build(policy: FilterPolicy, hashes: &Hashes) -> Option<Vec<u8>> {
 /// A parsed filter. A blocked filter shares its buffer with the table's other metadata.
 #[derive(Debug)]
 pub struct Filter {
-    body: Body,
+    kind: FilterKind,
     policy: FilterPolicy,
 }
 
 #[derive(Debug)]
-enum Body {
+enum FilterKind {
     None,
     Blocked(Blocked),
     Standard(Box<Standard>),
@@ -70,7 +70,7 @@ enum Body {
 impl Filter {
     /// Returns a filter that matches every key.
     pub fn none() -> Filter {
-        Filter { body: Body::None, policy: FilterPolicy::None }
+        Filter { kind: FilterKind::None, policy: FilterPolicy::None }
     }
 
     /// Parses and validates the filter in `bytes[range]`.
@@ -78,20 +78,20 @@ impl Filter {
     /// # Errors
     /// Returns a description of the problem if the filter is malformed.
     pub fn parse(bytes: Arc<AlignedBuffer>, range: Range<usize>) -> Result<Filter, String> {
-        let all = bytes.get(range.clone()).ok_or("filter extends past the end of the file")?;
-        let Some((bits, footer)) = all.split_last_chunk::<FOOTER_BYTES>() else {
-            return Err(format!("filter of {} bytes is too short for its footer", all.len()));
+        let filter_bytes = bytes.get(range.clone()).ok_or("filter extends past the end of the file")?;
+        let Some((bits, footer)) = filter_bytes.split_last_chunk::<FOOTER_BYTES>() else {
+            return Err(format!("filter of {} bytes is too short for its footer", filter_bytes.len()));
         };
-        let [id, bits_per_key, probes, ..] = *footer;
-        match id {
+        let [policy_id, bits_per_key, probes, ..] = *footer;
+        match policy_id {
             BLOCKED => {
                 let range = range.start..range.start + bits.len();
-                let body = Body::Blocked(Blocked::parse(bytes, range, probes)?);
-                Ok(Filter { body, policy: FilterPolicy::Blocked { bits: bits_per_key } })
+                let kind = FilterKind::Blocked(Blocked::parse(bytes, range, probes)?);
+                Ok(Filter { kind, policy: FilterPolicy::Blocked { bits: bits_per_key } })
             }
             STANDARD => {
-                let body = Body::Standard(Box::new(Standard::parse(bits)?));
-                Ok(Filter { body, policy: FilterPolicy::Standard { bits: bits_per_key } })
+                let kind = FilterKind::Standard(Box::new(Standard::parse(bits)?));
+                Ok(Filter { kind, policy: FilterPolicy::Standard { bits: bits_per_key } })
             }
             _ => Ok(Filter::none()),
         }
@@ -105,7 +105,7 @@ impl Filter {
     /// Prefetches the cache line that `may_contain` will read.
     #[inline]
     pub fn prefetch(&self, hash: u64) {
-        if let Body::Blocked(blocked) = &self.body {
+        if let FilterKind::Blocked(blocked) = &self.kind {
             blocked.prefetch(hash);
         }
     }
@@ -113,18 +113,18 @@ impl Filter {
     /// Returns false only if the table has no key with this hash.
     #[inline]
     pub fn may_contain(&self, hash: u64) -> bool {
-        match &self.body {
-            Body::None => true,
-            Body::Blocked(blocked) => blocked.may_contain(hash),
-            Body::Standard(standard) => standard.may_contain(hash),
+        match &self.kind {
+            FilterKind::None => true,
+            FilterKind::Blocked(blocked) => blocked.may_contain(hash),
+            FilterKind::Standard(standard) => standard.may_contain(hash),
         }
     }
 
     /// Returns the memory held in addition to the shared buffer.
     pub fn heap_bytes(&self) -> usize {
-        match &self.body {
-            Body::Standard(standard) => standard.heap_bytes(),
-            Body::None | Body::Blocked(_) => 0,
+        match &self.kind {
+            FilterKind::Standard(standard) => standard.heap_bytes(),
+            FilterKind::None | FilterKind::Blocked(_) => 0,
         }
     }
 }
@@ -183,19 +183,19 @@ mod tests {
     #[test]
     fn unknown_policy_matches_everything_and_corrupt_filter_never_panics() {
         for policy in [FilterPolicy::Blocked { bits: 10 }, FilterPolicy::Standard { bits: 10 }] {
-            let good = build(policy, &hashes(0..100)).expect("the policy has a filter");
-            let mut unknown = good.clone();
-            let at = unknown.len() - FOOTER_BYTES;
-            unknown[at] = 77;
+            let intact_bytes = build(policy, &hashes(0..100)).expect("the policy has a filter");
+            let mut unknown = intact_bytes.clone();
+            let policy_offset = unknown.len() - FOOTER_BYTES;
+            unknown[policy_offset] = 77;
             let filter = parse(&unknown).expect("an unknown policy is not an error");
             assert!(hashes(1000..2000).iter().all(|hash| filter.may_contain(hash)));
-            for cut in 0..good.len() {
-                if let Ok(filter) = parse(&good[..cut]) {
-                    filter.may_contain(cut as u64);
+            for length in 0..intact_bytes.len() {
+                if let Ok(filter) = parse(&intact_bytes[..length]) {
+                    filter.may_contain(length as u64);
                 }
             }
-            for bit in 0..good.len() * 8 {
-                let mut corrupt = good.clone();
+            for bit in 0..intact_bytes.len() * 8 {
+                let mut corrupt = intact_bytes.clone();
                 corrupt[bit / 8] ^= 1 << (bit % 8);
                 if let Ok(filter) = parse(&corrupt) {
                     for hash in hashes(0..5).iter() {

@@ -69,15 +69,15 @@ impl Footer {
         let mut out = [0; FOOTER_BYTES];
         out[..8].copy_from_slice(&MAGIC.to_le_bytes());
         out[16..24].copy_from_slice(&self.table_id.to_le_bytes());
-        let mut word = |at: usize, value: u64| {
+        let mut word = |field_offset: usize, value: u64| {
             debug_assert!(value <= TABLE_BYTES_MAX);
-            out[at..at + 4].copy_from_slice(&(value as u32).to_le_bytes());
+            out[field_offset..field_offset + 4].copy_from_slice(&(value as u32).to_le_bytes());
         };
         word(8, u64::from(FORMAT_VERSION));
         word(12, 1 + u64::from(self.partitioned));
-        for (at, part) in [(24, &self.filter), (32, &self.index), (40, &self.properties)] {
-            word(at, part.start);
-            word(at + 4, part.end - part.start);
+        for (field_offset, part) in [(24, &self.filter), (32, &self.index), (40, &self.properties)] {
+            word(field_offset, part.start);
+            word(field_offset + 4, part.end - part.start);
         }
         word(48, self.data_end);
         word(52, self.tail_offset);
@@ -101,8 +101,8 @@ impl Footer {
         let Some(bytes) = bytes.first_chunk::<FOOTER_BYTES>() else {
             return corrupt(format!("{} bytes are too few for a table footer", bytes.len()));
         };
-        let word = |at: usize| {
-            u64::from(u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]))
+        let word = |field_offset: usize| {
+            u64::from(u32::from_le_bytes([bytes[field_offset], bytes[field_offset + 1], bytes[field_offset + 2], bytes[field_offset + 3]]))
         };
         if word(0) | word(4) << 32 != MAGIC {
             return corrupt("no table footer at the end of the file".into());
@@ -119,7 +119,7 @@ impl Footer {
         if version > FORMAT_VERSION {
             return Err(FooterError::NewerFormat(version));
         }
-        let part = |at: usize| word(at)..word(at) + word(at + 4);
+        let part = |field_offset: usize| word(field_offset)..word(field_offset) + word(field_offset + 4);
         let footer = Footer {
             table_id,
             partitioned: word(12) == 2,
@@ -129,10 +129,10 @@ impl Footer {
             data_end: word(48),
             tail_offset: word(52),
         };
-        let inside = [&footer.filter, &footer.index, &footer.properties]
+        let is_within_tail = [&footer.filter, &footer.index, &footer.properties]
             .iter()
             .all(|part| footer.tail_offset <= part.start && part.end <= offset);
-        if !matches!(word(12), 1 | 2) || !inside || footer.data_end > footer.tail_offset {
+        if !matches!(word(12), 1 | 2) || !is_within_tail || footer.data_end > footer.tail_offset {
             return corrupt(format!("footer describes an invalid table layout: {footer:?}"));
         }
         Ok(footer)
@@ -165,8 +165,8 @@ mod tests {
             corrupt[bit / 8] ^= 1 << (bit % 8);
             assert!(matches!(Footer::decode(&corrupt, 6100), Err(FooterError::Corrupt(_))));
         }
-        for cut in 0..FOOTER_BYTES {
-            assert!(Footer::decode(&bytes[..cut], 6100).is_err());
+        for length in 0..FOOTER_BYTES {
+            assert!(Footer::decode(&bytes[..length], 6100).is_err());
         }
     }
 

@@ -29,7 +29,7 @@ mod builder;
 
 pub use builder::{BuiltIndex, IndexBuilder, separator};
 
-use crate::base::key::head;
+use crate::base::key::abbreviated_key;
 use crate::base::prefetch::prefetch;
 use crate::io::AlignedBuffer;
 use std::cmp::Ordering;
@@ -72,7 +72,7 @@ pub struct Index {
     start: usize,
     count: usize,
     prefix: Vec<u8>,
-    separators_at: usize,
+    separators_offset: usize,
     separators_length: usize,
     model: Option<LinearModel>,
 }
@@ -105,25 +105,25 @@ impl Index {
         range: Range<usize>,
         blocks: Range<u64>,
     ) -> Result<Index, String> {
-        let all = bytes.get(range.clone()).ok_or("index extends past the end of the file")?;
-        let Some((_, footer)) = all.split_last_chunk::<FOOTER_BYTES>() else {
-            return Err(format!("index of {} bytes is too short for its footer", all.len()));
+        let index_bytes = bytes.get(range.clone()).ok_or("index extends past the end of the file")?;
+        let Some((_, footer)) = index_bytes.split_last_chunk::<FOOTER_BYTES>() else {
+            return Err(format!("index of {} bytes is too short for its footer", index_bytes.len()));
         };
         let count = u32::from_le_bytes([footer[0], footer[1], footer[2], footer[3]]) as usize;
         let prefix = u32::from_le_bytes([footer[4], footer[5], footer[6], footer[7]]) as usize;
-        let fixed = count * 8 + 2 * (count + 1) * 4;
-        let Some(separators_length) = (all.len() - FOOTER_BYTES).checked_sub(fixed + prefix) else {
-            return Err(format!("index of {} bytes is too short for {count} entries", all.len()));
+        let arrays_bytes = count * 8 + 2 * (count + 1) * 4;
+        let Some(separators_length) = (index_bytes.len() - FOOTER_BYTES).checked_sub(arrays_bytes + prefix) else {
+            return Err(format!("index of {} bytes is too short for {count} entries", index_bytes.len()));
         };
         if count == 0 {
             return Err("index has no entries".into());
         }
-        let prefix_at = fixed + separators_length;
+        let prefix_offset = arrays_bytes + separators_length;
         let mut index = Index {
             start: range.start,
             count,
-            prefix: all[prefix_at..prefix_at + prefix].to_vec(),
-            separators_at: range.start + fixed,
+            prefix: index_bytes[prefix_offset..prefix_offset + prefix].to_vec(),
+            separators_offset: range.start + arrays_bytes,
             separators_length,
             model: None,
             bytes,
@@ -151,7 +151,7 @@ impl Index {
             if start > end || end as usize > self.separators_length || offset(i) >= offset(i + 1) {
                 return Err(format!("index entry {i} of {} is out of order", self.count));
             }
-            if self.head(i) != head(self.separator(i), 0)
+            if self.head(i) != abbreviated_key(self.separator(i), 0)
                 || i > 0 && self.head(i - 1) > self.head(i)
             {
                 return Err(format!("index entry {i} of {} has an invalid head", self.count));
@@ -197,20 +197,20 @@ impl Index {
         if !key.starts_with(&self.prefix) {
             return;
         }
-        let guess = model.position(head(key, prefix)).min(self.count.saturating_sub(1));
-        let low = guess.saturating_sub(model.error + 1);
-        let high = (guess + model.error + 2).min(self.count);
+        let predicted = model.position(abbreviated_key(key, prefix)).min(self.count.saturating_sub(1));
+        let low = predicted.saturating_sub(model.error + 1);
+        let high = (predicted + model.error + 2).min(self.count);
         let end = self.start + high * 8;
-        let mut at = self.start + low * 8;
+        let mut offset = self.start + low * 8;
         for _ in 0..PREFETCH_LINES_MAX {
-            if at >= end {
+            if offset >= end {
                 break;
             }
-            prefetch(self.bytes.as_ptr().wrapping_add(at));
-            at += 64;
+            prefetch(self.bytes.as_ptr().wrapping_add(offset));
+            offset += 64;
         }
         let offsets = self.start + self.count * 8 + (self.count + 1) * 4;
-        prefetch(self.bytes.as_ptr().wrapping_add(offsets + guess * 4));
+        prefetch(self.bytes.as_ptr().wrapping_add(offsets + predicted * 4));
     }
 
     /// Returns the position of the first separator that is at least `key`, which identifies the
@@ -225,20 +225,20 @@ impl Index {
                 Ordering::Equal => {}
             }
         }
-        let needle = head(key, prefix);
+        let needle = abbreviated_key(key, prefix);
         let (mut low, mut high) = (0, self.count);
         if let Some(model) = &self.model {
             // The model is monotonic, so the result is within its maximum error, plus 1, of the
             // prediction.
-            let guess = model.position(needle);
-            low = guess.saturating_sub(model.error + 1).min(self.count);
-            high = guess.saturating_add(model.error + 2).min(self.count);
+            let predicted = model.position(needle);
+            low = predicted.saturating_sub(model.error + 1).min(self.count);
+            high = predicted.saturating_add(model.error + 2).min(self.count);
         }
-        let mut found = self.lower_bound_of_head(low, high, needle);
-        if found < self.count && self.head(found) == needle {
-            found = self.search_equal_heads(found, needle, &key[prefix..]);
+        let mut position = self.lower_bound_of_head(low, high, needle);
+        if position < self.count && self.head(position) == needle {
+            position = self.search_equal_heads(position, needle, &key[prefix..]);
         }
-        (found < self.count).then_some(found)
+        (position < self.count).then_some(position)
     }
 
     /// Returns the first entry in `low..high` whose head is at least `needle`, or `high` if there
@@ -266,12 +266,12 @@ impl Index {
         let (mut low, mut high) = (first + 1, self.count);
         while low < high {
             let middle = (low + high) / 2;
-            let below = match self.head(middle).cmp(&needle) {
+            let is_less = match self.head(middle).cmp(&needle) {
                 Ordering::Less => true,
                 Ordering::Equal => self.separator(middle) < rest,
                 Ordering::Greater => false,
             };
-            if below {
+            if is_less {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -323,14 +323,14 @@ impl Index {
     }
 
     #[inline]
-    fn word(&self, at: usize) -> u32 {
-        self.bytes[at..].first_chunk::<4>().map_or(0, |bytes| u32::from_le_bytes(*bytes))
+    fn word(&self, offset: usize) -> u32 {
+        self.bytes[offset..].first_chunk::<4>().map_or(0, |bytes| u32::from_le_bytes(*bytes))
     }
 
     #[inline]
     fn separator(&self, i: usize) -> &[u8] {
         let (start, end) = (self.key_offset(i) as usize, self.key_offset(i + 1) as usize);
-        &self.bytes[self.separators_at + start..self.separators_at + end]
+        &self.bytes[self.separators_offset + start..self.separators_offset + end]
     }
 }
 

@@ -144,8 +144,8 @@ pub fn frame_remaining(lsn: Lsn) -> usize {
 /// headers, frame padding, a sync mark before the record and a Cancel after it.
 #[inline]
 pub fn framed_bytes_max(length: usize) -> usize {
-    const AROUND: usize = 5 * FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
-    length + AROUND + FRAGMENT_HEADER_BYTES * (1 + length / (FRAME_BYTES - FRAGMENT_HEADER_BYTES))
+    const OVERHEAD_BYTES: usize = 5 * FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
+    length + OVERHEAD_BYTES + FRAGMENT_HEADER_BYTES * (1 + length / (FRAME_BYTES - FRAGMENT_HEADER_BYTES))
 }
 
 /// Fills in the header of a fragment that will be stored at `lsn`. `bytes` is the space for the
@@ -166,13 +166,13 @@ pub fn write_fragment_header(epoch: u64, lsn: Lsn, kind: FragmentKind, bytes: &m
 pub fn decode_fragment(epoch: u64, lsn: Lsn, bytes: &[u8]) -> Option<Fragment<'_>> {
     let kind = FragmentKind::from_u8(*bytes.get(6)?)?;
     let length = usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
-    let expected = match kind {
+    let expected_length = match kind {
         FragmentKind::SyncMark => SYNC_MARK_BYTES,
         FragmentKind::Seal | FragmentKind::Cancel => 0,
         _ => length,
     };
     let end = FRAGMENT_HEADER_BYTES + length;
-    if length != expected || end > bytes.len().min(frame_remaining(lsn)) {
+    if length != expected_length || end > bytes.len().min(frame_remaining(lsn)) {
         return None;
     }
     let crc = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
@@ -215,7 +215,7 @@ pub struct Assembler {
 enum State {
     #[default]
     Empty,
-    Open,
+    Partial,
     Complete,
 }
 
@@ -238,8 +238,8 @@ impl Assembler {
             return Ok(None);
         }
         let mut input = &self.bytes[..];
-        let head = take_u64(&mut input).zip(take_u32(&mut input));
-        let (sequence, count) = head.ok_or("record is too short for its header")?;
+        let header = take_u64(&mut input).zip(take_u32(&mut input));
+        let (sequence, count) = header.ok_or("record is too short for its header")?;
         Ok(Some(Record { sequence, count, batch: input }))
     }
 
@@ -252,7 +252,7 @@ impl Assembler {
         use FragmentKind::{Cancel, First, Full, Last, Middle, Seal, SyncMark};
         match fragment.kind {
             Full | First => self.bytes.clear(),
-            Middle | Last if self.state != State::Open => {
+            Middle | Last if self.state != State::Partial => {
                 return Err("Middle or Last fragment without a First fragment");
             }
             Middle | Last => {}
@@ -267,41 +267,41 @@ impl Assembler {
         }
         self.bytes.extend_from_slice(fragment.payload);
         self.state =
-            if matches!(fragment.kind, Full | Last) { State::Complete } else { State::Open };
+            if matches!(fragment.kind, Full | Last) { State::Complete } else { State::Partial };
         Ok(())
     }
 
     /// Returns true if a record has been started but is not complete.
     pub fn has_partial_record(&self) -> bool {
-        self.state == State::Open
+        self.state == State::Partial
     }
 }
 
 /// Returns the largest durable LSN among the sync marks in `bytes`, which is all or part of a
 /// frame. Tries every byte offset, because the fragments before a mark may be corrupt. `verify`
 /// checks the candidate at an offset and returns its durable LSN.
-pub fn find_durable_lsn(bytes: &[u8], valid: impl Fn(usize) -> Option<Lsn>) -> Option<Lsn> {
+pub fn find_durable_lsn(bytes: &[u8], verify: impl Fn(usize) -> Option<Lsn>) -> Option<Lsn> {
     const MARK_BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
-    const CHUNK: usize = 64;
-    let starts = (bytes.len() + 1).saturating_sub(MARK_BYTES);
+    const SCAN_CHUNK_BYTES: usize = 64;
+    let candidate_count = (bytes.len() + 1).saturating_sub(MARK_BYTES);
     // Match the constant part of a sync mark's header: length and type.
-    let is_head = |head: &[u8]| {
-        (head[0] == SYNC_MARK_BYTES as u8)
-            & (head[1] == 0)
-            & (head[2] == FragmentKind::SyncMark as u8)
+    let is_mark_header = |header: &[u8]| {
+        (header[0] == SYNC_MARK_BYTES as u8)
+            & (header[1] == 0)
+            & (header[2] == FragmentKind::SyncMark as u8)
     };
-    let mut best = None;
-    for chunk in (0..starts).step_by(CHUNK) {
-        let ends = starts.min(chunk + CHUNK);
+    let mut durable_max = None;
+    for chunk in (0..candidate_count).step_by(SCAN_CHUNK_BYTES) {
+        let chunk_end = candidate_count.min(chunk + SCAN_CHUNK_BYTES);
         // Branch-free, so that the compiler vectorizes it. Recovery may scan a whole recycled
         // segment this way.
-        let heads = bytes[chunk + 4..ends + 6].windows(3);
-        if heads.fold(false, |any, head| any | is_head(head)) {
-            let marks = (chunk..ends).filter(|&at| is_head(&bytes[at + 4..at + 7]));
-            best = marks.filter_map(&valid).max().max(best);
+        let headers = bytes[chunk + 4..chunk_end + 6].windows(3);
+        if headers.fold(false, |any, header| any | is_mark_header(header)) {
+            let marks = (chunk..chunk_end).filter(|&offset| is_mark_header(&bytes[offset + 4..offset + 7]));
+            durable_max = marks.filter_map(&verify).max().max(durable_max);
         }
     }
-    best
+    durable_max
 }
 
 /// Header block of a segment file.
@@ -331,9 +331,9 @@ impl SegmentHeader {
     /// # Errors
     /// [`HeaderError`] if the block is invalid or has a newer format version.
     pub fn decode(slot: u64, block: &[u8]) -> Result<SegmentHeader, HeaderError> {
-        let [epoch, found, ordinal, base, capacity] = decode_block(SEGMENT_MAGIC, slot, block)?;
+        let [epoch, stored_slot, ordinal, base, capacity] = decode_block(SEGMENT_MAGIC, slot, block)?;
         let aligned = [base, capacity].iter().all(|n| n.is_multiple_of(FRAME_BYTES as u64));
-        if found != slot || !aligned || capacity == 0 || base > LSN_MAX || capacity > LSN_MAX {
+        if stored_slot != slot || !aligned || capacity == 0 || base > LSN_MAX || capacity > LSN_MAX {
             return Err(HeaderError::Invalid);
         }
         Ok(SegmentHeader { epoch, slot, ordinal, base, capacity })
@@ -398,23 +398,23 @@ const VERSION_OFFSET: usize = 8;
 const CRC_OFFSET: usize = 12;
 const WORDS_OFFSET: usize = 16;
 
-fn encode_block(magic: &[u8; 8], owner: u64, words: [u64; 5]) -> [u8; WAL_HEADER_BYTES] {
+fn encode_block(magic: &[u8; 8], checksum_context: u64, words: [u64; 5]) -> [u8; WAL_HEADER_BYTES] {
     let mut block = [0; WAL_HEADER_BYTES];
     block[..8].copy_from_slice(magic);
     block[VERSION_OFFSET..CRC_OFFSET].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
-    for (place, word) in block[WORDS_OFFSET..].chunks_exact_mut(8).zip(words) {
-        place.copy_from_slice(&word.to_le_bytes());
+    for (field, word) in block[WORDS_OFFSET..].chunks_exact_mut(8).zip(words) {
+        field.copy_from_slice(&word.to_le_bytes());
     }
-    let crc = context_checksum(owner, 0, &block);
+    let crc = context_checksum(checksum_context, 0, &block);
     block[CRC_OFFSET..WORDS_OFFSET].copy_from_slice(&crc.to_le_bytes());
     block
 }
 
-fn decode_block(magic: &[u8; 8], owner: u64, block: &[u8]) -> Result<[u64; 5], HeaderError> {
+fn decode_block(magic: &[u8; 8], checksum_context: u64, block: &[u8]) -> Result<[u64; 5], HeaderError> {
     let mut copy: [u8; WAL_HEADER_BYTES] = block.try_into().map_err(|_| HeaderError::Invalid)?;
-    let crc = [12, 13, 14, 15].map(|at: usize| std::mem::take(&mut copy[at]));
+    let crc = [12, 13, 14, 15].map(|offset: usize| std::mem::take(&mut copy[offset]));
     copy[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES].fill(0);
-    if copy[..8] != magic[..] || crc != context_checksum(owner, 0, &copy).to_le_bytes() {
+    if copy[..8] != magic[..] || crc != context_checksum(checksum_context, 0, &copy).to_le_bytes() {
         return Err(HeaderError::Invalid);
     }
     let mut input = &copy[VERSION_OFFSET..CRC_OFFSET];
@@ -444,8 +444,8 @@ mod tests {
     #[test]
     fn fragment_from_another_lap_or_epoch_is_rejected() {
         let bytes = fragment(3, 4096, FragmentKind::Full, b"payload");
-        let found = decode_fragment(3, 4096, &bytes).unwrap();
-        assert_eq!((found.kind, found.payload), (FragmentKind::Full, &b"payload"[..]));
+        let decoded = decode_fragment(3, 4096, &bytes).unwrap();
+        assert_eq!((decoded.kind, decoded.payload), (FragmentKind::Full, &b"payload"[..]));
         assert_eq!(decode_fragment(4, 4096, &bytes), None);
         assert_eq!(decode_fragment(3, 4096 + (4 << 20), &bytes), None);
         assert_eq!(decode_fragment(3, 0, &[0; 64]), None);
@@ -459,8 +459,8 @@ mod tests {
             copy[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(decode_fragment(3, 4096, &copy), None, "bit {bit}");
         }
-        for cut in 0..bytes.len() {
-            assert_eq!(decode_fragment(3, 4096, &bytes[..cut]), None, "truncated at {cut}");
+        for length in 0..bytes.len() {
+            assert_eq!(decode_fragment(3, 4096, &bytes[..length]), None, "truncated at {length}");
         }
         // A fragment must not cross the frame boundary, even if more bytes are available.
         let lsn = FRAME_BYTES as u64 - 20;
@@ -523,15 +523,15 @@ mod tests {
             (SyncMark, &[0; 8]),
         ];
         let mut assembler = Assembler::default();
-        let mut found = Vec::new();
+        let mut batches = Vec::new();
         for (kind, payload) in steps {
             if let Some(record) = assembler.take_record(Some(kind)).unwrap() {
-                found.push(record.batch.to_vec());
+                batches.push(record.batch.to_vec());
             }
             assembler.push(Fragment { kind, payload }).unwrap();
         }
         assert_eq!(assembler.take_record(None), Ok(None));
-        assert_eq!(found, [b"one".to_vec(), b"three".to_vec()]);
+        assert_eq!(batches, [b"one".to_vec(), b"three".to_vec()]);
         assert!(assembler.push(Fragment { kind: Last, payload: b"x" }).is_err());
         assembler.push(Fragment { kind: Full, payload: b"short" }).unwrap();
         assert!(assembler.take_record(None).is_err());
@@ -539,13 +539,13 @@ mod tests {
 
     #[test]
     fn sync_mark_after_corruption_is_found_at_any_offset() {
-        for at in [0, 1, 500, FRAME_BYTES - 15] {
+        for offset in [0, 1, 500, FRAME_BYTES - 15] {
             let mut frame = vec![0xee; FRAME_BYTES];
-            let mark = fragment(1, at as u64, FragmentKind::SyncMark, &42u64.to_le_bytes());
-            frame[at..at + mark.len()].copy_from_slice(&mark);
-            let valid = |at| decode_fragment(1, at as u64, &frame[at..])?.durable_lsn();
-            assert_eq!(find_durable_lsn(&frame, valid), Some(42));
-            let other = |at| decode_fragment(2, at as u64, &frame[at..])?.durable_lsn();
+            let mark = fragment(1, offset as u64, FragmentKind::SyncMark, &42u64.to_le_bytes());
+            frame[offset..offset + mark.len()].copy_from_slice(&mark);
+            let verify = |offset| decode_fragment(1, offset as u64, &frame[offset..])?.durable_lsn();
+            assert_eq!(find_durable_lsn(&frame, verify), Some(42));
+            let other = |offset| decode_fragment(2, offset as u64, &frame[offset..])?.durable_lsn();
             assert_eq!(find_durable_lsn(&frame, other), None);
         }
     }

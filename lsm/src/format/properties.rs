@@ -186,8 +186,8 @@ impl Properties {
                 tag::FILTER_BYTES => properties.filter_bytes = number,
                 tag::PREFIX_BYTES => {
                     let length = u16::try_from(number).ok();
-                    let is_possible = |length: &u16| (1..=PREFIX_BYTES_MAX).contains(length);
-                    properties.prefix_bytes = Some(length.filter(is_possible).ok_or_else(invalid)?);
+                    let is_valid = |length: &u16| (1..=PREFIX_BYTES_MAX).contains(length);
+                    properties.prefix_bytes = Some(length.filter(is_valid).ok_or_else(invalid)?);
                 }
                 _ => properties.data_bytes = number,
             }
@@ -231,8 +231,8 @@ mod tests {
         };
         let mut bytes = properties.encode();
         assert_eq!(Properties::decode(&bytes), Ok(properties.clone()));
-        for cut in 0..bytes.len() {
-            assert_ne!(Properties::decode(&bytes[..cut]), Ok(properties.clone()));
+        for length in 0..bytes.len() {
+            assert_ne!(Properties::decode(&bytes[..length]), Ok(properties.clone()));
         }
         put_varint(&mut bytes, 999);
         put_prefixed(&mut bytes, b"from the future");

@@ -142,7 +142,7 @@ impl TableInfo {
                 && (info.sequence_min, info.sequence_max) == (ingested.sequence, ingested.sequence)
         };
         let counts = [info.table_id, info.entry_count, info.raw_key_bytes, info.raw_value_bytes];
-        let sane = counts.iter().all(|&count| count <= NUMBER_MAX)
+        let is_valid = counts.iter().all(|&count| count <= NUMBER_MAX)
             && info.file_bytes <= TABLE_BYTES_MAX
             && info.sequence_max <= SEQUENCE_MAX
             && info.applied <= SEQUENCE_MAX
@@ -151,7 +151,7 @@ impl TableInfo {
             && info.sequence_min <= info.sequence_max
             && info.tombstone_count <= info.entry_count
             && info.ingested.is_none_or(is_consistent);
-        sane.then_some(info)
+        is_valid.then_some(info)
     }
 }
 
@@ -188,8 +188,8 @@ mod tests {
         assert_eq!(TableInfo::decode(&mut input), Some(info.clone()));
         assert_eq!(TableInfo::decode(&mut input), Some(info));
         assert!(input.is_empty());
-        for cut in 0..bytes.len() / 2 {
-            assert_eq!(TableInfo::decode(&mut &bytes[..cut]), None);
+        for length in 0..bytes.len() / 2 {
+            assert_eq!(TableInfo::decode(&mut &bytes[..length]), None);
         }
     }
 }

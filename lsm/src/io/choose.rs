@@ -4,13 +4,13 @@ use super::Disk;
 use super::posix::PosixDisk;
 use super::uring::UringDisk;
 use crate::base::error::{Error, Result};
-use crate::base::options::IoChoice;
+use crate::base::options::IoBackend;
 use std::env::VarError;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The environment variable that overrides [`IoChoice::Auto`].
+/// The environment variable that overrides [`IoBackend::Auto`].
 const BACKEND_ENV_VAR: &str = "TREERING_IO";
 
 /// Returns the disk for `choice` and a description for logs and statistics. The description names
@@ -21,14 +21,14 @@ const BACKEND_ENV_VAR: &str = "TREERING_IO";
 ///   set to anything other than `posix` or `uring`.
 /// - [`Error::Io`] if io_uring was requested explicitly and is unavailable. `Auto` falls back to
 ///   `posix` instead.
-pub fn choose(choice: IoChoice) -> Result<(Arc<dyn Disk>, String)> {
+pub fn choose(choice: IoBackend) -> Result<(Arc<dyn Disk>, String)> {
     match effective_choice(choice, std::env::var(BACKEND_ENV_VAR))? {
-        IoChoice::Posix => Ok((Arc::new(PosixDisk::new()), "posix".to_owned())),
-        IoChoice::Uring => match UringDisk::probe() {
+        IoBackend::Posix => Ok((Arc::new(PosixDisk::new()), "posix".to_owned())),
+        IoBackend::Uring => match UringDisk::probe() {
             Ok(disk) => Ok((Arc::new(disk), "uring".to_owned())),
             Err(error) => Err(Error::io("probe", Path::new("io_uring"), error)),
         },
-        IoChoice::Auto => Ok(match UringDisk::probe() {
+        IoBackend::Auto => Ok(match UringDisk::probe() {
             Ok(disk) => (Arc::new(disk), "uring".to_owned()),
             Err(error) => {
                 let description = format!("posix: io_uring refused ({})", errno_name(&error));
@@ -40,10 +40,10 @@ pub fn choose(choice: IoChoice) -> Result<(Arc<dyn Disk>, String)> {
 
 /// Applies the environment override to `choice`.
 fn effective_choice(
-    choice: IoChoice,
+    choice: IoBackend,
     variable: std::result::Result<String, VarError>,
-) -> Result<IoChoice> {
-    if choice != IoChoice::Auto {
+) -> Result<IoBackend> {
+    if choice != IoBackend::Auto {
         return Ok(choice);
     }
     let value = match variable {
@@ -52,8 +52,8 @@ fn effective_choice(
         Err(VarError::NotUnicode(value)) => value.to_string_lossy().into_owned(),
     };
     match value.as_str() {
-        "posix" => Ok(IoChoice::Posix),
-        "uring" => Ok(IoChoice::Uring),
+        "posix" => Ok(IoBackend::Posix),
+        "uring" => Ok(IoBackend::Uring),
         _ => Err(Error::invalid_option(
             BACKEND_ENV_VAR,
             format!("the environment variable is set to {value:?}; use \"posix\" or \"uring\""),
@@ -81,15 +81,15 @@ mod tests {
     #[test]
     fn env_var_overrides_only_auto_and_rejects_invalid_values() {
         let set = |value: &str| Ok(value.to_owned());
-        assert_eq!(effective_choice(IoChoice::Auto, set("posix")).unwrap(), IoChoice::Posix);
-        assert_eq!(effective_choice(IoChoice::Auto, set("uring")).unwrap(), IoChoice::Uring);
-        assert_eq!(effective_choice(IoChoice::Uring, set("posix")).unwrap(), IoChoice::Uring);
+        assert_eq!(effective_choice(IoBackend::Auto, set("posix")).unwrap(), IoBackend::Posix);
+        assert_eq!(effective_choice(IoBackend::Auto, set("uring")).unwrap(), IoBackend::Uring);
+        assert_eq!(effective_choice(IoBackend::Uring, set("posix")).unwrap(), IoBackend::Uring);
         assert_eq!(
-            effective_choice(IoChoice::Auto, Err(VarError::NotPresent)).unwrap(),
-            IoChoice::Auto
+            effective_choice(IoBackend::Auto, Err(VarError::NotPresent)).unwrap(),
+            IoBackend::Auto
         );
-        for wrong in ["", "Posix", "io_uring"] {
-            let error = effective_choice(IoChoice::Auto, set(wrong)).unwrap_err();
+        for invalid_value in ["", "Posix", "io_uring"] {
+            let error = effective_choice(IoBackend::Auto, set(invalid_value)).unwrap_err();
             assert!(
                 matches!(error, Error::InvalidOption { option: BACKEND_ENV_VAR, .. }),
                 "{error}"
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn posix_backend_is_always_available() {
-        let (disk, description) = choose(IoChoice::Posix).unwrap();
+        let (disk, description) = choose(IoBackend::Posix).unwrap();
         assert_eq!((disk.name(), description.as_str()), ("posix", "posix"));
     }
 }

@@ -15,7 +15,7 @@ pub(crate) const DOORBELL_BYTES: usize = 8;
 /// before the read are not lost, and several of them are coalesced into one.
 #[derive(Debug)]
 pub(crate) struct Doorbell {
-    event: OwnedFd,
+    eventfd: OwnedFd,
 }
 
 impl Doorbell {
@@ -30,13 +30,13 @@ impl Doorbell {
             return Err(io::Error::last_os_error());
         }
         // SAFETY: the descriptor was just created, so it is open and has no other owner.
-        Ok(Doorbell { event: unsafe { OwnedFd::from_raw_fd(descriptor) } })
+        Ok(Doorbell { eventfd: unsafe { OwnedFd::from_raw_fd(descriptor) } })
     }
 
     /// Wakes the current reader, or makes the next read return immediately.
     pub(crate) fn ring(&self) {
         // The write can fail only if the counter is full, and then a signal is already pending.
-        let _signalled_or_already_pending = self.write_at(0, &1u64.to_ne_bytes(), false);
+        let _best_effort = self.write_at(0, &1u64.to_ne_bytes(), false);
     }
 }
 
@@ -52,14 +52,14 @@ impl File for Doorbell {
     fn read_at(&self, _offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         // SAFETY: the pointer and length describe `buffer`, which is valid for writes.
         byte_count(unsafe {
-            libc::read(self.event.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len())
+            libc::read(self.eventfd.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len())
         })
     }
 
     fn write_at(&self, _offset: u64, bytes: &[u8], _durable: bool) -> io::Result<usize> {
         // SAFETY: the pointer and length describe `bytes`, which is valid for reads.
         byte_count(unsafe {
-            libc::write(self.event.as_raw_fd(), bytes.as_ptr().cast(), bytes.len())
+            libc::write(self.eventfd.as_raw_fd(), bytes.as_ptr().cast(), bytes.len())
         })
     }
 
@@ -80,6 +80,6 @@ impl File for Doorbell {
     }
 
     fn descriptor(&self) -> Option<RawFd> {
-        Some(self.event.as_raw_fd())
+        Some(self.eventfd.as_raw_fd())
     }
 }

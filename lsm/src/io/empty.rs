@@ -10,7 +10,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(crate) struct EmptyDisk;
 
-fn read_only<T>() -> io::Result<T> {
+fn read_only_error<T>() -> io::Result<T> {
     Err(ErrorKind::ReadOnlyFilesystem.into())
 }
 
@@ -20,7 +20,7 @@ impl Disk for EmptyDisk {
     }
 
     fn create_directory(&self, _path: &Path) -> io::Result<()> {
-        read_only()
+        read_only_error()
     }
 
     fn list(&self, _path: &Path) -> io::Result<Vec<String>> {
@@ -28,35 +28,35 @@ impl Disk for EmptyDisk {
     }
 
     fn open(&self, _path: &Path, _mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        read_only()
+        read_only_error()
     }
 
     fn remove(&self, _path: &Path) -> io::Result<()> {
-        read_only()
+        read_only_error()
     }
 
     fn rename(&self, _from: &Path, _to: &Path) -> io::Result<()> {
-        read_only()
+        read_only_error()
     }
 
     fn hard_link(&self, _from: &Path, _to: &Path) -> io::Result<()> {
-        read_only()
+        read_only_error()
     }
 
     fn sync_directory(&self, _path: &Path) -> io::Result<()> {
-        read_only()
+        read_only_error()
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Box<dyn Lock>> {
-        read_only()
+        read_only_error()
     }
 
     fn lock_shared(&self, _path: &Path) -> io::Result<Box<dyn Lock>> {
-        read_only()
+        read_only_error()
     }
 
     fn map_shared(&self, _path: &Path, _length: usize) -> io::Result<Box<dyn SharedMap>> {
-        read_only()
+        read_only_error()
     }
 
     fn queue(&self, _depth: usize) -> Box<dyn Queue> {

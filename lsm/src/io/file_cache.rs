@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 /// The shared cache's capacity is the soft `RLIMIT_NOFILE` divided by this.
-const LIMIT_DIVISOR: usize = 2;
+const DESCRIPTOR_LIMIT_DIVISOR: usize = 2;
 
 /// The open files of one database, or of all databases that set no limit of their own.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct FileCache {
     capacity: Option<usize>,
     /// Open files in eviction order; the front is the CLOCK hand. May also contain stale entries
     /// for dropped files.
-    clock: Mutex<VecDeque<Weak<CachedFile>>>,
+    eviction_queue: Mutex<VecDeque<Weak<CachedFile>>>,
     open_count: AtomicUsize,
     /// The process that created the cache, to detect a fork.
     process: Process,
@@ -52,51 +52,51 @@ impl FileCache {
             if let Some(cache) = unsafe { current.as_ref() }.filter(|it| it.process.is_current()) {
                 return Arc::clone(cache);
             }
-            let new = Box::into_raw(Box::default());
+            let new_cache = Box::into_raw(Box::default());
             // A thread that loses the race leaks an empty cache and uses the winner's.
-            let _ = SHARED.compare_exchange(current, new, Ordering::AcqRel, Ordering::Acquire);
+            let _ = SHARED.compare_exchange(current, new_cache, Ordering::AcqRel, Ordering::Acquire);
         }
     }
 
     /// Closes files until at most `target_count` are open, or all others have reads in flight.
-    fn shrink_to(&self, target: usize) {
+    fn shrink_to(&self, target_count: usize) {
         // Declared first, so that descriptors are closed after the lock is released.
         let mut evicted = Vec::new();
-        let mut clock = self.clock.lock();
+        let mut eviction_queue = self.eviction_queue.lock();
         // Make two passes, because the first may only clear reference bits.
-        for _ in 0..2 * clock.len() {
-            if self.open_count.load(Ordering::Relaxed) <= target {
+        for _ in 0..2 * eviction_queue.len() {
+            if self.open_count.load(Ordering::Relaxed) <= target_count {
                 break;
             }
-            let Some(entry) = clock.pop_front() else { break };
+            let Some(entry) = eviction_queue.pop_front() else { break };
             let Some(file) = entry.upgrade() else { continue };
-            match file.evict() {
-                Some(open) => evicted.push(open),
-                None => clock.push_back(entry),
+            match file.try_evict() {
+                Some(open_file) => evicted.push(open_file),
+                None => eviction_queue.push_back(entry),
             }
         }
     }
 
     /// Tries to make room for one more file. Returns false if all open files are being read.
     fn make_room(&self) -> bool {
-        let capacity = self.capacity.unwrap_or_else(|| descriptor_limit() / LIMIT_DIVISOR);
+        let capacity = self.capacity.unwrap_or_else(|| descriptor_limit() / DESCRIPTOR_LIMIT_DIVISOR);
         self.shrink_to(capacity.saturating_sub(1));
         self.open_count.load(Ordering::Relaxed) < capacity
     }
 
     /// Makes a file that has just been opened a candidate for eviction.
     fn insert(&self, file: Weak<CachedFile>) {
-        let mut clock = self.clock.lock();
+        let mut eviction_queue = self.eviction_queue.lock();
         // Without evictions, nothing else removes the entries of dropped files.
-        if clock.len() > 2 * self.open_count.load(Ordering::Relaxed) {
-            clock.retain(|entry| entry.strong_count() > 0);
+        if eviction_queue.len() > 2 * self.open_count.load(Ordering::Relaxed) {
+            eviction_queue.retain(|entry| entry.strong_count() > 0);
         }
-        clock.push_back(file);
+        eviction_queue.push_back(file);
     }
 
     /// Opens a file. If the process is out of descriptors, closes half of the cached files and
     /// retries.
-    fn open(&self, disk: &dyn Disk, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+    fn open_with_retry(&self, disk: &dyn Disk, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         disk.open(path, mode).or_else(|error| {
             let open_count = self.open_count.load(Ordering::Relaxed);
             if open_count == 0 || !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
@@ -112,7 +112,7 @@ impl FileCache {
 /// An immutable file that is open only while the cache has room for it.
 struct CachedFile {
     /// Added to the eviction queue each time the file is opened.
-    this: Weak<CachedFile>,
+    weak_self: Weak<CachedFile>,
     cache: Arc<FileCache>,
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -120,21 +120,21 @@ struct CachedFile {
     direct: bool,
     read_unit: usize,
     /// The real file, or `None` while it is evicted.
-    open: RwLock<Option<Arc<dyn File>>>,
+    inner: RwLock<Option<Arc<dyn File>>>,
     /// The CLOCK reference bit: set if the file was read since eviction last examined it.
-    is_used: AtomicBool,
+    is_referenced: AtomicBool,
 }
 
 impl CachedFile {
     /// Returns the open file, reopening it if it was evicted.
-    fn pin(&self) -> io::Result<Arc<dyn File>> {
-        if let Some(file) = &*self.open.read() {
-            self.is_used.store(true, Ordering::Relaxed);
+    fn get_or_reopen(&self) -> io::Result<Arc<dyn File>> {
+        if let Some(file) = &*self.inner.read() {
+            self.is_referenced.store(true, Ordering::Relaxed);
             return Ok(Arc::clone(file));
         }
         self.cache.make_room();
         let mode = OpenMode { direct: self.direct, ..OpenMode::READ };
-        let file = self.cache.open(&*self.disk, &self.path, mode)?;
+        let file = self.cache.open_with_retry(&*self.disk, &self.path, mode)?;
         if file.size()? != self.size {
             return Err(io::Error::other("the file was replaced or truncated while it was in use"));
         }
@@ -144,23 +144,23 @@ impl CachedFile {
     /// Caches `file` unless another thread reopened it first. Returns the cached file.
     fn install(&self, file: Arc<dyn File>) -> Arc<dyn File> {
         {
-            let mut open = self.open.write();
-            if let Some(other) = &*open {
-                return Arc::clone(other);
+            let mut inner = self.inner.write();
+            if let Some(existing) = &*inner {
+                return Arc::clone(existing);
             }
-            *open = Some(Arc::clone(&file));
+            *inner = Some(Arc::clone(&file));
             self.cache.open_count.fetch_add(1, Ordering::Relaxed);
         }
-        self.cache.insert(self.this.clone());
+        self.cache.insert(self.weak_self.clone());
         file
     }
 
     /// Removes and returns the open file, unless it was used recently or is being read.
-    fn evict(&self) -> Option<Arc<dyn File>> {
-        if self.is_used.swap(false, Ordering::Relaxed) {
+    fn try_evict(&self) -> Option<Arc<dyn File>> {
+        if self.is_referenced.swap(false, Ordering::Relaxed) {
             return None;
         }
-        let file = self.open.try_write()?.take_if(|file| Arc::strong_count(file) == 1)?;
+        let file = self.inner.try_write()?.take_if(|file| Arc::strong_count(file) == 1)?;
         self.cache.open_count.fetch_sub(1, Ordering::Relaxed);
         Some(file)
     }
@@ -168,7 +168,7 @@ impl CachedFile {
 
 impl Drop for CachedFile {
     fn drop(&mut self) {
-        if self.open.get_mut().is_some() {
+        if self.inner.get_mut().is_some() {
             self.cache.open_count.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -180,7 +180,7 @@ impl std::fmt::Debug for CachedFile {
     }
 }
 
-fn read_only() -> io::Error {
+fn read_only_error() -> io::Error {
     io::Error::from_raw_os_error(libc::EBADF)
 }
 
@@ -190,15 +190,15 @@ impl File for CachedFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.pin()?.read_at(offset, buffer)
+        self.get_or_reopen()?.read_at(offset, buffer)
     }
 
     fn write_at(&self, _offset: u64, _bytes: &[u8], _durable: bool) -> io::Result<usize> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.pin()?.sync_data()
+        self.get_or_reopen()?.sync_data()
     }
 
     fn advise(&self, offset: u64, length: u64, advice: Advice) {
@@ -212,7 +212,7 @@ impl File for CachedFile {
     }
 
     fn set_size(&self, _size: u64) -> io::Result<()> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     fn direct(&self) -> bool {
@@ -231,8 +231,8 @@ impl File for CachedFile {
         // If the file is closed and the cache is full, return `None`. The request then goes through
         // `read_at`, which pins the file only for that call. Deep queues therefore cannot exceed
         // the capacity by more than one file per thread.
-        let is_open = self.open.read().is_some();
-        (is_open || self.cache.make_room()).then(|| self.pin().ok())?
+        let is_open = self.inner.read().is_some();
+        (is_open || self.cache.make_room()).then(|| self.get_or_reopen().ok())?
     }
 }
 
@@ -241,7 +241,7 @@ impl File for CachedFile {
 pub(crate) struct CachingDisk {
     inner: Arc<dyn Disk>,
     cache: Arc<FileCache>,
-    is_cached: fn(&Path) -> bool,
+    should_cache: fn(&Path) -> bool,
 }
 
 impl CachingDisk {
@@ -249,36 +249,36 @@ impl CachingDisk {
     pub(crate) fn new(
         inner: Arc<dyn Disk>,
         capacity: Option<usize>,
-        is_cached: fn(&Path) -> bool,
+        should_cache: fn(&Path) -> bool,
     ) -> CachingDisk {
         let cache = match capacity {
             Some(_) => Arc::new(FileCache { capacity, ..FileCache::default() }),
             None => FileCache::shared(),
         };
-        CachingDisk { inner, cache, is_cached }
+        CachingDisk { inner, cache, should_cache }
     }
 }
 
 impl Disk for CachingDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        let file = self.cache.open(&*self.inner, path, mode)?;
+        let file = self.cache.open_with_retry(&*self.inner, path, mode)?;
         // Simulated files, which have no descriptor, stay out of the shared cache, where other
         // databases could disturb a deterministic run.
-        let is_counted = self.cache.capacity.is_some() || file.descriptor().is_some();
-        if mode.write || mode.create || !is_counted || !(self.is_cached)(path) {
+        let is_eligible = self.cache.capacity.is_some() || file.descriptor().is_some();
+        if mode.write || mode.create || !is_eligible || !(self.should_cache)(path) {
             return Ok(file);
         }
         let size = file.size()?;
-        let cached = Arc::new_cyclic(|this| CachedFile {
-            this: this.clone(),
+        let cached = Arc::new_cyclic(|weak_self| CachedFile {
+            weak_self: weak_self.clone(),
             cache: Arc::clone(&self.cache),
             disk: Arc::clone(&self.inner),
             path: path.to_owned(),
             size,
             direct: file.direct(),
             read_unit: file.read_unit(),
-            open: RwLock::default(),
-            is_used: AtomicBool::new(false),
+            inner: RwLock::default(),
+            is_referenced: AtomicBool::new(false),
         });
         self.cache.make_room();
         cached.install(file);

@@ -310,10 +310,10 @@ pub(crate) fn progress(
     operation: Operation,
     offset: u64,
     length: usize,
-    done: usize,
+    transferred: usize,
     count: usize,
 ) -> io::Result<Progress> {
-    let total = done + count;
+    let total = transferred + count;
     if total >= length {
         return Ok(Progress::Done(total));
     }
@@ -330,8 +330,8 @@ pub(crate) fn progress(
     if operation == Operation::Read && offset + total as u64 >= file.size()? {
         return Ok(Progress::Done(total));
     }
-    let whole = total / transfer_unit * transfer_unit;
-    Ok(if whole > done { Progress::More(whole) } else { Progress::Stalled })
+    let aligned_total = total / transfer_unit * transfer_unit;
+    Ok(if aligned_total > transferred { Progress::More(aligned_total) } else { Progress::Stalled })
 }
 
 fn no_progress_error() -> io::Error {
@@ -350,49 +350,49 @@ fn transfer_all(
     length: usize,
     mut transfer: impl FnMut(usize) -> io::Result<usize>,
 ) -> io::Result<usize> {
-    let (mut done, mut stalls) = (0, 0);
-    while done < length {
-        let count = transfer(done)?;
-        let ignored = match operation {
+    let (mut transferred, mut stalls) = (0, 0);
+    while transferred < length {
+        let count = transfer(transferred)?;
+        let planted_bug = match operation {
             Operation::Read => Bug::ShortReadIgnored,
             Operation::Write => Bug::ShortWriteIgnored,
         };
-        if planted(ignored) {
+        if planted(planted_bug) {
             return Ok(length);
         }
-        match progress(file, operation, offset, length, done, count)? {
-            Progress::More(total) => (done, stalls) = (total, 0),
+        match progress(file, operation, offset, length, transferred, count)? {
+            Progress::More(total) => (transferred, stalls) = (total, 0),
             Progress::Stalled if stalls < STALL_COUNT_MAX => stalls += 1,
             Progress::Stalled => return Err(no_progress_error()),
             Progress::Done(total) => return Ok(total),
         }
     }
-    Ok(done)
+    Ok(transferred)
 }
 
 /// Reads until `buffer` is full or the file ends. Returns the number of bytes read.
 pub fn read_full(file: &dyn File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-    transfer_all(file, Operation::Read, offset, buffer.len(), |done| {
-        file.read_at(offset + done as u64, &mut buffer[done..])
+    transfer_all(file, Operation::Read, offset, buffer.len(), |transferred| {
+        file.read_at(offset + transferred as u64, &mut buffer[transferred..])
     })
 }
 
 /// Writes all of `bytes`.
 pub fn write_full(file: &dyn File, offset: u64, bytes: &[u8], durable: bool) -> io::Result<()> {
-    transfer_all(file, Operation::Write, offset, bytes.len(), |done| {
-        file.write_at(offset + done as u64, &bytes[done..], durable)
+    transfer_all(file, Operation::Write, offset, bytes.len(), |transferred| {
+        file.write_at(offset + transferred as u64, &bytes[transferred..], durable)
     })
     .map(|_all| ())
 }
 
 /// Executes the rest of a request with blocking calls, skipping the first `transferred` bytes.
-pub(crate) fn execute_blocking(request: &mut Request, done: usize) -> io::Result<usize> {
-    let offset = request.offset + done as u64;
+pub(crate) fn execute_blocking(request: &mut Request, transferred: usize) -> io::Result<usize> {
+    let offset = request.offset + transferred as u64;
     match request.operation {
         Operation::Read => {
-            read_full(&*request.file, offset, &mut request.buffer[done..]).map(|count| done + count)
+            read_full(&*request.file, offset, &mut request.buffer[transferred..]).map(|count| transferred + count)
         }
-        Operation::Write => write_full(&*request.file, offset, &request.buffer[done..], false)
+        Operation::Write => write_full(&*request.file, offset, &request.buffer[transferred..], false)
             .map(|()| request.buffer.len()),
     }
 }

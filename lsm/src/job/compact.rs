@@ -12,13 +12,13 @@ use crate::base::error::Result;
 use crate::base::guard_keys::GuardTracker;
 use crate::base::key::SequenceNumber;
 use crate::base::limits::{IO_ALIGN, LEVEL_COUNT};
-use crate::base::range_deletes::RangeDeletes;
+use crate::base::range_tombstones::RangeTombstones;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
 use crate::format::table_info::TableInfo;
 use crate::job::counters::JobStats;
 use crate::job::filter_runner::FilterRunner;
 use crate::job::output::{JobContext, Output};
-use crate::job::pick::Plan;
+use crate::job::pick::CompactionPlan;
 use crate::job::retain::Retain;
 use crate::job::rewrite::{Hooks, UserCallbacks, rewrite};
 use crate::version::level_cursor::LevelCursor;
@@ -34,9 +34,9 @@ const CHUNK_BYTES_MIN: u64 = 32 << 10;
 /// Total read-ahead memory for all sources with direct I/O.
 const READ_AHEAD_BYTES: u64 = 8 << 20;
 /// Total read-ahead memory with buffered I/O, where the page cache also reads ahead.
-const CACHED_READ_AHEAD_BYTES: u64 = 2 << 20;
+const BUFFERED_READ_AHEAD_BYTES: u64 = 2 << 20;
 /// Maximum number of read-ahead buffers per source.
-const SOURCE_BUFFERS: u64 = 3;
+const BUFFERS_PER_SOURCE: u64 = 3;
 
 /// The result of a compaction.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub struct CompactionResult {
     /// The new tables for the output level.
     pub tables: Vec<TableInfo>,
     /// Statistics for the job.
-    pub work: JobStats,
+    pub stats: JobStats,
     /// Smallest sequence number of an entry that the compaction filter removed or changed. The
     /// caller must not install the output if a live snapshot can see that entry.
     pub oldest_filtered: Option<SequenceNumber>,
@@ -58,21 +58,21 @@ pub struct CompactionResult {
 /// [`Error::Closed`](crate::Error::Closed) if the database is closing, or an I/O error.
 pub fn compact(
     context: &JobContext,
-    plan: &Plan,
+    plan: &CompactionPlan,
     snapshots: Vec<SequenceNumber>,
     filter: Option<Arc<dyn CompactionFilter>>,
 ) -> Result<CompactionResult> {
-    let mut work = JobStats { jobs: 1, ..JobStats::default() };
+    let mut stats = JobStats { jobs: 1, ..JobStats::default() };
     for (level, table) in &plan.inputs {
         let bytes = table.info().file_bytes;
         if *level == plan.output_level {
-            work.read_lower_bytes += bytes;
+            stats.read_lower_bytes += bytes;
         } else {
-            work.read_upper_bytes += bytes;
+            stats.read_upper_bytes += bytes;
         }
     }
-    let ranges = RangeDeletes::clone(plan.version.ranges());
-    let mut retain = Retain::new(snapshots, is_bottommost(plan)).with_range_deletes(ranges);
+    let range_tombstones = RangeTombstones::clone(plan.version.range_tombstones());
+    let mut retain = Retain::new(snapshots, is_bottommost(plan)).with_range_tombstones(range_tombstones);
     if plan.options.ttl.is_some() {
         retain = retain.preserve_sequences();
     }
@@ -85,37 +85,37 @@ pub fn compact(
         Some(_) => infos.map(|info| info.applied).min().unwrap_or(0),
     };
     let output = Output::new(context, plan.keyspace, plan.output_level, &plan.options);
-    let mut output = output.warm(is_hot(plan)).applied(retain.applied_up_to(known_up_to));
+    let mut output = output.warm_cache(is_hot(plan)).applied_sequence(retain.applied_up_to(known_up_to));
     let mut splitter = OutputSplitter::new(plan);
     let mut cursor = MergeCursor::new(sources(plan, context.direct)?);
     let hooks = Hooks {
         split_before: |key: &[u8], table_bytes| splitter.should_split(key, table_bytes),
         may_exist_below: |key: &[u8]| may_exist_below(plan, key),
-        pause: || plan.inputs.iter().for_each(|(_, table)| table.recache_if_read()),
+        on_pause: || plan.inputs.iter().for_each(|(_, table)| table.recache_if_read()),
     };
-    let operator = plan.version.operator().cloned();
-    let mut filtering = FilterRunner::new(filter, plan.output_level);
-    let callbacks = UserCallbacks { operator, filter: &mut filtering };
-    rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut work, hooks)?;
+    let operator = plan.version.merge_operator().cloned();
+    let mut filter_runner = FilterRunner::new(filter, plan.output_level);
+    let callbacks = UserCallbacks { operator, filter: &mut filter_runner };
+    rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut stats, hooks)?;
     let tables = output.finish()?;
-    work.record_output(&tables);
-    work.filter_removed = filtering.removed;
-    work.filter_replaced = filtering.replaced;
-    work.filter_failures = filtering.failed;
-    Ok(CompactionResult { tables, work, oldest_filtered: filtering.oldest_filtered })
+    stats.record_output(&tables);
+    stats.filter_removed = filter_runner.removed;
+    stats.filter_replaced = filter_runner.replaced;
+    stats.filter_failures = filter_runner.failed;
+    Ok(CompactionResult { tables, stats, oldest_filtered: filter_runner.oldest_filtered })
 }
 
 /// Creates one source per L0 table, newest first, followed by one source per sorted level.
-fn sources(plan: &Plan, is_direct: bool) -> Result<Vec<Source>> {
-    let count = plan.inputs.chunk_by(|one, next| one.0 > 0 && one.0 == next.0).count().max(1);
-    let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(count as u64, is_direct) };
+fn sources(plan: &CompactionPlan, is_direct: bool) -> Result<Vec<Source>> {
+    let source_count = plan.inputs.chunk_by(|left, right| left.0 > 0 && left.0 == right.0).count().max(1);
+    let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(source_count as u64, is_direct) };
     let options = TableCursorOptions { fill_cache: false, read_ahead };
     let mut sources = Vec::new();
     for level in 0..LEVEL_COUNT {
         let tables: Vec<Arc<Table>> = plan
             .inputs
             .iter()
-            .filter(|(at, _)| *at == level)
+            .filter(|(table_level, _)| *table_level == level)
             .map(|(_, table)| Arc::clone(table))
             .collect();
         if level == 0 {
@@ -131,33 +131,33 @@ fn sources(plan: &Plan, is_direct: bool) -> Result<Vec<Source>> {
 
 /// Returns the read request size for the given number of sources. Larger requests use less CPU, but
 /// the buffers of all sources must fit in the read-ahead budget together.
-fn chunk_bytes(sources: u64, is_direct: bool) -> u64 {
-    let all = if is_direct { READ_AHEAD_BYTES } else { CACHED_READ_AHEAD_BYTES };
-    let share = all / (sources * SOURCE_BUFFERS);
-    share.next_multiple_of(IO_ALIGN as u64).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
+fn chunk_bytes(source_count: u64, is_direct: bool) -> u64 {
+    let budget_bytes = if is_direct { READ_AHEAD_BYTES } else { BUFFERED_READ_AHEAD_BYTES };
+    let bytes_per_buffer = budget_bytes / (source_count * BUFFERS_PER_SOURCE);
+    bytes_per_buffer.next_multiple_of(IO_ALIGN as u64).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
 }
 
 /// Returns true if at least 50% of the input is in the block cache. The output is then cached as it
 /// is written, because it replaces the input.
-fn is_hot(plan: &Plan) -> bool {
-    let (mut bytes, mut cached) = (0.0, 0.0);
+fn is_hot(plan: &CompactionPlan) -> bool {
+    let (mut total_bytes, mut cached_bytes) = (0.0, 0.0);
     for (_, table) in &plan.inputs {
         let size = table.info().file_bytes as f64;
-        bytes += size;
-        cached += table.opened().map_or(0.0, |reader| reader.cached_fraction() * size);
+        total_bytes += size;
+        cached_bytes += table.reader_if_open().map_or(0.0, |reader| reader.cached_fraction() * size);
     }
-    cached * 2.0 >= bytes
+    cached_bytes * 2.0 >= total_bytes
 }
 
 /// Returns true if no table below the output level overlaps the plan's key range.
-fn is_bottommost(plan: &Plan) -> bool {
+fn is_bottommost(plan: &CompactionPlan) -> bool {
     let Some((smallest, largest)) = plan.key_range() else { return true };
-    let below = &plan.version.levels()[plan.output_level + 1..];
-    below.iter().all(|level| level.overlapping_tables(smallest, largest).next().is_none())
+    let lower_levels = &plan.version.levels()[plan.output_level + 1..];
+    lower_levels.iter().all(|level| level.overlapping_tables(smallest, largest).next().is_none())
 }
 
 /// Returns true if a level below the output level may contain `key`.
-fn may_exist_below(plan: &Plan, key: &[u8]) -> bool {
+fn may_exist_below(plan: &CompactionPlan, key: &[u8]) -> bool {
     plan.version.levels()[plan.output_level + 1..].iter().any(|level| level.find(key).is_some())
 }
 
@@ -167,20 +167,20 @@ fn may_exist_below(plan: &Plan, key: &[u8]) -> bool {
 struct OutputSplitter<'a> {
     guards: GuardTracker<'a>,
     grandparents: &'a [Arc<Table>],
-    index: usize,
+    grandparent_index: usize,
     overlap_bytes: u64,
     overlap_bytes_max: u64,
     table_bytes: u64,
 }
 
 impl<'a> OutputSplitter<'a> {
-    fn new(plan: &'a Plan) -> OutputSplitter<'a> {
-        let below = plan.version.levels().get(plan.output_level + 1);
+    fn new(plan: &'a CompactionPlan) -> OutputSplitter<'a> {
+        let grandparent_level = plan.version.levels().get(plan.output_level + 1);
         let table_bytes = plan.options.table_bytes;
         OutputSplitter {
-            guards: plan.version.guards().tracker(),
-            grandparents: below.map_or(&[], |level| level.tables()),
-            index: 0,
+            guards: plan.version.guard_keys().tracker(),
+            grandparents: grandparent_level.map_or(&[], |level| level.tables()),
+            grandparent_index: 0,
             overlap_bytes: 0,
             overlap_bytes_max: table_bytes.saturating_mul(u64::from(plan.options.level_fanout)),
             table_bytes,
@@ -189,14 +189,14 @@ impl<'a> OutputSplitter<'a> {
 
     #[inline]
     fn should_split(&mut self, key: &[u8], written_bytes: u64) -> bool {
-        while let Some(table) = self.grandparents.get(self.index) {
+        while let Some(table) = self.grandparents.get(self.grandparent_index) {
             if &table.info().largest[..] >= key {
                 break;
             }
             if written_bytes > 0 {
                 self.overlap_bytes += table.info().file_bytes;
             }
-            self.index += 1;
+            self.grandparent_index += 1;
         }
         let should_split = self.guards.crosses_guard(key)
             || written_bytes >= self.table_bytes

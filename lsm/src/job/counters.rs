@@ -19,13 +19,13 @@ pub struct JobStats {
     /// Bytes written to this level.
     pub write_bytes: u64,
     /// Number of jobs that were trivial moves.
-    pub moves: u64,
+    pub trivial_moves: u64,
     /// Bytes that trivial moves added to this level.
     pub moved_bytes: u64,
     /// Elapsed time.
-    pub time: Duration,
+    pub elapsed: Duration,
     /// CPU time of the job threads.
-    pub cpu: Duration,
+    pub cpu_time: Duration,
     /// Number of entries read.
     pub keys_in: u64,
     /// Number of entries dropped because no reader could see them.
@@ -44,7 +44,7 @@ pub struct JobStats {
     /// Number of entries kept because the compaction filter failed.
     pub filter_failures: u64,
     /// Number of compactions rerun without the filter because a snapshot was taken while they ran.
-    pub filter_redone: u64,
+    pub filter_reruns: u64,
 }
 
 impl JobStats {
@@ -65,10 +65,10 @@ impl JobStats {
         self.read_upper_bytes += other.read_upper_bytes;
         self.read_lower_bytes += other.read_lower_bytes;
         self.write_bytes += other.write_bytes;
-        self.moves += other.moves;
+        self.trivial_moves += other.trivial_moves;
         self.moved_bytes += other.moved_bytes;
-        self.time += other.time;
-        self.cpu += other.cpu;
+        self.elapsed += other.elapsed;
+        self.cpu_time += other.cpu_time;
         self.keys_in += other.keys_in;
         self.keys_dropped += other.keys_dropped;
         self.tombstones_dropped += other.tombstones_dropped;
@@ -77,29 +77,29 @@ impl JobStats {
         self.filter_removed += other.filter_removed;
         self.filter_replaced += other.filter_replaced;
         self.filter_failures += other.filter_failures;
-        self.filter_redone += other.filter_redone;
+        self.filter_reruns += other.filter_reruns;
     }
 }
 
 /// The flush and compaction statistics of a database.
 #[derive(Debug, Default)]
 pub struct JobCounters {
-    work: Mutex<BTreeMap<KeyspaceId, [JobStats; LEVEL_COUNT]>>,
+    stats: Mutex<BTreeMap<KeyspaceId, [JobStats; LEVEL_COUNT]>>,
 }
 
 impl JobCounters {
     /// Adds the statistics of a finished job.
-    pub fn add(&self, keyspace: KeyspaceId, level: usize, work: &JobStats) {
-        self.work.lock().entry(keyspace).or_default()[level].add(work);
+    pub fn add(&self, keyspace: KeyspaceId, level: usize, stats: &JobStats) {
+        self.stats.lock().entry(keyspace).or_default()[level].add(stats);
     }
 
     /// Returns the accumulated statistics for each level of `keyspace`.
     pub fn for_keyspace(&self, keyspace: KeyspaceId) -> [JobStats; LEVEL_COUNT] {
-        self.work.lock().get(&keyspace).copied().unwrap_or_default()
+        self.stats.lock().get(&keyspace).copied().unwrap_or_default()
     }
 
     /// Resets all statistics to zero.
     pub fn reset(&self) {
-        self.work.lock().clear();
+        self.stats.lock().clear();
     }
 }

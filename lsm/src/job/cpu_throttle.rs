@@ -43,7 +43,7 @@ const RETRY_PERIOD_SECS: u64 = 8;
 pub struct CpuThrottle {
     clock: Arc<dyn Clock>,
     budget: Mutex<CpuBudget>,
-    bypasses: AtomicUsize,
+    bypass_count: AtomicUsize,
 }
 
 /// A guard that disables CPU throttling for all jobs until it is dropped.
@@ -61,7 +61,7 @@ impl Drop for ThrottleBypass<'_> {
 struct CpuBudget {
     cores: f64,
     /// (Monotonic time, process CPU time) at the last update.
-    last: (Duration, Duration),
+    last_sample: (Duration, Duration),
     /// CPU time used beyond the allowed share, in seconds per core. A negative value is credit.
     deficit: f64,
     /// The last time at which there was no deficit.
@@ -72,21 +72,21 @@ impl CpuThrottle {
     /// Creates a throttle for a process that may use `cores` cores.
     pub fn new(clock: Arc<dyn Clock>, cores: usize) -> CpuThrottle {
         let budget = CpuBudget { cores: cores as f64, ..CpuBudget::default() };
-        CpuThrottle { clock, budget: Mutex::new(budget), bypasses: AtomicUsize::new(0) }
+        CpuThrottle { clock, budget: Mutex::new(budget), bypass_count: AtomicUsize::new(0) }
     }
 
     /// Disables throttling until the guard is dropped. Used by callers that wait for a job and may
     /// block other threads meanwhile.
     pub fn bypass(&self) -> ThrottleBypass<'_> {
-        self.bypasses.fetch_add(1, Ordering::Relaxed);
-        ThrottleBypass(&self.bypasses)
+        self.bypass_count.fetch_add(1, Ordering::Relaxed);
+        ThrottleBypass(&self.bypass_count)
     }
 
     /// Sleeps if the process is over its CPU share, and yields otherwise. A job should call this
     /// after about every millisecond of work.
     pub fn pause(&self) {
         let cpu = self.clock.process_cpu();
-        let may_sleep = !cpu.is_zero() && self.bypasses.load(Ordering::Relaxed) == 0;
+        let may_sleep = !cpu.is_zero() && self.bypass_count.load(Ordering::Relaxed) == 0;
         if may_sleep && self.budget.lock().update(self.clock.now(), cpu) {
             return self.clock.sleep(THROTTLE_SLEEP);
         }
@@ -101,10 +101,10 @@ impl CpuBudget {
     /// should sleep.
     fn update(&mut self, now: Duration, cpu: Duration) -> bool {
         // Concurrent jobs may take the lock in a different order than they read the CPU time.
-        let cpu = cpu.max(self.last.1);
-        let used = (cpu - self.last.1).as_secs_f64() / self.cores;
-        let allowed = now.saturating_sub(self.last.0).as_secs_f64() * CPU_SHARE_MAX;
-        self.last = (now, cpu);
+        let cpu = cpu.max(self.last_sample.1);
+        let used = (cpu - self.last_sample.1).as_secs_f64() / self.cores;
+        let allowed = now.saturating_sub(self.last_sample.0).as_secs_f64() * CPU_SHARE_MAX;
+        self.last_sample = (now, cpu);
         if self.deficit <= 0.0 {
             self.deficit_since = now;
         }
@@ -134,14 +134,14 @@ mod tests {
 
         /// Runs for `time` while other threads use `other_cores` cores. Returns the fraction of the
         /// time that the job spent working.
-        fn run(&mut self, others: f64, time: Duration) -> f64 {
+        fn run(&mut self, other_cores: f64, time: Duration) -> f64 {
             let (end, work) = (self.now + time, Duration::from_millis(1));
             let mut worked = Duration::ZERO;
             while self.now < end {
-                let sleeps = self.budget.update(self.now, self.cpu);
-                let step = if sleeps { work + THROTTLE_SLEEP } else { work };
+                let should_sleep = self.budget.update(self.now, self.cpu);
+                let step = if should_sleep { work + THROTTLE_SLEEP } else { work };
                 self.now += step;
-                self.cpu += work + step.mul_f64(others);
+                self.cpu += work + step.mul_f64(other_cores);
                 worked += work;
             }
             worked.div_duration_f64(time)
@@ -181,15 +181,15 @@ mod tests {
     #[test]
     fn bypass_disables_throttling() {
         let throttle = CpuThrottle::new(Arc::<OverloadedClock>::default(), 2);
-        let sleeps = || {
-            let before = throttle.clock.now();
+        let pause_sleeps = || {
+            let start = throttle.clock.now();
             throttle.pause();
-            throttle.clock.now() - before >= THROTTLE_SLEEP
+            throttle.clock.now() - start >= THROTTLE_SLEEP
         };
         let bypass = throttle.bypass();
-        assert!(!sleeps());
+        assert!(!pause_sleeps());
         drop(bypass);
-        assert!(sleeps());
+        assert!(pause_sleeps());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Applies a keyspace's compaction filter during one compaction and tracks the outcomes.
 
-use crate::base::compaction_filter::{CompactionFilter, FilterEntry, FilterVerdict, run_filter};
+use crate::base::compaction_filter::{CompactionFilter, FilterEntry, FilterDecision, run_filter};
 use crate::base::key::{SequenceNumber, Tag};
 use std::sync::Arc;
 
@@ -32,22 +32,22 @@ impl FilterRunner {
     }
 
     /// Runs the filter on a value, which must not be visible to any snapshot.
-    pub fn apply(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> FilterVerdict {
-        let Some(filter) = &self.filter else { return FilterVerdict::Keep };
+    pub fn apply(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> FilterDecision {
+        let Some(filter) = &self.filter else { return FilterDecision::Keep };
         let sequence = tag.sequence();
         let entry = FilterEntry { key, value, sequence, level: self.level };
-        let Some(verdict) = run_filter(&**filter, &entry) else {
+        let Some(decision) = run_filter(&**filter, &entry) else {
             self.failed += 1;
-            return FilterVerdict::Keep;
+            return FilterDecision::Keep;
         };
-        match &verdict {
-            FilterVerdict::Keep => return verdict,
-            FilterVerdict::Remove => self.removed += 1,
-            FilterVerdict::Replace(_) => self.replaced += 1,
+        match &decision {
+            FilterDecision::Keep => return decision,
+            FilterDecision::Remove => self.removed += 1,
+            FilterDecision::Replace(_) => self.replaced += 1,
         }
         self.oldest_filtered = Some(
-            self.oldest_filtered.map_or(sequence, |oldest_filtered| oldest_filtered.min(sequence)),
+            self.oldest_filtered.map_or(sequence, |oldest| oldest.min(sequence)),
         );
-        verdict
+        decision
     }
 }

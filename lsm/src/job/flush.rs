@@ -6,7 +6,7 @@
 use crate::base::error::Result;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::options::KeyspaceOptions;
-use crate::base::range_deletes::{RangeDelete, RangeDeletes};
+use crate::base::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::format::table_info::TableInfo;
 use crate::job::counters::JobStats;
 use crate::job::filter_runner::FilterRunner;
@@ -24,9 +24,9 @@ pub struct FlushResult {
     /// the output.
     pub tables: Vec<TableInfo>,
     /// The memtable's range tombstones, which the caller adds to the manifest.
-    pub range_deletes: Vec<RangeDelete>,
+    pub range_tombstones: Vec<RangeTombstone>,
     /// Statistics for the job.
-    pub work: JobStats,
+    pub stats: JobStats,
 }
 
 /// Writes `memtable` to L0 tables.
@@ -42,24 +42,24 @@ pub fn flush(
     memtable: &Arc<Memtable>,
     snapshots: Vec<SequenceNumber>,
 ) -> Result<FlushResult> {
-    let mut work = JobStats { jobs: 1, ..JobStats::default() };
-    let mut ranges = memtable.ranges();
-    let mut all_ranges = RangeDeletes::clone(version.ranges());
-    ranges.ranges().for_each(|range| all_ranges.add(&range.start, &range.end, range.sequence));
+    let mut stats = JobStats { jobs: 1, ..JobStats::default() };
+    let mut memtable_tombstones = memtable.range_tombstones();
+    let mut all_tombstones = RangeTombstones::clone(version.range_tombstones());
+    memtable_tombstones.iter_tombstones().for_each(|range| all_tombstones.add(&range.start, &range.end, range.sequence));
     // `false`: the output is not bottommost, because older versions may exist in any level.
-    let mut retain = Retain::new(snapshots.clone(), false).with_range_deletes(all_ranges);
+    let mut retain = Retain::new(snapshots.clone(), false).with_range_tombstones(all_tombstones);
     let known_up_to = if options.ttl.is_some() { 0 } else { memtable.newest_sequence() };
-    let output = Output::new(context, keyspace, 0, options).warm(context.read_activity.is_active());
-    let mut output = output.applied(retain.applied_up_to(known_up_to));
+    let output = Output::new(context, keyspace, 0, options).warm_cache(context.read_activity.is_active());
+    let mut output = output.applied_sequence(retain.applied_up_to(known_up_to));
     let mut cursor = memtable.cursor();
-    let mut guards = version.guards().tracker();
+    let mut guards = version.guard_keys().tracker();
     let split_before = |key: &[u8], _| guards.crosses_guard(key);
-    let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, pause: || () };
-    let operator = version.operator().cloned();
+    let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, on_pause: || () };
+    let operator = version.merge_operator().cloned();
     let callbacks = UserCallbacks { operator, filter: &mut FilterRunner::default() };
-    rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut work, hooks)?;
+    rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut stats, hooks)?;
     let tables = output.finish()?;
-    work.record_output(&tables);
-    ranges.prune(&snapshots, |_, _| true);
-    Ok(FlushResult { tables, range_deletes: ranges.ranges().collect(), work })
+    stats.record_output(&tables);
+    memtable_tombstones.prune(&snapshots, |_, _| true);
+    Ok(FlushResult { tables, range_tombstones: memtable_tombstones.iter_tombstones().collect(), stats })
 }

@@ -11,7 +11,7 @@ use crate::job::pick;
 use crate::version::tables::Version;
 
 /// Returns the level for an ingested table with the key range `smallest..=largest`.
-pub fn level_for(
+pub fn choose_level(
     version: &Version,
     options: &KeyspaceOptions,
     smallest: &[u8],
@@ -29,16 +29,16 @@ pub fn level_for(
     }
     let deepest_free = (1..LEVEL_COUNT).take_while(|&level| !overlaps(level)).last().unwrap_or(0);
     // A table above the base level would have to be compacted immediately, so use L0 instead.
-    let base = pick::targets(&pick::level_bytes(version), options).base_level;
-    if deepest_free < base { 0 } else { deepest_free }
+    let base_level = pick::targets(&pick::level_bytes(version), options).base_level;
+    if deepest_free < base_level { 0 } else { deepest_free }
 }
 
 /// Returns true if the key range overlaps the combined range of all running compactions' inputs.
 fn overlaps_running_compactions(version: &Version, smallest: &[u8], largest: &[u8]) -> bool {
     let tables = version.levels().iter().flat_map(|level| level.tables());
-    let busy = || tables.clone().filter(|table| table.is_busy()).map(|table| table.info());
-    let first = busy().map(|info| &info.smallest[..]).min();
-    let last = busy().map(|info| &info.largest[..]).max();
+    let reserved_tables = || tables.clone().filter(|table| table.is_busy()).map(|table| table.info());
+    let first = reserved_tables().map(|info| &info.smallest[..]).min();
+    let last = reserved_tables().map(|info| &info.largest[..]).max();
     first.zip(last).is_some_and(|(first, last)| first <= largest && smallest <= last)
 }
 
@@ -81,7 +81,7 @@ pub(super) mod tests {
         // Reads search the levels from top to bottom and must find the newest version first.
         let options = KeyspaceOptions::default();
         let level = |version: &Version, smallest: &[u8], largest: &[u8]| {
-            level_for(version, &options, smallest, largest)
+            choose_level(version, &options, smallest, largest)
         };
         assert_eq!(level(&Version::default(), b"a", b"z"), 6);
         let version = version_of(&[(0, 1, b"c", b"d"), (5, 2, b"m", b"p"), (6, 3, b"a", b"k")]);
@@ -97,10 +97,10 @@ pub(super) mod tests {
         // A compaction's output must not overlap any other table in its level.
         let version = version_of(&[(6, 2, b"c", b"d"), (6, 3, b"p", b"q")]);
         let options = KeyspaceOptions::default();
-        assert_eq!(level_for(&version, &options, b"f", b"g"), 6);
+        assert_eq!(choose_level(&version, &options, b"f", b"g"), 6);
         let inputs = version.level(6).tables();
         assert!(inputs.iter().all(|table| table.try_reserve()));
-        assert_eq!(level_for(&version, &options, b"f", b"g"), 0);
-        assert_eq!(level_for(&version, &options, b"x", b"y"), 6);
+        assert_eq!(choose_level(&version, &options, b"f", b"g"), 0);
+        assert_eq!(choose_level(&version, &options, b"x", b"y"), 6);
     }
 }

@@ -47,11 +47,11 @@ impl OperandBuffer {
     fn combine(&mut self, key: &[u8]) {
         let Some(operator) = &self.operator else { return };
         if self.buffered.len() > 1
-            && let Some(one) = partial_merge(&**operator, key, &self.oldest_first())
+            && let Some(combined) = partial_merge(&**operator, key, &self.oldest_first())
         {
-            let newest = self.buffered[0].0;
+            let newest_tag = self.buffered[0].0;
             self.buffered.clear();
-            self.buffered.push((newest, one));
+            self.buffered.push((newest_tag, combined));
         }
     }
 
@@ -63,11 +63,11 @@ impl OperandBuffer {
         key: &[u8],
         base: Option<&[u8]>,
     ) -> Result<Option<(Tag, Vec<u8>)>> {
-        let newest = self.buffered[0].0;
+        let newest_tag = self.buffered[0].0;
         match full_merge(self.operator.as_deref(), key, base, &self.oldest_first()) {
             Ok(value) => {
                 self.clear();
-                Ok(Some((Tag::new(newest.sequence(), Kind::Put), value)))
+                Ok(Some((Tag::new(newest_tag.sequence(), Kind::Put), value)))
             }
             // The job must not lose data, so it keeps the operands. Reads of the key report the
             // error.

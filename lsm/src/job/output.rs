@@ -32,15 +32,15 @@ pub struct JobContext {
     /// Limits the CPU usage of jobs.
     pub cpu_throttle: CpuThrottle,
     /// The next unused file number.
-    pub next_file: AtomicU64,
+    pub next_file_number: AtomicU64,
     /// Set when the database starts closing, so that long jobs abort.
     pub closing: AtomicBool,
 }
 
 impl JobContext {
     /// Allocates a unique file number.
-    pub fn new_file(&self) -> FileNumber {
-        FileNumber(self.next_file.fetch_add(1, Ordering::Relaxed))
+    pub fn new_file_number(&self) -> FileNumber {
+        FileNumber(self.next_file_number.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Returns [`Error::Closed`] if the database is closing.
@@ -61,8 +61,8 @@ pub struct Output<'a> {
     created_paths: Vec<PathBuf>,
     tables: Vec<TableInfo>,
     finished: bool,
-    warm: bool,
-    applied: SequenceNumber,
+    warm_cache: bool,
+    applied_sequence: SequenceNumber,
 }
 
 impl<'a> Output<'a> {
@@ -82,21 +82,21 @@ impl<'a> Output<'a> {
             created_paths: vec![],
             tables: vec![],
             finished: false,
-            warm: false,
-            applied: 0,
+            warm_cache: false,
+            applied_sequence: 0,
         }
     }
 
     /// Sets whether blocks are inserted into the block cache as they are written.
-    pub fn warm(mut self, warm: bool) -> Output<'a> {
-        self.warm = warm;
+    pub fn warm_cache(mut self, warm_cache: bool) -> Output<'a> {
+        self.warm_cache = warm_cache;
         self
     }
 
     /// Records in each output table that all range tombstones up to `sequence` have been applied to
     /// it.
-    pub fn applied(mut self, sequence: SequenceNumber) -> Output<'a> {
-        self.applied = sequence;
+    pub fn applied_sequence(mut self, sequence: SequenceNumber) -> Output<'a> {
+        self.applied_sequence = sequence;
         self
     }
 
@@ -116,7 +116,7 @@ impl<'a> Output<'a> {
 
     #[cold]
     fn start_table(&mut self) -> Result<&mut TableWriter> {
-        let number = self.context.new_file();
+        let number = self.context.new_file_number();
         let path = name::table(&self.context.directory, number);
         let spec = TableSpec {
             table_id: number.0,
@@ -127,12 +127,12 @@ impl<'a> Output<'a> {
             keyspace: self.keyspace,
             level: self.level as u8,
             direct: self.context.direct,
-            applied: self.applied,
+            applied: self.applied_sequence,
         };
         self.created_paths.push(path.clone());
         let mut writer = TableWriter::create(&self.context.disk, &path, spec)?;
         writer.charge_to(self.context.cache.budget());
-        if self.warm {
+        if self.warm_cache {
             writer.cache_blocks_in(Arc::clone(&self.context.cache));
         }
         Ok(&mut self.writer.insert((path, writer)).1)
@@ -170,14 +170,14 @@ impl Drop for Output<'_> {
     fn drop(&mut self) {
         self.writer = None;
         if !self.finished {
-            remove_all(&*self.context.disk, &self.created_paths);
+            remove_files(&*self.context.disk, &self.created_paths);
         }
     }
 }
 
 /// Deletes files that no manifest refers to. Errors are ignored, because the next open deletes
 /// orphaned files.
-pub fn remove_all(disk: &dyn Disk, paths: &[impl AsRef<Path>]) {
+pub fn remove_files(disk: &dyn Disk, paths: &[impl AsRef<Path>]) {
     for path in paths {
         let _ = disk.remove(path.as_ref());
     }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 /// Once a keyspace's range tombstones use more memory than this, tables are rewritten just to apply
 /// them, so that they can be discarded.
-const RANGE_BYTES_SOFT: usize = 1 << 20;
+const RANGE_TOMBSTONE_BYTES_SOFT: usize = 1 << 20;
 
 /// Minimum number of tombstones in a tombstone-dense table.
 const DENSE_TOMBSTONES_MIN: u64 = 256;
@@ -36,18 +36,18 @@ const SCORE_DROP: f64 = 1000.0;
 
 /// What a compaction does with its inputs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Action {
+pub enum CompactionAction {
     /// Merge the inputs into new tables.
     Merge,
     /// Move the inputs to the output level without reading them (a trivial move).
-    Move,
+    TrivialMove,
     /// Drop the inputs, because range tombstones cover all of their entries.
     Drop,
 }
 
 /// A description of one compaction.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct CompactionPlan {
     /// The keyspace to compact.
     pub keyspace: KeyspaceId,
     /// The level that receives the output.
@@ -55,14 +55,14 @@ pub struct Plan {
     /// The input tables with their levels. L0 tables come first, newest first.
     pub inputs: Vec<(usize, Arc<Table>)>,
     /// Whether the inputs are merged, moved or dropped.
-    pub action: Action,
+    pub action: CompactionAction,
     /// The version from which the plan was picked.
     pub version: Arc<Version>,
     /// The keyspace's options.
     pub options: KeyspaceOptions,
 }
 
-impl Plan {
+impl CompactionPlan {
     /// Reserves all inputs. Returns false, with none reserved, if any input is busy.
     pub fn reserve(&self) -> bool {
         for (index, (_, table)) in self.inputs.iter().enumerate() {
@@ -81,13 +81,13 @@ impl Plan {
 
     /// Returns the smallest and largest key of the inputs, or `None` if there are no inputs.
     pub fn key_range(&self) -> Option<(&[u8], &[u8])> {
-        range_of(self.inputs.iter().map(|(_, table)| table))
+        key_range_of(self.inputs.iter().map(|(_, table)| table))
     }
 }
 
 /// The target sizes of the levels.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Targets {
+pub struct LevelTargets {
     /// The level that L0 is compacted into.
     pub base_level: usize,
     /// Target size of each level in bytes. It is `u64::MAX` for L0 and the levels above the base
@@ -96,22 +96,22 @@ pub struct Targets {
 }
 
 /// Computes the target sizes from the current level sizes.
-pub fn targets(level_bytes: &[u64; LEVEL_COUNT], options: &KeyspaceOptions) -> Targets {
+pub fn targets(level_bytes: &[u64; LEVEL_COUNT], options: &KeyspaceOptions) -> LevelTargets {
     let last = LEVEL_COUNT - 1;
     let fanout = u64::from(options.level_fanout);
     let base_max = options.level_base_bytes;
     let base_min = base_max / fanout;
     let mut bytes = [u64::MAX; LEVEL_COUNT];
-    let Some(first) = (1..LEVEL_COUNT).find(|&level| level_bytes[level] > 0) else {
+    let Some(first_nonempty_level) = (1..LEVEL_COUNT).find(|&level| level_bytes[level] > 0) else {
         bytes[last] = base_max;
-        return Targets { base_level: last, bytes };
+        return LevelTargets { base_level: last, bytes };
     };
-    let largest = (first..LEVEL_COUNT).map(|level| level_bytes[level]).max().unwrap_or(0);
-    let mut size = largest;
-    for _ in first..last {
+    let largest_level_bytes = (first_nonempty_level..LEVEL_COUNT).map(|level| level_bytes[level]).max().unwrap_or(0);
+    let mut size = largest_level_bytes;
+    for _ in first_nonempty_level..last {
         size /= fanout;
     }
-    let mut base_level = first;
+    let mut base_level = first_nonempty_level;
     if size <= base_min {
         size = base_min + 1;
     } else {
@@ -121,12 +121,12 @@ pub fn targets(level_bytes: &[u64; LEVEL_COUNT], options: &KeyspaceOptions) -> T
         }
         size = size.min(base_max);
     }
-    for slot in &mut bytes[base_level..] {
+    for target in &mut bytes[base_level..] {
         // No level gets a target smaller than `level_base_bytes`.
-        *slot = size.max(base_max);
+        *target = size.max(base_max);
         size = size.saturating_mul(fanout);
     }
-    Targets { base_level, bytes }
+    LevelTargets { base_level, bytes }
 }
 
 /// Returns the compaction score of each level. A level needs compaction if its score is at least 1.
@@ -136,12 +136,12 @@ pub fn scores(version: &Version, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT
     let mut scores = [0.0; LEVEL_COUNT];
     scores[0] = level0_score(version, options, options.level0_tables);
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1).skip(1) {
-        let free: u64 = free_tables(version, level).map(|table| table.info().file_bytes).sum();
+        let unreserved_bytes: u64 = unreserved_tables(version, level).map(|table| table.info().file_bytes).sum();
         *score = match level < targets.base_level {
             // These tables are left over from when the base level was higher, and must move down.
-            true if free > 0 => 2.0,
+            true if unreserved_bytes > 0 => 2.0,
             true => 0.0,
-            false => free as f64 / targets.bytes[level] as f64,
+            false => unreserved_bytes as f64 / targets.bytes[level] as f64,
         };
     }
     scores
@@ -160,22 +160,22 @@ pub fn level_bytes(version: &Version) -> [u64; LEVEL_COUNT] {
 
 /// Estimates the compaction debt: the bytes that must be rewritten to bring every level within its
 /// target. Write throttling is based on it.
-pub fn debt(version: &Version, options: &KeyspaceOptions) -> u64 {
+pub fn compaction_debt(version: &Version, options: &KeyspaceOptions) -> u64 {
     let bytes = level_bytes(version);
     let targets = targets(&bytes, options);
-    let l0_due =
+    let level0_needs_compaction =
         level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR) >= 1.0;
-    let mut incoming = if l0_due { bytes[0] } else { 0 };
-    let mut debt = if l0_due { bytes[0] + bytes[targets.base_level] } else { 0 };
+    let mut incoming_bytes = if level0_needs_compaction { bytes[0] } else { 0 };
+    let mut debt_bytes = if level0_needs_compaction { bytes[0] + bytes[targets.base_level] } else { 0 };
     for level in targets.base_level..LEVEL_COUNT - 1 {
-        let excess = (bytes[level] + incoming).saturating_sub(targets.bytes[level]);
-        incoming = excess;
+        let excess = (bytes[level] + incoming_bytes).saturating_sub(targets.bytes[level]);
+        incoming_bytes = excess;
         if excess > 0 && bytes[level] > 0 {
             let ratio = bytes[level + 1] as f64 / bytes[level] as f64;
-            debt += (excess as f64 * (ratio.min(f64::from(options.level_fanout)) + 1.0)) as u64;
+            debt_bytes += (excess as f64 * (ratio.min(f64::from(options.level_fanout)) + 1.0)) as u64;
         }
     }
-    debt
+    debt_bytes
 }
 
 /// The inputs of the picker other than the version and the options.
@@ -199,17 +199,17 @@ pub fn needs_compaction(
     context: PickContext,
 ) -> bool {
     adjusted_scores(version, options, context).iter().any(|score| *score >= 1.0)
-        || version.covered().iter().any(|covered| covered.since <= context.oldest_snapshot)
-        || should_apply_ranges(version, context)
+        || version.covered_tables().iter().any(|covered| covered.covered_since <= context.oldest_snapshot)
+        || should_apply_tombstones(version, context)
             && version
-                .tables_with_unapplied_ranges()
+                .tables_with_unapplied_tombstones()
                 .iter()
-                .any(|(_, table)| version.can_apply_ranges(table, context.oldest_snapshot))
+                .any(|(_, table)| version.can_apply_tombstones(table, context.oldest_snapshot))
 }
 
 /// Returns true if tables should be rewritten just to apply range tombstones.
-fn should_apply_ranges(version: &Version, context: PickContext) -> bool {
-    version.ranges().bytes() > if context.has_slow_scans { 0 } else { RANGE_BYTES_SOFT }
+fn should_apply_tombstones(version: &Version, context: PickContext) -> bool {
+    version.range_tombstones().bytes() > if context.has_slow_scans { 0 } else { RANGE_TOMBSTONE_BYTES_SOFT }
 }
 
 /// Returns the scores adjusted for the workload. A write-only workload raises the L0 trigger. A
@@ -222,7 +222,7 @@ fn adjusted_scores(
 ) -> [f64; LEVEL_COUNT] {
     let mut scores = scores(version, options);
     // Keep the lower trigger if there is a compaction filter, so that it sees new data promptly.
-    if !context.reads_active && !context.writes_idle && version.filter().is_none() {
+    if !context.reads_active && !context.writes_idle && version.compaction_filter().is_none() {
         scores[0] =
             level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR);
     }
@@ -244,20 +244,20 @@ fn adjusted_scores(
 /// to `level_base_bytes`.
 fn is_oversized(version: &Version, options: &KeyspaceOptions, level: usize) -> bool {
     let bytes = level_bytes(version);
-    let next = if level == 0 { targets(&bytes, options).base_level } else { level + 1 };
+    let next_level = if level == 0 { targets(&bytes, options).base_level } else { level + 1 };
     let overlaps_level = |other: usize, table: &Table| {
         let info = table.info();
         let mut overlapping =
             version.level(other).overlapping_tables(&info.smallest, &info.largest);
         overlapping.any(|overlapping| overlapping.number() != table.number())
     };
-    let from = if level == 0 { 0 } else { level + 1 };
-    bytes[level].saturating_mul(options.level_fanout.into()) > bytes[next]
+    let first_level = if level == 0 { 0 } else { level + 1 };
+    bytes[level].saturating_mul(options.level_fanout.into()) > bytes[next_level]
         && version
             .level(level)
             .tables()
             .iter()
-            .any(|it| (from..LEVEL_COUNT).any(|at| overlaps_level(at, it)))
+            .any(|table| (first_level..LEVEL_COUNT).any(|other_level| overlaps_level(other_level, table)))
 }
 
 /// Returns true if more than half of the table's entries are tombstones, and there are enough of
@@ -274,8 +274,8 @@ pub fn pick(
     version: &Arc<Version>,
     options: &KeyspaceOptions,
     context: PickContext,
-) -> Option<(f64, Plan)> {
-    let plan = |output_level, inputs, action| Plan {
+) -> Option<(f64, CompactionPlan)> {
+    let plan = |output_level, inputs, action| CompactionPlan {
         keyspace,
         output_level,
         inputs,
@@ -284,26 +284,26 @@ pub fn pick(
         options: options.clone(),
     };
     let covered =
-        version.covered().iter().filter(|covered| covered.since <= context.oldest_snapshot);
+        version.covered_tables().iter().filter(|covered| covered.covered_since <= context.oldest_snapshot);
     let covered: Inputs = covered
         .filter(|covered| !covered.table.is_busy())
         .map(|covered| (covered.level, Arc::clone(&covered.table)))
         .collect();
     if let Some((level, _)) = covered.last() {
         // Dropping tables frees space at almost no cost, so it takes priority.
-        return Some((SCORE_DROP, plan(*level, covered, Action::Drop)));
+        return Some((SCORE_DROP, plan(*level, covered, CompactionAction::Drop)));
     }
     let scores = adjusted_scores(version, options, context);
-    let mut order: Vec<usize> =
+    let mut levels_by_score: Vec<usize> =
         (0..LEVEL_COUNT - 1).filter(|&level| scores[level] >= 1.0).collect();
-    order.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
+    levels_by_score.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
     let base_level = targets(&level_bytes(version), options).base_level;
-    for level in order {
+    for level in levels_by_score {
         let inputs =
-            if level == 0 { pick_level0(version, base_level) } else { pick_sorted(version, level) };
+            if level == 0 { pick_level0(version, base_level) } else { pick_sorted_level(version, level) };
         if let Some((output_level, inputs)) = inputs {
-            let is_move = can_move(version, level, output_level, &inputs, options);
-            let action = if is_move { Action::Move } else { Action::Merge };
+            let is_move = can_trivially_move(version, level, output_level, &inputs, options);
+            let action = if is_move { CompactionAction::TrivialMove } else { CompactionAction::Merge };
             let (output_level, inputs) = match level == 0 && !is_move {
                 true => extend_to_next_level(version, output_level, &inputs)
                     .unwrap_or((output_level, inputs)),
@@ -312,17 +312,17 @@ pub fn pick(
             return Some((scores[level], plan(output_level, inputs, action)));
         }
     }
-    if should_apply_ranges(version, context) {
-        let candidates = version.tables_with_unapplied_ranges().iter().filter(|(_, table)| {
-            !table.is_busy() && version.can_apply_ranges(table, context.oldest_snapshot)
+    if should_apply_tombstones(version, context) {
+        let candidates = version.tables_with_unapplied_tombstones().iter().filter(|(_, table)| {
+            !table.is_busy() && version.can_apply_tombstones(table, context.oldest_snapshot)
         });
         for &(level, ref table) in candidates {
             if level > 0 {
                 // The output stays in the same level, so the order of versions cannot change.
-                return Some((1.0, plan(level, vec![(level, Arc::clone(table))], Action::Merge)));
+                return Some((1.0, plan(level, vec![(level, Arc::clone(table))], CompactionAction::Merge)));
             }
             if let Some((output_level, inputs)) = pick_level0(version, base_level) {
-                return Some((1.0, plan(output_level, inputs, Action::Merge)));
+                return Some((1.0, plan(output_level, inputs, CompactionAction::Merge)));
             }
         }
     }
@@ -334,17 +334,17 @@ type Inputs = Vec<(usize, Arc<Table>)>;
 /// Picks all of L0 for compaction into the base level, or into a higher level that has leftover
 /// tables in the same key range. Returns the output level and the inputs.
 fn pick_level0(version: &Version, base_level: usize) -> Option<(usize, Inputs)> {
-    let upper = version.level(0).tables();
-    if upper.iter().any(|table| table.is_busy()) {
+    let level0_tables = version.level(0).tables();
+    if level0_tables.iter().any(|table| table.is_busy()) {
         return None;
     }
-    let (smallest, largest) = range_of(upper.iter())?;
+    let (smallest, largest) = key_range_of(level0_tables.iter())?;
     // Output to the first level that overlaps the range, so that newer data never moves below
     // older.
     let output_level = (1..base_level)
         .find(|&level| version.level(level).overlapping_tables(smallest, largest).next().is_some())
         .unwrap_or(base_level);
-    let inputs = upper.iter().map(|table| (0, Arc::clone(table))).collect();
+    let inputs = level0_tables.iter().map(|table| (0, Arc::clone(table))).collect();
     add_output_level_inputs(version, output_level, smallest, largest, inputs)
 }
 
@@ -356,33 +356,33 @@ fn extend_to_next_level(
     output_level: usize,
     inputs: &Inputs,
 ) -> Option<(usize, Inputs)> {
-    let (smallest, largest) = range_of(inputs.iter().map(|(_, table)| table))?;
+    let (smallest, largest) = key_range_of(inputs.iter().map(|(_, table)| table))?;
     let next = Some(output_level + 1).filter(|&next| next < LEVEL_COUNT)?;
-    let (_, deeper) = add_output_level_inputs(version, next, smallest, largest, inputs.clone())?;
-    let bytes = bytes_of(inputs);
-    (bytes + 1..=2 * bytes).contains(&bytes_of(&deeper)).then_some((next, deeper))
+    let (_, extended_inputs) = add_output_level_inputs(version, next, smallest, largest, inputs.clone())?;
+    let bytes = total_bytes(inputs);
+    (bytes + 1..=2 * bytes).contains(&total_bytes(&extended_inputs)).then_some((next, extended_inputs))
 }
 
-fn bytes_of(inputs: &Inputs) -> u64 {
+fn total_bytes(inputs: &Inputs) -> u64 {
     inputs.iter().map(|(_, table)| table.info().file_bytes).sum()
 }
 
 /// Picks the table of a sorted level that overlaps the fewest bytes in the next level relative to
 /// its own size. Tombstone-dense tables take priority.
-fn pick_sorted(version: &Version, level: usize) -> Option<(usize, Inputs)> {
+fn pick_sorted_level(version: &Version, level: usize) -> Option<(usize, Inputs)> {
     let output_level = level + 1;
     let cost = |table: &Arc<Table>| {
         let info = table.info();
-        let below = version.level(output_level).overlapping_tables(&info.smallest, &info.largest);
-        let below: u64 = below.map(|lower| lower.info().file_bytes).sum();
+        let overlap = version.level(output_level).overlapping_tables(&info.smallest, &info.largest);
+        let overlap: u64 = overlap.map(|lower| lower.info().file_bytes).sum();
         (
             !is_tombstone_dense(table),
-            below.saturating_mul(1024) / info.file_bytes.max(1),
+            overlap.saturating_mul(1024) / info.file_bytes.max(1),
             info.table_id,
         )
     };
     let mut candidates: Vec<_> =
-        free_tables(version, level).map(|table| (cost(table), table)).collect();
+        unreserved_tables(version, level).map(|table| (cost(table), table)).collect();
     candidates.sort_by_key(|(cost, _)| *cost);
     candidates.into_iter().find_map(|(_, table)| {
         let info = table.info();
@@ -410,30 +410,30 @@ fn add_output_level_inputs(
 
 /// Returns true if a trivial move is possible. That requires disjoint inputs from one level, the
 /// same compression in both levels, and limited overlap with the grandparent level.
-fn can_move(
+fn can_trivially_move(
     version: &Version,
     level: usize,
-    output: usize,
+    output_level: usize,
     inputs: &Inputs,
     options: &KeyspaceOptions,
 ) -> bool {
-    if options.compression[level] != options.compression[output] {
+    if options.compression[level] != options.compression[output_level] {
         return false;
     }
     // The compaction filter must see the entries, and tables that span a guard key (a user-chosen
     // table boundary) must be split.
     let spans_guard_key = inputs.iter().any(|(_, table)| spans_guard_key(version, table));
-    if version.filter().is_some() || spans_guard_key {
+    if version.compaction_filter().is_some() || spans_guard_key {
         return false;
     }
     // Flush outputs are the size of a memtable, not the target table size. Merge them if they are
     // too large, or too small: every table is a file that readers keep open.
-    let mean = bytes_of(inputs) / inputs.len().max(1) as u64;
-    if level == 0 && !(options.table_bytes / 4..=options.table_bytes).contains(&mean) {
+    let mean_bytes = total_bytes(inputs) / inputs.len().max(1) as u64;
+    if level == 0 && !(options.table_bytes / 4..=options.table_bytes).contains(&mean_bytes) {
         return false;
     }
     // Merge tombstone-dense tables instead of moving them, because a merge may drop the tombstones.
-    if inputs.iter().any(|(at, table)| *at != level || is_tombstone_dense(table)) {
+    if inputs.iter().any(|(table_level, table)| *table_level != level || is_tombstone_dense(table)) {
         return false;
     }
     let mut ranges: Vec<_> =
@@ -442,22 +442,22 @@ fn can_move(
     if ranges.windows(2).any(|pair| pair[0].1 >= pair[1].0) {
         return false;
     }
-    let Some((smallest, largest)) = range_of(inputs.iter().map(|(_, table)| table)) else {
+    let Some((smallest, largest)) = key_range_of(inputs.iter().map(|(_, table)| table)) else {
         return false;
     };
-    let below: u64 = match version.levels().get(output + 1) {
+    let grandparent_overlap_bytes: u64 = match version.levels().get(output_level + 1) {
         Some(grandparents) => grandparents
             .overlapping_tables(smallest, largest)
             .map(|table| table.info().file_bytes)
             .sum(),
         None => 0,
     };
-    below <= options.table_bytes.saturating_mul(u64::from(options.level_fanout))
+    grandparent_overlap_bytes <= options.table_bytes.saturating_mul(u64::from(options.level_fanout))
 }
 
 /// Returns true if the table spans a guard key.
 fn spans_guard_key(version: &Version, table: &Table) -> bool {
-    version.guards().splits(&table.info().smallest, &table.info().largest)
+    version.guard_keys().splits(&table.info().smallest, &table.info().largest)
 }
 
 /// Plans a manual compaction into the last level of all tables that overlap `range`, or of the
@@ -467,26 +467,26 @@ fn spans_guard_key(version: &Version, table: &Table) -> bool {
 /// The range widens from level to level. Tables in deeper levels that overlap a chosen table are
 /// older and must be included, while tables in higher levels are newer and may stay. The caller
 /// must ensure that no table is busy.
-pub fn pick_range(
+pub fn pick_manual_compaction(
     keyspace: KeyspaceId,
     version: &Arc<Version>,
     options: &KeyspaceOptions,
     range: Option<(&[u8], &[u8])>,
-) -> Option<Plan> {
-    let all = version.levels().iter().flat_map(|level| level.tables());
+) -> Option<CompactionPlan> {
+    let all_tables = version.levels().iter().flat_map(|level| level.tables());
     let (mut smallest, mut largest) = match range {
         Some(range) => range,
-        None => range_of(all)?,
+        None => key_range_of(all_tables)?,
     };
     let mut inputs: Inputs = Vec::new();
     for level in 0..LEVEL_COUNT {
         loop {
             let overlapping = || version.level(level).overlapping_tables(smallest, largest);
-            let Some((low, high)) = range_of(overlapping()) else { break };
-            let grown = low < smallest || high > largest;
+            let Some((low, high)) = key_range_of(overlapping()) else { break };
+            let range_grew = low < smallest || high > largest;
             (smallest, largest) = (low.min(smallest), high.max(largest));
             // In L0 a wider range may overlap more tables. A sorted level needs only one pass.
-            if !grown || level > 0 {
+            if !range_grew || level > 0 {
                 let chosen: Vec<_> = if level == 0 {
                     overlapping().collect()
                 } else {
@@ -499,13 +499,13 @@ pub fn pick_range(
     }
     let last = LEVEL_COUNT - 1;
     let is_clean =
-        |table: &Table| table.info().tombstone_count == 0 && !version.has_unapplied_ranges(table);
+        |table: &Table| table.info().tombstone_count == 0 && !version.has_unapplied_tombstones(table);
     // With a compaction filter, always rewrite: its decisions may have changed.
     let is_fully_compacted = |(level, table): &(usize, Arc<Table>)| {
         *level == last
             && is_clean(table)
             && !spans_guard_key(version, table)
-            && version.filter().is_none()
+            && version.compaction_filter().is_none()
     };
     if inputs.iter().all(is_fully_compacted) {
         return None;
@@ -514,11 +514,11 @@ pub fn pick_range(
     // L0 tables may hold several versions of a key for snapshots that no longer exist, so merge
     // them.
     let is_move = level > 0
-        && can_move(version, level, last, &inputs, options)
+        && can_trivially_move(version, level, last, &inputs, options)
         && inputs.iter().all(|(_, table)| is_clean(table));
-    let action = if is_move { Action::Move } else { Action::Merge };
+    let action = if is_move { CompactionAction::TrivialMove } else { CompactionAction::Merge };
     let (version, options) = (Arc::clone(version), options.clone());
-    Some(Plan { keyspace, output_level: last, inputs, action, version, options })
+    Some(CompactionPlan { keyspace, output_level: last, inputs, action, version, options })
 }
 
 fn overlapping_in_level<'a>(
@@ -530,14 +530,14 @@ fn overlapping_in_level<'a>(
     version.level(level).overlapping_tables(smallest, largest).collect()
 }
 
-fn free_tables(version: &Version, level: usize) -> impl Iterator<Item = &Arc<Table>> {
+fn unreserved_tables(version: &Version, level: usize) -> impl Iterator<Item = &Arc<Table>> {
     version.level(level).tables().iter().filter(|table| !table.is_busy())
 }
 
-fn range_of<'a>(tables: impl Iterator<Item = &'a Arc<Table>>) -> Option<(&'a [u8], &'a [u8])> {
+fn key_range_of<'a>(tables: impl Iterator<Item = &'a Arc<Table>>) -> Option<(&'a [u8], &'a [u8])> {
     tables
         .map(|table| (&table.info().smallest[..], &table.info().largest[..]))
-        .reduce(|all, one| (all.0.min(one.0), all.1.max(one.1)))
+        .reduce(|combined, range| (combined.0.min(range.0), combined.1.max(range.1)))
 }
 
 #[cfg(test)]
@@ -547,11 +547,11 @@ mod tests {
 
     /// Picks a compaction with 2 L0 tables for "d" to "m" above the tables in `below`, while table
     /// number `busy` is reserved. Returns the output level and the input file numbers.
-    fn picked(below: &[(usize, u64, &[u8], &[u8])], busy: u64) -> (usize, Vec<u64>) {
+    fn pick_level0_inputs(below: &[(usize, u64, &[u8], &[u8])], busy: u64) -> (usize, Vec<u64>) {
         let level0: [(usize, u64, &[u8], &[u8]); 2] = [(0, 101, b"d", b"m"), (0, 102, b"d", b"m")];
         let version = Arc::new(version_of(&[&level0, below].concat()));
         let tables = version.levels().iter().flat_map(|level| level.tables());
-        tables.filter(|it| it.number().0 == busy).for_each(|it| assert!(it.try_reserve()));
+        tables.filter(|table| table.number().0 == busy).for_each(|table| assert!(table.try_reserve()));
         let options = KeyspaceOptions { level0_tables: 1, ..KeyspaceOptions::default() };
         let context = PickContext {
             oldest_snapshot: 0,
@@ -560,7 +560,7 @@ mod tests {
             writes_idle: false,
         };
         let (_, plan) = pick(KeyspaceId(0), &version, &options, context).unwrap();
-        let mut numbers: Vec<u64> = plan.inputs.iter().map(|(_, it)| it.number().0).collect();
+        let mut numbers: Vec<u64> = plan.inputs.iter().map(|(_, table)| table.number().0).collect();
         numbers.sort_unstable();
         (plan.output_level, numbers)
     }
@@ -571,8 +571,8 @@ mod tests {
         // table 1, not the L0 tables.
         let below: [(usize, u64, &[u8], &[u8]); 4] =
             [(5, 1, b"b", b"e"), (6, 2, b"a", b"c"), (6, 3, b"f", b"g"), (6, 4, b"x", b"z")];
-        assert_eq!(picked(&below, 0), (6, vec![1, 2, 3, 101, 102]));
-        assert_eq!(picked(&below, 2), (5, vec![1, 101, 102]), "table 2 is reserved by another job");
+        assert_eq!(pick_level0_inputs(&below, 0), (6, vec![1, 2, 3, 101, 102]));
+        assert_eq!(pick_level0_inputs(&below, 2), (5, vec![1, 101, 102]), "table 2 is reserved by another job");
     }
 
     #[test]
@@ -580,8 +580,8 @@ mod tests {
         let keys: [&[u8]; 4] = [b"e", b"f", b"g", b"h"];
         let mut below: Vec<_> = keys.iter().zip(2..).map(|(key, id)| (6, id, *key, *key)).collect();
         below.push((5, 1, b"b", b"e"));
-        assert_eq!(picked(&below, 0), (5, vec![1, 101, 102]));
-        let apart: [(usize, u64, &[u8], &[u8]); 2] = [(5, 1, b"b", b"e"), (6, 2, b"x", b"z")];
-        assert_eq!(picked(&apart, 0), (5, vec![1, 101, 102]));
+        assert_eq!(pick_level0_inputs(&below, 0), (5, vec![1, 101, 102]));
+        let disjoint: [(usize, u64, &[u8], &[u8]); 2] = [(5, 1, b"b", b"e"), (6, 2, b"x", b"z")];
+        assert_eq!(pick_level0_inputs(&disjoint, 0), (5, vec![1, 101, 102]));
     }
 }

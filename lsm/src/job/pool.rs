@@ -44,7 +44,7 @@ impl Pool {
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the thread cannot be created.
-    pub fn start(
+    pub fn spawn(
         &self,
         name: &str,
         priority: Priority,
@@ -66,10 +66,10 @@ impl Pool {
     /// A thread's panic is not propagated, because its message has already been printed.
     pub fn join(&self) {
         let threads = std::mem::take(&mut *self.threads.lock());
-        let own = thread::current().id();
+        let current_id = thread::current().id();
         for thread in threads {
             // A pool thread may drop the last handle to the database, and it cannot join itself.
-            if thread.thread().id() != own {
+            if thread.thread().id() != current_id {
                 let _ = thread.join();
             }
         }

@@ -13,7 +13,7 @@
 
 use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag};
 use crate::base::planted::{Bug, planted};
-use crate::base::range_deletes::RangeDeletes;
+use crate::base::range_tombstones::RangeTombstones;
 
 /// The decision for one entry.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -43,10 +43,10 @@ pub struct Retain {
     snapshots: Vec<SequenceNumber>,
     bottommost: bool,
     stripe: usize,
-    ranges: RangeDeletes,
+    range_tombstones: RangeTombstones,
     /// Sequence numbers of the range tombstones that cover the current key, newest first. They
     /// apply up to `covering_end` (exclusive).
-    covering: Vec<SequenceNumber>,
+    covering_sequences: Vec<SequenceNumber>,
     covering_end: Option<Vec<u8>>,
     is_covering_loaded: bool,
     /// True if the previous entry was a merge operand in the current stripe.
@@ -64,8 +64,8 @@ impl Retain {
             snapshots,
             bottommost,
             stripe: 0,
-            ranges: RangeDeletes::default(),
-            covering: Vec::new(),
+            range_tombstones: RangeTombstones::default(),
+            covering_sequences: Vec::new(),
             covering_end: None,
             is_covering_loaded: false,
             in_operands: false,
@@ -82,12 +82,12 @@ impl Retain {
     /// Returns true if the sequence number of the current value can be set to 0.
     fn can_zero_sequence(&self) -> bool {
         // A value that is newer than a range tombstone covering its key must remain newer.
-        self.bottommost && self.stripe == 0 && self.covering.is_empty() && !self.preserves_sequences
+        self.bottommost && self.stripe == 0 && self.covering_sequences.is_empty() && !self.preserves_sequences
     }
 
     /// Sets the range tombstones to apply. Entries that they cover are dropped.
-    pub fn with_range_deletes(mut self, ranges: RangeDeletes) -> Retain {
-        self.ranges = ranges;
+    pub fn with_range_tombstones(mut self, range_tombstones: RangeTombstones) -> Retain {
+        self.range_tombstones = range_tombstones;
         self
     }
 
@@ -107,8 +107,8 @@ impl Retain {
     /// because TTL expiry can add range tombstones that are newer than some still held in a
     /// memtable.
     pub fn applied_up_to(&self, known_up_to: SequenceNumber) -> SequenceNumber {
-        let oldest = self.snapshots.first().copied().unwrap_or(SEQUENCE_MAX);
-        self.ranges.newest(oldest).max(known_up_to).min(oldest)
+        let oldest_snapshot = self.snapshots.first().copied().unwrap_or(SEQUENCE_MAX);
+        self.range_tombstones.newest_visible(oldest_snapshot).max(known_up_to).min(oldest_snapshot)
     }
 
     /// Returns the tag to write for a value merged from operands, with the sequence number zeroed
@@ -125,7 +125,7 @@ impl Retain {
 
     /// Returns true if no older version of the key can exist below the output level. See
     /// [`Retain::decide`] for `may_exist_below`.
-    pub fn nothing_below(&self, may_exist_below: impl FnOnce() -> bool) -> bool {
+    pub fn is_absent_below(&self, may_exist_below: impl FnOnce() -> bool) -> bool {
         self.bottommost || !may_exist_below()
     }
 
@@ -143,14 +143,14 @@ impl Retain {
     }
 
     /// Updates `covering_sequences` for `key`. Keys must be passed in ascending order.
-    fn load_covering_ranges(&mut self, key: &[u8]) {
+    fn load_covering_tombstones(&mut self, key: &[u8]) {
         if self.is_covering_loaded && self.covering_end.as_ref().is_none_or(|to| key < &to[..]) {
             return;
         }
-        let fragment = self.ranges.fragment_at(key);
-        self.covering.clear();
-        self.covering.extend_from_slice(fragment.sequences);
-        self.covering_end = fragment.to.map(<[u8]>::to_vec);
+        let fragment = self.range_tombstones.fragment_at(key);
+        self.covering_sequences.clear();
+        self.covering_sequences.extend_from_slice(fragment.sequences);
+        self.covering_end = fragment.end.map(<[u8]>::to_vec);
         self.is_covering_loaded = true;
     }
 
@@ -167,8 +167,8 @@ impl Retain {
         tag: Tag,
         may_exist_below: impl FnOnce() -> bool,
     ) -> Verdict {
-        if !self.ranges.is_empty() && !same_key {
-            self.load_covering_ranges(key);
+        if !self.range_tombstones.is_empty() && !same_key {
+            self.load_covering_tombstones(key);
         }
         let stripe = match self.snapshots.first() {
             None => 0,
@@ -183,8 +183,8 @@ impl Retain {
         let next_snapshot = self.snapshots.get(stripe).copied().unwrap_or(SEQUENCE_MAX);
         let next_snapshot =
             if planted(Bug::RangeDeleteIgnoresSnapshot) { SEQUENCE_MAX } else { next_snapshot };
-        let hides = |&range: &SequenceNumber| range > tag.sequence() && range <= next_snapshot;
-        let is_hidden = self.covering.iter().any(hides);
+        let hides = |&tombstone_sequence: &SequenceNumber| tombstone_sequence > tag.sequence() && tombstone_sequence <= next_snapshot;
+        let is_hidden = self.covering_sequences.iter().any(hides);
         self.in_operands = tag.kind() == Kind::Merge && !is_hidden;
         match tag.kind() {
             Kind::Merge if !is_hidden => return Verdict::Operand,
@@ -212,26 +212,26 @@ impl Retain {
 mod tests {
     use super::*;
 
-    fn run(
+    fn decide_all(
         snapshots: &[u64],
         bottommost: bool,
-        below: bool,
+        may_exist_below: bool,
         tags: &[(u64, Kind)],
     ) -> Vec<(u64, Verdict)> {
         let mut retain = Retain::new(snapshots.to_vec(), bottommost);
         let decide = |(index, &(sequence, kind)): (usize, &(u64, Kind))| {
-            (sequence, retain.decide(b"k", index > 0, Tag::new(sequence, kind), || below))
+            (sequence, retain.decide(b"k", index > 0, Tag::new(sequence, kind), || may_exist_below))
         };
         tags.iter().enumerate().map(decide).collect()
     }
 
     #[test]
-    fn range_delete_drops_entries_unless_a_snapshot_sees_them() {
+    fn range_tombstone_drops_entries_unless_a_snapshot_sees_them() {
         use Verdict::{DropShadowed, Keep, KeepZeroSequence};
         let decide = |snapshots: &[u64], key: &[u8], tags: &[u64]| -> Vec<Verdict> {
-            let mut ranges = RangeDeletes::default();
-            ranges.add(b"b", b"d", 6);
-            let mut retain = Retain::new(snapshots.to_vec(), true).with_range_deletes(ranges);
+            let mut range_tombstones = RangeTombstones::default();
+            range_tombstones.add(b"b", b"d", 6);
+            let mut retain = Retain::new(snapshots.to_vec(), true).with_range_tombstones(range_tombstones);
             let tags = tags.iter().enumerate();
             tags.map(|(i, &s)| retain.decide(key, i > 0, Tag::new(s, Kind::Put), || false))
                 .collect()
@@ -245,25 +245,25 @@ mod tests {
         // not.
         assert_eq!(decide(&[5], b"c", &[8, 5, 3]), [Keep, Keep, DropShadowed]);
         assert_eq!(decide(&[6], b"c", &[8, 5, 3]), [Keep, DropShadowed, DropShadowed]);
-        let mut ranges = RangeDeletes::default();
-        ranges.add(b"b", b"d", 6);
-        ranges.add(b"x", b"", 9);
+        let mut range_tombstones = RangeTombstones::default();
+        range_tombstones.add(b"b", b"d", 6);
+        range_tombstones.add(b"x", b"", 9);
         assert_eq!(
-            Retain::new(vec![], false).with_range_deletes(ranges.clone()).applied_up_to(0),
+            Retain::new(vec![], false).with_range_tombstones(range_tombstones.clone()).applied_up_to(0),
             9
         );
         assert_eq!(
-            Retain::new(vec![], false).with_range_deletes(ranges.clone()).applied_up_to(12),
+            Retain::new(vec![], false).with_range_tombstones(range_tombstones.clone()).applied_up_to(12),
             12
         );
-        assert_eq!(Retain::new(vec![8], false).with_range_deletes(ranges).applied_up_to(12), 8);
+        assert_eq!(Retain::new(vec![8], false).with_range_tombstones(range_tombstones).applied_up_to(12), 8);
     }
 
     #[test]
     fn only_newest_version_is_kept_without_snapshots() {
         use Verdict::{DropShadowed, Keep};
         let tags = [(9, Kind::Put), (5, Kind::Delete), (1, Kind::Put)];
-        assert_eq!(run(&[], false, true, &tags), [(9, Keep), (5, DropShadowed), (1, DropShadowed)]);
+        assert_eq!(decide_all(&[], false, true, &tags), [(9, Keep), (5, DropShadowed), (1, DropShadowed)]);
     }
 
     #[test]
@@ -272,16 +272,16 @@ mod tests {
         let tags = [(9, Kind::Put), (6, Kind::Put), (5, Kind::Put), (4, Kind::Put), (1, Kind::Put)];
         let expected =
             [(9, Keep), (6, DropShadowed), (5, Keep), (4, KeepZeroSequence), (1, DropShadowed)];
-        assert_eq!(run(&[4, 5], true, false, &tags), expected);
+        assert_eq!(decide_all(&[4, 5], true, false, &tags), expected);
     }
 
     #[test]
     fn tombstone_is_kept_while_an_older_version_may_exist() {
         use Verdict::{DropShadowed, DropTombstone, Keep};
         let tags = [(7, Kind::Delete), (3, Kind::Put)];
-        assert_eq!(run(&[], false, true, &tags), [(7, Keep), (3, DropShadowed)]);
-        assert_eq!(run(&[], false, false, &tags), [(7, DropTombstone), (3, DropShadowed)]);
-        assert_eq!(run(&[5], false, false, &tags), [(7, Keep), (3, Keep)]);
-        assert_eq!(run(&[8], true, false, &tags), [(7, DropTombstone), (3, DropShadowed)]);
+        assert_eq!(decide_all(&[], false, true, &tags), [(7, Keep), (3, DropShadowed)]);
+        assert_eq!(decide_all(&[], false, false, &tags), [(7, DropTombstone), (3, DropShadowed)]);
+        assert_eq!(decide_all(&[5], false, false, &tags), [(7, Keep), (3, Keep)]);
+        assert_eq!(decide_all(&[8], true, false, &tags), [(7, DropTombstone), (3, DropShadowed)]);
     }
 }

@@ -1,7 +1,7 @@
 //! The main loop shared by flush and compaction. It reads sorted entries, drops those that no
 //! reader can see, applies the merge operator and the compaction filter, and writes the rest.
 
-use crate::base::compaction_filter::FilterVerdict;
+use crate::base::compaction_filter::FilterDecision;
 use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
 use crate::base::key::{Kind, Tag};
@@ -33,7 +33,7 @@ pub struct Hooks<C, B, P> {
     /// Returns true if an older version of a key may exist below the output level.
     pub may_exist_below: B,
     /// Called about once per millisecond for periodic work.
-    pub pause: P,
+    pub on_pause: P,
 }
 
 /// The user-supplied code that is applied to a keyspace's entries.
@@ -57,13 +57,13 @@ pub fn rewrite(
     retain: &mut Retain,
     callbacks: UserCallbacks<'_>,
     output: &mut Output<'_>,
-    work: &mut JobStats,
+    stats: &mut JobStats,
     mut hooks: Hooks<impl FnMut(&[u8], u64) -> bool, impl Fn(&[u8]) -> bool, impl Fn()>,
 ) -> Result<()> {
     let mut last_key: Vec<u8> = Vec::new();
     let UserCallbacks { operator, filter } = callbacks;
     let mut operands = OperandBuffer::new(operator);
-    let mut since_pause = 0;
+    let mut bytes_since_pause = 0;
     let mut permit: Option<BytePermit<'_>> = None;
     cursor.seek_to_first()?;
     while cursor.valid() {
@@ -77,13 +77,13 @@ pub fn rewrite(
                 continue;
             }
         }
-        let same_key = work.keys_in > 0 && key == &last_key[..];
+        let same_key = stats.keys_in > 0 && key == &last_key[..];
         if !same_key {
             if !operands.is_empty() {
-                let base = retain.nothing_below(|| (hooks.may_exist_below)(&last_key));
+                let base = retain.is_absent_below(|| (hooks.may_exist_below)(&last_key));
                 // `Some(None)` means that the key is known to have no base value.
                 let base = base.then_some(None);
-                finish_operands(retain, output, work, &mut operands, filter, &last_key, base)?;
+                finish_operands(retain, output, stats, &mut operands, filter, &last_key, base)?;
             }
             if (hooks.split_before)(key, output.table_bytes()) {
                 output.finish_table()?;
@@ -91,14 +91,14 @@ pub fn rewrite(
             last_key.clear();
             last_key.extend_from_slice(key);
         }
-        let stripe = retain.stripe();
+        let previous_stripe = retain.stripe();
         let verdict = retain.decide(key, same_key, tag, || (hooks.may_exist_below)(key));
-        if !operands.is_empty() && retain.stripe() != stripe {
+        if !operands.is_empty() && retain.stripe() != previous_stripe {
             // The entry is in another snapshot stripe: a snapshot separates it from the buffered
             // operands, so they cannot be merged.
-            work.record_operands_written(operands.write_unmerged(output, key)?);
+            stats.record_operands_written(operands.write_unmerged(output, key)?);
         }
-        let kept = match verdict {
+        let output_entry = match verdict {
             Verdict::Keep => Some(tag),
             Verdict::KeepZeroSequence => Some(Tag(u64::from(tag.kind_byte()))),
             Verdict::DropShadowed | Verdict::DropTombstone => None,
@@ -109,11 +109,11 @@ pub fn rewrite(
             Verdict::MergeBase => {
                 let base = (tag.kind() == Kind::Put).then_some(value);
                 let is_merged =
-                    finish_operands(retain, output, work, &mut operands, filter, key, Some(base))?;
+                    finish_operands(retain, output, stats, &mut operands, filter, key, Some(base))?;
                 (!is_merged).then_some(tag)
             }
             Verdict::DropCoveredBase => {
-                finish_operands(retain, output, work, &mut operands, filter, key, Some(None))?;
+                finish_operands(retain, output, stats, &mut operands, filter, key, Some(None))?;
                 None
             }
         };
@@ -121,46 +121,46 @@ pub fn rewrite(
             && matches!(verdict, Verdict::Keep | Verdict::KeepZeroSequence)
             && tag.kind() == Kind::Put
             && retain.is_newer_than_snapshots();
-        let filter_verdict = match should_filter {
+        let filter_decision = match should_filter {
             true => filter.apply(key, tag, value),
-            false => FilterVerdict::Keep,
+            false => FilterDecision::Keep,
         };
-        let kept = match filter_verdict {
-            FilterVerdict::Keep => kept.map(|tag| (tag, None)),
-            FilterVerdict::Replace(value) => kept.map(|tag| (tag, Some(value))),
-            FilterVerdict::Remove => {
+        let output_entry = match filter_decision {
+            FilterDecision::Keep => output_entry.map(|tag| (tag, None)),
+            FilterDecision::Replace(value) => output_entry.map(|tag| (tag, Some(value))),
+            FilterDecision::Remove => {
                 let can_drop = retain.has_no_snapshots()
-                    && retain.nothing_below(|| (hooks.may_exist_below)(key));
+                    && retain.is_absent_below(|| (hooks.may_exist_below)(key));
                 let tombstone = Tag::new(tag.sequence(), Kind::Delete);
                 (!can_drop).then_some((tombstone, Some(Vec::new())))
             }
         };
-        match kept {
-            Some((tag, changed)) => {
-                output.add(key, tag, changed.as_deref().unwrap_or(value))?;
-                work.versions_kept += u64::from(same_key && tag.kind() != Kind::Merge);
+        match output_entry {
+            Some((tag, new_value)) => {
+                output.add(key, tag, new_value.as_deref().unwrap_or(value))?;
+                stats.versions_kept += u64::from(same_key && tag.kind() != Kind::Merge);
             }
             None => {
-                work.keys_dropped += 1;
-                work.tombstones_dropped += u64::from(verdict == Verdict::DropTombstone);
+                stats.keys_dropped += 1;
+                stats.tombstones_dropped += u64::from(verdict == Verdict::DropTombstone);
             }
         }
-        work.keys_in += 1;
-        since_pause += ENTRY_COST_BYTES + key.len() + value.len();
-        if since_pause >= PAUSE_EVERY_BYTES {
-            since_pause = 0;
+        stats.keys_in += 1;
+        bytes_since_pause += ENTRY_COST_BYTES + key.len() + value.len();
+        if bytes_since_pause >= PAUSE_EVERY_BYTES {
+            bytes_since_pause = 0;
             if value.len() < HUGE_VALUE_BYTES {
                 permit = None;
             }
             context.check_open()?;
-            (hooks.pause)();
+            (hooks.on_pause)();
             context.cpu_throttle.pause();
         }
         cursor.next()?;
     }
     if !operands.is_empty() {
-        let base = retain.nothing_below(|| (hooks.may_exist_below)(&last_key)).then_some(None);
-        finish_operands(retain, output, work, &mut operands, filter, &last_key, base)?;
+        let base = retain.is_absent_below(|| (hooks.may_exist_below)(&last_key)).then_some(None);
+        finish_operands(retain, output, stats, &mut operands, filter, &last_key, base)?;
     }
     Ok(())
 }
@@ -172,7 +172,7 @@ fn wait_for_memory<'a>(
     cursor: &mut impl EntryCursor,
     bytes: u64,
 ) -> Result<BytePermit<'a>> {
-    let semaphore = context.cache.budget().huge_values();
+    let semaphore = context.cache.budget().huge_value_semaphore();
     if let Some(permit) = semaphore.acquire(bytes, Duration::ZERO) {
         return Ok(permit);
     }
@@ -196,7 +196,7 @@ fn wait_for_memory<'a>(
 fn finish_operands(
     retain: &Retain,
     output: &mut Output<'_>,
-    work: &mut JobStats,
+    stats: &mut JobStats,
     operands: &mut OperandBuffer,
     filter: &mut FilterRunner,
     key: &[u8],
@@ -205,24 +205,24 @@ fn finish_operands(
     if let Some(base) = base
         && let Some((tag, value)) = operands.take_value(key, base)?
     {
-        let filter_verdict = match filter.is_enabled() && retain.is_newer_than_snapshots() {
+        let filter_decision = match filter.is_enabled() && retain.is_newer_than_snapshots() {
             true => filter.apply(key, tag, &value),
-            false => FilterVerdict::Keep,
+            false => FilterDecision::Keep,
         };
-        match filter_verdict {
-            FilterVerdict::Keep => output.add(key, retain.merged_value_tag(tag), &value)?,
-            FilterVerdict::Replace(value) => {
+        match filter_decision {
+            FilterDecision::Keep => output.add(key, retain.merged_value_tag(tag), &value)?,
+            FilterDecision::Replace(value) => {
                 output.add(key, retain.merged_value_tag(tag), &value)?
             }
             // An older version may exist below, so write a tombstone. If there is none, the next
             // compaction drops the tombstone.
-            FilterVerdict::Remove => {
+            FilterDecision::Remove => {
                 output.add(key, Tag::new(tag.sequence(), Kind::Delete), &[])?
             }
         }
-        work.record_operands_written(1);
+        stats.record_operands_written(1);
         return Ok(true);
     }
-    work.record_operands_written(operands.write_unmerged(output, key)?);
+    stats.record_operands_written(operands.write_unmerged(output, key)?);
     Ok(false)
 }

@@ -63,17 +63,17 @@ pub fn nanos_per_byte(backlog: &Backlog) -> f64 {
         |value: f64, soft: f64, hard: f64| ((value - soft) / (hard - soft)).clamp(0.0, 1.0);
     let trigger = backlog.level0_trigger.max(1) as f64;
     // The soft and hard L0 limits are multiples of the compaction trigger.
-    let (soft, hard, merging) = match (backlog.reads_active, backlog.unfiltered_compacting) {
+    let (soft, hard, compacting) = match (backlog.reads_active, backlog.unfiltered_compacting) {
         (false, _) => (12.0, 36.0, 0.0),
         (true, None) => (1.5, 6.0, 0.0),
         // Cap the count. When reads start, the running compaction may contain every table that L0
         // accumulated during a write-only phase.
-        (true, Some(merging)) => (1.0, 5.0, (merging as f64).min(1.5 * trigger)),
+        (true, Some(compacting)) => (1.0, 5.0, (compacting as f64).min(1.5 * trigger)),
     };
-    let tables = fraction(backlog.level0_tables as f64 + merging, trigger * soft, trigger * hard);
+    let level0_pressure = fraction(backlog.level0_tables as f64 + compacting, trigger * soft, trigger * hard);
     let soft = backlog.debt_soft_bytes.max(1) as f64;
-    let debt = fraction(backlog.debt_bytes as f64, soft, soft * 8.0);
-    let pressure = tables.max(debt);
+    let debt_pressure = fraction(backlog.debt_bytes as f64, soft, soft * 8.0);
+    let pressure = level0_pressure.max(debt_pressure);
     pressure * pressure * NANOS_PER_BYTE_MAX
 }
 
@@ -94,7 +94,7 @@ pub struct WriteController {
     is_last_memtable: AtomicBool,
     pending_nanos: AtomicU64,
     slept_nanos: AtomicU64,
-    sleeps: AtomicU64,
+    sleep_count: AtomicU64,
 }
 
 impl WriteController {
@@ -104,18 +104,18 @@ impl WriteController {
     }
 
     /// Sets the number of immutable memtables that are waiting to be flushed.
-    pub fn set_waiting_memtables(&self, waiting: u64) {
-        let is_last = waiting >= MEMTABLE_COUNT_MAX - 1;
+    pub fn set_immutable_memtables(&self, immutable_count: u64) {
+        let is_last = immutable_count >= MEMTABLE_COUNT_MAX - 1;
         self.is_last_memtable.store(is_last, Ordering::Relaxed);
     }
 
     /// Records that a flush of `bytes` took `time`, and that `immutable_count` memtables remain to
     /// be flushed.
-    pub fn record_flush(&self, bytes: u64, time: Duration, waiting: u64) {
+    pub fn record_flush(&self, bytes: u64, time: Duration, immutable_count: u64) {
         let picos = time.as_nanos().saturating_mul(1000) / u128::from(bytes.max(1));
         let delay_max = NANOS_PER_BYTE_MAX * 1000.0;
         self.flush_picos.store((picos as f64).min(delay_max) as u64, Ordering::Relaxed);
-        self.set_waiting_memtables(waiting);
+        self.set_immutable_memtables(immutable_count);
     }
 
     /// Returns true if the last memtable is active or the write delay is not zero.
@@ -126,24 +126,24 @@ impl WriteController {
 
     #[inline]
     fn delay_picos_per_byte(&self) -> u64 {
-        let flush = match self.is_last_memtable.load(Ordering::Relaxed) {
+        let flush_picos = match self.is_last_memtable.load(Ordering::Relaxed) {
             true => self.flush_picos.load(Ordering::Relaxed),
             false => 0,
         };
-        flush.max(self.backlog_picos.load(Ordering::Relaxed))
+        flush_picos.max(self.backlog_picos.load(Ordering::Relaxed))
     }
 
     /// Accounts for a write of `bytes`. Returns how long the caller must sleep, or `None` if the
     /// accumulated delay is below [`SLEEP_MIN`]. `memtable_space` returns the free and total bytes
     /// of the active memtable.
     #[inline]
-    pub fn charge(&self, bytes: u64, room: impl FnOnce() -> (usize, usize)) -> Option<Duration> {
+    pub fn charge(&self, bytes: u64, memtable_space: impl FnOnce() -> (usize, usize)) -> Option<Duration> {
         let delay = self.delay_picos_per_byte();
         if delay == 0 {
             return None;
         }
         let urgency = match self.is_last_memtable.load(Ordering::Relaxed) {
-            true => urgency(room()),
+            true => urgency(memtable_space()),
             false => 0,
         };
         self.charge_slow(bytes, delay, urgency)
@@ -151,8 +151,8 @@ impl WriteController {
 
     #[cold]
     fn charge_slow(&self, bytes: u64, delay: u64, urgency: u64) -> Option<Duration> {
-        let flush = self.flush_picos.load(Ordering::Relaxed).min(URGENT_PICOS_MAX);
-        let delay_nanos = bytes.saturating_mul(delay.max(flush.saturating_mul(urgency))) / 1000;
+        let flush_picos = self.flush_picos.load(Ordering::Relaxed).min(URGENT_PICOS_MAX);
+        let delay_nanos = bytes.saturating_mul(delay.max(flush_picos.saturating_mul(urgency))) / 1000;
         let delay_nanos = delay_nanos.min(SLEEP_MAX.as_nanos() as u64);
         let total = self
             .pending_nanos
@@ -161,10 +161,10 @@ impl WriteController {
         if total < SLEEP_MIN.as_nanos() as u64 {
             return None;
         }
-        let taken = self.pending_nanos.swap(0, Ordering::Relaxed);
-        let sleep = Duration::from_nanos(taken).min(SLEEP_MAX);
+        let pending_nanos = self.pending_nanos.swap(0, Ordering::Relaxed);
+        let sleep = Duration::from_nanos(pending_nanos).min(SLEEP_MAX);
         self.slept_nanos.fetch_add(sleep.as_nanos() as u64, Ordering::Relaxed);
-        self.sleeps.fetch_add(1, Ordering::Relaxed);
+        self.sleep_count.fetch_add(1, Ordering::Relaxed);
         Some(sleep)
     }
 
@@ -177,13 +177,13 @@ impl WriteController {
     /// Returns the total sleep time and the number of sleeps.
     pub fn sleep_stats(&self) -> (Duration, u64) {
         let nanos = self.slept_nanos.load(Ordering::Relaxed);
-        (Duration::from_nanos(nanos), self.sleeps.load(Ordering::Relaxed))
+        (Duration::from_nanos(nanos), self.sleep_count.load(Ordering::Relaxed))
     }
 
     /// Resets the sleep statistics.
     pub fn reset(&self) {
         self.slept_nanos.store(0, Ordering::Relaxed);
-        self.sleeps.store(0, Ordering::Relaxed);
+        self.sleep_count.store(0, Ordering::Relaxed);
     }
 }
 
@@ -196,14 +196,14 @@ mod tests {
         let mut backlog =
             Backlog { level0_trigger: 4, debt_soft_bytes: 1 << 20, ..Backlog::default() };
         assert_eq!(nanos_per_byte(&backlog), 0.0);
-        let mut last = 0.0;
+        let mut previous_delay = 0.0;
         for tables in 48..150 {
             backlog.level0_tables = tables;
             let delay = nanos_per_byte(&backlog);
-            assert!(delay >= last && delay - last < NANOS_PER_BYTE_MAX / 10.0);
-            last = delay;
+            assert!(delay >= previous_delay && delay - previous_delay < NANOS_PER_BYTE_MAX / 10.0);
+            previous_delay = delay;
         }
-        assert_eq!(last, NANOS_PER_BYTE_MAX);
+        assert_eq!(previous_delay, NANOS_PER_BYTE_MAX);
     }
 
     #[test]
@@ -211,7 +211,7 @@ mod tests {
         let controller = WriteController::default();
         controller.record_flush(1000, Duration::from_micros(8), 1);
         assert_eq!(controller.delay_nanos_per_byte(), 0.0);
-        controller.set_waiting_memtables(2);
+        controller.set_immutable_memtables(2);
         assert_eq!(controller.delay_nanos_per_byte(), 8.0);
         controller.record_flush(1000, Duration::from_micros(4), 1);
         assert_eq!(controller.delay_nanos_per_byte(), 0.0);
@@ -223,19 +223,19 @@ mod tests {
         // and then stall until the current flush finishes.
         let controller = WriteController::default();
         controller.record_flush(8 << 20, 80 * SLEEP_MIN, 1);
-        controller.set_waiting_memtables(2);
+        controller.set_immutable_memtables(2);
         let mut slept = Vec::new();
-        let all = 8 << 20;
+        let total_bytes = 8 << 20;
         for slice in 0..16 {
-            let puts = all / 16 / 128;
-            let charge = |put| controller.charge(128, || (all - (slice * puts + put) * 128, all));
+            let puts = total_bytes / 16 / 128;
+            let charge = |put| controller.charge(128, || (total_bytes - (slice * puts + put) * 128, total_bytes));
             slept.push((0..puts).filter_map(charge).sum::<Duration>());
         }
         assert!(slept.is_sorted(), "{slept:?}");
         assert!(slept[0] < 6 * SLEEP_MIN && slept[15] > 8 * slept[0], "{slept:?}");
         // While another memtable is free, the fill level of the active one is irrelevant.
         controller.update(&Backlog { debt_bytes: 4, debt_soft_bytes: 1, ..Backlog::default() });
-        controller.set_waiting_memtables(1);
+        controller.set_immutable_memtables(1);
         assert!(
             controller.delay_nanos_per_byte() > 0.0
                 && controller.charge(1, || panic!("`memtable_space` must not be called")).is_none()
@@ -244,34 +244,34 @@ mod tests {
 
     #[test]
     fn last_memtable_absorbs_a_disk_stall_for_a_bounded_time() {
-        let (controller, all) = (WriteController::default(), 16 << 20);
-        for flushed_bytes in [all as u64, 1000] {
+        let (controller, total_bytes) = (WriteController::default(), 16 << 20);
+        for flushed_bytes in [total_bytes as u64, 1000] {
             controller.record_flush(flushed_bytes, Duration::from_millis(50), 2);
-            let left = (0..all / 4).step_by(160).rev();
+            let free_bytes = (0..total_bytes / 4).step_by(160).rev();
             let slept: Duration =
-                left.filter_map(|left| controller.charge(120, || (left, all))).sum();
+                free_bytes.filter_map(|free_bytes| controller.charge(120, || (free_bytes, total_bytes))).sum();
             assert!((1..10).contains(&slept.as_secs()), "{slept:?}");
         }
     }
 
     #[test]
     fn active_reads_lower_the_level0_limit() {
-        let quiet = Backlog {
+        let without_reads = Backlog {
             level0_tables: 10,
             level0_trigger: 4,
             debt_soft_bytes: 1,
             ..Backlog::default()
         };
-        assert_eq!(nanos_per_byte(&quiet), 0.0);
-        assert!(nanos_per_byte(&Backlog { reads_active: true, ..quiet }) > 0.0);
+        assert_eq!(nanos_per_byte(&without_reads), 0.0);
+        assert!(nanos_per_byte(&Backlog { reads_active: true, ..without_reads }) > 0.0);
     }
 
     #[test]
     fn unfiltered_tables_in_compaction_add_a_bounded_delay() {
         let delay = |reads_active, unfiltered_compacting| {
             let (level0_tables, level0_trigger) = (2, 4);
-            let quiet = Backlog { level0_tables, level0_trigger, ..Backlog::default() };
-            nanos_per_byte(&Backlog { reads_active, unfiltered_compacting, ..quiet })
+            let without_reads = Backlog { level0_tables, level0_trigger, ..Backlog::default() };
+            nanos_per_byte(&Backlog { reads_active, unfiltered_compacting, ..without_reads })
         };
         assert_eq!([delay(true, None), delay(true, Some(0)), delay(false, Some(100))], [0.0; 3]);
         assert!(delay(true, Some(4)) > 0.0);

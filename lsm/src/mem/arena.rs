@@ -61,7 +61,7 @@ pub struct ArenaPool {
     arena_bytes: usize,
     spares_max: usize,
     spares: Mutex<Vec<Region>>,
-    resident: AtomicUsize,
+    resident_bytes: AtomicUsize,
 }
 
 impl ArenaPool {
@@ -73,7 +73,7 @@ impl ArenaPool {
             arena_bytes: Region::round_up(arena_bytes),
             spares_max,
             spares: Mutex::new(Vec::new()),
-            resident: AtomicUsize::new(0),
+            resident_bytes: AtomicUsize::new(0),
         })
     }
 
@@ -94,7 +94,7 @@ impl ArenaPool {
         } else {
             // Unmap the spares, because a series of large values would leave them unused.
             for spare in std::mem::take(&mut *self.spares.lock()) {
-                self.resident.fetch_sub(spare.touched(), Ordering::Relaxed);
+                self.resident_bytes.fetch_sub(spare.touched_bytes(), Ordering::Relaxed);
             }
             Region::map(Region::round_up(bytes_min))?
         };
@@ -103,7 +103,7 @@ impl ArenaPool {
             region: ManuallyDrop::new(region),
             writer: WriterState {
                 cursor: AtomicUsize::new(0),
-                reserved: AtomicUsize::new(0),
+                reserved_bytes: AtomicUsize::new(0),
                 is_guard_held: AtomicBool::new(false),
             },
         }))
@@ -111,11 +111,11 @@ impl ArenaPool {
 
     /// Returns the resident memory of the pool's mappings, both in use and spare.
     pub fn resident_bytes(&self) -> usize {
-        self.resident.load(Ordering::Relaxed)
+        self.resident_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the pool's target size: the spares plus one arena in use.
-    fn resident_max(&self) -> usize {
+    fn resident_bytes_max(&self) -> usize {
         (self.spares_max + 1) * self.arena_bytes
     }
 
@@ -125,17 +125,17 @@ impl ArenaPool {
     ///
     /// This takes milliseconds, so call it from a background thread. A failure to map memory is
     /// ignored: `take` retries when an arena is needed, and reports the error.
-    pub fn prepare(&self) {
-        let taken = {
+    pub fn prefault_spare(&self) {
+        let existing_spare = {
             let mut spares = self.spares.lock();
-            if self.spares_max == 0 || spares.iter().any(|spare| spare.touched() == spare.bytes) {
+            if self.spares_max == 0 || spares.iter().any(|spare| spare.touched_bytes() == spare.bytes) {
                 return;
             }
             take_most_resident(&mut spares)
         };
         // If the pool is at its target size, the next flush will free an arena to use as a spare.
-        let is_full = self.resident_bytes() + self.arena_bytes > self.resident_max();
-        let Some(region) = taken.or_else(|| match is_full {
+        let is_full = self.resident_bytes() + self.arena_bytes > self.resident_bytes_max();
+        let Some(region) = existing_spare.or_else(|| match is_full {
             true => None,
             false => Region::map(self.arena_bytes).ok(),
         }) else {
@@ -149,11 +149,11 @@ impl ArenaPool {
     /// Raises the high-water mark of `region` to `end` bytes, rounded up to its page size.
     #[cold]
     fn record_touched(&self, region: &Region, end: usize) {
-        let before = region.touched();
-        let after = end.next_multiple_of(region.page_bytes).min(region.bytes);
-        if after > before {
-            region.touched.store(after, Ordering::Relaxed);
-            self.resident.fetch_add(after - before, Ordering::Relaxed);
+        let old_bytes = region.touched_bytes();
+        let new_bytes = end.next_multiple_of(region.page_bytes).min(region.bytes);
+        if new_bytes > old_bytes {
+            region.touched_bytes.store(new_bytes, Ordering::Relaxed);
+            self.resident_bytes.fetch_add(new_bytes - old_bytes, Ordering::Relaxed);
         }
     }
 
@@ -164,24 +164,24 @@ impl ArenaPool {
             let mut spares = self.spares.lock();
             spares.push(region);
             let too_many =
-                spares.len() > self.spares_max || self.resident_bytes() > self.resident_max();
+                spares.len() > self.spares_max || self.resident_bytes() > self.resident_bytes_max();
             if too_many { take_least_resident(&mut spares) } else { None }
         } else {
             Some(region)
         };
         if let Some(region) = surplus {
-            self.resident.fetch_sub(region.touched(), Ordering::Relaxed);
+            self.resident_bytes.fetch_sub(region.touched_bytes(), Ordering::Relaxed);
         }
     }
 }
 
 fn take_most_resident(spares: &mut Vec<Region>) -> Option<Region> {
-    let index = (0..spares.len()).max_by_key(|&index| spares[index].touched())?;
+    let index = (0..spares.len()).max_by_key(|&index| spares[index].touched_bytes())?;
     Some(spares.swap_remove(index))
 }
 
 fn take_least_resident(spares: &mut Vec<Region>) -> Option<Region> {
-    let index = (0..spares.len()).min_by_key(|&index| spares[index].touched())?;
+    let index = (0..spares.len()).min_by_key(|&index| spares[index].touched_bytes())?;
     Some(spares.swap_remove(index))
 }
 
@@ -198,14 +198,14 @@ pub struct Arena {
 #[repr(align(128))]
 struct WriterState {
     cursor: AtomicUsize,
-    reserved: AtomicUsize,
+    reserved_bytes: AtomicUsize,
     is_guard_held: AtomicBool,
 }
 
 impl Arena {
     /// Returns the number of bytes allocated or reserved.
-    pub fn used(&self) -> usize {
-        self.writer.cursor.load(Ordering::Relaxed) + self.writer.reserved.load(Ordering::Relaxed)
+    pub fn used_bytes(&self) -> usize {
+        self.writer.cursor.load(Ordering::Relaxed) + self.writer.reserved_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the total size in bytes.
@@ -269,11 +269,11 @@ impl WriterGuard<'_> {
         let start = writer.cursor.load(Ordering::Relaxed).next_multiple_of(align);
         let end = start.checked_add(bytes)?;
         let region = &self.arena.region;
-        if end > region.bytes - writer.reserved.load(Ordering::Relaxed) {
+        if end > region.bytes - writer.reserved_bytes.load(Ordering::Relaxed) {
             return None;
         }
         writer.cursor.store(end, Ordering::Relaxed);
-        if end > region.touched() {
+        if end > region.touched_bytes() {
             self.arena.pool.record_touched(region, end);
         }
         // SAFETY: `start <= end <= region.bytes`, so the pointer stays within the mapping.
@@ -283,23 +283,23 @@ impl WriterGuard<'_> {
     /// Returns true if `bytes` more can be allocated or reserved.
     #[inline]
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        bytes <= self.arena.capacity() - self.arena.used()
+        bytes <= self.arena.capacity() - self.arena.used_bytes()
     }
 
     /// Reserves `bytes`. The caller must have checked `has_room`.
     #[inline]
     pub(super) fn reserve(&self, bytes: usize) {
         debug_assert!(self.has_room(bytes));
-        let reserved = &self.arena.writer.reserved;
-        reserved.store(reserved.load(Ordering::Relaxed) + bytes, Ordering::Relaxed);
+        let reserved_bytes = &self.arena.writer.reserved_bytes;
+        reserved_bytes.store(reserved_bytes.load(Ordering::Relaxed) + bytes, Ordering::Relaxed);
     }
 
     /// Releases `bytes` that were reserved earlier.
     #[inline]
     pub(super) fn release(&self, bytes: usize) {
-        let reserved = &self.arena.writer.reserved;
-        debug_assert!(reserved.load(Ordering::Relaxed) >= bytes);
-        reserved.store(reserved.load(Ordering::Relaxed).saturating_sub(bytes), Ordering::Relaxed);
+        let reserved_bytes = &self.arena.writer.reserved_bytes;
+        debug_assert!(reserved_bytes.load(Ordering::Relaxed) >= bytes);
+        reserved_bytes.store(reserved_bytes.load(Ordering::Relaxed).saturating_sub(bytes), Ordering::Relaxed);
     }
 }
 
@@ -316,7 +316,7 @@ struct Region {
     base: NonNull<u8>,
     bytes: usize,
     page_bytes: usize,
-    touched: AtomicUsize,
+    touched_bytes: AtomicUsize,
 }
 
 // SAFETY: the region owns its mapping exclusively, and the mapping is not tied to a thread. The
@@ -327,8 +327,8 @@ unsafe impl Send for Region {}
 unsafe impl Sync for Region {}
 
 impl Region {
-    fn touched(&self) -> usize {
-        self.touched.load(Ordering::Relaxed)
+    fn touched_bytes(&self) -> usize {
+        self.touched_bytes.load(Ordering::Relaxed)
     }
 
     fn round_up(bytes: usize) -> usize {
@@ -337,16 +337,16 @@ impl Region {
     }
 
     fn map(bytes: usize) -> Result<Region> {
-        let failed = |source| Error::io("map memory for", Path::new("a memtable arena"), source);
+        let map_error = |source| Error::io("map memory for", Path::new("a memtable arena"), source);
         if bytes > ARENA_BYTES_MAX {
-            return Err(failed(std::io::Error::from(std::io::ErrorKind::OutOfMemory)));
+            return Err(map_error(std::io::Error::from(std::io::ErrorKind::OutOfMemory)));
         }
         let huge = bytes >= HUGE_MAPPING_BYTES_MIN;
         let (base, huge) = system::map(bytes, if huge { HUGE_PAGE_BYTES } else { PAGE_BYTES })
             .map(|base| (base, huge && system::advise_huge(base, bytes)))
-            .map_err(failed)?;
+            .map_err(map_error)?;
         let page_bytes = if huge { HUGE_PAGE_BYTES } else { PAGE_BYTES };
-        Ok(Region { base, bytes, page_bytes, touched: AtomicUsize::new(0) })
+        Ok(Region { base, bytes, page_bytes, touched_bytes: AtomicUsize::new(0) })
     }
 
     /// Faults in every page for writing. The region must not be in use.
@@ -391,14 +391,14 @@ mod system {
             return Err(io::Error::last_os_error());
         }
         let start = start.cast::<u8>();
-        let lead = start.addr().next_multiple_of(align) - start.addr();
-        let base = start.wrapping_add(lead);
+        let lead_bytes = start.addr().next_multiple_of(align) - start.addr();
+        let base = start.wrapping_add(lead_bytes);
         // SAFETY: both trimmed ranges are within the new mapping and outside `base..base + bytes`.
         unsafe {
-            if lead > 0 {
-                libc::munmap(start.cast(), lead);
+            if lead_bytes > 0 {
+                libc::munmap(start.cast(), lead_bytes);
             }
-            libc::munmap(base.add(bytes).cast(), align - lead);
+            libc::munmap(base.add(bytes).cast(), align - lead_bytes);
         }
         NonNull::new(base).ok_or_else(|| io::Error::from(io::ErrorKind::OutOfMemory))
     }
@@ -463,14 +463,14 @@ mod tests {
         // Invariant 2: only allocated memory is resident and counted.
         let pool = ArenaPool::new(64 << 10, 2);
         let arena = pool.take(1).unwrap();
-        assert_eq!((arena.used(), arena.capacity(), pool.resident_bytes()), (0, 64 << 10, 0));
+        assert_eq!((arena.used_bytes(), arena.capacity(), pool.resident_bytes()), (0, 64 << 10, 0));
         arena.writer_guard().allocate(100 * 8, 8).unwrap();
-        assert_eq!((arena.used(), pool.resident_bytes()), (800, 4096));
+        assert_eq!((arena.used_bytes(), pool.resident_bytes()), (800, 4096));
         drop(arena);
         assert_eq!(pool.resident_bytes(), 4096);
-        pool.prepare();
+        pool.prefault_spare();
         assert_eq!(pool.resident_bytes(), 64 << 10);
-        pool.prepare();
+        pool.prefault_spare();
         assert_eq!(pool.resident_bytes(), 64 << 10);
     }
 
@@ -484,7 +484,7 @@ mod tests {
         unsafe { pointer.write_bytes(0xee, 8) };
         drop(arena);
         let arena = pool.take(0).unwrap();
-        assert_eq!(arena.used(), 0);
+        assert_eq!(arena.used_bytes(), 0);
         let pointer = arena.writer_guard().allocate(8, 8).unwrap();
         // SAFETY: the recycled arena returns the same address, which was initialised above.
         assert_eq!(unsafe { pointer.read() }, 0xee);
@@ -505,7 +505,7 @@ mod tests {
     #[test]
     fn an_oversized_arena_unmaps_the_spares() {
         let pool = ArenaPool::new(1 << 16, 2);
-        pool.prepare();
+        pool.prefault_spare();
         assert_eq!(pool.resident_bytes(), 1 << 16);
         assert!(pool.take(1 << 17).unwrap().is_oversized());
         assert_eq!(pool.resident_bytes(), 0);
@@ -528,7 +528,7 @@ mod tests {
         let arena = pool.take(0).unwrap();
         let guard = arena.writer_guard();
         guard.reserve(96);
-        assert_eq!(arena.used(), 96);
+        assert_eq!(arena.used_bytes(), 96);
         assert!(guard.allocate(4096, 8).is_none());
         assert!(!guard.has_room(4001) && guard.has_room(4000));
         guard.allocate(4000, 8).unwrap();

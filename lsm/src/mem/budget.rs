@@ -45,11 +45,11 @@ pub(crate) trait CapacityListener: Send + Sync {
 /// The memory limit of a database and the usage in each category.
 pub struct MemoryBudget {
     limit: u64,
-    used: [AtomicU64; CATEGORY_COUNT],
+    used_bytes: [AtomicU64; CATEGORY_COUNT],
     /// The capacity that was last reported to the listener.
     reported_capacity: AtomicU64,
     listener: Mutex<Option<Weak<dyn CapacityListener>>>,
-    huge_values: ByteSemaphore,
+    huge_value_semaphore: ByteSemaphore,
 }
 
 impl MemoryBudget {
@@ -57,10 +57,10 @@ impl MemoryBudget {
     pub fn new(limit: u64) -> Arc<MemoryBudget> {
         Arc::new(MemoryBudget {
             limit,
-            used: [const { AtomicU64::new(0) }; CATEGORY_COUNT],
+            used_bytes: [const { AtomicU64::new(0) }; CATEGORY_COUNT],
             reported_capacity: AtomicU64::new(limit),
             listener: Mutex::new(None),
-            huge_values: ByteSemaphore::new(limit / HUGE_VALUE_DIVISOR),
+            huge_value_semaphore: ByteSemaphore::new(limit / HUGE_VALUE_DIVISOR),
         })
     }
 
@@ -72,8 +72,8 @@ impl MemoryBudget {
     }
 
     /// Returns the bytes charged to one category.
-    pub fn used(&self, category: MemoryCategory) -> u64 {
-        self.used[category as usize].load(Ordering::Relaxed)
+    pub fn used_bytes(&self, category: MemoryCategory) -> u64 {
+        self.used_bytes[category as usize].load(Ordering::Relaxed)
     }
 
     /// Returns the limit in bytes.
@@ -83,7 +83,7 @@ impl MemoryBudget {
 
     /// Returns the bytes available to the block cache.
     pub fn cache_capacity(&self) -> u64 {
-        let charged = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
+        let charged = self.used_bytes.iter().map(|used_bytes| used_bytes.load(Ordering::Relaxed)).sum();
         self.limit.saturating_sub(charged).max(self.limit / CACHE_MIN_DIVISOR)
     }
 
@@ -93,8 +93,8 @@ impl MemoryBudget {
     }
 
     /// Returns the semaphore that a compaction holds while it rewrites huge values.
-    pub(crate) fn huge_values(&self) -> &ByteSemaphore {
-        &self.huge_values
+    pub(crate) fn huge_value_semaphore(&self) -> &ByteSemaphore {
+        &self.huge_value_semaphore
     }
 
     pub(crate) fn set_listener(&self, listener: Weak<dyn CapacityListener>) {
@@ -149,11 +149,11 @@ impl Charge {
         if bytes == self.bytes {
             return;
         }
-        let used = &self.budget.used[self.category as usize];
+        let used_bytes = &self.budget.used_bytes[self.category as usize];
         if bytes >= self.bytes {
-            used.fetch_add(bytes - self.bytes, Ordering::Relaxed);
+            used_bytes.fetch_add(bytes - self.bytes, Ordering::Relaxed);
         } else {
-            used.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
+            used_bytes.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
         }
         self.bytes = bytes;
         self.budget.notify_listener();
@@ -177,11 +177,11 @@ mod tests {
         let second = budget.charge(MemoryCategory::TableMetadata, 100);
         assert_eq!(budget.cache_capacity(), 600);
         first.set(900);
-        assert_eq!((budget.used(MemoryCategory::Memtables), budget.cache_capacity()), (900, 62));
+        assert_eq!((budget.used_bytes(MemoryCategory::Memtables), budget.cache_capacity()), (900, 62));
         first.set(10);
         drop(second);
         assert_eq!(budget.cache_capacity(), 990);
         drop(first);
-        assert_eq!((budget.used(MemoryCategory::Memtables), budget.cache_capacity()), (0, 1000));
+        assert_eq!((budget.used_bytes(MemoryCategory::Memtables), budget.cache_capacity()), (0, 1000));
     }
 }

@@ -30,7 +30,7 @@ pub(super) type EntryOffset = u32;
 /// A reference to an entry, valid while its arena is borrowed.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'a> {
-    at: NonNull<u8>,
+    pointer: NonNull<u8>,
     arena: PhantomData<&'a Arena>,
 }
 
@@ -46,13 +46,13 @@ impl<'a> Entry<'a> {
     /// `write` must have returned `offset` for the arena at `base`. That arena must live for `'a`,
     /// and the write must happen-before this call.
     #[inline]
-    pub(super) unsafe fn at(base: NonNull<u8>, offset: EntryOffset) -> Entry<'a> {
+    pub(super) unsafe fn from_offset(base: NonNull<u8>, offset: EntryOffset) -> Entry<'a> {
         // SAFETY: the caller guarantees that the offset refers to a fully written entry in a live
         // arena.
         unsafe { base.add(offset as usize * UNIT_BYTES + ACCESS_OFFSET).cast::<Access>().as_ref() }
             .read();
         // SAFETY: the caller guarantees that the offset is within the arena.
-        Entry { at: unsafe { base.add(offset as usize * UNIT_BYTES) }, arena: PhantomData }
+        Entry { pointer: unsafe { base.add(offset as usize * UNIT_BYTES) }, arena: PhantomData }
     }
 
     /// Writes an entry and returns its offset, or `None` if the arena is full. The key and value
@@ -64,34 +64,34 @@ impl<'a> Entry<'a> {
         tag: Tag,
         value: &[u8],
     ) -> Option<EntryOffset> {
-        let at = guard.allocate(Self::bytes(key.len(), value.len()), UNIT_BYTES)?;
+        let pointer = guard.allocate(Self::bytes(key.len(), value.len()), UNIT_BYTES)?;
         // SAFETY: `allocate` returned 8-byte-aligned space for the header, key and value, and the
         // entry is not yet visible to readers.
         unsafe {
-            at.cast::<u64>().write(tag.0);
-            at.add(8).cast::<u32>().write(key.len() as u32);
-            at.add(12).cast::<u32>().write(value.len() as u32);
-            at.add(ACCESS_OFFSET).cast::<Access>().write(Access::written());
-            let key_at = at.add(HEADER_BYTES).as_ptr();
-            key_at.copy_from_nonoverlapping(key.as_ptr(), key.len());
-            key_at.add(key.len()).copy_from_nonoverlapping(value.as_ptr(), value.len());
+            pointer.cast::<u64>().write(tag.0);
+            pointer.add(8).cast::<u32>().write(key.len() as u32);
+            pointer.add(12).cast::<u32>().write(value.len() as u32);
+            pointer.add(ACCESS_OFFSET).cast::<Access>().write(Access::written());
+            let key_pointer = pointer.add(HEADER_BYTES).as_ptr();
+            key_pointer.copy_from_nonoverlapping(key.as_ptr(), key.len());
+            key_pointer.add(key.len()).copy_from_nonoverlapping(value.as_ptr(), value.len());
         }
-        Some(((at.addr().get() - guard.base().addr().get()) / UNIT_BYTES) as EntryOffset)
+        Some(((pointer.addr().get() - guard.base().addr().get()) / UNIT_BYTES) as EntryOffset)
     }
 
     /// Prefetches the first 3 cache lines of an entry, which cover all of it if the value is 100
     /// bytes.
     #[inline]
     pub(super) fn prefetch(base: NonNull<u8>, offset: EntryOffset) {
-        let at = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
-        (0..3).for_each(|line| prefetch(at.wrapping_add(64 * line)));
+        let pointer = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
+        (0..3).for_each(|line| prefetch(pointer.wrapping_add(64 * line)));
     }
 
     /// Prefetches the first 4 cache lines of an entry, for a caller that will read a small value.
     #[inline]
     pub(super) fn prefetch_with_value(base: NonNull<u8>, offset: EntryOffset) {
-        let at = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
-        (0..4).for_each(|line| prefetch(at.wrapping_add(64 * line)));
+        let pointer = base.as_ptr().wrapping_add(offset as usize * UNIT_BYTES);
+        (0..4).for_each(|line| prefetch(pointer.wrapping_add(64 * line)));
     }
 
     /// Returns the sequence number and kind.
@@ -99,14 +99,14 @@ impl<'a> Entry<'a> {
     pub(super) fn tag(self) -> Tag {
         // SAFETY: by the contract of `Entry::from_offset`, `self.pointer` points to a written,
         // immutable entry.
-        Tag(unsafe { self.at.cast::<u64>().read() })
+        Tag(unsafe { self.pointer.cast::<u64>().read() })
     }
 
     #[inline]
     fn lengths(self) -> (usize, usize) {
         // SAFETY: by the contract of `Entry::from_offset`, `self.pointer` points to a written,
         // immutable entry.
-        let [key, value] = unsafe { self.at.add(8).cast::<[u32; 2]>().read() };
+        let [key, value] = unsafe { self.pointer.add(8).cast::<[u32; 2]>().read() };
         (key as usize, value as usize)
     }
 
@@ -116,7 +116,7 @@ impl<'a> Entry<'a> {
         let (key_len, _) = self.lengths();
         // SAFETY: the entry is written, immutable and valid for `'a`. Its `key_len` key bytes
         // follow the header.
-        unsafe { std::slice::from_raw_parts(self.at.add(HEADER_BYTES).as_ptr(), key_len) }
+        unsafe { std::slice::from_raw_parts(self.pointer.add(HEADER_BYTES).as_ptr(), key_len) }
     }
 
     /// Returns the value.
@@ -126,7 +126,7 @@ impl<'a> Entry<'a> {
         // SAFETY: the entry is written, immutable and valid for `'a`. Its `value_len` value bytes
         // follow the key.
         unsafe {
-            std::slice::from_raw_parts(self.at.add(HEADER_BYTES + key_len).as_ptr(), value_len)
+            std::slice::from_raw_parts(self.pointer.add(HEADER_BYTES + key_len).as_ptr(), value_len)
         }
     }
 

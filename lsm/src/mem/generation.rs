@@ -26,11 +26,11 @@ pub struct Generation {
     index: KeyIndex,
     /// The memory used by range tombstones in all memtables. Readers check it first, to skip the
     /// range tombstone lookup when it is 0.
-    range_bytes: AtomicU64,
+    range_tombstone_bytes: AtomicU64,
 }
 
 /// A generation is full when its range tombstones exceed its capacity divided by this.
-const RANGE_DELETE_DIVISOR: u64 = 8;
+const RANGE_TOMBSTONE_DIVISOR: u64 = 8;
 
 /// Mixes the keyspace into a key's hash, because all keyspaces share one filter.
 #[inline]
@@ -46,7 +46,7 @@ impl Generation {
         let memtables = prefixes.iter().map(memtable).collect();
         let filter = KeyFilter::new(arena.capacity());
         let index = KeyIndex::new(arena.capacity());
-        Generation { number, arena, memtables, filter, index, range_bytes: AtomicU64::new(0) }
+        Generation { number, arena, memtables, filter, index, range_tombstone_bytes: AtomicU64::new(0) }
     }
 
     /// Returns the generation's number. Later generations have larger numbers.
@@ -105,14 +105,14 @@ impl Generation {
         // SAFETY: the index holds only offsets of entries in this arena. They are stored with
         // Release after the entry is written, and loaded with Acquire. The loom models of the `db`
         // module check this.
-        let entry = unsafe { Entry::at(self.arena.base(), offset) };
+        let entry = unsafe { Entry::from_offset(self.arena.base(), offset) };
         let is_match = entry.tag().sequence() <= sequence && entry.key() == key;
         is_match.then(|| (entry.tag(), entry.value()))
     }
 
     /// Prefetches the index bucket, the first memory that [`get_indexed`](Self::get_indexed) reads.
     #[inline]
-    pub fn prefetch_slot(&self, keyspace: KeyspaceId, hash: u64) {
+    pub fn prefetch_bucket(&self, keyspace: KeyspaceId, hash: u64) {
         self.index.prefetch(keyspace, hash);
     }
 
@@ -136,27 +136,27 @@ impl Generation {
         coalesce_from: SequenceNumber,
     ) -> Option<()> {
         let memtable = self.memtable(keyspace)?;
-        let before = memtable.range_bytes();
+        let old_bytes = memtable.range_tombstone_bytes();
         memtable.delete_range(start, end, sequence, coalesce_from);
-        let others = self.range_bytes() - before;
+        let other_memtable_bytes = self.range_tombstone_bytes() - old_bytes;
         // Relaxed is enough: there is one writer, and publishing the sequence number also publishes
         // this store.
-        self.range_bytes.store(others + memtable.range_bytes(), Ordering::Relaxed);
+        self.range_tombstone_bytes.store(other_memtable_bytes + memtable.range_tombstone_bytes(), Ordering::Relaxed);
         Some(())
     }
 
     /// Returns the memory used by all range tombstones, or 0 if there are none.
     #[inline]
-    pub fn range_bytes(&self) -> u64 {
-        self.range_bytes.load(Ordering::Relaxed)
+    pub fn range_tombstone_bytes(&self) -> u64 {
+        self.range_tombstone_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns true if entries with a total `cost` fit, and range tombstones are within their
     /// limit.
     #[inline]
     pub fn has_room(&self, cost: usize) -> bool {
-        self.capacity() - self.used() >= cost
-            && self.range_bytes() <= self.capacity() as u64 / RANGE_DELETE_DIVISOR
+        self.capacity() - self.used_bytes() >= cost
+            && self.range_tombstone_bytes() <= self.capacity() as u64 / RANGE_TOMBSTONE_DIVISOR
     }
 
     /// Prefetches the filter word that [`may_contain`](Self::may_contain) reads.
@@ -182,8 +182,8 @@ impl Generation {
 
     /// Returns the number of arena bytes in use.
     #[inline]
-    pub fn used(&self) -> usize {
-        self.arena.used()
+    pub fn used_bytes(&self) -> usize {
+        self.arena.used_bytes()
     }
 
     /// Returns the size of the arena in bytes.
@@ -204,7 +204,7 @@ impl Generation {
         self.filter.bytes()
             + self.index.bytes()
             + memtables.sum::<usize>()
-            + self.range_bytes() as usize
+            + self.range_tombstone_bytes() as usize
     }
 
     /// Returns the total size of keys and values.
@@ -246,11 +246,11 @@ mod tests {
             let (tag, value) = (Tag::new(sequence, kind), sequence.to_le_bytes());
             assert_eq!(generation.insert(keyspace, &key, hash, tag, &value), Some(true));
             let (keyspace, key, hash) = random_key(&mut random);
-            for bound in [sequence, sequence.saturating_sub(5)] {
-                let Some(hit) = generation.get_indexed(keyspace, &key, hash, bound) else {
+            for read_sequence in [sequence, sequence.saturating_sub(5)] {
+                let Some(hit) = generation.get_indexed(keyspace, &key, hash, read_sequence) else {
                     continue;
                 };
-                assert_eq!(Some(hit), generation.memtables[keyspace.0 as usize].get(&key, bound));
+                assert_eq!(Some(hit), generation.memtables[keyspace.0 as usize].get(&key, read_sequence));
                 hit_count += 1;
             }
         }

@@ -17,7 +17,7 @@ use crate::base::sync::fine::{AtomicU64, Ordering};
 /// The filter has one word per this many arena bytes, so its size is 1/64 of the arena.
 const ARENA_BYTES_PER_WORD: usize = 512;
 /// The number of bits set per key.
-const PROBES: u32 = 4;
+const PROBE_COUNT: u32 = 4;
 
 /// A Bloom filter with one writer and lock-free readers.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl KeyFilter {
     /// word.
     #[inline]
     fn bits(hash: u64) -> u64 {
-        (0..PROBES).fold(0, |bits, probe| bits | 1 << (hash >> (6 * probe) & 63))
+        (0..PROBE_COUNT).fold(0, |bits, probe| bits | 1 << (hash >> (6 * probe) & 63))
     }
 
     /// Prefetches the word for `hash`.
@@ -83,8 +83,8 @@ mod tests {
         let hashes: Vec<u64> = (0..6000_u64).map(|i| key_hash(&i.to_be_bytes())).collect();
         hashes.iter().for_each(|&hash| filter.add(hash));
         assert!(hashes.iter().all(|&hash| filter.may_contain(hash)));
-        let others = (6000..106_000_u64).map(|i| key_hash(&i.to_be_bytes()));
-        let false_positives = others.filter(|&hash| filter.may_contain(hash)).count();
+        let absent_hashes = (6000..106_000_u64).map(|i| key_hash(&i.to_be_bytes()));
+        let false_positives = absent_hashes.filter(|&hash| filter.may_contain(hash)).count();
         assert!(false_positives < 3000, "{false_positives} false positives in 100,000 lookups");
     }
 }

@@ -122,14 +122,14 @@ mod tests {
         let hashes = [0, (4 << 10) / UNIT_BYTES as u64, 1 << 29, 1 << 30, u64::from(u32::MAX)];
         for order in 0..if cfg!(miri) { 30 } else { 5_usize.pow(7) } {
             let (index, keyspace) = (KeyIndex::new(4 << 10), KeyspaceId(0));
-            let mut kept: Vec<(u64, EntryOffset)> = Vec::new();
+            let mut model: Vec<(u64, EntryOffset)> = Vec::new();
             for entry in 0..7 {
                 let hash = hashes[order / 5_usize.pow(entry) % 5];
                 index.set(keyspace, hash, entry);
-                kept.retain(|it| it.0 != hash);
-                kept.insert(0, (hash, entry));
-                kept.truncate(WAYS);
-                let expected = |hash| kept.iter().find(|it| it.0 == hash).map(|it| it.1);
+                model.retain(|slot| slot.0 != hash);
+                model.insert(0, (hash, entry));
+                model.truncate(WAYS);
+                let expected = |hash| model.iter().find(|slot| slot.0 == hash).map(|slot| slot.1);
                 assert_eq!(hashes.map(|hash| index.get(keyspace, hash)), hashes.map(expected));
             }
         }

@@ -22,29 +22,29 @@ pub(crate) fn free(mut buffer: Vec<u8>) {
         return;
     }
     // SAFETY: sysconf has no preconditions.
-    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
     let start = buffer.as_mut_ptr();
-    let lead = start.addr().next_multiple_of(page) - start.addr();
-    let length = buffer.capacity().saturating_sub(lead) / page * page;
+    let lead_bytes = start.addr().next_multiple_of(page_bytes) - start.addr();
+    let length = buffer.capacity().saturating_sub(lead_bytes) / page_bytes * page_bytes;
     // SAFETY: the range consists of whole pages inside the buffer, which this function owns and
     // never reads again. If the call fails, the pages merely stay resident.
-    unsafe { libc::madvise(start.wrapping_add(lead).cast(), length, libc::MADV_DONTNEED) };
+    unsafe { libc::madvise(start.wrapping_add(lead_bytes).cast(), length, libc::MADV_DONTNEED) };
 }
 
 /// Holds the memory charge of a large block. It frees the block's buffer with [`free`] and then
 /// releases the charge.
 #[derive(Debug)]
-pub(crate) struct Lease {
+pub(crate) struct LargeBlockLease {
     _charge: AssertUnwindSafe<Charge>,
 }
 
-impl Lease {
-    pub(crate) fn new(charge: Charge) -> Lease {
-        Lease { _charge: AssertUnwindSafe(charge) }
+impl LargeBlockLease {
+    pub(crate) fn new(charge: Charge) -> LargeBlockLease {
+        LargeBlockLease { _charge: AssertUnwindSafe(charge) }
     }
 }
 
-impl Reclaim for Lease {
+impl Reclaim for LargeBlockLease {
     fn reclaim(&self, bytes: Vec<u8>) {
         free(bytes);
     }

@@ -72,7 +72,7 @@ impl Leaf {
     /// `pointer` must be aligned and valid for a `Leaf`, must not be accessible to any other code
     /// yet, and must stay valid for `'a`.
     pub(super) unsafe fn create<'a>(
-        at: *mut Leaf,
+        pointer: *mut Leaf,
         skip: u32,
         pairs: impl ExactSizeIterator<Item = (u64, EntryOffset)>,
     ) -> &'a Leaf {
@@ -81,14 +81,14 @@ impl Leaf {
         // SAFETY: the caller provides exclusive, aligned memory for a leaf. Unused slots are
         // `MaybeUninit`, so they need no initialisation.
         unsafe {
-            (&raw mut (*at).count).write(AtomicU32::new(count as u32));
-            (&raw mut (*at).sorted).write(AtomicU32::new(count as u32));
-            (&raw mut (*at).skip).write(skip);
-            (&raw mut (*at).extended).write(AtomicBool::new(false));
+            (&raw mut (*pointer).count).write(AtomicU32::new(count as u32));
+            (&raw mut (*pointer).sorted).write(AtomicU32::new(count as u32));
+            (&raw mut (*pointer).skip).write(skip);
+            (&raw mut (*pointer).extended).write(AtomicBool::new(false));
             for slot in 0..LEAF_SLOTS {
-                (&raw mut (*at).accesses[slot]).write(Access::written());
+                (&raw mut (*pointer).accesses[slot]).write(Access::written());
             }
-            let leaf = &*at;
+            let leaf = &*pointer;
             for (slot, (head, entry)) in pairs.enumerate() {
                 leaf.write_slot(slot, head, entry);
             }
@@ -142,13 +142,13 @@ impl Leaf {
 
     /// Returns the length of the sorted prefix of the first `count` slots.
     #[inline]
-    pub(super) fn sorted(&self, count: usize) -> usize {
+    pub(super) fn sorted_count(&self, count: usize) -> usize {
         (self.sorted.load(Ordering::Acquire) as usize).min(count)
     }
 
     /// Returns the key offset at which this leaf's heads start, or [`SKIP_PREFIX`] (invariant 3).
     #[inline]
-    pub(super) fn skip(&self) -> u32 {
+    pub(super) fn head_offset(&self) -> u32 {
         self.skip
     }
 
@@ -156,11 +156,11 @@ impl Leaf {
     /// common prefix.
     #[inline]
     pub(super) fn head(&self, key: &[u8], prefix_head: u64) -> u64 {
-        if self.skip == SKIP_PREFIX { prefix_head } else { key::head(key, self.skip as usize) }
+        if self.skip == SKIP_PREFIX { prefix_head } else { key::abbreviated_key(key, self.skip as usize) }
     }
 
     /// Returns true if a new leaf was started to the right of this one instead of splitting it.
-    pub(super) fn extended(&self) -> bool {
+    pub(super) fn is_extended(&self) -> bool {
         self.extended.load(Ordering::Relaxed)
     }
 
@@ -207,25 +207,25 @@ impl Leaf {
 
     /// Returns a bit mask in which bit `i` is set if slot `i` is below `count` and has this head.
     #[inline]
-    pub(super) fn matches(&self, count: usize, head: u64) -> u128 {
+    pub(super) fn matching_slots(&self, count: usize, head: u64) -> u128 {
         matches(self.heads(count), head)
     }
 }
 
 #[inline]
 fn matches(heads: &[u64], head: u64) -> u128 {
-    let mut found = 0u128;
+    let mut mask = 0u128;
     let (chunks, rest) = heads.as_chunks::<8>();
     for (index, chunk) in chunks.iter().enumerate() {
         let bits = matches_of_8(chunk, head);
         if bits != 0 {
-            found |= u128::from(bits) << (index * 8);
+            mask |= u128::from(bits) << (index * 8);
         }
     }
     for (index, &other) in rest.iter().enumerate() {
-        found |= u128::from(other == head) << (chunks.len() * 8 + index);
+        mask |= u128::from(other == head) << (chunks.len() * 8 + index);
     }
-    found
+    mask
 }
 
 /// Compares 8 heads with `head`. SSE2, the x86-64 baseline, has no 64-bit comparison, so this
@@ -237,9 +237,9 @@ fn matches_of_8(heads: &[u64; 8], head: u64) -> u8 {
     // SAFETY: every x86-64 CPU supports SSE2, and the 4 unaligned loads cover exactly the 8 heads.
     unsafe {
         let needle = _mm_set1_epi64x(head as i64);
-        let at = heads.as_ptr().cast::<__m128i>();
+        let vectors = heads.as_ptr().cast::<__m128i>();
         let equal = |index: usize| {
-            let halves = _mm_cmpeq_epi32(_mm_loadu_si128(at.add(index)), needle);
+            let halves = _mm_cmpeq_epi32(_mm_loadu_si128(vectors.add(index)), needle);
             _mm_and_si128(halves, _mm_shuffle_epi32::<0b10_11_00_01>(halves))
         };
         let low = _mm_packs_epi32(equal(0), equal(1));

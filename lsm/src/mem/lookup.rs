@@ -7,7 +7,7 @@
 
 use crate::base::key::Tag;
 use crate::mem::entry::Entry;
-use crate::mem::skiplist::{Position, Skiplist, Target};
+use crate::mem::skiplist::{Position, Skiplist, SearchTarget};
 
 /// If more slots than this match the head, a binary search is faster than checking each one.
 const LINEAR_MATCHES_MAX: u32 = 8;
@@ -16,7 +16,7 @@ const LINEAR_MATCHES_MAX: u32 = 8;
 /// [`finish`](Lookup::finish).
 pub(crate) struct Lookup<'a, 'k> {
     list: &'a Skiplist,
-    target: Target<'k>,
+    target: SearchTarget<'k>,
     position: Position<'a>,
     /// The number of leaf slots that were scanned. `matches` marks those that have the key's head.
     count: usize,
@@ -29,7 +29,7 @@ impl<'a, 'k> Lookup<'a, 'k> {
     #[inline]
     pub(super) fn begin(list: &'a Skiplist, key: &'k [u8], tag: Tag) -> Option<Self> {
         let root = list.root()?;
-        let target = Target { head: root.prefix.head(key), key, tag };
+        let target = SearchTarget { head: root.prefix.head(key), key, tag };
         let position = list.descend_to(root, &target);
         position.leaf.prefetch_heads();
         Some(Lookup { list, target, position, count: 0, matches: 0 })
@@ -41,9 +41,9 @@ impl<'a, 'k> Lookup<'a, 'k> {
     pub(crate) fn scan_leaf(&mut self) {
         let leaf = self.position.leaf;
         self.count = leaf.count();
-        self.matches = leaf.matches(self.count, leaf.head(self.target.key, self.target.head));
-        if let Some(latest) = self.matches.checked_ilog2() {
-            Entry::prefetch(self.list.base(), leaf.entries(self.count)[latest as usize]);
+        self.matches = leaf.matching_slots(self.count, leaf.head(self.target.key, self.target.head));
+        if let Some(latest_slot) = self.matches.checked_ilog2() {
+            Entry::prefetch(self.list.base(), leaf.entries(self.count)[latest_slot as usize]);
         }
     }
 
@@ -79,19 +79,19 @@ impl<'a, 'k> Lookup<'a, 'k> {
     fn find_among_many(&self) -> Option<Entry<'a>> {
         let (list, target, leaf) = (self.list, &self.target, self.position.leaf);
         let (count, matches) = (self.count, self.matches);
-        let sorted = leaf.sorted(count);
+        let sorted_count = leaf.sorted_count(count);
         let entries = leaf.entries(count);
-        let disordered = list.is_disordered();
+        let has_out_of_order_tags = list.has_out_of_order_tags();
         let mut best = None;
-        for slot in (sorted..count).rev().filter(|&slot| matches >> slot & 1 == 1) {
+        for slot in (sorted_count..count).rev().filter(|&slot| matches >> slot & 1 == 1) {
             best = newest_visible(best, list.entry(entries[slot]), target);
-            if best.is_some() && !disordered {
+            if best.is_some() && !has_out_of_order_tags {
                 return best;
             }
         }
-        let at = entries[..sorted]
+        let index = entries[..sorted_count]
             .partition_point(|&offset| list.entry(offset).compare(target.key, target.tag).is_lt());
-        match entries[..sorted].get(at) {
+        match entries[..sorted_count].get(index) {
             Some(&offset) => newest_visible(best, list.entry(offset), target),
             None => best,
         }
@@ -102,7 +102,7 @@ impl<'a, 'k> Lookup<'a, 'k> {
     #[inline]
     fn find_in_next_separator(&self) -> Option<Entry<'a>> {
         let next = self.position.next.filter(|next| next.head() == self.target.head)?;
-        newest_visible(None, self.list.entry(next.entry()), &self.target)
+        newest_visible(None, self.list.entry(next.separator()), &self.target)
     }
 }
 
@@ -112,7 +112,7 @@ impl<'a, 'k> Lookup<'a, 'k> {
 fn newest_visible<'a>(
     best: Option<Entry<'a>>,
     entry: Entry<'a>,
-    target: &Target<'_>,
+    target: &SearchTarget<'_>,
 ) -> Option<Entry<'a>> {
     let is_visible = entry.key() == target.key && entry.tag() <= target.tag;
     match best {

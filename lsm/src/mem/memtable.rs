@@ -25,7 +25,7 @@
 use std::sync::Arc;
 
 use crate::base::key::{Kind, SequenceNumber, Tag};
-use crate::base::range_deletes::{Fragment, RangeDeletes};
+use crate::base::range_tombstones::{Fragment, RangeTombstones};
 use crate::base::sync::RwLock;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::mem::arena::Arena;
@@ -37,15 +37,15 @@ use crate::mem::skiplist::Skiplist;
 
 /// The sorted in-memory entries of one keyspace.
 pub struct Memtable {
-    list: Skiplist,
+    skiplist: Skiplist,
     /// Range tombstones. They are separate from the entries, because a lookup of any key in a range
     /// must find it.
-    ranges: RwLock<RangeDeletes>,
-    range_bytes: AtomicU64,
+    range_tombstones: RwLock<RangeTombstones>,
+    range_tombstone_bytes: AtomicU64,
     newest_sequence: AtomicU64,
     prefix_hint: Prefix,
-    tombstones: AtomicU64,
-    operands: AtomicU64,
+    tombstone_count: AtomicU64,
+    operand_count: AtomicU64,
     data_bytes: AtomicU64,
 }
 
@@ -57,20 +57,20 @@ impl Memtable {
     pub fn new(arena: Arc<Arena>, prefix_hint: &[u8]) -> Memtable {
         let prefix_hint = Prefix::new(prefix_hint);
         Memtable {
-            list: Skiplist::new(arena, prefix_hint.clone()),
-            ranges: RwLock::default(),
-            range_bytes: AtomicU64::new(0),
+            skiplist: Skiplist::new(arena, prefix_hint.clone()),
+            range_tombstones: RwLock::default(),
+            range_tombstone_bytes: AtomicU64::new(0),
             newest_sequence: AtomicU64::new(0),
             prefix_hint,
-            tombstones: AtomicU64::new(0),
-            operands: AtomicU64::new(0),
+            tombstone_count: AtomicU64::new(0),
+            operand_count: AtomicU64::new(0),
             data_bytes: AtomicU64::new(0),
         }
     }
 
     /// Returns the number of free arena bytes that guarantees that an insert fits, including leaf
     /// splits. The costs of several inserts can be summed.
-    pub fn cost(key_len: usize, value_len: usize) -> usize {
+    pub fn insert_cost(key_len: usize, value_len: usize) -> usize {
         Skiplist::insert_bytes(key_len, value_len)
     }
 
@@ -88,18 +88,18 @@ impl Memtable {
     /// Like `insert`, but returns the entry's offset, or `None` if the arena is full.
     #[inline]
     pub(super) fn insert_entry(&self, key: &[u8], tag: Tag, value: &[u8]) -> Option<EntryOffset> {
-        let inserted = self.list.insert(key, tag, value);
-        if inserted.is_some() {
+        let offset = self.skiplist.insert(key, tag, value);
+        if offset.is_some() {
             let bytes = (key.len() + value.len()) as u64;
             add_to_counter(&self.data_bytes, bytes);
             self.newest_sequence.store(tag.sequence(), Ordering::Relaxed);
             match tag.kind() {
-                Kind::Delete => add_to_counter(&self.tombstones, 1),
-                Kind::Merge => add_to_counter(&self.operands, 1),
+                Kind::Delete => add_to_counter(&self.tombstone_count, 1),
+                Kind::Merge => add_to_counter(&self.operand_count, 1),
                 _ => {}
             }
         }
-        inserted
+        offset
     }
 
     /// Deletes the keys in `start..end`. An empty `end` means no upper bound. The caller must be
@@ -118,38 +118,38 @@ impl Memtable {
         sequence: SequenceNumber,
         coalesce_from: SequenceNumber,
     ) {
-        let mut ranges = self.ranges.write();
-        ranges.add_superseding(start, end, sequence, coalesce_from);
+        let mut range_tombstones = self.range_tombstones.write();
+        range_tombstones.add_superseding(start, end, sequence, coalesce_from);
         add_to_counter(&self.data_bytes, (start.len() + end.len()) as u64);
-        self.range_bytes.store(ranges.bytes() as u64, Ordering::Relaxed);
+        self.range_tombstone_bytes.store(range_tombstones.bytes() as u64, Ordering::Relaxed);
     }
 
     /// Returns the memory used by range tombstones, or 0 if there are none.
     #[inline]
-    pub fn range_bytes(&self) -> u64 {
-        self.range_bytes.load(Ordering::Relaxed)
+    pub fn range_tombstone_bytes(&self) -> u64 {
+        self.range_tombstone_bytes.load(Ordering::Relaxed)
     }
 
     /// Calls `visit` with the range tombstones that cover `key`. They include all that were
     /// published before the call, and possibly later ones.
-    pub fn range_at<T>(&self, key: &[u8], visit: impl FnOnce(Fragment<'_>) -> T) -> T {
-        visit(self.ranges.read().fragment_at(key))
+    pub fn with_fragment_at<T>(&self, key: &[u8], visit: impl FnOnce(Fragment<'_>) -> T) -> T {
+        visit(self.range_tombstones.read().fragment_at(key))
     }
 
     /// Returns the first key in `lower..upper` that is covered by a range tombstone with a sequence
     /// number above `newer_than`.
-    pub fn first_range_newer(
+    pub fn first_covered_key(
         &self,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
         newer_than: SequenceNumber,
     ) -> Option<Vec<u8>> {
-        self.ranges.read().first_newer(lower, upper, newer_than)
+        self.range_tombstones.read().first_covered_key(lower, upper, newer_than)
     }
 
     /// Returns a copy of the current range tombstones.
-    pub fn ranges(&self) -> RangeDeletes {
-        if self.range_bytes() == 0 { RangeDeletes::default() } else { self.ranges.read().clone() }
+    pub fn range_tombstones(&self) -> RangeTombstones {
+        if self.range_tombstone_bytes() == 0 { RangeTombstones::default() } else { self.range_tombstones.read().clone() }
     }
 
     /// Returns the sequence number of the newest entry, or 0 if there is none. Range tombstones are
@@ -175,27 +175,27 @@ impl Memtable {
         key: &'k [u8],
         sequence: SequenceNumber,
     ) -> Option<Lookup<'_, 'k>> {
-        Lookup::begin(&self.list, key, Tag::seek(sequence))
+        Lookup::begin(&self.skiplist, key, Tag::seek(sequence))
     }
 
     /// Returns the number of entries, counting each version of a key.
     pub fn len(&self) -> u64 {
-        self.list.len()
+        self.skiplist.len()
     }
 
     /// Returns true if there are no entries and no range tombstones.
     pub fn is_empty(&self) -> bool {
-        self.len() == 0 && self.range_bytes() == 0
+        self.len() == 0 && self.range_tombstone_bytes() == 0
     }
 
     /// Returns the number of tombstone entries.
-    pub fn tombstones(&self) -> u64 {
-        self.tombstones.load(Ordering::Relaxed)
+    pub fn tombstone_count(&self) -> u64 {
+        self.tombstone_count.load(Ordering::Relaxed)
     }
 
     /// Returns true if every entry is a merge operand. Only the writer may rely on the result.
     pub(super) fn has_only_operands(&self) -> bool {
-        self.operands.load(Ordering::Relaxed) == self.len()
+        self.operand_count.load(Ordering::Relaxed) == self.len()
     }
 
     /// Returns the total size of keys and values.
@@ -206,13 +206,13 @@ impl Memtable {
     /// Returns the heap bytes used by the skiplist's towers, usually less than 1% of the arena
     /// bytes used.
     pub fn index_bytes(&self) -> usize {
-        self.list.index_bytes()
+        self.skiplist.index_bytes()
     }
 
     /// Returns the common key prefix that comparisons skip. Pass it as the hint for the keyspace's
     /// next memtable.
     pub fn common_prefix(&self) -> Vec<u8> {
-        self.list.prefix().unwrap_or(&self.prefix_hint).bytes().to_vec()
+        self.skiplist.prefix().unwrap_or(&self.prefix_hint).bytes().to_vec()
     }
 
     /// Returns a cursor over all entries inserted before this call. Later entries may or may not
@@ -221,8 +221,8 @@ impl Memtable {
         MemtableCursor::new(Arc::clone(self))
     }
 
-    pub(super) fn list(&self) -> &Skiplist {
-        &self.list
+    pub(super) fn skiplist(&self) -> &Skiplist {
+        &self.skiplist
     }
 }
 

@@ -73,19 +73,19 @@ impl MemtableCursor {
 
     fn entry(&self) -> Entry<'_> {
         assert!(self.valid(), "the cursor is not positioned on an entry");
-        self.memtable.list().entry(pair_entry(self.pairs[self.index]))
+        self.memtable.skiplist().entry(pair_entry(self.pairs[self.index]))
     }
 
     /// Copies and sorts the leaf at `position`, keeping only the entries before the next tower.
-    fn load(&mut self, root: *const Root, position: Position<'_>) {
-        let list = self.memtable.list();
+    fn load_leaf(&mut self, root: *const Root, position: Position<'_>) {
+        let list = self.memtable.skiplist();
         let Position { tower, leaf, next } = position;
         self.count = leaf.count();
         list.sort_leaf(leaf, self.count, &mut self.pairs);
         if let Some(next) = next {
             prefetch_leaf(next.leaf());
-            let end = list.entry(next.entry());
-            let (key, tag) = (end.key(), end.tag());
+            let separator = list.entry(next.separator());
+            let (key, tag) = (separator.key(), separator.tag());
             // Usually all entries precede the separator, so check the last one first.
             let is_below = |pair: &Pair| list.entry(pair_entry(*pair)).compare(key, tag).is_lt();
             if !self.pairs[..self.count].last().is_none_or(is_below) {
@@ -98,12 +98,12 @@ impl MemtableCursor {
     fn load_tower(&mut self, tower: Tower) {
         let memtable = Arc::clone(&self.memtable);
         if let Some(leaf_position) = self.leaf_position {
-            self.load(leaf_position.root, memtable.list().position_of(tower));
+            self.load_leaf(leaf_position.root, memtable.skiplist().position_of(tower));
         }
     }
 
     /// Moves to the first entry after the current leaf.
-    fn load_next(&mut self) {
+    fn load_next_leaf(&mut self) {
         while let Some(LeafPosition { next: Some(next), .. }) = self.leaf_position {
             self.load_tower(next);
             if self.count > 0 {
@@ -116,9 +116,9 @@ impl MemtableCursor {
     }
 
     /// Moves to the last entry before the current leaf.
-    fn load_previous(&mut self) {
+    fn load_previous_leaf(&mut self) {
         let memtable = Arc::clone(&self.memtable);
-        let list = memtable.list();
+        let list = memtable.skiplist();
         let Some(LeafPosition { root, tower, .. }) = self.leaf_position else {
             return self.invalidate();
         };
@@ -127,11 +127,11 @@ impl MemtableCursor {
         if tower == list.first(root_ref).tower {
             return self.invalidate();
         }
-        let end = list.entry(tower.entry());
+        let separator = list.entry(tower.separator());
         // Find the previous tower by searching for the position just before this tower's separator.
-        let before = Tag(end.tag().0.saturating_add(1));
-        let position = list.descend(root_ref, end.key(), before);
-        self.load(root, Position { next: Some(tower), ..position });
+        let seek_tag = Tag(separator.tag().0.saturating_add(1));
+        let position = list.descend(root_ref, separator.key(), seek_tag);
+        self.load_leaf(root, Position { next: Some(tower), ..position });
         if self.count == 0 {
             return self.invalidate();
         }
@@ -140,7 +140,7 @@ impl MemtableCursor {
 
     #[inline]
     fn prefetch_from(&self, index: usize) {
-        let base = self.memtable.list().base();
+        let base = self.memtable.skiplist().base();
         for &pair in self.pairs[..self.count].iter().skip(index).take(PREFETCH_DISTANCE) {
             Entry::prefetch(base, pair_entry(pair));
         }
@@ -150,10 +150,10 @@ impl MemtableCursor {
     /// position, which may be `count`. Returns `None` if the memtable is empty.
     fn locate(&mut self, key: &[u8], tag: Tag) -> Option<usize> {
         let memtable = Arc::clone(&self.memtable);
-        let list = memtable.list();
+        let list = memtable.skiplist();
         let root = list.root()?;
         let position = list.descend(root, key, tag);
-        self.load(root, position);
+        self.load_leaf(root, position);
         let head = list.leaf_head(root, position.leaf, key);
         Some(self.pairs[..self.count].partition_point(|&pair| {
             if pair_head(pair) != head {
@@ -200,12 +200,12 @@ impl EntryCursor for MemtableCursor {
     fn seek_to_first(&mut self) -> Result<()> {
         self.invalidate();
         let memtable = Arc::clone(&self.memtable);
-        if let Some(root) = memtable.list().root() {
-            self.load(root, memtable.list().first(root));
+        if let Some(root) = memtable.skiplist().root() {
+            self.load_leaf(root, memtable.skiplist().first(root));
             self.index = 0;
             self.prefetch_from(0);
             if self.count == 0 {
-                self.load_next();
+                self.load_next_leaf();
             }
         }
         Ok(())
@@ -214,10 +214,10 @@ impl EntryCursor for MemtableCursor {
     fn seek_to_last(&mut self) -> Result<()> {
         self.invalidate();
         let memtable = Arc::clone(&self.memtable);
-        if let Some(root) = memtable.list().root() {
-            self.load(root, memtable.list().last(root));
+        if let Some(root) = memtable.skiplist().root() {
+            self.load_leaf(root, memtable.skiplist().last(root));
             if self.count == 0 {
-                self.load_previous();
+                self.load_previous_leaf();
             } else {
                 self.index = self.count - 1;
             }
@@ -230,7 +230,7 @@ impl EntryCursor for MemtableCursor {
         if let Some(index) = self.locate(key, tag) {
             self.index = index;
             if index == self.count {
-                self.load_next();
+                self.load_next_leaf();
             } else {
                 self.prefetch_from(index);
             }
@@ -242,7 +242,7 @@ impl EntryCursor for MemtableCursor {
         self.invalidate();
         match self.locate(key, Tag::MAX) {
             None => {}
-            Some(0) => self.load_previous(),
+            Some(0) => self.load_previous_leaf(),
             Some(index) => self.index = index - 1,
         }
         Ok(())
@@ -253,9 +253,9 @@ impl EntryCursor for MemtableCursor {
         assert!(self.valid(), "the cursor is not positioned on an entry");
         self.index += 1;
         if self.index == self.count {
-            self.load_next();
+            self.load_next_leaf();
         } else if let Some(&pair) = self.pairs[..self.count].get(self.index + PREFETCH_DISTANCE) {
-            Entry::prefetch(self.memtable.list().base(), pair_entry(pair));
+            Entry::prefetch(self.memtable.skiplist().base(), pair_entry(pair));
         }
         Ok(())
     }
@@ -265,7 +265,7 @@ impl EntryCursor for MemtableCursor {
         if self.index > 0 {
             self.index -= 1;
         } else {
-            self.load_previous();
+            self.load_previous_leaf();
         }
         Ok(())
     }
@@ -293,20 +293,20 @@ mod tests {
             assert!(memtable.insert(&key, Tag::new(n, Kind::Put), b""));
         };
         (0..LEAF_SLOTS as u64).for_each(insert);
-        let list = memtable.list();
+        let list = memtable.skiplist();
         let root = list.root().unwrap();
-        let before = list.first(root);
+        let old_position = list.first(root);
         (LEAF_SLOTS as u64..600).for_each(insert);
         let next = list.first(root).next;
-        assert!(before.next.is_none() && next.is_some());
+        assert!(old_position.next.is_none() && next.is_some());
         let mut cursor = memtable.cursor();
-        cursor.load(root, Position { next, ..before });
+        cursor.load_leaf(root, Position { next, ..old_position });
         assert!((1..=LEAF_SLOTS / 2).contains(&cursor.count));
-        let mut last = Vec::new();
+        let mut previous_key = Vec::new();
         let mut visited = 0;
         while cursor.valid() {
-            assert!(visited == 0 || cursor.key() > &last[..]);
-            last = cursor.key().to_vec();
+            assert!(visited == 0 || cursor.key() > &previous_key[..]);
+            previous_key = cursor.key().to_vec();
             visited += 1;
             cursor.next().unwrap();
         }

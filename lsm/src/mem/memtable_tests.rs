@@ -34,7 +34,7 @@ fn stale_pool(bytes: usize) -> Arc<ArenaPool> {
 }
 
 /// Compares scans, gets and seeks on the memtable with the model.
-fn check(memtable: &Arc<Memtable>, model: &Model, random: &mut Random, keys: &[Vec<u8>]) {
+fn check_against_model(memtable: &Arc<Memtable>, model: &Model, random: &mut Random, keys: &[Vec<u8>]) {
     assert_eq!(memtable.len(), model.len() as u64);
     let mut cursor = memtable.cursor();
     cursor.seek_to_first().unwrap();
@@ -67,31 +67,31 @@ fn check(memtable: &Arc<Memtable>, model: &Model, random: &mut Random, keys: &[V
             .map(|((_, tag), value)| (tag.0, &value[..]));
         assert_eq!(memtable.get(&key, sequence), expected, "{key:?} {sequence}");
         cursor.seek(&key, tag).unwrap();
-        let at = |cursor: &dyn EntryCursor| {
+        let position_of = |cursor: &dyn EntryCursor| {
             cursor.valid().then(|| model_key(cursor.key(), cursor.tag()))
         };
-        assert_eq!(at(&cursor), first.map(|(key, _)| key.clone()));
+        assert_eq!(position_of(&cursor), first.map(|(key, _)| key.clone()));
         // Take a few steps in random directions.
         for _ in 0..random.below(4) {
-            let Some(here) = at(&cursor) else { break };
+            let Some(current) = position_of(&cursor) else { break };
             let next = if random.one_in(2) {
                 cursor.next().unwrap();
-                model.range((Bound::Excluded(here), Bound::Unbounded)).next()
+                model.range((Bound::Excluded(current), Bound::Unbounded)).next()
             } else {
                 cursor.prev().unwrap();
-                model.range(..here).next_back()
+                model.range(..current).next_back()
             };
-            assert_eq!(at(&cursor), next.map(|(key, _)| key.clone()));
+            assert_eq!(position_of(&cursor), next.map(|(key, _)| key.clone()));
         }
         cursor.seek_before(&key).unwrap();
-        let before = model.range(..model_key(&key, Tag::MAX)).next_back();
-        assert_eq!(at(&cursor), before.map(|(key, _)| key.clone()));
+        let previous = model.range(..model_key(&key, Tag::MAX)).next_back();
+        assert_eq!(position_of(&cursor), previous.map(|(key, _)| key.clone()));
     }
 }
 
 /// Inserts `count` entries with keys from `next_key`, and periodically checks against the model.
 /// Depending on the seed, sequence numbers are ascending or shuffled.
-fn run(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random) -> Vec<u8>) {
+fn run_against_model(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random) -> Vec<u8>) {
     println!("seed {seed}");
     let mut random = Random::new(seed);
     let shuffled = random.one_in(4);
@@ -108,12 +108,12 @@ fn run(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random)
         model.insert(model_key(&key, tag), value);
         keys.push(key);
         if step.is_power_of_two() && step < 256 || step == count / 2 {
-            check(&memtable, &model, &mut random, &keys);
+            check_against_model(&memtable, &model, &mut random, &keys);
         }
     }
-    check(&memtable, &model, &mut random, &keys);
+    check_against_model(&memtable, &model, &mut random, &keys);
     let deletes = model.keys().filter(|key| key.1.0.kind() == Kind::Delete).count();
-    assert_eq!(memtable.tombstones(), deletes as u64);
+    assert_eq!(memtable.tombstone_count(), deletes as u64);
     let bytes: usize = model.iter().map(|(key, value)| key.0.len() + value.len()).sum();
     assert_eq!(memtable.data_bytes(), bytes as u64);
 }
@@ -121,17 +121,17 @@ fn run(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random)
 #[test]
 fn random_keys_match_model() {
     for seed in 0..8 {
-        run(seed, scaled_count(6000), b"", &mut |random| {
+        run_against_model(seed, scaled_count(6000), b"", &mut |random| {
             random.below(1 << 40).to_string().into_bytes()
         });
         // Short keys over a small alphabet give keys that are prefixes of each other, the empty
         // key, and many versions.
-        run(seed, scaled_count(4000), b"", &mut |random| {
+        run_against_model(seed, scaled_count(4000), b"", &mut |random| {
             (0..random.below(6)).map(|_| [0, b'a', b'b', 0xff][random.below(4) as usize]).collect()
         });
         // These keys differ beyond the 8 bytes that an abbreviated key covers, so their abbreviated
         // keys collide.
-        run(seed, scaled_count(4000), b"", &mut |random| {
+        run_against_model(seed, scaled_count(4000), b"", &mut |random| {
             let (tenant, user) = (random.below(20), random.below(1000));
             format!("tenant-{tenant:06}/account-of-user-{user:06}").into_bytes()
         });
@@ -144,7 +144,7 @@ fn wrong_prefix_hint_does_not_affect_results() {
     // the keys.
     for seed in 0..4 {
         for hint in [&b"m"[..], b"mmmmmmmmmmmmmmmmmmmm", b"\xff\xff", b"\0"] {
-            run(seed, scaled_count(3000), hint, &mut |random| {
+            run_against_model(seed, scaled_count(3000), hint, &mut |random| {
                 let start = [&b""[..], b"a", b"m", b"mm", b"mmmmmmmmmmmmmmmmmmmmm", b"z\xff"]
                     [random.below(6) as usize];
                 [start, random.below(500).to_string().as_bytes()].concat()
@@ -152,7 +152,7 @@ fn wrong_prefix_hint_does_not_affect_results() {
         }
         // Keys diverge from the prefix learned from the first leaf, gradually and then completely.
         let mut step = 0;
-        run(seed, scaled_count(8000), b"", &mut |random| {
+        run_against_model(seed, scaled_count(8000), b"", &mut |random| {
             step += 1;
             let family = if step < 200 || random.below(6000) > step { "user" } else { "item" };
             format!("{family}{:09}", random.below(1_000_000_000)).into_bytes()
@@ -164,21 +164,21 @@ fn wrong_prefix_hint_does_not_affect_results() {
 fn ascending_and_descending_inserts_match_model() {
     for width in [1, 4, 20] {
         let mut step = 0u32;
-        run(1, scaled_count(20_000), b"", &mut |_| {
+        run_against_model(1, scaled_count(20_000), b"", &mut |_| {
             step += 1;
             format!("{:0width$}", step * 7).into_bytes()
         });
         let mut step = 1 << 30;
-        run(2, scaled_count(20_000), b"", &mut |_| {
+        run_against_model(2, scaled_count(20_000), b"", &mut |_| {
             step -= 3;
             format!("{step:0width$}").into_bytes()
         });
         // Several interleaved ascending streams, with some out-of-order inserts into full leaves.
         let mut step = 0u32;
-        run(3, scaled_count(20_000), b"", &mut |random| {
+        run_against_model(3, scaled_count(20_000), b"", &mut |random| {
             step += 1;
-            let at = if random.one_in(10) { random.below(u64::from(step)) as u32 } else { step };
-            format!("stream-{}/{at:0width$}", step % 5).into_bytes()
+            let key_number = if random.one_in(10) { random.below(u64::from(step)) as u32 } else { step };
+            format!("stream-{}/{key_number:0width$}", step % 5).into_bytes()
         });
     }
 }
@@ -193,7 +193,7 @@ fn ascending_load_fills_its_leaves() {
     }
     // Per entry: 136 bytes of data, 12.5 for its slot, and 26 reserved for a split by an
     // out-of-order insert.
-    assert!(arena.used() / 20_000 < 180, "{} arena bytes per entry", arena.used() / 20_000);
+    assert!(arena.used_bytes() / 20_000 < 180, "{} arena bytes per entry", arena.used_bytes() / 20_000);
 }
 
 #[test]
@@ -211,14 +211,14 @@ fn long_keys_and_values_match_model() {
         model.insert(model_key(&key, Tag::new(n, Kind::Put)), value.to_vec());
     }
     let keys: Vec<_> = model.keys().map(|key| key.0.clone()).collect();
-    check(&memtable, &model, &mut Random::new(9), &keys);
+    check_against_model(&memtable, &model, &mut Random::new(9), &keys);
 }
 
 #[test]
 fn hot_key_spanning_many_leaves_matches_model() {
     for neighbours in [0, 1, 50] {
         let mut step = 0;
-        run(4, scaled_count(20_000), b"", &mut |_| {
+        run_against_model(4, scaled_count(20_000), b"", &mut |_| {
             step += 1;
             match step {
                 n if n <= neighbours => format!("hot{n}").into_bytes(),
@@ -239,7 +239,7 @@ fn hot_key_has_constant_cost_per_version() {
     for n in 0..count {
         assert!(memtable.insert(b"counter", Tag::new(n, Kind::Put), b"12345678"));
     }
-    assert!(arena.used() < count as usize * Memtable::cost(7, 8) + 4096);
+    assert!(arena.used_bytes() < count as usize * Memtable::insert_cost(7, 8) + 4096);
     assert_eq!(
         memtable.get(b"counter", SEQUENCE_MAX),
         Some((Tag::new(count - 1, Kind::Put), &b"12345678"[..]))
@@ -251,7 +251,7 @@ fn hot_key_has_constant_cost_per_version() {
 fn insert_into_full_arena_fails_without_changes() {
     for bytes in [4096, 64 << 10, 1 << 20] {
         let arena = stale_pool(bytes).take(0).unwrap();
-        let tables: Vec<_> =
+        let memtables: Vec<_> =
             (0..3).map(|_| Arc::new(Memtable::new(Arc::clone(&arena), b""))).collect();
         let (mut models, mut keys) = (vec![Model::new(); 3], vec![b"x".to_vec()]);
         let mut random = Random::new(bytes as u64);
@@ -261,21 +261,21 @@ fn insert_into_full_arena_fails_without_changes() {
             let key = random.below(1 << 30).to_string().into_bytes();
             let value = vec![1; random.below(200) as usize];
             let (index, tag) = (random.below(3) as usize, Tag::new(step, Kind::Put));
-            let fits = arena.used() + Memtable::cost(key.len(), value.len()) <= arena.capacity();
-            let before = (arena.used(), tables[index].len(), tables[index].data_bytes());
+            let fits = arena.used_bytes() + Memtable::insert_cost(key.len(), value.len()) <= arena.capacity();
+            let usage_before = (arena.used_bytes(), memtables[index].len(), memtables[index].data_bytes());
             // An insert succeeds if and only if its cost fits (guarantee 2 of `memtable`).
-            assert_eq!(tables[index].insert(&key, tag, &value), fits);
+            assert_eq!(memtables[index].insert(&key, tag, &value), fits);
             if fits {
                 models[index].insert(model_key(&key, tag), value);
                 keys.push(key);
             } else {
                 rejected += 1;
-                let after = (arena.used(), tables[index].len(), tables[index].data_bytes());
-                assert_eq!(before, after);
+                let usage_after = (arena.used_bytes(), memtables[index].len(), memtables[index].data_bytes());
+                assert_eq!(usage_before, usage_after);
             }
         }
-        for (table, model) in tables.iter().zip(&models) {
-            check(table, model, &mut random, &keys);
+        for (memtable, model) in memtables.iter().zip(&models) {
+            check_against_model(memtable, model, &mut random, &keys);
         }
     }
 }
@@ -290,12 +290,12 @@ fn batch_within_its_cost_always_fits() {
         let pool = ArenaPool::new(600_000, 0);
         let arena = pool.take(0).unwrap();
         let memtable = Memtable::new(Arc::clone(&arena), b"");
-        let room = arena.capacity() / Memtable::cost(12, 4);
-        let ascending = room as u64 * (seed + 1) / 8;
-        for step in 0..room as u64 {
-            let is_out_of_order = step >= ascending;
-            let at = if is_out_of_order { random.below(ascending.max(1)) } else { step };
-            let key = format!("{at:08}{:04}", if is_out_of_order { step } else { 0 });
+        let entry_count_max = arena.capacity() / Memtable::insert_cost(12, 4);
+        let ascending_count = entry_count_max as u64 * (seed + 1) / 8;
+        for step in 0..entry_count_max as u64 {
+            let is_out_of_order = step >= ascending_count;
+            let key_number = if is_out_of_order { random.below(ascending_count.max(1)) } else { step };
+            let key = format!("{key_number:08}{:04}", if is_out_of_order { step } else { 0 });
             assert!(memtable.insert(key.as_bytes(), Tag::new(step, Kind::Put), b"1234"));
         }
     }
@@ -341,7 +341,7 @@ fn a_pinned_value_outlives_the_memtable_and_its_generation() {
 /// entries.
 fn run_readers_with_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
     // Miri is slow, and a few splits are enough for it to detect a data race.
-    let (count, gets) = if cfg!(miri) { (220, 3) } else { (30_000, 50) };
+    let (count, get_count) = if cfg!(miri) { (220, 3) } else { (30_000, 50) };
     let memtable = Arc::new(Memtable::new(stale_pool(count as usize * 500).take(0).unwrap(), b""));
     let published = AtomicU64::new(0);
     std::thread::scope(|scope| {
@@ -351,7 +351,7 @@ fn run_readers_with_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
                 let mut random = Random::new(reader);
                 loop {
                     let published_count = published.load(Ordering::Acquire);
-                    for _ in 0..if published_count == 0 { 0 } else { gets } {
+                    for _ in 0..if published_count == 0 { 0 } else { get_count } {
                         let n = random.below(published_count);
                         let key = next_key(n);
                         let (tag, value) = memtable.get(&key, n).unwrap();
@@ -372,13 +372,13 @@ fn run_readers_with_writer(next_key: &(dyn Fn(u64) -> Vec<u8> + Sync)) {
                         cursor.seek_to_last().unwrap();
                     }
                     while cursor.valid() {
-                        let here = model_key(cursor.key(), cursor.tag());
+                        let current = model_key(cursor.key(), cursor.tag());
                         assert_eq!(cursor.value(), cursor.tag().sequence().to_le_bytes());
                         if let Some(last) = last {
-                            assert!(if forward { last < here } else { last > here });
+                            assert!(if forward { last < current } else { last > current });
                         }
                         visited += u64::from(cursor.tag().sequence() < published_count);
-                        last = Some(here);
+                        last = Some(current);
                         if forward {
                             cursor.next().unwrap();
                         } else {

@@ -49,11 +49,11 @@ impl Prefix {
     /// Returns the order-preserving head of `key` (invariant 1).
     #[inline]
     pub(crate) fn head(&self, key: &[u8]) -> u64 {
-        if self.matches(key) { key::head(key, self.bytes.len()) } else { self.clamped(key) }
+        if self.matches(key) { key::abbreviated_key(key, self.bytes.len()) } else { self.clamped_head(key) }
     }
 
     #[cold]
-    fn clamped(&self, key: &[u8]) -> u64 {
+    fn clamped_head(&self, key: &[u8]) -> u64 {
         if key < &self.bytes[..] { 0 } else { u64::MAX }
     }
 
@@ -82,20 +82,20 @@ impl Prefix {
         largest: &[u8],
         arrived_ascending: bool,
     ) -> Option<Prefix> {
-        let mut depths: Vec<usize> = sample
+        let mut common_lengths: Vec<usize> = sample
             .windows(2)
             .filter(|pair| pair[0] != pair[1])
-            .map(|pair| key::common_prefix(pair[0], pair[1]))
+            .map(|pair| key::common_prefix_len(pair[0], pair[1]))
             .collect();
-        if depths.len() + 1 < SAMPLE_MIN {
+        if common_lengths.len() + 1 < SAMPLE_MIN {
             return None;
         }
-        let index = depths.len() * 7 / 8;
-        let (_, depth, _) = depths.select_nth_unstable(index);
+        let index = common_lengths.len() * 7 / 8;
+        let (_, common_length, _) = common_lengths.select_nth_unstable(index);
         let margin = if arrived_ascending { 0 } else { MARGIN_BYTES };
-        let useful_length = (*depth + 1 + margin).saturating_sub(8);
-        let shared = key::common_prefix(smallest, largest);
-        Some(Prefix::new(&smallest[..useful_length.min(shared)]))
+        let useful_length = (*common_length + 1 + margin).saturating_sub(8);
+        let shared_length = key::common_prefix_len(smallest, largest);
+        Some(Prefix::new(&smallest[..useful_length.min(shared_length)]))
     }
 }
 

@@ -30,7 +30,7 @@ impl Skiplist {
         let len = self.len();
         let too_many_mismatches = writer.prefix_mismatches >= HALF_LEAF_SLOTS as u64
             && writer.prefix_mismatches * 16 > len;
-        if writer.is_prefix_confirmed && !too_many_mismatches || len < writer.learn_at {
+        if writer.is_prefix_confirmed && !too_many_mismatches || len < writer.next_learn_len {
             return None;
         }
         let mut pairs = [0; LEAF_SLOTS];
@@ -44,18 +44,18 @@ impl Skiplist {
             return None;
         }
         let (smallest, largest) = self.key_bounds(root);
-        let ascending = leaf.sorted(LEAF_SLOTS) == LEAF_SLOTS;
+        let ascending = leaf.sorted_count(LEAF_SLOTS) == LEAF_SLOTS;
         let prefix = match Prefix::learn(&sample, smallest, largest, ascending) {
             Some(prefix) => {
                 writer.is_prefix_confirmed = true;
                 prefix
             }
             None if too_many_mismatches => {
-                let shared = key::common_prefix(smallest, largest);
-                Prefix::new(&root.prefix.bytes()[..shared.min(root.prefix.bytes().len())])
+                let shared_length = key::common_prefix_len(smallest, largest);
+                Prefix::new(&root.prefix.bytes()[..shared_length.min(root.prefix.bytes().len())])
             }
             None => {
-                writer.learn_at = len * 2;
+                writer.next_learn_len = len * 2;
                 return None;
             }
         };
@@ -77,16 +77,16 @@ impl Skiplist {
         &self,
         guard: &WriterGuard<'_>,
         writer: &mut WriterState,
-        old: &Root,
+        old_root: &Root,
         prefix: Prefix,
     ) -> &Root {
         let mut builder =
-            Builder { memory: &mut writer.memory, height: 1, tails: None, slots: Vec::new() };
+            IndexBuilder { memory: &mut writer.memory, height: 1, tails: None, slots: Vec::new() };
         let mut prefix_mismatches = 0;
         let mut pairs = [0; LEAF_SLOTS];
-        let mut tower = Some(old.first);
-        while let Some(at) = tower {
-            let Position { leaf, next, .. } = self.position_of(at);
+        let mut tower = Some(old_root.first);
+        while let Some(current_tower) = tower {
+            let Position { leaf, next, .. } = self.position_of(current_tower);
             let count = leaf.count();
             self.sort_leaf(leaf, count, &mut pairs);
             for &pair in &pairs[..count] {
@@ -102,15 +102,15 @@ impl Skiplist {
         }
         builder.finish_leaf(&mut writer.random);
         let height = AtomicUsize::new(builder.height);
-        let first = builder.first();
+        let first = builder.first_tower();
         writer.prefix_mismatches = prefix_mismatches;
-        guard.release(std::mem::take(&mut writer.reserved));
+        guard.release(std::mem::take(&mut writer.reserved_bytes));
         self.publish_root(writer, Root { prefix, first, height })
     }
 }
 
 /// Builds an index from sorted slots.
-struct Builder<'w> {
+struct IndexBuilder<'w> {
     memory: &'w mut TowerMemory,
     height: usize,
     /// The first tower, and the last tower on each level.
@@ -118,21 +118,21 @@ struct Builder<'w> {
     slots: Vec<(u64, EntryOffset)>,
 }
 
-impl Builder<'_> {
+impl IndexBuilder<'_> {
     /// Turns the pending slots into a leaf and links its tower. Does nothing if there are none.
     fn finish_leaf(&mut self, random: &mut Random) {
         let Some(&(head, entry)) = self.slots.first() else { return };
         // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as long as
         // the list.
-        let leaf = unsafe { Leaf::create(self.memory.leaf(), SKIP_PREFIX, self.slots.drain(..)) };
+        let leaf = unsafe { Leaf::create(self.memory.allocate_leaf(), SKIP_PREFIX, self.slots.drain(..)) };
         let Some((_, tails)) = &mut self.tails else {
-            let first = self.memory.tower(HEIGHT_MAX, 0, 0, leaf);
+            let first = self.memory.allocate_tower(HEIGHT_MAX, 0, 0, leaf);
             self.tails = Some((first, [first; HEIGHT_MAX]));
             return;
         };
         let height = random_height(random);
         self.height = self.height.max(height);
-        let tower = self.memory.tower(height, head, entry, leaf);
+        let tower = self.memory.allocate_tower(height, head, entry, leaf);
         for (level, tail) in tails.iter_mut().enumerate().take(height) {
             // SAFETY: the last tower on a level has a link on that level.
             unsafe { tail.link(level) }.publish(tower);
@@ -140,14 +140,14 @@ impl Builder<'_> {
         }
     }
 
-    fn first(&mut self) -> Tower {
+    fn first_tower(&mut self) -> Tower {
         match &self.tails {
             Some((first, _)) => *first,
             None => {
                 // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as
                 // long as the list.
-                let leaf = unsafe { Leaf::create(self.memory.leaf(), SKIP_PREFIX, [].into_iter()) };
-                self.memory.tower(HEIGHT_MAX, 0, 0, leaf)
+                let leaf = unsafe { Leaf::create(self.memory.allocate_leaf(), SKIP_PREFIX, [].into_iter()) };
+                self.memory.allocate_tower(HEIGHT_MAX, 0, 0, leaf)
             }
         }
     }

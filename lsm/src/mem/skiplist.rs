@@ -101,7 +101,7 @@ pub(super) struct Skiplist {
     index_bytes: AtomicUsize,
     /// Set once an entry was inserted with a tag that is not above all earlier tags. Insertion
     /// order then no longer implies tag order.
-    disordered: AtomicBool,
+    has_out_of_order_tags: AtomicBool,
     writer: UnsafeCell<WriterState>,
 }
 
@@ -118,17 +118,17 @@ pub(super) struct WriterState {
     pub(super) memory: TowerMemory,
     /// All roots created so far. They are freed with the list.
     pub(super) roots: Vec<NonNull<Root>>,
-    pub(super) hint: Prefix,
+    pub(super) prefix_hint: Prefix,
     pub(super) tag_max: Tag,
     pub(super) random: Random,
     /// Bytes reserved in the arena for the splits of this list's leaves.
-    pub(super) reserved: usize,
+    pub(super) reserved_bytes: usize,
     /// The number of entries whose key does not start with the prefix.
     pub(super) prefix_mismatches: u64,
     /// True once the prefix has been confirmed or learned.
     pub(super) is_prefix_confirmed: bool,
     /// The entry count at which to retry learning a prefix.
-    pub(super) learn_at: u64,
+    pub(super) next_learn_len: u64,
 }
 
 /// The result of a search: the leaf that covers the target, its tower, and the next tower.
@@ -148,23 +148,23 @@ unsafe impl Send for Skiplist {}
 
 impl Skiplist {
     /// Creates an empty list. Nothing is allocated until the first insert.
-    pub(super) fn new(arena: Arc<Arena>, hint: Prefix) -> Skiplist {
+    pub(super) fn new(arena: Arc<Arena>, prefix_hint: Prefix) -> Skiplist {
         Skiplist {
             arena,
             root: AtomicPtr::new(std::ptr::null_mut()),
             len: AtomicU64::new(0),
             index_bytes: AtomicUsize::new(0),
-            disordered: AtomicBool::new(false),
+            has_out_of_order_tags: AtomicBool::new(false),
             writer: UnsafeCell::new(WriterState {
                 memory: TowerMemory::default(),
                 roots: Vec::new(),
-                hint,
+                prefix_hint,
                 tag_max: Tag(0),
                 random: Random::new(0x7472_6565_7269_6e67),
-                reserved: 0,
+                reserved_bytes: 0,
                 prefix_mismatches: 0,
                 is_prefix_confirmed: false,
-                learn_at: 0,
+                next_learn_len: 0,
             }),
         }
     }
@@ -195,7 +195,7 @@ impl Skiplist {
     pub(super) fn entry(&self, offset: EntryOffset) -> Entry<'_> {
         // SAFETY: offsets come from this list's slots and towers, which are published with Release
         // after the entry is written. The list keeps the arena alive.
-        unsafe { Entry::at(self.arena.base(), offset) }
+        unsafe { Entry::from_offset(self.arena.base(), offset) }
     }
 
     /// Returns the current root, or `None` before the first insert.
@@ -259,11 +259,11 @@ impl Skiplist {
     /// Finds the last tower whose separator is not after (`key`, `tag`).
     #[inline]
     pub(super) fn descend<'a>(&'a self, root: &'a Root, key: &[u8], tag: Tag) -> Position<'a> {
-        self.descend_to(root, &Target { head: root.prefix.head(key), key, tag })
+        self.descend_to(root, &SearchTarget { head: root.prefix.head(key), key, tag })
     }
 
     #[inline]
-    pub(super) fn descend_to<'a>(&'a self, root: &'a Root, target: &Target<'_>) -> Position<'a> {
+    pub(super) fn descend_to<'a>(&'a self, root: &'a Root, target: &SearchTarget<'_>) -> Position<'a> {
         let mut tower = root.first;
         let mut overshoot = None;
         for level in (1..root.height.load(Ordering::Acquire)).rev() {
@@ -292,7 +292,7 @@ impl Skiplist {
         &self,
         link: &Link,
         overshoot: &mut Option<Tower>,
-        target: &Target<'_>,
+        target: &SearchTarget<'_>,
     ) -> Result<Tower, Option<Tower>> {
         let next = link.next();
         match next {
@@ -309,23 +309,23 @@ impl Skiplist {
 
     /// Returns true if the separator of `tower` sorts after the target.
     #[inline]
-    fn sorts_after(&self, tower: Tower, target: &Target<'_>) -> bool {
+    fn sorts_after(&self, tower: Tower, target: &SearchTarget<'_>) -> bool {
         if tower.head() != target.head {
             return tower.head() > target.head;
         }
-        self.entry(tower.entry()).compare(target.key, target.tag).is_gt()
+        self.entry(tower.separator()).compare(target.key, target.tag).is_gt()
     }
 
     /// Returns true if entries were not inserted in ascending tag order.
-    pub(super) fn is_disordered(&self) -> bool {
-        self.disordered.load(Ordering::Relaxed)
+    pub(super) fn has_out_of_order_tags(&self) -> bool {
+        self.has_out_of_order_tags.load(Ordering::Relaxed)
     }
 
     /// Copies the first `count` slots of `leaf` into `pairs`, sorted in entry order.
     pub(super) fn sort_leaf(&self, leaf: &Leaf, count: usize, pairs: &mut [Pair; LEAF_SLOTS]) {
-        let sorted = leaf.sorted(count);
+        let sorted_count = leaf.sorted_count(count);
         let slots = leaf.heads(count).iter().zip(leaf.entries(count));
-        if sorted == count {
+        if sorted_count == count {
             for (slot, (&head, &entry)) in pairs.iter_mut().zip(slots) {
                 *slot = pair(head, entry);
             }
@@ -335,8 +335,8 @@ impl Skiplist {
         for (slot, (&head, &entry)) in unordered.iter_mut().zip(slots) {
             *slot = pair(head, entry);
         }
-        unordered[sorted..count].sort_unstable();
-        merge(&unordered[..sorted], &unordered[sorted..count], &mut pairs[..count]);
+        unordered[sorted_count..count].sort_unstable();
+        merge(&unordered[..sorted_count], &unordered[sorted_count..count], &mut pairs[..count]);
         // Runs of equal heads still need to be sorted by their full keys and tags.
         let mut start = 0;
         for run in pairs[..count].chunk_by_mut(|left, right| pair_head(*left) == pair_head(*right))
@@ -367,11 +367,11 @@ impl Skiplist {
         // `self.writer`.
         let writer = unsafe { &mut *self.writer.get() };
         if tag <= writer.tag_max {
-            self.disordered.store(true, Ordering::Relaxed);
+            self.has_out_of_order_tags.store(true, Ordering::Relaxed);
         }
         writer.tag_max = writer.tag_max.max(tag);
         let mut root = self.root().unwrap_or_else(|| self.create_root(writer));
-        let mut target = Target { head: root.prefix.head(key), key, tag };
+        let mut target = SearchTarget { head: root.prefix.head(key), key, tag };
         let mut position = self.descend_to(root, &target);
         let mut count = position.leaf.count();
         if count == LEAF_SLOTS {
@@ -383,21 +383,21 @@ impl Skiplist {
             }
             if count == LEAF_SLOTS {
                 match self.split(&guard, writer, root, position, entry, &target) {
-                    Split::Halves(half) => (position, count) = (half, half.leaf.count()),
-                    Split::Extended => {
+                    SplitResult::Halves(half) => (position, count) = (half, half.leaf.count()),
+                    SplitResult::Extended => {
                         self.record_insert(writer, root, &target);
                         return Some(entry);
                     }
-                    Split::Full => return None,
+                    SplitResult::Full => return None,
                 }
             }
         }
         let leaf = position.leaf;
         let head = leaf.head(key, target.head);
-        let ascending = leaf.sorted(count) == count && self.is_above(leaf, count, head, &target);
+        let ascending = leaf.sorted_count(count) == count && self.sorts_after_last_slot(leaf, count, head, &target);
         if count >= HALF_LEAF_SLOTS {
             guard.reserve(SPLIT_RESERVE_BYTES);
-            writer.reserved += SPLIT_RESERVE_BYTES;
+            writer.reserved_bytes += SPLIT_RESERVE_BYTES;
         }
         // SAFETY: this thread holds the `WriterGuard`, so it is the only writer. `count` is the
         // leaf's current count, and the leaf is not full.
@@ -407,16 +407,16 @@ impl Skiplist {
     }
 
     #[inline]
-    fn record_insert(&self, writer: &mut WriterState, root: &Root, target: &Target<'_>) {
+    fn record_insert(&self, writer: &mut WriterState, root: &Root, target: &SearchTarget<'_>) {
         // A key that does not match the prefix always has the minimum or maximum head.
-        let extreme = target.head == 0 || target.head == u64::MAX;
-        writer.prefix_mismatches += u64::from(extreme && !root.prefix.matches(target.key));
+        let is_extreme_head = target.head == 0 || target.head == u64::MAX;
+        writer.prefix_mismatches += u64::from(is_extreme_head && !root.prefix.matches(target.key));
         self.len.store(self.len.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 
     /// Returns true if the target sorts after the last of `count` sorted slots.
     #[inline]
-    fn is_above(&self, leaf: &Leaf, count: usize, head: u64, target: &Target<'_>) -> bool {
+    fn sorts_after_last_slot(&self, leaf: &Leaf, count: usize, head: u64, target: &SearchTarget<'_>) -> bool {
         let Some(&last) = leaf.heads(count).last() else { return true };
         if last != head {
             return last < head;
@@ -428,12 +428,12 @@ impl Skiplist {
     /// Creates the first root, with one tower, one empty leaf, and the hint as its prefix.
     #[cold]
     fn create_root(&self, writer: &mut WriterState) -> &Root {
-        let at = writer.memory.leaf();
+        let pointer = writer.memory.allocate_leaf();
         // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as long as
         // the list.
-        let leaf = unsafe { Leaf::create(at, SKIP_PREFIX, [].into_iter()) };
-        let first = writer.memory.tower(HEIGHT_MAX, 0, 0, leaf);
-        let prefix = writer.hint.clone();
+        let leaf = unsafe { Leaf::create(pointer, SKIP_PREFIX, [].into_iter()) };
+        let first = writer.memory.allocate_tower(HEIGHT_MAX, 0, 0, leaf);
+        let prefix = writer.prefix_hint.clone();
         self.publish_root(writer, Root { prefix, first, height: AtomicUsize::new(1) })
     }
 
@@ -455,57 +455,57 @@ impl Skiplist {
         root: &'a Root,
         position: Position<'a>,
         entry: EntryOffset,
-        target: &Target<'_>,
-    ) -> Split<'a> {
+        target: &SearchTarget<'_>,
+    ) -> SplitResult<'a> {
         let Position { tower, leaf, next } = position;
         let head = leaf.head(target.key, target.head);
-        if !leaf.extended()
-            && leaf.sorted(LEAF_SLOTS) == LEAF_SLOTS
-            && self.is_above(leaf, LEAF_SLOTS, head, target)
+        if !leaf.is_extended()
+            && leaf.sorted_count(LEAF_SLOTS) == LEAF_SLOTS
+            && self.sorts_after_last_slot(leaf, LEAF_SLOTS, head, target)
         {
             let slots = [pair(head, entry)];
-            let Some(right) = self.new_leaf(guard, writer, LEAF_BYTES_MAX, leaf.skip(), &slots)
+            let Some(right) = self.new_leaf(guard, writer, LEAF_BYTES_MAX, leaf.head_offset(), &slots)
             else {
-                return Split::Full;
+                return SplitResult::Full;
             };
             leaf.set_extended();
-            self.link(writer, root, entry, right);
-            return Split::Extended;
+            self.link_tower(writer, root, entry, right);
+            return SplitResult::Extended;
         }
         let mut pairs = [0; LEAF_SLOTS];
         self.sort_leaf(leaf, LEAF_SLOTS, &mut pairs);
         let (lower, upper) = pairs.split_at_mut(HALF_LEAF_SLOTS);
         let separator = pair_entry(upper[0]);
-        let (mut lower_skip, mut upper_skip) = (leaf.skip(), leaf.skip());
+        let (mut lower_skip, mut upper_skip) = (leaf.head_offset(), leaf.head_offset());
         if self.has_many_head_collisions(lower) || self.has_many_head_collisions(upper) {
             let middle = self.entry(separator).key();
             if tower != root.first {
-                let low = self.entry(tower.entry()).key();
+                let low = self.entry(tower.separator()).key();
                 self.recompute_heads(lower, low, middle, &mut lower_skip);
             }
             if let Some(next) = next {
-                let high = self.entry(next.entry()).key();
+                let high = self.entry(next.separator()).key();
                 self.recompute_heads(upper, middle, high, &mut upper_skip);
             }
         }
         // The leaf has reserved 64 shares, enough for three leaves. An extension has used one of
         // them.
         let reserved_bytes = HALF_LEAF_SLOTS * SPLIT_RESERVE_BYTES
-            - if leaf.extended() { LEAF_BYTES_MAX } else { 0 };
+            - if leaf.is_extended() { LEAF_BYTES_MAX } else { 0 };
         let Some(left) =
             self.new_leaf(guard, writer, reserved_bytes - LEAF_BYTES_MAX, lower_skip, lower)
         else {
-            return Split::Full;
+            return SplitResult::Full;
         };
         let Some(right) = self.new_leaf(guard, writer, LEAF_BYTES_MAX, upper_skip, upper) else {
-            return Split::Full;
+            return SplitResult::Full;
         };
-        let added = self.link(writer, root, separator, right);
+        let new_tower = self.link_tower(writer, root, separator, right);
         tower.set_leaf(left);
-        if self.sorts_after(added, target) {
-            Split::Halves(Position { tower, leaf: left, next: Some(added) })
+        if self.sorts_after(new_tower, target) {
+            SplitResult::Halves(Position { tower, leaf: left, next: Some(new_tower) })
         } else {
-            Split::Halves(Position { tower: added, leaf: right, next })
+            SplitResult::Halves(Position { tower: new_tower, leaf: right, next })
         }
     }
 
@@ -518,38 +518,38 @@ impl Skiplist {
         skip: u32,
         pairs: &[Pair],
     ) -> Option<&Leaf> {
-        debug_assert!(reserved_bytes >= LEAF_BYTES_MAX && writer.reserved >= reserved_bytes);
+        debug_assert!(reserved_bytes >= LEAF_BYTES_MAX && writer.reserved_bytes >= reserved_bytes);
         guard.release(reserved_bytes);
-        writer.reserved -= reserved_bytes;
-        let at = guard.allocate(size_of::<Leaf>(), align_of::<Leaf>())?;
+        writer.reserved_bytes -= reserved_bytes;
+        let pointer = guard.allocate(size_of::<Leaf>(), align_of::<Leaf>())?;
         let slots = pairs.iter().map(|&pair| (pair_head(pair), pair_entry(pair)));
         // SAFETY: the memory was just allocated with the size and alignment of a leaf, and is not
         // yet shared. The list keeps the arena alive.
-        Some(unsafe { Leaf::create(at.cast().as_ptr(), skip, slots) })
+        Some(unsafe { Leaf::create(pointer.cast().as_ptr(), skip, slots) })
     }
 
     /// Returns true if many adjacent slots in the sorted `pairs` have equal heads but different
     /// keys.
     fn has_many_head_collisions(&self, pairs: &[Pair]) -> bool {
-        let equal = |pair: &&[Pair]| pair_head(pair[0]) == pair_head(pair[1]);
+        let has_equal_heads = |pair: &&[Pair]| pair_head(pair[0]) == pair_head(pair[1]);
         let key = |pair: Pair| self.entry(pair_entry(pair)).key();
-        pairs.windows(2).filter(equal).filter(|pair| key(pair[0]) != key(pair[1])).count()
+        pairs.windows(2).filter(has_equal_heads).filter(|pair| key(pair[0]) != key(pair[1])).count()
             >= HEAD_COLLISION_THRESHOLD / 2
     }
 
     /// Recomputes the heads of a leaf that covers the keys from `low` to `high`, skipping the
     /// common prefix of those two. Every key between them shares that prefix.
     fn recompute_heads(&self, pairs: &mut [Pair], low: &[u8], high: &[u8], skip: &mut u32) {
-        let shared = key::common_prefix(low, high);
-        *skip = shared as u32;
+        let shared_length = key::common_prefix_len(low, high);
+        *skip = shared_length as u32;
         for slot in pairs {
             let entry = pair_entry(*slot);
-            *slot = pair(key::head(self.entry(entry).key(), shared), entry);
+            *slot = pair(key::abbreviated_key(self.entry(entry).key(), shared_length), entry);
         }
     }
 
     /// Creates a tower for `leaf` and links it into each of its levels, lowest first.
-    fn link(
+    fn link_tower(
         &self,
         writer: &mut WriterState,
         root: &Root,
@@ -558,10 +558,10 @@ impl Skiplist {
     ) -> Tower {
         let entry = self.entry(separator);
         let target =
-            Target { head: root.prefix.head(entry.key()), key: entry.key(), tag: entry.tag() };
+            SearchTarget { head: root.prefix.head(entry.key()), key: entry.key(), tag: entry.tag() };
         let height = random_height(&mut writer.random);
-        let added = writer.memory.tower(height, target.head, separator, leaf);
-        let mut before = [root.first; HEIGHT_MAX];
+        let new_tower = writer.memory.allocate_tower(height, target.head, separator, leaf);
+        let mut previous = [root.first; HEIGHT_MAX];
         let mut tower = root.first;
         let mut overshoot = None;
         for level in (0..root.height.load(Ordering::Relaxed)).rev() {
@@ -570,20 +570,20 @@ impl Skiplist {
             while let Ok(next) = self.step(unsafe { tower.link(level) }, &mut overshoot, &target) {
                 tower = next;
             }
-            before[level] = tower;
+            previous[level] = tower;
         }
-        for (level, before) in before.iter().enumerate().take(height) {
+        for (level, previous) in previous.iter().enumerate().take(height) {
             // SAFETY: `new_tower` has `height` levels. `previous` is either the first tower, which
             // has every level, or was reached on this level or a higher one.
-            let (link, own) = unsafe { (before.link(level), added.link(level)) };
-            own.copy_from(link);
-            link.publish(added);
+            let (link, new_link) = unsafe { (previous.link(level), new_tower.link(level)) };
+            new_link.copy_from(link);
+            link.publish(new_tower);
         }
         if height > root.height.load(Ordering::Relaxed) {
             root.height.store(height, Ordering::Release);
         }
         self.index_bytes.store(writer.memory.bytes(), Ordering::Relaxed);
-        added
+        new_tower
     }
 }
 
@@ -598,14 +598,14 @@ impl Drop for Skiplist {
 }
 
 /// The key and tag that a search is looking for.
-pub(super) struct Target<'k> {
+pub(super) struct SearchTarget<'k> {
     /// The head of `key` after the root's prefix.
     pub(super) head: u64,
     pub(super) key: &'k [u8],
     pub(super) tag: Tag,
 }
 
-enum Split<'a> {
+enum SplitResult<'a> {
     /// The leaf was split, and the entry belongs at this position.
     Halves(Position<'a>),
     /// A new leaf was started, and it already contains the entry.
@@ -621,15 +621,15 @@ pub(super) fn random_height(random: &mut Random) -> usize {
 
 /// Merges two sorted runs, without branches that depend on the order of the pairs.
 fn merge(left: &[Pair], right: &[Pair], merged: &mut [Pair]) {
-    let (mut at_left, mut at_right, mut at) = (0, 0, 0);
-    while at_left < left.len() && at_right < right.len() {
-        let (from_left, from_right) = (left[at_left], right[at_right]);
+    let (mut left_index, mut right_index, mut merged_index) = (0, 0, 0);
+    while left_index < left.len() && right_index < right.len() {
+        let (from_left, from_right) = (left[left_index], right[right_index]);
         let is_left = from_left <= from_right;
-        merged[at] = if is_left { from_left } else { from_right };
-        at_left += usize::from(is_left);
-        at_right += usize::from(!is_left);
-        at += 1;
+        merged[merged_index] = if is_left { from_left } else { from_right };
+        left_index += usize::from(is_left);
+        right_index += usize::from(!is_left);
+        merged_index += 1;
     }
-    let rest = if at_left < left.len() { &left[at_left..] } else { &right[at_right..] };
-    merged[at..].copy_from_slice(rest);
+    let rest = if left_index < left.len() { &left[left_index..] } else { &right[right_index..] };
+    merged[merged_index..].copy_from_slice(rest);
 }

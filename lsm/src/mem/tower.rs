@@ -100,7 +100,7 @@ impl Tower {
     /// Returns the separator. It is meaningless for the first tower of a list, which sorts before
     /// every entry.
     #[inline]
-    pub(super) fn entry(&self) -> EntryOffset {
+    pub(super) fn separator(&self) -> EntryOffset {
         let header = self.header();
         header.access.read();
         header.entry
@@ -140,7 +140,7 @@ const CHUNK_ALIGN: usize = 64;
 pub(super) struct TowerMemory {
     chunks: Vec<(NonNull<u8>, Layout)>,
     /// The number of bytes used in the last chunk.
-    used: usize,
+    used_bytes: usize,
 }
 
 impl TowerMemory {
@@ -150,12 +150,12 @@ impl TowerMemory {
     }
 
     /// Allocates uninitialised memory for a leaf.
-    pub(super) fn leaf(&mut self) -> *mut Leaf {
+    pub(super) fn allocate_leaf(&mut self) -> *mut Leaf {
         self.allocate(Layout::new::<Leaf>()).cast().as_ptr()
     }
 
     /// Allocates a tower with `height` levels, all of them unlinked.
-    pub(super) fn tower(
+    pub(super) fn allocate_tower(
         &mut self,
         height: usize,
         head: u64,
@@ -166,29 +166,29 @@ impl TowerMemory {
         let bytes = size_of::<Header>() + height * size_of::<Link>();
         let layout = Layout::from_size_align(bytes, align_of::<Header>())
             .expect("a tower is small and its alignment a power of two");
-        let at = self.allocate(layout).cast::<Header>();
+        let pointer = self.allocate(layout).cast::<Header>();
         let leaf = AtomicPtr::new(std::ptr::from_ref(leaf).cast_mut());
         // SAFETY: `allocate` returned aligned space for the header and `height` links.
         unsafe {
-            at.write(Header { head, entry, leaf, access: Access::written() });
+            pointer.write(Header { head, entry, leaf, access: Access::written() });
             for level in 0..height {
-                at.add(1).cast::<Link>().add(level).write(Link {
+                pointer.add(1).cast::<Link>().add(level).write(Link {
                     next_head: AtomicU64::new(u64::MAX),
                     next: AtomicPtr::new(std::ptr::null_mut()),
                 });
             }
         }
-        Tower(at)
+        Tower(pointer)
     }
 
     fn allocate(&mut self, layout: Layout) -> NonNull<u8> {
-        let room = self.chunks.last().map_or(0, |(_, layout)| layout.size());
-        let mut start = self.used.next_multiple_of(layout.align());
-        if start + layout.size() > room {
-            self.add_chunk(room * 2, layout.size());
+        let chunk_bytes = self.chunks.last().map_or(0, |(_, layout)| layout.size());
+        let mut start = self.used_bytes.next_multiple_of(layout.align());
+        if start + layout.size() > chunk_bytes {
+            self.add_chunk(chunk_bytes * 2, layout.size());
             start = 0;
         }
-        self.used = start + layout.size();
+        self.used_bytes = start + layout.size();
         let (chunk, _) = self.chunks[self.chunks.len() - 1];
         // SAFETY: `start + size` is within the last chunk.
         unsafe { chunk.add(start) }
@@ -204,7 +204,7 @@ impl TowerMemory {
             handle_alloc_error(layout)
         };
         self.chunks.push((chunk, layout));
-        self.used = 0;
+        self.used_bytes = 0;
     }
 }
 

@@ -5,7 +5,7 @@
 //! search runs over *fences*: for each table, the first 8 bytes of its largest key after the prefix
 //! that all largest keys share.
 
-use crate::base::key::{common_prefix, head};
+use crate::base::key::{common_prefix_len, abbreviated_key};
 use crate::version::table::Table;
 use std::sync::Arc;
 
@@ -20,24 +20,24 @@ pub struct Level {
 
 impl Level {
     /// Creates L0 from tables that may overlap, ordering them newest first.
-    pub fn overlapping(mut tables: Vec<Arc<Table>>) -> Level {
+    pub fn from_overlapping(mut tables: Vec<Arc<Table>>) -> Level {
         tables.sort_by_key(|table| std::cmp::Reverse((table.info().sequence_max, table.number())));
         let bytes = tables.iter().map(|table| table.info().file_bytes).sum();
         Level { tables, bytes, ..Level::default() }
     }
 
     /// Creates a sorted level from disjoint tables.
-    pub fn disjoint(mut tables: Vec<Arc<Table>>) -> Level {
+    pub fn from_disjoint(mut tables: Vec<Arc<Table>>) -> Level {
         tables.sort_by(|a, b| a.info().smallest.cmp(&b.info().smallest));
         let bytes = tables.iter().map(|table| table.info().file_bytes).sum();
         let prefix = match (tables.first(), tables.last()) {
             (Some(first), Some(last)) => {
                 let (first, last) = (&first.info().largest, &last.info().largest);
-                first[..common_prefix(first, last)].to_vec()
+                first[..common_prefix_len(first, last)].to_vec()
             }
             _ => Vec::new(),
         };
-        let fences = tables.iter().map(|table| head(&table.info().largest, prefix.len())).collect();
+        let fences = tables.iter().map(|table| abbreviated_key(&table.info().largest, prefix.len())).collect();
         Level { tables, bytes, prefix, fences }
     }
 
@@ -64,7 +64,7 @@ impl Level {
             // All largest keys share the prefix, so `key` sorts before or after all of them.
             return if key < &self.prefix[..] { 0 } else { self.tables.len() };
         }
-        let target = head(key, self.prefix.len());
+        let target = abbreviated_key(key, self.prefix.len());
         let mut index = self.fences.partition_point(|&fence| fence < target);
         while index < self.fences.len()
             && self.fences[index] == target
@@ -89,10 +89,10 @@ impl Level {
         largest: &[u8],
     ) -> impl Iterator<Item = &Arc<Table>> {
         let start = if self.fences.is_empty() { 0 } else { self.lower_bound(smallest) };
-        let sorted = !self.fences.is_empty();
+        let is_sorted = !self.fences.is_empty();
         self.tables[start..]
             .iter()
-            .take_while(move |table| !sorted || &table.info().smallest[..] <= largest)
+            .take_while(move |table| !is_sorted || &table.info().smallest[..] <= largest)
             .filter(move |table| table.overlaps(smallest, largest))
     }
 }

@@ -1,6 +1,6 @@
 //! A concatenating cursor over the disjoint tables of a sorted level.
 
-use crate::base::cursor::{EntryCursor, Target};
+use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::Result;
 use crate::base::key::{SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
@@ -73,13 +73,13 @@ impl LevelCursor {
 
     /// Opens the only table that can contain `target`, if there is one, without seeking within it.
     /// This is the first phase of a seek.
-    pub fn open_table_for(&mut self, target: Target<'_>) -> Result<()> {
+    pub fn open_table_for(&mut self, target: SeekTarget<'_>) -> Result<()> {
         let tables = self.tables.list();
         let index = match target {
-            Target::First => 0,
-            Target::Last => tables.len().wrapping_sub(1),
-            Target::At(key, _) => self.tables.lower_bound(key),
-            Target::Before(key) => {
+            SeekTarget::First => 0,
+            SeekTarget::Last => tables.len().wrapping_sub(1),
+            SeekTarget::At(key, _) => self.tables.lower_bound(key),
+            SeekTarget::Before(key) => {
                 let index = self.tables.lower_bound(key);
                 let begins_below =
                     tables.get(index).is_some_and(|table| &table.info().smallest[..] < key);
@@ -97,13 +97,13 @@ impl LevelCursor {
 
     /// Completes a seek, after [`open_table_for`](Self::open_table_for) has opened the table and
     /// its cursor has located the block.
-    pub fn finish_seek(&mut self, target: Target<'_>) -> Result<()> {
+    pub fn finish_seek(&mut self, target: SeekTarget<'_>) -> Result<()> {
         if let Some(cursor) = &mut self.current {
             cursor.finish_seek(target)?;
         }
         match target {
-            Target::First | Target::At(..) => self.skip_forward(),
-            Target::Last | Target::Before(_) => self.skip_backward(),
+            SeekTarget::First | SeekTarget::At(..) => self.skip_forward(),
+            SeekTarget::Last | SeekTarget::Before(_) => self.skip_backward(),
         }
     }
 
@@ -143,12 +143,12 @@ impl LevelCursor {
     /// While the current table is exhausted, moves to the last entry of the previous table.
     fn skip_backward(&mut self) -> Result<()> {
         while self.current.as_ref().is_some_and(|cursor| !cursor.valid()) {
-            let before = self.index.wrapping_sub(1);
+            let previous = self.index.wrapping_sub(1);
             let is_before =
                 |bounds: &Bounds, table: &Table| bounds.begins_after(&table.info().largest);
-            if self.is_out_of_bounds(before, is_before) {
+            if self.is_out_of_bounds(previous, is_before) {
                 self.current = None;
-            } else if self.open(before)?
+            } else if self.open(previous)?
                 && let Some(cursor) = &mut self.current
             {
                 cursor.seek_to_last()?;
@@ -199,22 +199,22 @@ impl EntryCursor for LevelCursor {
     }
 
     fn seek_to_first(&mut self) -> Result<()> {
-        self.seek_to(Target::First)
+        self.seek_to(SeekTarget::First)
     }
 
     fn seek_to_last(&mut self) -> Result<()> {
-        self.seek_to(Target::Last)
+        self.seek_to(SeekTarget::Last)
     }
 
     fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.seek_to(Target::At(key, tag))
+        self.seek_to(SeekTarget::At(key, tag))
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.seek_to(Target::Before(key))
+        self.seek_to(SeekTarget::Before(key))
     }
 
-    fn seek_to(&mut self, target: Target<'_>) -> Result<()> {
+    fn seek_to(&mut self, target: SeekTarget<'_>) -> Result<()> {
         self.open_table_for(target)?;
         if let Some(cursor) = &mut self.current {
             cursor.begin_seek(target)?;
@@ -223,17 +223,17 @@ impl EntryCursor for LevelCursor {
     }
 
     /// Skips tables that the range tombstone covers entirely, without opening them.
-    fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
+    fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
         let tables = self.tables.list();
-        let is_old = |table: &Table| table.info().sequence_max < below;
+        let is_older_than_tombstone = |table: &Table| table.info().sequence_max < tombstone_sequence;
         let ends_before = |table: &Table| key.is_none_or(|key| &table.info().largest[..] < key);
-        if !tables.get(self.index).is_some_and(|table| is_old(table)) {
+        if !tables.get(self.index).is_some_and(|table| is_older_than_tombstone(table)) {
             return self.next();
         }
         let skipped = tables[self.index..].iter();
-        let skipped = skipped.take_while(|table| is_old(table) && ends_before(table)).count();
+        let skipped = skipped.take_while(|table| is_older_than_tombstone(table) && ends_before(table)).count();
         let index = self.index + skipped;
-        let begins_at_key = tables.get(index).is_some_and(|table| is_old(table));
+        let begins_at_key = tables.get(index).is_some_and(|table| is_older_than_tombstone(table));
         if self.open(index)?
             && let Some(cursor) = &mut self.current
         {
@@ -245,17 +245,17 @@ impl EntryCursor for LevelCursor {
         self.skip_forward()
     }
 
-    fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
+    fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
         let tables = self.tables.list();
-        let is_old = |table: &Table| table.info().sequence_max < below;
+        let is_older_than_tombstone = |table: &Table| table.info().sequence_max < tombstone_sequence;
         let begins_after = |table: &Table| &table.info().smallest[..] >= key;
-        if !tables.get(self.index).is_some_and(|table| is_old(table)) {
+        if !tables.get(self.index).is_some_and(|table| is_older_than_tombstone(table)) {
             return self.prev();
         }
         let skipped = tables[..=self.index].iter().rev();
-        let skipped = skipped.take_while(|table| is_old(table) && begins_after(table)).count();
+        let skipped = skipped.take_while(|table| is_older_than_tombstone(table) && begins_after(table)).count();
         let index = self.index.wrapping_sub(skipped);
-        let ends_before_key = tables.get(index).is_some_and(|table| is_old(table));
+        let ends_before_key = tables.get(index).is_some_and(|table| is_older_than_tombstone(table));
         if self.open(index)?
             && let Some(cursor) = &mut self.current
         {

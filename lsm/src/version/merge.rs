@@ -32,7 +32,7 @@
 //! 5. Between moves, the sources other than the winner hold at most `IDLE_BYTES_MAX` in large
 //!    blocks. The remaining blocks are released, and reloaded when their source wins.
 
-use crate::base::cursor::{EntryCursor, Target};
+use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::Result;
 use crate::base::key::{self, SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
@@ -42,7 +42,7 @@ use crate::mem::prefix::Prefix;
 const PREFIX_SLACK_BYTES: usize = 2;
 
 /// Minimum number of moves between two recomputations of the prefix.
-const MOVES_MIN: u32 = 64;
+const REBUILD_MOVES_MIN: u32 = 64;
 
 /// Bytes of large blocks that the sources other than the winner may hold.
 const IDLE_BYTES_MAX: usize = 2 << 20;
@@ -91,10 +91,10 @@ pub struct MergeCursor<C> {
     prefix: Prefix,
     direction: Direction,
     /// Number of moves since the prefix was computed.
-    moves: u32,
+    moves_since_rebuild: u32,
     valid: bool,
     /// True if a source may be released, in which case each new winner must be checked.
-    has_released: bool,
+    may_have_released_source: bool,
 }
 
 impl<C: EntryCursor> MergeCursor<C> {
@@ -108,9 +108,9 @@ impl<C: EntryCursor> MergeCursor<C> {
             sources,
             prefix: Prefix::default(),
             direction: Direction::Forward,
-            moves: 0,
+            moves_since_rebuild: 0,
             valid: false,
-            has_released: false,
+            may_have_released_source: false,
         }
     }
 
@@ -131,32 +131,32 @@ impl<C: EntryCursor> MergeCursor<C> {
     }
 
     /// Seeks all sources to `target` and rebuilds the tree.
-    fn seek_sources(&mut self, direction: Direction, target: Target<'_>) -> Result<()> {
+    fn seek_sources(&mut self, direction: Direction, target: SeekTarget<'_>) -> Result<()> {
         self.valid = false;
         C::seek_all(&mut self.sources, target)?;
         self.direction = direction;
         self.rebuild_tree();
-        self.settle_all()
+        self.enforce_idle_budget()
     }
 
     /// Calls [`release_idle_and_load_winner`](Self::release_idle_and_load_winner) if needed, after
     /// all sources have moved.
     #[inline]
-    fn settle_all(&mut self) -> Result<()> {
-        self.has_released = false;
+    fn enforce_idle_budget(&mut self) -> Result<()> {
+        self.may_have_released_source = false;
         let is_large = |source: &C| source.is_released() || source.releasable_bytes() > 0;
-        if self.sources.iter().any(is_large) { self.settle() } else { Ok(()) }
+        if self.sources.iter().any(is_large) { self.release_idle_and_load_winner() } else { Ok(()) }
     }
 
     /// Releases surplus blocks and loads the winner. A released source may expose only a bound on
     /// its key, so its path is replayed after loading.
     #[cold]
-    fn settle(&mut self) -> Result<()> {
-        self.has_released = true;
+    fn release_idle_and_load_winner(&mut self) -> Result<()> {
+        self.may_have_released_source = true;
         while self.valid {
             let (winner, mut budget) = (self.winner(), IdleBlockBudget::default());
-            for (number, source) in self.sources.iter_mut().enumerate() {
-                if number != winner {
+            for (index, source) in self.sources.iter_mut().enumerate() {
+                if index != winner {
                     budget.keep_or_release(source);
                 }
             }
@@ -173,7 +173,7 @@ impl<C: EntryCursor> MergeCursor<C> {
     /// Recomputes the common prefix and rebuilds the whole tree.
     fn rebuild_tree(&mut self) {
         let count = self.sources.len();
-        self.moves = 0;
+        self.moves_since_rebuild = 0;
         if count <= 1 {
             self.valid = self.sources.first().is_some_and(C::valid);
             return;
@@ -196,8 +196,8 @@ impl<C: EntryCursor> MergeCursor<C> {
     fn update_prefix(&mut self) {
         let mut keys = self.sources.iter().filter(|source| source.valid()).map(C::key);
         let Some(first) = keys.next() else { return };
-        let shared = keys.map(|key| key::common_prefix(first, key)).min().unwrap_or(0);
-        let bytes = &first[..shared.saturating_sub(PREFIX_SLACK_BYTES)];
+        let shared_length = keys.map(|key| key::common_prefix_len(first, key)).min().unwrap_or(0);
+        let bytes = &first[..shared_length.saturating_sub(PREFIX_SLACK_BYTES)];
         if bytes != self.prefix.bytes() {
             self.prefix = Prefix::new(bytes);
         }
@@ -241,8 +241,8 @@ impl<C: EntryCursor> MergeCursor<C> {
     fn replay(&mut self) {
         let count = self.sources.len();
         let mut winner = self.tree_entry(self.winner());
-        self.moves = self.moves.saturating_add(1);
-        if winner.head == u64::MAX && self.moves >= MOVES_MIN && self.has_left_prefix() {
+        self.moves_since_rebuild = self.moves_since_rebuild.saturating_add(1);
+        if winner.head == u64::MAX && self.moves_since_rebuild >= REBUILD_MOVES_MIN && self.is_outside_prefix() {
             return self.rebuild_tree();
         }
         let mut node = (winner.source as usize + count) / 2;
@@ -259,7 +259,7 @@ impl<C: EntryCursor> MergeCursor<C> {
 
     /// Returns true if the source that just moved is at a key that does not start with the prefix.
     #[cold]
-    fn has_left_prefix(&self) -> bool {
+    fn is_outside_prefix(&self) -> bool {
         let source = &self.sources[self.winner()];
         source.valid() && !self.prefix.matches(source.key())
     }
@@ -277,8 +277,8 @@ impl<C: EntryCursor> MergeCursor<C> {
         }
         let is_large = self.sources[winner].releasable_bytes() > 0;
         self.replay();
-        if is_large || self.has_released && self.sources[self.winner()].is_released() {
-            return self.settle();
+        if is_large || self.may_have_released_source && self.sources[self.winner()].is_released() {
+            return self.release_idle_and_load_winner();
         }
         Ok(())
     }
@@ -293,8 +293,8 @@ impl<C: EntryCursor> MergeCursor<C> {
         let winner = self.winner();
         let (key, tag) = (self.sources[winner].key().to_vec(), self.sources[winner].tag());
         let mut budget = IdleBlockBudget::default();
-        for (number, source) in self.sources.iter_mut().enumerate() {
-            if number == winner {
+        for (index, source) in self.sources.iter_mut().enumerate() {
+            if index == winner {
                 match direction {
                     Direction::Forward => source.next()?,
                     Direction::Backward => source.prev()?,
@@ -305,7 +305,7 @@ impl<C: EntryCursor> MergeCursor<C> {
             source.seek(&key, tag)?;
             // An equal entry in a newer source sorts before the current one.
             let is_before =
-                number < winner && source.valid() && source.tag() == tag && source.key() == key;
+                index < winner && source.valid() && source.tag() == tag && source.key() == key;
             match direction {
                 Direction::Forward if is_before => source.next()?,
                 Direction::Backward if is_before => {}
@@ -316,7 +316,7 @@ impl<C: EntryCursor> MergeCursor<C> {
             budget.keep_or_release(source);
         }
         self.rebuild_tree();
-        self.settle_all()
+        self.enforce_idle_budget()
     }
 }
 
@@ -346,19 +346,19 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
     }
 
     fn seek_to_first(&mut self) -> Result<()> {
-        self.seek_sources(Direction::Forward, Target::First)
+        self.seek_sources(Direction::Forward, SeekTarget::First)
     }
 
     fn seek_to_last(&mut self) -> Result<()> {
-        self.seek_sources(Direction::Backward, Target::Last)
+        self.seek_sources(Direction::Backward, SeekTarget::Last)
     }
 
     fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-        self.seek_sources(Direction::Forward, Target::At(key, tag))
+        self.seek_sources(Direction::Forward, SeekTarget::At(key, tag))
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-        self.seek_sources(Direction::Backward, Target::Before(key))
+        self.seek_sources(Direction::Backward, SeekTarget::Before(key))
     }
 
     #[inline]
@@ -377,18 +377,18 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
         self.advance(C::prev)
     }
 
-    fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
+    fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
         if self.direction != Direction::Forward {
             return self.reverse_and_advance(Direction::Forward);
         }
-        self.advance(|source| source.next_past(key, below))
+        self.advance(|source| source.next_skipping_covered(key, tombstone_sequence))
     }
 
-    fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
+    fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
         if self.direction != Direction::Backward {
             return self.reverse_and_advance(Direction::Backward);
         }
-        self.advance(|source| source.prev_past(key, below))
+        self.advance(|source| source.prev_skipping_covered(key, tombstone_sequence))
     }
 
     fn releasable_bytes(&self) -> usize {
@@ -407,7 +407,7 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
     }
 
     fn load_value(&mut self) -> Result<()> {
-        self.settle()
+        self.release_idle_and_load_winner()
     }
 }
 
@@ -425,9 +425,9 @@ pub(super) mod tests {
     #[derive(Clone, Debug, Default)]
     pub(in crate::version) struct VecCursor {
         entries: Entries,
-        at: Option<usize>,
+        position: Option<usize>,
         pub(in crate::version) steps: usize,
-        fail_at: Option<usize>,
+        fail_at_step: Option<usize>,
     }
 
     impl VecCursor {
@@ -436,28 +436,28 @@ pub(super) mod tests {
             VecCursor { entries, ..VecCursor::default() }
         }
 
-        fn move_to(&mut self, at: Option<usize>) -> Result<()> {
+        fn move_to(&mut self, position: Option<usize>) -> Result<()> {
             self.steps += 1;
-            self.at = at.filter(|&at| at < self.entries.len());
-            if self.fail_at == Some(self.steps) {
-                self.at = None;
+            self.position = position.filter(|&position| position < self.entries.len());
+            if self.fail_at_step == Some(self.steps) {
+                self.position = None;
                 return Err(Error::Closed);
             }
             Ok(())
         }
 
-        fn newest(&self) -> SequenceNumber {
+        fn newest_sequence(&self) -> SequenceNumber {
             self.entries.iter().map(|entry| entry.1.0.sequence()).max().unwrap_or(0)
         }
 
         fn entry(&self) -> &(Vec<u8>, Reverse<Tag>, Vec<u8>) {
-            &self.entries[self.at.unwrap()]
+            &self.entries[self.position.unwrap()]
         }
     }
 
     impl EntryCursor for VecCursor {
         fn valid(&self) -> bool {
-            self.at.is_some()
+            self.position.is_some()
         }
         fn key(&self) -> &[u8] {
             &self.entry().0
@@ -478,25 +478,25 @@ pub(super) mod tests {
             self.move_to(self.entries.len().checked_sub(1))
         }
         fn seek(&mut self, key: &[u8], tag: Tag) -> Result<()> {
-            let at =
+            let index =
                 self.entries.partition_point(|entry| (&entry.0[..], entry.1) < (key, Reverse(tag)));
-            self.move_to(Some(at))
+            self.move_to(Some(index))
         }
         fn seek_before(&mut self, key: &[u8]) -> Result<()> {
-            let at = self.entries.partition_point(|entry| &entry.0[..] < key);
-            self.move_to(at.checked_sub(1))
+            let index = self.entries.partition_point(|entry| &entry.0[..] < key);
+            self.move_to(index.checked_sub(1))
         }
         fn next(&mut self) -> Result<()> {
-            self.move_to(Some(self.at.unwrap() + 1))
+            self.move_to(Some(self.position.unwrap() + 1))
         }
         fn prev(&mut self) -> Result<()> {
-            self.move_to(self.at.unwrap().checked_sub(1))
+            self.move_to(self.position.unwrap().checked_sub(1))
         }
-        fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
-            if self.newest() < below { self.skip_to(key) } else { self.next() }
+        fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
+            if self.newest_sequence() < tombstone_sequence { self.skip_to(key) } else { self.next() }
         }
-        fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
-            if self.newest() < below { self.seek_before(key) } else { self.prev() }
+        fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
+            if self.newest_sequence() < tombstone_sequence { self.seek_before(key) } else { self.prev() }
         }
     }
 
@@ -527,9 +527,9 @@ pub(super) mod tests {
         per_source
     }
 
-    type At = Option<(Vec<u8>, Reverse<Tag>, Vec<u8>)>;
+    type CurrentEntry = Option<(Vec<u8>, Reverse<Tag>, Vec<u8>)>;
 
-    fn at(cursor: &impl EntryCursor) -> At {
+    fn current_entry(cursor: &impl EntryCursor) -> CurrentEntry {
         cursor
             .valid()
             .then(|| (cursor.key().to_vec(), Reverse(cursor.tag()), cursor.value().to_vec()))
@@ -549,44 +549,44 @@ pub(super) mod tests {
             let cursors = per_source.into_iter().take(sources).map(VecCursor::new).collect();
             let mut merge = MergeCursor::new(cursors);
             assert!(!merge.valid());
-            let mut here: Option<usize> = None;
+            let mut position: Option<usize> = None;
             for _ in 0..3000 {
                 let key = random_key(&mut random);
                 match random.below(12) {
                     0 => {
                         let tag = Tag::seek(random.below(count + 1));
                         merge.seek(&key, tag).unwrap();
-                        let at = model.partition_point(|e| (&e.0, e.1) < (&key, Reverse(tag)));
-                        here = Some(at).filter(|&at| at < model.len());
+                        let model_index = model.partition_point(|e| (&e.0, e.1) < (&key, Reverse(tag)));
+                        position = Some(model_index).filter(|&model_index| model_index < model.len());
                     }
                     1 => {
                         merge.seek_before(&key).unwrap();
-                        here = model.partition_point(|e| e.0 < key).checked_sub(1);
+                        position = model.partition_point(|e| e.0 < key).checked_sub(1);
                     }
                     2 if random.one_in(5) => {
                         merge.seek_to_first().unwrap();
-                        here = Some(0).filter(|_| !model.is_empty());
+                        position = Some(0).filter(|_| !model.is_empty());
                     }
                     3 if random.one_in(5) => {
                         merge.seek_to_last().unwrap();
-                        here = model.len().checked_sub(1);
+                        position = model.len().checked_sub(1);
                     }
                     _ => {
                         let forward = random.one_in(2);
                         for _ in 0..=random.below(8) {
-                            let Some(index) = here else { break };
+                            let Some(index) = position else { break };
                             if forward {
                                 merge.next().unwrap();
-                                here = Some(index + 1).filter(|&at| at < model.len());
+                                position = Some(index + 1).filter(|&model_index| model_index < model.len());
                             } else {
                                 merge.prev().unwrap();
-                                here = index.checked_sub(1);
+                                position = index.checked_sub(1);
                             }
-                            assert_eq!(at(&merge), here.map(|at| model[at].clone()));
+                            assert_eq!(current_entry(&merge), position.map(|model_index| model[model_index].clone()));
                         }
                     }
                 }
-                assert_eq!(at(&merge), here.map(|at| model[at].clone()));
+                assert_eq!(current_entry(&merge), position.map(|model_index| model[model_index].clone()));
             }
         }
     }
@@ -625,24 +625,24 @@ pub(super) mod tests {
     fn source_error_invalidates_cursor() {
         // Guarantee 4: injects a failure at each move of a source in turn.
         let mut failures = 0;
-        for fail_at in 1..60 {
+        for fail_at_step in 1..60 {
             let mut random = Random::new(7);
             let mut cursors: Vec<_> =
                 distribute(&mut random, 3, 60, false).into_iter().map(VecCursor::new).collect();
-            cursors[1].fail_at = Some(fail_at);
+            cursors[1].fail_at_step = Some(fail_at_step);
             let mut merge = MergeCursor::new(cursors);
-            let mut moved = merge.seek_to_first();
+            let mut result = merge.seek_to_first();
             for _ in 0..200 {
-                if moved.is_err() {
+                if result.is_err() {
                     break;
                 }
-                moved = match (merge.valid(), random.one_in(3)) {
+                result = match (merge.valid(), random.one_in(3)) {
                     (false, _) => merge.seek_to_first(),
                     (true, true) => merge.prev(),
                     (true, false) => merge.next(),
                 };
             }
-            if moved.is_err() {
+            if result.is_err() {
                 failures += 1;
                 assert!(!merge.valid());
                 merge.seek_to_last().unwrap();

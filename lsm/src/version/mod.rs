@@ -5,7 +5,7 @@ pub mod keyspace;
 pub mod level;
 pub mod level_cursor;
 pub mod merge;
-pub mod range_delete_lookup;
+pub mod range_tombstone_lookup;
 pub mod read_state;
 pub mod seek;
 pub mod set;

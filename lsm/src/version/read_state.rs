@@ -48,16 +48,16 @@ pub struct CurrentReadState {
     state: ArcSwap<ReadState>,
     /// Serializes updates of the read state.
     update: Mutex<()>,
-    visible: AtomicU64,
+    visible_sequence: AtomicU64,
 }
 
 impl CurrentReadState {
     /// Creates the initial state, in which writes up to `visible_sequence` can be read.
-    pub fn new(state: ReadState, visible: SequenceNumber) -> CurrentReadState {
+    pub fn new(state: ReadState, visible_sequence: SequenceNumber) -> CurrentReadState {
         CurrentReadState {
             state: ArcSwap::from_pointee(state),
             update: Mutex::new(()),
-            visible: AtomicU64::new(visible),
+            visible_sequence: AtomicU64::new(visible_sequence),
         }
     }
 
@@ -66,7 +66,7 @@ impl CurrentReadState {
     #[inline]
     pub fn read(&self, snapshot: Option<SequenceNumber>) -> (LoadGuard<ReadState>, SequenceNumber) {
         let state = self.state.load();
-        let sequence = snapshot.unwrap_or_else(|| self.visible());
+        let sequence = snapshot.unwrap_or_else(|| self.visible_sequence());
         (state, sequence)
     }
 
@@ -84,15 +84,15 @@ impl CurrentReadState {
 
     /// Returns the last sequence number that is visible to readers.
     #[inline]
-    pub fn visible(&self) -> SequenceNumber {
-        self.visible.load(Ordering::Acquire)
+    pub fn visible_sequence(&self) -> SequenceNumber {
+        self.visible_sequence.load(Ordering::Acquire)
     }
 
     /// Makes the writes up to `last_sequence` visible. The caller must hold the commit lock, and
     /// `last_sequence` must not decrease.
     #[inline]
-    pub fn publish(&self, last: SequenceNumber) {
-        self.visible.store(last, Ordering::Release);
+    pub fn publish(&self, last_sequence: SequenceNumber) {
+        self.visible_sequence.store(last_sequence, Ordering::Release);
     }
 
     /// Replaces the read state with the one that `update` derives from the current state.

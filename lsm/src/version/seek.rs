@@ -20,7 +20,7 @@
 //! Each source still performs its own I/O to open tables and index partitions, to read ahead after
 //! the first block, and to stream compaction input.
 
-use crate::base::cursor::{EntryCursor, Target};
+use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::{Error, Result};
 use crate::file::table_cursor::TableCursor;
 use crate::format::index::BlockHandle;
@@ -35,12 +35,12 @@ type MissingBlock = (usize, BlockHandle);
 
 /// Moves all sources to `target`. Sources with large blocks may be left released (see
 /// [`EntryCursor::is_released`]).
-pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()> {
+pub(super) fn seek_all(sources: &mut [Source], target: SeekTarget<'_>) -> Result<()> {
     for source in sources.iter_mut() {
         if let Source::Level(level) = source {
             level.open_table_for(target)?;
         }
-        if let Some(table) = table_of(source) {
+        if let Some(table) = table_cursor_of(source) {
             table.prefetch_index(target);
         }
     }
@@ -54,29 +54,29 @@ pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()>
         }
     }
     for source in sources.iter_mut() {
-        if let Some(table) = table_of(source) {
+        if let Some(table) = table_cursor_of(source) {
             table.prefetch_cached();
         }
     }
     let mut missing: Vec<MissingBlock> = Vec::new();
-    for (number, source) in sources.iter_mut().enumerate() {
-        if let Some(handle) = table_of(source).and_then(TableCursor::lookup_block) {
-            missing.push((number, handle));
+    for (source_index, source) in sources.iter_mut().enumerate() {
+        if let Some(handle) = table_cursor_of(source).and_then(TableCursor::lookup_block) {
+            missing.push((source_index, handle));
         }
     }
     match missing[..] {
         [] => {}
-        [(number, handle)] => read_single(&mut sources[number], handle)?,
+        [(source_index, handle)] => read_single(&mut sources[source_index], handle)?,
         _ => read_batch(sources, &missing)?,
     }
     for source in sources.iter_mut() {
-        if let Some(table) = table_of(source) {
+        if let Some(table) = table_cursor_of(source) {
             table.prefetch_block();
         }
     }
-    let (mut budget, count) = (IdleBlockBudget::default(), sources.len());
-    for (number, source) in sources.iter_mut().enumerate() {
-        if table_of(source).is_some_and(|table| table.finish_seek_released(target)) {
+    let (mut budget, source_count) = (IdleBlockBudget::default(), sources.len());
+    for (source_index, source) in sources.iter_mut().enumerate() {
+        if table_cursor_of(source).is_some_and(|table| table.finish_seek_released(target)) {
             continue;
         }
         match source {
@@ -85,7 +85,7 @@ pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()>
             Source::Level(level) => level.finish_seek(target)?,
         }
         // Keep the last source's block: no further read follows, and it may be the winner.
-        if number + 1 < count {
+        if source_index + 1 < source_count {
             budget.keep_or_release(source);
         }
     }
@@ -95,7 +95,7 @@ pub(super) fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()>
 /// Returns the cursor of the source's current table, or `None` for a memtable or an exhausted
 /// level.
 #[inline]
-fn table_of(source: &mut Source) -> Option<&mut TableCursor> {
+fn table_cursor_of(source: &mut Source) -> Option<&mut TableCursor> {
     match source {
         Source::Memtable(_) => None,
         Source::Table(table) => Some(table),
@@ -105,35 +105,35 @@ fn table_of(source: &mut Source) -> Option<&mut TableCursor> {
 
 #[cold]
 fn read_single(source: &mut Source, handle: BlockHandle) -> Result<()> {
-    let Some(table) = table_of(source) else { return Ok(()) };
-    let block = table.table().fetch(handle, table.fills_cache())?;
+    let Some(table) = table_cursor_of(source) else { return Ok(()) };
+    let block = table.table().fetch_block(handle, table.fills_cache())?;
     table.set_block(handle, block);
     Ok(())
 }
 
 #[cold]
 fn read_batch(sources: &mut [Source], missing: &[MissingBlock]) -> Result<()> {
-    let Some(first) = table_of(&mut sources[missing[0].0]) else { return Ok(()) };
+    let Some(first) = table_cursor_of(&mut sources[missing[0].0]) else { return Ok(()) };
     let mut queue = first.table().disk().queue(READ_DEPTH.min(missing.len()));
-    for (token, &(number, handle)) in missing.iter().enumerate() {
-        if let Some(table) = table_of(&mut sources[number]) {
+    for (token, &(source_index, handle)) in missing.iter().enumerate() {
+        if let Some(table) = table_cursor_of(&mut sources[source_index]) {
             queue.push(table.table().read_request(handle, token as u64));
         }
     }
     queue.submit();
-    let mut failed: Option<(u64, Error)> = None;
+    let mut first_error: Option<(u64, Error)> = None;
     while let Some(completion) = queue.wait() {
         let token = completion.token;
-        let (number, handle) = missing[token as usize];
-        let Some(table) = table_of(&mut sources[number]) else { continue };
+        let (source_index, handle) = missing[token as usize];
+        let Some(table) = table_cursor_of(&mut sources[source_index]) else { continue };
         match table.table().complete_read(handle, completion, table.fills_cache()) {
             Ok(block) => table.set_block(handle, block),
-            Err(error) if failed.as_ref().is_none_or(|(other, _)| token < *other) => {
-                failed = Some((token, error));
+            Err(error) if first_error.as_ref().is_none_or(|(failed_token, _)| token < *failed_token) => {
+                first_error = Some((token, error));
             }
             // An error from a newer source takes precedence.
             Err(_) => {}
         }
     }
-    failed.map_or(Ok(()), |(_, error)| Err(error))
+    first_error.map_or(Ok(()), |(_, error)| Err(error))
 }

@@ -15,7 +15,7 @@ use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
 use crate::base::limits::{NUMBER_MAX, NUMBER_SHARE_MAX};
 use crate::base::merge::MergeOperators;
 use crate::base::options::KeyspaceOptions;
-use crate::base::range_deletes::RangeDelete;
+use crate::base::range_tombstones::RangeTombstone;
 use crate::file::manifest::{self, ManifestWriter};
 use crate::file::name;
 use crate::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
@@ -41,7 +41,7 @@ pub struct VersionSet {
     operators: MergeOperators,
     filters: CompactionFilters,
     keyspaces: Vec<KeyspaceState>,
-    next_file: u64,
+    next_file_number: u64,
     last_sequence: SequenceNumber,
     wal_start: WalPosition,
     durable_lsn: u64,
@@ -49,13 +49,13 @@ pub struct VersionSet {
     /// Samples that map wall-clock time to sequence numbers for TTL expiry, oldest first.
     time_marks: Vec<TimeMark>,
     /// Range tombstones discarded since the last edit. The next edit records them.
-    discarded_ranges: Vec<(KeyspaceId, RangeDelete)>,
+    discarded_tombstones: Vec<(KeyspaceId, RangeTombstone)>,
     /// Number of the generation (the memtables of all keyspaces that are flushed together) that was
     /// started by the most recent ingestion. A batch larger than a memtable counts as an ingestion,
     /// because it is written to tables.
     ingest_generation: u64,
     /// Memory budget reservation for all range tombstones.
-    range_charge: Charge,
+    range_tombstone_charge: Charge,
     is_recovering: bool,
     writer: Option<ManifestWriter>,
     snapshot_bytes: u64,
@@ -72,21 +72,21 @@ impl VersionSet {
 
     /// Creates a set without keyspaces. `manifest_path` is used in error messages.
     fn empty(context: Arc<TableContext>, manifest_path: PathBuf) -> VersionSet {
-        let range_charge = context.budget.charge(MemoryCategory::TableMetadata, 0);
+        let range_tombstone_charge = context.budget.charge(MemoryCategory::TableMetadata, 0);
         VersionSet {
             context,
             operators: MergeOperators::default(),
             filters: CompactionFilters::default(),
             keyspaces: Vec::new(),
-            next_file: 1,
+            next_file_number: 1,
             last_sequence: 0,
             wal_start: WalPosition::default(),
             durable_lsn: 0,
             change_log_sequence: 0,
             time_marks: Vec::new(),
-            discarded_ranges: Vec::new(),
+            discarded_tombstones: Vec::new(),
             ingest_generation: 0,
-            range_charge,
+            range_tombstone_charge,
             is_recovering: false,
             writer: None,
             snapshot_bytes: 0,
@@ -118,7 +118,7 @@ impl VersionSet {
                 "the manifest has no default keyspace",
             ));
         }
-        set.next_file = set.next_file.max(contents.number.0 + 1);
+        set.next_file_number = set.next_file_number.max(contents.number.0 + 1);
         set.is_recovering = false;
         set.check_counters()?;
         Ok(Some(set))
@@ -127,24 +127,24 @@ impl VersionSet {
     /// Checks that the recovered counters are plausible. They keep growing from these values, and
     /// must stay within the range that the next open accepts.
     fn check_counters(&self) -> Result<()> {
-        for (what, number, max) in [
-            ("file number", self.next_file, NUMBER_MAX),
+        for (counter_name, number, max) in [
+            ("file number", self.next_file_number, NUMBER_MAX),
             ("sequence number", self.last_sequence, SEQUENCE_MAX),
             ("WAL epoch", self.wal_start.epoch, NUMBER_MAX),
             ("WAL start LSN", self.wal_start.lsn, LSN_MAX),
             ("durable LSN", self.durable_lsn, LSN_MAX),
         ] {
             if number > max / NUMBER_SHARE_MAX {
-                let detail = format!("{what} {number} is implausibly large");
+                let detail = format!("{counter_name} {number} is implausibly large");
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
         }
         // TTL expiry writes its range tombstone at the last expired sequence number plus 1.
-        let deleted_max = self.last_sequence + 1;
+        let tombstone_sequence_max = self.last_sequence + 1;
         for keyspace in &self.keyspaces {
             let tables = keyspace.version.levels().iter().flat_map(|level| level.tables());
             let applied = tables.map(|table| table.info().applied).max().unwrap_or(0);
-            if keyspace.version.ranges().newest(SEQUENCE_MAX).max(applied) > deleted_max {
+            if keyspace.version.range_tombstones().newest_visible(SEQUENCE_MAX).max(applied) > tombstone_sequence_max {
                 let detail = "a range tombstone is newer than the last sequence number".to_owned();
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
@@ -171,7 +171,7 @@ impl VersionSet {
             let KeyspaceRecord { name, options, .. } = &keyspace.record;
             options.check_built_in(&format!("keyspace {name:?}"))?;
             let operator = operators.find(options.merge_operator.as_deref())?;
-            let (filter, guards) = (filters.get(name), keyspace.version.guards().clone());
+            let (filter, guards) = (filters.get(name), keyspace.version.guard_keys().clone());
             let rules = KeyspaceRules { operator, filter, guards };
             keyspace.version = Arc::new(keyspace.version.with_rules(Arc::new(rules)));
         }
@@ -194,9 +194,9 @@ impl VersionSet {
     /// Returns the largest sequence number known to have been written before `millis` (Unix time),
     /// or 0 if none is known. A time mark from the same millisecond is not used, because its writes
     /// may be more recent.
-    pub fn written_before(&self, millis: u64) -> SequenceNumber {
-        let at = self.time_marks.partition_point(|mark| mark.millis < millis);
-        at.checked_sub(1).map_or(0, |at| self.time_marks[at].sequence)
+    pub fn last_sequence_before(&self, millis: u64) -> SequenceNumber {
+        let index = self.time_marks.partition_point(|mark| mark.millis < millis);
+        index.checked_sub(1).map_or(0, |index| self.time_marks[index].sequence)
     }
 
     /// Returns the most recent time mark.
@@ -206,8 +206,8 @@ impl VersionSet {
 
     /// Discards the time marks before `millis`, except the newest of them.
     pub fn discard_time_marks_before(&mut self, millis: u64) {
-        let at = self.time_marks.partition_point(|mark| mark.millis < millis);
-        self.time_marks.drain(..at.saturating_sub(1));
+        let index = self.time_marks.partition_point(|mark| mark.millis < millis);
+        self.time_marks.drain(..index.saturating_sub(1));
     }
 
     /// Records that deleted entries are slowing down scans of `keyspace`. Returns true the first
@@ -228,7 +228,7 @@ impl VersionSet {
     }
 
     /// Returns keyspace `id`, or `None` if it does not exist or was dropped.
-    pub fn live(&self, id: KeyspaceId) -> Option<&KeyspaceState> {
+    pub fn live_keyspace(&self, id: KeyspaceId) -> Option<&KeyspaceState> {
         self.keyspaces.get(id.0 as usize).filter(|keyspace| !keyspace.is_dropped)
     }
 
@@ -237,25 +237,25 @@ impl VersionSet {
     /// strip.
     pub fn without_dropped(&self, edit: &VersionEdit) -> Option<(VersionEdit, Vec<FileNumber>)> {
         let is_dropped =
-            |id: &KeyspaceId| self.live(*id).is_none() && (id.0 as usize) < self.keyspaces.len();
-        let refers_to_dropped = edit.added.iter().any(|(id, ..)| is_dropped(id))
-            || edit.removed.iter().any(|(id, ..)| is_dropped(id))
+            |id: &KeyspaceId| self.live_keyspace(*id).is_none() && (id.0 as usize) < self.keyspaces.len();
+        let refers_to_dropped = edit.added_tables.iter().any(|(id, ..)| is_dropped(id))
+            || edit.removed_tables.iter().any(|(id, ..)| is_dropped(id))
             || edit.range_deletes.iter().any(|(id, _)| is_dropped(id))
-            || edit.expired.iter().any(|(id, _)| is_dropped(id))
-            || edit.guards.iter().any(|(id, _)| is_dropped(id));
+            || edit.expiry_sequences.iter().any(|(id, _)| is_dropped(id))
+            || edit.guard_keys.iter().any(|(id, _)| is_dropped(id));
         if !refers_to_dropped {
             return None;
         }
         let mut remaining = edit.clone();
-        remaining.added.retain(|(id, ..)| !is_dropped(id));
-        remaining.removed.retain(|(id, ..)| !is_dropped(id));
+        remaining.added_tables.retain(|(id, ..)| !is_dropped(id));
+        remaining.removed_tables.retain(|(id, ..)| !is_dropped(id));
         remaining.range_deletes.retain(|(id, _)| !is_dropped(id));
-        remaining.expired.retain(|(id, _)| !is_dropped(id));
-        remaining.guards.retain(|(id, _)| !is_dropped(id));
+        remaining.expiry_sequences.retain(|(id, _)| !is_dropped(id));
+        remaining.guard_keys.retain(|(id, _)| !is_dropped(id));
         // A trivially moved table is not new. Dropping its keyspace already marked it obsolete.
         let is_new =
-            |info: &TableInfo| !edit.removed.iter().any(|(_, _, number)| number.0 == info.table_id);
-        let orphaned = edit.added.iter().filter(|(id, _, info)| is_dropped(id) && is_new(info));
+            |info: &TableInfo| !edit.removed_tables.iter().any(|(_, _, number)| number.0 == info.table_id);
+        let orphaned = edit.added_tables.iter().filter(|(id, _, info)| is_dropped(id) && is_new(info));
         let orphaned = orphaned.map(|(_, _, info)| FileNumber(info.table_id)).collect();
         Some((remaining, orphaned))
     }
@@ -274,8 +274,8 @@ impl VersionSet {
     }
 
     /// Returns the next unused file number according to the manifest.
-    pub fn next_file(&self) -> u64 {
-        self.next_file
+    pub fn next_file_number(&self) -> u64 {
+        self.next_file_number
     }
 
     /// Returns the last sequence number recorded in the manifest. No table contains a newer entry.
@@ -306,7 +306,7 @@ impl VersionSet {
 
     /// Returns true if the manifest has grown enough to be rewritten.
     pub fn needs_rewrite(&self) -> bool {
-        let bytes = self.writer.as_ref().map_or(0, ManifestWriter::bytes);
+        let bytes = self.writer.as_ref().map_or(0, ManifestWriter::file_bytes);
         bytes > MANIFEST_BYTES_SOFT && bytes > self.snapshot_bytes * 4
     }
 
@@ -323,26 +323,26 @@ impl VersionSet {
             operators: self.operators.clone(),
             filters: self.filters.clone(),
             keyspaces: self.keyspaces.clone(),
-            next_file: self.next_file,
+            next_file_number: self.next_file_number,
             last_sequence: self.last_sequence,
             wal_start: self.wal_start,
             durable_lsn: self.durable_lsn,
             change_log_sequence: self.change_log_sequence,
             time_marks: self.time_marks.clone(),
             // The snapshot already omits the discarded range tombstones.
-            discarded_ranges: Vec::new(),
+            discarded_tombstones: Vec::new(),
             ingest_generation: self.ingest_generation,
-            range_charge: self
+            range_tombstone_charge: self
                 .context
                 .budget
-                .charge(MemoryCategory::TableMetadata, self.range_charge.bytes()),
+                .charge(MemoryCategory::TableMetadata, self.range_tombstone_charge.bytes()),
             is_recovering: false,
             writer: None,
             snapshot_bytes: 0,
             manifest_path: name::manifest(&self.context.directory, number),
         };
         let obsolete = next.install(edit, versions);
-        next.next_file = next.next_file.max(number.0 + 1);
+        next.next_file_number = next.next_file_number.max(number.0 + 1);
         let snapshot = next.snapshot();
         let (disk, directory) = (&self.context.disk, &self.context.directory);
         let created = ManifestWriter::create(disk, directory, number, &snapshot);
@@ -354,7 +354,7 @@ impl VersionSet {
             old.poison(error);
         }
         let writer = created?;
-        next.snapshot_bytes = writer.bytes();
+        next.snapshot_bytes = writer.file_bytes();
         next.writer = Some(writer);
         *self = next;
         obsolete.iter().for_each(|table| table.mark_obsolete());
@@ -368,22 +368,22 @@ impl VersionSet {
     pub fn apply(&mut self, edit: &VersionEdit) -> Result<()> {
         let versions = self.validate(edit)?;
         let writer = self.writer.as_mut().ok_or(Error::Closed)?;
-        if self.discarded_ranges.is_empty() {
+        if self.discarded_tombstones.is_empty() {
             writer.append(edit)?;
         } else {
             let discarded =
-                self.discarded_ranges.iter().filter(|(id, _)| !edit.dropped.contains(id));
-            let discarded_ranges = discarded.cloned().collect();
+                self.discarded_tombstones.iter().filter(|(id, _)| !edit.dropped_keyspaces.contains(id));
+            let discarded_tombstones = discarded.cloned().collect();
             writer
-                .append(&VersionEdit { removed_range_deletes: discarded_ranges, ..edit.clone() })?;
-            self.discarded_ranges.clear();
+                .append(&VersionEdit { removed_range_deletes: discarded_tombstones, ..edit.clone() })?;
+            self.discarded_tombstones.clear();
         }
         // Data from an ingestion or a large batch is not in the WAL or in any other table, so
         // losing this edit must be detectable. A lost TTL expiry would simply be repeated.
-        let adds_data = !edit.added.is_empty() || !edit.range_deletes.is_empty();
-        let is_ingest = adds_data && edit.removed.is_empty() && edit.expired.is_empty();
+        let adds_data = !edit.added_tables.is_empty() || !edit.range_deletes.is_empty();
+        let is_ingest = adds_data && edit.removed_tables.is_empty() && edit.expiry_sequences.is_empty();
         let changes_keyspaces =
-            !edit.keyspaces.is_empty() || !edit.dropped.is_empty() || !edit.guards.is_empty();
+            !edit.keyspaces.is_empty() || !edit.dropped_keyspaces.is_empty() || !edit.guard_keys.is_empty();
         if edit.wal_start.is_some() || is_ingest || changes_keyspaces {
             // Record the manifest's length in `CURRENT` before the caller deletes the WAL segments
             // that this edit makes obsolete.
@@ -401,13 +401,13 @@ impl VersionSet {
     /// may zero the sequence numbers of entries inside a discarded range, and that range would hide
     /// them if recovery restored it. The next edit is the earliest that can install such a
     /// compaction's output.
-    pub fn prune_ranges(&mut self, snapshots: &[SequenceNumber]) {
+    pub fn prune_range_tombstones(&mut self, snapshots: &[SequenceNumber]) {
         for keyspace in &mut self.keyspaces {
-            keyspace.prune_ranges(snapshots, &mut self.discarded_ranges);
+            keyspace.prune_range_tombstones(snapshots, &mut self.discarded_tombstones);
         }
         let bytes =
-            self.keyspaces.iter().map(|keyspace| keyspace.version.ranges().bytes()).sum::<usize>();
-        self.range_charge.set(bytes as u64);
+            self.keyspaces.iter().map(|keyspace| keyspace.version.range_tombstones().bytes()).sum::<usize>();
+        self.range_tombstone_charge.set(bytes as u64);
     }
 
     /// Closes the manifest cleanly. Records its final length in `CURRENT`, so that a truncated
@@ -429,7 +429,7 @@ impl VersionSet {
     /// keyspace, with the keyspace's index.
     fn validate(&self, edit: &VersionEdit) -> Result<Vec<(usize, Arc<Version>)>> {
         let corruption = |detail: String| Error::corruption(&self.manifest_path, 0, detail);
-        let mut count = self.keyspaces.len();
+        let mut keyspace_count = self.keyspaces.len();
         for record in &edit.keyspaces {
             let (id, operator) = (record.id.0, &record.options.merge_operator);
             match self.keyspaces.get(id as usize) {
@@ -442,39 +442,39 @@ impl VersionSet {
                         "an edit changes keyspace {id}, which {detail}"
                     )));
                 }
-                None if id as usize == count => count += 1,
+                None if id as usize == keyspace_count => keyspace_count += 1,
                 None => {
                     return Err(corruption(format!("an edit creates keyspace {id} out of order")));
                 }
             }
         }
-        let touched = edit
-            .added
+        let affected_ids = edit
+            .added_tables
             .iter()
             .map(|(id, _, _)| *id)
-            .chain(edit.removed.iter().map(|(id, _, _)| *id))
+            .chain(edit.removed_tables.iter().map(|(id, _, _)| *id))
             .chain(edit.removed_range_deletes.iter().map(|(id, _)| *id))
             .chain(edit.range_deletes.iter().map(|(id, _)| *id))
-            .chain(edit.expired.iter().map(|(id, _)| *id))
-            .chain(edit.guards.iter().map(|(id, _)| *id));
-        let mut touched: Vec<KeyspaceId> = touched.collect();
-        touched.sort_unstable();
-        touched.dedup();
+            .chain(edit.expiry_sequences.iter().map(|(id, _)| *id))
+            .chain(edit.guard_keys.iter().map(|(id, _)| *id));
+        let mut affected_ids: Vec<KeyspaceId> = affected_ids.collect();
+        affected_ids.sort_unstable();
+        affected_ids.dedup();
         let mut versions = Vec::new();
         let invalid_keyspace = |id: KeyspaceId| {
-            let why = if (id.0 as usize) < count { "it was dropped" } else { "it does not exist" };
-            corruption(format!("an edit refers to keyspace {}, but {why}", id.0))
+            let reason = if (id.0 as usize) < keyspace_count { "it was dropped" } else { "it does not exist" };
+            corruption(format!("an edit refers to keyspace {}, but {reason}", id.0))
         };
-        for &id in &edit.dropped {
+        for &id in &edit.dropped_keyspaces {
             let is_new = edit.keyspaces.iter().any(|record| record.id == id);
-            if id.0 == 0 || self.live(id).is_none() && !is_new {
+            if id.0 == 0 || self.live_keyspace(id).is_none() && !is_new {
                 return Err(invalid_keyspace(id));
             }
         }
-        for id in touched {
+        for id in affected_ids {
             let index = id.0 as usize;
             let is_dropped = self.keyspaces.get(index).is_some_and(|keyspace| keyspace.is_dropped);
-            if index >= count || is_dropped || edit.dropped.contains(&id) {
+            if index >= keyspace_count || is_dropped || edit.dropped_keyspaces.contains(&id) {
                 return Err(invalid_keyspace(id));
             }
             let old = self
@@ -513,7 +513,7 @@ impl VersionSet {
             self.keyspaces.push(state);
         }
         let mut obsolete = Vec::new();
-        for id in &edit.dropped {
+        for id in &edit.dropped_keyspaces {
             let state = &mut self.keyspaces[id.0 as usize];
             let tables = state.version.levels().iter().flat_map(|level| level.tables());
             obsolete.extend(tables.map(Arc::clone));
@@ -523,11 +523,11 @@ impl VersionSet {
             *state = KeyspaceState::new(record);
             state.is_dropped = true;
         }
-        for (keyspace, level, number) in &edit.removed {
-            let moved = edit.added.iter().any(|(_, _, info)| info.table_id == number.0);
+        for (keyspace, level, number) in &edit.removed_tables {
+            let is_moved = edit.added_tables.iter().any(|(_, _, info)| info.table_id == number.0);
             let level = self.keyspaces[keyspace.0 as usize].version.level(usize::from(*level));
             let table = level.tables().iter().find(|table| table.number() == *number);
-            obsolete.extend(table.filter(|_| !moved).map(Arc::clone));
+            obsolete.extend(table.filter(|_| !is_moved).map(Arc::clone));
         }
         for (index, version) in versions {
             let rules = Arc::clone(self.keyspaces[index].version.rules());
@@ -537,7 +537,7 @@ impl VersionSet {
             state.version =
                 if has_current_rules { version } else { Arc::new(version.with_rules(rules)) };
         }
-        for (id, guards) in &edit.guards {
+        for (id, guards) in &edit.guard_keys {
             let state = &mut self.keyspaces[id.0 as usize];
             let rules = KeyspaceRules {
                 guards: guards.clone(),
@@ -545,22 +545,22 @@ impl VersionSet {
             };
             state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
         }
-        for (id, sequence) in &edit.expired {
+        for (id, sequence) in &edit.expiry_sequences {
             let state = &mut self.keyspaces[id.0 as usize];
-            state.expired = state.expired.max(*sequence);
+            state.expired_sequence = state.expired_sequence.max(*sequence);
         }
-        let highest = edit.added.iter().map(|(_, _, info)| info.table_id + 1).max().unwrap_or(0);
-        self.next_file = self.next_file.max(edit.next_file.unwrap_or(0)).max(highest);
+        let next_table_number = edit.added_tables.iter().map(|(_, _, info)| info.table_id + 1).max().unwrap_or(0);
+        self.next_file_number = self.next_file_number.max(edit.next_file_number.unwrap_or(0)).max(next_table_number);
         // A TTL expiry can use the sequence number after the last commit, which must not be reused.
-        let newest_range = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
-        let last = edit.last_sequence.max(newest_range).unwrap_or(0);
-        self.last_sequence = self.last_sequence.max(last);
+        let newest_tombstone = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
+        let last_sequence = edit.last_sequence.max(newest_tombstone).unwrap_or(0);
+        self.last_sequence = self.last_sequence.max(last_sequence);
         self.wal_start = edit.wal_start.unwrap_or(self.wal_start);
         self.durable_lsn = self.durable_lsn.max(edit.durable_lsn.unwrap_or(0));
-        self.change_log_sequence = self.change_log_sequence.max(edit.changes.unwrap_or(0));
+        self.change_log_sequence = self.change_log_sequence.max(edit.valid_changes_sequence.unwrap_or(0));
         for &mark in &edit.time_marks {
             // Keep the marks sorted even if the clock was set back.
-            if self.time_marks.last().is_none_or(|last| last.millis < mark.millis) {
+            if self.time_marks.last().is_none_or(|last_sequence| last_sequence.millis < mark.millis) {
                 self.time_marks.push(mark);
             }
         }
@@ -570,41 +570,41 @@ impl VersionSet {
     /// Returns the first manifest edit for a checkpoint. A checkpoint has no WAL or change log, so
     /// all of its data is in the tables.
     pub fn checkpoint(&self) -> VersionEdit {
-        VersionEdit { durable_lsn: None, changes: None, ..self.snapshot() }
+        VersionEdit { durable_lsn: None, valid_changes_sequence: None, ..self.snapshot() }
     }
 
     /// Returns the complete state as a single edit.
     fn snapshot(&self) -> VersionEdit {
         let mut edit = VersionEdit {
-            next_file: Some(self.next_file),
+            next_file_number: Some(self.next_file_number),
             last_sequence: Some(self.last_sequence),
             wal_start: Some(self.wal_start),
             durable_lsn: Some(self.durable_lsn),
-            changes: Some(self.change_log_sequence).filter(|&changes| changes > 0),
+            valid_changes_sequence: Some(self.change_log_sequence).filter(|&changes| changes > 0),
             time_marks: self.time_marks.clone(),
             ..VersionEdit::default()
         };
         for keyspace in &self.keyspaces {
             edit.keyspaces.push(keyspace.record.clone());
             if keyspace.is_dropped {
-                edit.dropped.push(keyspace.record.id);
+                edit.dropped_keyspaces.push(keyspace.record.id);
             }
-            if !keyspace.version.guards().keys().is_empty() {
-                edit.guards.push((keyspace.record.id, keyspace.version.guards().clone()));
+            if !keyspace.version.guard_keys().keys().is_empty() {
+                edit.guard_keys.push((keyspace.record.id, keyspace.version.guard_keys().clone()));
             }
-            let ranges = keyspace.version.ranges().ranges();
-            edit.range_deletes.extend(ranges.map(|range| (keyspace.record.id, range)));
-            if keyspace.expired > 0 && !keyspace.version.ranges().is_empty() {
+            let range_tombstones = keyspace.version.range_tombstones().iter_tombstones();
+            edit.range_deletes.extend(range_tombstones.map(|range| (keyspace.record.id, range)));
+            if keyspace.expired_sequence > 0 && !keyspace.version.range_tombstones().is_empty() {
                 // Record only the sequence number. Adding the expiry as a range tombstone again
                 // would hide entries whose sequence numbers were zeroed after it was discarded.
-                edit.expired.push((keyspace.record.id, keyspace.expired));
+                edit.expiry_sequences.push((keyspace.record.id, keyspace.expired_sequence));
             }
-            for (level, tables) in keyspace.version.levels().iter().enumerate() {
-                let added = tables
+            for (level, level_tables) in keyspace.version.levels().iter().enumerate() {
+                let added = level_tables
                     .tables()
                     .iter()
                     .map(|t| (keyspace.record.id, level as u8, t.info().clone()));
-                edit.added.extend(added);
+                edit.added_tables.extend(added);
             }
         }
         edit
@@ -651,14 +651,14 @@ mod tests {
         let mut set = VersionSet::new(context(&disk), keyspace(0, "default"));
         set.rewrite(FileNumber(1), &VersionEdit::default()).unwrap();
         let renamed = AtomicBool::new(false);
-        let after_the_rename = move |call: Call, _: &Path| {
-            let seen = renamed.fetch_or(call == Call::Rename, Ordering::Relaxed);
-            seen && call == Call::SyncDirectory
+        let is_sync_after_rename = move |call: Call, _: &Path| {
+            let was_renamed = renamed.fetch_or(call == Call::Rename, Ordering::Relaxed);
+            was_renamed && call == Call::SyncDirectory
         };
         // `true`: inject the fault only once.
-        disk.fail_matching(after_the_rename, libc::EIO, true);
+        disk.fail_matching(is_sync_after_rename, libc::EIO, true);
         assert!(set.rewrite(FileNumber(2), &VersionEdit::default()).is_err());
-        assert_eq!(disk.fired(), 1);
+        assert_eq!(disk.fault_count(), 1);
         assert!(set.apply(&with_keyspace(1, "late")).is_err());
         for image in [disk.after_kill(), disk.after_power_cut(1, LossModel::DropAll)] {
             let set = VersionSet::recover(context(&image)).unwrap().unwrap();

@@ -1,7 +1,7 @@
 //! The inputs of a merging cursor. [`Source`] is an enum rather than a trait object to avoid a
 //! virtual call on every step.
 
-use crate::base::cursor::{EntryCursor, Target};
+use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::Result;
 use crate::base::key::{SequenceNumber, Tag};
 use crate::base::slice::PinnedSlice;
@@ -82,23 +82,23 @@ impl EntryCursor for Source {
         each!(self, cursor => cursor.prev())
     }
 
-    fn next_past(&mut self, key: Option<&[u8]>, below: SequenceNumber) -> Result<()> {
+    fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
         match self {
-            Source::Memtable(cursor) if cursor.newest_sequence() < below => cursor.skip_to(key),
+            Source::Memtable(cursor) if cursor.newest_sequence() < tombstone_sequence => cursor.skip_to(key),
             Source::Memtable(cursor) => cursor.next(),
-            Source::Table(cursor) if cursor.sequence_max() < below => cursor.skip_to(key),
+            Source::Table(cursor) if cursor.sequence_max() < tombstone_sequence => cursor.skip_to(key),
             Source::Table(cursor) => cursor.next(),
-            Source::Level(cursor) => cursor.next_past(key, below),
+            Source::Level(cursor) => cursor.next_skipping_covered(key, tombstone_sequence),
         }
     }
 
-    fn prev_past(&mut self, key: &[u8], below: SequenceNumber) -> Result<()> {
+    fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
         match self {
-            Source::Memtable(cursor) if cursor.newest_sequence() < below => cursor.seek_before(key),
+            Source::Memtable(cursor) if cursor.newest_sequence() < tombstone_sequence => cursor.seek_before(key),
             Source::Memtable(cursor) => cursor.prev(),
-            Source::Table(cursor) if cursor.sequence_max() < below => cursor.seek_before(key),
+            Source::Table(cursor) if cursor.sequence_max() < tombstone_sequence => cursor.seek_before(key),
             Source::Table(cursor) => cursor.prev(),
-            Source::Level(cursor) => cursor.prev_past(key, below),
+            Source::Level(cursor) => cursor.prev_skipping_covered(key, tombstone_sequence),
         }
     }
 
@@ -121,7 +121,7 @@ impl EntryCursor for Source {
     }
 
     #[inline]
-    fn seek_all(sources: &mut [Source], target: Target<'_>) -> Result<()> {
+    fn seek_all(sources: &mut [Source], target: SeekTarget<'_>) -> Result<()> {
         seek::seek_all(sources, target)
     }
 }

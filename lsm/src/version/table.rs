@@ -61,7 +61,7 @@ pub struct Table {
     info: TableInfo,
     context: Arc<TableContext>,
     reader: OnceLock<Arc<TableReader>>,
-    opening: Mutex<()>,
+    open_lock: Mutex<()>,
     drop_behind: Arc<DropBehind>,
     busy: AtomicBool,
     obsolete: AtomicBool,
@@ -74,7 +74,7 @@ impl Table {
             info,
             context,
             reader: OnceLock::new(),
-            opening: Mutex::new(()),
+            open_lock: Mutex::new(()),
             drop_behind: Arc::default(),
             busy: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
@@ -93,11 +93,11 @@ impl Table {
     /// [`Error::Corruption`].
     pub fn verify(&self) -> Result<()> {
         let reader = self.reader()?;
-        let found = &reader.properties().info;
-        if *found != self.info {
+        let stored_info = &reader.properties().info;
+        if *stored_info != self.info {
             let path = name::table(&self.context.directory, self.number());
             let detail = format!(
-                "the table's properties {found:?} do not match the manifest entry {:?}",
+                "the table's properties {stored_info:?} do not match the manifest entry {:?}",
                 self.info
             );
             return Err(Error::corruption(&path, self.info.tail_offset, detail));
@@ -137,7 +137,7 @@ impl Table {
         let is_stream = matches!(options.read_ahead, ReadAhead::Full { .. });
         // If blocks were cached when the table was written, use the shared reader, which evicts
         // them when the table is deleted.
-        if !is_stream || self.opened().is_some() || cache.contains(self.info.table_id, 0) {
+        if !is_stream || self.reader_if_open().is_some() || cache.contains(self.info.table_id, 0) {
             return Ok(self.reader()?.cursor(options));
         }
         let (path, cache) = (name::table(directory, self.number()), Arc::clone(cache));
@@ -150,20 +150,20 @@ impl Table {
     /// If the table has since been opened for reads, prefetches the ranges that its compaction
     /// dropped from the page cache.
     pub(crate) fn recache_if_read(&self) {
-        let Some(reader) = self.opened() else { return };
-        for dropped in self.drop_behind.undo() {
-            reader.file().advise(dropped.start, dropped.end - dropped.start, Advice::WillNeed);
+        let Some(reader) = self.reader_if_open() else { return };
+        for dropped_range in self.drop_behind.undo() {
+            reader.file().advise(dropped_range.start, dropped_range.end - dropped_range.start, Advice::WillNeed);
         }
     }
 
     /// Returns the reader if it is already open.
-    pub fn opened(&self) -> Option<&Arc<TableReader>> {
+    pub fn reader_if_open(&self) -> Option<&Arc<TableReader>> {
         self.reader.get()
     }
 
     #[cold]
     fn open(&self) -> Result<&Arc<TableReader>> {
-        let _open_guard = self.opening.lock();
+        let _open_guard = self.open_lock.lock();
         if let Some(reader) = self.reader.get() {
             return Ok(reader);
         }

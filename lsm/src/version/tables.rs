@@ -12,7 +12,7 @@ use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::merge::MergeOperator;
-use crate::base::range_deletes::{Fragment, RangeDeletes};
+use crate::base::range_tombstones::{Fragment, RangeTombstones};
 use crate::version::level::Level;
 use crate::version::table::Table;
 use std::path::Path;
@@ -22,9 +22,9 @@ use std::sync::{Arc, OnceLock};
 #[derive(Clone, Debug)]
 pub struct Version {
     levels: [Level; LEVEL_COUNT],
-    ranges: Arc<RangeDeletes>,
-    covered: OnceLock<Vec<CoveredTable>>,
-    tables_with_unapplied_ranges: OnceLock<Vec<(usize, Arc<Table>)>>,
+    range_tombstones: Arc<RangeTombstones>,
+    covered_tables: OnceLock<Vec<CoveredTable>>,
+    tables_with_unapplied_tombstones: OnceLock<Vec<(usize, Arc<Table>)>>,
     rules: Arc<KeyspaceRules>,
 }
 
@@ -47,7 +47,7 @@ pub struct CoveredTable {
     /// The table.
     pub table: Arc<Table>,
     /// The oldest snapshot at which the whole table is deleted.
-    pub since: SequenceNumber,
+    pub covered_since: SequenceNumber,
 }
 
 impl Default for Version {
@@ -55,9 +55,9 @@ impl Default for Version {
         let levels = std::array::from_fn(|_| Level::default());
         Version {
             levels,
-            ranges: Arc::default(),
-            covered: OnceLock::new(),
-            tables_with_unapplied_ranges: OnceLock::new(),
+            range_tombstones: Arc::default(),
+            covered_tables: OnceLock::new(),
+            tables_with_unapplied_tombstones: OnceLock::new(),
             rules: Arc::default(),
         }
     }
@@ -78,29 +78,29 @@ impl Version {
 
     /// Returns the range tombstones that may still cover entries in the tables.
     #[inline]
-    pub fn ranges(&self) -> &Arc<RangeDeletes> {
-        &self.ranges
+    pub fn range_tombstones(&self) -> &Arc<RangeTombstones> {
+        &self.range_tombstones
     }
 
     /// Returns a copy of this version with its range tombstones replaced by `range_tombstones`.
-    pub fn with_ranges(&self, ranges: RangeDeletes) -> Version {
-        let (covered, tables_with_unapplied_ranges) = (OnceLock::new(), OnceLock::new());
-        Version { ranges: Arc::new(ranges), covered, tables_with_unapplied_ranges, ..self.clone() }
+    pub fn with_range_tombstones(&self, range_tombstones: RangeTombstones) -> Version {
+        let (covered_tables, tables_with_unapplied_tombstones) = (OnceLock::new(), OnceLock::new());
+        Version { range_tombstones: Arc::new(range_tombstones), covered_tables, tables_with_unapplied_tombstones, ..self.clone() }
     }
 
     /// Returns the keyspace's merge operator.
     #[inline]
-    pub fn operator(&self) -> Option<&Arc<dyn MergeOperator>> {
+    pub fn merge_operator(&self) -> Option<&Arc<dyn MergeOperator>> {
         self.rules.operator.as_ref()
     }
 
     /// Returns the keyspace's compaction filter.
-    pub fn filter(&self) -> Option<&Arc<dyn CompactionFilter>> {
+    pub fn compaction_filter(&self) -> Option<&Arc<dyn CompactionFilter>> {
         self.rules.filter.as_ref()
     }
 
     /// Returns the keyspace's guard keys.
-    pub fn guards(&self) -> &GuardKeys {
+    pub fn guard_keys(&self) -> &GuardKeys {
         &self.rules.guards
     }
 
@@ -119,23 +119,23 @@ impl Version {
     ///
     /// `out_of_order` is true if the range tombstone may have been added after newer ones. A
     /// table's `applied` sequence number then does not prove that it was applied.
-    pub fn needs_range_delete(
+    pub fn needs_range_tombstone(
         &self,
         fragment: Fragment<'_>,
         sequence: SequenceNumber,
         out_of_order: bool,
     ) -> bool {
         // The fragment's end is exclusive, so stop at the last table that starts before it.
-        let (from, to) = (fragment.from.unwrap_or_default(), fragment.to);
-        self.levels.iter().enumerate().any(|(number, level)| {
-            let start = if number == 0 { 0 } else { level.lower_bound(from) };
+        let (from, to) = (fragment.start.unwrap_or_default(), fragment.end);
+        self.levels.iter().enumerate().any(|(level_index, level)| {
+            let start = if level_index == 0 { 0 } else { level.lower_bound(from) };
             let overlaps = |table: &&Arc<Table>| {
                 let info = table.info();
                 &info.largest[..] >= from && to.is_none_or(|to| &info.smallest[..] < to)
             };
             let tables = level.tables()[start..].iter();
             let starts_before_end = |table: &&Arc<Table>| {
-                number == 0 || to.is_none_or(|to| &table.info().smallest[..] < to)
+                level_index == 0 || to.is_none_or(|to| &table.info().smallest[..] < to)
             };
             let mut tables = tables.take_while(starts_before_end).filter(overlaps);
             tables.any(|table| {
@@ -147,10 +147,10 @@ impl Version {
 
     /// Returns true if a range tombstone that has not been applied to `table` may cover one of its
     /// entries. `table` must belong to this version.
-    pub fn has_unapplied_ranges(&self, table: &Table) -> bool {
+    pub fn has_unapplied_tombstones(&self, table: &Table) -> bool {
         let info = table.info();
-        !self.ranges.is_empty()
-            && self.ranges.any_newer(
+        !self.range_tombstones.is_empty()
+            && self.range_tombstones.has_newer_than(
                 &info.smallest,
                 &info.largest,
                 info.applied.max(info.sequence_min),
@@ -159,24 +159,24 @@ impl Version {
 
     /// Returns true if rewriting `table` would apply a range tombstone, given that no snapshot is
     /// older than `oldest_snapshot`.
-    pub fn can_apply_ranges(&self, table: &Table, oldest: SequenceNumber) -> bool {
+    pub fn can_apply_tombstones(&self, table: &Table, oldest_snapshot: SequenceNumber) -> bool {
         let info = table.info();
         let applied_up_to = info.applied.max(info.sequence_min);
-        self.ranges.count_between(&info.smallest, &info.largest, applied_up_to, oldest) > 0
+        self.range_tombstones.count_fragments_between(&info.smallest, &info.largest, applied_up_to, oldest_snapshot) > 0
     }
 
     /// Returns the tables that have unapplied range tombstones, with their levels. Tables that
     /// overlap the most fragments come first. The result is computed on the first call and cached.
-    pub fn tables_with_unapplied_ranges(&self) -> &[(usize, Arc<Table>)] {
-        self.tables_with_unapplied_ranges.get_or_init(|| {
+    pub fn tables_with_unapplied_tombstones(&self) -> &[(usize, Arc<Table>)] {
+        self.tables_with_unapplied_tombstones.get_or_init(|| {
             let levels = self.levels.iter().enumerate();
-            let tables = levels.flat_map(|(number, level)| {
-                level.tables().iter().map(move |table| (number, Arc::clone(table)))
+            let tables = levels.flat_map(|(level_index, level)| {
+                level.tables().iter().map(move |table| (level_index, Arc::clone(table)))
             });
             let overlaps = tables.map(|(level, table)| {
                 let info = table.info();
                 let applied_up_to = info.applied.max(info.sequence_min);
-                let overlaps = self.ranges.count_between(
+                let overlaps = self.range_tombstones.count_fragments_between(
                     &info.smallest,
                     &info.largest,
                     applied_up_to,
@@ -194,12 +194,12 @@ impl Version {
 
     /// Returns the tables that are entirely covered by range tombstones. The result is computed on
     /// the first call and cached.
-    pub fn covered(&self) -> &[CoveredTable] {
-        if self.ranges.is_empty() {
+    pub fn covered_tables(&self) -> &[CoveredTable] {
+        if self.range_tombstones.is_empty() {
             return &[];
         }
-        self.covered.get_or_init(|| {
-            let mut covered = Vec::new();
+        self.covered_tables.get_or_init(|| {
+            let mut covered_tables = Vec::new();
             for (level, tables) in self.levels.iter().enumerate() {
                 for table in tables.tables() {
                     let info = table.info();
@@ -207,13 +207,13 @@ impl Version {
                     // tombstone.
                     let zeroed_bound = if info.sequence_min > 0 { 0 } else { info.applied };
                     let newest = info.sequence_max.max(zeroed_bound);
-                    let since =
-                        self.ranges.fully_covered_since(&info.smallest, &info.largest, newest);
-                    let of_table = |since| CoveredTable { level, table: Arc::clone(table), since };
-                    covered.extend(since.map(of_table));
+                    let covered_since =
+                        self.range_tombstones.fully_covered_since(&info.smallest, &info.largest, newest);
+                    let covered_table = |covered_since| CoveredTable { level, table: Arc::clone(table), covered_since };
+                    covered_tables.extend(covered_since.map(covered_table));
                 }
             }
-            covered
+            covered_tables
         })
     }
 
@@ -228,7 +228,7 @@ impl Version {
     }
 
     /// Returns the deepest level that is not empty.
-    pub fn deepest(&self) -> Option<usize> {
+    pub fn deepest_level(&self) -> Option<usize> {
         (0..LEVEL_COUNT).rev().find(|&level| !self.levels[level].is_empty())
     }
 
@@ -245,21 +245,21 @@ impl Version {
     ) -> Result<Version> {
         let corruption = |detail: String| Error::corruption(manifest, 0, detail);
         let mut version = self.clone();
-        (version.covered, version.tables_with_unapplied_ranges) =
+        (version.covered_tables, version.tables_with_unapplied_tombstones) =
             (OnceLock::new(), OnceLock::new());
         for level in 0..LEVEL_COUNT {
             let to_remove: Vec<_> =
-                removed.iter().filter(|(at, _)| *at == level).map(|(_, number)| *number).collect();
+                removed.iter().filter(|(table_level, _)| *table_level == level).map(|(_, number)| *number).collect();
             let to_add: Vec<_> =
-                added.iter().filter(|(at, _)| *at == level).map(|(_, table)| table).collect();
+                added.iter().filter(|(table_level, _)| *table_level == level).map(|(_, table)| table).collect();
             if to_remove.is_empty() && to_add.is_empty() {
                 continue;
             }
             let mut tables = self.levels[level].tables().to_vec();
             for number in to_remove {
-                let before = tables.len();
+                let old_count = tables.len();
                 tables.retain(|table| table.number() != number);
-                if tables.len() == before {
+                if tables.len() == old_count {
                     return Err(corruption(format!(
                         "an edit removes table {} from L{level}, which does not contain it",
                         number.0
@@ -267,7 +267,7 @@ impl Version {
                 }
             }
             for table in to_add {
-                if tables.iter().any(|present| present.number() == table.number()) {
+                if tables.iter().any(|existing| existing.number() == table.number()) {
                     return Err(corruption(format!(
                         "table {} is added twice to L{level}",
                         table.number().0
@@ -276,7 +276,7 @@ impl Version {
                 tables.push(Arc::clone(table));
             }
             version.levels[level] =
-                if level == 0 { Level::overlapping(tables) } else { Level::disjoint(tables) };
+                if level == 0 { Level::from_overlapping(tables) } else { Level::from_disjoint(tables) };
             let sorted = version.levels[level].tables();
             if level > 0
                 && sorted.windows(2).any(|pair| pair[0].info().largest >= pair[1].info().smallest)

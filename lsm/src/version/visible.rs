@@ -30,7 +30,7 @@ use crate::base::key::{Kind, SequenceNumber, Tag};
 use crate::base::merge::{self, MergeOperator};
 use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
-use crate::version::range_delete_lookup::RangeDeleteLookup;
+use crate::version::range_tombstone_lookup::RangeTombstoneLookup;
 use std::sync::Arc;
 
 /// Number of versions of one key to step over before a seek becomes cheaper.
@@ -65,15 +65,15 @@ pub struct VisibleCursor<C> {
     key: Vec<u8>,
     /// The current value in `BeforeEntry` and `AfterEntry`.
     value: PinnedSlice,
-    range_deletes: RangeDeleteLookup,
+    range_tombstones: RangeTombstoneLookup,
     operator: Option<Arc<dyn MergeOperator>>,
     /// Number of range-deleted entries stepped over since the last attempt to skip by seeking.
     covered_steps: usize,
     /// Number of tombstones and range-deleted entries that the last move stepped over.
-    skipped: usize,
+    skipped_count: usize,
     /// Number of tombstones that the last move stepped over, if it was a forward move.
-    tombstones: usize,
-    first_tombstone: Vec<u8>,
+    tombstone_count: usize,
+    first_tombstone_key: Vec<u8>,
 }
 
 impl<C: EntryCursor> VisibleCursor<C> {
@@ -93,18 +93,18 @@ impl<C: EntryCursor> VisibleCursor<C> {
             state: State::Invalid,
             key: Vec::new(),
             value: PinnedSlice::empty(),
-            range_deletes: RangeDeleteLookup::empty(),
+            range_tombstones: RangeTombstoneLookup::empty(),
             operator: None,
             covered_steps: 0,
-            skipped: 0,
-            tombstones: 0,
-            first_tombstone: Vec::new(),
+            skipped_count: 0,
+            tombstone_count: 0,
+            first_tombstone_key: Vec::new(),
         }
     }
 
     /// Sets the range tombstones. The cursor skips the entries that they cover.
-    pub fn with_range_deletes(mut self, range_deletes: RangeDeleteLookup) -> VisibleCursor<C> {
-        self.range_deletes = range_deletes;
+    pub fn with_range_tombstones(mut self, range_tombstones: RangeTombstoneLookup) -> VisibleCursor<C> {
+        self.range_tombstones = range_tombstones;
         self
     }
 
@@ -119,15 +119,15 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Returns the number of tombstones and range-deleted entries that the last move stepped over.
     #[inline]
-    pub fn skipped(&self) -> usize {
-        self.skipped
+    pub fn skipped_count(&self) -> usize {
+        self.skipped_count
     }
 
     /// Returns the number of tombstones that the last forward move stepped over, and the key of the
     /// first one. No key is visible between that key and the current position, or the upper bound
     /// if the cursor is invalid.
-    pub fn tombstones(&self) -> (usize, &[u8]) {
-        (self.tombstones, &self.first_tombstone)
+    pub fn tombstone_run(&self) -> (usize, &[u8]) {
+        (self.tombstone_count, &self.first_tombstone_key)
     }
 
     /// Returns the sequence number at which the cursor reads.
@@ -267,16 +267,16 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Moves forward from the inner cursor's position to the first visible entry. If
     /// `skip_saved_key` is true, the remaining versions of the saved key are skipped.
-    fn find_forward(&mut self, mut skip: bool) -> Result<bool> {
+    fn find_forward(&mut self, mut skip_saved_key: bool) -> Result<bool> {
         // Number of shadowed versions of the saved key stepped over so far.
         let mut steps = 0;
-        (self.skipped, self.tombstones) = (0, 0);
+        (self.skipped_count, self.tombstone_count) = (0, 0);
         while self.inner.valid() {
             let (key, tag) = (self.inner.key(), self.inner.tag());
             if self.upper.as_ref().is_some_and(|upper| key >= &upper[..]) {
                 return Ok(false);
             }
-            if skip && key == &self.key[..] {
+            if skip_saved_key && key == &self.key[..] {
                 // Shadowed by a newer version, which was either returned or is a tombstone.
                 steps += 1;
                 if steps == STEPS_MAX {
@@ -288,36 +288,36 @@ impl<C: EntryCursor> VisibleCursor<C> {
             }
             if tag.sequence() > self.snapshot {
                 self.skip_newer()?;
-                skip = false;
+                skip_saved_key = false;
                 continue;
             }
-            let deleted_below = if self.range_deletes.is_empty() {
+            let covering_tombstone_sequence = if self.range_tombstones.is_empty() {
                 0
             } else {
-                self.range_deletes.covering_sequence(self.inner.key())
+                self.range_tombstones.covering_tombstone_sequence(self.inner.key())
             };
-            if tag.kind() == Kind::Put && tag.sequence() >= deleted_below {
+            if tag.kind() == Kind::Put && tag.sequence() >= covering_tombstone_sequence {
                 self.state = State::OnEntry;
                 return Ok(true);
             }
-            if tag.sequence() < deleted_below {
-                self.next_covered(deleted_below)?;
-                skip = false;
+            if tag.sequence() < covering_tombstone_sequence {
+                self.next_covered(covering_tombstone_sequence)?;
+                skip_saved_key = false;
                 continue;
             }
             if tag.kind() == Kind::Merge {
                 self.save_key();
-                self.merge_forward(deleted_below)?;
+                self.merge_forward(covering_tombstone_sequence)?;
                 self.state = State::AfterEntry;
                 return Ok(true);
             }
             self.save_key();
-            self.skipped += 1;
-            if self.tombstones == 0 {
-                self.first_tombstone.clone_from(&self.key);
+            self.skipped_count += 1;
+            if self.tombstone_count == 0 {
+                self.first_tombstone_key.clone_from(&self.key);
             }
-            self.tombstones += 1;
-            (skip, steps) = (true, 0);
+            self.tombstone_count += 1;
+            (skip_saved_key, steps) = (true, 0);
             self.inner.next()?;
         }
         Ok(false)
@@ -327,12 +327,12 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// base value. Versions older than `covering_tombstone_sequence` are covered by a range
     /// tombstone.
     #[cold]
-    fn merge_forward(&mut self, deleted_below: SequenceNumber) -> Result<()> {
+    fn merge_forward(&mut self, covering_tombstone_sequence: SequenceNumber) -> Result<()> {
         let mut operands = Vec::new();
         let mut base = None;
         while self.inner.valid() && self.inner.key() == &self.key[..] {
             let tag = self.inner.tag();
-            if tag.sequence() < deleted_below || tag.kind() == Kind::Delete {
+            if tag.sequence() < covering_tombstone_sequence || tag.kind() == Kind::Delete {
                 break;
             }
             if tag.kind() == Kind::Put {
@@ -362,25 +362,25 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// Moves forward from an entry covered by the range tombstone with sequence number
     /// `covering_tombstone_sequence`.
     #[inline(never)]
-    fn next_covered(&mut self, deleted_below: SequenceNumber) -> Result<()> {
+    fn next_covered(&mut self, covering_tombstone_sequence: SequenceNumber) -> Result<()> {
         self.covered_steps += 1;
-        self.skipped += 1;
+        self.skipped_count += 1;
         if self.covered_steps < STEPS_MAX {
             return self.inner.next();
         }
         self.covered_steps = 0;
-        self.inner.next_past(self.range_deletes.span().1, deleted_below)
+        self.inner.next_skipping_covered(self.range_tombstones.cached_range().1, covering_tombstone_sequence)
     }
 
     /// Moves backward from an entry covered by the range tombstone with sequence number
     /// `covering_tombstone_sequence`.
-    fn prev_covered(&mut self, deleted_below: SequenceNumber) -> Result<()> {
+    fn prev_covered(&mut self, covering_tombstone_sequence: SequenceNumber) -> Result<()> {
         self.covered_steps += 1;
         if self.covered_steps < STEPS_MAX {
             return self.inner.prev();
         }
         self.covered_steps = 0;
-        self.inner.prev_past(self.range_deletes.span().0, deleted_below)
+        self.inner.prev_skipping_covered(self.range_tombstones.cached_range().0, covering_tombstone_sequence)
     }
 
     /// Skips the versions of the current key that are newer than the snapshot.
@@ -403,7 +403,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     fn find_backward(&mut self) -> Result<bool> {
         // Release the previous value, which may pin a large block.
         self.value = PinnedSlice::empty();
-        (self.skipped, self.tombstones) = (0, 0);
+        (self.skipped_count, self.tombstone_count) = (0, 0);
         while self.inner.valid() {
             if self.lower.as_ref().is_some_and(|lower| self.inner.key() < &lower[..]) {
                 break;
@@ -413,7 +413,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 self.state = State::BeforeEntry;
                 return Ok(true);
             }
-            self.skipped += 1;
+            self.skipped_count += 1;
         }
         self.value = PinnedSlice::empty();
         Ok(false)
@@ -425,11 +425,11 @@ impl<C: EntryCursor> VisibleCursor<C> {
         let mut is_put = false;
         // The operands that are newer than the last put or tombstone seen, oldest first.
         let mut operands = Vec::new();
-        let deleted_below = self.range_deletes.covering_sequence(&self.key);
+        let covering_tombstone_sequence = self.range_tombstones.covering_tombstone_sequence(&self.key);
         for _ in 0..STEPS_MAX {
             let tag = self.inner.tag();
-            if tag.sequence() < deleted_below {
-                self.prev_covered(deleted_below)?;
+            if tag.sequence() < covering_tombstone_sequence {
+                self.prev_covered(covering_tombstone_sequence)?;
             } else {
                 if tag.sequence() <= self.snapshot {
                     match tag.kind() {
@@ -458,9 +458,9 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.inner.seek(&self.key, Tag::seek(self.snapshot))?;
         if self.inner.valid() && self.inner.key() == &self.key[..] {
             let tag = self.inner.tag();
-            is_put = tag.kind() != Kind::Delete && tag.sequence() >= deleted_below;
+            is_put = tag.kind() != Kind::Delete && tag.sequence() >= covering_tombstone_sequence;
             match tag.kind() {
-                Kind::Merge if is_put => self.merge_forward(deleted_below)?,
+                Kind::Merge if is_put => self.merge_forward(covering_tombstone_sequence)?,
                 _ if is_put => self.value = self.inner.pin_value(),
                 _ => {}
             }
@@ -474,7 +474,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
 mod tests {
     use super::*;
     use crate::base::merge::Append;
-    use crate::base::range_deletes::RangeDeletes;
+    use crate::base::range_tombstones::RangeTombstones;
     use crate::version::merge::MergeCursor;
     use crate::version::merge::tests::{Entries, VecCursor, random_key};
     use std::cmp::Reverse;
@@ -482,7 +482,7 @@ mod tests {
     use std::ops::Bound;
     use treering_random::Random;
 
-    type Run = VisibleCursor<VecCursor>;
+    type TestCursor = VisibleCursor<VecCursor>;
 
     fn put(key: &str, sequence: u64) -> (Vec<u8>, Reverse<Tag>, Vec<u8>) {
         let value = sequence.to_string().into_bytes();
@@ -493,7 +493,7 @@ mod tests {
         (key.into(), Reverse(Tag::new(sequence, Kind::Delete)), vec![])
     }
 
-    fn run(entries: Entries, snapshot: u64, lower: Option<&str>, upper: Option<&str>) -> Run {
+    fn cursor_over(entries: Entries, snapshot: u64, lower: Option<&str>, upper: Option<&str>) -> TestCursor {
         let bound = |bound: Option<&str>| bound.map(|bound| bound.as_bytes().to_vec());
         VisibleCursor::new(VecCursor::new(entries), snapshot, bound(lower), bound(upper))
     }
@@ -510,13 +510,13 @@ mod tests {
                 |random: &mut Random| keys[random.below(keys.len() as u64) as usize].clone();
             let mut per_source = vec![Entries::new(); 3];
             let mut versions = BTreeMap::new();
-            let mut ranges = RangeDeletes::default();
-            let hot = any_key(&mut random);
+            let mut tombstones = RangeTombstones::default();
+            let hot_key = any_key(&mut random);
             for sequence in 0..count {
-                let key = if random.one_in(3) { hot.clone() } else { any_key(&mut random) };
+                let key = if random.one_in(3) { hot_key.clone() } else { any_key(&mut random) };
                 if seed % 2 == 0 && random.one_in(20) {
                     let end = any_key(&mut random);
-                    ranges.add(&key, &end, sequence);
+                    tombstones.add(&key, &end, sequence);
                     for key in keys.iter().filter(|k| **k >= key && (end.is_empty() || **k < end)) {
                         versions.insert((key.clone(), sequence), (Kind::DeleteRange, vec![]));
                     }
@@ -555,9 +555,9 @@ mod tests {
                 }
                 let merge =
                     MergeCursor::new(per_source.iter().cloned().map(VecCursor::new).collect());
-                let range_deletes = RangeDeleteLookup::from_ranges(ranges.clone(), snapshot);
+                let range_tombstones = RangeTombstoneLookup::from_tombstones(tombstones.clone(), snapshot);
                 let mut cursor = VisibleCursor::new(merge, snapshot, lower, upper)
-                    .with_range_deletes(range_deletes)
+                    .with_range_tombstones(range_tombstones)
                     .with_merge_operator(Some(Arc::new(Append)));
                 for _ in 0..80 {
                     let target = if random.one_in(2) {
@@ -565,22 +565,22 @@ mod tests {
                     } else {
                         random_key(&mut random)
                     };
-                    let here = cursor.valid().then(|| cursor.key().to_vec());
-                    let (found, expected) = match (random.below(10), here) {
+                    let current_key = cursor.valid().then(|| cursor.key().to_vec());
+                    let (is_valid, expected) = match (random.below(10), current_key) {
                         (0, _) => (cursor.seek_to_first(), model.iter().next()),
                         (1, _) => (cursor.seek_to_last(), model.iter().next_back()),
                         (2, _) => (cursor.seek(&target), model.range(target..).next()),
                         (3, _) => {
                             (cursor.seek_for_prev(&target), model.range(..=target).next_back())
                         }
-                        (4..7, Some(here)) => {
-                            let after = (Bound::Excluded(here), Bound::Unbounded);
-                            (cursor.next(), model.range(after).next())
+                        (4..7, Some(current_key)) => {
+                            let keys_after = (Bound::Excluded(current_key), Bound::Unbounded);
+                            (cursor.next(), model.range(keys_after).next())
                         }
-                        (_, Some(here)) => (cursor.prev(), model.range(..here).next_back()),
+                        (_, Some(current_key)) => (cursor.prev(), model.range(..current_key).next_back()),
                         (_, None) => continue,
                     };
-                    assert_eq!(found.unwrap(), expected.is_some());
+                    assert_eq!(is_valid.unwrap(), expected.is_some());
                     assert_eq!(cursor.valid(), expected.is_some());
                     if let Some((key, value)) = expected {
                         assert_eq!((cursor.key(), cursor.value()), (&key[..], &value[..]));
@@ -597,7 +597,7 @@ mod tests {
         let mut entries: Entries = (0..1000).map(|n| delete(&format!("a{n:04}"), n)).collect();
         entries.extend((0..1000).map(|n| delete(&format!("z{n:04}"), n)));
         entries.push(put("m", 5));
-        let mut cursor = run(entries, 2000, Some("b"), Some("n"));
+        let mut cursor = cursor_over(entries, 2000, Some("b"), Some("n"));
         assert!(cursor.seek_to_first().unwrap());
         assert!(!cursor.next().unwrap());
         assert!(cursor.seek_to_last().unwrap());
@@ -616,11 +616,11 @@ mod tests {
             [(vec![old], vec![], 40), (vec![mixed], vec!["a", "k2500", "z"], 7000)]
         {
             let sources = entries.into_iter().map(VecCursor::new).collect();
-            let mut ranges = RangeDeletes::default();
-            ranges.add(b"k", b"l", 8000);
-            let range_deletes = RangeDeleteLookup::from_ranges(ranges, 10_000);
+            let mut tombstones = RangeTombstones::default();
+            tombstones.add(b"k", b"l", 8000);
+            let range_tombstones = RangeTombstoneLookup::from_tombstones(tombstones, 10_000);
             let mut cursor = VisibleCursor::new(MergeCursor::new(sources), 10_000, None, None)
-                .with_range_deletes(range_deletes);
+                .with_range_tombstones(range_tombstones);
             let mut keys = Vec::new();
             cursor.seek_to_first().unwrap();
             while cursor.valid() {
@@ -648,7 +648,7 @@ mod tests {
             entries.extend((100..999).map(|n| put("gone", n)));
             entries.push(delete("gone", 999));
             entries.extend([put("a", 1), put("z", 1)]);
-            let mut cursor = run(entries, snapshot, None, None);
+            let mut cursor = cursor_over(entries, snapshot, None, None);
             let mut keys = Vec::new();
             assert!(cursor.seek_to_first().unwrap());
             loop {
@@ -675,7 +675,7 @@ mod tests {
 
     #[test]
     fn invalid_cursor_stays_invalid() {
-        let mut cursor = run(vec![put("k", 1)], 0, None, None);
+        let mut cursor = cursor_over(vec![put("k", 1)], 0, None, None);
         assert!(!cursor.next().unwrap() && !cursor.prev().unwrap());
         assert!(!cursor.seek_to_first().unwrap(), "the only version is newer than the snapshot");
         assert!(!cursor.seek_to_last().unwrap());

@@ -67,10 +67,10 @@ pub fn open(disk: &SimDisk, options: &Options) -> treering_lsm::Result<Db> {
 
 /// Asserts that the cache-only reads (`visit_cached` and `multi_get_cached`) agree with a normal
 /// get for every key that they can resolve.
-pub fn assert_memory_agrees(keyspace: &Keyspace, keys: &[&[u8]], options: &ReadOptions) {
+pub fn assert_cached_reads_match(keyspace: &Keyspace, keys: &[&[u8]], options: &ReadOptions) {
     let mut visited = vec![None; keys.len()];
-    let visit = |at: usize, value: Option<&[u8]>| {
-        assert_eq!(visited[at].replace(value.map(<[u8]>::to_vec)), None, "a key was visited twice");
+    let visit = |index: usize, value: Option<&[u8]>| {
+        assert_eq!(visited[index].replace(value.map(<[u8]>::to_vec)), None, "a key was visited twice");
     };
     keyspace.visit_cached(keys, options, visit).unwrap();
     let from_cache = keyspace.multi_get_cached(keys, options);
@@ -80,9 +80,9 @@ pub fn assert_memory_agrees(keyspace: &Keyspace, keys: &[&[u8]], options: &ReadO
             Cached::Nothing => Some(None),
             Cached::Unknown => None,
         };
-        let found = keyspace.get_with(key, options).unwrap().map(|value| value.to_vec());
+        let expected = keyspace.get_with(key, options).unwrap().map(|value| value.to_vec());
         assert!(
-            [visited, from_cache].into_iter().flatten().all(|cached| cached == found),
+            [visited, from_cache].into_iter().flatten().all(|cached| cached == expected),
             "{key:?}"
         );
     }

@@ -20,12 +20,12 @@ pub struct IoTrace {
 
 impl IoTrace {
     /// Returns the number of round trips to the disk, counting each queue as one.
-    pub fn waits(&self) -> usize {
+    pub fn round_trips(&self) -> usize {
         self.reads.len() - self.queues.iter().sum::<usize>() + self.queues.len()
     }
 
     /// Returns the total number of bytes read.
-    pub fn bytes(&self) -> usize {
+    pub fn bytes_read(&self) -> usize {
         self.reads.iter().sum()
     }
 }
@@ -43,7 +43,7 @@ impl RecordingDisk {
     }
 
     /// Returns the recorded I/O and starts a new trace.
-    pub fn take(&self) -> IoTrace {
+    pub fn take_trace(&self) -> IoTrace {
         std::mem::take(&mut *self.trace.lock().unwrap())
     }
 }
@@ -58,7 +58,7 @@ struct RecordingFile {
 struct RecordingQueue {
     inner: Box<dyn Queue>,
     trace: Arc<Mutex<IoTrace>>,
-    number: usize,
+    queue_index: usize,
 }
 
 impl Disk for RecordingDisk {
@@ -109,9 +109,9 @@ impl Disk for RecordingDisk {
     fn queue(&self, depth: usize) -> Box<dyn Queue> {
         let mut trace = self.trace.lock().unwrap();
         trace.queues.push(0);
-        let number = trace.queues.len() - 1;
+        let queue_index = trace.queues.len() - 1;
         let trace = Arc::clone(&self.trace);
-        Box::new(RecordingQueue { inner: self.inner.queue(depth), trace, number })
+        Box::new(RecordingQueue { inner: self.inner.queue(depth), trace, queue_index })
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
@@ -162,7 +162,7 @@ impl Queue for RecordingQueue {
     fn push(&mut self, request: Request) {
         // This assumes that `take_trace` was not called since the queue was created. Only the
         // queues of background jobs live that long, and these tests run none across such a call.
-        self.trace.lock().unwrap().queues[self.number] += 1;
+        self.trace.lock().unwrap().queues[self.queue_index] += 1;
         self.inner.push(request);
     }
 

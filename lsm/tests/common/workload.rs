@@ -12,7 +12,7 @@ pub type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 /// The operations of one commit, each as (keyspace index, key, value). `None` is a delete.
 pub type Commit = Vec<(u8, Vec<u8>, Option<Vec<u8>>)>;
 
-pub const COUNTER: &[u8] = b"~commit";
+pub const COUNTER_KEY: &[u8] = b"~commit";
 /// The commits that were attempted, and how many of them must survive a crash.
 #[derive(Default)]
 pub struct History {
@@ -50,7 +50,7 @@ pub fn random_commit(random: &mut Random, number: usize) -> Commit {
         commit.push((random.below(2) as u8, key, value));
     }
     for keyspace in 0..2 {
-        commit.push((keyspace, COUNTER.to_vec(), Some(number.to_string().into_bytes())));
+        commit.push((keyspace, COUNTER_KEY.to_vec(), Some(number.to_string().into_bytes())));
     }
     commit
 }
@@ -110,14 +110,14 @@ pub fn contents(db: &Db) -> Map {
 /// Returns the number of commits that `state` contains, according to its `COUNTER_KEY`.
 pub fn commits_in(state: &Map) -> usize {
     let counter =
-        state.get(&(0, COUNTER.to_vec())).map(|value| String::from_utf8(value.clone()).unwrap());
+        state.get(&(0, COUNTER_KEY.to_vec())).map(|value| String::from_utf8(value.clone()).unwrap());
     counter.map_or(0, |text| text.parse::<usize>().unwrap() + 1)
 }
 
 /// Asserts that `actual` is the state after a prefix of `history` with at least `min_commits`
 /// commits, and returns the length of that prefix. `context` labels the panic message.
-pub fn check_prefix(context: &str, found: &Map, history: &History, min_commits: usize) -> usize {
-    let survived = commits_in(found);
+pub fn check_prefix(context: &str, actual: &Map, history: &History, min_commits: usize) -> usize {
+    let survived = commits_in(actual);
     assert!(
         survived >= min_commits,
         "{context}: {survived} commits survived, expected at least {min_commits}"
@@ -127,9 +127,9 @@ pub fn check_prefix(context: &str, found: &Map, history: &History, min_commits: 
         "{context}: the database contains a commit that was never attempted"
     );
     let expected = history.state_after(survived);
-    if *found != expected {
-        let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
-        let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
+    if *actual != expected {
+        let wrong = expected.iter().find(|(key, value)| actual.get(*key) != Some(*value));
+        let extra = actual.iter().find(|(key, _)| !expected.contains_key(*key));
         panic!(
             "{context}: contents differ from the state after {survived} commits; first missing or \
              wrong key {:?}, first extra key {:?}",

@@ -1,12 +1,12 @@
 //! Tests the limit on open table files (`Options::max_open_files`).
 #![allow(clippy::disallowed_methods, reason = "these tests count real descriptors")]
 
-use crate::process::isolated;
+use crate::process::run_isolated;
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, choose};
-use treering_lsm::{Db, Environment, Error, IoChoice, Options, ReadOptions};
+use treering_lsm::{Db, Environment, Error, IoBackend, Options, ReadOptions};
 
 fn key(number: usize) -> Vec<u8> {
     format!("key{number:05}").into_bytes()
@@ -21,7 +21,7 @@ fn options(max_open_files: Option<usize>) -> Options {
 
 /// Opens a database on real files that compacts only when asked to.
 fn open(path: &Path, max_open_files: Option<usize>) -> Db {
-    let environment = Environment::manual(choose(IoChoice::Auto).unwrap().0);
+    let environment = Environment::manual(choose(IoBackend::Auto).unwrap().0);
     Db::open_in(environment, path, options(max_open_files)).unwrap()
 }
 
@@ -39,8 +39,8 @@ fn read_all(db: &Db, count: usize) {
     let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
     let keys: Vec<Vec<u8>> = (0..count).map(key).collect();
     let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-    for (key, found) in keys.iter().zip(keyspace.multi_get(&keys, &uncached)) {
-        assert_eq!(&found.unwrap().unwrap()[..], *key);
+    for (key, result) in keys.iter().zip(keyspace.multi_get(&keys, &uncached)) {
+        assert_eq!(&result.unwrap().unwrap()[..], *key);
     }
     assert_eq!(keyspace.range(.., &uncached).unwrap().map(Result::unwrap).count(), count);
     for key in keys {
@@ -63,36 +63,36 @@ fn fast_directory() -> tempfile::TempDir {
 
 #[test]
 fn databases_share_half_of_the_descriptor_limit() {
-    const LIMIT: u64 = 256;
-    const TABLES: usize = 300;
-    isolated(&[], || {
-        let limit = libc::rlimit { rlim_cur: LIMIT, rlim_max: LIMIT };
+    const DESCRIPTOR_LIMIT: u64 = 256;
+    const TABLE_COUNT: usize = 300;
+    run_isolated(&[], || {
+        let limit = libc::rlimit { rlim_cur: DESCRIPTOR_LIMIT, rlim_max: DESCRIPTOR_LIMIT };
         // SAFETY: `limit` is a valid `rlimit` that outlives the call.
         assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) }, 0);
-        let home = fast_directory();
-        let databases = ["a", "b", "c"].map(|name| open(&home.path().join(name), None));
-        databases.iter().for_each(|db| fill(db, TABLES));
-        databases.iter().for_each(|db| read_all(db, TABLES));
-        assert_eq!(open_table_count(home.path()) as u64, LIMIT / 2);
+        let directory = fast_directory();
+        let databases = ["a", "b", "c"].map(|name| open(&directory.path().join(name), None));
+        databases.iter().for_each(|db| fill(db, TABLE_COUNT));
+        databases.iter().for_each(|db| read_all(db, TABLE_COUNT));
+        assert_eq!(open_table_count(directory.path()) as u64, DESCRIPTOR_LIMIT / 2);
 
         // When the application uses all remaining descriptors, the file cache must close some of
         // its own to open another table.
-        let taken: Vec<_> = std::iter::from_fn(|| std::fs::File::open("/dev/null").ok()).collect();
-        assert!(taken.len() as u64 > LIMIT / 4, "only {} descriptors were left", taken.len());
+        let open_files: Vec<_> = std::iter::from_fn(|| std::fs::File::open("/dev/null").ok()).collect();
+        assert!(open_files.len() as u64 > DESCRIPTOR_LIMIT / 4, "only {} descriptors were left", open_files.len());
         assert!(databases[0].get(&key(0)).unwrap().is_some());
-        drop(taken);
+        drop(open_files);
 
         // Run a compaction with more input tables than the process may have descriptors.
-        fill(&databases[0], TABLES);
+        fill(&databases[0], TABLE_COUNT);
         databases[0].compact().unwrap();
-        read_all(&databases[0], TABLES);
+        read_all(&databases[0], TABLE_COUNT);
     });
 }
 
 #[test]
 fn max_open_files_holds_under_concurrent_reads() {
-    let home = fast_directory();
-    let db = open(home.path(), Some(3));
+    let directory = fast_directory();
+    let db = open(directory.path(), Some(3));
     fill(&db, 40);
     std::thread::scope(|scope| {
         for _ in 0..3 {
@@ -100,9 +100,9 @@ fn max_open_files_holds_under_concurrent_reads() {
         }
     });
     read_all(&db, 40);
-    assert_eq!(open_table_count(home.path()), 3);
+    assert_eq!(open_table_count(directory.path()), 3);
     drop(db);
-    assert_eq!(open_table_count(home.path()), 0);
+    assert_eq!(open_table_count(directory.path()), 0);
     assert!(matches!(options(Some(0)).validate(), Err(Error::InvalidOption { .. })));
 }
 
@@ -110,7 +110,7 @@ fn max_open_files_holds_under_concurrent_reads() {
 fn cursor_reads_evicted_tables_that_a_compaction_has_replaced() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let db = Db::open_in(Environment::manual(disk.clone()), "/db", options(Some(1))).unwrap();
-    let tables = || disk.list(Path::new("/db")).unwrap().join(" ").matches(".sst").count();
+    let table_count = || disk.list(Path::new("/db")).unwrap().join(" ").matches(".sst").count();
     fill(&db, 10);
     let mut cursor = db.default_keyspace().cursor(&ReadOptions::default()).unwrap();
     fill(&db, 10);
@@ -121,5 +121,5 @@ fn cursor_reads_evicted_tables_that_a_compaction_has_replaced() {
     }
     drop(cursor);
     while db.step().unwrap() {}
-    assert_eq!(tables(), 10);
+    assert_eq!(table_count(), 10);
 }

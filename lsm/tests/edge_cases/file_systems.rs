@@ -3,7 +3,7 @@
 //! sparse.
 #![allow(clippy::disallowed_methods, reason = "these tests set up real files")]
 
-use crate::process::isolated;
+use crate::process::run_isolated;
 use std::io::Write;
 use std::path::Path;
 use std::process::Command;
@@ -27,13 +27,13 @@ fn on_volume(mount: &str, body: impl FnOnce(&Path)) {
     if !run_script("unshare --mount true", Path::new("/")) {
         return println!("skipped: mounting needs root");
     }
-    isolated(&["unshare", "--mount"], || {
-        let home = tempfile::tempdir().unwrap();
-        if !run_script(&format!("mkdir mnt; {mount}"), home.path()) {
+    run_isolated(&["unshare", "--mount"], || {
+        let directory = tempfile::tempdir().unwrap();
+        if !run_script(&format!("mkdir mnt; {mount}"), directory.path()) {
             return println!("skipped: this machine cannot run `{mount}`");
         }
-        body(&home.path().join("mnt"));
-        assert!(run_script("umount mnt", home.path()));
+        body(&directory.path().join("mnt"));
+        assert!(run_script("umount mnt", directory.path()));
     });
 }
 
@@ -114,10 +114,10 @@ fn sparse_ring_file_on_a_full_disk_reports_no_space() {
 
 #[test]
 fn lost_and_found_and_dotfiles_do_not_make_a_directory_foreign() {
-    let home = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let script = "for it in db copy; do mkdir -p $it/lost+found; touch $it/.gitkeep; done";
-    assert!(run_script(script, home.path()));
-    let (path, copy) = (home.path().join("db"), home.path().join("copy"));
+    assert!(run_script(script, directory.path()));
+    let (path, copy) = (directory.path().join("db"), directory.path().join("copy"));
     let db = Db::open(&path, options()).unwrap();
     db.put(b"oak", b"600").unwrap();
     db.checkpoint(&copy).unwrap();

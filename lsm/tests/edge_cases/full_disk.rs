@@ -11,7 +11,7 @@ const KEY_COUNT: u32 = 300;
 
 /// Returns a full disk with a killed database that has keys in both tables and the WAL. The ballast
 /// (the file that reserves space for a full disk) is deleted, so it cannot be released.
-fn killed_and_full(options: &Options) -> SimDisk {
+fn full_disk_after_kill(options: &Options) -> SimDisk {
     let disk = SimDisk::new(1);
     let db = open(&disk, options).unwrap();
     for number in 0..KEY_COUNT {
@@ -37,33 +37,33 @@ fn assert_rejects_writes(db: &Db) {
 
 #[test]
 fn database_opens_on_a_full_disk_and_resumes_when_space_returns() {
-    let disk = killed_and_full(&tiny_options());
-    let read = ReadOptions::default();
+    let disk = full_disk_after_kill(&tiny_options());
+    let read_options = ReadOptions::default();
     open(&disk, &tiny_options()).unwrap().close().unwrap();
     let db = open(&disk, &tiny_options()).unwrap();
     assert!(!db.step().unwrap());
     assert_rejects_writes(&db);
-    assert_complete(&db, &read);
+    assert_complete(&db, &read_options);
     let image = disk.after_power_cut(1, LossModel::DropAll);
     image.set_free_bytes(None);
-    assert_complete(&open(&image, &tiny_options()).unwrap(), &read);
+    assert_complete(&open(&image, &tiny_options()).unwrap(), &read_options);
 
-    let before = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
+    let snapshot_options = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
     disk.set_free_bytes(None);
     db.step().unwrap();
-    assert_complete(&db, &read);
+    assert_complete(&db, &read_options);
     db.delete_range(..).unwrap();
     db.compact().unwrap();
-    assert_complete(&db, &before);
+    assert_complete(&db, &snapshot_options);
     db.default_keyspace().put_with(b"new", b"", &WriteOptions::sync()).unwrap();
     let db = open(&disk.after_power_cut(2, LossModel::DropAll), &tiny_options()).unwrap();
-    let keys = db.default_keyspace().range(.., &read).unwrap().map(|entry| entry.unwrap().0);
+    let keys = db.default_keyspace().range(.., &read_options).unwrap().map(|entry| entry.unwrap().0);
     assert_eq!(keys.collect::<Vec<_>>(), [b"new"]);
 }
 
 #[test]
 fn background_threads_complete_a_deferred_recovery() {
-    let disk = killed_and_full(&tiny_options());
+    let disk = full_disk_after_kill(&tiny_options());
     let db = open_threaded(&disk, &tiny_options());
     assert_rejects_writes(&db);
     disk.set_free_bytes(None);
@@ -77,36 +77,36 @@ fn background_threads_complete_a_deferred_recovery() {
 
 #[test]
 fn fault_at_any_point_of_a_deferred_recovery_loses_nothing() {
-    let read = ReadOptions::default();
-    let start = || {
-        let disk = killed_and_full(&tiny_options());
+    let read_options = ReadOptions::default();
+    let set_up = || {
+        let disk = full_disk_after_kill(&tiny_options());
         let db = open(&disk, &tiny_options()).unwrap();
         disk.set_free_bytes(None);
         (disk, db)
     };
-    let (disk, db) = start();
-    let first = disk.io_count();
+    let (disk, db) = set_up();
+    let first_io = disk.io_count();
     db.step().unwrap();
-    let calls = disk.io_count() - first;
-    assert!(calls > 20);
-    for call in 0..calls {
+    let io_count = disk.io_count() - first_io;
+    assert!(io_count > 20);
+    for io_index in 0..io_count {
         for fault in [None, Some(libc::ENOSPC), Some(libc::EIO)] {
-            let (disk, db) = start();
+            let (disk, db) = set_up();
             // The last argument of `fail_at` is `once`: if false, the fault repeats.
             match fault {
-                Some(code) => disk.fail_at(disk.io_count() + call, code, true),
-                None => disk.cut_power_at(disk.io_count() + call),
+                Some(code) => disk.fail_at(disk.io_count() + io_index, code, true),
+                None => disk.cut_power_at(disk.io_count() + io_index),
             }
-            let _may_fail = [db.step(), db.step()];
-            assert!(disk.fired() > 0 || disk.power_is_cut());
-            let written = db.default_keyspace().put_with(b"new", b"", &WriteOptions::sync());
+            let _results = [db.step(), db.step()];
+            assert!(disk.fault_count() > 0 || disk.power_is_cut());
+            let write_result = db.default_keyspace().put_with(b"new", b"", &WriteOptions::sync());
             if fault.is_some() {
-                assert_complete(&db, &read);
+                assert_complete(&db, &read_options);
             }
             for model in LossModel::ALL {
-                let db = open(&disk.after_power_cut(call, model), &tiny_options()).unwrap();
-                assert_complete(&db, &read);
-                assert!(written.is_err() || db.get(b"new").unwrap().is_some());
+                let db = open(&disk.after_power_cut(io_index, model), &tiny_options()).unwrap();
+                assert_complete(&db, &read_options);
+                assert!(write_result.is_err() || db.get(b"new").unwrap().is_some());
             }
         }
     }
@@ -116,7 +116,7 @@ fn fault_at_any_point_of_a_deferred_recovery_loses_nothing() {
 fn change_feed_has_no_gap_after_a_deferred_recovery() {
     let mut options = tiny_options();
     options.change_log_bytes = 1 << 20;
-    let disk = killed_and_full(&options);
+    let disk = full_disk_after_kill(&options);
     let db = open(&disk, &options).unwrap();
     assert!(matches!(db.changes(1), Err(Error::NoSpace { .. })));
     disk.set_free_bytes(None);
@@ -128,7 +128,7 @@ fn change_feed_has_no_gap_after_a_deferred_recovery() {
 
 #[test]
 fn open_reclaims_the_output_of_an_interrupted_compaction() {
-    let disk = killed_and_full(&tiny_options());
+    let disk = full_disk_after_kill(&tiny_options());
     disk.set_free_bytes(None);
     let output = disk.open(Path::new("/db/000999.sst"), OpenMode::CREATE).unwrap();
     write_full(&*output, 0, &vec![1; 1 << 20], false).unwrap();
@@ -141,7 +141,7 @@ fn open_reclaims_the_output_of_an_interrupted_compaction() {
 
 #[test]
 fn high_water_mark_rises_durably_on_a_full_disk() {
-    let disk = killed_and_full(&tiny_options());
+    let disk = full_disk_after_kill(&tiny_options());
     let db = open(&disk, &tiny_options()).unwrap();
     assert_eq!(db.high_water_mark().unwrap(), 0);
     for value in [7, 31_000_000, 9] {

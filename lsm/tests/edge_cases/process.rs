@@ -12,7 +12,7 @@ use treering_lsm::{
 
 /// Runs `body` in a separate process that runs only the current test. `launcher` is an optional
 /// command prefix for starting that process.
-pub(crate) fn isolated(launcher: &[&str], body: impl FnOnce()) {
+pub(crate) fn run_isolated(launcher: &[&str], body: impl FnOnce()) {
     const VARIABLE: &str = "TREERING_ISOLATED_TEST";
     if std::env::var_os(VARIABLE).is_some() {
         return body();
@@ -38,9 +38,9 @@ fn contents(directory: &Path) -> BTreeMap<std::ffi::OsString, Vec<u8>> {
 }
 
 /// Creates `a/forest` and `b/forest`, whose key `owner` has the values `a` and `b`.
-fn create_two_databases(home: &Path) {
+fn create_two_databases(directory: &Path) {
     for owner in ["a", "b"] {
-        let db = Db::open(home.join(owner).join("forest"), small_options()).unwrap();
+        let db = Db::open(directory.join(owner).join("forest"), small_options()).unwrap();
         db.put(b"owner", owner.as_bytes()).unwrap();
         db.flush().unwrap();
         db.close().unwrap();
@@ -48,50 +48,50 @@ fn create_two_databases(home: &Path) {
 }
 
 /// Writes through `db`, which is `a/forest`, and checks that only that database changed.
-fn assert_only_first_database_changes(db: Db, home: &Path) {
-    let other = contents(&home.join("b/forest"));
+fn assert_only_first_database_changes(db: Db, directory: &Path) {
+    let other_files = contents(&directory.join("b/forest"));
     assert_eq!(db.get(b"owner").unwrap().unwrap(), b"a");
     db.put(b"oak", b"600").unwrap();
     db.compact().unwrap();
     db.close().unwrap();
-    assert!(contents(&home.join("b/forest")) == other, "the other database was changed");
-    let db = Db::open(home.join("a/forest"), small_options()).unwrap();
+    assert!(contents(&directory.join("b/forest")) == other_files, "the other database was changed");
+    let db = Db::open(directory.join("a/forest"), small_options()).unwrap();
     assert_eq!(db.get(b"oak").unwrap().unwrap(), b"600");
 }
 
 #[test]
 fn chdir_has_no_effect_on_open_handles() {
-    isolated(&[], || {
-        let home = tempfile::tempdir().unwrap();
-        let home = home.path();
-        create_two_databases(home);
-        std::env::set_current_dir(home.join("a")).unwrap();
+    run_isolated(&[], || {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        create_two_databases(directory);
+        std::env::set_current_dir(directory.join("a")).unwrap();
         let db = Db::open("forest", small_options()).unwrap();
         let exported = db.default_keyspace().export(.., "out", &ReadOptions::default()).unwrap();
-        let abandoned = SstFileWriter::create("part.sst", &KeyspaceOptions::default()).unwrap();
-        std::env::set_current_dir(home.join("b")).unwrap();
+        let unfinished_writer = SstFileWriter::create("part.sst", &KeyspaceOptions::default()).unwrap();
+        std::env::set_current_dir(directory.join("b")).unwrap();
 
         std::fs::write("part.sst", b"not ours").unwrap();
-        drop(abandoned);
-        assert!(home.join("b/part.sst").exists() && !home.join("a/part.sst").exists());
+        drop(unfinished_writer);
+        assert!(directory.join("b/part.sst").exists() && !directory.join("a/part.sst").exists());
         db.default_keyspace().ingest(&[&exported[0].path], &IngestOptions::default()).unwrap();
         db.checkpoint("copy").unwrap();
-        let copy = Db::open(home.join("b/copy"), small_options()).unwrap();
+        let copy = Db::open(directory.join("b/copy"), small_options()).unwrap();
         assert_eq!(copy.get(b"owner").unwrap().unwrap(), b"a");
-        assert_only_first_database_changes(db, home);
+        assert_only_first_database_changes(db, directory);
     });
 }
 
 #[test]
 fn retargeted_symlink_has_no_effect_on_an_open_database() {
-    let home = tempfile::tempdir().unwrap();
-    let (home, link) = (home.path(), home.path().join("current"));
-    create_two_databases(home);
+    let directory = tempfile::tempdir().unwrap();
+    let (directory, link) = (directory.path(), directory.path().join("current"));
+    create_two_databases(directory);
     std::os::unix::fs::symlink("a", &link).unwrap();
     let db = Db::open(link.join("forest"), small_options()).unwrap();
     std::fs::remove_file(&link).unwrap();
     std::os::unix::fs::symlink("b", &link).unwrap();
-    assert_only_first_database_changes(db, home);
+    assert_only_first_database_changes(db, directory);
 }
 
 /// Runs `body` in a forked child and waits for it. Returns `state`, which only the child consumed.
@@ -120,9 +120,9 @@ fn assert_forked<T>(result: treering_lsm::Result<T>) {
 
 #[test]
 fn handles_in_a_forked_child_fail_and_touch_no_file() {
-    isolated(&[], || {
-        let home = tempfile::tempdir().unwrap();
-        let (path, part) = (home.path().join("db"), home.path().join("part.sst"));
+    run_isolated(&[], || {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, sst_path) = (directory.path().join("db"), directory.path().join("part.sst"));
         let mut options = small_options();
         options.change_log_bytes = 1 << 20;
         let db = Db::open(&path, options).unwrap();
@@ -130,12 +130,12 @@ fn handles_in_a_forked_child_fail_and_touch_no_file() {
         db.flush().unwrap();
         db.wait_for_compactions().unwrap();
         db.put(b"logged", b"2").unwrap();
-        let read = ReadOptions::default();
-        let cursor = db.default_keyspace().cursor(&read).unwrap();
+        let read_options = ReadOptions::default();
+        let cursor = db.default_keyspace().cursor(&read_options).unwrap();
         let transaction = db.transaction(Isolation::Snapshot);
         let feed = db.changes(db.snapshot().sequence()).unwrap();
-        let writer = SstFileWriter::create(&part, &KeyspaceOptions::default()).unwrap();
-        let before = contents(&path);
+        let writer = SstFileWriter::create(&sst_path, &KeyspaceOptions::default()).unwrap();
+        let files_before = contents(&path);
 
         let handles = (db, cursor, transaction, feed, writer);
         let handles = in_forked_child(handles, |handles| {
@@ -144,13 +144,13 @@ fn handles_in_a_forked_child_fail_and_touch_no_file() {
             assert_forked(db.put(b"child", b"3"));
             assert_forked(db.delete_range(..));
             assert_forked(db.get(b"flushed"));
-            assert_forked(keyspace.multi_get(&[b"flushed"], &read).remove(0));
-            assert_forked(keyspace.range(.., &read));
+            assert_forked(keyspace.multi_get(&[b"flushed"], &read_options).remove(0));
+            assert_forked(keyspace.range(.., &read_options));
             assert_forked(keyspace.options());
             assert_forked(keyspace.set_options(KeyspaceOptions::default()));
-            assert_forked(keyspace.export(.., home.path().join("out"), &read));
-            assert_forked(keyspace.ingest(&[&part], &IngestOptions::default()));
-            assert_forked(db.checkpoint(home.path().join("out")));
+            assert_forked(keyspace.export(.., directory.path().join("out"), &read_options));
+            assert_forked(keyspace.ingest(&[&sst_path], &IngestOptions::default()));
+            assert_forked(db.checkpoint(directory.path().join("out")));
             assert_forked(db.open_or_create_keyspace("new", KeyspaceOptions::default()));
             assert_forked(db.drop_keyspace("new"));
             assert_forked(db.raise_high_water_mark(1));
@@ -170,28 +170,28 @@ fn handles_in_a_forked_child_fail_and_touch_no_file() {
             assert!(db.keyspace_names().is_empty() && db.stats().keyspaces.is_empty());
         });
 
-        assert!(contents(&path) == before, "the child changed a file");
-        assert!(part.exists() && !home.path().join("out").exists());
+        assert!(contents(&path) == files_before, "the child changed a file");
+        assert!(sst_path.exists() && !directory.path().join("out").exists());
         assert!(matches!(Db::open(&path, small_options()), Err(Error::Locked { .. })));
         handles.0.put(b"parent", b"4").unwrap();
         drop(handles);
         let db = Db::open(&path, small_options()).unwrap();
-        let keys = db.default_keyspace().range(.., &read).unwrap().map(|entry| entry.unwrap().0);
+        let keys = db.default_keyspace().range(.., &read_options).unwrap().map(|entry| entry.unwrap().0);
         assert_eq!(keys.collect::<Vec<_>>(), [&b"flushed"[..], b"logged", b"parent"]);
     });
 }
 
 #[test]
 fn forked_child_can_open_a_database_of_its_own() {
-    isolated(&[], || {
-        let home = tempfile::tempdir().unwrap();
-        create_two_databases(home.path());
+    run_isolated(&[], || {
+        let directory = tempfile::tempdir().unwrap();
+        create_two_databases(directory.path());
         // This leaves an idle io_uring instance cached on the thread. The child does not inherit
         // its memory mappings.
-        let db = Db::open(home.path().join("a/forest"), small_options()).unwrap();
+        let db = Db::open(directory.path().join("a/forest"), small_options()).unwrap();
         assert_eq!(db.get(b"owner").unwrap().unwrap(), b"a");
         in_forked_child(db, |_inherited| {
-            let db = Db::open(home.path().join("b/forest"), small_options()).unwrap();
+            let db = Db::open(directory.path().join("b/forest"), small_options()).unwrap();
             assert_eq!(db.get(b"owner").unwrap().unwrap(), b"b");
             db.close().unwrap();
         });

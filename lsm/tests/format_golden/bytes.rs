@@ -59,15 +59,15 @@ impl<'a> Reader<'a> {
         panic!("{}: varint is longer than 10 bytes", self.label)
     }
 
-    pub fn prefixed(&mut self) -> &'a [u8] {
+    pub fn length_prefixed(&mut self) -> &'a [u8] {
         let length = self.varint() as usize;
         self.take(length)
     }
 
-    pub fn zeros(&mut self, length: usize) {
-        let from = self.position;
-        let zero = self.take(length).iter().all(|&byte| byte == 0);
-        assert!(zero, "{}: the {length} bytes at offset {from} are not all zero", self.label);
+    pub fn expect_zeros(&mut self, length: usize) {
+        let start = self.position;
+        let is_zero = self.take(length).iter().all(|&byte| byte == 0);
+        assert!(is_zero, "{}: the {length} bytes at offset {start} are not all zero", self.label);
     }
 
     pub fn finish(&self) {
@@ -77,7 +77,7 @@ impl<'a> Reader<'a> {
 
 /// Returns the 8 bytes of `key` after the first `skip`, zero-padded, as a big-endian integer. The
 /// specification calls this the key's "head".
-pub fn key_head(key: &[u8], skip: usize) -> u64 {
+pub fn abbreviated_key(key: &[u8], skip: usize) -> u64 {
     let mut bytes = [0; 8];
     let rest = &key[skip.min(key.len())..];
     let length = rest.len().min(8);

@@ -18,33 +18,33 @@ pub struct ChangeFileSummary {
 
 /// Decodes and checks the change file that starts at `first_sequence`, and adds its contents to
 /// `summary`.
-pub fn decode_change_file(first: u64, bytes: &[u8], summary: &mut ChangeFileSummary) {
+pub fn decode_change_file(first_sequence: u64, bytes: &[u8], summary: &mut ChangeFileSummary) {
     let mut reader = Reader::new("change file", bytes);
     assert_eq!(reader.take(8), b"TRCHANGE");
     assert_eq!(reader.u32(), 1);
-    reader.zeros(4);
-    assert_eq!(reader.u64(), first);
+    reader.expect_zeros(4);
+    assert_eq!(reader.u64(), first_sequence);
     let covered = &bytes[..reader.position];
-    assert_eq!(reader.u32(), crc(first, 0, &[covered]));
-    reader.zeros(4);
-    let (mut last, mut frames_read) = (None, 0);
+    assert_eq!(reader.u32(), crc(first_sequence, 0, &[covered]));
+    reader.expect_zeros(4);
+    let (mut last_sequence, mut frames_read) = (None, 0);
     loop {
         let offset = reader.position;
         let checksum = reader.u32();
         let length = reader.u32() as usize;
         let (kind, sequence, count_field) = (reader.u8(), reader.u64(), reader.u32());
         let payload = reader.take(length);
-        assert_eq!(checksum, crc(first, offset as u64, &[&bytes[offset + 4..reader.position]]));
+        assert_eq!(checksum, crc(first_sequence, offset as u64, &[&bytes[offset + 4..reader.position]]));
         summary.frames[usize::from(kind)] += 1;
         if kind == 3 {
             assert!(
-                length == 0 && Some(sequence) == last && count_field == frames_read,
+                length == 0 && Some(sequence) == last_sequence && count_field == frames_read,
                 "invalid end frame"
             );
             break;
         }
         assert!(
-            last.map_or(sequence == first, |last| sequence > last),
+            last_sequence.map_or(sequence == first_sequence, |last_sequence| sequence > last_sequence),
             "sequence numbers must ascend"
         );
         match kind {
@@ -58,7 +58,7 @@ pub fn decode_change_file(first: u64, bytes: &[u8], summary: &mut ChangeFileSumm
                 while files.position < payload.len() {
                     files.varint();
                     assert!(
-                        files.prefixed() <= files.prefixed(),
+                        files.length_prefixed() <= files.length_prefixed(),
                         "the smallest key must not exceed the largest"
                     );
                 }
@@ -67,7 +67,7 @@ pub fn decode_change_file(first: u64, bytes: &[u8], summary: &mut ChangeFileSumm
             4 | 5 => assert!(length == 0 && count_field > 0),
             other => panic!("unknown frame kind {other}"),
         }
-        (last, frames_read) = (Some(sequence + u64::from(count_field) - 1), frames_read + 1);
+        (last_sequence, frames_read) = (Some(sequence + u64::from(count_field) - 1), frames_read + 1);
     }
     reader.finish();
     summary.files += 1;

@@ -10,70 +10,70 @@ use crate::table::TableCoverage;
 pub fn check_filter(bytes: &[u8], property: u64, hashes: &[u64], coverage: &mut TableCoverage) {
     let (body, footer) = bytes.split_at(bytes.len() - 16);
     let mut reader = Reader::new("filter footer", footer);
-    let [policy, bits, probes] = [reader.u8(), reader.u8(), reader.u8()];
-    reader.zeros(1);
+    let [policy, bits_per_key, probes] = [reader.u8(), reader.u8(), reader.u8()];
+    reader.expect_zeros(1);
     assert_eq!(reader.u32() as usize, hashes.len());
-    reader.zeros(8);
+    reader.expect_zeros(8);
     reader.finish();
-    assert_eq!(property, u64::from(policy) | u64::from(bits) << 8);
+    assert_eq!(property, u64::from(policy) | u64::from(bits_per_key) << 8);
     coverage.filters[usize::from(policy)] += 1;
     match policy {
         1 => {
-            let steps = [3, 4, 6, 7, 9, 11, 12, 15, 17, 19, 23, 26];
-            let step = 1 + steps.iter().filter(|&&from| bits >= from).count() as u8;
-            assert_eq!(probes, if bits < 26 { step } else { (bits - 1) / 2 });
-            assert_eq!(body, build_blocked(hashes, bits, probes));
+            let thresholds = [3, 4, 6, 7, 9, 11, 12, 15, 17, 19, 23, 26];
+            let expected_probes = 1 + thresholds.iter().filter(|&&threshold| bits_per_key >= threshold).count() as u8;
+            assert_eq!(probes, if bits_per_key < 26 { expected_probes } else { (bits_per_key - 1) / 2 });
+            assert_eq!(body, build_blocked(hashes, bits_per_key, probes));
         }
         2 => {
             assert_eq!(probes, 0);
-            check_standard(body, hashes, bits);
+            check_standard(body, hashes, bits_per_key);
         }
         other => panic!("unknown filter policy {other}"),
     }
 }
 
-fn build_blocked(hashes: &[u64], bits: u8, probes: u8) -> Vec<u8> {
-    let lines = (hashes.len() * usize::from(bits)).div_ceil(512).max(1);
-    let mut out = vec![0; lines * 64];
+fn build_blocked(hashes: &[u64], bits_per_key: u8, probes: u8) -> Vec<u8> {
+    let lines = (hashes.len() * usize::from(bits_per_key)).div_ceil(512).max(1);
+    let mut bitmap = vec![0; lines * 64];
     for &hash in hashes {
         let line = ((u128::from(hash >> 32) * lines as u128) >> 32) as usize;
         let mut mixed = hash as u32;
         for _ in 0..probes {
             mixed = mixed.wrapping_mul(0x9e37_79b9);
             let bit = (mixed >> 23) as usize;
-            out[line * 64 + bit / 8] |= 1 << (bit % 8);
+            bitmap[line * 64 + bit / 8] |= 1 << (bit % 8);
         }
     }
-    out
+    bitmap
 }
 
-fn check_standard(body: &[u8], hashes: &[u64], bits: u8) {
+fn check_standard(body: &[u8], hashes: &[u64], bits_per_key: u8) {
     let mut reader = Reader::new("standard filter", body);
     assert_eq!(reader.u8(), 1);
     let bytes = reader.u64() as usize;
     let probes = u64::from(reader.u32());
-    let first = [reader.u64(), reader.u64()];
-    let second = [reader.u64(), reader.u64()];
+    let first_key = [reader.u64(), reader.u64()];
+    let second_key = [reader.u64(), reader.u64()];
     assert_eq!(&body[13..45], b"treering standard filter seed 01");
-    let found = reader.take(bytes);
+    let stored_bitmap = reader.take(bytes);
     reader.finish();
-    assert_eq!(bytes, (hashes.len() * usize::from(bits)).div_ceil(8).max(8));
-    let best = (bytes as f64 * 8.0 / hashes.len() as f64 * std::f64::consts::LN_2).round();
-    assert_eq!(probes, (best as u64).max(1));
+    assert_eq!(bytes, (hashes.len() * usize::from(bits_per_key)).div_ceil(8).max(8));
+    let optimal_probes = (bytes as f64 * 8.0 / hashes.len() as f64 * std::f64::consts::LN_2).round();
+    assert_eq!(probes, (optimal_probes as u64).max(1));
 
-    let mut out = vec![0; bytes];
+    let mut bitmap = vec![0; bytes];
     for &hash in hashes {
-        let pair = [siphash13(first, hash), siphash13(second, hash)];
+        let pair = [siphash13(first_key, hash), siphash13(second_key, hash)];
         for probe in 0..probes {
             let probe_hash = match probe {
                 0 | 1 => pair[probe as usize],
                 _ => pair[0].wrapping_add(probe.wrapping_mul(pair[1])) % 0xffff_ffff_ffff_ffc5,
             };
             let bit = (probe_hash % (bytes as u64 * 8)) as usize;
-            out[bit / 8] |= 1 << (bit % 8);
+            bitmap[bit / 8] |= 1 << (bit % 8);
         }
     }
-    assert_eq!(found, out);
+    assert_eq!(stored_bitmap, bitmap);
 }
 
 /// Returns the SipHash-1-3 of one little-endian `u64`.

@@ -52,11 +52,11 @@ fn options() -> Options {
 }
 
 fn keyspaces() -> [(&'static str, KeyspaceOptions); 3] {
-    let mut joined = other_options();
-    joined.merge_operator = Some("append".to_owned());
+    let mut appending = other_options();
+    appending.merge_operator = Some("append".to_owned());
     let mut expiring = tiny_options().default_keyspace;
     expiring.ttl = Some(CENTURY);
-    [("joined", joined), ("expiring", expiring), ("gone", other_options())]
+    [("joined", appending), ("expiring", expiring), ("gone", other_options())]
 }
 
 fn key(number: usize) -> Vec<u8> {
@@ -76,15 +76,15 @@ fn build_database() -> treering_lsm::Result<(Files, Contents)> {
     for (name, options) in keyspaces() {
         db.create_keyspace(name, options)?;
     }
-    let (plain, joined) = (db.default_keyspace().clone(), db.keyspace("joined")?);
-    let (expiring, gone) = (db.keyspace("expiring")?, db.keyspace("gone")?);
+    let (plain, appending) = (db.default_keyspace().clone(), db.keyspace("joined")?);
+    let (expiring, dropped) = (db.keyspace("expiring")?, db.keyspace("gone")?);
     for round in 0..2 {
         for number in 0..40 {
             let key = key(number);
             plain.put(&key, format!("round {round} of {number}").as_bytes())?;
-            joined.merge(&key, format!("({round})").as_bytes())?;
+            appending.merge(&key, format!("({round})").as_bytes())?;
             expiring.put(&key, &[b'x'; 5])?;
-            gone.put(&key, b"not for long")?;
+            dropped.put(&key, b"not for long")?;
         }
         db.flush()?;
         clock.sleep(TIME_MARK_DELAY);
@@ -95,15 +95,15 @@ fn build_database() -> treering_lsm::Result<(Files, Contents)> {
     plain.delete_range(&key(0)[..]..&key(5)[..])?;
     db.compact()?;
     while db.step()? {}
-    drop((plain, joined, expiring, gone));
+    drop((plain, appending, expiring, dropped));
     db.close()?;
 
     let db = Db::open_in(environment(), "/db", options())?;
-    let (plain, joined) = (db.default_keyspace().clone(), db.keyspace("joined")?);
+    let (plain, appending) = (db.default_keyspace().clone(), db.keyspace("joined")?);
     let expiring = db.keyspace("expiring")?;
     plain.set_guard_keys([key(10), key(20)])?;
     for number in (0..40).step_by(3) {
-        joined.merge(&key(number), b"later")?;
+        appending.merge(&key(number), b"later")?;
         plain.put(&key(number), b"later")?;
     }
     plain.delete_range(&key(30)[..]..&key(33)[..])?;
@@ -112,8 +112,8 @@ fn build_database() -> treering_lsm::Result<(Files, Contents)> {
     db.compact()?;
     while db.step()? {}
     let path = Path::new("/file");
-    let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let mut writer = SstFileWriter::create_on(&handle, path, &other_options())?;
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let mut writer = SstFileWriter::create_on(&shared_disk, path, &other_options())?;
     for number in 50..60 {
         writer.put(&key(number), b"from outside")?;
     }
@@ -127,7 +127,7 @@ fn build_database() -> treering_lsm::Result<(Files, Contents)> {
     // Leave a record in the WAL for a keyspace that is then dropped.
     db.keyspace("gone")?.put(b"last", b"words")?;
     db.drop_keyspace("gone")?;
-    joined.merge(&key(1), b"in the log")?;
+    appending.merge(&key(1), b"in the log")?;
     plain.delete_range(&key(38)[..]..&key(39)[..])?;
     Ok((files_of(&disk.after_kill()), engine_contents(&db)))
 }
@@ -147,29 +147,29 @@ fn describe(contents: &Contents) -> String {
 /// decoded contents to `check_contents`.
 fn assert_covers_later_features(files: &Files, check_contents: impl Fn(&Contents)) {
     // Tables of the dropped keyspace may still exist.
-    let found = decode_database(files, true);
-    check_contents(&found.contents);
-    let missing: Vec<u64> = (1..=13).filter(|tag| !found.manifest.items.contains(tag)).collect();
+    let decoded = decode_database(files, true);
+    check_contents(&decoded.contents);
+    let missing: Vec<u64> = (1..=13).filter(|tag| !decoded.manifest.item_tags.contains(tag)).collect();
     assert!(missing.is_empty(), "the manifest has no items with tags {missing:?}");
-    assert!(found.manifest.has_ttl && found.manifest.dropped.len() == 1);
-    let tables = &found.manifest.tables;
+    assert!(decoded.manifest.has_ttl && decoded.manifest.dropped_keyspaces.len() == 1);
+    let tables = &decoded.manifest.tables;
     assert!(
         tables.values().any(|(_, _, info)| info.ingested.is_some()),
         "the manifest has no ingested table"
     );
-    assert!(found.merged > 0 && found.ranges.in_wal > 0 && found.ranges.hidden > 0);
-    assert!(found.wal.entries.iter().any(|entry| entry.kind == 3), "the WAL has no merge operand");
-    let is_dropped = |keyspace| found.manifest.dropped.contains(keyspace);
-    assert!(found.wal.entries.iter().any(|entry| is_dropped(&entry.keyspace)));
-    let [_, batches, ingests, ends, ..] = found.changes.frames;
-    assert!(batches > 100 && ingests > 0 && ends == found.changes.files && ends > 1);
+    assert!(decoded.merged_values > 0 && decoded.range_tombstones.in_wal > 0 && decoded.range_tombstones.hidden > 0);
+    assert!(decoded.wal.entries.iter().any(|entry| entry.kind == 3), "the WAL has no merge operand");
+    let is_dropped = |keyspace| decoded.manifest.dropped_keyspaces.contains(keyspace);
+    assert!(decoded.wal.entries.iter().any(|entry| is_dropped(&entry.keyspace)));
+    let [_, batches, ingests, ends, ..] = decoded.changes.frames;
+    assert!(batches > 100 && ingests > 0 && ends == decoded.changes.files && ends > 1);
 }
 
 /// Files written by any release must remain readable as the format specification describes.
 #[test]
 fn independent_reader_decodes_golden_v1_later() {
-    assert_covers_later_features(&golden_files("v1-later"), |found| {
-        assert_matches_golden_text("v1-later", found)
+    assert_covers_later_features(&golden_files("v1-later"), |decoded| {
+        assert_matches_golden_text("v1-later", decoded)
     });
 }
 
@@ -177,7 +177,7 @@ fn independent_reader_decodes_golden_v1_later() {
 #[test]
 fn golden_v1_later_can_be_regenerated() {
     let (files, contents) = build_database().unwrap();
-    assert_covers_later_features(&files, |found| assert_eq!(*found, contents));
+    assert_covers_later_features(&files, |decoded| assert_eq!(*decoded, contents));
     let Some(target) = std::env::var_os("TREERING_GOLDEN") else { return };
     let target = Path::new(&target);
     std::fs::create_dir(target).expect(

@@ -40,7 +40,7 @@ use treering_lsm::base::clock::{Clock, ManualClock};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::io::{Disk, read_whole};
 use treering_lsm::{
-    Db, Durability, Environment, IngestOptions, IoChoice, KeyspaceOptions, Options, ReadOptions,
+    Db, Durability, Environment, IngestOptions, IoBackend, KeyspaceOptions, Options, ReadOptions,
     SstFileWriter, WriteBatch, WriteOptions,
 };
 use wal::WalSummary;
@@ -68,9 +68,9 @@ struct DecodedDatabase {
     contents: Contents,
     tables: TableCoverage,
     wal: WalSummary,
-    ranges: RangeDeleteCounts,
+    range_tombstones: RangeTombstoneCounts,
     /// The number of values computed from merge operands.
-    merged: usize,
+    merged_values: usize,
     manifest: Manifest,
     changes: ChangeFileSummary,
 }
@@ -81,7 +81,7 @@ type Versions<'e> = BTreeMap<Reverse<u64>, (&'e Entry, u64)>;
 
 /// Counts of the range tombstones in a database, and of the entries that they cover.
 #[derive(Debug, Default)]
-struct RangeDeleteCounts {
+struct RangeTombstoneCounts {
     in_wal: usize,
     in_manifest: usize,
     /// Entries hidden by a range tombstone.
@@ -119,7 +119,7 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
         assert!(*id < manifest.next_file && info.sequence_max <= manifest.last_sequence);
         let bytes = &files[&format!("{id:06}.sst")];
         let table_entries = table::decode(*keyspace, info, bytes, &mut tables);
-        entries.extend(table_entries.into_iter().map(|entry| (entry, info.applied)));
+        entries.extend(table_entries.into_iter().map(|entry| (entry, info.applied_sequence)));
     }
     let wal = wal::decode(files, manifest.wal_epoch, manifest.wal_start, manifest.durable_lsn);
     let mut changes = ChangeFileSummary::default();
@@ -132,7 +132,7 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
             name if *name == manifest_name || name.ends_with(".wal") => {}
             name if name.ends_with(".chg") => {
                 let first = number.unwrap();
-                if first <= manifest.changes_kept {
+                if first <= manifest.change_files_valid_up_to {
                     changes::decode_change_file(first, bytes, &mut changes);
                 } else {
                     assert!(
@@ -151,42 +151,42 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
 
     let (in_wal, operations): (Vec<_>, Vec<_>) = wal.entries.iter().partition(|op| op.kind == 2);
     let mut versions = BTreeMap::<(u64, &[u8]), Versions<'_>>::new();
-    let in_tables = entries.iter().map(|(entry, applied)| (entry, *applied));
-    for (entry, applied) in in_tables.chain(operations.into_iter().map(|entry| (entry, 0))) {
-        if !manifest.dropped.contains(&entry.keyspace) {
+    let in_tables = entries.iter().map(|(entry, applied_sequence)| (entry, *applied_sequence));
+    for (entry, applied_sequence) in in_tables.chain(operations.into_iter().map(|entry| (entry, 0))) {
+        if !manifest.dropped_keyspaces.contains(&entry.keyspace) {
             let key_versions = versions.entry((entry.keyspace, &entry.key)).or_default();
-            key_versions.insert(Reverse(entry.sequence), (entry, applied));
+            key_versions.insert(Reverse(entry.sequence), (entry, applied_sequence));
         }
     }
-    let mut ranges = RangeDeleteCounts {
+    let mut range_tombstones = RangeTombstoneCounts {
         in_wal: in_wal.len(),
-        in_manifest: manifest.ranges.len(),
-        ..RangeDeleteCounts::default()
+        in_manifest: manifest.range_tombstones.len(),
+        ..RangeTombstoneCounts::default()
     };
-    assert!(manifest.ranges.iter().all(|range| range.sequence <= manifest.last_sequence));
-    let mut is_hidden = |entry: &Entry, applied: u64| {
+    assert!(manifest.range_tombstones.iter().all(|range| range.sequence <= manifest.last_sequence));
+    let mut is_hidden = |entry: &Entry, applied_sequence: u64| {
         let is_removed = |&(index, range): &(usize, &Entry)| {
-            manifest.removed_ranges.iter().any(|(count, removal)| {
+            manifest.removed_range_tombstones.iter().any(|(count, removal)| {
                 index < *count && removal.sequence >= range.sequence && removal.contains_key(entry)
             })
         };
         let in_manifest =
-            manifest.ranges.iter().enumerate().filter(|(_, range)| range.covers(entry));
+            manifest.range_tombstones.iter().enumerate().filter(|(_, range)| range.covers(entry));
         let (removed, in_manifest): (Vec<_>, Vec<_>) = in_manifest.partition(is_removed);
         let covering = in_wal.iter().copied().filter(|range| range.covers(entry));
         let mut covering =
             covering.chain(in_manifest.into_iter().map(|(_, range)| range)).peekable();
-        let is_exempt = covering.peek().is_some_and(|range| range.sequence <= applied);
-        ranges.exempt += usize::from(is_exempt || !removed.is_empty());
-        let is_hidden = covering.any(|range| range.sequence > applied);
-        ranges.hidden += usize::from(is_hidden);
+        let is_exempt = covering.peek().is_some_and(|range| range.sequence <= applied_sequence);
+        range_tombstones.exempt += usize::from(is_exempt || !removed.is_empty());
+        let is_hidden = covering.any(|range| range.sequence > applied_sequence);
+        range_tombstones.hidden += usize::from(is_hidden);
         is_hidden
     };
-    let (mut contents, mut merged) = (Contents::new(), 0);
+    let (mut contents, mut merged_values) = (Contents::new(), 0);
     for ((keyspace, key), key_versions) in versions {
         let (mut operands, mut base) = (Vec::new(), None);
-        for (entry, applied) in key_versions.into_values() {
-            if entry.kind == 0 || is_hidden(entry, applied) {
+        for (entry, applied_sequence) in key_versions.into_values() {
+            if entry.kind == 0 || is_hidden(entry, applied_sequence) {
                 break;
             }
             if entry.kind == 1 {
@@ -201,7 +201,7 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
         }
         // These databases use only the "append" operator, which concatenates operands to the value.
         assert!(operands.is_empty() || operator == "append");
-        merged += usize::from(!operands.is_empty());
+        merged_values += usize::from(!operands.is_empty());
         let parts: Vec<&[u8]> = base.into_iter().chain(operands.into_iter().rev()).collect();
         contents.insert((name.clone(), key.to_vec()), parts.concat());
     }
@@ -209,7 +209,7 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
         assert!(keyspace.compression.iter().all(|&kind| kind <= 2) && keyspace.filter[0] <= 2);
         assert!((1 << 10..=1 << 20).contains(&keyspace.block_bytes));
     }
-    DecodedDatabase { contents, tables, wal, ranges, merged, manifest, changes }
+    DecodedDatabase { contents, tables, wal, range_tombstones, merged_values, manifest, changes }
 }
 
 /// Returns the contents as read by the engine, checking that scans and point gets agree.
@@ -219,8 +219,8 @@ fn engine_contents(db: &Db) -> Contents {
         let keyspace = db.keyspace(&name).unwrap();
         for entry in keyspace.range(.., &ReadOptions::default()).unwrap() {
             let (key, value) = entry.unwrap();
-            let got = keyspace.get(&key).unwrap();
-            assert_eq!(got.as_deref(), Some(&value[..]));
+            let get_value = keyspace.get(&key).unwrap();
+            assert_eq!(get_value.as_deref(), Some(&value[..]));
             contents.insert((name.clone(), key), value.to_vec());
         }
     }
@@ -253,7 +253,7 @@ fn golden_files(version: &str) -> Files {
 fn assert_matches_golden_text(version: &str, contents: &Contents) {
     let text = std::fs::read_to_string(golden_directory().join(format!("{version}.txt"))).unwrap();
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
-    let shown = contents.iter().map(|((keyspace, key), value)| {
+    let rendered = contents.iter().map(|((keyspace, key), value)| {
         let value = if value.len() <= 200 {
             value.escape_ascii().to_string()
         } else {
@@ -261,7 +261,7 @@ fn assert_matches_golden_text(version: &str, contents: &Contents) {
         };
         format!("{keyspace}\t{}\t{value}", key.escape_ascii())
     });
-    assert_eq!(shown.collect::<Vec<_>>(), lines);
+    assert_eq!(rendered.collect::<Vec<_>>(), lines);
 }
 
 /// Every release must be able to read the files written by earlier releases.
@@ -269,7 +269,7 @@ fn assert_matches_golden_text(version: &str, contents: &Contents) {
 fn engine_reads_the_golden_databases() {
     assert_eq!(versions(), ["v1", "v1-later"]);
     for version in versions() {
-        for io in [IoChoice::Posix, IoChoice::Auto] {
+        for io in [IoBackend::Posix, IoBackend::Auto] {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path().join("db");
             std::fs::create_dir(&path).unwrap();
@@ -281,7 +281,7 @@ fn engine_reads_the_golden_databases() {
             options.memory_limit = 4 << 20;
             options.create_if_missing = false;
             // The first pass recovers from the WAL, and the second reads only tables.
-            for _from_wal_then_from_tables in 0..2 {
+            for _pass in 0..2 {
                 let db = Db::open(&path, options.clone()).unwrap();
                 assert_matches_golden_text(&version, &engine_contents(&db));
                 assert!(db.get(b"absent").unwrap().is_none());
@@ -295,21 +295,21 @@ fn engine_reads_the_golden_databases() {
 /// The format specification must be sufficient to decode a database.
 #[test]
 fn independent_reader_decodes_golden_v1() {
-    let found = decode_database(&golden_files("v1"), false);
-    assert_matches_golden_text("v1", &found.contents);
+    let decoded = decode_database(&golden_files("v1"), false);
+    assert_matches_golden_text("v1", &decoded.contents);
     let TableCoverage {
-        blocks_by_compression, filters, versions, tombstones, sequence_zero, ..
-    } = found.tables;
+        blocks_by_compression, filters, older_versions, tombstones, sequence_zero, ..
+    } = decoded.tables;
     assert!(blocks_by_compression.iter().all(|&count| count > 0), "{blocks_by_compression:?}");
     assert!(filters.iter().all(|&count| count > 0), "{filters:?}");
     assert!(
-        versions > 0 && tombstones > 0 && sequence_zero > 0,
-        "too little coverage: {versions} older versions, {tombstones} tombstones"
+        older_versions > 0 && tombstones > 0 && sequence_zero > 0,
+        "too little coverage: {older_versions} older versions, {tombstones} tombstones"
     );
-    let [_, full, first, _, last, mark, ..] = found.wal.fragments;
-    assert!(full > 0 && first > 0 && last > 0 && mark > 0, "{:?}", found.wal.fragments);
-    assert!(found.wal.durable_lsn > 0 && found.wal.durable_lsn < found.wal.end);
-    assert!(found.wal.entries.iter().any(|entry| entry.keyspace == 2));
+    let [_, full, first, _, last, mark, ..] = decoded.wal.fragments;
+    assert!(full > 0 && first > 0 && last > 0 && mark > 0, "{:?}", decoded.wal.fragments);
+    assert!(decoded.wal.durable_lsn > 0 && decoded.wal.durable_lsn < decoded.wal.end);
+    assert!(decoded.wal.entries.iter().any(|entry| entry.keyspace == 2));
 }
 
 /// The independent reader ignores no byte: it rejects a bit flip in any byte of a table, the
@@ -321,9 +321,9 @@ fn independent_reader_checks_every_byte() {
         let number = manifest::decode_current(&files["CURRENT"]);
         let bytes = &files[&format!("MANIFEST-{number:06}")];
         let read = |bytes: &[u8]| drop(manifest::decode(number, bytes));
-        let described = manifest::decode(number, bytes);
+        let decoded_manifest = manifest::decode(number, bytes);
         let mut flips = assert_every_flip_is_detected("MANIFEST", bytes, read);
-        for (id, (keyspace, _, info)) in &described.tables {
+        for (id, (keyspace, _, info)) in &decoded_manifest.tables {
             let read = |bytes: &[u8]| {
                 drop(table::decode(*keyspace, info, bytes, &mut TableCoverage::default()))
             };
@@ -343,11 +343,11 @@ fn independent_reader_checks_every_byte() {
 
 fn assert_every_flip_is_detected(name: &str, bytes: &[u8], read: impl Fn(&[u8])) -> usize {
     read(bytes);
-    for at in 0..bytes.len() {
+    for offset in 0..bytes.len() {
         let mut corrupted = bytes.to_vec();
-        corrupted[at] ^= 1 << (at % 8);
-        let outcome = catch_panic_silently(|| read(&corrupted));
-        assert!(outcome.is_err(), "{name}: a bit flip in byte {at} was not detected");
+        corrupted[offset] ^= 1 << (offset % 8);
+        let result = catch_panic_silently(|| read(&corrupted));
+        assert!(result.is_err(), "{name}: a bit flip in byte {offset} was not detected");
     }
     bytes.len()
 }
@@ -365,9 +365,9 @@ fn catch_panic_silently(body: impl FnOnce()) -> std::thread::Result<()> {
         }));
     });
     QUIET.set(true);
-    let outcome = std::panic::catch_unwind(AssertUnwindSafe(body));
+    let result = std::panic::catch_unwind(AssertUnwindSafe(body));
     QUIET.set(false);
-    outcome
+    result
 }
 
 fn files_of(disk: &SimDisk) -> Files {
@@ -383,13 +383,13 @@ fn files_of(disk: &SimDisk) -> Files {
 #[derive(Debug, Default)]
 struct FeatureCoverage {
     expired: usize,
-    merged: usize,
+    merged_values: usize,
     dropped: usize,
     ingested: usize,
     /// The number of edits that changed keyspace options.
-    changed: usize,
+    option_changes: usize,
     /// The number of manifests with a keyspace whose TTL was set after its creation.
-    expires_late: usize,
+    ttl_added_later: usize,
     /// Change file frame counts, indexed by kind.
     frames: [usize; 5],
 }
@@ -412,17 +412,17 @@ fn short_ttl() -> Option<Duration> {
 
 /// Ingests an SST file with a few puts and deletes, and applies them to `model`.
 fn ingest(db: &Db, disk: &SimDisk, random: &mut Random, model: &mut Contents) {
-    let (handle, path) = (Arc::new(disk.clone()) as Arc<dyn Disk>, Path::new("/file"));
-    let mut writer = SstFileWriter::create_on(&handle, path, &other_options()).unwrap();
+    let (shared_disk, path) = (Arc::new(disk.clone()) as Arc<dyn Disk>, Path::new("/file"));
+    let mut writer = SstFileWriter::create_on(&shared_disk, path, &other_options()).unwrap();
     for number in (random.below(300)..).step_by(7).take(9) {
         let key = format!("key{number:03}").into_bytes();
-        let target = ("default".to_owned(), key.clone());
+        let model_key = ("default".to_owned(), key.clone());
         if random.one_in(3) {
             writer.delete(&key).unwrap();
-            model.remove(&target);
+            model.remove(&model_key);
         } else {
             writer.put(&key, b"from outside").unwrap();
-            model.insert(target, b"from outside".to_vec());
+            model.insert(model_key, b"from outside".to_vec());
         }
     }
     writer.finish().unwrap();
@@ -435,7 +435,7 @@ fn ingest(db: &Db, disk: &SimDisk, random: &mut Random, model: &mut Contents) {
 fn independent_reader_decodes_random_databases() {
     let mut table_coverage = TableCoverage::default();
     let mut fragments = [0; 8];
-    let mut ranges = RangeDeleteCounts::default();
+    let mut ranges = RangeTombstoneCounts::default();
     let mut features = FeatureCoverage::default();
     for seed in 0..20 {
         let mut random = Random::new(seed);
@@ -455,7 +455,7 @@ fn independent_reader_decodes_random_databases() {
             }
             let temporary = format!("life {session}");
             let temporary = db.create_keyspace(&temporary, other_options()).unwrap();
-            let brief = db.keyspace("brief").unwrap();
+            let expiring = db.keyspace("brief").unwrap();
             let keyspaces = [db.default_keyspace().clone(), db.keyspace("other").unwrap()];
             let mut snapshot = None;
             for _ in 0..random.below(700) {
@@ -469,7 +469,7 @@ fn independent_reader_decodes_random_databases() {
                     }
                     9 => {
                         let number = [random.below(400), random.below(400)];
-                        brief.put(&number[0].to_le_bytes(), &[b'b'; 30]).unwrap();
+                        expiring.put(&number[0].to_le_bytes(), &[b'b'; 30]).unwrap();
                         temporary.put(&number[1].to_le_bytes(), &[b'p'; 30]).unwrap();
                     }
                     10 => {
@@ -481,11 +481,11 @@ fn independent_reader_decodes_random_databases() {
                     }
                     12 => {
                         let keyspace =
-                            [&brief, &temporary, &keyspaces[1]][random.below(3) as usize];
+                            [&expiring, &temporary, &keyspaces[1]][random.below(3) as usize];
                         let mut options = keyspace.options().unwrap();
                         options.block_bytes = 1 << (10 + random.below(3));
                         options.prefix_bytes = [None, Some(3)][random.below(2) as usize];
-                        if keyspace.id() == brief.id() {
+                        if keyspace.id() == expiring.id() {
                             options.ttl = [None, short_ttl()][random.below(2) as usize];
                         }
                         keyspace.set_options(options).unwrap();
@@ -521,8 +521,8 @@ fn independent_reader_decodes_random_databases() {
                                     let last = format!("{}~", &key[..digits]);
                                     let range = key.as_bytes()..last.as_bytes();
                                     batch.delete_range(keyspace, range.clone()).unwrap();
-                                    model.retain(|(at, key), _| {
-                                        *at != target.0 || !range.contains(&&key[..])
+                                    model.retain(|(keyspace_name, key), _| {
+                                        *keyspace_name != target.0 || !range.contains(&&key[..])
                                     });
                                 }
                                 1..=8 => {
@@ -544,49 +544,49 @@ fn independent_reader_decodes_random_databases() {
             if random.one_in(2) {
                 db.drop_keyspace(&temporary.name()).unwrap();
             }
-            let found = decode_database(&files_of(&disk.after_kill()), true);
-            assert_eq!(found.contents, engine_contents(&db), "seed {seed} session {session}");
+            let decoded = decode_database(&files_of(&disk.after_kill()), true);
+            assert_eq!(decoded.contents, engine_contents(&db), "seed {seed} session {session}");
             let is_modelled = |(target, _): &(&(String, Vec<u8>), _)| {
                 ["default", "other"].contains(&&target.0[..])
             };
             assert!(
-                found.contents.iter().filter(is_modelled).eq(&model),
+                decoded.contents.iter().filter(is_modelled).eq(&model),
                 "seed {seed} session {session}"
             );
-            let is_expiry = |range: &&Entry| range.keyspace == u64::from(brief.id().0);
-            features.expired += found.manifest.ranges.iter().filter(is_expiry).count();
-            features.merged += found.merged;
-            features.changed += found.manifest.changed;
-            features.expires_late += usize::from(found.manifest.expires_late);
-            features.dropped += found.manifest.dropped.len();
-            let tables = found.manifest.tables.values();
+            let is_expiry = |range: &&Entry| range.keyspace == u64::from(expiring.id().0);
+            features.expired += decoded.manifest.range_tombstones.iter().filter(is_expiry).count();
+            features.merged_values += decoded.merged_values;
+            features.option_changes += decoded.manifest.option_changes;
+            features.ttl_added_later += usize::from(decoded.manifest.ttl_added_later);
+            features.dropped += decoded.manifest.dropped_keyspaces.len();
+            let tables = decoded.manifest.tables.values();
             features.ingested += tables.filter(|(_, _, info)| info.ingested.is_some()).count();
-            (1..5).for_each(|kind| features.frames[kind] += found.changes.frames[kind]);
-            ranges.in_wal += found.ranges.in_wal;
-            ranges.in_manifest += found.ranges.in_manifest;
-            ranges.hidden += found.ranges.hidden;
-            ranges.exempt += found.ranges.exempt;
-            table_coverage.partitions += found.tables.partitions;
-            table_coverage.versions += found.tables.versions;
-            table_coverage.prefixes += found.tables.prefixes;
-            (0..8).for_each(|kind| fragments[kind] += found.wal.fragments[kind]);
+            (1..5).for_each(|kind| features.frames[kind] += decoded.changes.frames[kind]);
+            ranges.in_wal += decoded.range_tombstones.in_wal;
+            ranges.in_manifest += decoded.range_tombstones.in_manifest;
+            ranges.hidden += decoded.range_tombstones.hidden;
+            ranges.exempt += decoded.range_tombstones.exempt;
+            table_coverage.partitions += decoded.tables.partitions;
+            table_coverage.older_versions += decoded.tables.older_versions;
+            table_coverage.prefixes += decoded.tables.prefixes;
+            (0..8).for_each(|kind| fragments[kind] += decoded.wal.fragments[kind]);
             drop(snapshot);
-            drop((keyspaces, temporary, brief));
+            drop((keyspaces, temporary, expiring));
             db.close().unwrap();
-            let closed = decode_database(&files_of(&disk), false);
-            assert_eq!(closed.contents, found.contents, "seed {seed} session {session}");
+            let decoded_after_close = decode_database(&files_of(&disk), false);
+            assert_eq!(decoded_after_close.contents, decoded.contents, "seed {seed} session {session}");
             assert_eq!(
-                closed.wal.durable_lsn, closed.wal.end,
+                decoded_after_close.wal.durable_lsn, decoded_after_close.wal.end,
                 "the entire WAL should be durable after close"
             );
         }
     }
-    assert!(table_coverage.versions > 0 && table_coverage.prefixes > 0, "{table_coverage:?}");
+    assert!(table_coverage.older_versions > 0 && table_coverage.prefixes > 0, "{table_coverage:?}");
     assert!(ranges.in_wal > 0 && ranges.in_manifest > 0, "{ranges:?}");
     assert!(ranges.hidden > 0 && ranges.exempt > 0, "{ranges:?}");
     assert!(fragments[1..7].iter().all(|&count| count > 0), "{fragments:?}");
-    assert!(features.expired > 0 && features.merged > 0 && features.dropped > 0, "{features:?}");
-    assert!(features.changed > 0 && features.expires_late > 0, "{features:?}");
+    assert!(features.expired > 0 && features.merged_values > 0 && features.dropped > 0, "{features:?}");
+    assert!(features.option_changes > 0 && features.ttl_added_later > 0, "{features:?}");
     assert!(
         features.ingested > 0 && features.frames[1..4].iter().all(|&count| count > 0),
         "{features:?}"
@@ -608,8 +608,8 @@ fn independent_reader_decodes_a_partitioned_index() {
         db.put(&key, &number.to_le_bytes()).unwrap();
     }
     db.flush().unwrap();
-    let found = decode_database(&files_of(&disk.after_kill()), false);
-    assert!(found.tables.partitions > 10, "only {} index partitions", found.tables.partitions);
-    assert_eq!(found.contents, engine_contents(&db));
-    assert_eq!(found.contents.len(), 40);
+    let decoded = decode_database(&files_of(&disk.after_kill()), false);
+    assert!(decoded.tables.partitions > 10, "only {} index partitions", decoded.tables.partitions);
+    assert_eq!(decoded.contents, engine_contents(&db));
+    assert_eq!(decoded.contents.len(), 40);
 }

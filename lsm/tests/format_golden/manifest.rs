@@ -19,22 +19,22 @@ pub struct TableInfo {
     pub smallest: Vec<u8>,
     pub largest: Vec<u8>,
     /// Range tombstones up to this sequence number have already been applied to the table.
-    pub applied: u64,
+    pub applied_sequence: u64,
     /// For an ingested table: the id with which its file was created, and its assigned sequence
     /// number.
     pub ingested: Option<(u64, u64)>,
 }
 
 pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
-    let mut body = Reader::new("table info", reader.prefixed());
+    let mut body = Reader::new("table info", reader.length_prefixed());
     let mut number = || body.varint();
     let [table_id, file_bytes, tail_offset] = [number(), number(), number()];
     let [entry_count, tombstone_count, sequence_min] = [number(), number(), number()];
     let [sequence_max, raw_key_bytes, raw_value_bytes] = [number(), number(), number()];
-    let smallest = body.prefixed().to_vec();
-    let largest = body.prefixed().to_vec();
+    let smallest = body.length_prefixed().to_vec();
+    let largest = body.length_prefixed().to_vec();
     // The remaining fields are optional. Tables written by the first release omit them.
-    let applied = if body.position == body.bytes.len() { 0 } else { body.varint() };
+    let applied_sequence = if body.position == body.bytes.len() { 0 } else { body.varint() };
     let is_ingested = body.position < body.bytes.len();
     let ingested = is_ingested.then(|| (body.varint(), body.varint()));
     body.finish();
@@ -50,7 +50,7 @@ pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
         raw_value_bytes,
         smallest,
         largest,
-        applied,
+        applied_sequence,
         ingested,
     }
 }
@@ -76,26 +76,26 @@ pub struct Manifest {
     pub wal_epoch: u64,
     pub wal_start: u64,
     pub durable_lsn: u64,
-    pub dropped: BTreeSet<u64>,
+    pub dropped_keyspaces: BTreeSet<u64>,
     /// The guard keys (user-defined keys at which tables are split), by keyspace id.
-    pub guards: BTreeMap<u64, Vec<Vec<u8>>>,
-    pub ranges: Vec<Entry>,
+    pub guard_keys: BTreeMap<u64, Vec<Vec<u8>>>,
+    pub range_tombstones: Vec<Entry>,
     /// Removals of range tombstones that no table needs any more. Each has the length of
     /// `range_tombstones` at the time of the removal, and the key range and highest sequence number
     /// that it removes.
-    pub removed_ranges: Vec<(usize, Entry)>,
+    pub removed_range_tombstones: Vec<(usize, Entry)>,
     /// Time marks, as (milliseconds since the Unix epoch, last sequence number written by then).
     pub time_marks: Vec<(u64, u64)>,
     /// A change file is valid only if its first sequence number is at most this value.
-    pub changes_kept: u64,
+    pub change_files_valid_up_to: u64,
     /// The tags of all items decoded.
-    pub items: BTreeSet<u64>,
+    pub item_tags: BTreeSet<u64>,
     /// Whether any keyspace has had a TTL.
     pub has_ttl: bool,
     /// Whether a keyspace's TTL was set after the keyspace was created.
-    pub expires_late: bool,
+    pub ttl_added_later: bool,
     /// The number of times that a keyspace's options changed.
-    pub changed: usize,
+    pub option_changes: usize,
 }
 
 /// Decodes the CURRENT file and returns the number of the current manifest.
@@ -105,8 +105,8 @@ pub fn decode_current(bytes: &[u8]) -> u64 {
     let crc = u32::from_str_radix(rest.strip_prefix("crc32c=").unwrap().trim_end(), 16).unwrap();
     assert_eq!(crc, crc32c::crc32c(body.as_bytes()));
     assert_eq!(rest.len(), "crc32c=xxxxxxxx\n".len());
-    let (name, durable) = body.split_once(" durable=").unwrap();
-    durable.parse::<u64>().unwrap();
+    let (name, durable_offset) = body.split_once(" durable=").unwrap();
+    durable_offset.parse::<u64>().unwrap();
     name.strip_prefix("MANIFEST-").unwrap().parse().unwrap()
 }
 
@@ -115,31 +115,31 @@ pub fn decode(number: u64, bytes: &[u8]) -> Manifest {
     let mut reader = Reader::new("MANIFEST", bytes);
     assert_eq!(reader.take(8), b"TreeMANI");
     assert_eq!(reader.u32(), 1);
-    reader.zeros(4);
+    reader.expect_zeros(4);
     assert_eq!(reader.u64(), number);
     let covered = &bytes[..reader.position];
     assert_eq!(reader.u32(), crc(number, 0, &[covered]));
-    reader.zeros(4);
+    reader.expect_zeros(4);
     let mut manifest = Manifest::default();
-    let mut durable = 0;
+    let mut durable_offset = 0;
     let mut edits = 0;
     while reader.position < bytes.len() {
         let offset = reader.position;
         let checksum = reader.u32();
         let length = reader.u32() as usize;
         let kind = reader.u8();
-        let record_durable = reader.u64();
+        let record_durable_offset = reader.u64();
         assert!(
-            record_durable >= durable && record_durable <= offset as u64,
+            record_durable_offset >= durable_offset && record_durable_offset <= offset as u64,
             "the durable offset must not decrease or exceed the record's offset"
         );
-        durable = record_durable;
+        durable_offset = record_durable_offset;
         let payload = reader.take(length);
         assert_eq!(checksum, crc(number, offset as u64, &[&bytes[offset + 4..reader.position]]));
         match kind {
             1 => apply_edit(payload, &mut manifest),
             2 => assert!(
-                length == 0 && record_durable == offset as u64,
+                length == 0 && record_durable_offset == offset as u64,
                 "a mark must be empty, and its durable offset must equal its own offset"
             ),
             other => panic!("unknown record type {other}"),
@@ -155,16 +155,16 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
     let mut reader = Reader::new("edit", payload);
     while reader.position < payload.len() {
         let tag = reader.varint();
-        let mut item = Reader::new(format!("item {tag}"), reader.prefixed());
-        manifest.items.insert(tag);
+        let mut item = Reader::new(format!("item {tag}"), reader.length_prefixed());
+        manifest.item_tags.insert(tag);
         match tag {
             1 => manifest.next_file = item.varint(),
             2 => manifest.last_sequence = item.varint(),
             3 => (manifest.wal_epoch, manifest.wal_start) = (item.varint(), item.varint()),
             4 => {
                 let id = item.varint();
-                assert!(id <= manifest.keyspaces.len() as u64 && !manifest.dropped.contains(&id));
-                let name = String::from_utf8(item.prefixed().to_vec()).unwrap();
+                assert!(id <= manifest.keyspaces.len() as u64 && !manifest.dropped_keyspaces.contains(&id));
+                let name = String::from_utf8(item.length_prefixed().to_vec()).unwrap();
                 let block_bytes = item.varint();
                 let compression = item.take(7).to_vec();
                 let filter = [item.u8(), item.u8()];
@@ -177,7 +177,7 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
                 assert!((1..=64).contains(&item.varint()), "level0_tables is out of range");
                 let mut operator = String::new();
                 if item.position < item.bytes.len() {
-                    operator = String::from_utf8(item.prefixed().to_vec()).unwrap();
+                    operator = String::from_utf8(item.length_prefixed().to_vec()).unwrap();
                     assert!(operator.len() <= 256, "the merge operator name is too long");
                 }
                 if item.position < item.bytes.len() {
@@ -189,18 +189,18 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
                     );
                 }
                 if item.position < item.bytes.len() {
-                    let bytes = item.varint();
-                    let is_valid = (1..=256).contains(&bytes) && filter[0] > 0;
-                    let is_none = bytes == 0 && item.position < item.bytes.len();
+                    let prefix_bytes = item.varint();
+                    let is_valid = (1..=256).contains(&prefix_bytes) && filter[0] > 0;
+                    let is_none = prefix_bytes == 0 && item.position < item.bytes.len();
                     assert!(is_valid || is_none, "prefix_bytes is invalid");
                 }
                 if item.position < item.bytes.len() {
-                    manifest.expires_late |= item.varint() > 0;
+                    manifest.ttl_added_later |= item.varint() > 0;
                 }
                 let keyspace = KeyspaceInfo { name, block_bytes, compression, filter, operator };
                 if let Some(old) = manifest.keyspaces.get(&id) {
                     assert_eq!((&old.name, &old.operator), (&keyspace.name, &keyspace.operator));
-                    manifest.changed += 1;
+                    manifest.option_changes += 1;
                 }
                 manifest.keyspaces.insert(id, keyspace);
             }
@@ -220,42 +220,42 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
                     {
                         manifest.tables.remove(&number);
                     }
-                    found => {
-                        assert!(found.is_some(), "table {number} is removed but was never added")
+                    table => {
+                        assert!(table.is_some(), "table {number} is removed but was never added")
                     }
                 }
             }
             7 => manifest.durable_lsn = item.varint(),
             8 | 10 => {
                 let (keyspace, sequence) = (item.varint(), item.varint());
-                let [key, value] = [(); 2].map(|()| item.prefixed().to_vec());
+                let [key, value] = [(); 2].map(|()| item.length_prefixed().to_vec());
                 assert!(value.is_empty() || key < value, "a range must end after its start");
                 let range = Entry { keyspace, key, sequence, kind: 2, value };
                 match tag {
-                    8 => manifest.ranges.push(range),
-                    _ => manifest.removed_ranges.push((manifest.ranges.len(), range)),
+                    8 => manifest.range_tombstones.push(range),
+                    _ => manifest.removed_range_tombstones.push((manifest.range_tombstones.len(), range)),
                 }
             }
-            13 => manifest.changes_kept = item.varint(),
+            13 => manifest.change_files_valid_up_to = item.varint(),
             12 => {
                 let id = item.varint();
                 let is_known = manifest.keyspaces.contains_key(&id);
                 assert!(
-                    id > 0 && is_known && manifest.dropped.insert(id),
+                    id > 0 && is_known && manifest.dropped_keyspaces.insert(id),
                     "only an existing, non-default keyspace can be dropped, and only once"
                 );
                 manifest.tables.retain(|_, (table_keyspace, ..)| *table_keyspace != id);
-                manifest.ranges.retain(|range| range.keyspace != id);
+                manifest.range_tombstones.retain(|range| range.keyspace != id);
             }
             11 => {
                 let keyspace = item.varint();
                 let mut keys: Vec<Vec<u8>> = Vec::new();
                 while item.position < item.bytes.len() {
-                    keys.push(item.prefixed().to_vec());
+                    keys.push(item.length_prefixed().to_vec());
                 }
                 assert!(keys.iter().all(|key| !key.is_empty()));
                 assert!(keys.windows(2).all(|pair| pair[0] < pair[1]), "guard keys must ascend");
-                manifest.guards.insert(keyspace, keys);
+                manifest.guard_keys.insert(keyspace, keys);
             }
             14 => {
                 let (keyspace, sequence) = (item.varint(), item.varint());

@@ -2,7 +2,7 @@
 //! filter, index, properties and footer.
 
 use crate::Entry;
-use crate::bytes::{Reader, common_prefix_len, crc, key_head};
+use crate::bytes::{Reader, common_prefix_len, crc, abbreviated_key};
 use crate::filter::check_filter;
 use crate::manifest::{TableInfo, decode_table_info};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ pub struct TableCoverage {
     /// The number of key prefixes stored in filters.
     pub prefixes: usize,
     pub partitions: usize,
-    pub versions: usize,
+    pub older_versions: usize,
     pub tombstones: usize,
     pub sequence_zero: usize,
 }
@@ -28,7 +28,7 @@ struct Footer {
     properties: (usize, usize),
     data_end: usize,
     /// The start of the table's tail: the filter, index, properties and footer.
-    tail: usize,
+    tail_offset: usize,
 }
 
 fn footer(id: u64, bytes: &[u8]) -> Footer {
@@ -41,11 +41,11 @@ fn footer(id: u64, bytes: &[u8]) -> Footer {
     assert_eq!(reader.u64(), id);
     let mut part = || (reader.u32() as usize, reader.u32() as usize);
     let (filter, index, properties) = (part(), part(), part());
-    let (data_end, tail) = (reader.u32() as usize, reader.u32() as usize);
-    reader.zeros(4);
+    let (data_end, tail_offset) = (reader.u32() as usize, reader.u32() as usize);
+    reader.expect_zeros(4);
     assert_eq!(reader.u32(), crc(id, offset as u64, &[&bytes[offset..offset + 60]]));
     reader.finish();
-    Footer { partitioned: levels == 2, filter, index, properties, data_end, tail }
+    Footer { partitioned: levels == 2, filter, index, properties, data_end, tail_offset }
 }
 
 /// Verifies the checksum of a stored block. Returns its compression type and uncompressed payload.
@@ -61,18 +61,18 @@ fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
         return (0, payload.to_vec());
     }
     let length = u32::from_le_bytes(payload[..4].try_into().unwrap()) as usize;
-    let packed = &payload[4..];
-    let raw = match kind[0] {
-        1 => lz4::block::decompress(packed, Some(length as i32)).unwrap(),
-        2 => zstd::bulk::decompress(packed, length).unwrap(),
+    let compressed = &payload[4..];
+    let uncompressed = match kind[0] {
+        1 => lz4::block::decompress(compressed, Some(length as i32)).unwrap(),
+        2 => zstd::bulk::decompress(compressed, length).unwrap(),
         other => panic!("unknown compression type {other}"),
     };
-    assert_eq!(raw.len(), length);
+    assert_eq!(uncompressed.len(), length);
     assert!(
         payload.len() <= length - length / 8,
         "a block may be stored compressed only if that saves at least 12.5%"
     );
-    (kind[0], raw)
+    (kind[0], uncompressed)
 }
 
 pub fn hash(key: &[u8]) -> u64 {
@@ -83,34 +83,34 @@ pub fn hash(key: &[u8]) -> u64 {
 fn decode_data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
     let mut reader = Reader::new("block footer", &bytes[bytes.len() - 32..]);
     let tag_min = reader.u64();
-    let [entries_bytes, count, prefix] =
+    let [entries_bytes, count, prefix_length] =
         [reader.u32(), reader.u32(), reader.u32()].map(|n| n as usize);
-    let [suffix_width, tag_width, shift] = [reader.u8(), reader.u8(), reader.u8()].map(usize::from);
-    reader.zeros(1);
-    reader.zeros(8);
+    let [suffix_width, tag_width, restart_shift] = [reader.u8(), reader.u8(), reader.u8()].map(usize::from);
+    reader.expect_zeros(1);
+    reader.expect_zeros(8);
     reader.finish();
     assert_eq!(suffix_width, if entries_bytes <= 1 << 16 { 2 } else { 4 });
 
     let mut suffixes = Reader::new("suffixes", &bytes[entries_bytes..]);
     let mut reader = Reader::new("block", bytes);
     let mut entries = Vec::new();
-    let (mut restart, mut restarts) = (Vec::new(), Vec::new());
+    let (mut restart_key, mut restart_keys) = (Vec::new(), Vec::new());
     while reader.position < entries_bytes {
         let length = suffixes.uint(suffix_width);
         let suffix = reader.take(length as usize);
         let [shared, suffix_length, value] = [reader.varint(), reader.varint(), reader.varint()];
         assert_eq!(suffix_length, length);
-        let mut key = restart[..shared as usize].to_vec();
+        let mut key = restart_key[..shared as usize].to_vec();
         key.extend_from_slice(suffix);
         let value = reader.take(value as usize).to_vec();
-        if entries.len() % (1 << shift) == 0 {
+        if entries.len() % (1 << restart_shift) == 0 {
             assert_eq!(shared, 0);
-            restart = key.clone();
-            restarts.push(key.clone());
+            restart_key = key.clone();
+            restart_keys.push(key.clone());
         }
         assert_eq!(
             shared as usize,
-            if restart == key && shared == 0 { 0 } else { common_prefix_len(&restart, &key) }
+            if restart_key == key && shared == 0 { 0 } else { common_prefix_len(&restart_key, &key) }
         );
         entries.push((key, 0, 0, value));
     }
@@ -125,8 +125,8 @@ fn decode_data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
     assert_eq!(tags.iter().min(), Some(&tag_min));
     let spread = tags.iter().max().unwrap() - tag_min;
     assert_eq!(tag_width, (64 - spread.leading_zeros() as usize).div_ceil(8));
-    assert_eq!(prefix, common_prefix_len(&entries[0].0, &entries[count - 1].0));
-    restarts.iter().for_each(|key| assert_eq!(reader.u64(), key_head(key, prefix)));
+    assert_eq!(prefix_length, common_prefix_len(&entries[0].0, &entries[count - 1].0));
+    restart_keys.iter().for_each(|key| assert_eq!(reader.u64(), abbreviated_key(key, prefix_length)));
     entries.iter().for_each(|entry| assert_eq!(reader.u8(), (hash(&entry.0) >> 32) as u8));
     assert_eq!(reader.position + 32, bytes.len());
     entries
@@ -137,19 +137,19 @@ fn index(bytes: &[u8]) -> Vec<(Vec<u8>, usize, usize)> {
     let mut reader = Reader::new("index footer", &bytes[bytes.len() - 8..]);
     let (count, prefix_length) = (reader.u32() as usize, reader.u32() as usize);
     let mut reader = Reader::new("index", bytes);
-    let heads: Vec<u64> = (0..count).map(|_| reader.u64()).collect();
-    let keys: Vec<usize> = (0..=count).map(|_| reader.u32() as usize).collect();
+    let abbreviated_keys: Vec<u64> = (0..count).map(|_| reader.u64()).collect();
+    let key_offsets: Vec<usize> = (0..=count).map(|_| reader.u32() as usize).collect();
     let offsets: Vec<usize> = (0..=count).map(|_| reader.u32() as usize).collect();
-    let separators = reader.take(keys[count]);
+    let separators = reader.take(key_offsets[count]);
     let prefix = reader.take(prefix_length);
     reader.take(8);
     reader.finish();
     let entry = |i: usize| {
-        let rest = &separators[keys[i]..keys[i + 1]];
-        assert_eq!(heads[i], key_head(rest, 0));
+        let rest = &separators[key_offsets[i]..key_offsets[i + 1]];
+        assert_eq!(abbreviated_keys[i], abbreviated_key(rest, 0));
         ([prefix, rest].concat(), offsets[i], offsets[i + 1])
     };
-    assert_eq!(keys[0], 0);
+    assert_eq!(key_offsets[0], 0);
     (0..count).map(entry).collect()
 }
 
@@ -163,7 +163,7 @@ fn properties(bytes: &[u8]) -> Properties {
     let (mut info, mut numbers) = (None, BTreeMap::new());
     while reader.position < bytes.len() {
         let tag = reader.varint();
-        let mut value = Reader::new(format!("property {tag}"), reader.prefixed());
+        let mut value = Reader::new(format!("property {tag}"), reader.length_prefixed());
         match tag {
             1 => info = Some(decode_table_info(&mut value)),
             2..=14 => drop(numbers.insert(tag, value.varint())),
@@ -187,47 +187,47 @@ pub fn decode(
     // sequence number is added to those in the file.
     let (id, sequence_offset) = expected.ingested.unwrap_or((expected.table_id, 0));
     let footer = footer(id, bytes);
-    let part = |(offset, length): (usize, usize)| {
+    let read_block = |(offset, length): (usize, usize)| {
         let (kind, payload) = decode_frame(id, offset, &bytes[offset..offset + length]);
         assert_eq!(kind, 0, "the filter, index and properties must not be compressed");
         payload
     };
 
     // File layout: data blocks, index partitions, zero padding, filter, index, properties, footer.
-    let mut at = footer.data_end;
+    let mut position = footer.data_end;
     let mut blocks = Vec::new();
-    let top = index(&part(footer.index));
+    let top_index = index(&read_block(footer.index));
     if footer.partitioned {
-        for (separator, offset, end) in &top {
-            assert_eq!(*offset, at);
-            let (kind, payload) = decode_frame(id, at, &bytes[at..*end]);
+        for (separator, offset, end) in &top_index {
+            assert_eq!(*offset, position);
+            let (kind, payload) = decode_frame(id, position, &bytes[position..*end]);
             assert_eq!(kind, 0);
             blocks.extend(index(&payload));
-            assert_eq!(blocks.last().map(|(last, ..)| last), Some(separator));
+            assert_eq!(blocks.last().map(|(previous, ..)| previous), Some(separator));
             coverage.partitions += 1;
-            at = *end;
+            position = *end;
         }
     } else {
-        blocks = top;
+        blocks = top_index;
     }
-    let index_bytes = at - footer.data_end + footer.index.1;
-    assert_eq!(footer.tail, at.next_multiple_of(64));
-    assert!(bytes[at..footer.tail].iter().all(|&byte| byte == 0));
-    assert_eq!(footer.filter.0, footer.tail);
-    assert_eq!(footer.index.0, footer.tail + footer.filter.1);
+    let index_bytes = position - footer.data_end + footer.index.1;
+    assert_eq!(footer.tail_offset, position.next_multiple_of(64));
+    assert!(bytes[position..footer.tail_offset].iter().all(|&byte| byte == 0));
+    assert_eq!(footer.filter.0, footer.tail_offset);
+    assert_eq!(footer.index.0, footer.tail_offset + footer.filter.1);
     assert_eq!(footer.properties.0, footer.index.0 + footer.index.1);
     assert_eq!(footer.properties.0 + footer.properties.1 + 64, bytes.len());
 
     let mut entries = Vec::new();
-    let (mut largest, mut raw, mut previous_end) = (0, 0, 0);
-    let mut last: Option<(Vec<u8>, u64)> = None;
+    let (mut largest_block_bytes, mut uncompressed_bytes, mut previous_end) = (0, 0, 0);
+    let mut previous: Option<(Vec<u8>, u64)> = None;
     for (number, (separator, offset, end)) in blocks.iter().enumerate() {
         assert_eq!(*offset, previous_end, "data blocks must be contiguous");
         previous_end = *end;
         let (kind, block) = decode_frame(id, *offset, &bytes[*offset..*end]);
         coverage.blocks_by_compression[usize::from(kind)] += 1;
-        largest = largest.max(block.len());
-        raw += block.len();
+        largest_block_bytes = largest_block_bytes.max(block.len());
+        uncompressed_bytes += block.len();
         let block_entries = decode_data_block(&block);
         assert!(
             number == 0 || blocks[number - 1].0 < block_entries[0].0,
@@ -243,16 +243,16 @@ pub fn decode(
                 "an ingested entry must have sequence number 0"
             );
             let sequence = sequence + sequence_offset;
-            if let Some((previous_key, previous_sequence)) = &last {
+            if let Some((previous_key, previous_sequence)) = &previous {
                 assert!(
                     *previous_key < key || *previous_key == key && *previous_sequence > sequence,
                     "entries are out of order"
                 );
-                coverage.versions += usize::from(*previous_key == key);
+                coverage.older_versions += usize::from(*previous_key == key);
             }
             coverage.tombstones += usize::from(kind == 0);
             coverage.sequence_zero += usize::from(sequence == 0);
-            last = Some((key.clone(), sequence));
+            previous = Some((key.clone(), sequence));
             entries.push(Entry { keyspace, key, sequence, kind, value });
         }
     }
@@ -260,7 +260,7 @@ pub fn decode(
 
     let mut keys: Vec<&[u8]> = entries.iter().map(|entry| &entry.key[..]).collect();
     keys.dedup();
-    let properties = properties(&part(footer.properties));
+    let properties = properties(&read_block(footer.properties));
     let filter = properties.numbers[&4];
     if footer.filter.1 > 0 {
         let mut hashes: Vec<u64> = keys.iter().map(|key| hash(key)).collect();
@@ -271,7 +271,7 @@ pub fn decode(
             coverage.prefixes += prefixes.len();
             hashes.extend(prefixes.into_iter().map(|prefix| hash(prefix) ^ 0x9e37_79b9_7f4a_7c15));
         }
-        check_filter(&part(footer.filter), filter, &hashes, coverage);
+        check_filter(&read_block(footer.filter), filter, &hashes, coverage);
     } else {
         assert_eq!(filter, 0);
         coverage.filters[0] += 1;
@@ -279,10 +279,10 @@ pub fn decode(
 
     // Recompute the metadata from the entries, and compare it with the manifest and the properties.
     let count = |predicate: fn(&Entry) -> bool| entries.iter().filter(|e| predicate(e)).count();
-    let found = TableInfo {
+    let computed_info = TableInfo {
         table_id: expected.table_id,
         file_bytes: bytes.len() as u64,
-        tail_offset: footer.tail as u64,
+        tail_offset: footer.tail_offset as u64,
         entry_count: entries.len() as u64,
         tombstone_count: count(|entry| entry.kind == 0) as u64,
         sequence_min: entries.iter().map(|entry| entry.sequence).min().unwrap(),
@@ -292,22 +292,22 @@ pub fn decode(
         smallest: keys[0].to_vec(),
         largest: keys[keys.len() - 1].to_vec(),
         // These fields cannot be derived from the entries.
-        applied: expected.applied,
+        applied_sequence: expected.applied_sequence,
         ingested: expected.ingested,
     };
-    assert_eq!(found, *expected);
-    let mut stored_info = TableInfo { file_bytes: found.tail_offset, ..found };
+    assert_eq!(computed_info, *expected);
+    let mut stored_info = TableInfo { file_bytes: computed_info.tail_offset, ..computed_info };
     if stored_info.ingested.take().is_some() {
         // An ingested file is not rewritten, so its properties predate the ingest.
         stored_info = TableInfo { table_id: id, sequence_min: 0, sequence_max: 0, ..stored_info };
-        stored_info.applied = properties.info.applied;
+        stored_info.applied_sequence = properties.info.applied_sequence;
     }
     assert_eq!(stored_info, properties.info);
     let number = |tag: u64| properties.numbers[&tag] as usize;
     assert_eq!(number(2), 1);
     assert!(expected.ingested.is_some() || number(6) == keyspace as usize);
     assert!(number(3) <= 2 && number(7) < 7);
-    assert_eq!((number(8), number(9), number(10)), (largest, blocks.len(), keys.len()));
-    assert_eq!((number(11), number(12), number(13)), (index_bytes, footer.filter.1, raw));
+    assert_eq!((number(8), number(9), number(10)), (largest_block_bytes, blocks.len(), keys.len()));
+    assert_eq!((number(11), number(12), number(13)), (index_bytes, footer.filter.1, uncompressed_bytes));
     entries
 }

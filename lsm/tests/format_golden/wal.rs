@@ -12,13 +12,13 @@
 use crate::bytes::{Reader, crc};
 use crate::{Entry, Files};
 
-const HEADER: usize = 4096;
-const FRAME: usize = 32 << 10;
-const BLOCK: usize = 4096;
+const HEADER_BYTES: usize = 4096;
+const FRAME_BYTES: usize = 32 << 10;
+const BLOCK_BYTES: usize = 4096;
 
 struct Segment<'a> {
     epoch: u64,
-    base: u64,
+    base_lsn: u64,
     data: &'a [u8],
 }
 
@@ -39,18 +39,18 @@ pub struct WalSummary {
 }
 
 fn decode_header(label: &str, magic: &[u8], owner: u64, bytes: &[u8]) -> Option<[u64; 5]> {
-    let mut block = bytes[..HEADER].to_vec();
+    let mut block = bytes[..HEADER_BYTES].to_vec();
     if block.iter().all(|&byte| byte == 0) {
         return None; // A preallocated segment that has not been used yet.
     }
-    let mut reader = Reader::new(label, &bytes[..HEADER]);
+    let mut reader = Reader::new(label, &bytes[..HEADER_BYTES]);
     assert_eq!(reader.take(8), magic);
     assert_eq!(reader.u32(), 1);
     let checksum = reader.u32();
     let words = [reader.u64(), reader.u64(), reader.u64(), reader.u64(), reader.u64()];
-    reader.zeros(512 - reader.position);
+    reader.expect_zeros(512 - reader.position);
     reader.take(12);
-    reader.zeros(HEADER - reader.position);
+    reader.expect_zeros(HEADER_BYTES - reader.position);
     reader.finish();
     block[12..16].fill(0);
     block[512..524].fill(0);
@@ -58,18 +58,18 @@ fn decode_header(label: &str, magic: &[u8], owner: u64, bytes: &[u8]) -> Option<
     Some(words)
 }
 
-fn decode_segment<'a>(slot: u64, bytes: &'a [u8]) -> Option<Segment<'a>> {
-    assert_eq!(bytes.len() % BLOCK, 0, "a segment must consist of whole blocks");
+fn decode_segment<'a>(file_number: u64, bytes: &'a [u8]) -> Option<Segment<'a>> {
+    assert_eq!(bytes.len() % BLOCK_BYTES, 0, "a segment must consist of whole blocks");
     assert!(
         bytes[512..524].iter().all(|&byte| byte == 0),
         "only the ring buffer may store a durable LSN"
     );
-    let [epoch, found, _ordinal, base, capacity] =
-        decode_header("segment", b"TRWALSEG", slot, bytes)?;
-    assert_eq!(found, slot);
-    assert!(base % FRAME as u64 == 0 && capacity % FRAME as u64 == 0 && capacity > 0);
-    assert!((bytes.len() - HEADER) as u64 <= capacity);
-    Some(Segment { epoch, base, data: &bytes[HEADER..] })
+    let [epoch, stored_number, _ordinal, base_lsn, capacity] =
+        decode_header("segment", b"TRWALSEG", file_number, bytes)?;
+    assert_eq!(stored_number, file_number);
+    assert!(base_lsn % FRAME_BYTES as u64 == 0 && capacity % FRAME_BYTES as u64 == 0 && capacity > 0);
+    assert!((bytes.len() - HEADER_BYTES) as u64 <= capacity);
+    Some(Segment { epoch, base_lsn, data: &bytes[HEADER_BYTES..] })
 }
 
 fn decode_ring(bytes: &[u8]) -> Ring<'_> {
@@ -78,7 +78,7 @@ fn decode_ring(bytes: &[u8]) -> Ring<'_> {
     assert_eq!([zero1, zero2, zero3], [0; 3]);
     assert_eq!(
         capacity as usize,
-        bytes.len() - HEADER,
+        bytes.len() - HEADER_BYTES,
         "the ring buffer's size must match its capacity"
     );
     let mut reader = Reader::new("durable LSN", &bytes[512..524]);
@@ -90,14 +90,14 @@ fn decode_ring(bytes: &[u8]) -> Ring<'_> {
             "a durable LSN without a valid checksum must be all zeros"
         );
     }
-    Ring { epoch, durable_lsn, data: &bytes[HEADER..] }
+    Ring { epoch, durable_lsn, data: &bytes[HEADER_BYTES..] }
 }
 
 /// Decodes the fragment at `lsn`, which starts at `bytes[0]`. Returns its type and payload, or
 /// `None` if it is invalid or extends past the end of the frame.
 fn decode_fragment(epoch: u64, lsn: u64, bytes: &[u8]) -> Option<(u8, &[u8])> {
-    let left = FRAME - (lsn % FRAME as u64) as usize;
-    let bytes = &bytes[..bytes.len().min(left)];
+    let remaining = FRAME_BYTES - (lsn % FRAME_BYTES as u64) as usize;
+    let bytes = &bytes[..bytes.len().min(remaining)];
     let checksum = u32::from_le_bytes(bytes.get(..4)?.try_into().unwrap());
     let length = u16::from_le_bytes(bytes.get(4..6)?.try_into().unwrap()) as usize;
     let kind = *bytes.get(6)?;
@@ -110,32 +110,32 @@ fn decode_fragment(epoch: u64, lsn: u64, bytes: &[u8]) -> Option<(u8, &[u8])> {
 /// the start of the next frame after a seal, or if the current frame has no room for a header.
 fn next_fragment_lsn(lsn: u64, kind: u8, length: usize) -> u64 {
     let next = lsn + 7 + length as u64;
-    let left = FRAME as u64 - next % FRAME as u64;
-    if left < 7 || kind == 6 && left < FRAME as u64 { next + left } else { next }
+    let remaining = FRAME_BYTES as u64 - next % FRAME_BYTES as u64;
+    if remaining < 7 || kind == 6 && remaining < FRAME_BYTES as u64 { next + remaining } else { next }
 }
 
 /// Returns the possible contents of the frame that contains `lsn`, from `lsn` on: the segment's
 /// copy, the ring buffer's copy, and each mix of leading segment blocks with trailing ring blocks.
 fn frame_candidates(segments: &[Segment<'_>], ring: Option<&Ring<'_>>, lsn: u64) -> Vec<Vec<u8>> {
-    let within = (lsn % FRAME as u64) as usize;
-    let frame = lsn - within as u64;
-    let stored = segments.iter().rev().find(|segment| segment.base <= lsn).map(|segment| {
-        let from = ((frame - segment.base) as usize).min(segment.data.len());
-        &segment.data[from..segment.data.len().min(from + FRAME)]
+    let frame_offset = (lsn % FRAME_BYTES as u64) as usize;
+    let frame_lsn = lsn - frame_offset as u64;
+    let segment_bytes = segments.iter().rev().find(|segment| segment.base_lsn <= lsn).map(|segment| {
+        let start_offset = ((frame_lsn - segment.base_lsn) as usize).min(segment.data.len());
+        &segment.data[start_offset..segment.data.len().min(start_offset + FRAME_BYTES)]
     });
-    let stored = stored.unwrap_or(&[]);
-    let mut all = vec![stored.to_vec()];
+    let segment_bytes = segment_bytes.unwrap_or(&[]);
+    let mut candidates = vec![segment_bytes.to_vec()];
     if let Some(ring) = ring {
-        let from = frame as usize % ring.data.len();
-        let mut mixed = ring.data[from..from + FRAME].to_vec();
-        all.push(mixed.clone());
-        for block in (0..stored.len()).step_by(BLOCK) {
-            mixed[block..block + BLOCK].copy_from_slice(&stored[block..block + BLOCK]);
-            all.push(mixed.clone());
+        let start_offset = frame_lsn as usize % ring.data.len();
+        let mut mixed = ring.data[start_offset..start_offset + FRAME_BYTES].to_vec();
+        candidates.push(mixed.clone());
+        for block in (0..segment_bytes.len()).step_by(BLOCK_BYTES) {
+            mixed[block..block + BLOCK_BYTES].copy_from_slice(&segment_bytes[block..block + BLOCK_BYTES]);
+            candidates.push(mixed.clone());
         }
     }
-    all.retain(|bytes| bytes.len() > within);
-    all.iter().map(|bytes| bytes[within..].to_vec()).collect()
+    candidates.retain(|bytes| bytes.len() > frame_offset);
+    candidates.iter().map(|bytes| bytes[frame_offset..].to_vec()).collect()
 }
 
 /// Decodes the write batch in `record` and appends its operations to `entries`.
@@ -162,13 +162,13 @@ pub fn decode_operations(record: &[u8], entries: &mut Vec<Entry>) {
 /// Asserts that no valid fragment of `epoch` starts anywhere in `bytes`. `lsn` maps an offset in
 /// `bytes` to its LSN.
 fn assert_no_valid_fragment(label: &str, epoch: u64, bytes: &[u8], lsn: impl Fn(usize) -> u64) {
-    for at in 0..bytes.len() {
+    for offset in 0..bytes.len() {
         // A fragment can start only where the type byte is valid.
-        if bytes.get(at + 6).is_some_and(|kind| (1..=7).contains(kind)) {
+        if bytes.get(offset + 6).is_some_and(|kind| (1..=7).contains(kind)) {
             assert_eq!(
-                decode_fragment(epoch, lsn(at), &bytes[at..]),
+                decode_fragment(epoch, lsn(offset), &bytes[offset..]),
                 None,
-                "{label}: unexpected valid fragment at offset {at}"
+                "{label}: unexpected valid fragment at offset {offset}"
             );
         }
     }
@@ -180,49 +180,49 @@ pub fn decode(files: &Files, epoch: u64, start: u64, manifest_durable_lsn: u64) 
     let mut summary = WalSummary::default();
     let mut segments = Vec::new();
     for (name, bytes) in files {
-        if let Some(slot) = name.strip_suffix(".wal") {
-            let found = decode_segment(slot.parse().unwrap(), bytes);
+        if let Some(file_number) = name.strip_suffix(".wal") {
+            let decoded = decode_segment(file_number.parse().unwrap(), bytes);
             assert!(
-                found.is_some() || bytes.iter().all(|&byte| byte == 0),
+                decoded.is_some() || bytes.iter().all(|&byte| byte == 0),
                 "{name}: a segment without a header must be all zeros"
             );
-            segments.extend(found);
+            segments.extend(decoded);
         }
     }
     let ring_file = files.get("RING").map(|bytes| decode_ring(bytes));
     summary.durable_lsn =
         ring_file.as_ref().map_or(0, |ring| ring.durable_lsn).max(manifest_durable_lsn);
     let ring_file = ring_file.filter(|ring| ring.epoch == epoch);
-    let (mut current, old): (Vec<_>, Vec<_>) =
+    let (mut current_segments, old_segments): (Vec<_>, Vec<_>) =
         segments.into_iter().partition(|segment| segment.epoch == epoch);
-    current.sort_by_key(|segment| segment.base);
-    old.iter().for_each(|segment| check_old_segment(segment, &mut summary));
+    current_segments.sort_by_key(|segment| segment.base_lsn);
+    old_segments.iter().for_each(|segment| check_old_segment(segment, &mut summary));
 
     // Follow the chain of valid fragments, and rebuild its exact bytes in `canonical`.
-    let start = start.next_multiple_of(FRAME as u64);
+    let start = start.next_multiple_of(FRAME_BYTES as u64);
     let mut canonical = Vec::new();
     let mut lsn = start;
     let mut record: Option<Vec<u8>> = None;
-    let mut complete: Option<Vec<u8>> = None;
+    let mut complete_record: Option<Vec<u8>> = None;
     loop {
-        let copies = frame_candidates(&current, ring_file.as_ref(), lsn);
-        let found = copies.iter().find_map(|bytes| decode_fragment(epoch, lsn, bytes));
-        let Some((kind, payload)) = found else { break };
+        let copies = frame_candidates(&current_segments, ring_file.as_ref(), lsn);
+        let decoded = copies.iter().find_map(|bytes| decode_fragment(epoch, lsn, bytes));
+        let Some((kind, payload)) = decoded else { break };
         summary.fragments[usize::from(kind)] += 1;
         let cancelled = kind == 7;
-        complete
+        complete_record
             .take()
             .filter(|_| !cancelled)
             .iter()
             .for_each(|r| decode_operations(r, &mut summary.entries));
         match kind {
-            1 => (record, complete) = (None, Some(payload.to_vec())),
+            1 => (record, complete_record) = (None, Some(payload.to_vec())),
             2 => record = Some(payload.to_vec()),
             3 | 4 => {
                 let mut bytes =
                     record.take().expect("a middle or last fragment must follow a first fragment");
                 bytes.extend_from_slice(payload);
-                if kind == 3 { record = Some(bytes) } else { complete = Some(bytes) }
+                if kind == 3 { record = Some(bytes) } else { complete_record = Some(bytes) }
             }
             5 => {
                 let mut mark = Reader::new("sync mark", payload);
@@ -237,14 +237,14 @@ pub fn decode(files: &Files, epoch: u64, start: u64, manifest_durable_lsn: u64) 
         canonical.resize((next - start) as usize, 0);
         lsn = next;
     }
-    complete.iter().for_each(|bytes| decode_operations(bytes, &mut summary.entries));
+    complete_record.iter().for_each(|bytes| decode_operations(bytes, &mut summary.entries));
     assert!(
         lsn >= summary.durable_lsn,
         "the WAL ends at {lsn}, before its durable LSN {}",
         summary.durable_lsn
     );
     summary.end = lsn;
-    check_all_bytes(&current, ring_file.as_ref(), epoch, start, &canonical);
+    check_all_bytes(&current_segments, ring_file.as_ref(), epoch, start, &canonical);
     summary
 }
 
@@ -262,25 +262,25 @@ fn encode_fragment(epoch: u64, lsn: u64, kind: u8, payload: &[u8]) -> Vec<u8> {
 /// the fragment chain or is unused. Unused bytes are the padding of the last written block,
 /// preallocated space, and data from an earlier use of the file.
 fn check_all_bytes(
-    current: &[Segment<'_>],
+    current_segments: &[Segment<'_>],
     ring: Option<&Ring<'_>>,
     epoch: u64,
     start: u64,
     canonical: &[u8],
 ) {
-    for (index, segment) in current.iter().enumerate() {
-        let until = current.get(index + 1).map_or(u64::MAX, |next| next.base);
-        let known = |lsn: u64| (lsn >= start).then(|| canonical.get((lsn - start) as usize))?;
+    for (index, segment) in current_segments.iter().enumerate() {
+        let next_base_lsn = current_segments.get(index + 1).map_or(u64::MAX, |next| next.base_lsn);
+        let expected_byte = |lsn: u64| (lsn >= start).then(|| canonical.get((lsn - start) as usize))?;
         let mut live = 0;
-        for (at, byte) in segment.data.iter().enumerate() {
-            let lsn = segment.base + at as u64;
-            if lsn >= until || lsn >= start && known(lsn) != Some(byte) {
+        for (offset, byte) in segment.data.iter().enumerate() {
+            let lsn = segment.base_lsn + offset as u64;
+            if lsn >= next_base_lsn || lsn >= start && expected_byte(lsn) != Some(byte) {
                 break;
             }
-            live = at + 1;
+            live = offset + 1;
         }
-        assert_no_valid_fragment("segment", epoch, &segment.data[live..], |at| {
-            segment.base + (live + at) as u64
+        assert_no_valid_fragment("segment", epoch, &segment.data[live..], |offset| {
+            segment.base_lsn + (live + offset) as u64
         });
     }
     let Some(ring) = ring else { return };
@@ -298,16 +298,16 @@ fn check_all_bytes(
     // The rest of the ring buffer must hold no fragment that would be valid after the WAL's end.
     let unused_bytes = capacity - (live.end - live.start);
     let bytes: Vec<u8> =
-        (0..unused_bytes).map(|at| ring.data[((end + at) % capacity) as usize]).collect();
-    assert_no_valid_fragment("ring", epoch, &bytes, |at| end + at as u64);
+        (0..unused_bytes).map(|offset| ring.data[((end + offset) % capacity) as usize]).collect();
+    assert_no_valid_fragment("ring", epoch, &bytes, |offset| end + offset as u64);
 }
 
 /// Checks a segment of an earlier epoch, using the epoch in its own header.
 fn check_old_segment(segment: &Segment<'_>, summary: &mut WalSummary) {
-    let mut lsn = segment.base;
+    let mut lsn = segment.base_lsn;
     loop {
-        let at = (lsn - segment.base) as usize;
-        let Some(rest) = segment.data.get(at..) else { break };
+        let offset = (lsn - segment.base_lsn) as usize;
+        let Some(rest) = segment.data.get(offset..) else { break };
         let Some((kind, payload)) = decode_fragment(segment.epoch, lsn, rest) else { break };
         summary.fragments[usize::from(kind)] += 1;
         let next = next_fragment_lsn(lsn, kind, payload.len());
@@ -315,6 +315,6 @@ fn check_old_segment(segment: &Segment<'_>, summary: &mut WalSummary) {
         assert!(gap.iter().all(|&byte| byte == 0), "the padding up to the next frame must be zero");
         lsn = next;
     }
-    let rest = segment.data.get((lsn - segment.base) as usize..).unwrap_or(&[]);
-    assert_no_valid_fragment("old segment", segment.epoch, rest, |at| lsn + at as u64);
+    let rest = segment.data.get((lsn - segment.base_lsn) as usize..).unwrap_or(&[]);
+    assert_no_valid_fragment("old segment", segment.epoch, rest, |offset| lsn + offset as u64);
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{Db, Durability, Error, Keyspace, PinnedSlice, ReadOptions, Result, WriteBatch};
 
-pub const SCENARIOS: &[Scenario] = &[
+pub const SCENARIOS_PER_CASE: &[Scenario] = &[
     Scenario { name: "commits", run: batches_are_atomic_and_acknowledged_writes_are_visible },
     Scenario { name: "snapshots", run: snapshot_is_stable_across_flush_and_compaction },
     Scenario { name: "memtables", run: stalled_writers_resume_after_flush },

@@ -45,17 +45,17 @@ mod tests {
 
     #[test]
     fn later_allocations_do_not_change_live_strings() {
-        let mut chunk = BytesArena::default();
-        let mut kept: Vec<(usize, Bytes)> = Vec::new();
+        let mut arena = BytesArena::default();
+        let mut live_strings: Vec<(usize, Bytes)> = Vec::new();
         for number in 0..5000 {
             let length = number * 7919 % (2 * STRING_BYTES_MAX);
-            let string = chunk.alloc(|bytes| bytes.resize(length, number as u8));
+            let string = arena.alloc(|bytes| bytes.resize(length, number as u8));
             // Drop most strings at once, so that chunks are reused while other strings are live.
             if number % 50 == 0 {
-                kept.push((number, string));
+                live_strings.push((number, string));
             }
         }
-        for (number, string) in kept {
+        for (number, string) in live_strings {
             assert_eq!(string.len(), number * 7919 % (2 * STRING_BYTES_MAX));
             assert!(string.iter().all(|byte| *byte == number as u8));
         }

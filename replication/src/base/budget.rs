@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// one at a time, and it leaves room for small requests.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    limit: usize,
+    limit_bytes: usize,
     /// Atomic only so that a node can move between threads; all access is serialised.
-    used: AtomicUsize,
+    used_bytes: AtomicUsize,
 }
 
 /// Bytes taken from a [`Budget`], returned on drop.
@@ -22,8 +22,8 @@ pub(crate) struct Charge {
 }
 
 impl Budget {
-    fn new(limit: usize) -> Arc<Budget> {
-        Arc::new(Budget { limit, used: AtomicUsize::new(0) })
+    fn new(limit_bytes: usize) -> Arc<Budget> {
+        Arc::new(Budget { limit_bytes, used_bytes: AtomicUsize::new(0) })
     }
 
     /// Takes `bytes`, or returns `None` if they do not fit.
@@ -37,20 +37,20 @@ impl Budget {
         Charge { budget: Arc::clone(self), bytes: 0 }
     }
 
-    fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+    fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Ordering::Relaxed)
     }
 
-    fn capped(&self, bytes: usize) -> usize {
-        bytes.min(self.limit / 4 * 3)
+    fn cap_charge(&self, bytes: usize) -> usize {
+        bytes.min(self.limit_bytes / 4 * 3)
     }
 }
 
 impl Charge {
     /// Grows the charge to `bytes` in total. Returns false if they do not fit.
     pub(crate) fn try_grow_to(&mut self, bytes: usize) -> bool {
-        let extra = self.budget.capped(bytes).saturating_sub(self.bytes);
-        let fits = extra == 0 || self.budget.used().saturating_add(extra) <= self.budget.limit;
+        let extra_bytes = self.budget.cap_charge(bytes).saturating_sub(self.bytes);
+        let fits = extra_bytes == 0 || self.budget.used_bytes().saturating_add(extra_bytes) <= self.budget.limit_bytes;
         if fits {
             self.grow_to(bytes);
         }
@@ -59,15 +59,15 @@ impl Charge {
 
     /// Grows the charge to `bytes` in total, even past the limit: the memory is already in use.
     pub(crate) fn grow_to(&mut self, bytes: usize) {
-        let extra = self.budget.capped(bytes).saturating_sub(self.bytes);
-        self.budget.used.store(self.budget.used() + extra, Ordering::Relaxed);
-        self.bytes += extra;
+        let extra_bytes = self.budget.cap_charge(bytes).saturating_sub(self.bytes);
+        self.budget.used_bytes.store(self.budget.used_bytes() + extra_bytes, Ordering::Relaxed);
+        self.bytes += extra_bytes;
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.used.store(self.budget.used() - self.bytes, Ordering::Relaxed);
+        self.budget.used_bytes.store(self.budget.used_bytes() - self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -102,18 +102,18 @@ impl Budgets {
     /// Retransmission timers add this. Otherwise a loaded node would send everything in its queues
     /// again, and the extra load would lengthen the queues further.
     pub(crate) fn write_delay_us(&self) -> u64 {
-        delay_us(self.writes.used() + self.forwards.used())
+        delay_us(self.writes.used_bytes() + self.forwards.used_bytes())
     }
 
     /// Like `write_delay_us`, for a replica that lags behind.
     pub(crate) fn straggler_delay_us(&self) -> u64 {
-        delay_us(self.writes.used() + self.stragglers.used())
+        delay_us(self.writes.used_bytes() + self.stragglers.used_bytes())
     }
 
     /// Like `write_delay_us`, for reads. Writes do not count, so that reads still avoid a slow
     /// replica quickly.
     pub(crate) fn read_delay_us(&self) -> u64 {
-        delay_us(self.records.used())
+        delay_us(self.records.used_bytes())
     }
 }
 
@@ -147,6 +147,6 @@ mod tests {
         drop(oversized);
         assert!(small.try_grow_to(300));
         drop(small);
-        assert_eq!(budget.used(), 0);
+        assert_eq!(budget.used_bytes(), 0);
     }
 }

@@ -29,8 +29,8 @@ pub fn varint_front(number: u64) -> ([u8; 8], usize) {
     if number >> 56 != 0 {
         return ((word | CONTINUATION_BITS).to_le_bytes(), 8);
     }
-    let last = (word | 1).ilog2() / 8;
-    ((word | (CONTINUATION_BITS & ((1 << (8 * last)) - 1))).to_le_bytes(), last as usize + 1)
+    let last_index = (word | 1).ilog2() / 8;
+    ((word | (CONTINUATION_BITS & ((1 << (8 * last_index)) - 1))).to_le_bytes(), last_index as usize + 1)
 }
 
 fn put_long_varint(bytes: &mut Vec<u8>, number: u64) {
@@ -79,17 +79,17 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 /// Decodes byte by byte. Used for varints longer than 8 bytes, and near the end of the input.
 fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
-    for (at, &byte) in bytes.iter().enumerate().take(10) {
+    for (index, &byte) in bytes.iter().enumerate().take(10) {
         let bits = u64::from(byte & 0x7f);
-        if at == 9 && bits > 1 {
+        if index == 9 && bits > 1 {
             return None;
         }
-        number |= bits << (7 * at);
+        number |= bits << (7 * index);
         if byte < 0x80 {
-            if byte == 0 && at > 0 {
+            if byte == 0 && index > 0 {
                 return None;
             }
-            *bytes = &bytes[at + 1..];
+            *bytes = &bytes[index + 1..];
             return Some(number);
         }
     }
@@ -103,11 +103,11 @@ fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
 pub fn skip_varints<const COUNT: usize>(bytes: &mut &[u8]) -> Option<()> {
     let word = bytes.first_chunk().map_or(u128::MAX, |word| u128::from_le_bytes(*word));
     let ends = !word & u128::from_le_bytes([0x80; 16]);
-    let last = match (1..COUNT).fold(ends, |ends, _| ends & ends.wrapping_sub(1)) {
-        0 => (0..bytes.len()).filter(|at| bytes[*at] < 0x80).nth(COUNT - 1)?,
+    let last_index = match (1..COUNT).fold(ends, |ends, _| ends & ends.wrapping_sub(1)) {
+        0 => (0..bytes.len()).filter(|index| bytes[*index] < 0x80).nth(COUNT - 1)?,
         ends => ends.trailing_zeros() as usize / 8,
     };
-    *bytes = &bytes[last + 1..];
+    *bytes = &bytes[last_index + 1..];
     Some(())
 }
 

@@ -139,7 +139,7 @@ impl Cluster {
         if self.is_redundant(command) {
             return Ok(Outcome::Done);
         }
-        let (outcome, needs_new_epoch) = self.execute(command)?;
+        let (outcome, needs_new_epoch) = self.apply_change(command)?;
         let epoch = Epoch(self.epoch.0 + 1);
         let nodes = &self.nodes;
         let adopted = |node| adopted_epoch(nodes, &self.adopted, node);
@@ -177,7 +177,7 @@ impl Cluster {
 
     /// Performs the change. Also returns whether it affects reads or writes, and therefore needs a
     /// new epoch.
-    fn execute(&mut self, command: &Command) -> Result<(Outcome, bool)> {
+    fn apply_change(&mut self, command: &Command) -> Result<(Outcome, bool)> {
         match command {
             Command::AddNode { weight, datacenter, rack } => {
                 self.last_node += 1;
@@ -225,8 +225,8 @@ impl Cluster {
                 self.keyspace(*keyspace)?;
                 let nodes = self.node_list();
                 if let Some(keyspace) = self.keyspaces.get_mut(keyspace).map(Keyspace::make_mut) {
-                    let old = std::mem::replace(&mut keyspace.settings.factor, factor.clone());
-                    keyspace.old_factor.get_or_insert(old);
+                    let old_factor = std::mem::replace(&mut keyspace.settings.factor, factor.clone());
+                    keyspace.old_factor.get_or_insert(old_factor);
                     keyspace.update_goal(&nodes)?;
                 }
                 Ok((Outcome::Done, true))
@@ -266,7 +266,7 @@ impl Cluster {
     }
 
     fn awaits_copy(&self, id: KeyspaceId, tablet: TabletId, node: NodeId, since: Epoch) -> bool {
-        let tablet = self.keyspaces.get(&id).and_then(|it| it.tablets.get(tablet.0 as usize));
+        let tablet = self.keyspaces.get(&id).and_then(|keyspace| keyspace.tablets.get(tablet.0 as usize));
         tablet.is_some_and(|tablet| {
             tablet.phase == Phase::Copying
                 && tablet.since == since

@@ -81,10 +81,10 @@ impl Cluster {
         let Some((&VERSION, body)) = body.split_first() else {
             return Err(malformed("unknown format version; upgrade this node"));
         };
-        let delta: Delta = postcard::from_bytes(body).map_err(|it| malformed(it.to_string()))?;
+        let delta: Delta = postcard::from_bytes(body).map_err(|error| malformed(error.to_string()))?;
         if delta.base_epoch != self.epoch {
-            let (expected, found) = (delta.base_epoch.0, self.epoch.0);
-            return Err(malformed(format!("it applies to epoch {expected}, not {found}")));
+            let (expected, actual) = (delta.base_epoch.0, self.epoch.0);
+            return Err(malformed(format!("it applies to epoch {expected}, not {actual}")));
         }
         self.epoch = delta.epoch;
         self.last_node = delta.last_node;
@@ -116,9 +116,9 @@ impl Cluster {
                 if let Some(goal) = goal {
                     keyspace.goal = goal;
                 }
-                for (at, tablet) in tablets {
+                for (tablet_id, tablet) in tablets {
                     let slot =
-                        keyspace.tablets.get_mut(at.0 as usize).filter(|_| tablet.is_valid())?;
+                        keyspace.tablets.get_mut(tablet_id.0 as usize).filter(|_| tablet.is_valid())?;
                     *slot = tablet;
                 }
                 keyspace.has_matching_counts()

@@ -114,7 +114,7 @@ impl Keyspace {
         let (factor, tablets) = (&settings.factor, settings.tablets);
         let goal = place(&Request { nodes, factor, tablets, holders: &[] })?;
         let tablets =
-            goal.lists().map(|(_, members)| Tablet::settled(members.to_vec(), epoch)).collect();
+            goal.lists().map(|(_, replicas)| Tablet::settled(replicas.to_vec(), epoch)).collect();
         let (goal, progress) = (Arc::new(goal), ProgressCache::default());
         Ok(Keyspace { settings, goal, tablets, old_factor: None, progress })
     }
@@ -216,22 +216,22 @@ impl Keyspace {
             Phase::Settled | Phase::Copying => &tablet.old,
             Phase::Switched => &tablet.new,
         });
-        let widths = lists.clone().map(Vec::len);
-        let (least, most) = (widths.clone().min().unwrap_or(0), widths.max().unwrap_or(0));
-        if least != most {
+        let replica_counts = lists.clone().map(Vec::len);
+        let (min_count, max_count) = (replica_counts.clone().min().unwrap_or(0), replica_counts.max().unwrap_or(0));
+        if min_count != max_count {
             let detail = format!(
-                "the tablets of {:?} have between {least} and {most} replicas; set the factor and \
+                "the tablets of {:?} have between {min_count} and {max_count} replicas; set the factor and \
                  wait for rebalancing to finish",
                 self.settings.name
             );
             return Err(Error::invalid_setting("cannot stop rebalancing", detail));
         }
         let lists = lists.flatten().copied().collect();
-        self.goal = Arc::new(Placement::from_lists(self.settings.tablets, most as u16, lists)?);
-        if self.settings.factor.replica_count() as usize != most {
-            let old = self.old_factor.take();
-            let old = old.filter(|factor| factor.replica_count() as usize == most);
-            self.settings.factor = old.unwrap_or(ReplicationFactor::Total(most as u16));
+        self.goal = Arc::new(Placement::from_lists(self.settings.tablets, max_count as u16, lists)?);
+        if self.settings.factor.replica_count() as usize != max_count {
+            let old_factor = self.old_factor.take();
+            let old_factor = old_factor.filter(|factor| factor.replica_count() as usize == max_count);
+            self.settings.factor = old_factor.unwrap_or(ReplicationFactor::Total(max_count as u16));
         }
         self.replace_removed_nodes(nodes)
     }
@@ -250,17 +250,17 @@ impl Keyspace {
         let mut lists = Vec::new();
         for (id, list) in self.goal.lists() {
             let (mut repaired, full_placement) = (list.to_vec(), full_placement.replicas(id));
-            while let Some(at) = repaired.iter().position(is_removed) {
+            while let Some(index) = repaired.iter().position(is_removed) {
                 let count_in_datacenter = |set: &[NodeId], node: &NodeId| {
-                    set.iter().filter(|it| datacenters.get(it) == datacenters.get(node)).count()
+                    set.iter().filter(|other| datacenters.get(other) == datacenters.get(node)).count()
                 };
-                let others = || full_placement.iter().filter(|node| !repaired.contains(node));
+                let candidates = || full_placement.iter().filter(|node| !repaired.contains(node));
                 // Prefer a node in a datacenter that has lost a replica.
-                let lacking = others().find(|node| {
+                let preferred = candidates().find(|node| {
                     count_in_datacenter(&repaired, node) < count_in_datacenter(full_placement, node)
                 });
-                let Some(new) = lacking.or_else(|| others().next()).copied() else { break };
-                repaired[at] = new;
+                let Some(replacement) = preferred.or_else(|| candidates().next()).copied() else { break };
+                repaired[index] = replacement;
             }
             lists.extend(repaired);
         }
@@ -292,7 +292,7 @@ impl Keyspace {
         &mut self,
         adopted: impl Fn(NodeId) -> Epoch,
         datacenter: impl Fn(NodeId) -> Option<&'a str>,
-        next: Epoch,
+        next_epoch: Epoch,
     ) -> bool {
         let mut copying: HashMap<NodeId, usize> = HashMap::new();
         for node in self.tablets.iter().flat_map(Tablet::copying) {
@@ -309,19 +309,19 @@ impl Keyspace {
                         &datacenter,
                     );
                     if !is_readable || planted(Bug::SwitchNotFenced) {
-                        *tablet = Tablet::settled(std::mem::take(&mut tablet.new), next);
+                        *tablet = Tablet::settled(std::mem::take(&mut tablet.new), next_epoch);
                         is_changed = true;
                     }
                 }
                 Phase::Copying if !same_nodes(&tablet.new, goal) => {
                     // The goal changed during the copy, so abort. The copied data is dropped, or
                     // reused by the next migration.
-                    *tablet = Tablet::settled(std::mem::take(&mut tablet.old), next);
+                    *tablet = Tablet::settled(std::mem::take(&mut tablet.old), next_epoch);
                     is_changed = true;
                 }
                 Phase::Copying if tablet.copying().next().is_none() => {
                     tablet.phase = Phase::Switched;
-                    tablet.since = next;
+                    tablet.since = next_epoch;
                     is_changed = true;
                 }
                 Phase::Copying => {}
@@ -333,9 +333,9 @@ impl Keyspace {
                 }
                 Phase::Settled => {
                     let (old, new, copied) = (tablet.old.clone(), goal.to_vec(), Vec::new());
-                    let moving = Tablet { phase: Phase::Copying, old, new, copied, since: next };
+                    let moving = Tablet { phase: Phase::Copying, old, new, copied, since: next_epoch };
                     let is_busy =
-                        |node| copying.get(&node).is_some_and(|it| *it >= CONCURRENT_COPIES_MAX);
+                        |node| copying.get(&node).is_some_and(|count| *count >= CONCURRENT_COPIES_MAX);
                     if moving.copying().any(is_busy) {
                         continue;
                     }
@@ -357,16 +357,16 @@ impl Keyspace {
 ///
 /// `serves` returns whether a node may still accept such reads.
 fn has_stale_read_quorum<'a>(
-    members: &[NodeId],
+    replicas: &[NodeId],
     serves: impl Fn(NodeId) -> bool,
     datacenter: impl Fn(NodeId) -> Option<&'a str>,
 ) -> bool {
-    let serving: Vec<NodeId> = members.iter().copied().filter(|node| serves(*node)).collect();
+    let serving: Vec<NodeId> = replicas.iter().copied().filter(|node| serves(*node)).collect();
     let count_in_datacenter =
-        |set: &[NodeId], node| set.iter().filter(|it| datacenter(**it) == datacenter(node)).count();
-    members.len() - serving.len() <= members.len() / 2
+        |set: &[NodeId], node| set.iter().filter(|other| datacenter(**other) == datacenter(node)).count();
+    replicas.len() - serving.len() <= replicas.len() / 2
         || serving.iter().any(|node| {
-            count_in_datacenter(&serving, *node) > count_in_datacenter(members, *node) / 2
+            count_in_datacenter(&serving, *node) > count_in_datacenter(replicas, *node) / 2
         })
 }
 

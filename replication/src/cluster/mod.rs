@@ -107,8 +107,8 @@ impl Cluster {
     /// # Errors
     /// [`Error::NoSuchKeyspace`].
     pub fn find_keyspace(&self, name: &str) -> Result<KeyspaceId> {
-        let found = self.keyspaces.iter().find(|(_, keyspace)| keyspace.settings.name == name);
-        found.map(|(id, _)| *id).ok_or_else(|| Error::NoSuchKeyspace { name: name.to_owned() })
+        let entry = self.keyspaces.iter().find(|(_, keyspace)| keyspace.settings.name == name);
+        entry.map(|(id, _)| *id).ok_or_else(|| Error::NoSuchKeyspace { name: name.to_owned() })
     }
 
     /// Returns whether any tablet is migrating.
@@ -129,7 +129,7 @@ impl Cluster {
     /// Returns whether both states have this keyspace, with equal contents.
     pub(crate) fn has_same_keyspace(&self, other: &Cluster, id: KeyspaceId) -> bool {
         let both = self.keyspaces.get(&id).zip(other.keyspaces.get(&id));
-        both.is_some_and(|(own, other)| Arc::ptr_eq(own, other) || own == other)
+        both.is_some_and(|(keyspace, other)| Arc::ptr_eq(keyspace, other) || keyspace == other)
     }
 
     /// Encodes the state, for storage and for peers that are behind.

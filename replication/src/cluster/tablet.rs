@@ -44,16 +44,16 @@ pub struct ReplicaSet<'a> {
 }
 
 impl Tablet {
-    pub(super) fn settled(members: Vec<NodeId>, since: Epoch) -> Tablet {
+    pub(super) fn settled(replicas: Vec<NodeId>, since: Epoch) -> Tablet {
         let (new, copied) = (Vec::new(), Vec::new());
-        Tablet { phase: Phase::Settled, old: members, new, copied, since }
+        Tablet { phase: Phase::Settled, old: replicas, new, copied, since }
     }
 
     /// Returns whether the tablet satisfies the invariants that commands maintain. Used to validate
     /// decoded data.
     pub(super) fn is_valid(&self) -> bool {
         let is_distinct =
-            |list: &[NodeId]| (1..list.len()).all(|at| !list[..at].contains(&list[at]));
+            |list: &[NodeId]| (1..list.len()).all(|index| !list[..index].contains(&list[index]));
         !self.old.is_empty()
             && self.new.is_empty() == (self.phase == Phase::Settled)
             && is_distinct(&self.old)
@@ -84,16 +84,16 @@ impl Tablet {
     /// acknowledged. A single departing replica never causes that.
     pub fn copying(&self) -> impl Iterator<Item = NodeId> + '_ {
         let majority = |set: &[NodeId]| set.len() / 2 + 1;
-        let leaving = self.old.iter().filter(|node| !self.new.contains(node)).count();
+        let leaving_count = self.old.iter().filter(|node| !self.new.contains(node)).count();
         let quorums_overlap =
-            leaving < 2 && majority(&self.old) + majority(&self.new) > self.old.len();
+            leaving_count < 2 && majority(&self.old) + majority(&self.new) > self.old.len();
         let is_copying = self.phase == Phase::Copying;
-        let missing = move |node: &&NodeId| {
+        let must_copy = move |node: &&NodeId| {
             is_copying
                 && !(quorums_overlap && self.old.contains(node))
                 && !self.copied.contains(node)
         };
-        self.new.iter().filter(missing).copied()
+        self.new.iter().filter(must_copy).copied()
     }
 
     /// Returns the nodes that hold all or part of the data, in the current order. A new placement

@@ -7,11 +7,11 @@ use crate::version::Conflict;
 
 /// Returns a command that is usually valid in `cluster`. `random_below(n)` returns a number below
 /// `n`.
-fn random_command(cluster: &Cluster, draw: &mut impl FnMut(usize) -> usize) -> Command {
-    let node = NodeId(1 + draw(cluster.last_node as usize + 1) as u64);
-    let keyspace = KeyspaceId(1 + draw(cluster.last_keyspace as usize + 1) as u32);
-    let datacenter = format!("dc{}", draw(2));
-    let factor = ReplicationFactor::Total(1 + draw(3) as u16);
+fn random_command(cluster: &Cluster, random_below: &mut impl FnMut(usize) -> usize) -> Command {
+    let node = NodeId(1 + random_below(cluster.last_node as usize + 1) as u64);
+    let keyspace = KeyspaceId(1 + random_below(cluster.last_keyspace as usize + 1) as u32);
+    let datacenter = format!("dc{}", random_below(2));
+    let factor = ReplicationFactor::Total(1 + random_below(3) as u16);
     let mut copies = Vec::new();
     for (keyspace, state) in cluster.keyspaces() {
         for (tablet, state) in state.tablets() {
@@ -20,12 +20,12 @@ fn random_command(cluster: &Cluster, draw: &mut impl FnMut(usize) -> usize) -> C
             copies.extend(state.copying().map(copied));
         }
     }
-    match draw(60) {
+    match random_below(60) {
         0 | 1 => Command::AddNode { weight: 100, datacenter, rack: "r".to_owned() },
-        2 => Command::ChangeNode(Node::new(node, 100 * draw(3) as u32, &datacenter, "r")),
-        3 => Command::RemoveNode { node, is_dead: draw(2) == 0 },
+        2 => Command::ChangeNode(Node::new(node, 100 * random_below(3) as u32, &datacenter, "r")),
+        3 => Command::RemoveNode { node, is_dead: random_below(2) == 0 },
         4 | 5 => Command::CreateKeyspace(Settings {
-            name: format!("k{}", draw(5)),
+            name: format!("k{}", random_below(5)),
             engine: "quorum".to_owned(),
             factor,
             tablets: Tablets::new(16).unwrap(),
@@ -35,9 +35,9 @@ fn random_command(cluster: &Cluster, draw: &mut impl FnMut(usize) -> usize) -> C
         6 => Command::DropKeyspace(keyspace),
         7 => Command::SetFactor { keyspace, factor },
         8 => Command::StopMoves,
-        9..40 if !copies.is_empty() => copies.swap_remove(draw(copies.len())),
+        9..40 if !copies.is_empty() => copies.swap_remove(random_below(copies.len())),
         _ => {
-            Command::Adopted { node, epoch: Epoch(cluster.epoch.0.saturating_sub(draw(3) as u64)) }
+            Command::Adopted { node, epoch: Epoch(cluster.epoch.0.saturating_sub(random_below(3) as u64)) }
         }
     }
 }
@@ -47,13 +47,13 @@ fn for_each_step(mut check: impl FnMut(&Cluster, &Command, &Cluster)) {
     let mut move_count = 0;
     for seed in 0..20_u64 {
         let mut state = seed;
-        let mut draw = |bound: usize| {
+        let mut random_below = |bound: usize| {
             state = xxh3_64(&state.to_le_bytes());
             state as usize % bound
         };
         let mut cluster = Cluster::default();
         for _ in 0..500 {
-            let (before, command) = (cluster.clone(), random_command(&cluster, &mut draw));
+            let (before, command) = (cluster.clone(), random_command(&cluster, &mut random_below));
             if cluster.apply(&command).is_err() {
                 assert_eq!(cluster, before);
             }

@@ -11,7 +11,7 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::cluster::{Cluster, Command, Keyspace, ReplicaSet};
 use crate::membership::{CounterHistory, Peers, SKEW_MAX_MS};
-use crate::store::Call;
+use crate::store::StoreRequest;
 use crate::version::{Conflict, Dot, Incarnation};
 use bytes::Bytes;
 use std::cmp::Reverse;
@@ -68,7 +68,7 @@ pub enum Action {
         /// The id of the store request.
         ticket: Ticket,
         /// The store request to execute.
-        call: Call,
+        call: StoreRequest,
     },
     /// Sends a response to a client.
     Answer {
@@ -136,26 +136,26 @@ impl Identity {
 #[derive(Debug, Default)]
 pub struct Timers {
     /// A min-heap of (deadline, insertion order, id). Every step checks the top.
-    due: BinaryHeap<Reverse<(u64, u64, Ticket)>>,
-    count: u64,
+    heap: BinaryHeap<Reverse<(u64, u64, Ticket)>>,
+    last_sequence: u64,
 }
 
 impl Timers {
     /// Schedules the timer `id` to expire at the monotonic time `deadline_us`.
-    pub fn set(&mut self, at_us: u64, ticket: Ticket) {
-        self.count += 1;
-        self.due.push(Reverse((at_us, self.count, ticket)));
+    pub fn set(&mut self, deadline_us: u64, id: Ticket) {
+        self.last_sequence += 1;
+        self.heap.push(Reverse((deadline_us, self.last_sequence, id)));
     }
 
     /// Returns the earliest deadline.
     pub fn next_us(&self) -> Option<u64> {
-        self.due.peek().map(|Reverse((at_us, ..))| *at_us)
+        self.heap.peek().map(|Reverse((deadline_us, ..))| *deadline_us)
     }
 
     /// Removes and returns the earliest timer if it has expired.
     pub fn take_due(&mut self, now_us: u64) -> Option<Ticket> {
-        self.next_us().filter(|at_us| *at_us <= now_us)?;
-        self.due.pop().map(|Reverse((.., ticket))| ticket)
+        self.next_us().filter(|deadline_us| *deadline_us <= now_us)?;
+        self.heap.pop().map(|Reverse((.., id))| id)
     }
 }
 
@@ -215,7 +215,7 @@ impl<'a> EngineContext<'a> {
     /// and could therefore lose in a power failure.
     pub(crate) fn is_copy_epoch_unsynced(&self, tablet: TabletId, node: NodeId) -> bool {
         !self.is_current(tablet, self.synced_epoch)
-            && self.keyspace.tablet(tablet).copying().any(|it| it == node)
+            && self.keyspace.tablet(tablet).copying().any(|copying_node| copying_node == node)
     }
 
     /// Returns whether `node` is reachable from this node. This node always is, and a removed node
@@ -290,9 +290,9 @@ impl<'a> EngineContext<'a> {
 
     /// Queues a store request. The response arrives in [`Engine::stored`](super::Engine::stored)
     /// with `token`.
-    pub fn store(&mut self, token: u64, call: Call) {
+    pub fn store(&mut self, token: u64, request: StoreRequest) {
         let ticket = Ticket { keyspace: Some(self.id), token };
-        self.actions.push(Action::Store { ticket, call });
+        self.actions.push(Action::Store { ticket, call: request });
     }
 
     /// Sets a timer that calls [`Engine::wake`](super::Engine::wake) with `token` after `after_us`.
@@ -302,8 +302,8 @@ impl<'a> EngineContext<'a> {
     }
 
     /// Sends the response to a client request.
-    pub fn respond(&mut self, request: RequestId, answer: Response) {
-        self.actions.push(Action::Answer { request, answer });
+    pub fn respond(&mut self, request: RequestId, response: Response) {
+        self.actions.push(Action::Answer { request, answer: response });
     }
 
     /// Responds to a client request with an error.
@@ -319,9 +319,9 @@ impl<'a> EngineContext<'a> {
     pub fn accept_tablets(&mut self) {
         let (keyspace, node) = (self.id, self.node);
         let incoming =
-            self.keyspace().tablets().filter(|(_, it)| it.copying().any(|new| new == node));
-        let accepted = incoming.map(|(tablet, it)| {
-            let since = it.members().since;
+            self.keyspace().tablets().filter(|(_, state)| state.copying().any(|new| new == node));
+        let accepted = incoming.map(|(tablet, state)| {
+            let since = state.members().since;
             Action::Propose(Command::Copied { keyspace, tablet, node, since })
         });
         self.actions.extend(accepted);

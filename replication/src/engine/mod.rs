@@ -36,12 +36,12 @@ pub use request::{
     ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, VALUE_BYTES_MAX,
     WRITE_BYTES_MAX, Write,
 };
-pub use response::{Found, Page, Receipt, RequestError, Response, Value};
+pub use response::{ReadEntry, Page, WriteReceipt, RequestError, Response, Value};
 
 pub(crate) use context::put_envelope;
 
 use crate::base::ids::{Epoch, NodeId};
-use crate::store::{Reply, StoreError};
+use crate::store::{StoreResponse, StoreError};
 use crate::version::RecordView;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -97,17 +97,17 @@ pub trait Engine: std::fmt::Debug {
     fn capabilities(&self) -> Capabilities;
 
     /// Starts the engine. Called once, before it receives any event.
-    fn start(&mut self, scope: &mut EngineContext<'_>);
+    fn start(&mut self, cx: &mut EngineContext<'_>);
 
     /// Handles a client request. The engine must call [`EngineContext::respond`] for it exactly
     /// once.
-    fn request(&mut self, scope: &mut EngineContext<'_>, id: RequestId, request: Request);
+    fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request);
 
     /// Handles a message from this keyspace's engine on another node. `epoch` is the sender's epoch
     /// at the time of sending. Messages may be lost, delayed or duplicated.
     fn receive(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         from: NodeId,
         epoch: Epoch,
         message: Bytes,
@@ -116,22 +116,22 @@ pub trait Engine: std::fmt::Debug {
     /// Handles the response to the [`EngineContext::store`] request that was made with `token`.
     fn stored(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         token: u64,
-        reply: Result<Reply, StoreError>,
+        response: Result<StoreResponse, StoreError>,
     );
 
     /// Handles the expiry of a timer set with [`EngineContext::wake_after`]. It may be slightly
     /// late.
-    fn wake(&mut self, scope: &mut EngineContext<'_>, token: u64);
+    fn wake(&mut self, cx: &mut EngineContext<'_>, token: u64);
 
     /// Handles a change of the cluster state. The context holds the new state.
-    fn cluster_changed(&mut self, scope: &mut EngineContext<'_>);
+    fn cluster_changed(&mut self, cx: &mut EngineContext<'_>);
 
     /// Called instead of [`Engine::cluster_changed`] for a new epoch in which neither this keyspace
     /// nor any node changed. The default forwards to it; most engines have nothing to do.
-    fn other_keyspace_changed(&mut self, scope: &mut EngineContext<'_>) {
-        self.cluster_changed(scope);
+    fn other_keyspace_changed(&mut self, cx: &mut EngineContext<'_>) {
+        self.cluster_changed(cx);
     }
 
     /// Returns whether the engine has loaded its state and accepts requests.
@@ -141,7 +141,7 @@ pub trait Engine: std::fmt::Debug {
 
     /// Called when the keyspace is dropped, before its data is deleted. The engine must respond to
     /// all pending requests now.
-    fn dropped(&mut self, scope: &mut EngineContext<'_>);
+    fn dropped(&mut self, cx: &mut EngineContext<'_>);
 
     /// Returns the fast path for reads, or `None` if the engine has none or has not started.
     fn direct_reads(&self) -> Option<Arc<dyn DirectReads>> {

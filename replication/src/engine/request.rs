@@ -154,7 +154,7 @@ impl Write {
             let context_entry_count = entry
                 .seen
                 .as_ref()
-                .map_or(0, |seen| seen.operations.len().max(seen.context.last_dots().count()));
+                .map_or(0, |causal_context| causal_context.operations.len().max(causal_context.context.last_dots().count()));
             if context_entry_count > CONTEXT_ENTRY_COUNT_MAX {
                 let detail = format!(
                     "a context has {context_entry_count} entries; the limit is \

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Response {
     /// The write reached its consistency level.
-    Written(Receipt),
+    Written(WriteReceipt),
     /// The read succeeded.
     Read(Page),
     /// The request failed, or its outcome is unknown.
@@ -28,7 +28,7 @@ pub enum Response {
 
 /// The acknowledgement of a successful write.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Receipt {
+pub struct WriteReceipt {
     /// For each entry, the causal context to pass with the next write of that key. It covers this
     /// write and what the client had read, but not siblings that the client has never read.
     ///
@@ -66,7 +66,7 @@ pub struct Value {
 
 /// The result of reading one key.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Found {
+pub struct ReadEntry {
     /// The key that was read.
     pub key: Key,
     /// The values, newest first. Concurrent writes leave more than one (*siblings*). Empty if the
@@ -80,7 +80,7 @@ pub struct Found {
     pub time: Timestamp,
 }
 
-impl Found {
+impl ReadEntry {
     /// Returns whether the key has unusually many siblings, a sign that writers are not
     /// passing back causal contexts.
     ///
@@ -96,7 +96,7 @@ impl Found {
 pub struct Page {
     /// For a point read, one entry per key, in request order. For a scan, the keys that have
     /// values, in key order.
-    pub entries: Vec<Found>,
+    pub entries: Vec<ReadEntry>,
     /// The start of the span for the next page, or `None` if this is the last page.
     pub next: Option<Bytes>,
     /// The number of replicas that responded.

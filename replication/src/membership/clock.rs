@@ -31,11 +31,11 @@ impl ClusterTime {
     /// The local wall clock is more precise than an estimate from heartbeats, so it is returned
     /// unchanged while it is within [`SKEW_MAX_MS`] of the estimate.
     #[inline]
-    pub fn wall_us(self, steady_us: u64, wall_us: u64) -> Option<u64> {
+    pub fn wall_us(self, monotonic_us: u64, wall_us: u64) -> Option<u64> {
         match self {
             ClusterTime::Unknown => None,
-            ClusterTime::Offset(offset) if !agree(offset, offset_ms(steady_us, wall_us / 1000)) => {
-                Some(steady_us.saturating_add_signed(offset.saturating_mul(1000)))
+            ClusterTime::Offset(offset) if !offsets_agree(offset, offset_ms(monotonic_us, wall_us / 1000)) => {
+                Some(monotonic_us.saturating_add_signed(offset.saturating_mul(1000)))
             }
             ClusterTime::Local | ClusterTime::Offset(_) => Some(wall_us),
         }
@@ -44,12 +44,12 @@ impl ClusterTime {
 
 /// Returns the offset of a wall clock reading from a monotonic one taken at the same moment.
 #[inline]
-pub(super) fn offset_ms(steady_us: u64, wall_ms: u64) -> i64 {
-    (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64)
+pub(super) fn offset_ms(monotonic_us: u64, wall_ms: u64) -> i64 {
+    (wall_ms as i64).wrapping_sub((monotonic_us / 1000) as i64)
 }
 
 #[inline]
-fn agree(one: i64, other: i64) -> bool {
+fn offsets_agree(one: i64, other: i64) -> bool {
     one.abs_diff(other) <= SKEW_MAX_MS
 }
 
@@ -60,38 +60,38 @@ fn agree(one: i64, other: i64) -> bool {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerClock {
     /// The largest offset in the current window and in the previous one.
-    largest_ms: [i64; 2],
+    max_offsets_ms: [i64; 2],
     window_end_us: u64,
     /// The offset of the peer's wall clock from the peer's own monotonic clock.
-    base_ms: Option<i64>,
+    base_offset_ms: Option<i64>,
     /// The peer's confirmed cluster time minus its wall clock.
     correction_ms: Option<i64>,
 }
 
 impl PeerClock {
     /// Records a heartbeat that arrived at `monotonic_us`. The other arguments are the sender's.
-    pub(super) fn sample(
+    pub(super) fn record_sample(
         &mut self,
-        steady_us: u64,
-        sent_steady_us: u64,
+        monotonic_us: u64,
+        sent_monotonic_us: u64,
         sent_wall_ms: u64,
         confirmed_offset_ms: Option<i64>,
     ) {
-        let offset = offset_ms(steady_us, sent_wall_ms);
-        let base = offset_ms(sent_steady_us, sent_wall_ms);
-        if self.base_ms.replace(base).is_none_or(|old| old.abs_diff(base) > JUMP_MS) {
-            self.largest_ms = [offset; 2];
+        let offset = offset_ms(monotonic_us, sent_wall_ms);
+        let base = offset_ms(sent_monotonic_us, sent_wall_ms);
+        if self.base_offset_ms.replace(base).is_none_or(|old| old.abs_diff(base) > JUMP_MS) {
+            self.max_offsets_ms = [offset; 2];
         }
-        if steady_us >= self.window_end_us {
-            self.window_end_us = steady_us + WINDOW_US;
-            self.largest_ms = [offset, self.largest_ms[0]];
+        if monotonic_us >= self.window_end_us {
+            self.window_end_us = monotonic_us + WINDOW_US;
+            self.max_offsets_ms = [offset, self.max_offsets_ms[0]];
         }
-        self.largest_ms[0] = self.largest_ms[0].max(offset);
+        self.max_offsets_ms[0] = self.max_offsets_ms[0].max(offset);
         self.correction_ms = confirmed_offset_ms.map(|confirmed| confirmed.wrapping_sub(base));
     }
 
     pub(super) fn offset_ms(&self) -> i64 {
-        self.largest_ms[0].max(self.largest_ms[1])
+        self.max_offsets_ms[0].max(self.max_offsets_ms[1])
     }
 
     /// Returns the offset of the peer's cluster time, if the peer has a confirmed one.
@@ -131,16 +131,16 @@ impl Estimate {
     /// clock therefore keeps its correction during a partition, and a node with a correct clock
     /// does not follow the only peer that it can reach.
     pub(super) fn next(self, mut samples: Samples) -> Estimate {
-        let Some(middle) = median(&mut samples.clocks) else { return self };
-        let votes = samples.clocks.iter().filter(|clock| agree(**clock, middle)).count();
+        let Some(median_offset) = median(&mut samples.clocks) else { return self };
+        let votes = samples.clocks.iter().filter(|clock| offsets_agree(**clock, median_offset)).count();
         if votes > samples.node_count / 2 {
-            return Estimate::Confirmed(middle);
+            return Estimate::Confirmed(median_offset);
         }
         match (self, median(&mut samples.confirmed)) {
             (Estimate::Confirmed(_), _) => self,
             (_, Some(inherited)) => Estimate::Confirmed(inherited),
             (Estimate::None, None) if samples.is_incomplete => Estimate::None,
-            (_, None) => Estimate::Provisional(middle),
+            (_, None) => Estimate::Provisional(median_offset),
         }
     }
 }

@@ -38,12 +38,12 @@ pub struct CounterHistory {
 impl CounterHistory {
     /// Detects pauses of this node. Must be called about every 100 ms.
     pub fn tick(&mut self, now_us: u64) {
-        let since_us = self.last_tick_us.map_or(0, |last| now_us.saturating_sub(last));
-        if since_us > PAUSE_THRESHOLD_US {
+        let gap_us = self.last_tick_us.map_or(0, |last| now_us.saturating_sub(last));
+        if gap_us > PAUSE_THRESHOLD_US {
             // Requests queued during the previous pause may still be waiting, so add its duration.
-            let before_us =
+            let previous_pause_us =
                 if now_us < self.last_pause.0 + BACKLOG_US { self.last_pause.1 } else { 0 };
-            self.last_pause = (now_us, before_us + since_us);
+            self.last_pause = (now_us, previous_pause_us + gap_us);
         }
         self.last_tick_us = Some(now_us);
     }
@@ -54,7 +54,7 @@ impl CounterHistory {
         let order = |dot: &Dot| (dot.incarnation.birth, dot.counter);
         if samples
             .back()
-            .is_none_or(|(at, last)| at + SAMPLE_INTERVAL_US <= now_us && order(last) < order(&dot))
+            .is_none_or(|(sampled_us, last)| sampled_us + SAMPLE_INTERVAL_US <= now_us && order(last) < order(&dot))
         {
             samples.push_back((now_us, dot));
             if samples.len() > SAMPLE_COUNT_MAX {
@@ -71,10 +71,10 @@ impl CounterHistory {
         if now_us < self.last_pause.0 + BACKLOG_US {
             waited_us += self.last_pause.1;
         }
-        let began_us = now_us.saturating_sub(age_us.saturating_add(waited_us));
+        let request_start_us = now_us.saturating_sub(age_us.saturating_add(waited_us));
         let mut watermark = Watermark::NONE;
         for samples in self.by_node.values() {
-            let count = samples.partition_point(|(at, _)| *at < began_us);
+            let count = samples.partition_point(|(at, _)| *at < request_start_us);
             if let Some((_, dot)) = count.checked_sub(1).and_then(|at| samples.get(at)) {
                 watermark.raise(*dot);
             }
@@ -100,18 +100,18 @@ mod tests {
             history.record(count * 100_000, dot(count));
         }
         let now_us = 99_900_000;
-        let before = history.assigned_before(now_us, 3_000_000);
-        assert!(before.covers(dot(950)) && !before.covers(dot(960)), "{before:?}");
+        let watermark = history.assigned_before(now_us, 3_000_000);
+        assert!(watermark.covers(dot(950)) && !watermark.covers(dot(960)), "{watermark:?}");
         assert!(
             !history.assigned_before(now_us, 90_000_000).covers(dot(1)),
             "the history does not reach back 90 s"
         );
         // The node pauses for 4 s, which also delays a request that reports an age of 1 s.
         history.tick(now_us + 4_000_000);
-        let before = history.assigned_before(now_us + 4_000_000, 1_000_000);
-        assert!(before.covers(dot(970)) && !before.covers(dot(980)), "{before:?}");
+        let watermark = history.assigned_before(now_us + 4_000_000, 1_000_000);
+        assert!(watermark.covers(dot(970)) && !watermark.covers(dot(980)), "{watermark:?}");
         // After another pause, a request arrives before the next tick.
-        let before = history.assigned_before(now_us + 8_000_000, 1_000_000);
-        assert!(!before.covers(dot(980)), "{before:?}");
+        let watermark = history.assigned_before(now_us + 8_000_000, 1_000_000);
+        assert!(!watermark.covers(dot(980)), "{watermark:?}");
     }
 }

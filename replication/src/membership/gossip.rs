@@ -36,8 +36,8 @@ impl foca::Identity for Identity {
         self.node
     }
 
-    fn win_addr_conflict(&self, adversary: &Identity) -> bool {
-        self.incarnation > adversary.incarnation
+    fn win_addr_conflict(&self, other: &Identity) -> bool {
+        self.incarnation > other.incarnation
     }
 }
 
@@ -72,8 +72,8 @@ impl std::fmt::Debug for Gossip {
 
 impl Gossip {
     /// Creates the gossip state for a newly started process.
-    pub fn new(own: Incarnation, seed: u64) -> Gossip {
-        let identity = Identity { node: own.node, incarnation: own.birth };
+    pub fn new(incarnation: Incarnation, seed: u64) -> Gossip {
+        let identity = Identity { node: incarnation.node, incarnation: incarnation.birth };
         let mut config = Config::new_lan(NonZeroU32::new(8).unwrap_or(NonZeroU32::MIN));
         config.remove_down_after = Some(REMEMBER_DOWN);
         let foca = Foca::new(identity, config, SmallRng::seed_from_u64(seed), PostcardCodec);
@@ -90,31 +90,31 @@ impl Gossip {
         // Only the node id is used to address a packet. The call fails only for an oversized
         // packet, so its result is ignored.
         let to = Identity { node, incarnation: 0 };
-        let _fails_only_if_oversized = self.foca.announce(to, &mut self.runtime);
-        self.actions()
+        let _result = self.foca.announce(to, &mut self.runtime);
+        self.take_actions()
     }
 
     /// Handles a packet from another node. Invalid packets are dropped, because no caller waits for
     /// the result.
     pub fn receive(&mut self, bytes: &[u8]) -> Vec<GossipAction> {
-        let _dropped = self.foca.handle_data(bytes, &mut self.runtime);
-        self.actions()
+        let _result = self.foca.handle_data(bytes, &mut self.runtime);
+        self.take_actions()
     }
 
     /// Handles an expired timer. A stale timer is ignored.
     pub fn wake(&mut self, timer: GossipTimer) -> Vec<GossipAction> {
-        let _fails_if_stale = self.foca.handle_timer(timer.0, &mut self.runtime);
-        self.actions()
+        let _result = self.foca.handle_timer(timer.0, &mut self.runtime);
+        self.take_actions()
     }
 
-    fn actions(&mut self) -> Vec<GossipAction> {
+    fn take_actions(&mut self) -> Vec<GossipAction> {
         let mut actions = Vec::new();
         while let Some((to, bytes)) = self.runtime.to_send() {
             actions.push(GossipAction::Send(to.node, bytes));
         }
-        while let Some((after, timer)) = self.runtime.to_schedule() {
-            let after = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
-            actions.push(GossipAction::Wake(after, GossipTimer(timer)));
+        while let Some((delay, timer)) = self.runtime.to_schedule() {
+            let delay = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
+            actions.push(GossipAction::Wake(delay, GossipTimer(timer)));
         }
         while let Some(notification) = self.runtime.to_notify() {
             match notification {

@@ -78,8 +78,8 @@ pub struct Peers {
 impl Peers {
     /// Records a heartbeat from `node`. Heartbeats from an earlier process of that node are
     /// ignored.
-    pub fn record_heartbeat(&mut self, node: NodeId, steady_us: u64, beat: Heartbeat) {
-        self.record_heartbeat_with_trailer(node, steady_us, beat, &[]);
+    pub fn record_heartbeat(&mut self, node: NodeId, monotonic_us: u64, heartbeat: Heartbeat) {
+        self.record_heartbeat_with_trailer(node, monotonic_us, heartbeat, &[]);
     }
 
     /// Like [`Peers::record_heartbeat`], with the bytes that [`Peers::put_trailer`] appended to the
@@ -87,30 +87,30 @@ impl Peers {
     pub fn record_heartbeat_with_trailer(
         &mut self,
         node: NodeId,
-        steady_us: u64,
-        beat: Heartbeat,
+        monotonic_us: u64,
+        heartbeat: Heartbeat,
         trailer: &[u8],
     ) {
-        let peer = self.by_node.entry(node).or_insert_with(|| Peer::new(steady_us));
-        if beat.birth < peer.process {
+        let peer = self.by_node.entry(node).or_insert_with(|| Peer::new(monotonic_us));
+        if heartbeat.birth < peer.process {
             return;
         }
-        if beat.birth > peer.process {
-            (peer.process, peer.min_transit_us) = (beat.birth, [i64::MAX; 2]);
+        if heartbeat.birth > peer.process {
+            (peer.process, peer.min_transit_us) = (heartbeat.birth, [i64::MAX; 2]);
         }
-        let interval = steady_us.saturating_sub(peer.last_heartbeat_us);
+        let interval = monotonic_us.saturating_sub(peer.last_heartbeat_us);
         let interval = (interval as f64).min(4.0 * HEARTBEAT_US as f64);
         let mean = peer.mean_interval_us + INTERVAL_WEIGHT * (interval - peer.mean_interval_us);
         peer.mean_interval_us = mean.max(HEARTBEAT_US as f64);
-        peer.last_heartbeat_us = steady_us;
-        if steady_us >= peer.window_end_us {
-            peer.window_end_us = steady_us + TRANSIT_WINDOW_US;
+        peer.last_heartbeat_us = monotonic_us;
+        if monotonic_us >= peer.window_end_us {
+            peer.window_end_us = monotonic_us + TRANSIT_WINDOW_US;
             peer.min_transit_us = [i64::MAX, peer.min_transit_us[0]];
         }
-        let transit = (steady_us as i64).wrapping_sub(beat.steady_us as i64);
+        let transit = (monotonic_us as i64).wrapping_sub(heartbeat.steady_us as i64);
         peer.min_transit_us[0] = peer.min_transit_us[0].min(transit);
         let confirmed = trailer.first_chunk().map(|bytes| i64::from_le_bytes(*bytes));
-        peer.clock.sample(steady_us, beat.steady_us, beat.wall_ms, confirmed);
+        peer.clock.record_sample(monotonic_us, heartbeat.steady_us, heartbeat.wall_ms, confirmed);
     }
 
     /// Appends this node's confirmed cluster time, if it has one, to an encoded heartbeat.
@@ -138,36 +138,36 @@ impl Peers {
         &self,
         node: NodeId,
         process: u64,
-        steady_us: u64,
+        monotonic_us: u64,
         sent_us: u64,
     ) -> Option<u64> {
-        let [new, old] =
+        let [current, previous] =
             self.by_node.get(&node).filter(|peer| peer.process == process)?.min_transit_us;
-        let quickest = Some(new.min(old)).filter(|quickest| *quickest != i64::MAX)?;
-        let transit = (steady_us as i64).wrapping_sub(sent_us as i64);
-        Some(u64::try_from(transit.saturating_sub(quickest)).unwrap_or(0))
+        let min_transit = Some(current.min(previous)).filter(|min_transit| *min_transit != i64::MAX)?;
+        let transit = (monotonic_us as i64).wrapping_sub(sent_us as i64);
+        Some(u64::try_from(transit.saturating_sub(min_transit)).unwrap_or(0))
     }
 
     /// Detects pauses of this node, and excludes them from each peer's silence. Must be called at
     /// least every [`HEARTBEAT_US`].
-    pub fn tick(&mut self, steady_us: u64) {
+    pub fn tick(&mut self, monotonic_us: u64) {
         let paused_us =
-            steady_us.saturating_sub(self.last_tick_us).saturating_sub(PAUSE_THRESHOLD_US);
+            monotonic_us.saturating_sub(self.last_tick_us).saturating_sub(PAUSE_THRESHOLD_US);
         if paused_us > 0 {
             for peer in self.by_node.values_mut() {
                 peer.last_heartbeat_us =
-                    peer.last_heartbeat_us.saturating_add(paused_us).min(steady_us);
+                    peer.last_heartbeat_us.saturating_add(paused_us).min(monotonic_us);
             }
         }
-        self.last_tick_us = steady_us;
+        self.last_tick_us = monotonic_us;
     }
 
     /// Returns whether a heartbeat from `node` has arrived recently.
     ///
     /// A node that has never sent one counts as reachable until [`Peers::expect`] starts its
     /// timeout.
-    pub fn is_reachable(&self, node: NodeId, steady_us: u64) -> bool {
-        self.by_node.get(&node).is_none_or(|peer| self.phi(peer, steady_us) < PHI_MAX)
+    pub fn is_reachable(&self, node: NodeId, monotonic_us: u64) -> bool {
+        self.by_node.get(&node).is_none_or(|peer| self.phi(peer, monotonic_us) < PHI_MAX)
     }
 
     /// Returns whether `node` has timed out without ever sending a heartbeat.
@@ -177,8 +177,8 @@ impl Peers {
 
     /// Registers `node` as a member of the cluster, and starts its timeout if it has not sent a
     /// heartbeat yet.
-    pub fn expect(&mut self, node: NodeId, steady_us: u64) {
-        let peer = self.by_node.entry(node).or_insert_with(|| Peer::new(steady_us));
+    pub fn expect(&mut self, node: NodeId, monotonic_us: u64) {
+        let peer = self.by_node.entry(node).or_insert_with(|| Peer::new(monotonic_us));
         if !std::mem::replace(&mut peer.is_member, true) {
             *self.member_count.get_or_insert(0) += 1;
         }
@@ -192,30 +192,30 @@ impl Peers {
 
     /// Returns how far the local wall clock is from the median of all reachable clocks, including
     /// itself. The result is positive if the local clock is behind.
-    pub fn skew_ms(&self, steady_us: u64, wall_ms: u64) -> i64 {
+    pub fn skew_ms(&self, monotonic_us: u64, wall_ms: u64) -> i64 {
         // Compare offsets from the monotonic clock, so that a jump of the local wall clock shows
         // immediately.
-        let own = (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);
-        let reachable = self.by_node.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
+        let local_offset_ms = (wall_ms as i64).wrapping_sub((monotonic_us / 1000) as i64);
+        let reachable = self.by_node.values().filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX);
         let reachable = reachable.filter(|peer| peer.has_clock());
-        let offsets = reachable.map(|peer| peer.clock.offset_ms().wrapping_sub(own));
+        let offsets = reachable.map(|peer| peer.clock.offset_ms().wrapping_sub(local_offset_ms));
         let mut offsets: Vec<i64> = offsets.chain([0]).collect();
         offsets.sort_unstable();
         let (low, high) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
-        let (near, far) = match low.unsigned_abs() <= high.unsigned_abs() {
+        let (smaller_skew, larger_skew) = match low.unsigned_abs() <= high.unsigned_abs() {
             true => (low, high),
             false => (high, low),
         };
         // If the two middle clocks disagree, either could be wrong. Assume that the local clock is,
         // unless it was confirmed earlier and has not jumped since.
         let was_verified =
-            self.verified_offset_ms.is_some_and(|right| right.abs_diff(own) <= SKEW_MAX_MS);
-        if low.abs_diff(high) <= SKEW_MAX_MS || was_verified { near } else { far }
+            self.verified_offset_ms.is_some_and(|verified| verified.abs_diff(local_offset_ms) <= SKEW_MAX_MS);
+        if low.abs_diff(high) <= SKEW_MAX_MS || was_verified { smaller_skew } else { larger_skew }
     }
 
     /// Returns the cluster time in microseconds, or the local wall clock while that is unknown.
-    pub fn wall_us(&self, steady_us: u64, wall_us: u64) -> u64 {
-        self.cluster_time().wall_us(steady_us, wall_us).unwrap_or(wall_us)
+    pub fn wall_us(&self, monotonic_us: u64, wall_us: u64) -> u64 {
+        self.cluster_time().wall_us(monotonic_us, wall_us).unwrap_or(wall_us)
     }
 
     /// Returns by how much the cluster time may be too early while no majority has confirmed it.
@@ -239,9 +239,9 @@ impl Peers {
     ///
     /// A purge cannot be undone, so both the local clock and a confirmed cluster time must have
     /// passed it. The result is 0 if there is no confirmed cluster time.
-    pub(crate) fn purge_horizon_ms(&self, steady_us: u64, wall_us: u64) -> u64 {
+    pub(crate) fn purge_horizon_ms(&self, monotonic_us: u64, wall_us: u64) -> u64 {
         match self.estimate {
-            Estimate::Confirmed(_) => self.wall_us(steady_us, wall_us).min(wall_us) / 1000,
+            Estimate::Confirmed(_) => self.wall_us(monotonic_us, wall_us).min(wall_us) / 1000,
             Estimate::None | Estimate::Provisional(_) => 0,
         }
     }
@@ -249,26 +249,26 @@ impl Peers {
     /// Returns how many milliseconds the local wall clock is ahead of the cluster time.
     ///
     /// The result is negative if the clock is behind, and `None` if the cluster time is unknown.
-    pub fn own_clock_skew_ms(&self, steady_us: u64, wall_ms: u64) -> Option<i64> {
+    pub fn own_clock_skew_ms(&self, monotonic_us: u64, wall_ms: u64) -> Option<i64> {
         match self.cluster_time() {
             ClusterTime::Unknown => None,
             ClusterTime::Local => Some(0),
-            ClusterTime::Offset(offset) => Some(offset_ms(steady_us, wall_ms).wrapping_sub(offset)),
+            ClusterTime::Offset(offset) => Some(offset_ms(monotonic_us, wall_ms).wrapping_sub(offset)),
         }
     }
 
     /// Like [`Peers::own_clock_skew_ms`], for a peer. Returns `None` if the peer is unreachable.
-    pub fn peer_clock_skew_ms(&self, node: NodeId, steady_us: u64) -> Option<i64> {
+    pub fn peer_clock_skew_ms(&self, node: NodeId, monotonic_us: u64) -> Option<i64> {
         let ClusterTime::Offset(offset) = self.cluster_time() else { return None };
         let peer = self.by_node.get(&node).filter(|peer| peer.has_clock())?;
-        (self.phi(peer, steady_us) < PHI_MAX).then(|| peer.clock.offset_ms().wrapping_sub(offset))
+        (self.phi(peer, monotonic_us) < PHI_MAX).then(|| peer.clock.offset_ms().wrapping_sub(offset))
     }
 
-    fn clock_samples(&self, steady_us: u64, wall_ms: u64, member_count: usize) -> Samples {
-        let clocks = vec![offset_ms(steady_us, wall_ms)];
+    fn clock_samples(&self, monotonic_us: u64, wall_ms: u64, member_count: usize) -> Samples {
+        let clocks = vec![offset_ms(monotonic_us, wall_ms)];
         let mut samples = Samples { clocks, node_count: member_count + 1, ..Samples::default() };
         let members = self.by_node.values().filter(|peer| peer.is_member);
-        for peer in members.filter(|peer| self.phi(peer, steady_us) < PHI_MAX) {
+        for peer in members.filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX) {
             if peer.has_clock() {
                 samples.clocks.push(peer.clock.offset_ms());
                 samples.confirmed.extend(peer.clock.confirmed_offset_ms());
@@ -281,9 +281,9 @@ impl Peers {
 
     /// Updates the cluster time and records whether most reachable clocks agree with the local one.
     /// To be called with every heartbeat that this node sends.
-    pub fn check_clock(&mut self, steady_us: u64, wall_ms: u64) {
+    pub fn check_clock(&mut self, monotonic_us: u64, wall_ms: u64) {
         if let Some(member_count) = self.member_count {
-            let samples = self.clock_samples(steady_us, wall_ms, member_count);
+            let samples = self.clock_samples(monotonic_us, wall_ms, member_count);
             let latest = samples.clocks.iter().copied().max();
             self.estimate = self.estimate.next(samples);
             self.uncertainty_ms = match (self.estimate, latest) {
@@ -291,32 +291,32 @@ impl Peers {
                 _ => 0,
             };
         }
-        let reachable = self.by_node.values().filter(|peer| self.phi(peer, steady_us) < PHI_MAX);
-        let own = (wall_ms as i64).wrapping_sub((steady_us / 1000) as i64);
+        let reachable = self.by_node.values().filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX);
+        let local_offset_ms = (wall_ms as i64).wrapping_sub((monotonic_us / 1000) as i64);
         let agrees =
-            |peer: &&Peer| peer.has_clock() && peer.clock.offset_ms().abs_diff(own) <= SKEW_MAX_MS;
-        let (mut count, mut agreeing) = (1, 1);
+            |peer: &&Peer| peer.has_clock() && peer.clock.offset_ms().abs_diff(local_offset_ms) <= SKEW_MAX_MS;
+        let (mut clock_count, mut agreeing_count) = (1, 1);
         for peer in reachable {
-            count += 1;
-            agreeing += usize::from(agrees(&peer));
+            clock_count += 1;
+            agreeing_count += usize::from(agrees(&peer));
         }
-        if agreeing > count / 2 && agreeing > 1 {
-            self.verified_offset_ms = Some(own);
-        } else if count - agreeing > count / 2 {
+        if agreeing_count > clock_count / 2 && agreeing_count > 1 {
+            self.verified_offset_ms = Some(local_offset_ms);
+        } else if clock_count - agreeing_count > clock_count / 2 {
             self.verified_offset_ms = None;
         }
     }
 
     /// Returns whether the local clock is accurate enough to order writes.
-    pub fn can_trust_clock(&self, steady_us: u64, wall_ms: u64) -> bool {
-        self.skew_ms(steady_us, wall_ms).unsigned_abs() <= SKEW_MAX_MS
+    pub fn can_trust_clock(&self, monotonic_us: u64, wall_ms: u64) -> bool {
+        self.skew_ms(monotonic_us, wall_ms).unsigned_abs() <= SKEW_MAX_MS
     }
 
     /// Returns the suspicion level: -log10 of the probability that a live peer is silent for this
     /// long, assuming exponentially distributed heartbeat intervals.
-    fn phi(&self, peer: &Peer, steady_us: u64) -> f64 {
+    fn phi(&self, peer: &Peer, monotonic_us: u64) -> f64 {
         // The first step after a pause runs before `tick` has detected the pause.
-        let observed_us = steady_us.min(self.last_tick_us.saturating_add(PAUSE_THRESHOLD_US));
+        let observed_us = monotonic_us.min(self.last_tick_us.saturating_add(PAUSE_THRESHOLD_US));
         let silence = observed_us.saturating_sub(peer.last_heartbeat_us) as f64;
         silence / (peer.mean_interval_us * std::f64::consts::LN_10)
     }
@@ -324,9 +324,9 @@ impl Peers {
 
 impl Peer {
     /// Creates the state for a peer that has not sent a heartbeat yet.
-    fn new(steady_us: u64) -> Peer {
+    fn new(monotonic_us: u64) -> Peer {
         Peer {
-            last_heartbeat_us: steady_us,
+            last_heartbeat_us: monotonic_us,
             mean_interval_us: HEARTBEAT_US as f64,
             process: 0,
             clock: PeerClock::default(),
@@ -348,8 +348,8 @@ mod tests {
 
     const PEER: NodeId = NodeId(2);
 
-    fn beat(wall_ms: u64, steady_us: u64) -> Heartbeat {
-        Heartbeat { birth: 1, wall_ms, steady_us, named: None }
+    fn heartbeat(wall_ms: u64, monotonic_us: u64) -> Heartbeat {
+        Heartbeat { birth: 1, wall_ms, steady_us: monotonic_us, named: None }
     }
 
     fn peers_with_regular_heartbeats(seconds: u64) -> Peers {
@@ -359,7 +359,7 @@ mod tests {
             peers.record_heartbeat(
                 PEER,
                 count * HEARTBEAT_US,
-                beat(1000, 77 + count * HEARTBEAT_US),
+                heartbeat(1000, 77 + count * HEARTBEAT_US),
             );
         }
         peers
@@ -373,7 +373,7 @@ mod tests {
             peers.tick(count * HEARTBEAT_US);
         }
         assert!(!peers.is_reachable(PEER, 20_000_000));
-        peers.record_heartbeat(PEER, 20_000_000, beat(1000, 20_000_000));
+        peers.record_heartbeat(PEER, 20_000_000, heartbeat(1000, 20_000_000));
         assert!(peers.is_reachable(PEER, 20_100_000));
         assert!(peers.is_reachable(NodeId(9), 0), "an unregistered node counts as reachable");
     }
@@ -408,7 +408,7 @@ mod tests {
         // A link stalls for several seconds and then delivers a burst, with intervals close to 0.
         let mut peers = peers_with_regular_heartbeats(10);
         for _ in 0..50 {
-            peers.record_heartbeat(PEER, 14_000_000, beat(1000, 14_000_000));
+            peers.record_heartbeat(PEER, 14_000_000, heartbeat(1000, 14_000_000));
         }
         peers.tick(14_000_000);
         assert!(peers.is_reachable(PEER, 14_150_000));
@@ -417,9 +417,9 @@ mod tests {
     #[test]
     fn extreme_peer_clock_counts_as_skewed() {
         let mut peers = Peers::default();
-        peers.record_heartbeat(PEER, 0, beat(1 << 63, u64::MAX));
+        peers.record_heartbeat(PEER, 0, heartbeat(1 << 63, u64::MAX));
         assert!(!peers.can_trust_clock(0, 0), "either of two disagreeing clocks may be wrong");
-        peers.record_heartbeat(NodeId(3), 0, beat(0, 0));
+        peers.record_heartbeat(NodeId(3), 0, heartbeat(0, 0));
         assert!(peers.can_trust_clock(0, 0));
         assert!(peers.delay_us(PEER, 1, 0, 1 << 63).is_some());
     }
@@ -428,14 +428,14 @@ mod tests {
     fn minority_clock_is_not_trusted() {
         let mut peers = Peers::default();
         for node in 2..=4 {
-            peers.record_heartbeat(NodeId(node), 0, beat(4_600_000, 0));
+            peers.record_heartbeat(NodeId(node), 0, heartbeat(4_600_000, 0));
         }
         assert_eq!(peers.skew_ms(0, 1_000_000), 3_600_000);
         assert!(!peers.can_trust_clock(0, 1_000_000));
         assert!(peers.can_trust_clock(0, 4_600_100), "the local clock was corrected");
         let mut peers = Peers::default();
-        peers.record_heartbeat(NodeId(2), 0, beat(4_600_000, 0));
-        peers.record_heartbeat(NodeId(3), 0, beat(1_000_001, 0));
+        peers.record_heartbeat(NodeId(2), 0, heartbeat(4_600_000, 0));
+        peers.record_heartbeat(NodeId(3), 0, heartbeat(1_000_001, 0));
         assert!(peers.can_trust_clock(0, 1_000_000), "only a peer's clock is wrong");
         peers.check_clock(0, 1_000_000);
         peers.retain(|node| node == NodeId(2));
@@ -451,8 +451,8 @@ mod tests {
     fn extreme_clock_values_do_not_panic() {
         for wall_ms in [0, i64::MAX as u64, 1 << 63, u64::MAX] {
             let mut peers = Peers::default();
-            peers.record_heartbeat(PEER, 0, beat(wall_ms, u64::MAX));
-            peers.record_heartbeat(NodeId(3), 0, beat(wall_ms, 0));
+            peers.record_heartbeat(PEER, 0, heartbeat(wall_ms, u64::MAX));
+            peers.record_heartbeat(NodeId(3), 0, heartbeat(wall_ms, 0));
             assert!(!peers.can_trust_clock(0, 1_000_000));
         }
     }
@@ -471,14 +471,14 @@ mod tests {
         let others = [PEER, NodeId(3)];
         others.into_iter().for_each(|node| peers.expect(node, 0));
         for (sent_ms, received_ms) in [(0, 0), (100, 3100)] {
-            let (steady_us, wall_ms) = (received_ms * 1000, 1_000_000 + received_ms);
-            peers.tick(steady_us);
+            let (monotonic_us, wall_ms) = (received_ms * 1000, 1_000_000 + received_ms);
+            peers.tick(monotonic_us);
             for node in others {
-                peers.record_heartbeat(node, steady_us, beat(1_000_000 + sent_ms, sent_ms * 1000));
+                peers.record_heartbeat(node, monotonic_us, heartbeat(1_000_000 + sent_ms, sent_ms * 1000));
             }
-            peers.check_clock(steady_us, wall_ms);
-            assert_eq!(peers.own_clock_skew_ms(steady_us, wall_ms), Some(0));
-            assert_eq!(peers.peer_clock_skew_ms(PEER, steady_us), Some(0));
+            peers.check_clock(monotonic_us, wall_ms);
+            assert_eq!(peers.own_clock_skew_ms(monotonic_us, wall_ms), Some(0));
+            assert_eq!(peers.peer_clock_skew_ms(PEER, monotonic_us), Some(0));
         }
     }
 
@@ -492,14 +492,14 @@ mod tests {
             None,
             "the new process has not sent a heartbeat yet"
         );
-        peers.record_heartbeat(PEER, 10_500_000, Heartbeat { birth: 2, ..beat(1000, 3) });
+        peers.record_heartbeat(PEER, 10_500_000, Heartbeat { birth: 2, ..heartbeat(1000, 3) });
         assert_eq!(peers.delay_us(PEER, 2, 10_500_100, 103), Some(0));
         assert_eq!(
             peers.delay_us(PEER, 1, 10_500_100, 9_000_000),
             None,
             "the message is from the previous process"
         );
-        peers.record_heartbeat(PEER, 10_500_200, beat(1000, 9_000_000));
+        peers.record_heartbeat(PEER, 10_500_200, heartbeat(1000, 9_000_000));
         assert_eq!(peers.delay_us(PEER, 2, 10_500_300, 303), Some(0));
     }
 }

@@ -1,7 +1,7 @@
 //! Control messages, which nodes exchange independently of any keyspace: heartbeats, gossip and the
 //! cluster state.
 
-use super::{GOSSIP, HEARTBEAT, Node};
+use super::{GOSSIP_TOKEN_BASE, HEARTBEAT_TOKEN, Node};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{Action, Now, put_envelope};
@@ -43,11 +43,11 @@ impl Node {
     ) {
         let Ok((control, trailer)) = postcard::take_from_bytes::<Control>(body) else { return };
         match control {
-            Control::Heartbeat(beat) => {
-                self.peers.record_heartbeat_with_trailer(from, now.steady_us, beat, trailer);
+            Control::Heartbeat(heartbeat) => {
+                self.peers.record_heartbeat_with_trailer(from, now.steady_us, heartbeat, trailer);
                 // `named` is the last dot (write id) that the sender has assigned.
-                if let Some(last) = beat.named.filter(|last| last.incarnation.node == from) {
-                    self.counter_history.record(now.steady_us, last);
+                if let Some(dot) = heartbeat.named.filter(|dot| dot.incarnation.node == from) {
+                    self.counter_history.record(now.steady_us, dot);
                 }
                 if epoch < self.cluster.epoch() {
                     self.send_cluster_state(now, from, epoch, actions);
@@ -85,7 +85,7 @@ impl Node {
     /// Runs the periodic work: sends heartbeats, updates the failure detector, reports the adopted
     /// epoch, and joins the gossip group if necessary.
     pub(super) fn on_heartbeat_timer(&mut self, now: Now, actions: &mut Vec<Action>) {
-        self.set_timer(now.steady_us + HEARTBEAT_US, HEARTBEAT);
+        self.set_timer(now.steady_us + HEARTBEAT_US, HEARTBEAT_TOKEN);
         self.peers.tick(now.steady_us);
         self.peers.check_clock(now.steady_us, now.wall_ms());
         let others = self.cluster.nodes().map(|node| node.id).filter(|id| *id != self.id);
@@ -93,14 +93,14 @@ impl Node {
         self.counter_history.tick(now.steady_us);
         // A dot with counter 0 still covers all earlier incarnations.
         let last_dot = self.identity.last_dot();
-        if let Some(last) = last_dot {
-            self.counter_history.record(now.steady_us, last);
+        if let Some(dot) = last_dot {
+            self.counter_history.record(now.steady_us, dot);
         }
         for node in &others {
-            let (birth, steady_us, wall_ms) =
+            let (incarnation_number, monotonic_us, wall_ms) =
                 (self.identity.process(), now.steady_us, now.wall_ms());
-            let beat = Heartbeat { birth, wall_ms, steady_us, named: last_dot };
-            self.send_control(*node, &Control::Heartbeat(beat), actions);
+            let heartbeat = Heartbeat { birth: incarnation_number, wall_ms, steady_us: monotonic_us, named: last_dot };
+            self.send_control(*node, &Control::Heartbeat(heartbeat), actions);
         }
         self.report_epoch(actions);
         if let Some(gossip) = &mut self.gossip
@@ -123,8 +123,8 @@ impl Node {
                     self.send_control(to, &Control::Gossip(packet), actions);
                 }
                 GossipAction::Wake(after_us, timer) => {
-                    self.gossip_count += 1;
-                    let token = GOSSIP + self.gossip_count;
+                    self.last_gossip_timer += 1;
+                    let token = GOSSIP_TOKEN_BASE + self.last_gossip_timer;
                     self.gossip_timers.insert(token, timer);
                     self.set_timer(now.steady_us.saturating_add(after_us), token);
                 }

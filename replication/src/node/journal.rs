@@ -10,7 +10,7 @@
 //! proportional to the changes.
 
 use crate::cluster::Cluster;
-use crate::store::{Call, Change, Span, Table};
+use crate::store::{StoreRequest, Change, Span, ColumnFamily};
 use bytes::Bytes;
 
 const CHECKPOINT_KEY: &[u8] = b"cluster";
@@ -22,7 +22,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     /// The state after the last write. `None` requires a checkpoint.
-    written: Option<Cluster>,
+    written_state: Option<Cluster>,
     /// Bytes of deltas that may be written before the next checkpoint.
     budget_bytes: usize,
     may_have_deltas: bool,
@@ -32,9 +32,9 @@ pub(super) struct Journal {
 
 impl Journal {
     /// Returns the store request that reads the checkpoint and all deltas.
-    pub(super) fn load_call() -> Call {
+    pub(super) fn load_request() -> StoreRequest {
         let span = Span { start: Bytes::from_static(CHECKPOINT_KEY), ..Span::prefix(DELTA_PREFIX) };
-        Call::Scan(Table::System, span, usize::MAX)
+        StoreRequest::Scan(ColumnFamily::System, span, usize::MAX)
     }
 
     /// Rebuilds the saved state from the response to [`Journal::load_request`]. Returns `None` if
@@ -50,30 +50,30 @@ impl Journal {
 
     /// Returns the changes that save `cluster`. They must be written atomically.
     pub(super) fn save(&mut self, cluster: &Cluster) -> Vec<Change> {
-        let base = self.written.replace(cluster.clone());
+        let base = self.written_state.replace(cluster.clone());
         if let Some(base) = base.filter(|base| base.epoch() < cluster.epoch()) {
             let delta = cluster.encode_delta(&base);
-            if let Some(left) = self.budget_bytes.checked_sub(delta.len() + ENTRY_OVERHEAD_BYTES) {
-                self.budget_bytes = left;
+            if let Some(remaining_bytes) = self.budget_bytes.checked_sub(delta.len() + ENTRY_OVERHEAD_BYTES) {
+                self.budget_bytes = remaining_bytes;
                 self.may_have_deltas = true;
                 let key = [DELTA_PREFIX, &cluster.epoch().0.to_be_bytes()].concat();
-                return vec![Change::Put(Table::System, Bytes::from(key), Bytes::from(delta))];
+                return vec![Change::Put(ColumnFamily::System, Bytes::from(key), Bytes::from(delta))];
             }
         }
         let checkpoint = Bytes::from(cluster.encode());
         self.budget_bytes = checkpoint.len();
         let key = Bytes::from_static(CHECKPOINT_KEY);
-        let mut changes = vec![Change::Put(Table::System, key, checkpoint)];
+        let mut changes = vec![Change::Put(ColumnFamily::System, key, checkpoint)];
         self.is_deleting_deltas = std::mem::take(&mut self.may_have_deltas);
         if self.is_deleting_deltas {
-            changes.push(Change::DeleteSpan(Table::System, Span::prefix(DELTA_PREFIX)));
+            changes.push(Change::DeleteSpan(ColumnFamily::System, Span::prefix(DELTA_PREFIX)));
         }
         changes
     }
 
     /// Records that the last write failed, so its effect is unknown.
     pub(super) fn write_failed(&mut self) {
-        self.written = None;
+        self.written_state = None;
         self.may_have_deltas |= self.is_deleting_deltas;
     }
 }

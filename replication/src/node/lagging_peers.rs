@@ -38,10 +38,10 @@ impl LaggingPeers {
     ) -> bool {
         let is_small = tablet_count <= SMALL_TABLET_COUNT_MAX;
         let due_us = if is_small { now_us } else { now_us + STALL_US };
-        let fresh = || LaggingPeer { epoch, due_us, backoff_us: STALL_US };
-        let state = self.0.entry(peer).or_insert_with(fresh);
+        let initial_state = || LaggingPeer { epoch, due_us, backoff_us: STALL_US };
+        let state = self.0.entry(peer).or_insert_with(initial_state);
         if !is_small && epoch > state.epoch {
-            *state = fresh();
+            *state = initial_state();
         }
         if now_us < state.due_us {
             return false;
@@ -57,18 +57,18 @@ mod tests {
     use super::*;
 
     /// Returns the times, in ms, at which a peer that reports every 100 ms for 10 s gets the state.
-    fn sends(tablet_count: usize, epoch_at: fn(u64) -> u64) -> Vec<u64> {
-        let mut laggards = LaggingPeers::default();
+    fn send_times_ms(tablet_count: usize, epoch_at: fn(u64) -> u64) -> Vec<u64> {
+        let mut lagging_peers = LaggingPeers::default();
         let mut should_send = |ms: &u64| {
-            laggards.should_send(ms * 1000, NodeId(2), Epoch(epoch_at(*ms)), tablet_count)
+            lagging_peers.should_send(ms * 1000, NodeId(2), Epoch(epoch_at(*ms)), tablet_count)
         };
         (0..10_000).step_by(100).filter(&mut should_send).collect()
     }
 
     #[test]
     fn large_state_goes_only_to_a_stalled_peer() {
-        assert_eq!(sends(10_000, |ms| ms / 500), [0; 0]);
-        assert_eq!(sends(10_000, |_| 7), [1000, 3000, 7000]);
-        assert_eq!(sends(256, |ms| ms / 500).len(), 100);
+        assert_eq!(send_times_ms(10_000, |ms| ms / 500), [0; 0]);
+        assert_eq!(send_times_ms(10_000, |_| 7), [1000, 3000, 7000]);
+        assert_eq!(send_times_ms(256, |ms| ms / 500).len(), 100);
     }
 }

@@ -37,7 +37,7 @@ use crate::engine::{
     RequestId, Ticket, Timers, Write,
 };
 use crate::membership::{CounterHistory, Gossip, GossipTimer, HEARTBEAT_US, Peers};
-use crate::store::{Call, Change, Reply, Span, StoreError, Table};
+use crate::store::{StoreRequest, Change, StoreResponse, Span, StoreError, ColumnFamily};
 use crate::version::Incarnation;
 use bytes::{Buf, Bytes};
 use control::Control;
@@ -62,11 +62,11 @@ const DEFERRED_BYTES_MAX: usize = 16 << 20;
 const INCARNATION_KEY: &[u8] = b"birth";
 
 /// Tokens for the node's own store requests and timers.
-const LOAD: u64 = 1;
-const INCARNATION: u64 = 2;
-const HEARTBEAT: u64 = 3;
-const SAVE: u64 = 4;
-const GOSSIP: u64 = 1 << 32;
+const LOAD_TOKEN: u64 = 1;
+const INCARNATION_TOKEN: u64 = 2;
+const HEARTBEAT_TOKEN: u64 = 3;
+const SAVE_TOKEN: u64 = 4;
+const GOSSIP_TOKEN_BASE: u64 = 1 << 32;
 
 /// An input to [`Node::step`].
 #[derive(Clone, Debug, PartialEq)]
@@ -92,7 +92,7 @@ pub enum Event {
         /// The id from the [`Action::Store`].
         ticket: Ticket,
         /// The store's response.
-        reply: Result<Reply, StoreError>,
+        reply: Result<StoreResponse, StoreError>,
     },
     /// The metadata log has produced a new cluster state.
     Cluster(Cluster),
@@ -122,24 +122,24 @@ pub struct Node {
     incarnation_number: u64,
     cluster: Cluster,
     /// The state that the engines were last notified of.
-    announced: Cluster,
+    announced_cluster: Cluster,
     journal: Journal,
     engines: BTreeMap<KeyspaceId, Box<dyn Engine + Send>>,
     peers: Peers,
     counter_history: CounterHistory,
     gossip: Option<Gossip>,
     gossip_timers: BTreeMap<u64, GossipTimer>,
-    gossip_count: u64,
+    last_gossip_timer: u64,
     /// The nodes that gossip has declared down.
     down: BTreeSet<NodeId>,
     timers: Timers,
     /// Messages from newer epochs, held until this node learns their epoch.
-    deferred: VecDeque<(NodeId, Bytes)>,
+    deferred_messages: VecDeque<(NodeId, Bytes)>,
     /// The state loaded from the store, then the newest state received, held until the first
     /// incarnation starts.
     startup_states: [Option<Cluster>; 2],
     /// Dropped keyspaces whose data has not been deleted from the store yet.
-    dropped: Vec<KeyspaceId>,
+    dropped_keyspaces: Vec<KeyspaceId>,
     /// The write of the cluster state that is in flight, if any.
     pending_save: Option<PendingSave>,
     /// Whether the cluster state must be saved again after that write.
@@ -179,7 +179,7 @@ impl Node {
     /// the store. `seed` seeds the random choice of gossip targets.
     pub fn new(id: NodeId, seed: u64, engine_factory: EngineFactory) -> Node {
         let mut timers = Timers::default();
-        timers.set(0, Ticket { keyspace: None, token: LOAD });
+        timers.set(0, Ticket { keyspace: None, token: LOAD_TOKEN });
         Node {
             id,
             seed,
@@ -187,19 +187,19 @@ impl Node {
             identity: Identity::default(),
             incarnation_number: 0,
             cluster: Cluster::default(),
-            announced: Cluster::default(),
+            announced_cluster: Cluster::default(),
             journal: Journal::default(),
             engines: BTreeMap::new(),
             peers: Peers::default(),
             counter_history: CounterHistory::default(),
             gossip: None,
             gossip_timers: BTreeMap::new(),
-            gossip_count: 0,
+            last_gossip_timer: 0,
             down: BTreeSet::new(),
             timers,
-            deferred: VecDeque::new(),
+            deferred_messages: VecDeque::new(),
             startup_states: [None, None],
-            dropped: Vec::new(),
+            dropped_keyspaces: Vec::new(),
             pending_save: None,
             is_unsaved: false,
             saved_epoch: Epoch(0),
@@ -290,11 +290,11 @@ impl Node {
             }
             Event::Message { from, message } => self.receive(now, from, message, actions),
             Event::Stored { ticket: Ticket { keyspace: None, token }, reply } => {
-                self.on_store_reply(now, token, reply, actions);
+                self.on_store_response(now, token, reply, actions);
             }
             Event::Stored { ticket: Ticket { keyspace: Some(id), token }, reply } => {
-                self.with_engine(now, id, actions, |engine, scope| {
-                    engine.stored(scope, token, reply)
+                self.with_engine(now, id, actions, |engine, cx| {
+                    engine.stored(cx, token, reply)
                 });
             }
             Event::Cluster(cluster) => self.adopt(now, cluster, actions),
@@ -302,8 +302,8 @@ impl Node {
         }
         while let Some(ticket) = self.timers.take_due(now.steady_us) {
             match ticket.keyspace {
-                Some(id) => self.with_engine(now, id, actions, |engine, scope| {
-                    engine.wake(scope, ticket.token);
+                Some(id) => self.with_engine(now, id, actions, |engine, cx| {
+                    engine.wake(cx, ticket.token);
                 }),
                 None => self.wake(now, ticket.token, actions),
             }
@@ -342,9 +342,9 @@ impl Node {
         }
         let Some(engine) = self.engines.get(&keyspace) else {
             let detail = match self.cluster.keyspace(keyspace) {
-                Ok(known) => format!(
+                Ok(state) => format!(
                     "the keyspace uses the replication engine {:?}, which this node does not have",
-                    known.settings().engine
+                    state.settings().engine
                 ),
                 Err(_) => format!("keyspace {keyspace} is not known on this node"),
             };
@@ -359,7 +359,7 @@ impl Node {
                 (read.level, false, matches!(read.what, crate::engine::ReadTarget::Span { .. }))
             }
         };
-        let missing = match level {
+        let missing_feature = match level {
             Level::Linearizable if !capabilities.linearizable => {
                 Some("linearizable reads and writes")
             }
@@ -370,11 +370,11 @@ impl Node {
             _ if is_scan && !capabilities.scans => Some("scans"),
             _ => None,
         };
-        if let Some(missing) = missing {
+        if let Some(missing_feature) = missing_feature {
             let settings = self.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
             let name = settings.map_or("", |settings| &settings.engine);
             let detail = format!(
-                "the replication engine {name:?} of this keyspace does not support {missing}"
+                "the replication engine {name:?} of this keyspace does not support {missing_feature}"
             );
             return reject(RequestError::invalid(detail));
         }
@@ -384,8 +384,8 @@ impl Node {
         // The protocol assumes that no message of a request is in flight for longer than
         // `retry_ms`.
         *timeout_ms = (*timeout_ms).min(retry_ms);
-        self.with_engine(now, keyspace, actions, |engine, scope| {
-            engine.request(scope, id, request)
+        self.with_engine(now, keyspace, actions, |engine, cx| {
+            engine.request(cx, id, request)
         });
     }
 
@@ -404,7 +404,7 @@ impl Node {
         let Some(engine) = self.engines.get_mut(&id) else { return };
         let keyspace =
             self.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
-        let mut scope = EngineContext {
+        let mut cx = EngineContext {
             now,
             node: self.id,
             id,
@@ -420,7 +420,7 @@ impl Node {
             arena: &mut self.arena,
             actions,
         };
-        step(&mut **engine, &mut scope);
+        step(&mut **engine, &mut cx);
     }
 
     fn receive(&mut self, now: Now, from: NodeId, mut message: Bytes, actions: &mut Vec<Action>) {
@@ -438,9 +438,9 @@ impl Node {
         }
         if epoch > self.cluster.epoch() {
             let deferred_bytes: usize =
-                self.deferred.iter().map(|(_, message)| message.len()).sum();
-            if self.deferred.len() < DEFERRED_COUNT_MAX && deferred_bytes < DEFERRED_BYTES_MAX {
-                self.deferred.push_back((from, message));
+                self.deferred_messages.iter().map(|(_, message)| message.len()).sum();
+            if self.deferred_messages.len() < DEFERRED_COUNT_MAX && deferred_bytes < DEFERRED_BYTES_MAX {
+                self.deferred_messages.push_back((from, message));
             }
             return self.send_control(from, &Control::Behind, actions);
         }
@@ -448,8 +448,8 @@ impl Node {
             self.send_cluster_state(now, from, epoch, actions);
         }
         message.advance(envelope_bytes);
-        self.with_engine(now, keyspace, actions, |engine, scope| {
-            engine.receive(scope, from, epoch, message);
+        self.with_engine(now, keyspace, actions, |engine, cx| {
+            engine.receive(cx, from, epoch, message);
         });
     }
 
@@ -475,9 +475,9 @@ impl Node {
         let dropped: Vec<KeyspaceId> =
             dropped.filter(|id| cluster.keyspace(*id).is_err()).collect();
         for id in dropped {
-            self.with_engine(now, id, actions, |engine, scope| engine.dropped(scope));
+            self.with_engine(now, id, actions, |engine, cx| engine.dropped(cx));
             self.engines.remove(&id);
-            self.dropped.push(id);
+            self.dropped_keyspaces.push(id);
         }
         self.cluster = cluster;
         self.save(actions);
@@ -487,16 +487,16 @@ impl Node {
         }
         self.start_new_engines(now, actions);
         let ids: Vec<KeyspaceId> = self.engines.keys().copied().collect();
-        let before = std::mem::replace(&mut self.announced, self.cluster.clone());
-        let has_same_nodes = before.nodes == self.cluster.nodes;
+        let previous = std::mem::replace(&mut self.announced_cluster, self.cluster.clone());
+        let has_same_nodes = previous.nodes == self.cluster.nodes;
         for id in ids {
-            let is_unchanged = has_same_nodes && self.cluster.has_same_keyspace(&before, id);
-            self.with_engine(now, id, actions, |engine, scope| match is_unchanged {
-                true => engine.other_keyspace_changed(scope),
-                false => engine.cluster_changed(scope),
+            let is_unchanged = has_same_nodes && self.cluster.has_same_keyspace(&previous, id);
+            self.with_engine(now, id, actions, |engine, cx| match is_unchanged {
+                true => engine.other_keyspace_changed(cx),
+                false => engine.cluster_changed(cx),
             });
         }
-        for (from, message) in std::mem::take(&mut self.deferred) {
+        for (from, message) in std::mem::take(&mut self.deferred_messages) {
             self.receive(now, from, message, actions);
         }
     }
@@ -510,30 +510,30 @@ impl Node {
         }
         self.is_unsaved = false;
         let mut changes = self.journal.save(&self.cluster);
-        for id in self.dropped.iter().copied() {
-            let all = Span { start: Bytes::new(), end: None };
+        for id in self.dropped_keyspaces.iter().copied() {
+            let full_span = Span { start: Bytes::new(), end: None };
             // The records, the Merkle leaf digests and the tombstone index.
-            let tables = [Table::Records(id), Table::Sums(id), Table::Graves(id)];
-            changes.extend(tables.map(|table| Change::DeleteSpan(table, all.clone())));
-            let saved = crate::quorum::saved_spans(id);
-            changes.extend(saved.map(|span| Change::DeleteSpan(Table::System, span)));
+            let column_families = [ColumnFamily::Records(id), ColumnFamily::Sums(id), ColumnFamily::Graves(id)];
+            changes.extend(column_families.map(|column_family| Change::DeleteSpan(column_family, full_span.clone())));
+            let system_spans = crate::quorum::saved_spans(id);
+            changes.extend(system_spans.map(|span| Change::DeleteSpan(ColumnFamily::System, span)));
         }
         let (epoch, is_synced) = (self.cluster.epoch(), self.cluster.is_moving());
         self.pending_save =
-            Some(PendingSave { epoch, is_synced, dropped_count: self.dropped.len() });
-        self.call_store(SAVE, Call::Write { changes, is_synced }, actions);
+            Some(PendingSave { epoch, is_synced, dropped_count: self.dropped_keyspaces.len() });
+        self.request_store(SAVE_TOKEN, StoreRequest::Write { changes, is_synced }, actions);
     }
 
     /// Creates and starts an engine for each keyspace that has none.
     fn start_new_engines(&mut self, now: Now, actions: &mut Vec<Action>) {
-        let new = self.cluster.keyspaces().filter(|(id, _)| !self.engines.contains_key(id));
-        let new = new.filter_map(|(id, keyspace)| {
+        let new_engines = self.cluster.keyspaces().filter(|(id, _)| !self.engines.contains_key(id));
+        let new_engines = new_engines.filter_map(|(id, keyspace)| {
             Some((id, (self.engine_factory)(&keyspace.settings().engine)?))
         });
-        let new: Vec<(KeyspaceId, Box<dyn Engine + Send>)> = new.collect();
-        for (id, engine) in new {
+        let new_engines: Vec<(KeyspaceId, Box<dyn Engine + Send>)> = new_engines.collect();
+        for (id, engine) in new_engines {
             self.engines.insert(id, engine);
-            self.with_engine(now, id, actions, |engine, scope| engine.start(scope));
+            self.with_engine(now, id, actions, |engine, cx| engine.start(cx));
         }
     }
 
@@ -561,50 +561,50 @@ impl Node {
         }
     }
 
-    fn call_store(&mut self, token: u64, call: Call, actions: &mut Vec<Action>) {
-        actions.push(Action::Store { ticket: Ticket { keyspace: None, token }, call });
+    fn request_store(&mut self, token: u64, request: StoreRequest, actions: &mut Vec<Action>) {
+        actions.push(Action::Store { ticket: Ticket { keyspace: None, token }, call: request });
     }
 
-    fn set_timer(&mut self, at_us: u64, token: u64) {
-        self.timers.set(at_us, Ticket { keyspace: None, token });
+    fn set_timer(&mut self, deadline_us: u64, token: u64) {
+        self.timers.set(deadline_us, Ticket { keyspace: None, token });
     }
 
     /// Handles the response to one of the node's own store requests.
-    fn on_store_reply(
+    fn on_store_response(
         &mut self,
         now: Now,
         token: u64,
-        reply: Result<Reply, StoreError>,
+        response: Result<StoreResponse, StoreError>,
         actions: &mut Vec<Action>,
     ) {
-        match (token, reply) {
-            (LOAD, Ok(Reply::Values(values))) => {
+        match (token, response) {
+            (LOAD_TOKEN, Ok(StoreResponse::Values(values))) => {
                 let decode_u64 =
                     |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
                 self.incarnation_number = values.iter().flatten().find_map(decode_u64).unwrap_or(0);
-                self.call_store(LOAD, Journal::load_call(), actions);
+                self.request_store(LOAD_TOKEN, Journal::load_request(), actions);
             }
-            (LOAD, Ok(Reply::Page { entries, .. })) => {
+            (LOAD_TOKEN, Ok(StoreResponse::Page { entries, .. })) => {
                 self.is_loaded = true;
                 self.startup_states[0] = self.journal.load(&entries);
                 self.start_incarnation(now, actions);
             }
             // The store may recover, so retry. The node serves no requests until then.
-            (LOAD, _) => self.set_timer(now.steady_us + HEARTBEAT_US, LOAD),
-            (INCARNATION, Ok(_)) => {
+            (LOAD_TOKEN, _) => self.set_timer(now.steady_us + HEARTBEAT_US, LOAD_TOKEN),
+            (INCARNATION_TOKEN, Ok(_)) => {
                 let incarnation = Incarnation { node: self.id, birth: self.incarnation_number };
                 self.identity.begin(incarnation);
                 self.is_starting_incarnation = false;
                 if self.gossip.is_none() {
                     self.gossip = Some(Gossip::new(incarnation, self.seed));
-                    self.set_timer(now.steady_us, HEARTBEAT);
+                    self.set_timer(now.steady_us, HEARTBEAT_TOKEN);
                     for cluster in std::mem::take(&mut self.startup_states).into_iter().flatten() {
                         self.adopt(now, cluster, actions);
                     }
                 }
             }
-            (INCARNATION, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, INCARNATION),
-            (SAVE, reply) => {
+            (INCARNATION_TOKEN, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, INCARNATION_TOKEN),
+            (SAVE_TOKEN, response) => {
                 let Some(PendingSave { epoch, is_synced, dropped_count }) =
                     self.pending_save.take()
                 else {
@@ -612,17 +612,17 @@ impl Node {
                 };
                 // Do not wait for a full disk: it gains space only when tablets migrate away, which
                 // needs this report.
-                if is_synced && matches!(reply, Ok(_) | Err(StoreError::NoSpace)) {
+                if is_synced && matches!(response, Ok(_) | Err(StoreError::NoSpace)) {
                     self.synced_epoch = epoch;
                     self.report_epoch(actions);
                 }
-                if reply.is_err() {
+                if response.is_err() {
                     self.journal.write_failed();
                     self.is_unsaved = true;
-                    return self.set_timer(now.steady_us + HEARTBEAT_US, SAVE);
+                    return self.set_timer(now.steady_us + HEARTBEAT_US, SAVE_TOKEN);
                 }
                 self.saved_epoch = epoch;
-                self.dropped.drain(..dropped_count);
+                self.dropped_keyspaces.drain(..dropped_count);
                 if self.is_unsaved {
                     self.save(actions);
                 }
@@ -645,21 +645,21 @@ impl Node {
 
     fn write_incarnation(&mut self, actions: &mut Vec<Action>) {
         let number = Bytes::copy_from_slice(&self.incarnation_number.to_le_bytes());
-        let changes = vec![Change::Put(Table::System, Bytes::from_static(INCARNATION_KEY), number)];
-        self.call_store(INCARNATION, Call::Write { changes, is_synced: true }, actions);
+        let changes = vec![Change::Put(ColumnFamily::System, Bytes::from_static(INCARNATION_KEY), number)];
+        self.request_store(INCARNATION_TOKEN, StoreRequest::Write { changes, is_synced: true }, actions);
     }
 
     fn wake(&mut self, now: Now, token: u64, actions: &mut Vec<Action>) {
         match token {
             // A point read, because a store may keep the number elsewhere while its disk is full.
-            LOAD => {
+            LOAD_TOKEN => {
                 let keys = [Bytes::from_static(INCARNATION_KEY)].into_iter().collect();
-                self.call_store(LOAD, Call::Read(Table::System, keys), actions);
+                self.request_store(LOAD_TOKEN, StoreRequest::Read(ColumnFamily::System, keys), actions);
             }
-            INCARNATION => self.write_incarnation(actions),
-            HEARTBEAT => self.on_heartbeat_timer(now, actions),
-            SAVE if self.is_unsaved => self.save(actions),
-            SAVE => {}
+            INCARNATION_TOKEN => self.write_incarnation(actions),
+            HEARTBEAT_TOKEN => self.on_heartbeat_timer(now, actions),
+            SAVE_TOKEN if self.is_unsaved => self.save(actions),
+            SAVE_TOKEN => {}
             _ => {
                 let timer = self.gossip_timers.remove(&token);
                 if let (Some(gossip), Some(timer)) = (&mut self.gossip, timer) {

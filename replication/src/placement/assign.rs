@@ -94,32 +94,32 @@ pub(super) fn assign(
     zones: &Zones,
     shares: &[FairShare],
     tablets: Tablets,
-    before: &[&[NodeId]],
+    previous: &[&[NodeId]],
 ) -> Vec<Vec<u16>> {
     let vertices = Vertices::new(zones);
     let mut network = Network::new(vertices.count(tablets));
     let order = shuffled_tablets(tablets);
     let mut choices = Vec::with_capacity(order.len());
-    for (place, &tablet) in order.iter().enumerate() {
-        let held = before.get(tablet.0 as usize).copied().unwrap_or_default();
-        let first = vertices.first_tablet + place * vertices.stride;
-        let mut costs = vec![i8::from(!before.is_empty()); vertices.node_count];
+    for (position, &tablet) in order.iter().enumerate() {
+        let current_replicas = previous.get(tablet.0 as usize).copied().unwrap_or_default();
+        let tablet_vertex = vertices.first_tablet + position * vertices.stride;
+        let mut costs = vec![i8::from(!previous.is_empty()); vertices.node_count];
         for (cost, node) in costs.iter_mut().zip(&zones.nodes) {
-            if held.contains(&node.id) {
+            if current_replicas.contains(&node.id) {
                 *cost = 0;
             }
         }
-        choices.push(add_tablet(&mut network, zones, tablet, first, &costs));
+        choices.push(add_tablet(&mut network, zones, tablet, tablet_vertex, &costs));
     }
     let replica_count = u64::from(zones.replica_count) * u64::from(tablets.count());
     add_shares(&mut network, shares, replica_count);
-    let sent = network.run(Vertices::SOURCE, Vertices::SINK);
-    assert_eq!(sent, replica_count, "the bounds of nested zones are always satisfiable");
+    let total_flow = network.run(Vertices::SOURCE, Vertices::SINK);
+    assert_eq!(total_flow, replica_count, "the bounds of nested zones are always satisfiable");
 
     let mut holders = vec![Vec::new(); order.len()];
     for (tablet, choices) in order.into_iter().zip(choices) {
-        let taken = choices.into_iter().filter(|&(edge, _)| network.flow(edge) == 1);
-        holders[tablet.0 as usize] = taken.map(|(_, node)| node).collect();
+        let chosen = choices.into_iter().filter(|&(edge, _)| network.flow(edge) == 1);
+        holders[tablet.0 as usize] = chosen.map(|(_, node)| node).collect();
     }
     holders
 }
@@ -142,40 +142,40 @@ fn add_tablet(
     network: &mut Network,
     zones: &Zones,
     tablet: TabletId,
-    first: usize,
+    tablet_vertex: usize,
     costs: &[i8],
 ) -> Vec<(usize, u16)> {
-    let spare = |bounds: Bounds| bounds.high - bounds.low;
-    let first_datacenter = first + 1;
+    let slack = |bounds: Bounds| bounds.high - bounds.low;
+    let first_datacenter = tablet_vertex + 1;
     let first_rack = first_datacenter + zones.datacenters.len();
     let ranks: Vec<(u64, NodeId)> = zones.nodes.iter().map(|node| rank(tablet, node)).collect();
     // A zone has the best rank of its nodes.
-    let of_rack = |&rack: &usize| zones.racks[rack].nodes.clone().map(|node| ranks[node]).min();
-    let of_datacenter = |&datacenter: &usize| {
-        zones.datacenters[datacenter].racks.clone().map(|rack| of_rack(&rack)).min()
+    let rack_rank = |&rack: &usize| zones.racks[rack].nodes.clone().map(|node| ranks[node]).min();
+    let datacenter_rank = |&datacenter: &usize| {
+        zones.datacenters[datacenter].racks.clone().map(|rack| rack_rank(&rack)).min()
     };
     let mut choices = Vec::with_capacity(zones.nodes.len());
-    let mut free = zones.replica_count;
-    for datacenter in sorted(0..zones.datacenters.len(), of_datacenter) {
-        let at = first_datacenter + datacenter;
+    let mut unconstrained_count = zones.replica_count;
+    for datacenter in sorted(0..zones.datacenters.len(), datacenter_rank) {
+        let datacenter_vertex = first_datacenter + datacenter;
         let datacenter = &zones.datacenters[datacenter];
         let mut unassigned_low = datacenter.bounds.low;
-        free -= unassigned_low;
-        for rack in sorted(datacenter.racks.clone(), of_rack) {
-            let below = first_rack + rack;
+        unconstrained_count -= unassigned_low;
+        for rack in sorted(datacenter.racks.clone(), rack_rank) {
+            let rack_vertex = first_rack + rack;
             let rack = &zones.racks[rack];
-            network.add_edge(Vertices::SOURCE, below, rack.bounds.low, 0);
-            network.add_edge(at, below, spare(rack.bounds), 0);
+            network.add_edge(Vertices::SOURCE, rack_vertex, rack.bounds.low, 0);
+            network.add_edge(datacenter_vertex, rack_vertex, slack(rack.bounds), 0);
             unassigned_low -= rack.bounds.low;
             for node in sorted(rack.nodes.clone(), |&node| ranks[node]) {
-                let edge = network.add_edge(below, Vertices::FIRST_NODE + node, 1, costs[node]);
+                let edge = network.add_edge(rack_vertex, Vertices::FIRST_NODE + node, 1, costs[node]);
                 choices.push((edge, node as u16));
             }
         }
-        network.add_edge(Vertices::SOURCE, at, unassigned_low, 0);
-        network.add_edge(first, at, spare(datacenter.bounds), 0);
+        network.add_edge(Vertices::SOURCE, datacenter_vertex, unassigned_low, 0);
+        network.add_edge(tablet_vertex, datacenter_vertex, slack(datacenter.bounds), 0);
     }
-    network.add_edge(Vertices::SOURCE, first, free, 0);
+    network.add_edge(Vertices::SOURCE, tablet_vertex, unconstrained_count, 0);
     choices
 }
 

@@ -80,18 +80,18 @@ impl Tree {
         };
         let root = push(0, zones.replica_count, zones.replica_count, None);
         for datacenter in &zones.datacenters {
-            let above = push(root, datacenter.bounds.low, datacenter.bounds.high, None);
+            let zone = push(root, datacenter.bounds.low, datacenter.bounds.high, None);
             for rack in &zones.racks[datacenter.racks.clone()] {
-                let above = push(above, rack.bounds.low, rack.bounds.high, None);
+                let zone = push(zone, rack.bounds.low, rack.bounds.high, None);
                 for index in rack.nodes.clone() {
-                    push(above, 0, 1, Some((u64::from(zones.nodes[index].weight), index)));
+                    push(zone, 0, 1, Some((u64::from(zones.nodes[index].weight), index)));
                 }
             }
         }
-        for at in (0..vertices.len()).rev() {
-            let end = vertices[at].end.max(at + 1);
-            vertices[at].end = end;
-            let parent = vertices[at].parent;
+        for vertex_index in (0..vertices.len()).rev() {
+            let end = vertices[vertex_index].end.max(vertex_index + 1);
+            vertices[vertex_index].end = end;
+            let parent = vertices[vertex_index].parent;
             vertices[parent].end = vertices[parent].end.max(end);
         }
         let shares = vec![FairShare { numerator: 0, denominator: 1 }; zones.nodes.len()];
@@ -99,29 +99,29 @@ impl Tree {
     }
 
     /// Distributes `total` replicas among the nodes below the zone `root`.
-    fn distribute(&mut self, top: usize, total: u64) {
-        let end = self.vertices[top].end;
-        self.vertices[top + 1..end].iter_mut().for_each(|vertex| vertex.fixed = None);
+    fn distribute(&mut self, root: usize, total: u64) {
+        let end = self.vertices[root].end;
+        self.vertices[root + 1..end].iter_mut().for_each(|vertex| vertex.fixed = None);
         // This terminates because every iteration but the last fixes a vertex.
-        while self.refine_level(top, total) {}
-        let (rest, weight) = self.unfixed(top, total);
-        let mut at = top + 1;
-        while at < end {
-            let vertex = &self.vertices[at];
+        while self.refine_level(root, total) {}
+        let (unfixed_amount, weight) = self.unfixed_totals(root, total);
+        let mut vertex_index = root + 1;
+        while vertex_index < end {
+            let vertex = &self.vertices[vertex_index];
             match (vertex.fixed, vertex.node) {
-                (None, None) => at += 1,
-                (None, Some((own, index))) => {
-                    self.shares[index] = FairShare { numerator: own * rest, denominator: weight };
-                    at += 1;
+                (None, None) => vertex_index += 1,
+                (None, Some((node_weight, index))) => {
+                    self.shares[index] = FairShare { numerator: node_weight * unfixed_amount, denominator: weight };
+                    vertex_index += 1;
                 }
                 (Some(amount), Some((_, index))) => {
                     self.shares[index] = FairShare { numerator: amount, denominator: 1 };
-                    at += 1;
+                    vertex_index += 1;
                 }
                 (Some(amount), None) => {
                     let next = vertex.end;
-                    self.distribute(at, amount);
-                    at = next;
+                    self.distribute(vertex_index, amount);
+                    vertex_index = next;
                 }
             }
         }
@@ -129,56 +129,56 @@ impl Tree {
 
     /// Returns the part of `total` that is not fixed, and the total weight of the nodes that share
     /// it.
-    fn unfixed(&self, top: usize, total: u64) -> (u64, u64) {
-        let (mut rest, mut weight) = (total, 0);
-        let mut at = top + 1;
-        while at < self.vertices[top].end {
-            let vertex = &self.vertices[at];
+    fn unfixed_totals(&self, root: usize, total: u64) -> (u64, u64) {
+        let (mut unfixed_amount, mut weight) = (total, 0);
+        let mut vertex_index = root + 1;
+        while vertex_index < self.vertices[root].end {
+            let vertex = &self.vertices[vertex_index];
             if let Some(amount) = vertex.fixed {
-                rest -= amount;
-                at = vertex.end;
+                unfixed_amount -= amount;
+                vertex_index = vertex.end;
                 continue;
             }
             weight += vertex.node.map_or(0, |(weight, _)| weight);
-            at += 1;
+            vertex_index += 1;
         }
-        (rest, weight)
+        (unfixed_amount, weight)
     }
 
     /// Estimates the level and fixes the vertices that must end at a bound. Returns false once the
     /// level is exact.
-    fn refine_level(&mut self, top: usize, total: u64) -> bool {
-        let (rest, weight) = self.unfixed(top, total);
+    fn refine_level(&mut self, root: usize, total: u64) -> bool {
+        let (unfixed_amount, weight) = self.unfixed_totals(root, total);
         if weight == 0 {
-            debug_assert_eq!(rest, 0, "the bounds must admit the total");
+            debug_assert_eq!(unfixed_amount, 0, "the bounds must admit the total");
             return false;
         }
-        let end = self.vertices[top].end;
+        let end = self.vertices[root].end;
         // The amount below each vertex before its own bounds apply, in units of 1 / `weight`.
-        let mut sums = vec![0u64; end - top];
-        for at in (top + 1..end).rev() {
-            let vertex = &self.vertices[at];
-            if let Some((own, _)) = vertex.node {
-                sums[at - top] = own * rest;
+        let mut sums = vec![0u64; end - root];
+        for vertex_index in (root + 1..end).rev() {
+            let vertex = &self.vertices[vertex_index];
+            if let Some((node_weight, _)) = vertex.node {
+                sums[vertex_index - root] = node_weight * unfixed_amount;
             }
-            let held = match vertex.fixed {
+            let clamped_amount = match vertex.fixed {
                 Some(amount) => amount * weight,
-                None => sums[at - top].clamp(vertex.low * weight, vertex.high * weight),
+                None => sums[vertex_index - root].clamp(vertex.low * weight, vertex.high * weight),
             };
-            sums[vertex.parent - top] += held;
+            sums[vertex.parent - root] += clamped_amount;
         }
         let order = sums[0].cmp(&(total * weight));
-        self.fix_at_bounds(top, order, &sums, weight);
+        self.fix_at_bounds(root, order, &sums, weight);
         order != Ordering::Equal
     }
 
     /// Fixes the topmost vertices that must stay at a bound. `order` compares the clamped sum with
     /// the required total.
-    fn fix_at_bounds(&mut self, top: usize, order: Ordering, sums: &[u64], weight: u64) {
-        let mut at = top + 1;
-        while at < self.vertices[top].end {
-            let vertex = &mut self.vertices[at];
-            let sum = sums[at - top];
+    fn fix_at_bounds(&mut self, root: usize, order: Ordering, sums: &[u64], weight: u64) {
+        let mut vertex_index = root + 1;
+        while vertex_index < self.vertices[root].end {
+            let vertex = &mut self.vertices[vertex_index];
+            let sum = sums[vertex_index - root];
             if vertex.fixed.is_none() {
                 if order != Ordering::Greater && sum > vertex.high * weight {
                     vertex.fixed = Some(vertex.high);
@@ -186,7 +186,7 @@ impl Tree {
                     vertex.fixed = Some(vertex.low);
                 }
             }
-            at = if vertex.fixed.is_some() { vertex.end } else { at + 1 };
+            vertex_index = if vertex.fixed.is_some() { vertex.end } else { vertex_index + 1 };
         }
     }
 }
@@ -206,7 +206,7 @@ mod tests {
             })
             .collect();
         let zones = Zones::new(&nodes, &ReplicationFactor::Total(factor)).unwrap();
-        fair_shares(&zones, 1024).iter().map(|fair| fair.value() / 1024.0).collect()
+        fair_shares(&zones, 1024).iter().map(|share| share.value() / 1024.0).collect()
     }
 
     #[test]

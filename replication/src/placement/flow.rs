@@ -73,13 +73,13 @@ impl Network {
         self.build_adjacency();
         self.potentials = vec![0; self.vertex_count];
         self.levels = vec![UNREACHED; self.vertex_count];
-        let mut sent = 0;
+        let mut total_flow = 0;
         while self.update_potentials(source, sink) {
             while self.build_levels(source, sink) {
-                sent += self.blocking_flow(source, sink);
+                total_flow += self.blocking_flow(source, sink);
             }
         }
-        sent
+        total_flow
     }
 
     /// Groups the edges by tail vertex, keeping their insertion order.
@@ -139,10 +139,10 @@ impl Network {
                         reduced >= 0,
                         "the potentials must keep reduced costs non-negative"
                     );
-                    let through = distance as i32 + reduced;
-                    if through < distances[head] {
-                        distances[head] = through;
-                        let bucket = through as usize;
+                    let new_distance = distance as i32 + reduced;
+                    if new_distance < distances[head] {
+                        distances[head] = new_distance;
+                        let bucket = new_distance as usize;
                         if buckets.len() <= bucket {
                             buckets.resize(bucket + 1, Vec::new());
                         }
@@ -152,12 +152,12 @@ impl Network {
             }
             distance += 1;
         }
-        let reached = distances[sink];
-        if reached == i32::MAX {
+        let sink_distance = distances[sink];
+        if sink_distance == i32::MAX {
             return false;
         }
         for (potential, distance) in self.potentials.iter_mut().zip(distances) {
-            *potential += min(distance, reached);
+            *potential += min(distance, sink_distance);
         }
         true
     }
@@ -169,10 +169,10 @@ impl Network {
         self.levels[source] = 0;
         let mut queue = Vec::with_capacity(self.vertex_count);
         queue.push(source as u32);
-        let mut at = 0;
-        while at < queue.len() && self.levels[sink] == UNREACHED {
-            let vertex = queue[at] as usize;
-            at += 1;
+        let mut queue_index = 0;
+        while queue_index < queue.len() && self.levels[sink] == UNREACHED {
+            let vertex = queue[queue_index] as usize;
+            queue_index += 1;
             for slot in self.starts[vertex]..self.starts[vertex + 1] {
                 let edge = self.outgoing[slot as usize] as usize;
                 let head = self.heads[edge] as usize;
@@ -192,12 +192,12 @@ impl Network {
     fn blocking_flow(&mut self, source: usize, sink: usize) -> u64 {
         self.cursors.clear();
         self.cursors.extend_from_slice(&self.starts[..self.vertex_count]);
-        let mut sent = 0;
+        let mut total_flow = 0;
         let mut path: Vec<u32> = Vec::new();
         let mut vertex = source;
         loop {
             if vertex == sink {
-                sent += self.augment(&mut path);
+                total_flow += self.augment(&mut path);
                 vertex = path.last().map_or(source, |&edge| self.heads[edge as usize] as usize);
                 continue;
             }
@@ -210,7 +210,7 @@ impl Network {
             self.levels[vertex] = UNREACHED;
             match path.pop() {
                 Some(edge) => vertex = self.heads[edge as usize ^ 1] as usize,
-                None => return sent,
+                None => return total_flow,
             }
         }
     }
@@ -266,10 +266,10 @@ mod tests {
                 balance[head] += i64::from(amount);
                 cost += i64::from(unit_cost) * i64::from(amount);
             }
-            let sent = balance[vertices - 1];
-            let is_conserved = balance[1..vertices - 1].iter().all(|&b| b == 0);
-            if is_conserved && (sent > best.0 || (sent == best.0 && cost < best.1)) {
-                best = (sent, cost);
+            let total_flow = balance[vertices - 1];
+            let is_conserved = balance[1..vertices - 1].iter().all(|&net_flow| net_flow == 0);
+            if is_conserved && (total_flow > best.0 || (total_flow == best.0 && cost < best.1)) {
+                best = (total_flow, cost);
             }
             let mut digit = 0;
             loop {
@@ -290,20 +290,20 @@ mod tests {
     fn flow_matches_brute_force_optimum() {
         // Compare the value and cost with a brute-force search on small random networks.
         let mut state = 7u64;
-        let mut draw = |below: u64| {
+        let mut random_below = |bound: u64| {
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
-            state % below
+            state % bound
         };
-        let mut moved = 0;
+        let mut flow_sum = 0;
         for _ in 0..1000 {
-            let vertices = 4 + draw(3) as usize;
+            let vertices = 4 + random_below(3) as usize;
             let edges: Vec<_> = (0..11)
                 .map(|_| {
-                    let tail = draw(vertices as u64 - 1) as usize;
-                    let head = 1 + draw(vertices as u64 - 1) as usize;
-                    (tail, head, 1 + u32::from(draw(8) == 0), draw(3) as i8)
+                    let tail = random_below(vertices as u64 - 1) as usize;
+                    let head = 1 + random_below(vertices as u64 - 1) as usize;
+                    (tail, head, 1 + u32::from(random_below(8) == 0), random_below(3) as i8)
                 })
                 .filter(|(tail, head, ..)| tail != head)
                 .collect();
@@ -311,12 +311,12 @@ mod tests {
             for &(tail, head, capacity, cost) in &edges {
                 network.add_edge(tail, head, capacity, cost);
             }
-            let sent = network.run(0, vertices - 1) as i64;
+            let total_flow = network.run(0, vertices - 1) as i64;
             let cost = edges.iter().enumerate();
-            let cost: i64 = cost.map(|(i, e)| i64::from(e.3) * i64::from(network.flow(i))).sum();
-            assert_eq!((sent, cost), brute_force(&edges, vertices), "{edges:?}");
-            moved += sent;
+            let cost: i64 = cost.map(|(index, edge)| i64::from(edge.3) * i64::from(network.flow(index))).sum();
+            assert_eq!((total_flow, cost), brute_force(&edges, vertices), "{edges:?}");
+            flow_sum += total_flow;
         }
-        assert!(moved > 200, "the random networks carry too little flow to test the solver");
+        assert!(flow_sum > 200, "the random networks carry too little flow to test the solver");
     }
 }

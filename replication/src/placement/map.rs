@@ -64,11 +64,11 @@ impl Placement {
             return invalid(format!("expected {expected} node ids, got {}", replicas.len()));
         }
         for (tablet, list) in replicas.chunks_exact(usize::from(replica_count)).enumerate() {
-            let is_duplicate = |at: &usize| list[..*at].contains(&list[*at]);
-            if let Some(at) = (1..list.len()).find(is_duplicate) {
+            let is_duplicate = |index: &usize| list[..*index].contains(&list[*index]);
+            if let Some(index) = (1..list.len()).find(is_duplicate) {
                 return invalid(format!(
                     "node {} appears twice in the list of t{tablet}",
-                    list[at]
+                    list[index]
                 ));
             }
         }

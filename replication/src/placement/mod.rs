@@ -139,15 +139,15 @@ pub struct Request<'a> {
 pub fn place(request: &Request<'_>) -> Result<Placement> {
     let zones = Zones::new(request.nodes, request.factor)?;
     let tablet_count = request.tablets.count();
-    let held_count = request.holders.len();
-    if held_count != 0 && held_count != tablet_count as usize {
+    let current_tablet_count = request.holders.len();
+    if current_tablet_count != 0 && current_tablet_count != tablet_count as usize {
         let detail =
-            format!("cannot change the number of tablets from {held_count} to {tablet_count}");
+            format!("cannot change the number of tablets from {current_tablet_count} to {tablet_count}");
         return Err(Error::invalid_setting("tablets", detail));
     }
-    let pairs = zones.nodes.len() as u64 * u64::from(tablet_count);
-    if pairs > PAIR_COUNT_MAX {
-        let detail = format!("must be at most {PAIR_COUNT_MAX}, got {pairs}");
+    let pair_count = zones.nodes.len() as u64 * u64::from(tablet_count);
+    if pair_count > PAIR_COUNT_MAX {
+        let detail = format!("must be at most {PAIR_COUNT_MAX}, got {pair_count}");
         return Err(Error::invalid_setting("tablets x nodes", detail));
     }
     let shares = fair_share::fair_shares(&zones, tablet_count);

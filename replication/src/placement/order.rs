@@ -27,13 +27,13 @@ pub(super) fn preference_lists(
     zones: &Zones,
     tablets: Tablets,
     mut holders: Vec<Vec<u16>>,
-    before: &[&[NodeId]],
+    previous: &[&[NodeId]],
 ) -> Vec<NodeId> {
     let width = zones.replica_count as usize;
     let mut lists = vec![NodeId(0); holders.len() * width];
     for position in 0..width {
         let chosen = choose_for_position(zones, tablets, &holders, |tablet| {
-            before.get(tablet.0 as usize).and_then(|list| list.get(position).copied())
+            previous.get(tablet.0 as usize).and_then(|list| list.get(position).copied())
         });
         for (tablet, node) in chosen.into_iter().enumerate() {
             lists[tablet * width + position] = zones.nodes[usize::from(node)].id;
@@ -49,17 +49,17 @@ fn choose_for_position(
     zones: &Zones,
     tablets: Tablets,
     holders: &[Vec<u16>],
-    before: impl Fn(TabletId) -> Option<NodeId>,
+    previous: impl Fn(TabletId) -> Option<NodeId>,
 ) -> Vec<u16> {
     let node_count = zones.nodes.len();
     let first_tablet = FIRST_NODE + node_count;
     let mut network = Network::new(first_tablet + holders.len());
-    let mut held = vec![0u32; node_count];
+    let mut replica_count = vec![0u32; node_count];
     let mut choices = Vec::new();
     for tablet in shuffled_tablets(tablets) {
         let index = tablet.0 as usize;
         network.add_edge(SOURCE, first_tablet + index, 1, 0);
-        let before = before(tablet);
+        let previous = previous(tablet);
         let mut candidates = holders[index].clone();
         candidates.sort_by_cached_key(|&node| {
             // Use a different salt than `assign`, so that the order is independent of the
@@ -67,28 +67,28 @@ fn choose_for_position(
             tablet_hash(tablet, !zones.nodes[usize::from(node)].id.0)
         });
         for node in candidates {
-            let at = usize::from(node);
-            held[at] += 1;
-            let cost = i8::from(before.is_some_and(|id| id != zones.nodes[at].id));
+            let node_index = usize::from(node);
+            replica_count[node_index] += 1;
+            let cost = i8::from(previous.is_some_and(|id| id != zones.nodes[node_index].id));
             choices.push((
                 index,
                 node,
-                network.add_edge(first_tablet + index, FIRST_NODE + at, 1, cost),
+                network.add_edge(first_tablet + index, FIRST_NODE + node_index, 1, cost),
             ));
         }
     }
-    let remaining = holders.first().map_or(1, |holders| holders.len() as u32);
+    let positions_left = holders.first().map_or(1, |holders| holders.len() as u32);
     let mut spare = holders.len() as u32;
-    for (index, held) in held.into_iter().enumerate() {
+    for (index, replica_count) in replica_count.into_iter().enumerate() {
         let node = FIRST_NODE + index;
-        network.add_edge(node, SINK, held / remaining, 0);
-        network.add_edge(node, SPARE, u32::from(held % remaining > 0), 0);
-        spare -= held / remaining;
+        network.add_edge(node, SINK, replica_count / positions_left, 0);
+        network.add_edge(node, SPARE, u32::from(replica_count % positions_left > 0), 0);
+        spare -= replica_count / positions_left;
     }
     network.add_edge(SPARE, SINK, spare, 0);
-    let sent = network.run(SOURCE, SINK);
+    let total_flow = network.run(SOURCE, SINK);
     assert_eq!(
-        sent,
+        total_flow,
         holders.len() as u64,
         "an equal split among the replicas is a feasible flow, so a full flow must exist"
     );

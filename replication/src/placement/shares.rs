@@ -66,10 +66,10 @@ impl Shares {
     pub fn of(placement: &Placement, nodes: &[Node], factor: &ReplicationFactor) -> Result<Shares> {
         let zones = Zones::new(nodes, factor)?;
         let tablet_count = placement.tablets().count();
-        let mut held: HashMap<NodeId, (u32, u32)> = HashMap::new();
+        let mut counts: HashMap<NodeId, (u32, u32)> = HashMap::new();
         for (_, list) in placement.lists() {
             for (position, node) in list.iter().enumerate() {
-                let (replicas, primaries) = held.entry(*node).or_default();
+                let (replicas, primaries) = counts.entry(*node).or_default();
                 *replicas += 1;
                 *primaries += u32::from(position == 0);
             }
@@ -78,17 +78,17 @@ impl Shares {
             .nodes
             .iter()
             .map(|node| node.id)
-            .zip(fair_shares(&zones, tablet_count).into_iter().map(|fair| fair.value()))
+            .zip(fair_shares(&zones, tablet_count).into_iter().map(|share| share.value()))
             .collect();
         let by_weight = shares_by_weight(nodes, factor, tablet_count, &ideals);
         let mut shares = Vec::new();
         for node in nodes {
-            let (replicas, primaries) = held.remove(&node.id).unwrap_or_default();
+            let (replicas, primaries) = counts.remove(&node.id).unwrap_or_default();
             let ideal = ideals.get(&node.id).copied().unwrap_or(0.0);
             let by_weight = by_weight.get(&node.id).copied().unwrap_or(0.0);
             shares.push(Share { node: node.clone(), replicas, primaries, ideal, by_weight });
         }
-        shares.extend(held.into_iter().map(|(id, (replicas, primaries))| Share {
+        shares.extend(counts.into_iter().map(|(id, (replicas, primaries))| Share {
             node: Node::new(id, 0, "", ""),
             replicas,
             primaries,
@@ -156,7 +156,7 @@ impl fmt::Display for Shares {
         };
         let datacenter_width = width("datacenter", |share| &share.node.datacenter);
         let rack_width = width("rack", |share| &share.node.rack);
-        let fullest = self.nodes.iter().map(|share| share.replicas).max().unwrap_or(0).max(1);
+        let replicas_max = self.nodes.iter().map(|share| share.replicas).max().unwrap_or(0).max(1);
         writeln!(
             f,
             "{:<datacenter_width$}  {:<rack_width$}  {:>6}  {:>7}  {:>9}  {:>8}  {:>9}   {:>6}",
@@ -165,7 +165,7 @@ impl fmt::Display for Shares {
         let (mut previous_zone, mut has_constrained) = (None, false);
         for share in &self.nodes {
             let zone = (&share.node.datacenter, &share.node.rack);
-            let repeated = previous_zone == Some(zone);
+            let is_same_rack = previous_zone == Some(zone);
             let datacenter = match previous_zone {
                 Some((datacenter, _)) if datacenter == zone.0 => "",
                 _ => zone.0,
@@ -180,13 +180,13 @@ impl fmt::Display for Shares {
             let row = format!(
                 "{datacenter:<datacenter_width$}  {:<rack_width$}  {:>6}  {:>7}  {:>9}  {:>8}  \
                  {:>9.1}{mark}  {error:>6}  {}",
-                if repeated { "" } else { zone.1.as_str() },
+                if is_same_rack { "" } else { zone.1.as_str() },
                 share.node.id.to_string(),
                 share.node.weight,
                 share.primaries,
                 share.replicas,
                 share.ideal,
-                bar(f64::from(share.replicas) / f64::from(fullest)),
+                bar(f64::from(share.replicas) / f64::from(replicas_max)),
             );
             writeln!(f, "{}", row.trim_end())?;
         }

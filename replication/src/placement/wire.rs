@@ -101,8 +101,8 @@ impl Placement {
         let Some((header, mut rest)) = body.split_at_checked(HEADER_BYTES) else {
             return Err(malformed(format!("truncated at {} bytes", bytes.len())));
         };
-        let u16_at = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
-        let u32_at = |at: usize| u32::from(u16_at(at)) | u32::from(u16_at(at + 2)) << 16;
+        let u16_at = |offset: usize| u16::from_le_bytes([header[offset], header[offset + 1]]);
+        let u32_at = |offset: usize| u32::from(u16_at(offset)) | u32::from(u16_at(offset + 2)) << 16;
         if header[..4] != MAGIC {
             return Err(malformed("bad magic number"));
         }
@@ -124,15 +124,15 @@ impl Placement {
                 format!("counts out of range: {replica_count} replicas on {node_count} nodes");
             return Err(malformed(detail));
         }
-        let slots = u64::from(tablets.count()) * u64::from(replica_count);
-        if rest.len() as u64 != u64::from(node_count) * 8 + slots * 2 {
+        let replica_total = u64::from(tablets.count()) * u64::from(replica_count);
+        if rest.len() as u64 != u64::from(node_count) * 8 + replica_total * 2 {
             return Err(malformed(format!(
-                "the length of {} bytes does not match {node_count} nodes and {slots} replicas",
+                "the length of {} bytes does not match {node_count} nodes and {replica_total} replicas",
                 bytes.len()
             )));
         }
         let nodes = take_nodes(&mut rest, node_count as usize)?;
-        let replicas = lists(rest, &nodes)?;
+        let replicas = decode_lists(rest, &nodes)?;
         Placement::from_lists(tablets, replica_count, replicas)
             .map_err(|error| malformed(error.to_string()))
     }
@@ -140,8 +140,8 @@ impl Placement {
 
 /// Decodes `count` node ids from the front of `rest`, which must be long enough.
 fn take_nodes(rest: &mut &[u8], count: usize) -> Result<Vec<NodeId>> {
-    let (ids, lists) = rest.split_at(count * 8);
-    *rest = lists;
+    let (ids, tail) = rest.split_at(count * 8);
+    *rest = tail;
     let (ids, _) = ids.as_chunks::<8>();
     let nodes: Vec<NodeId> = ids.iter().map(|id| NodeId(u64::from_le_bytes(*id))).collect();
     if nodes.windows(2).any(|pair| pair[0] >= pair[1]) {
@@ -151,7 +151,7 @@ fn take_nodes(rest: &mut &[u8], count: usize) -> Result<Vec<NodeId>> {
 }
 
 /// Decodes the replica lists, mapping each index to its node id.
-fn lists(bytes: &[u8], nodes: &[NodeId]) -> Result<Vec<NodeId>> {
+fn decode_lists(bytes: &[u8], nodes: &[NodeId]) -> Result<Vec<NodeId>> {
     let (indices, _) = bytes.as_chunks::<2>();
     let mut used = vec![false; nodes.len()];
     let mut replicas = Vec::with_capacity(indices.len());
@@ -166,8 +166,8 @@ fn lists(bytes: &[u8], nodes: &[NodeId]) -> Result<Vec<NodeId>> {
         used[index] = true;
         replicas.push(node);
     }
-    if let Some(idle) = used.iter().position(|used| !used) {
-        return Err(malformed(format!("node {} is listed but holds no replica", nodes[idle])));
+    if let Some(unused_index) = used.iter().position(|used| !used) {
+        return Err(malformed(format!("node {} is listed but holds no replica", nodes[unused_index])));
     }
     Ok(replicas)
 }

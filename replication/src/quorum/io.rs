@@ -9,14 +9,14 @@ use super::peer_requests::{PeerRequests, Requester};
 use crate::base::id_map::IdMap;
 use crate::base::ids::NodeId;
 use crate::engine::EngineContext;
-use crate::store::{Call, Change, Reply, StoreError};
+use crate::store::{StoreRequest, Change, StoreResponse, StoreError};
 
 /// The store's reply to a call.
-pub(crate) type StoreResult = Result<Reply, StoreError>;
+pub(crate) type StoreResult = Result<StoreResponse, StoreError>;
 
 /// Returns a call that completes when all earlier writes are synced to disk.
-pub(crate) fn sync_call() -> Call {
-    Call::Write { changes: Vec::new(), is_synced: true }
+pub(crate) fn sync_call() -> StoreRequest {
+    StoreRequest::Write { changes: Vec::new(), is_synced: true }
 }
 
 /// The id sequence and the request tables that all parts of the engine share.
@@ -34,8 +34,8 @@ impl Io {
     /// Ids must not repeat across restarts, or a late response could match a new request. The
     /// ranges do not overlap because incarnation numbers are seconds apart unless the process was
     /// short-lived. The restart tests check this; the simulator would need many hundreds of runs.
-    pub(crate) fn start(&mut self, scope: &EngineContext<'_>) {
-        self.last_id = scope.identity.process() << 24;
+    pub(crate) fn start(&mut self, cx: &EngineContext<'_>) {
+        self.last_id = cx.identity.process() << 24;
     }
 
     pub(crate) fn next_id(&mut self) -> u64 {
@@ -45,22 +45,22 @@ impl Io {
 
     /// Writes to the store without syncing and ignores the result. Use it only for changes whose
     /// loss a later retry or repair round makes up for.
-    pub(crate) fn write_detached(&mut self, scope: &mut EngineContext<'_>, changes: Vec<Change>) {
+    pub(crate) fn write_detached(&mut self, cx: &mut EngineContext<'_>, changes: Vec<Change>) {
         let token = self.next_id();
         self.detached_writes.pending.insert(token, ());
-        scope.store(token, Call::Write { changes, is_synced: false });
+        cx.store(token, StoreRequest::Write { changes, is_synced: false });
     }
 
     /// Sends a request with retransmission and returns its id. `build_message` receives that id.
     pub(crate) fn request(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         peer: NodeId,
         requester: Requester,
-        message: impl FnOnce(u64) -> Message,
+        build_message: impl FnOnce(u64) -> Message,
     ) -> u64 {
         let id = self.next_id();
-        self.peer_requests.send(scope, id, peer, requester, message(id).encode());
+        self.peer_requests.send(cx, id, peer, requester, build_message(id).encode());
         id
     }
 }
@@ -81,14 +81,14 @@ impl<T> StoreCalls<T> {
     /// Issues `call` under a new token.
     pub(crate) fn issue(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
-        then: T,
-        call: Call,
+        continuation: T,
+        call: StoreRequest,
     ) {
         let token = io.next_id();
-        self.pending.insert(token, then);
-        scope.store(token, call);
+        self.pending.insert(token, continuation);
+        cx.store(token, call);
     }
 
     pub(crate) fn get(&self, token: u64) -> Option<&T> {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 pub(crate) fn required_count(level: Level, count: usize) -> usize {
     match level {
         Level::Any => 1,
-        Level::Count(wanted) => usize::from(wanted),
+        Level::Count(required) => usize::from(required),
         Level::All => count,
         Level::Quorum | Level::Linearizable | Level::LocalQuorum | Level::EachQuorum => {
             count / 2 + 1
@@ -26,41 +26,41 @@ pub(crate) fn is_reached<'a>(
     level: Level,
     replicas: &[NodeId],
     datacenter: impl Fn(NodeId) -> Option<&'a str>,
-    own: Option<&str>,
-    holds: impl Fn(NodeId) -> bool,
+    local_datacenter: Option<&str>,
+    predicate: impl Fn(NodeId) -> bool,
 ) -> bool {
     if !matches!(level, Level::LocalQuorum | Level::EachQuorum) {
-        return replicas.iter().filter(|node| holds(**node)).count()
+        return replicas.iter().filter(|node| predicate(**node)).count()
             >= required_count(level, replicas.len());
     }
     // Per datacenter: the number of replicas, and the number that match `predicate`.
-    let mut zones: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-    let mut removed = 0;
+    let mut counts_by_datacenter: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+    let mut removed_count = 0;
     for node in replicas {
         match datacenter(*node) {
             Some(name) => {
-                let zone = zones.entry(name).or_default();
-                *zone = (zone.0 + 1, zone.1 + usize::from(holds(*node)));
+                let counts = counts_by_datacenter.entry(name).or_default();
+                *counts = (counts.0 + 1, counts.1 + usize::from(predicate(*node)));
             }
-            None => removed += 1,
+            None => removed_count += 1,
         }
     }
-    let enough = |zone: &(usize, usize)| zone.1 >= required_count(level, zone.0 + removed);
+    let has_quorum = |counts: &(usize, usize)| counts.1 >= required_count(level, counts.0 + removed_count);
     match level {
-        Level::LocalQuorum => own.and_then(|own| zones.get(own)).is_some_and(enough),
-        _ => !zones.is_empty() && zones.values().all(enough),
+        Level::LocalQuorum => local_datacenter.and_then(|local_datacenter| counts_by_datacenter.get(local_datacenter)).is_some_and(has_quorum),
+        _ => !counts_by_datacenter.is_empty() && counts_by_datacenter.values().all(has_quorum),
     }
 }
 
 /// Evaluates [`is_reached`] with this node as the coordinator.
 pub(crate) fn is_satisfied(
-    scope: &EngineContext<'_>,
+    cx: &EngineContext<'_>,
     level: Level,
     replicas: &[NodeId],
-    holds: impl Fn(NodeId) -> bool,
+    predicate: impl Fn(NodeId) -> bool,
 ) -> bool {
-    let own = if level == Level::LocalQuorum { scope.datacenter(scope.node) } else { None };
-    is_reached(level, replicas, |node| scope.datacenter(node), own, holds)
+    let local_datacenter = if level == Level::LocalQuorum { cx.datacenter(cx.node) } else { None };
+    is_reached(level, replicas, |node| cx.datacenter(node), local_datacenter, predicate)
 }
 
 /// Returns true if the replicas that match `predicate` intersect every majority, so that together
@@ -68,10 +68,10 @@ pub(crate) fn is_satisfied(
 pub(crate) fn intersects_quorums(
     level: Level,
     replicas: &[NodeId],
-    holds: impl Fn(NodeId) -> bool,
+    predicate: impl Fn(NodeId) -> bool,
 ) -> bool {
     !matches!(level, Level::LocalQuorum | Level::EachQuorum)
-        && replicas.iter().filter(|node| holds(**node)).count()
+        && replicas.iter().filter(|node| predicate(**node)).count()
             > replicas.len() - required_count(Level::Quorum, replicas.len())
 }
 
@@ -101,9 +101,9 @@ mod tests {
         let replicas: Vec<NodeId> = (0..5).map(NodeId).collect();
         for count in 1..=5 {
             let replicas = &replicas[..count];
-            let reached = |holding: u32| {
-                let holds = |node: NodeId| holding & (1 << node.0) != 0;
-                is_reached(Level::Quorum, replicas, |_| None, None, holds)
+            let reached = |matching: u32| {
+                let predicate = |node: NodeId| matching & (1 << node.0) != 0;
+                is_reached(Level::Quorum, replicas, |_| None, None, predicate)
             };
             let quorums: Vec<u32> = (0..1 << count).filter(|set| reached(*set)).collect();
             for a in &quorums {
@@ -116,8 +116,8 @@ mod tests {
     fn datacenters_are_counted_separately() {
         let replicas: Vec<NodeId> = (0..6).map(NodeId).collect();
         let datacenter = |node: NodeId| Some(if node.0 < 3 { "east" } else { "west" });
-        let reached = |level, own, holding: &[u64]| {
-            is_reached(level, &replicas, datacenter, Some(own), |node| holding.contains(&node.0))
+        let reached = |level, local_datacenter, matching: &[u64]| {
+            is_reached(level, &replicas, datacenter, Some(local_datacenter), |node| matching.contains(&node.0))
         };
         assert!(reached(Level::LocalQuorum, "east", &[0, 1]));
         assert!(!reached(Level::LocalQuorum, "west", &[0, 1, 2]));
@@ -127,9 +127,9 @@ mod tests {
         assert!(!reached(Level::Quorum, "east", &[0, 1, 2]));
         // Node 0 was removed and may have been in either datacenter.
         let datacenter = |node: NodeId| datacenter(node).filter(|_| node.0 > 0);
-        let reached = |level, holding: &[u64]| {
-            let holds = |node: NodeId| holding.contains(&node.0);
-            is_reached(level, &replicas, datacenter, Some("east"), holds)
+        let reached = |level, matching: &[u64]| {
+            let predicate = |node: NodeId| matching.contains(&node.0);
+            is_reached(level, &replicas, datacenter, Some("east"), predicate)
         };
         assert!(
             reached(Level::LocalQuorum, &[1, 2]) && reached(Level::EachQuorum, &[1, 2, 3, 4, 5])

@@ -63,7 +63,7 @@ pub(crate) struct Transition {
     /// The amount to add to the digest of the key's Merkle leaf.
     pub(crate) digest_delta: u64,
     /// Whether the old and the new record belong in the tombstone index.
-    pub(crate) tombstones: (bool, bool),
+    pub(crate) tombstone_flags: (bool, bool),
     /// Checksum of the other fields, the key and the new record. The fast path relies on it instead
     /// of decoding the record.
     pub(crate) checksum: u64,
@@ -75,22 +75,22 @@ impl Transition {
     pub(crate) fn new(
         old_hash: u64,
         digest_delta: u64,
-        tombstones: (bool, bool),
-        to: &(Bytes, Bytes),
+        tombstone_flags: (bool, bool),
+        new_record: &(Bytes, Bytes),
     ) -> Transition {
-        let transition = Transition { old_hash, digest_delta, tombstones, checksum: 0 };
-        Transition { checksum: transition.compute_checksum(to), ..transition }
+        let transition = Transition { old_hash, digest_delta, tombstone_flags, checksum: 0 };
+        Transition { checksum: transition.compute_checksum(new_record), ..transition }
     }
 
     /// Returns true if the checksum matches this key and record.
-    pub(crate) fn matches(&self, to: &(Bytes, Bytes)) -> bool {
-        self.checksum == self.compute_checksum(to)
+    pub(crate) fn matches(&self, new_record: &(Bytes, Bytes)) -> bool {
+        self.checksum == self.compute_checksum(new_record)
     }
 
     fn compute_checksum(&self, (key, record): &(Bytes, Bytes)) -> u64 {
-        let tombstones = u64::from(self.tombstones.0) * 2 + u64::from(self.tombstones.1);
-        let numbers = self.old_hash ^ self.digest_delta.rotate_left(17) ^ tombstones;
-        xxh3_64_with_seed(record, xxh3_64_with_seed(key, numbers))
+        let tombstone_flags = u64::from(self.tombstone_flags.0) * 2 + u64::from(self.tombstone_flags.1);
+        let seed = self.old_hash ^ self.digest_delta.rotate_left(17) ^ tombstone_flags;
+        xxh3_64_with_seed(record, xxh3_64_with_seed(key, seed))
     }
 }
 
@@ -118,7 +118,7 @@ pub(crate) enum Message {
     /// Asks a replica to coordinate a client's write. `incarnation` and `receiver_incarnation`
     /// identify the processes of the sender and the receiver; the latter is 0 if unknown. `sent_us`
     /// is on the sender's monotonic clock.
-    Forward { id: u64, incarnation: u64, sent_us: u64, write: Write, to: u64 },
+    Forward { id: u64, incarnation: u64, sent_us: u64, write: Write, receiver_incarnation: u64 },
     /// The response to `Forward`.
     Forwarded { id: u64, response: Response },
     /// Records to merge. Together with the sender's watermark, an empty record means that the key
@@ -141,7 +141,7 @@ pub(crate) enum Message {
     Fetched { id: u64, page: Option<RecordPage> },
     /// Requests Merkle digests. Each covers `width` leaves, starting at one of `first_leaves`.
     /// Leaves are numbered within the tablet.
-    Digest { id: u64, tablet: TabletId, firsts: Vec<u16>, width: u16 },
+    Digest { id: u64, tablet: TabletId, first_leaves: Vec<u16>, width: u16 },
     /// The response to `Digest`, with the watermark from before the digests were read.
     Digests { id: u64, digests: Vec<u64>, watermark: Watermark },
     /// Lists all keys and version hashes that the sender stores in a span.
@@ -152,7 +152,7 @@ pub(crate) enum Message {
     Compared {
         id: u64,
         records: Records,
-        wanted: Vec<Bytes>,
+        missing_keys: Vec<Bytes>,
         until: Option<Bytes>,
         watermark: Watermark,
     },
@@ -226,12 +226,12 @@ impl Message {
                 put_varint(bytes, *id);
                 bytes.push((u8::from(*is_synced) * IS_SYNCED) | (u8::from(*is_blind) * IS_BLIND));
                 put_records(bytes, records);
-                for Transition { old_hash, digest_delta, tombstones, checksum } in transitions {
+                for Transition { old_hash, digest_delta, tombstone_flags, checksum } in transitions {
                     let words = [*old_hash, *digest_delta].map(u64::to_le_bytes);
                     bytes.extend_from_slice(words.as_flattened());
                     bytes.push(
-                        (u8::from(tombstones.0) * WAS_TOMBSTONE)
-                            | (u8::from(tombstones.1) * IS_TOMBSTONE),
+                        (u8::from(tombstone_flags.0) * WAS_TOMBSTONE)
+                            | (u8::from(tombstone_flags.1) * IS_TOMBSTONE),
                     );
                     bytes.extend_from_slice(&checksum.to_le_bytes());
                 }
@@ -248,9 +248,9 @@ impl Message {
                     None => bytes.push(status.to_byte() | SIBLINGS_UNKNOWN),
                 }
             }
-            rare => {
+            message => {
                 bytes.push(POSTCARD);
-                let written = postcard::to_extend(rare, std::mem::take(bytes));
+                let written = postcard::to_extend(message, std::mem::take(bytes));
                 *bytes = written.expect("every message can be encoded");
             }
         }
@@ -266,8 +266,8 @@ impl Message {
             Some((&REPLICATED, rest)) => (take_replicated(bytes, rest), "Replicated"),
             Some((&REPLICATE_IF, rest)) => (take_replicate_if(bytes, rest), "ReplicateIf"),
             first => {
-                let found = first.map(|first| first.0);
-                return Err(malformed(format!("unknown message kind {found:?}")));
+                let tag = first.map(|first| first.0);
+                return Err(malformed(format!("unknown message kind {tag:?}")));
             }
         };
         message.ok_or_else(|| malformed(format!("{} bytes are not a valid {kind}", bytes.len())))
@@ -312,13 +312,13 @@ fn take_replicate_if(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let mut transitions = Transitions::with_capacity(records.len());
     for _ in &records {
         let (old_hash, digest_delta) = (take_u64(rest)?, take_u64(rest)?);
-        let tombstones =
-            take_u8(rest).filter(|tombstones| *tombstones <= WAS_TOMBSTONE | IS_TOMBSTONE)?;
-        let tombstones = (tombstones & WAS_TOMBSTONE != 0, tombstones & IS_TOMBSTONE != 0);
+        let tombstone_flags =
+            take_u8(rest).filter(|tombstone_flags| *tombstone_flags <= WAS_TOMBSTONE | IS_TOMBSTONE)?;
+        let tombstone_flags = (tombstone_flags & WAS_TOMBSTONE != 0, tombstone_flags & IS_TOMBSTONE != 0);
         transitions.push(Transition {
             old_hash,
             digest_delta,
-            tombstones,
+            tombstone_flags,
             checksum: take_u64(rest)?,
         });
     }
@@ -328,9 +328,9 @@ fn take_replicate_if(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
 }
 
 fn take_replicated(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
-    let (id, outcome) = (take_varint(&mut rest)?, take_u8(&mut rest)?);
-    let status = StoreStatus::from_byte(outcome & !(HAS_SIBLINGS | SIBLINGS_UNKNOWN))?;
-    let siblings = match outcome & (HAS_SIBLINGS | SIBLINGS_UNKNOWN) {
+    let (id, status_byte) = (take_varint(&mut rest)?, take_u8(&mut rest)?);
+    let status = StoreStatus::from_byte(status_byte & !(HAS_SIBLINGS | SIBLINGS_UNKNOWN))?;
+    let siblings = match status_byte & (HAS_SIBLINGS | SIBLINGS_UNKNOWN) {
         0 => Some(Records::new()),
         HAS_SIBLINGS => {
             Some(take_records(message, &mut rest).filter(|siblings| !siblings.is_empty())?)
@@ -389,12 +389,12 @@ mod tests {
             let is_blind = !is_synced;
             messages.push(Message::Replicate { id: 300, records, is_synced, watermark, is_blind });
         }
-        for tombstones in [(false, true), (true, false)] {
+        for tombstone_flags in [(false, true), (true, false)] {
             let records = vec![record(b"one", b"first"), record(b"two", b"")];
             let transition =
-                |old_hash| Transition::new(old_hash, u64::MAX - old_hash, tombstones, &records[0]);
+                |old_hash| Transition::new(old_hash, u64::MAX - old_hash, tombstone_flags, &records[0]);
             let transitions = [7, 8].map(transition).into_iter().collect();
-            let (is_synced, is_blind) = tombstones;
+            let (is_synced, is_blind) = tombstone_flags;
             messages.push(Message::ReplicateIf {
                 id: 300,
                 records,

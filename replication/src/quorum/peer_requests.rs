@@ -39,7 +39,7 @@ pub(crate) enum PeerResponse {
 #[derive(Debug)]
 pub(crate) struct Difference {
     pub(crate) records: Records,
-    pub(crate) wanted: Vec<Bytes>,
+    pub(crate) missing_keys: Vec<Bytes>,
     pub(crate) until: Option<Bytes>,
     pub(crate) watermark: Watermark,
 }
@@ -54,7 +54,7 @@ pub(crate) struct RoundReport {
 
 /// A request that got its response or timed out.
 #[derive(Debug)]
-pub(crate) struct Completed {
+pub(crate) struct CompletedRequest {
     pub(crate) id: u64,
     pub(crate) peer: NodeId,
     pub(crate) requester: Requester,
@@ -62,7 +62,7 @@ pub(crate) struct Completed {
     pub(crate) response: Option<PeerResponse>,
 }
 
-impl Completed {
+impl CompletedRequest {
     /// Returns the status, if the response was a `Replicated` message.
     pub(crate) fn status(&self) -> Option<StoreStatus> {
         match self.response {
@@ -96,15 +96,15 @@ impl PeerRequests {
     /// Sends an encoded request and starts tracking it.
     pub(crate) fn send(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         id: u64,
         peer: NodeId,
         requester: Requester,
         message: Vec<u8>,
     ) {
-        scope.send(peer, &message);
-        let resend_us = next_resend_us(scope, &message);
-        let deadline_us = scope.now.steady_us + TIMEOUT_US;
+        cx.send(peer, &message);
+        let resend_us = next_resend_us(cx, &message);
+        let deadline_us = cx.now.steady_us + TIMEOUT_US;
         self.pending
             .insert(id, PendingRequest { peer, message, requester, resend_us, deadline_us });
     }
@@ -115,25 +115,25 @@ impl PeerRequests {
         from: NodeId,
         id: u64,
         response: PeerResponse,
-    ) -> Option<Completed> {
+    ) -> Option<CompletedRequest> {
         let requester = self.pending.get(&id).filter(|request| request.peer == from)?.requester;
         self.pending.remove(&id);
-        Some(Completed { id, peer: from, requester, response: Some(response) })
+        Some(CompletedRequest { id, peer: from, requester, response: Some(response) })
     }
 
     /// Retransmits the requests that are due, and returns those that have timed out.
-    pub(crate) fn tick(&mut self, scope: &mut EngineContext<'_>) -> Vec<Completed> {
-        let now_us = scope.now.steady_us;
+    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>) -> Vec<CompletedRequest> {
+        let now_us = cx.now.steady_us;
         let mut timed_out = Vec::new();
         self.pending.retain(|&id, request| {
             let (peer, requester) = (request.peer, request.requester);
             if request.deadline_us <= now_us {
-                timed_out.push(Completed { id, peer, requester, response: None });
+                timed_out.push(CompletedRequest { id, peer, requester, response: None });
                 return false;
             }
             if request.resend_us <= now_us {
-                request.resend_us = next_resend_us(scope, &request.message);
-                scope.send(peer, &request.message);
+                request.resend_us = next_resend_us(cx, &request.message);
+                cx.send(peer, &request.message);
             }
             true
         });
@@ -142,7 +142,7 @@ impl PeerRequests {
 }
 
 /// Returns when to retransmit a message that is sent now. Each full MiB adds 1/16 s.
-fn next_resend_us(scope: &EngineContext<'_>, message: &[u8]) -> u64 {
+fn next_resend_us(cx: &EngineContext<'_>, message: &[u8]) -> u64 {
     let transfer_us = (message.len() as u64 >> 20) * 62_500;
-    scope.now.steady_us + RESEND_US + transfer_us + scope.budgets.write_delay_us()
+    cx.now.steady_us + RESEND_US + transfer_us + cx.budgets.write_delay_us()
 }

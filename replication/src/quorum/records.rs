@@ -29,7 +29,7 @@ pub(crate) fn size_bytes(records: &[(Bytes, Bytes)]) -> usize {
 }
 
 /// Returns the index of `key` in records that are sorted by key.
-pub(crate) fn position<T>(records: &[(Bytes, T)], key: &Bytes) -> Option<usize> {
+pub(crate) fn index_of_key<T>(records: &[(Bytes, T)], key: &Bytes) -> Option<usize> {
     records.binary_search_by(|entry| entry.0.cmp(key)).ok()
 }
 
@@ -40,17 +40,17 @@ pub(crate) fn next_page_start(entries: &[(Bytes, Bytes)], is_last: bool) -> Opti
 }
 
 /// Returns the tablet of a stored key.
-pub(crate) fn tablet_of(scope: &EngineContext<'_>, key: &[u8]) -> TabletId {
-    scope.keyspace().tablet_of(token_of(key))
+pub(crate) fn tablet_of(cx: &EngineContext<'_>, key: &[u8]) -> TabletId {
+    cx.keyspace().tablet_of(token_of(key))
 }
 
 /// Returns the span of a tablet's record keys.
-pub(crate) fn tablet_span(scope: &EngineContext<'_>, tablet: TabletId) -> Span {
-    Span::tablet(scope.keyspace().settings().tablets, tablet)
+pub(crate) fn tablet_span(cx: &EngineContext<'_>, tablet: TabletId) -> Span {
+    Span::tablet(cx.keyspace().settings().tablets, tablet)
 }
 
 /// Returns the span of a tablet's Merkle leaf digests.
 pub(crate) fn digest_span(tablet: TabletId) -> Span {
-    let first = Leaf::first(tablet);
-    Span { start: first.stored(), end: Some(Leaf(first.0 + LEAVES_PER_TABLET).stored()) }
+    let first_leaf = Leaf::first(tablet);
+    Span { start: first_leaf.stored(), end: Some(Leaf(first_leaf.0 + LEAVES_PER_TABLET).stored()) }
 }

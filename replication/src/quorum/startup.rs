@@ -8,7 +8,7 @@ use super::io::{Io, StoreCalls, StoreResult};
 use super::system_keys;
 use crate::base::ids::{NodeId, TabletId};
 use crate::engine::EngineContext;
-use crate::store::{Call, Reply, Span, Table};
+use crate::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
 use crate::version::Watermark;
 
 const PAGE_BYTES: usize = 1 << 20;
@@ -23,7 +23,7 @@ pub(super) enum Section {
 
 /// The contents of one loaded page.
 #[derive(Debug)]
-pub(super) enum Loaded {
+pub(super) enum LoadedState {
     Watermarks(Vec<(TabletId, Watermark)>),
     /// A node for which hints are stored.
     HintedNode(NodeId),
@@ -40,74 +40,74 @@ pub(super) struct Startup {
 }
 
 impl Startup {
-    pub(super) fn start(&mut self, scope: &mut EngineContext<'_>, io: &mut Io) {
+    pub(super) fn start(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
         let sections = [Section::Watermarks, Section::HintedNodes, Section::RebuildMarkers];
         self.remaining_count = sections.len();
-        sections.into_iter().for_each(|section| self.scan(scope, io, section, None));
+        sections.into_iter().for_each(|section| self.scan(cx, io, section, None));
     }
 
     pub(super) fn is_done(&self) -> bool {
         self.remaining_count == 0
     }
 
-    pub(super) fn retry_failed(&mut self, scope: &mut EngineContext<'_>, io: &mut Io) {
+    pub(super) fn retry_failed(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
         for section in std::mem::take(&mut self.failed) {
-            self.scan(scope, io, section, None);
+            self.scan(cx, io, section, None);
         }
     }
 
     /// Scans `remaining_span`, or the section from its start.
     fn scan(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         section: Section,
-        rest: Option<Span>,
+        remaining_span: Option<Span>,
     ) {
         let (span, bytes_max) = match section {
-            Section::Watermarks => (system_keys::watermarks(scope.id), PAGE_BYTES),
+            Section::Watermarks => (system_keys::watermarks(cx.id), PAGE_BYTES),
             // One hint per node is enough.
-            Section::HintedNodes => (system_keys::hints(scope.id), 0),
-            Section::RebuildMarkers => (system_keys::rebuild_markers(scope.id), PAGE_BYTES),
+            Section::HintedNodes => (system_keys::hints(cx.id), 0),
+            Section::RebuildMarkers => (system_keys::rebuild_markers(cx.id), PAGE_BYTES),
         };
-        let call = Call::Scan(Table::System, rest.unwrap_or(span), bytes_max);
-        self.calls.issue(scope, io, section, call);
+        let call = StoreRequest::Scan(ColumnFamily::System, remaining_span.unwrap_or(span), bytes_max);
+        self.calls.issue(cx, io, section, call);
     }
 
     /// Parses a page and requests the next one.
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         section: Section,
         reply: StoreResult,
-    ) -> Option<Loaded> {
-        let Ok(Reply::Page { entries, is_last }) = reply else {
+    ) -> Option<LoadedState> {
+        let Ok(StoreResponse::Page { entries, is_last }) = reply else {
             self.failed.push(section);
             return None;
         };
         let last_key = entries.last().map(|(key, _)| key);
-        let (loaded, rest) = match section {
+        let (loaded, remaining_span) = match section {
             Section::Watermarks => {
                 let watermarks = entries.iter().filter_map(|(key, value)| {
                     Some((system_keys::tablet_of(key)?, Watermark::decode(value).ok()?))
                 });
-                let rest = last_key.map(|key| system_keys::watermarks(scope.id).after(key));
-                (Some(Loaded::Watermarks(watermarks.collect())), rest)
+                let remaining_span = last_key.map(|key| system_keys::watermarks(cx.id).after(key));
+                (Some(LoadedState::Watermarks(watermarks.collect())), remaining_span)
             }
             Section::HintedNodes => {
                 let node = last_key.and_then(system_keys::parse_hint).map(|(node, ..)| node);
-                let start = node.and_then(|node| system_keys::hints_for(scope.id, node).end);
-                let rest = start.map(|start| Span { start, end: system_keys::hints(scope.id).end });
-                (node.map(Loaded::HintedNode), rest)
+                let start = node.and_then(|node| system_keys::hints_for(cx.id, node).end);
+                let remaining_span = start.map(|start| Span { start, end: system_keys::hints(cx.id).end });
+                (node.map(LoadedState::HintedNode), remaining_span)
             }
             Section::RebuildMarkers => {
                 let tablets = entries.iter().filter_map(|(key, _)| system_keys::tablet_of(key));
-                (Some(Loaded::Rebuilds(tablets.collect())), None)
+                (Some(LoadedState::Rebuilds(tablets.collect())), None)
             }
         };
-        match rest.filter(|_| !is_last) {
-            Some(rest) => self.scan(scope, io, section, Some(rest)),
+        match remaining_span.filter(|_| !is_last) {
+            Some(remaining_span) => self.scan(cx, io, section, Some(remaining_span)),
             None => self.remaining_count -= 1,
         }
         loaded

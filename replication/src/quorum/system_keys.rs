@@ -14,7 +14,7 @@
 //! yet. Numbers are big-endian so that related keys are adjacent.
 
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
-use crate::store::{Change, Span, Table};
+use crate::store::{Change, Span, ColumnFamily};
 use crate::version::{OperationId, Watermark};
 use bytes::Bytes;
 
@@ -48,7 +48,7 @@ pub(crate) fn put_watermark(
     let mut key = vec![WATERMARK];
     key.extend_from_slice(&keyspace.0.to_be_bytes());
     key.extend_from_slice(&tablet.0.to_be_bytes());
-    Change::Put(Table::System, Bytes::from(key), Bytes::from(watermark.encode()))
+    Change::Put(ColumnFamily::System, Bytes::from(key), Bytes::from(watermark.encode()))
 }
 
 pub(crate) fn watermarks(keyspace: KeyspaceId) -> Span {

@@ -7,7 +7,7 @@ use crate::version::Conflict;
 pub(crate) const RESEND_US: u64 = 200_000;
 
 /// Caps the queueing delay that a request allows for, so that it has time to retransmit.
-pub(crate) fn within_timeout(delay_us: u64, timeout_ms: u32) -> u64 {
+pub(crate) fn cap_queueing_delay_us(delay_us: u64, timeout_ms: u32) -> u64 {
     delay_us.min(u64::from(timeout_ms) * 1000 / 3)
 }
 
@@ -19,9 +19,9 @@ pub(crate) fn age_ms(arrival_age_ms: Option<u32>, arrived_us: u64, now_us: u64) 
 
 /// Returns an error if the keyspace is last-writer-wins and this node's clock is too skewed to
 /// order writes.
-pub(crate) fn clock_error(scope: &EngineContext<'_>) -> Option<RequestError> {
-    let last_writer_wins = scope.keyspace().settings().conflict == Conflict::LastWriterWins;
-    let (steady_us, wall_ms) = (scope.now.steady_us, scope.now.wall_ms());
-    (last_writer_wins && !scope.peers.can_trust_clock(steady_us, wall_ms))
-        .then(|| RequestError::ClockSkew { skew_ms: scope.peers.skew_ms(steady_us, wall_ms) })
+pub(crate) fn clock_error(cx: &EngineContext<'_>) -> Option<RequestError> {
+    let is_last_writer_wins = cx.keyspace().settings().conflict == Conflict::LastWriterWins;
+    let (steady_us, wall_ms) = (cx.now.steady_us, cx.now.wall_ms());
+    (is_last_writer_wins && !cx.peers.can_trust_clock(steady_us, wall_ms))
+        .then(|| RequestError::ClockSkew { skew_ms: cx.peers.skew_ms(steady_us, wall_ms) })
 }

@@ -26,8 +26,8 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
     for operation in history {
         keys.entry((operation.discipline, operation.key)).or_default().push(operation);
     }
-    for ((discipline, key), operations) in &keys {
-        let checked = check_values_were_written(operations).and_then(|()| match discipline {
+    for ((workload, key), operations) in &keys {
+        let result = check_values_were_written(operations).and_then(|()| match workload {
             WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => values(operations),
             WorkloadKind::Register => register(operations),
             WorkloadKind::Last => {
@@ -36,9 +36,9 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
             WorkloadKind::Over => session_order(operations).and_then(|()| overwrites(operations)),
             WorkloadKind::Bag | WorkloadKind::Brief => Ok(()),
         });
-        if let Err(what) = checked {
-            let lines: Vec<String> = operations.iter().map(|it| format_operation(it)).collect();
-            return Err(format!("{discipline:?} {key}: {what}\n{}", lines.join("\n")));
+        if let Err(violation) = result {
+            let lines: Vec<String> = operations.iter().map(|operation| format_operation(operation)).collect();
+            return Err(format!("{workload:?} {key}: {violation}\n{}", lines.join("\n")));
         }
     }
     Ok(())
@@ -49,7 +49,7 @@ fn format_operation(operation: &Operation) -> String {
         u64::MAX => "never".to_owned(),
         us => format!("{}.{:03}", us / 1000, us % 1000),
     };
-    let what = match operation.write {
+    let description = match operation.write {
         Some(write) if operation.is_deletion => {
             format!("delete {write} replacing {:?}", operation.saw)
         }
@@ -58,7 +58,7 @@ fn format_operation(operation: &Operation) -> String {
     };
     let (begin, end) = (ms(operation.begin_us), ms(operation.end_us));
     format!(
-        "  {begin:>12} to {end:>12} ms  {what}: {:?} ({:?} in datacenter {})",
+        "  {begin:>12} to {end:>12} ms  {description}: {:?} ({:?} in datacenter {})",
         operation.outcome, operation.level, operation.datacenter
     )
 }
@@ -66,7 +66,7 @@ fn format_operation(operation: &Operation) -> String {
 /// Checks that every value read comes from a write that had begun and was not rejected.
 fn check_values_were_written(operations: &[&Operation]) -> Result<(), String> {
     let writes: BTreeMap<WriteId, &&Operation> =
-        operations.iter().filter_map(|it| Some((it.write?, it))).collect();
+        operations.iter().filter_map(|operation| Some((operation.write?, operation))).collect();
     for read in operations {
         for value in read.found().into_iter().flatten() {
             match writes.get(value) {
@@ -89,9 +89,9 @@ fn check_values_were_written(operations: &[&Operation]) -> Result<(), String> {
 
 /// Returns true if the quorums of `earlier` and `read` must intersect, so that `read` observes
 /// whatever `earlier` wrote or returned.
-fn quorums_intersect(one: &Operation, read: &Operation) -> bool {
-    match (one.level, read.level) {
-        (Level::LocalQuorum, Level::LocalQuorum) => one.datacenter == read.datacenter,
+fn quorums_intersect(earlier: &Operation, read: &Operation) -> bool {
+    match (earlier.level, read.level) {
+        (Level::LocalQuorum, Level::LocalQuorum) => earlier.datacenter == read.datacenter,
         // A majority of all replicas can be a minority in one datacenter.
         (Level::LocalQuorum, Level::Quorum) | (Level::Quorum, Level::LocalQuorum) => false,
         _ => true,
@@ -101,15 +101,15 @@ fn quorums_intersect(one: &Operation, read: &Operation) -> bool {
 /// Returns, for each value, the time from which reads with the level and datacenter of `read` must
 /// observe it. That is when its write was acknowledged or a read first returned it.
 fn visibility_times(read: &Operation, operations: &[&Operation]) -> BTreeMap<WriteId, u64> {
-    let mut known: BTreeMap<WriteId, u64> = BTreeMap::new();
+    let mut visible_since: BTreeMap<WriteId, u64> = BTreeMap::new();
     for operation in operations.iter().filter(|it| quorums_intersect(it, read)) {
         let written = operation.write.filter(|_| operation.is_acknowledged());
         for value in written.iter().chain(operation.found().into_iter().flatten()) {
-            let at = known.entry(*value).or_insert(u64::MAX);
-            *at = (*at).min(operation.end_us);
+            let time_us = visible_since.entry(*value).or_insert(u64::MAX);
+            *time_us = (*time_us).min(operation.end_us);
         }
     }
-    known
+    visible_since
 }
 
 /// Checks a key whose writes pass back causal contexts.
@@ -122,33 +122,33 @@ fn visibility_times(read: &Operation, operations: &[&Operation]) -> BTreeMap<Wri
 /// # Errors
 /// Describes a read that returned a replaced value or missed a value.
 pub fn values(operations: &[&Operation]) -> Result<(), String> {
-    let writes: Vec<&&Operation> = operations.iter().filter(|it| it.write.is_some()).collect();
+    let writes: Vec<&&Operation> = operations.iter().filter(|operation| operation.write.is_some()).collect();
     // A cache of `visibility_times`, which depends only on the read's level and datacenter.
-    let mut known: Vec<((Level, usize), BTreeMap<WriteId, u64>)> = Vec::new();
+    let mut visibility: Vec<((Level, usize), BTreeMap<WriteId, u64>)> = Vec::new();
     for read in operations {
-        let Some(found) = read.found() else { continue };
-        for value in found {
-            let replaced = writes.iter().find(|write| {
+        let Some(values_read) = read.found() else { continue };
+        for value in values_read {
+            let replacing_write = writes.iter().find(|write| {
                 let has_completed = write.is_acknowledged() && write.end_us < read.begin_us;
                 has_completed && write.saw.contains(value) && quorums_intersect(write, read)
             });
-            if let Some(by) = replaced.and_then(|write| write.write) {
+            if let Some(replacing_id) = replacing_write.and_then(|write| write.write) {
                 let at = read.begin_us / 1000;
                 return Err(format!(
-                    "the read at {at} ms returned value {value}, which write {by} had replaced"
+                    "the read at {at} ms returned value {value}, which write {replacing_id} had replaced"
                 ));
             }
         }
         let kind = (read.level, read.datacenter);
-        let at = known.iter().position(|(of, _)| *of == kind).unwrap_or_else(|| {
-            known.push((kind, visibility_times(read, operations)));
-            known.len() - 1
+        let at = visibility.iter().position(|(cached_kind, _)| *cached_kind == kind).unwrap_or_else(|| {
+            visibility.push((kind, visibility_times(read, operations)));
+            visibility.len() - 1
         });
-        let known = &known[at].1;
+        let visibility = &visibility[at].1;
         for write in &writes {
             let Some(value) = write.write.filter(|_| !write.is_deletion) else { continue };
-            let is_known = known.get(&value).is_some_and(|at| *at < read.begin_us);
-            if !is_known || found.contains(&value) {
+            let must_be_visible = visibility.get(&value).is_some_and(|at| *at < read.begin_us);
+            if !must_be_visible || values_read.contains(&value) {
                 continue;
             }
             let may_be_replaced = writes.iter().any(|other| {
@@ -201,15 +201,15 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
     zones.insert(0, Zone { value: 0, first_end: 0, last_begin: 0 });
     for operation in operations {
         let value = match (&operation.outcome, operation.write) {
-            (Outcome::Read(found), _) if found.len() > 1 => {
-                return Err(format!("a read of a register returned several values: {found:?}"));
+            (Outcome::Read(values_read), _) if values_read.len() > 1 => {
+                return Err(format!("a read of a register returned several values: {values_read:?}"));
             }
-            (Outcome::Read(found), _) => found.first().copied().unwrap_or(0),
+            (Outcome::Read(values_read), _) => values_read.first().copied().unwrap_or(0),
             (Outcome::Refused(_), _) | (_, None) => continue,
             (_, Some(write)) => write,
         };
-        let new = Zone { value, first_end: u64::MAX, last_begin: 0 };
-        let zone = zones.entry(value).or_insert(new);
+        let empty_zone = Zone { value, first_end: u64::MAX, last_begin: 0 };
+        let zone = zones.entry(value).or_insert(empty_zone);
         zone.first_end = zone.first_end.min(operation.end_us);
         zone.last_begin = zone.last_begin.max(operation.begin_us);
     }
@@ -226,9 +226,9 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
         }
     }
     for zone in zones.iter().filter(|zone| !zone.is_forward()) {
-        let around = forward.iter().find(|it| it.low() < zone.low() && zone.high() < it.high());
-        if let Some(around) = around {
-            let (a, b) = (zone.value, around.value);
+        let enclosing = forward.iter().find(|other| other.low() < zone.low() && zone.high() < other.high());
+        if let Some(enclosing) = enclosing {
+            let (a, b) = (zone.value, enclosing.value);
             return Err(format!(
                 "value {a} took effect during an interval in which the register must have held \
                  value {b}"
@@ -244,23 +244,23 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
 /// # Errors
 /// Describes a later read that still returned such a value.
 pub fn session_order(operations: &[&Operation]) -> Result<(), String> {
-    let writes = operations.iter().filter(|it| it.write.is_some() && it.is_acknowledged());
+    let writes = operations.iter().filter(|operation| operation.write.is_some() && operation.is_acknowledged());
     for write in writes {
-        let before = operations.iter().filter(|it| {
-            it.client == write.client && it.end_us <= write.begin_us && it.write != write.write
+        let earlier_operations = operations.iter().filter(|operation| {
+            operation.client == write.client && operation.end_us <= write.begin_us && operation.write != write.write
         });
-        let known: BTreeSet<WriteId> = before
-            .flat_map(|it| {
-                let written = it.write.filter(|_| it.is_acknowledged());
-                written.into_iter().chain(it.found().into_iter().flatten().copied())
+        let observed_values: BTreeSet<WriteId> = earlier_operations
+            .flat_map(|operation| {
+                let written = operation.write.filter(|_| operation.is_acknowledged());
+                written.into_iter().chain(operation.found().into_iter().flatten().copied())
             })
             .collect();
-        for read in operations.iter().filter(|it| it.begin_us > write.end_us) {
-            let found = read.found().into_iter().flatten();
-            if let Some(old) = found.copied().find(|value| known.contains(value)) {
-                let (at, by) = (read.begin_us / 1000, write.write.unwrap_or(0));
+        for read in operations.iter().filter(|operation| operation.begin_us > write.end_us) {
+            let values_read = read.found().into_iter().flatten();
+            if let Some(stale_value) = values_read.copied().find(|value| observed_values.contains(value)) {
+                let (read_ms, replacing_id) = (read.begin_us / 1000, write.write.unwrap_or(0));
                 return Err(format!(
-                    "the read at {at} ms returned value {old}, which write {by} had replaced"
+                    "the read at {read_ms} ms returned value {stale_value}, which write {replacing_id} had replaced"
                 ));
             }
         }
@@ -274,22 +274,22 @@ pub fn session_order(operations: &[&Operation]) -> Result<(), String> {
 /// # Errors
 /// Describes a read that missed such a value.
 pub fn overwrites(operations: &[&Operation]) -> Result<(), String> {
-    let writes: Vec<&&Operation> = operations.iter().filter(|it| it.write.is_some()).collect();
+    let writes: Vec<&&Operation> = operations.iter().filter(|operation| operation.write.is_some()).collect();
     for read in operations {
-        let Some(found) = read.found() else { continue };
-        let values = writes.iter().filter(|it| it.is_acknowledged() && !it.is_deletion);
-        for value in values.filter(|it| it.end_us < read.begin_us) {
+        let Some(values_read) = read.found() else { continue };
+        let values = writes.iter().filter(|operation| operation.is_acknowledged() && !operation.is_deletion);
+        for value in values.filter(|operation| operation.end_us < read.begin_us) {
             let may_replace = |other: &&&&Operation| {
                 other.write != value.write
                     && other.begin_us < read.end_us
                     && other.end_us > value.begin_us
                     && !matches!(other.outcome, Outcome::Refused(_))
             };
-            let Some(id) = value.write.filter(|id| !found.contains(id)) else { continue };
+            let Some(id) = value.write.filter(|id| !values_read.contains(id)) else { continue };
             if writes.iter().find(may_replace).is_none() {
-                let at = read.begin_us / 1000;
+                let read_ms = read.begin_us / 1000;
                 return Err(format!(
-                    "the read at {at} ms is missing value {id}, which no write replaced"
+                    "the read at {read_ms} ms is missing value {id}, which no write replaced"
                 ));
             }
         }
@@ -307,32 +307,32 @@ const CLOCK_DIFFERENCE_MAX_US: u64 = 2 * SKEW_MAX_MS * 1000 + 200_000;
 /// # Errors
 /// Describes a read that returned the older value or no value.
 pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
-    let write = |it: &&&Operation| it.write.is_some() && it.is_acknowledged();
+    let write = |operation: &&&Operation| operation.write.is_some() && operation.is_acknowledged();
     let writes: Vec<&&Operation> = operations.iter().filter(write).collect();
     for read in operations {
-        let Some(found) = read.found() else { continue };
-        let Some(value) = found.first() else {
+        let Some(values_read) = read.found() else { continue };
+        let Some(value) = values_read.first() else {
             // This workload has no deletions.
-            match writes.iter().find(|write| write.end_us < read.begin_us).and_then(|it| it.write) {
+            match writes.iter().find(|write| write.end_us < read.begin_us).and_then(|operation| operation.write) {
                 Some(lost) => {
-                    let at = read.begin_us / 1000;
+                    let read_ms = read.begin_us / 1000;
                     return Err(format!(
-                        "the read at {at} ms returned no value, although write {lost} had been \
+                        "the read at {read_ms} ms returned no value, although write {lost} had been \
                          acknowledged"
                     ));
                 }
                 None => continue,
             }
         };
-        let Some(shown) = writes.iter().find(|it| it.write == Some(*value)) else { continue };
-        let later = writes.iter().find(|it| {
-            it.begin_us > shown.end_us.saturating_add(CLOCK_DIFFERENCE_MAX_US)
-                && it.end_us < read.begin_us
+        let Some(returned_write) = writes.iter().find(|operation| operation.write == Some(*value)) else { continue };
+        let later = writes.iter().find(|operation| {
+            operation.begin_us > returned_write.end_us.saturating_add(CLOCK_DIFFERENCE_MAX_US)
+                && operation.end_us < read.begin_us
         });
-        if let Some(later) = later.and_then(|it| it.write) {
-            let at = read.begin_us / 1000;
+        if let Some(later) = later.and_then(|operation| operation.write) {
+            let read_ms = read.begin_us / 1000;
             return Err(format!(
-                "the read at {at} ms returned value {value}, although the later write {later} had \
+                "the read at {read_ms} ms returned value {value}, although the later write {later} had \
                  been acknowledged"
             ));
         }
@@ -345,12 +345,12 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
 ///
 /// # Errors
 /// Describes the lost write.
-pub fn bags(history: &[Operation], found: &BTreeMap<u64, BTreeSet<WriteId>>) -> Result<(), String> {
+pub fn bags(history: &[Operation], final_values: &BTreeMap<u64, BTreeSet<WriteId>>) -> Result<(), String> {
     let adds =
-        history.iter().filter(|it| it.discipline == WorkloadKind::Bag && it.is_acknowledged());
+        history.iter().filter(|operation| operation.discipline == WorkloadKind::Bag && operation.is_acknowledged());
     for operation in adds {
         let Some(value) = operation.write else { continue };
-        if !found.get(&operation.key).is_some_and(|values| values.contains(&value)) {
+        if !final_values.get(&operation.key).is_some_and(|values| values.contains(&value)) {
             return Err(format!(
                 "bag {} lost an acknowledged value:\n{}",
                 operation.key,
@@ -365,7 +365,7 @@ pub fn bags(history: &[Operation], found: &BTreeMap<u64, BTreeSet<WriteId>>) -> 
 mod tests {
     use super::*;
 
-    fn write(write: WriteId, begin_us: u64, end_us: u64, saw: &[WriteId]) -> Operation {
+    fn write(write: WriteId, begin_us: u64, end_us: u64, replaces: &[WriteId]) -> Operation {
         let outcome = match end_us {
             u64::MAX => Outcome::Unknown,
             _ => Outcome::Written { is_deferred: false },
@@ -375,7 +375,7 @@ mod tests {
             key: 1,
             write: Some(write),
             is_deletion: false,
-            saw: saw.iter().copied().collect(),
+            saw: replaces.iter().copied().collect(),
             level: Level::Quorum,
             datacenter: 0,
             client: 0,
@@ -385,8 +385,8 @@ mod tests {
         }
     }
 
-    fn read(found: &[WriteId], begin_us: u64, end_us: u64) -> Operation {
-        let outcome = Outcome::Read(found.iter().copied().collect());
+    fn read(values_read: &[WriteId], begin_us: u64, end_us: u64) -> Operation {
+        let outcome = Outcome::Read(values_read.iter().copied().collect());
         Operation { write: None, outcome, ..write(0, begin_us, end_us, &[]) }
     }
 
@@ -407,10 +407,10 @@ mod tests {
         let both = [write(1, 10, 20, &[]), write(2, 30, 40, &[])];
         assert!(!is_linearizable(&[&both[..], &[read(&[1], 50, 60)]].concat()), "stale read");
         assert!(is_linearizable(&[&both[..], &[read(&[1], 35, 60)]].concat()));
-        let three = [write(1, 10, 20, &[]), write(2, 12, 18, &[])];
+        let concurrent_writes = [write(1, 10, 20, &[]), write(2, 12, 18, &[])];
         let reads = [read(&[1], 30, 40), read(&[2], 50, 60)];
         assert!(
-            !is_linearizable(&[&three[..], &reads, &[read(&[1], 70, 80)]].concat()),
+            !is_linearizable(&[&concurrent_writes[..], &reads, &[read(&[1], 70, 80)]].concat()),
             "an overwritten value reappeared"
         );
     }
@@ -459,32 +459,32 @@ mod tests {
 
     #[test]
     fn values_check_applies_only_to_intersecting_quorums() {
-        let at = |level, datacenter, operation| Operation { level, datacenter, ..operation };
+        let with_level = |level, datacenter, operation| Operation { level, datacenter, ..operation };
         let (local, each) = (Level::LocalQuorum, Level::EachQuorum);
         let first = write(1, 10, 20, &[]);
-        let here = at(local, 0, first.clone());
-        assert!(!passes_values_check(&[here.clone(), at(local, 0, read(&[], 30, 40))]), "lost");
+        let local_write = with_level(local, 0, first.clone());
+        assert!(!passes_values_check(&[local_write.clone(), with_level(local, 0, read(&[], 30, 40))]), "lost");
         assert!(
-            passes_values_check(&[here.clone(), at(local, 1, read(&[], 30, 40))]),
+            passes_values_check(&[local_write.clone(), with_level(local, 1, read(&[], 30, 40))]),
             "the other datacenter may lag"
         );
-        assert!(passes_values_check(&[here.clone(), at(Level::Quorum, 0, read(&[], 30, 40))]));
-        assert!(!passes_values_check(&[here, at(each, 1, read(&[], 30, 40))]));
-        let everywhere = at(each, 0, first);
-        assert!(!passes_values_check(&[everywhere.clone(), at(local, 1, read(&[], 30, 40))]));
-        let seen = at(local, 0, read(&[3], 20, 30));
-        let unknown = at(each, 0, write(3, 10, u64::MAX, &[]));
-        let there = at(local, 1, read(&[], 40, 50));
+        assert!(passes_values_check(&[local_write.clone(), with_level(Level::Quorum, 0, read(&[], 30, 40))]));
+        assert!(!passes_values_check(&[local_write, with_level(each, 1, read(&[], 30, 40))]));
+        let each_quorum_write = with_level(each, 0, first);
+        assert!(!passes_values_check(&[each_quorum_write.clone(), with_level(local, 1, read(&[], 30, 40))]));
+        let local_read = with_level(local, 0, read(&[3], 20, 30));
+        let unknown = with_level(each, 0, write(3, 10, u64::MAX, &[]));
+        let remote_read = with_level(local, 1, read(&[], 40, 50));
         assert!(
-            passes_values_check(&[unknown.clone(), seen.clone(), there]),
+            passes_values_check(&[unknown.clone(), local_read.clone(), remote_read]),
             "the value was read only in another datacenter"
         );
         assert!(
-            !passes_values_check(&[unknown, seen, at(local, 0, read(&[], 40, 50))]),
+            !passes_values_check(&[unknown, local_read, with_level(local, 0, read(&[], 40, 50))]),
             "non-monotonic reads"
         );
-        let second = at(each, 1, write(2, 50, 60, &[1]));
-        let late = at(local, 0, read(&[1], 70, 80));
-        assert!(!passes_values_check(&[everywhere, second, late]), "revived");
+        let second = with_level(each, 1, write(2, 50, 60, &[1]));
+        let late = with_level(local, 0, read(&[1], 70, 80));
+        assert!(!passes_values_check(&[each_quorum_write, second, late]), "revived");
     }
 }

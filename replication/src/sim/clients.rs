@@ -40,13 +40,13 @@ pub(super) struct PendingRequest {
 
 const _: () = assert!(VALUE_BYTES_MAX > 8);
 
-pub(super) fn key(discipline: WorkloadKind, key: u64) -> Key {
-    Key::new(&partition(discipline, key), b"").expect("a short partition key is valid")
+pub(super) fn key(workload: WorkloadKind, key: u64) -> Key {
+    Key::new(&partition(workload, key), b"").expect("a short partition key is valid")
 }
 
 /// Returns the consistency level for writes of this workload.
-fn write_level(discipline: WorkloadKind) -> Level {
-    match discipline {
+fn write_level(workload: WorkloadKind) -> Level {
+    match workload {
         WorkloadKind::Register => Level::Linearizable,
         WorkloadKind::Local => Level::LocalQuorum,
         WorkloadKind::Each => Level::EachQuorum,
@@ -54,13 +54,13 @@ fn write_level(discipline: WorkloadKind) -> Level {
     }
 }
 
-fn partition(discipline: WorkloadKind, key: u64) -> Vec<u8> {
-    format!("{discipline:?}-{key}").into_bytes()
+fn partition(workload: WorkloadKind, key: u64) -> Vec<u8> {
+    format!("{workload:?}-{key}").into_bytes()
 }
 
 impl Simulation<'_> {
-    fn keyspace_of(&self, discipline: WorkloadKind) -> KeyspaceId {
-        match discipline {
+    fn keyspace_of(&self, workload: WorkloadKind) -> KeyspaceId {
+        match workload {
             WorkloadKind::Last => self.lww_keyspace,
             _ => self.siblings_keyspace,
         }
@@ -71,7 +71,7 @@ impl Simulation<'_> {
         if !self.is_fault_phase || self.clients[client].is_some() {
             return;
         }
-        let (discipline, keys) = match self.random.below(10) {
+        let (workload, key_count) = match self.random.below(10) {
             0..4 if self.plan.datacenters > 1 => match self.random.below(2) {
                 0 => (WorkloadKind::Local, 4),
                 _ => (WorkloadKind::Each, 2),
@@ -83,17 +83,17 @@ impl Simulation<'_> {
             9 if self.random.per_mille(600) => (WorkloadKind::Over, 2),
             _ => (WorkloadKind::Last, 2),
         };
-        let key = self.random.below(keys);
+        let key = self.random.below(key_count);
         let now_us = self.now_us;
-        let begin = |level| Operation::begin(discipline, key, level, now_us);
-        match discipline {
+        let begin = |level| Operation::begin(workload, key, level, now_us);
+        match workload {
             WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => {
                 if self.random.per_mille(800) {
                     let then_writes = self.random.per_mille(600);
-                    let operation = begin(self.read_level(discipline));
+                    let operation = begin(self.read_level(workload));
                     self.read(client, operation, then_writes);
                 } else {
-                    self.write(client, begin(write_level(discipline)), Some(CausalContext::EMPTY));
+                    self.write(client, begin(write_level(workload)), Some(CausalContext::EMPTY));
                 }
             }
             WorkloadKind::Register if self.random.per_mille(500) => {
@@ -105,11 +105,11 @@ impl Simulation<'_> {
             }
             WorkloadKind::Bag => {
                 // A write at `ONE` may be lost if the plan destroys a node or corrupts its data.
-                let weak = if self.plan.loses_nodes() { Level::TWO } else { Level::ONE };
-                let level = if weak == Level::ONE && self.random.per_mille(300) {
+                let weak_level = if self.plan.loses_nodes() { Level::TWO } else { Level::ONE };
+                let level = if weak_level == Level::ONE && self.random.per_mille(300) {
                     Level::Any
                 } else {
-                    weak
+                    weak_level
                 };
                 let operation = begin(level);
                 self.write(client, operation, Some(CausalContext::EMPTY));
@@ -129,23 +129,23 @@ impl Simulation<'_> {
     }
 
     /// Chooses the consistency level for a read of this workload.
-    pub(super) fn read_level(&mut self, discipline: WorkloadKind) -> Level {
-        match discipline {
+    pub(super) fn read_level(&mut self, workload: WorkloadKind) -> Level {
+        match workload {
             WorkloadKind::Each if self.random.per_mille(700) => Level::LocalQuorum,
-            _ => write_level(discipline),
+            _ => write_level(workload),
         }
     }
 
     pub(super) fn read(&mut self, client: usize, mut operation: Operation, then_writes: bool) {
-        let (discipline, number) = (operation.discipline, operation.key);
-        let what = match discipline {
+        let (workload, number) = (operation.discipline, operation.key);
+        let target = match workload {
             WorkloadKind::Bag => {
-                let span = Span::partition(&partition(discipline, number));
+                let span = Span::partition(&partition(workload, number));
                 ReadTarget::Span { span, bytes_max: PAGE_BYTES_MAX }
             }
-            _ => ReadTarget::Keys(vec![key(discipline, number)]),
+            _ => ReadTarget::Keys(vec![key(workload, number)]),
         };
-        let read = Read { what, level: operation.level, timeout_ms: TIMEOUT_MS };
+        let read = Read { what: target, level: operation.level, timeout_ms: TIMEOUT_MS };
         let (request, node) = self.send_request(client, &mut operation, Request::Read(read));
         let pending =
             PendingRequest { request, node, operation, write: None, then_writes, attempts: 1 };
@@ -156,22 +156,22 @@ impl Simulation<'_> {
     /// register.
     pub(super) fn blind_write(&mut self, client: usize, key: (WorkloadKind, u64)) {
         let operation = Operation::begin(key.0, key.1, write_level(key.0), self.now_us);
-        let seen = (key.0 != WorkloadKind::Register).then_some(CausalContext::EMPTY);
-        self.write(client, operation, seen);
+        let causal_context = (key.0 != WorkloadKind::Register).then_some(CausalContext::EMPTY);
+        self.write(client, operation, causal_context);
     }
 
-    fn write(&mut self, client: usize, mut operation: Operation, seen: Option<CausalContext>) {
+    fn write(&mut self, client: usize, mut operation: Operation, causal_context: Option<CausalContext>) {
         self.last_write += 1;
         let id: WriteId = self.last_write;
         operation.write = Some(id);
-        let may_remove = !operation.saw.is_empty() || operation.discipline == WorkloadKind::Over;
-        let is_removal = may_remove && self.random.per_mille(300);
-        operation.is_deletion = is_removal;
-        let value = (!is_removal).then(|| Bytes::copy_from_slice(&id.to_le_bytes()));
+        let may_delete = !operation.saw.is_empty() || operation.discipline == WorkloadKind::Over;
+        let is_deletion = may_delete && self.random.per_mille(300);
+        operation.is_deletion = is_deletion;
+        let value = (!is_deletion).then(|| Bytes::copy_from_slice(&id.to_le_bytes()));
         let expires = (operation.discipline == WorkloadKind::Brief)
             .then(|| self.wall_ms() + 100 + self.random.below(2000));
         let key = key(operation.discipline, operation.key);
-        let mut entries = vec![Entry { key, value, seen, expires }];
+        let mut entries = vec![Entry { key, value, seen: causal_context, expires }];
         if operation.discipline == WorkloadKind::Bag {
             let partition = partition(operation.discipline, operation.key);
             let key = Key::new(&partition, b"twin").expect("a short partition key is valid");
@@ -206,12 +206,12 @@ impl Simulation<'_> {
         let id = RequestId(self.last_request);
         self.requests.insert(id, client);
         // Each key of the `Local` workload is accessed through only one datacenter.
-        let home = (operation.discipline == WorkloadKind::Local).then_some(operation.key % 2);
-        let is_eligible = |node: &NodeId| home.is_none_or(|it| it == self.datacenter(*node) as u64);
+        let required_datacenter = (operation.discipline == WorkloadKind::Local).then_some(operation.key % 2);
+        let is_eligible = |node: &NodeId| required_datacenter.is_none_or(|candidate| candidate == self.datacenter(*node) as u64);
         let nodes: Vec<NodeId> = self.machines.keys().copied().filter(is_eligible).collect();
         let preferred = std::mem::take(&mut self.next_targets);
         let preferred: Vec<NodeId> =
-            preferred.into_iter().filter(|it| nodes.contains(it)).collect();
+            preferred.into_iter().filter(|candidate| nodes.contains(candidate)).collect();
         let nodes = if preferred.is_empty() { nodes } else { preferred };
         let node = *self.random.pick(&nodes).expect("the cluster has an eligible node");
         (operation.datacenter, operation.client) = (self.datacenter(node), client);
@@ -248,7 +248,7 @@ impl Simulation<'_> {
         let time = match &response {
             Response::Written(receipt) => receipt.time,
             Response::Read(page) => {
-                page.entries.iter().map(|found| found.time).max().unwrap_or_default()
+                page.entries.iter().map(|entry| entry.time).max().unwrap_or_default()
             }
             Response::Refused(_) => Timestamp(0),
         };
@@ -263,19 +263,19 @@ impl Simulation<'_> {
         };
         // The causal context of the value that was written or read, to check against the replicas.
         // Deletions are not checked, because tombstones may be purged at any time.
-        let seen = match &response {
+        let causal_context = match &response {
             Response::Written(receipt)
                 if !pending.operation.is_deletion && !receipt.is_deferred =>
             {
                 receipt.seen.first()
             }
             Response::Read(page) => {
-                let found = page.entries.first().filter(|found| !found.values.is_empty());
-                found.map(|found| &found.seen)
+                let entry = page.entries.first().filter(|entry| !entry.values.is_empty());
+                entry.map(|entry| &entry.seen)
             }
             _ => None,
         };
-        let seen = seen.filter(|_| is_inspected && self.plan.ambushes > 0).cloned();
+        let causal_context = causal_context.filter(|_| is_inspected && self.plan.ambushes > 0).cloned();
         let mut outcome = match response {
             Response::Written(receipt) => Outcome::Written { is_deferred: receipt.is_deferred },
             Response::Read(page) => {
@@ -286,15 +286,15 @@ impl Simulation<'_> {
                 };
                 // A bag value counts as present only if both keys have it, which checks that the
                 // write was atomic.
-                let sets = page.entries.iter().map(|found| found.values.iter().map(id).collect());
+                let value_sets = page.entries.iter().map(|entry| entry.values.iter().map(id).collect());
                 let has_only_one_key =
-                    pending.operation.discipline == WorkloadKind::Bag && sets.len() == 1;
+                    pending.operation.discipline == WorkloadKind::Bag && value_sets.len() == 1;
                 let values: Option<BTreeSet<WriteId>> =
-                    sets.reduce(|one: BTreeSet<WriteId>, other| &one & &other);
+                    value_sets.reduce(|one: BTreeSet<WriteId>, other| &one & &other);
                 let values = values.filter(|_| !has_only_one_key).unwrap_or_default();
                 if pending.then_writes {
-                    let seen = page.entries[0].seen.clone();
-                    self.replace(client, &pending.operation, &values, seen);
+                    let causal_context = page.entries[0].seen.clone();
+                    self.replace(client, &pending.operation, &values, causal_context);
                 }
                 Outcome::Read(values)
             }
@@ -306,7 +306,7 @@ impl Simulation<'_> {
                 }
                 let name = format!("{error:?}");
                 let name = name.split([' ', '{']).next().unwrap_or("").to_owned();
-                *self.refusals.entry(name.clone()).or_default() += 1;
+                *self.error_counts.entry(name.clone()).or_default() += 1;
                 match is_unknown {
                     true => Outcome::Unknown,
                     false => {
@@ -325,16 +325,16 @@ impl Simulation<'_> {
         let is_outcome_known = !matches!(outcome, Outcome::Unknown);
         pending.operation.outcome = outcome;
         pending.operation.end_us = if is_outcome_known { self.now_us } else { u64::MAX };
-        if let Some(seen) = seen {
+        if let Some(causal_context) = causal_context {
             let (node, operation) = (pending.node, pending.operation.clone());
-            let answered = CompletedOperation {
+            let completed = CompletedOperation {
                 node,
                 operation,
-                holding: Vec::new(),
-                lacking: Vec::new(),
+                up_to_date_replicas: Vec::new(),
+                stale_replicas: Vec::new(),
                 injects_fault: false,
             };
-            self.inspect_response(client, answered, &seen);
+            self.inspect_response(client, completed, &causal_context);
         }
         let key = (pending.operation.discipline, pending.operation.key);
         let is_written = pending.operation.is_acknowledged();
@@ -355,8 +355,8 @@ impl Simulation<'_> {
     /// that verify targeted faults, have no operations of their own.
     fn schedule_next_operation(&mut self, client: usize) {
         if client < self.plan.clients {
-            let pause = 1000 + self.random.below(self.plan.pause_us);
-            self.schedule(pause, SimEvent::Client(client));
+            let pause_us = 1000 + self.random.below(self.plan.pause_us);
+            self.schedule(pause_us, SimEvent::StartOperation(client));
         }
     }
 
@@ -365,17 +365,17 @@ impl Simulation<'_> {
         &mut self,
         client: usize,
         read: &Operation,
-        saw: &BTreeSet<WriteId>,
-        seen: CausalContext,
+        values_read: &BTreeSet<WriteId>,
+        causal_context: CausalContext,
     ) {
         let operation = Operation {
-            saw: saw.clone(),
+            saw: values_read.clone(),
             begin_us: self.now_us,
             level: write_level(read.discipline),
             outcome: Outcome::Unknown,
             ..read.clone()
         };
-        self.write(client, operation, Some(seen));
+        self.write(client, operation, Some(causal_context));
     }
 
     fn retry(&mut self, client: usize, mut pending: PendingRequest) {

@@ -7,7 +7,7 @@ use super::history::{Operation, Outcome, WorkloadKind};
 use super::run::Simulation;
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::cluster::Phase;
-use crate::store::{Call, Reply, Span, Table};
+use crate::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -31,48 +31,48 @@ impl Simulation<'_> {
                     return Some(format!("{tablet} of {id} is in phase {:?}", state.phase()));
                 }
                 let span = Span::tablet(keyspace.settings().tablets, tablet);
-                let members = state.members().read;
-                let first = self.entries(members[0], Table::Records(id), &span);
-                for node in &members[1..] {
-                    let other = self.entries(*node, Table::Records(id), &span);
+                let replicas = state.members().read;
+                let first = self.scan_store(replicas[0], ColumnFamily::Records(id), &span);
+                for node in &replicas[1..] {
+                    let other = self.scan_store(*node, ColumnFamily::Records(id), &span);
                     if !are_equal(&first, &other) {
-                        let what = format!("{} and {} entries", first.len(), other.len());
+                        let counts = format!("{} and {} entries", first.len(), other.len());
                         return Some(format!(
-                            "{tablet} of {id}: replicas {} and {node} differ: {what}",
-                            members[0]
+                            "{tablet} of {id}: replicas {} and {node} differ: {counts}",
+                            replicas[0]
                         ));
                     }
                 }
-                for node in members {
-                    let tombstones = self.entries(*node, Table::Graves(id), &span).len();
+                for node in replicas {
+                    let tombstones = self.scan_store(*node, ColumnFamily::Graves(id), &span).len();
                     if tombstones > 0 {
                         return Some(format!(
                             "{node} still has {tombstones} tombstones in {tablet} of {id}"
                         ));
                     }
                 }
-                for node in self.machines.keys().filter(|node| !members.contains(node)) {
-                    if !self.entries(*node, Table::Records(id), &span).is_empty() {
+                for node in self.machines.keys().filter(|node| !replicas.contains(node)) {
+                    if !self.scan_store(*node, ColumnFamily::Records(id), &span).is_empty() {
                         return Some(format!("{node} still holds {tablet} of {id}"));
                     }
                 }
             }
         }
         // The keys of hints start with 'h'.
-        let all = Span { start: Bytes::from_static(b"h"), end: Some(Bytes::from_static(b"i")) };
+        let hint_span = Span { start: Bytes::from_static(b"h"), end: Some(Bytes::from_static(b"i")) };
         let node_with_hints =
-            self.machines.keys().find(|node| !self.entries(**node, Table::System, &all).is_empty());
+            self.machines.keys().find(|node| !self.scan_store(**node, ColumnFamily::System, &hint_span).is_empty());
         node_with_hints.map(|node| format!("{node} still has hints"))
     }
 
     /// Returns the entries of `column_family` within `span` in the store of `node`.
-    pub(super) fn entries(&self, node: NodeId, table: Table, span: &Span) -> Entries {
-        let call = Call::Scan(table, span.clone(), usize::MAX);
+    pub(super) fn scan_store(&self, node: NodeId, column_family: ColumnFamily, span: &Span) -> Entries {
+        let request = StoreRequest::Scan(column_family, span.clone(), usize::MAX);
         let Some(machine) = self.machines.get(&node) else { return Vec::new() };
         let Some(store) = &machine.store else { return Vec::new() };
-        match store.carry_out(&call) {
-            Ok(Reply::Page { entries, .. })
-                if !machine.corrupt_records.reads_corrupt_record(&call) =>
+        match store.carry_out(&request) {
+            Ok(StoreResponse::Page { entries, .. })
+                if !machine.corrupt_records.reads_corrupt_record(&request) =>
             {
                 entries
             }
@@ -85,41 +85,41 @@ impl Simulation<'_> {
     /// Reads every key at its consistency level, once per node but through random nodes. Checks
     /// that the reads agree and return no expired value.
     pub(super) fn read_all(&mut self) -> Result<(), String> {
-        let used: BTreeSet<(WorkloadKind, u64)> =
+        let used_keys: BTreeSet<(WorkloadKind, u64)> =
             self.history.iter().map(|operation| (operation.discipline, operation.key)).collect();
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
-        for (discipline, number) in used {
-            let level = self.read_level(discipline);
+        for (workload, number) in used_keys {
+            let level = self.read_level(workload);
             let mut results = BTreeSet::new();
             for _ in &nodes {
-                let operation = Operation::begin(discipline, number, level, self.now_us);
+                let operation = Operation::begin(workload, number, level, self.now_us);
                 self.read(0, operation, false);
                 while self.clients[0].is_some() {
                     self.process_next_event();
                 }
                 match self.history.last().map(|operation| operation.outcome.clone()) {
-                    Some(Outcome::Read(found)) => {
-                        if discipline == WorkloadKind::Bag {
-                            self.bags.insert(number, found.clone());
+                    Some(Outcome::Read(values)) => {
+                        if workload == WorkloadKind::Bag {
+                            self.final_bag_values.insert(number, values.clone());
                         }
-                        results.insert(found);
+                        results.insert(values);
                     }
                     other => {
-                        let key = key(discipline, number);
+                        let key = key(workload, number);
                         return Err(format!(
                             "after convergence, a read of {key:?} ended with {other:?}"
                         ));
                     }
                 }
             }
-            if discipline == WorkloadKind::Brief && results.iter().any(|found| !found.is_empty()) {
+            if workload == WorkloadKind::Brief && results.iter().any(|values| !values.is_empty()) {
                 return Err(format!(
                     "after convergence, reads returned the expired values {results:?}"
                 ));
             }
             if results.len() != 1 {
                 return Err(format!(
-                    "after convergence, reads of {discipline:?} {number} disagree: {results:?}"
+                    "after convergence, reads of {workload:?} {number} disagree: {results:?}"
                 ));
             }
         }
@@ -132,27 +132,27 @@ impl Simulation<'_> {
         use crate::store::{Leaf, token_of};
         use crate::version::Record;
         use std::collections::BTreeMap;
-        let all = Span { start: Bytes::new(), end: None };
+        let full_span = Span { start: Bytes::new(), end: None };
         for (node, id) in
             self.machines.keys().flat_map(|node| keyspaces.iter().map(move |id| (*node, *id)))
         {
             let tablets = self.cluster.keyspace(id).ok()?.settings().tablets;
-            let mut sums: BTreeMap<Bytes, u64> = BTreeMap::new();
-            for (key, record) in self.entries(node, Table::Records(id), &all) {
+            let mut expected_digests: BTreeMap<Bytes, u64> = BTreeMap::new();
+            for (key, record) in self.scan_store(node, ColumnFamily::Records(id), &full_span) {
                 let Ok(record) = Record::decode(&record) else {
                     return Some(format!("{node} has a record that cannot be decoded"));
                 };
-                let sum = sums.entry(Leaf::of(tablets, token_of(&key)).stored()).or_default();
-                *sum = sum.wrapping_add(record.version_hash(&key));
+                let digest = expected_digests.entry(Leaf::of(tablets, token_of(&key)).stored()).or_default();
+                *digest = digest.wrapping_add(record.version_hash(&key));
             }
-            sums.retain(|_, sum| *sum != 0);
-            let stored = self.entries(node, Table::Sums(id), &all).into_iter();
-            let stored = stored.filter_map(|(key, value)| {
-                let sum = u64::from_le_bytes(value[..].try_into().ok()?);
-                (sum != 0).then_some((key, sum))
+            expected_digests.retain(|_, digest| *digest != 0);
+            let stored_digests = self.scan_store(node, ColumnFamily::Sums(id), &full_span).into_iter();
+            let stored_digests = stored_digests.filter_map(|(key, value)| {
+                let digest = u64::from_le_bytes(value[..].try_into().ok()?);
+                (digest != 0).then_some((key, digest))
             });
-            let stored: BTreeMap<Bytes, u64> = stored.collect();
-            if stored != sums {
+            let stored_digests: BTreeMap<Bytes, u64> = stored_digests.collect();
+            if stored_digests != expected_digests {
                 return Some(format!(
                     "the Merkle leaf digests of {node} in {id} do not match its records"
                 ));

@@ -1,7 +1,7 @@
 //! Simulates corrupt records on top of any store.
 
 use super::SimRandom;
-use crate::store::{Call, Change, Key, Reply, Span, Store, StoreError, Table};
+use crate::store::{StoreRequest, Change, Key, StoreResponse, Span, Store, StoreError, ColumnFamily};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// or deleted.
 #[derive(Debug, Default)]
 pub(super) struct CorruptRecords {
-    records: BTreeSet<(Table, Bytes)>,
+    records: BTreeSet<(ColumnFamily, Bytes)>,
 }
 
 impl CorruptRecords {
@@ -18,19 +18,19 @@ impl CorruptRecords {
     pub(super) fn corrupt_random_record(
         &mut self,
         store: &dyn Store,
-        tables: &[Table],
+        column_families: &[ColumnFamily],
         key: Option<&Key>,
         seed: u64,
     ) -> bool {
         let mut records = Vec::new();
-        for table in tables {
-            let all = Span { start: Bytes::new(), end: None };
-            if let Ok(Reply::Page { entries, .. }) =
-                store.carry_out(&Call::Scan(*table, all, usize::MAX))
+        for column_family in column_families {
+            let full_span = Span { start: Bytes::new(), end: None };
+            if let Ok(StoreResponse::Page { entries, .. }) =
+                store.carry_out(&StoreRequest::Scan(*column_family, full_span, usize::MAX))
             {
                 let keys = entries.into_iter().map(|(key, _)| key);
-                let keys = keys.filter(|it| key.is_none_or(|key| it == key.stored()));
-                records.extend(keys.map(|key| (*table, key)));
+                let keys = keys.filter(|candidate| key.is_none_or(|key| candidate == key.stored()));
+                records.extend(keys.map(|key| (*column_family, key)));
             }
         }
         let chosen = SimRandom::new(seed).pick(&records).cloned();
@@ -40,39 +40,39 @@ impl CorruptRecords {
     }
 
     /// Executes `request` on `store`, or fails it if it would read a corrupt record.
-    pub(super) fn execute(&mut self, store: &dyn Store, call: &Call) -> Result<Reply, StoreError> {
-        if self.reads_corrupt_record(call) {
+    pub(super) fn execute(&mut self, store: &dyn Store, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+        if self.reads_corrupt_record(request) {
             return Err(StoreError::Damaged);
         }
-        let reply = store.carry_out(call)?;
-        if let (Call::Write { changes, .. } | Call::WriteIf { changes, .. }, Reply::Written) =
-            (call, &reply)
+        let response = store.carry_out(request)?;
+        if let (StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. }, StoreResponse::Written) =
+            (request, &response)
         {
             changes.iter().for_each(|change| self.clear_overwritten(change));
         }
-        Ok(reply)
+        Ok(response)
     }
 
     /// Returns true if `request` would read a corrupt record.
-    pub(super) fn reads_corrupt_record(&self, call: &Call) -> bool {
-        match call {
-            Call::Read(table, keys) | Call::WriteIf { table, keys, .. } => {
-                keys.iter().any(|key| self.records.contains(&(*table, key.clone())))
+    pub(super) fn reads_corrupt_record(&self, request: &StoreRequest) -> bool {
+        match request {
+            StoreRequest::Read(column_family, keys) | StoreRequest::WriteIf { table: column_family, keys, .. } => {
+                keys.iter().any(|key| self.records.contains(&(*column_family, key.clone())))
             }
-            Call::Scan(table, span, _) => {
-                self.records.iter().any(|(of, key)| of == table && span.contains(key))
+            StoreRequest::Scan(column_family, span, _) => {
+                self.records.iter().any(|(family, key)| family == column_family && span.contains(key))
             }
-            Call::Write { .. } => false,
+            StoreRequest::Write { .. } => false,
         }
     }
 
     fn clear_overwritten(&mut self, change: &Change) {
         match change {
-            Change::Put(table, key, _) | Change::Delete(table, key) => {
-                self.records.remove(&(*table, key.clone()));
+            Change::Put(column_family, key, _) | Change::Delete(column_family, key) => {
+                self.records.remove(&(*column_family, key.clone()));
             }
-            Change::DeleteSpan(table, span) => {
-                self.records.retain(|(of, key)| of != table || !span.contains(key));
+            Change::DeleteSpan(column_family, span) => {
+                self.records.retain(|(family, key)| family != column_family || !span.contains(key));
             }
             Change::Add(..) => {}
         }

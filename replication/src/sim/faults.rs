@@ -5,7 +5,7 @@ use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
 use crate::cluster::Command;
 use crate::placement::Node as Place;
-use crate::store::{Key, Span, Table};
+use crate::store::{Key, Span, ColumnFamily};
 use bytes::Bytes;
 
 /// A kind of fault that the simulator can inject.
@@ -92,8 +92,8 @@ impl Simulation<'_> {
         if !self.is_fault_phase {
             return;
         }
-        let pause = 100_000 + self.random.below(900_000);
-        self.schedule(pause, SimEvent::InjectFault);
+        let pause_us = 100_000 + self.random.below(900_000);
+        self.schedule(pause_us, SimEvent::InjectFault);
         let Some(&fault) = self.random.pick(&self.plan.faults) else { return };
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
         let node = *self.random.pick(&nodes).expect("the cluster has at least 1 node");
@@ -101,11 +101,11 @@ impl Simulation<'_> {
         let was_injected = match fault {
             Fault::Partition => {
                 let splits_datacenters = self.random.per_mille(500);
-                let side = |node: &NodeId| match splits_datacenters && self.plan.datacenters > 1 {
+                let is_on_first_side = |node: &NodeId| match splits_datacenters && self.plan.datacenters > 1 {
                     true => self.datacenter(*node) == 0,
                     false => self.random.below(2) == node.0 % 2,
                 };
-                let (one, other): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(side);
+                let (one, other): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(is_on_first_side);
                 self.network.partition(&one, &other, false); // In both directions.
                 if self.random.per_mille(500) {
                     // This side also loses access to the metadata log.
@@ -115,7 +115,7 @@ impl Simulation<'_> {
                 !one.is_empty() && !other.is_empty()
             }
             Fault::OneWay => {
-                let others: Vec<NodeId> = nodes.into_iter().filter(|it| *it != node).collect();
+                let others: Vec<NodeId> = nodes.into_iter().filter(|other| *other != node).collect();
                 match self.random.below(2) {
                     0 => self.network.partition(&[node], &others, true),
                     _ => self.network.partition(&others, &[node], true),
@@ -125,16 +125,16 @@ impl Simulation<'_> {
             }
             Fault::SlowLink => {
                 let other = self.random.pick(&nodes).copied().filter(|it| *it != node);
-                let longest_us = 1000 << self.random.below(10);
-                self.network.slow.extend(other.map(|other| ((node, other), longest_us)));
+                let latency_max_us = 1000 << self.random.below(10);
+                self.network.slow_links.extend(other.map(|other| ((node, other), latency_max_us)));
                 self.schedule(duration_us, SimEvent::RestoreNetwork);
                 other.is_some()
             }
             Fault::Echo => {
                 let replays = self.network.random_replays(self.now_us, &mut self.random);
                 let has_messages = !replays.is_empty();
-                for (after, (from, to, message)) in replays {
-                    self.schedule(after, SimEvent::Deliver(from, to, message));
+                for (delay_us, (from, to, message)) in replays {
+                    self.schedule(delay_us, SimEvent::Deliver(from, to, message));
                 }
                 has_messages
             }
@@ -151,15 +151,15 @@ impl Simulation<'_> {
                 })
             }
             Fault::ClockJump => {
-                let hour = 3_600_000i64;
-                let offset = self.random.below(2 * hour as u64) as i64 - hour;
+                let hour_ms = 3_600_000i64;
+                let offset_ms = self.random.below(2 * hour_ms as u64) as i64 - hour_ms;
                 self.log_event(|| {
                     format!(
-                        "the clock of {node} jumps by {offset} ms, or is corrected if it was wrong"
+                        "the clock of {node} jumps by {offset_ms} ms, or is corrected if it was wrong"
                     )
                 });
                 self.machines.get_mut(&node).is_some_and(|machine| {
-                    machine.wall_offset_ms = if machine.wall_offset_ms == 0 { offset } else { 0 };
+                    machine.wall_offset_ms = if machine.wall_offset_ms == 0 { offset_ms } else { 0 };
                     true
                 })
             }
@@ -176,8 +176,8 @@ impl Simulation<'_> {
                     node_info.filter(|_| is_draining && self.random.per_mille(500))
                 {
                     // Cancel the drain later by restoring the weight.
-                    let after = 300_000 + self.random.below(2_500_000);
-                    self.schedule(after, SimEvent::Propose(Command::ChangeNode(node_info)));
+                    let delay_us = 300_000 + self.random.below(2_500_000);
+                    self.schedule(delay_us, SimEvent::Propose(Command::ChangeNode(node_info)));
                 }
                 is_draining
             }
@@ -190,26 +190,26 @@ impl Simulation<'_> {
             Fault::FullDisk => {
                 let until_us = self.now_us + duration_us;
                 self.machines.get_mut(&node).is_some_and(|machine| {
-                    machine.full_until_us = until_us;
+                    machine.disk_full_until_us = until_us;
                     true
                 })
             }
             Fault::SlowDisk => {
                 let until_us = self.now_us + duration_us;
                 self.machines.get_mut(&node).is_some_and(|machine| {
-                    machine.slow_until_us = until_us;
+                    machine.disk_slow_until_us = until_us;
                     true
                 })
             }
         };
         if was_injected {
-            *self.fired.entry(fault.name()).or_default() += 1;
+            *self.fault_counts.entry(fault.name()).or_default() += 1;
         }
     }
 
     fn change_weight(&mut self, node: NodeId, weight: u32) -> bool {
         let Some(node_info) = self.cluster.node(node).cloned() else { return false };
-        self.command(&Command::ChangeNode(Place { weight, ..node_info }))
+        self.apply_command(&Command::ChangeNode(Place { weight, ..node_info }))
     }
 
     /// Corrupts a record on `node`: that of `key` if given, otherwise a random one. Returns whether
@@ -222,16 +222,16 @@ impl Simulation<'_> {
         });
         if !is_cluster_stable
             || !others_are_healthy
-            || self.corrupted_node.is_some_and(|damaged| damaged != node)
+            || self.corrupted_node.is_some_and(|corrupted| corrupted != node)
         {
             return false;
         }
         self.corrupted_node = Some(node);
         self.log_event(|| format!("{node} has a corrupt record"));
-        let tables = [Table::Records(self.siblings_keyspace), Table::Records(self.lww_keyspace)];
+        let column_families = [ColumnFamily::Records(self.siblings_keyspace), ColumnFamily::Records(self.lww_keyspace)];
         let seed = self.random.next_u64();
         self.machines.get_mut(&node).is_some_and(|machine| match machine.store.as_deref() {
-            Some(store) => machine.corrupt_records.corrupt_random_record(store, &tables, key, seed),
+            Some(store) => machine.corrupt_records.corrupt_random_record(store, &column_families, key, seed),
             None => false,
         })
     }
@@ -239,14 +239,14 @@ impl Simulation<'_> {
     /// Returns true if the node is rebuilding a tablet after corruption.
     fn is_recovering(&self, node: NodeId) -> bool {
         // The keys of the markers for incomplete tablets start with 'r'.
-        let marks = Span { start: Bytes::from_static(b"r"), end: Some(Bytes::from_static(b"s")) };
-        !self.entries(node, Table::System, &marks).is_empty()
+        let marker_span = Span { start: Bytes::from_static(b"r"), end: Some(Bytes::from_static(b"s")) };
+        !self.scan_store(node, ColumnFamily::System, &marker_span).is_empty()
     }
 
     /// Destroys `node` and adds a replacement. Does nothing during rebalancing, because nothing is
     /// guaranteed if 2 replicas are lost at once.
     fn replace_node(&mut self, node: NodeId) -> bool {
-        let has_weight = |it: &&Place| it.weight > 0;
+        let has_weight = |node_info: &&Place| node_info.weight > 0;
         let has_spare_node = self.cluster.nodes().filter(has_weight).count() > 3;
         if self.cluster.is_moving()
             || !has_spare_node
@@ -256,7 +256,7 @@ impl Simulation<'_> {
             return false;
         }
         let datacenter = DATACENTERS[self.datacenter(node)];
-        if !self.command(&Command::RemoveNode { node, is_dead: true }) {
+        if !self.apply_command(&Command::RemoveNode { node, is_dead: true }) {
             return false;
         }
         self.crash(node, true); // With a power loss.
@@ -269,19 +269,19 @@ impl Simulation<'_> {
     pub(super) fn join(&mut self, datacenter: &str) -> Option<NodeId> {
         let rack = format!("r{}", self.random.below(3));
         let command = Command::AddNode { weight: 100, datacenter: datacenter.to_owned(), rack };
-        let before: Vec<NodeId> = self.cluster.nodes().map(|node| node.id).collect();
-        if !self.command(&command) {
+        let old_nodes: Vec<NodeId> = self.cluster.nodes().map(|node| node.id).collect();
+        if !self.apply_command(&command) {
             return None;
         }
-        let new = self.cluster.nodes().map(|node| node.id).find(|id| !before.contains(id))?;
-        self.add_machine(new);
-        Some(new)
+        let new_node = self.cluster.nodes().map(|node| node.id).find(|id| !old_nodes.contains(id))?;
+        self.add_machine(new_node);
+        Some(new_node)
     }
 
     /// Returns the index of the node's datacenter in [`DATACENTERS`].
     pub(super) fn datacenter(&self, node: NodeId) -> usize {
         let name = self.cluster.node(node).map_or("", |node| &node.datacenter);
-        DATACENTERS.iter().position(|it| *it == name).unwrap_or(0)
+        DATACENTERS.iter().position(|datacenter| *datacenter == name).unwrap_or(0)
     }
 
     /// Ends the fault phase: repairs the network, clocks and disks, and restarts crashed nodes.
@@ -294,8 +294,8 @@ impl Simulation<'_> {
             if let Some(machine) = self.machines.get_mut(&node) {
                 machine.wall_offset_ms = 0;
                 machine.paused_until_us = 0;
-                machine.full_until_us = 0;
-                machine.slow_until_us = 0;
+                machine.disk_full_until_us = 0;
+                machine.disk_slow_until_us = 0;
             }
             self.start(node);
             // Resend the cluster state, in case the node missed an update.

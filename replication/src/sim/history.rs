@@ -47,8 +47,8 @@ impl WorkloadKind {
     pub fn key_of(failure: &str) -> Option<(WorkloadKind, u64)> {
         let (name, rest) = failure.split_once(' ')?;
         let key = rest.split_once(':').map_or(rest, |(key, _)| key).parse().ok()?;
-        let discipline = WorkloadKind::ALL.into_iter().find(|it| format!("{it:?}") == name)?;
-        Some((discipline, key))
+        let workload = WorkloadKind::ALL.into_iter().find(|kind| format!("{kind:?}") == name)?;
+        Some((workload, key))
     }
 }
 
@@ -98,9 +98,9 @@ pub struct Operation {
 
 impl Operation {
     /// Creates an in-flight read. To make it a write, set [`Operation::write`].
-    pub fn begin(discipline: WorkloadKind, key: u64, level: Level, begin_us: u64) -> Operation {
+    pub fn begin(workload: WorkloadKind, key: u64, level: Level, begin_us: u64) -> Operation {
         Operation {
-            discipline,
+            discipline: workload,
             key,
             write: None,
             is_deletion: false,
@@ -122,7 +122,7 @@ impl Operation {
     /// Returns the values that a successful read returned, or `None` for any other operation.
     pub fn found(&self) -> Option<&BTreeSet<WriteId>> {
         match &self.outcome {
-            Outcome::Read(found) => Some(found),
+            Outcome::Read(values) => Some(values),
             _ => None,
         }
     }

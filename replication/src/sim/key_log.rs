@@ -7,7 +7,7 @@ use super::run::Simulation;
 use crate::base::ids::NodeId;
 use crate::cluster::Command;
 use crate::engine::{Request, Response, Write};
-use crate::store::{Call, Change, Key, Table};
+use crate::store::{StoreRequest, Change, Key, ColumnFamily};
 use crate::version::Record;
 
 impl Simulation<'_> {
@@ -22,14 +22,14 @@ impl Simulation<'_> {
     /// Logs a client request for the traced key.
     pub(super) fn log_request(&mut self, node: NodeId, operation: &Operation, request: &Request) {
         if self.plan.watch == Some((operation.discipline, operation.key)) {
-            let what = match (request, operation.write) {
+            let description = match (request, operation.write) {
                 (Request::Write(Write { age_ms: None, .. }), Some(write)) => {
                     format!("write {write}")
                 }
                 (Request::Write(_), Some(write)) => format!("a retry of write {write}"),
                 _ => "a read".to_owned(),
             };
-            self.log_event(|| format!("a client sends {what} to {node}"));
+            self.log_event(|| format!("a client sends {description} to {node}"));
         }
     }
 
@@ -41,15 +41,15 @@ impl Simulation<'_> {
         response: &Response,
     ) {
         if self.plan.watch == Some((operation.discipline, operation.key)) {
-            let of = operation.write.map_or("a read".to_owned(), |write| format!("write {write}"));
+            let description = operation.write.map_or("a read".to_owned(), |write| format!("write {write}"));
             let response = match response {
                 Response::Written(receipt) => {
                     format!("acknowledged by {} replicas", receipt.replica_count)
                 }
                 Response::Read(_) => "done".to_owned(),
-                Response::Refused(refusal) => format!("{refusal:?}"),
+                Response::Refused(error) => format!("{error:?}"),
             };
-            self.log_event(|| format!("{node} responds to {of}: {response}"));
+            self.log_event(|| format!("{node} responds to {description}: {response}"));
         }
     }
 
@@ -61,32 +61,32 @@ impl Simulation<'_> {
     }
 
     /// Logs the changes that a store request makes to the traced key.
-    pub(super) fn log_store_call(&mut self, node: NodeId, call: &Call) {
-        let Some((discipline, number)) = self.plan.watch else { return };
-        let key: Key = super::clients::key(discipline, number);
-        let (changes, suffix) = match call {
-            Call::Write { changes, is_synced: true } => (changes, " (synced)"),
-            Call::Write { changes, .. } => (changes, ""),
-            Call::WriteIf { changes, .. } => (changes, " (conditional)"),
+    pub(super) fn log_store_request(&mut self, node: NodeId, request: &StoreRequest) {
+        let Some((workload, number)) = self.plan.watch else { return };
+        let key: Key = super::clients::key(workload, number);
+        let (changes, suffix) = match request {
+            StoreRequest::Write { changes, is_synced: true } => (changes, " (synced)"),
+            StoreRequest::Write { changes, .. } => (changes, ""),
+            StoreRequest::WriteIf { changes, .. } => (changes, " (conditional)"),
             _ => return,
         };
         for change in changes {
             match change {
-                Change::Put(Table::Records(id), at, value) if at == key.stored() => {
+                Change::Put(ColumnFamily::Records(id), changed_key, value) if changed_key == key.stored() => {
                     let record = Record::decode(value);
                     let dots = record.map(|record| {
                         let dots = record.siblings().iter();
-                        dots.map(|it| {
-                            format!("{} (operation {}, time {})", it.dot, it.operation.0, it.time)
+                        dots.map(|sibling| {
+                            format!("{} (operation {}, time {})", sibling.dot, sibling.operation.0, sibling.time)
                         })
                         .collect::<Vec<_>>()
                     });
                     self.log_event(|| format!("{node} stores {dots:?} in {id}{suffix}"));
                 }
-                Change::Delete(Table::Records(id), at) if at == key.stored() => {
+                Change::Delete(ColumnFamily::Records(id), changed_key) if changed_key == key.stored() => {
                     self.log_event(|| format!("{node} purges the key in {id}{suffix}"));
                 }
-                Change::DeleteSpan(Table::Records(id), span) if span.contains(key.stored()) => {
+                Change::DeleteSpan(ColumnFamily::Records(id), span) if span.contains(key.stored()) => {
                     self.log_event(|| format!("{node} drops the tablet in {id}{suffix}"));
                 }
                 _ => {}
@@ -96,8 +96,8 @@ impl Simulation<'_> {
 
     /// Logs a cluster command and the resulting state of the traced key's tablets.
     pub(super) fn log_command(&mut self, command: &Command) {
-        let Some((discipline, number)) = self.plan.watch else { return };
-        let token = super::clients::key(discipline, number).token();
+        let Some((workload, number)) = self.plan.watch else { return };
+        let token = super::clients::key(workload, number).token();
         let epoch = self.cluster.epoch();
         let keyspaces = self.cluster.keyspaces().map(|(id, keyspace)| {
             let tablet = keyspace.tablet(keyspace.tablet_of(token));

@@ -3,16 +3,16 @@
 
 use super::{SimRandom, Stores};
 use crate::base::ids::NodeId;
-use crate::store::{Call, Change, Reply, Span, Store, StoreError, Table, matches_hashes};
+use crate::store::{StoreRequest, Change, StoreResponse, Span, Store, StoreError, ColumnFamily, matches_hashes};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::rc::Rc;
 
-type Maps = BTreeMap<Table, BTreeMap<Bytes, Bytes>>;
+type Maps = BTreeMap<ColumnFamily, BTreeMap<Bytes, Bytes>>;
 /// The undo log of one write: the previous value of each changed key.
-type Undo = Vec<(Table, Bytes, Option<Bytes>)>;
+type Undo = Vec<(ColumnFamily, Bytes, Option<Bytes>)>;
 
 #[derive(Debug, Default)]
 struct Contents {
@@ -40,18 +40,18 @@ impl Stores for MemoryStores {
         let mut contents = contents.borrow_mut();
         let writes = std::mem::take(&mut contents.unsynced);
         if loses_power {
-            let kept = SimRandom::new(seed).below(writes.len() as u64 + 1) as usize;
-            for (table, key, before) in
-                writes.into_iter().skip(kept).rev().flat_map(|undo| undo.into_iter().rev())
+            let surviving_count = SimRandom::new(seed).below(writes.len() as u64 + 1) as usize;
+            for (column_family, key, old_value) in
+                writes.into_iter().skip(surviving_count).rev().flat_map(|undo| undo.into_iter().rev())
             {
-                set(&mut contents.maps, table, key, before);
+                set(&mut contents.maps, column_family, key, old_value);
             }
         }
     }
 }
 
-fn set(maps: &mut Maps, table: Table, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
-    let map = maps.entry(table).or_default();
+fn set(maps: &mut Maps, column_family: ColumnFamily, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
+    let map = maps.entry(column_family).or_default();
     match value {
         Some(value) => map.insert(key, value),
         None => map.remove(&key),
@@ -70,36 +70,36 @@ fn is_empty(span: &Span) -> bool {
 
 impl Contents {
     fn apply(&mut self, change: &Change, undo: &mut Undo) {
-        let mut set = |table: Table, key: &Bytes, value: Option<Bytes>| {
-            let before = set(&mut self.maps, table, key.clone(), value);
-            undo.push((table, key.clone(), before));
+        let mut set = |column_family: ColumnFamily, key: &Bytes, value: Option<Bytes>| {
+            let old_value = set(&mut self.maps, column_family, key.clone(), value);
+            undo.push((column_family, key.clone(), old_value));
         };
         match change {
-            Change::Put(table, key, value) => set(*table, key, Some(value.clone())),
-            Change::Delete(table, key) => set(*table, key, None),
-            Change::Add(id, leaf, number) => {
-                let (table, key) = (Table::Sums(*id), leaf.stored());
-                let old = self.maps.get(&table).and_then(|map| map.get(&key));
+            Change::Put(column_family, key, value) => set(*column_family, key, Some(value.clone())),
+            Change::Delete(column_family, key) => set(*column_family, key, None),
+            Change::Add(id, leaf, delta) => {
+                let (column_family, key) = (ColumnFamily::Sums(*id), leaf.stored());
+                let old = self.maps.get(&column_family).and_then(|map| map.get(&key));
                 let old = old.and_then(|value| value[..].try_into().ok());
-                let sum = old.map_or(0, i64::from_le_bytes).wrapping_add(*number);
-                let sum = Bytes::copy_from_slice(&sum.to_le_bytes());
-                let before = self.maps.entry(table).or_default().insert(key.clone(), sum);
-                undo.push((table, key, before));
+                let digest = old.map_or(0, i64::from_le_bytes).wrapping_add(*delta);
+                let digest = Bytes::copy_from_slice(&digest.to_le_bytes());
+                let old_value = self.maps.entry(column_family).or_default().insert(key.clone(), digest);
+                undo.push((column_family, key, old_value));
             }
-            Change::DeleteSpan(table, span) if !is_empty(span) => {
-                let map = self.maps.entry(*table).or_default();
+            Change::DeleteSpan(column_family, span) if !is_empty(span) => {
+                let map = self.maps.entry(*column_family).or_default();
                 let keys: Vec<Bytes> = map.range(range(span)).map(|(key, _)| key.clone()).collect();
                 for key in keys {
-                    let before = map.remove(&key);
-                    undo.push((*table, key, before));
+                    let old_value = map.remove(&key);
+                    undo.push((*column_family, key, old_value));
                 }
             }
             Change::DeleteSpan(..) => {}
         }
     }
 
-    fn read(&self, table: Table, keys: &[Bytes]) -> Vec<Option<Bytes>> {
-        let map = self.maps.get(&table);
+    fn read(&self, column_family: ColumnFamily, keys: &[Bytes]) -> Vec<Option<Bytes>> {
+        let map = self.maps.get(&column_family);
         keys.iter().map(|key| map.and_then(|map| map.get(key)).cloned()).collect()
     }
 
@@ -111,38 +111,38 @@ impl Contents {
 }
 
 impl Store for MemoryStore {
-    fn carry_out(&self, call: &Call) -> Result<Reply, StoreError> {
+    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
         let mut contents = self.0.borrow_mut();
-        Ok(match call {
-            Call::Read(table, keys) => Reply::Values(contents.read(*table, keys)),
-            Call::Scan(table, span, bytes_max) => {
-                let map = contents.maps.get(table).filter(|_| !is_empty(span));
-                let mut found = map.into_iter().flat_map(|map| map.range(range(span))).peekable();
+        Ok(match request {
+            StoreRequest::Read(column_family, keys) => StoreResponse::Values(contents.read(*column_family, keys)),
+            StoreRequest::Scan(column_family, span, bytes_max) => {
+                let map = contents.maps.get(column_family).filter(|_| !is_empty(span));
+                let mut entries_in_span = map.into_iter().flat_map(|map| map.range(range(span))).peekable();
                 let (mut entries, mut bytes) = (Vec::new(), 0);
-                while let Some((key, value)) = found.peek() {
+                while let Some((key, value)) = entries_in_span.peek() {
                     if !entries.is_empty() && bytes >= *bytes_max {
                         break;
                     }
                     bytes += key.len() + value.len();
                     entries.push(((*key).clone(), (*value).clone()));
-                    found.next();
+                    entries_in_span.next();
                 }
-                Reply::Page { entries, is_last: found.next().is_none() }
+                StoreResponse::Page { entries, is_last: entries_in_span.next().is_none() }
             }
-            Call::Write { changes, is_synced } => {
+            StoreRequest::Write { changes, is_synced } => {
                 contents.write(changes);
                 if *is_synced {
                     contents.unsynced.clear();
                 }
-                Reply::Written
+                StoreResponse::Written
             }
-            Call::WriteIf { table, keys, hashes, changes } => {
-                let values = contents.read(*table, keys);
+            StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => {
+                let values = contents.read(*column_family, keys);
                 if !matches_hashes(&values, hashes) {
-                    return Ok(Reply::Values(values));
+                    return Ok(StoreResponse::Values(values));
                 }
                 contents.write(changes);
-                Reply::Written
+                StoreResponse::Written
             }
         })
     }

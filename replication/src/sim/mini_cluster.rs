@@ -9,10 +9,10 @@ use super::{MemoryStores, Stores};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
-use crate::engine::{Action, Found, Now, Page, Read, Request, RequestId, Response, Value};
+use crate::engine::{Action, ReadEntry, Now, Page, Read, Request, RequestId, Response, Value};
 use crate::node::{EngineFactory, Event, Node};
 use crate::placement::ReplicationFactor;
-use crate::store::{Call, Reply, Store, StoreError, Table};
+use crate::store::{StoreRequest, StoreResponse, Store, StoreError, ColumnFamily};
 use crate::version::{Conflict, RecordView};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -53,10 +53,10 @@ pub struct MiniCluster {
     /// If `Some`, collects the messages sent over working links.
     pub sent: Option<Vec<Sent>>,
     /// Per node, a function that selects the store requests to fail and returns their error.
-    pub failing: BTreeMap<NodeId, fn(&Call) -> Option<StoreError>>,
+    pub failing: BTreeMap<NodeId, fn(&StoreRequest) -> Option<StoreError>>,
     /// Per node, a function that selects the store requests that hang. They have no effect and
     /// never complete.
-    pub stuck: BTreeMap<NodeId, fn(&Call) -> bool>,
+    pub stuck: BTreeMap<NodeId, fn(&StoreRequest) -> bool>,
     /// If `Some`, the metadata log is unreachable and the nodes' proposals are queued here.
     pub proposed: Option<Vec<Command>>,
     /// The total size of all messages sent over working links.
@@ -109,8 +109,8 @@ impl MiniCluster {
         };
         for datacenter in datacenters {
             let (datacenter, rack) = ((*datacenter).to_owned(), "a".to_owned());
-            let added = mini.command(&Command::AddNode { weight: 100, datacenter, rack });
-            let Outcome::Node(id) = added else { panic!("expected a new node, got {added:?}") };
+            let outcome = mini.command(&Command::AddNode { weight: 100, datacenter, rack });
+            let Outcome::Node(id) = outcome else { panic!("expected a new node, got {outcome:?}") };
             mini.start(id);
         }
         mini.broadcast_state();
@@ -138,9 +138,9 @@ impl MiniCluster {
 
     /// Creates a keyspace with the given settings.
     pub fn create_with(&mut self, settings: Settings) -> KeyspaceId {
-        let created = self.command(&Command::CreateKeyspace(settings));
-        let Outcome::Keyspace(id) = created else {
-            panic!("expected a new keyspace, got {created:?}")
+        let outcome = self.command(&Command::CreateKeyspace(settings));
+        let Outcome::Keyspace(id) = outcome else {
+            panic!("expected a new keyspace, got {outcome:?}")
         };
         self.broadcast_state();
         id
@@ -246,8 +246,8 @@ impl MiniCluster {
         let reads = self.nodes.get(&node)?.0.direct_reads().remove(&keyspace)?;
         let key = read.only_key()?.clone();
         let token = reads.begin(key.stored(), read.level)?;
-        let call = Call::Read(Table::Records(keyspace), [key.stored().clone()].into());
-        let Reply::Values(stored) = self.call_store(node, &call)?.ok()? else { return None };
+        let request = StoreRequest::Read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
+        let StoreResponse::Values(stored) = self.execute_store_request(node, &request)?.ok()? else { return None };
         let stored = stored.first()?.as_deref();
         let now_ms = self.cluster_time_ms(node);
         let view = reads.end(token, key.stored(), read.level, stored, now_ms.unwrap_or(0))?;
@@ -255,23 +255,23 @@ impl MiniCluster {
             return None;
         }
         let RecordView { value, time, expires, .. } = view;
-        let value = value.map(|it| Value { value: Bytes::copy_from_slice(it), time, expires });
-        let mut seen = Vec::new();
-        view.put_causal_context(&mut seen);
-        let seen = postcard::from_bytes(&seen).expect("an encoded causal context must decode");
-        let entries = vec![Found { key, values: value.into_iter().collect(), seen, time }];
+        let value = value.map(|bytes| Value { value: Bytes::copy_from_slice(bytes), time, expires });
+        let mut causal_context = Vec::new();
+        view.put_causal_context(&mut causal_context);
+        let causal_context = postcard::from_bytes(&causal_context).expect("an encoded causal context must decode");
+        let entries = vec![ReadEntry { key, values: value.into_iter().collect(), seen: causal_context, time }];
         Some(Page { entries, next: None, replica_count: 1 })
     }
 
     /// Executes a store request, applying any configured fault. Returns `None` if it hangs or
     /// the node is down.
-    fn call_store(&self, id: NodeId, call: &Call) -> Option<Result<Reply, StoreError>> {
-        if self.stuck.get(&id).is_some_and(|stuck| stuck(call)) {
+    fn execute_store_request(&self, id: NodeId, request: &StoreRequest) -> Option<Result<StoreResponse, StoreError>> {
+        if self.stuck.get(&id).is_some_and(|stuck| stuck(request)) {
             return None;
         }
         let (_, store) = self.nodes.get(&id)?;
-        let failure = self.failing.get(&id).and_then(|fails| fails(call));
-        Some(failure.map_or_else(|| store.carry_out(call), Err))
+        let failure = self.failing.get(&id).and_then(|fails| fails(request));
+        Some(failure.map_or_else(|| store.carry_out(request), Err))
     }
 
     /// Removes and returns the response to a request, if it has arrived.
@@ -283,8 +283,8 @@ impl MiniCluster {
     pub fn wait(&mut self, id: RequestId) -> Response {
         let end_us = self.now_us + RESPONSE_TIMEOUT_US;
         loop {
-            if let Some(answer) = self.take_response(id) {
-                return answer;
+            if let Some(response) = self.take_response(id) {
+                return response;
             }
             assert!(self.now_us < end_us, "{id:?} never received a response");
             self.advance_time(1000);
@@ -294,8 +294,8 @@ impl MiniCluster {
     /// Advances time by `span_us` microseconds, running the nodes' timers and background work.
     pub fn advance_time(&mut self, span_us: u64) {
         let end_us = self.now_us + span_us;
-        let next_of = |(id, (node, _)): (&NodeId, &(Node, _))| Some((node.next_us()?, *id));
-        while let Some((next_us, id)) = self.nodes.iter().filter_map(next_of).min()
+        let next_timer = |(id, (node, _)): (&NodeId, &(Node, _))| Some((node.next_us()?, *id));
+        while let Some((next_us, id)) = self.nodes.iter().filter_map(next_timer).min()
             && next_us <= end_us
         {
             self.now_us = self.now_us.max(next_us);
@@ -353,13 +353,13 @@ impl MiniCluster {
                     self.step(to, Event::Message { from: id, message });
                 }
                 Action::Store { ticket, call } => {
-                    if let Some(reply) = self.call_store(id, &call) {
+                    if let Some(reply) = self.execute_store_request(id, &call) {
                         self.step(id, Event::Stored { ticket, reply });
                     }
                 }
-                Action::Answer { request, answer } => {
+                Action::Answer { request, answer: response } => {
                     assert_eq!(
-                        self.responses.insert(request, answer),
+                        self.responses.insert(request, response),
                         None,
                         "a request received 2 responses"
                     );

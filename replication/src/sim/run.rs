@@ -5,7 +5,7 @@ use super::corruption::CorruptRecords;
 use super::faults::Fault;
 use super::history::{Operation, WorkloadKind, WriteId};
 use super::network::{Network, NetworkConditions};
-use super::targeted_faults::{CompletedOperation, WITNESSES};
+use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
 use super::{SimRandom, Stores, check};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, Command, Settings};
 use crate::engine::{Action, Now, RequestId, Ticket};
 use crate::node::{Event, Node, create_engine};
 use crate::placement::ReplicationFactor;
-use crate::store::{Call, Reply, Store, StoreError, matches_hashes};
+use crate::store::{StoreRequest, StoreResponse, Store, StoreError, matches_hashes};
 use crate::version::Conflict;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// The wall clock at simulated time 0, a date in 2026.
 const WALL_MS: u64 = 1_790_000_000_000;
 /// How long the clients' last requests may remain in flight after the fault phase.
-const STRAGGLERS_US: u64 = 4_000_000;
+const DRAIN_US: u64 = 4_000_000;
 /// The simulated time within which the cluster must converge after the fault phase.
 const CONVERGENCE_TIMEOUT_US: u64 = 120_000_000;
 
@@ -69,30 +69,30 @@ impl Plan {
         let datacenters = 1 + usize::from(random.per_mille(150));
         let nodes = 3 * datacenters as u64 + random.below(if datacenters > 1 { 3 } else { 4 });
         let clients = 3 + random.below(5) as usize;
-        let chaos_us = 5_000_000 + random.below(10_000_000);
+        let fault_phase_us = 5_000_000 + random.below(10_000_000);
         let mut faults = Fault::ALL.to_vec();
         let uses_subset = random.per_mille(700);
         faults.retain(|_| !uses_subset || random.per_mille(350));
-        let mut share = |max| if random.per_mille(500) { random.below(max) } else { 0 };
-        let weather = NetworkConditions { lost: share(300), doubled: share(100), late: share(100) };
+        let mut random_rate = |max| if random.per_mille(500) { random.below(max) } else { 0 };
+        let conditions = NetworkConditions { lost: random_rate(300), doubled: random_rate(100), late: random_rate(100) };
         // Choose between high and low contention per key.
         let pause_us = if random.per_mille(300) { 10_000 } else { 150_000 };
-        let chaos_us = if pause_us < 100_000 { chaos_us / 3 } else { chaos_us };
+        let fault_phase_us = if pause_us < 100_000 { fault_phase_us / 3 } else { fault_phase_us };
         let fault_us = if random.per_mille(500) { 8_000_000 } else { 2_500_000 };
         let retry_ms = 1500 + random.below(2500) as u32;
-        let ambushes = if random.per_mille(600) { 10 + random.below(50) } else { 0 };
+        let targeted_fault_rate = if random.per_mille(600) { 10 + random.below(50) } else { 0 };
         Plan {
             seed,
             nodes,
             datacenters,
             clients,
-            chaos_us,
+            chaos_us: fault_phase_us,
             faults,
-            weather,
+            weather: conditions,
             pause_us,
             fault_us,
             retry_ms,
-            ambushes,
+            ambushes: targeted_fault_rate,
             watch: None,
         }
     }
@@ -131,11 +131,11 @@ pub(super) enum SimEvent {
     /// A message arrives: (sender, receiver, payload).
     Deliver(NodeId, NodeId, Bytes),
     /// A store request completes: (node, process number, request id, response).
-    Stored(NodeId, u64, Ticket, Result<Reply, StoreError>),
+    StoreResponse(NodeId, u64, Ticket, Result<StoreResponse, StoreError>),
     /// A node's timer expires: (node, process number).
     Wake(NodeId, u64),
     /// The client with this index starts its next operation.
-    Client(usize),
+    StartOperation(usize),
     TargetedFault(Box<CompletedOperation>),
     /// A witness client accesses a key: (key, nodes to choose from, whether to write).
     Probe((WorkloadKind, u64), Vec<NodeId>, bool),
@@ -158,12 +158,12 @@ pub(super) struct Machine {
     /// Incremented on every start and crash, so that events for an earlier process are dropped.
     process_number: u64,
     pub(super) paused_until_us: u64,
-    pub(super) full_until_us: u64,
-    pub(super) slow_until_us: u64,
+    pub(super) disk_full_until_us: u64,
+    pub(super) disk_slow_until_us: u64,
     pub(super) wall_offset_ms: i64,
     /// The offset of the process's monotonic clock from simulated time. It is random for each
     /// process.
-    steady_offset_us: u64,
+    monotonic_offset_us: u64,
     /// The time of the scheduled wakeup, or `u64::MAX` if there is none.
     wake_us: u64,
 }
@@ -192,9 +192,9 @@ pub(super) struct Simulation<'a> {
     pub(super) last_write: WriteId,
     pub(super) history: Vec<Operation>,
     /// The values of each [`WorkloadKind::Bag`] key after convergence.
-    pub(super) bags: BTreeMap<u64, BTreeSet<WriteId>>,
-    pub(super) refusals: BTreeMap<String, u64>,
-    pub(super) fired: BTreeMap<&'static str, u64>,
+    pub(super) final_bag_values: BTreeMap<u64, BTreeSet<WriteId>>,
+    pub(super) error_counts: BTreeMap<String, u64>,
+    pub(super) fault_counts: BTreeMap<&'static str, u64>,
     /// A node that was destroyed, until its tablets have been re-replicated.
     pub(super) lost_node: Option<NodeId>,
     /// The only node on which this run corrupts records.
@@ -209,9 +209,9 @@ pub(super) struct Simulation<'a> {
     pub(super) violation: Option<String>,
     /// The event log of the key in [`Plan::watch`].
     pub(super) key_log: Vec<String>,
-    messages: u64,
+    message_count: u64,
     message_bytes: u64,
-    trace: u64,
+    trace_hash: u64,
 }
 
 /// Runs a simulation and checks its results.
@@ -236,12 +236,12 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
     }
     let healed_us = simulation.now_us;
     loop {
-        let until = simulation.now_us + 200_000;
-        while simulation.now_us < until {
+        let until_us = simulation.now_us + 200_000;
+        while simulation.now_us < until_us {
             simulation.process_next_event();
         }
         let Some(reason) = simulation.unconverged_reason() else {
-            if simulation.now_us > healed_us + STRAGGLERS_US {
+            if simulation.now_us > healed_us + DRAIN_US {
                 break;
             }
             continue;
@@ -251,7 +251,7 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
             return Err(format!("the cluster did not converge: {reason}"));
         }
     }
-    let rest_us = simulation.now_us - healed_us;
+    let convergence_us = simulation.now_us - healed_us;
     simulation.abandon_requests();
     simulation.read_all()?;
     if let Some(mismatch) =
@@ -260,8 +260,8 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
         return Err(mismatch);
     }
     check::check(&simulation.history)?;
-    check::bags(&simulation.history, &simulation.bags)?;
-    Ok(simulation.report(rest_us))
+    check::bags(&simulation.history, &simulation.final_bag_values)?;
+    Ok(simulation.report(convergence_us))
 }
 
 fn wall_ms(now_us: u64) -> u64 {
@@ -282,15 +282,15 @@ impl<'a> Simulation<'a> {
             cluster: Cluster::default(),
             siblings_keyspace: KeyspaceId(0),
             lww_keyspace: KeyspaceId(0),
-            clients: vec![None; plan.clients + WITNESSES],
+            clients: vec![None; plan.clients + WITNESS_COUNT],
             latest_timestamps: BTreeMap::new(),
             requests: BTreeMap::new(),
             last_request: 0,
             last_write: 0,
             history: Vec::new(),
-            bags: BTreeMap::new(),
-            refusals: BTreeMap::new(),
-            fired: BTreeMap::new(),
+            final_bag_values: BTreeMap::new(),
+            error_counts: BTreeMap::new(),
+            fault_counts: BTreeMap::new(),
             lost_node: None,
             corrupted_node: None,
             is_fault_phase: true,
@@ -298,25 +298,25 @@ impl<'a> Simulation<'a> {
             agreed_epoch: None,
             violation: None,
             key_log: Vec::new(),
-            messages: 0,
+            message_count: 0,
             message_bytes: 0,
-            trace: 0,
+            trace_hash: 0,
         };
         for number in 0..plan.nodes as usize {
             let datacenter = DATACENTERS[number % plan.datacenters];
             simulation.join(datacenter).ok_or("failed to add a node")?;
         }
-        simulation.siblings_keyspace = simulation.create("values", Conflict::Siblings)?;
-        simulation.lww_keyspace = simulation.create("last", Conflict::LastWriterWins)?;
+        simulation.siblings_keyspace = simulation.create_keyspace("values", Conflict::Siblings)?;
+        simulation.lww_keyspace = simulation.create_keyspace("last", Conflict::LastWriterWins)?;
         for client in 0..plan.clients {
-            simulation.schedule(1_000_000 + 1000 * client as u64, SimEvent::Client(client));
+            simulation.schedule(1_000_000 + 1000 * client as u64, SimEvent::StartOperation(client));
         }
         simulation.schedule(1_500_000, SimEvent::InjectFault);
         simulation.schedule(plan.chaos_us, SimEvent::Heal);
         Ok(simulation)
     }
 
-    fn create(&mut self, name: &str, conflict: Conflict) -> Result<KeyspaceId, String> {
+    fn create_keyspace(&mut self, name: &str, conflict: Conflict) -> Result<KeyspaceId, String> {
         let factor = match (self.plan.datacenters, conflict) {
             (2, Conflict::Siblings) => {
                 let counts = DATACENTERS.map(|name| (name.to_owned(), 3));
@@ -332,7 +332,7 @@ impl<'a> Simulation<'a> {
             conflict,
             retry_ms: self.plan.retry_ms,
         };
-        if !self.command(&Command::CreateKeyspace(settings)) {
+        if !self.apply_command(&Command::CreateKeyspace(settings)) {
             return Err("failed to create a keyspace".to_owned());
         }
         self.cluster.find_keyspace(name).map_err(|error| error.to_string())
@@ -351,7 +351,7 @@ impl<'a> Simulation<'a> {
         self.now_us = at_us;
         match event {
             SimEvent::Deliver(from, to, message) => self.step(to, Event::Message { from, message }),
-            SimEvent::Stored(node, process_number, ticket, reply) => {
+            SimEvent::StoreResponse(node, process_number, ticket, reply) => {
                 if self
                     .machines
                     .get(&node)
@@ -368,15 +368,15 @@ impl<'a> Simulation<'a> {
                     self.step(node, Event::Time);
                 }
             }
-            SimEvent::Client(client) => self.start_operation(client),
-            SimEvent::TargetedFault(answered) => self.inject_after_response(&answered),
+            SimEvent::StartOperation(client) => self.start_operation(client),
+            SimEvent::TargetedFault(completed) => self.inject_after_response(&completed),
             SimEvent::Probe(key, nodes, writes) => self.probe(key, nodes, writes),
             SimEvent::ClientTimeout(client, request) => self.on_client_timeout(client, request),
             SimEvent::InjectFault => self.inject_random_fault(),
             SimEvent::RestoreNetwork => self.network.restore(),
             SimEvent::Start(node) => self.start(node),
             SimEvent::Propose(command) => {
-                self.command(&command);
+                self.apply_command(&command);
             }
             SimEvent::Announce(node, cluster) => self.step(node, Event::Cluster(*cluster)),
             SimEvent::Heal => self.heal(),
@@ -388,22 +388,22 @@ impl<'a> Simulation<'a> {
     pub(super) fn step(&mut self, id: NodeId, event: Event) {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         if machine.paused_until_us > self.now_us {
-            let after = machine.paused_until_us - self.now_us;
+            let delay_us = machine.paused_until_us - self.now_us;
             let process_number = machine.process_number;
-            let later = match event {
+            let deferred_event = match event {
                 Event::Message { from, message } => SimEvent::Deliver(from, id, message),
                 Event::Stored { ticket, reply } => {
-                    SimEvent::Stored(id, process_number, ticket, reply)
+                    SimEvent::StoreResponse(id, process_number, ticket, reply)
                 }
                 Event::Time => SimEvent::Wake(id, process_number),
                 Event::Cluster(cluster) => SimEvent::Announce(id, Box::new(cluster)),
                 Event::Request { .. } => return,
             };
-            return self.schedule(after, later);
+            return self.schedule(delay_us, deferred_event);
         }
         let Some(node) = &mut machine.node else { return };
         let wall_ms = wall_ms(self.now_us).saturating_add_signed(machine.wall_offset_ms);
-        let offset_us = machine.steady_offset_us;
+        let offset_us = machine.monotonic_offset_us;
         let wall_us = wall_ms * 1000 + self.now_us % 1000;
         let now = Now { steady_us: self.now_us + offset_us, wall_us };
         let actions = node.step(now, event);
@@ -427,33 +427,33 @@ impl<'a> Simulation<'a> {
         self.update_trace(id, &action);
         match action {
             Action::Send { to, message } => {
-                self.messages += 1;
+                self.message_count += 1;
                 self.message_bytes += message.len() as u64;
                 if self.plan.faults.contains(&Fault::Echo) {
-                    self.network.sample(self.now_us, id, to, &message, &mut self.random);
+                    self.network.record_sample(self.now_us, id, to, &message, &mut self.random);
                 }
-                for after in self.network.delivery_delays(id, to, &mut self.random) {
-                    self.schedule(after, SimEvent::Deliver(id, to, message.clone()));
+                for delay_us in self.network.delivery_delays(id, to, &mut self.random) {
+                    self.schedule(delay_us, SimEvent::Deliver(id, to, message.clone()));
                 }
             }
             Action::Store { ticket, call } => {
-                self.log_store_call(id, &call);
+                self.log_store_request(id, &call);
                 let Some(machine) = self.machines.get_mut(&id) else { return };
                 let Some(store) = machine.store.as_deref() else { return };
-                let is_full = machine.full_until_us > self.now_us;
-                let is_slow = machine.slow_until_us > self.now_us;
-                let is_cold = self.random.per_mille(100);
+                let is_full = machine.disk_full_until_us > self.now_us;
+                let is_slow = machine.disk_slow_until_us > self.now_us;
+                let is_uncached = self.random.per_mille(100);
                 let (reply, latency_max_us) = match &call {
-                    Call::Write { .. } if is_full => (Err(StoreError::NoSpace), 20),
+                    StoreRequest::Write { .. } if is_full => (Err(StoreError::NoSpace), 20),
                     // With a full disk, the storage engine still evaluates the condition before it
                     // fails the write. If the keys are not cached, it returns their values instead
                     // of writing.
-                    Call::WriteIf { table, keys, hashes, .. } if is_full || is_cold => {
+                    StoreRequest::WriteIf { table, keys, hashes, .. } if is_full || is_uncached => {
                         match machine
                             .corrupt_records
-                            .execute(store, &Call::Read(*table, keys.clone()))
+                            .execute(store, &StoreRequest::Read(*table, keys.clone()))
                         {
-                            Ok(Reply::Values(values))
+                            Ok(StoreResponse::Values(values))
                                 if is_full && matches_hashes(&values, hashes) =>
                             {
                                 (Err(StoreError::NoSpace), 20)
@@ -461,21 +461,21 @@ impl<'a> Simulation<'a> {
                             reply => (reply, 200),
                         }
                     }
-                    Call::Write { is_synced: true, .. } => {
+                    StoreRequest::Write { is_synced: true, .. } => {
                         (machine.corrupt_records.execute(store, &call), 1000)
                     }
                     _ => (machine.corrupt_records.execute(store, &call), 20),
                 };
-                let after = self.random.below(if is_slow { 400_000 } else { latency_max_us });
-                self.schedule(after, SimEvent::Stored(id, process_number, ticket, reply));
+                let delay_us = self.random.below(if is_slow { 400_000 } else { latency_max_us });
+                self.schedule(delay_us, SimEvent::StoreResponse(id, process_number, ticket, reply));
             }
-            Action::Answer { request, answer } => self.on_response(request, answer),
+            Action::Answer { request, answer: response } => self.on_response(request, response),
             Action::Propose(command) => {
                 // Proposals travel over the network, so they can be lost or delayed too.
                 let is_lost = self.random.per_mille(self.network.conditions.lost);
                 if !is_lost && !self.network.cut_from_log.contains(&id) {
-                    let after = 1000 + self.random.below(20_000);
-                    self.schedule(after, SimEvent::Propose(command));
+                    let delay_us = 1000 + self.random.below(20_000);
+                    self.schedule(delay_us, SimEvent::Propose(command));
                 }
             }
         }
@@ -488,14 +488,14 @@ impl<'a> Simulation<'a> {
             Action::Answer { request, .. } => (request.0, &[]),
             Action::Propose(_) => (0, &[]),
         };
-        let words = [self.trace, self.now_us, id.0, kind].map(u64::to_le_bytes).concat();
-        self.trace = xxh3_64_with_seed(bytes, xxh3_64_with_seed(&words, 0));
+        let words = [self.trace_hash, self.now_us, id.0, kind].map(u64::to_le_bytes).concat();
+        self.trace_hash = xxh3_64_with_seed(bytes, xxh3_64_with_seed(&words, 0));
     }
 
     /// Applies a command to the metadata log and announces the new state to the nodes, subject to
     /// delay and loss. Returns false if the command was rejected.
-    pub(super) fn command(&mut self, command: &Command) -> bool {
-        let before =
+    pub(super) fn apply_command(&mut self, command: &Command) -> bool {
+        let previous =
             (self.plan.ambushes > 0 && self.cluster.is_moving()).then(|| self.cluster.clone());
         let epoch = self.cluster.epoch();
         if self.cluster.apply(command).is_err() {
@@ -504,17 +504,17 @@ impl<'a> Simulation<'a> {
         if self.cluster.epoch() != epoch {
             self.log_command(command);
             self.replay_to_joining_replicas();
-            if let Some(before) = before {
-                self.partition_after_switch(&before);
+            if let Some(previous) = previous {
+                self.partition_after_switch(&previous);
             }
             let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
             for node in nodes {
                 let is_lost = self.random.per_mille(self.network.conditions.lost);
                 if !is_lost && !self.network.cut_from_log.contains(&node) {
                     let is_late = self.is_fault_phase && self.random.per_mille(200);
-                    let after = 100 + self.random.below(if is_late { 3_000_000 } else { 30_000 });
+                    let delay_us = 100 + self.random.below(if is_late { 3_000_000 } else { 30_000 });
                     let cluster = Box::new(self.cluster.clone());
-                    self.schedule(after, SimEvent::Announce(node, cluster));
+                    self.schedule(delay_us, SimEvent::Announce(node, cluster));
                 }
             }
         }
@@ -532,10 +532,10 @@ impl<'a> Simulation<'a> {
             corrupt_records: CorruptRecords::default(),
             process_number,
             paused_until_us: 0,
-            full_until_us: 0,
-            slow_until_us: 0,
+            disk_full_until_us: 0,
+            disk_slow_until_us: 0,
             wall_offset_ms: 0,
-            steady_offset_us: 0,
+            monotonic_offset_us: 0,
             wake_us,
         };
         self.machines.insert(id, machine);
@@ -551,7 +551,7 @@ impl<'a> Simulation<'a> {
         machine.process_number += 1;
         machine.wake_us = u64::MAX;
         machine.paused_until_us = 0;
-        machine.steady_offset_us = self.random.below(1 << 40);
+        machine.monotonic_offset_us = self.random.below(1 << 40);
         machine.store = Some(self.stores.open(id));
         machine.node = Some(Node::new(id, self.random.next_u64(), create_engine));
         let cluster = Box::new(self.cluster.clone());
@@ -572,23 +572,23 @@ impl<'a> Simulation<'a> {
         was_up
     }
 
-    fn report(&self, rest_us: u64) -> Report {
+    fn report(&self, convergence_us: u64) -> Report {
         let mut gauges: BTreeMap<&'static str, u64> = BTreeMap::new();
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         for (name, value) in nodes.flat_map(|node| node.gauges()).flat_map(|(_, list)| list) {
             *gauges.entry(name).or_default() += value;
         }
-        let done = self.history.iter().filter(|it| it.is_acknowledged() || it.found().is_some());
+        let succeeded = self.history.iter().filter(|operation| operation.is_acknowledged() || operation.found().is_some());
         Report {
             operations: self.history.len() as u64,
-            done: done.count() as u64,
-            messages: self.messages,
+            done: succeeded.count() as u64,
+            messages: self.message_count,
             message_bytes: self.message_bytes,
-            fired: self.fired.clone(),
-            refusals: self.refusals.clone(),
+            fired: self.fault_counts.clone(),
+            refusals: self.error_counts.clone(),
             gauges,
-            rest_us,
-            trace: self.trace,
+            rest_us: convergence_us,
+            trace: self.trace_hash,
         }
     }
 }

@@ -123,7 +123,7 @@ impl From<Key> for Bytes {
 /// Returns the token at the start of a stored key. Input shorter than 8 bytes is padded with zeros.
 #[inline]
 pub fn token_of(stored: &[u8]) -> Token {
-    let padded = || std::array::from_fn(|at| stored.get(at).copied().unwrap_or(0));
+    let padded = || std::array::from_fn(|index| stored.get(index).copied().unwrap_or(0));
     Token(u64::from_be_bytes(stored.first_chunk().copied().unwrap_or_else(padded)))
 }
 

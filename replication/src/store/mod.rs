@@ -35,7 +35,7 @@ pub use self::matches_hashes as are_held;
 
 /// Names a sorted key-value map within the store.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub enum Table {
+pub enum ColumnFamily {
     /// A keyspace's data. Maps each encoded [`Key`] to an encoded
     /// [`Record`](crate::version::Record), or to a plain value for the `local` replication engine.
     Records(KeyspaceId),
@@ -58,26 +58,26 @@ pub type Keys = SmallVec<[Bytes; 1]>;
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Change {
     /// Sets the value of a key: `Put(column family, key, value)`.
-    Put(Table, Bytes, Bytes),
+    Put(ColumnFamily, Bytes, Bytes),
     /// Deletes a key: `Delete(column family, key)`.
-    Delete(Table, Bytes),
+    Delete(ColumnFamily, Bytes),
     /// Adds a delta to a Merkle leaf digest in [`ColumnFamily::Sums`] without reading it, like a
     /// RocksDB merge: `Add(keyspace, leaf, delta)`. The digest is a little-endian 64-bit integer
     /// that starts at 0 and wraps around.
     Add(KeyspaceId, Leaf, i64),
     /// Deletes all keys in a key range (a range delete).
-    DeleteSpan(Table, Span),
+    DeleteSpan(ColumnFamily, Span),
 }
 
 /// A read or write that the driver executes on the store.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Call {
+pub enum StoreRequest {
     /// Reads the values of the keys from one consistent snapshot.
-    Read(Table, Keys),
+    Read(ColumnFamily, Keys),
     /// Scans a key range: `Scan(column family, range, byte limit)`. Reads entries from the start of
     /// the range until their size reaches the limit. Returns at least one entry unless the range is
     /// empty.
-    Scan(Table, Span, usize),
+    Scan(ColumnFamily, Span, usize),
     /// Applies changes atomically.
     Write {
         /// The changes, applied in order.
@@ -94,7 +94,7 @@ pub enum Call {
     /// keys.
     WriteIf {
         /// The column family that contains `keys`.
-        table: Table,
+        table: ColumnFamily,
         /// The keys whose values are compared.
         keys: Keys,
         /// For each key, the expected hash of its value, as computed by [`hash_of`].
@@ -121,7 +121,7 @@ pub fn matches_hashes(values: &[Option<Bytes>], hashes: &[u64]) -> bool {
 
 /// The result of a successful [`StoreRequest`].
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Reply {
+pub enum StoreResponse {
     /// The values for a [`StoreRequest::Read`] in request order, or for a [`StoreRequest::WriteIf`]
     /// that changed nothing.
     Values(Vec<Option<Bytes>>),
@@ -153,5 +153,5 @@ pub enum StoreError {
 /// The storage engine that holds a node's replicated data.
 pub trait Store {
     /// Executes a request and blocks until it completes.
-    fn carry_out(&self, call: &Call) -> Result<Reply, StoreError>;
+    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError>;
 }

@@ -1,7 +1,7 @@
 //! Computes the roots of a store's Merkle trees, so that replicas can be compared without reading
 //! their records.
 
-use super::{Call, Leaf, Reply, Span, Store, StoreError, Table};
+use super::{StoreRequest, Leaf, StoreResponse, Span, Store, StoreError, ColumnFamily};
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
 
@@ -17,18 +17,18 @@ const PAGE_BYTES: usize = 1 << 20;
 /// A [`StoreError`] if a scan fails or a leaf digest is corrupt.
 pub fn roots(store: &impl Store, id: KeyspaceId, tablets: Tablets) -> Result<Vec<u64>, StoreError> {
     let mut roots = vec![0u64; tablets.count() as usize];
-    let mut rest = Some(Span { start: bytes::Bytes::new(), end: None });
-    while let Some(span) = rest.take() {
-        let call = Call::Scan(Table::Sums(id), span.clone(), PAGE_BYTES);
-        let Reply::Page { entries, is_last } = store.carry_out(&call)? else { break };
-        rest = entries.last().filter(|_| !is_last).map(|(last, _)| span.after(last));
-        for (leaf, sum) in entries {
-            let sum = sum[..].try_into().map(u64::from_le_bytes);
-            let (Some(leaf), Ok(sum)) = (Leaf::from_stored(&leaf), sum) else {
+    let mut remaining_span = Some(Span { start: bytes::Bytes::new(), end: None });
+    while let Some(span) = remaining_span.take() {
+        let request = StoreRequest::Scan(ColumnFamily::Sums(id), span.clone(), PAGE_BYTES);
+        let StoreResponse::Page { entries, is_last } = store.carry_out(&request)? else { break };
+        remaining_span = entries.last().filter(|_| !is_last).map(|(last, _)| span.after(last));
+        for (leaf, digest) in entries {
+            let digest = digest[..].try_into().map(u64::from_le_bytes);
+            let (Some(leaf), Ok(digest)) = (Leaf::from_stored(&leaf), digest) else {
                 return Err(StoreError::Damaged);
             };
             let root = roots.get_mut(leaf.tablet().0 as usize).ok_or(StoreError::Damaged)?;
-            *root = root.wrapping_add(sum);
+            *root = root.wrapping_add(digest);
         }
     }
     Ok(roots)

@@ -105,7 +105,7 @@ impl CausalContext {
 
     fn covers(&self, sibling: &Sibling) -> bool {
         self.context.covers(sibling.dot)
-            || self.operations.iter().any(|it| it.is(sibling.operation))
+            || self.operations.iter().any(|operation| operation.is(sibling.operation))
     }
 }
 
@@ -129,7 +129,7 @@ pub(super) struct Superseded {
     pub(super) time: Timestamp,
     pub(super) operation: OperationId,
     /// The operation that replaced it, or [`OperationId::NONE`] if that is unknown.
-    pub(super) by: OperationId,
+    pub(super) superseded_by: OperationId,
     /// The dot of the write, or of the write that replaced it.
     pub(super) dot: Dot,
     /// Whether the write was retried. If so, the entry is kept to recognize a duplicate with
@@ -139,7 +139,7 @@ pub(super) struct Superseded {
 
 impl Superseded {
     fn order(&self) -> (Timestamp, OperationId, OperationId) {
-        (self.time, self.operation, self.by)
+        (self.time, self.operation, self.superseded_by)
     }
 }
 
@@ -168,7 +168,7 @@ impl Record {
     /// replaces all current siblings.
     pub fn causal_context(&self) -> CausalContext {
         let operations = self.siblings.iter().map(|sibling| sibling.operation);
-        let operations = operations.filter(|it| *it != OperationId::NONE).collect();
+        let operations = operations.filter(|operation| *operation != OperationId::NONE).collect();
         CausalContext { context: self.context.clone(), operations }
     }
 
@@ -180,27 +180,27 @@ impl Record {
     pub fn causal_context_for_writer(
         &self,
         operation: OperationId,
-        before: impl FnOnce() -> Option<CausalContext>,
+        request_context: impl FnOnce() -> Option<CausalContext>,
     ) -> CausalContext {
         if self.siblings.iter().all(|sibling| sibling.operation.is(operation)) {
             return self.causal_context();
         }
-        let mut seen = before().unwrap_or(CausalContext::EMPTY);
-        seen.operations.push(operation);
+        let mut causal_context = request_context().unwrap_or(CausalContext::EMPTY);
+        causal_context.operations.push(operation);
         // The write superseded the context's other operations and the record tracks them, so only
         // the most recent are needed.
-        seen.operations.drain(..seen.operations.len().saturating_sub(SUPERSEDED_COUNT_MAX));
-        if let Some(own) = self.siblings.iter().find(|it| it.operation.is(operation)) {
+        causal_context.operations.drain(..causal_context.operations.len().saturating_sub(SUPERSEDED_COUNT_MAX));
+        if let Some(written) = self.siblings.iter().find(|sibling| sibling.operation.is(operation)) {
             // A dot covers all earlier dots of its incarnation, so add it only if that covers no
             // unread sibling.
-            let covers_survivor = |it: &Sibling| {
-                it.dot.incarnation == own.dot.incarnation && it.dot.counter < own.dot.counter
+            let covers_survivor = |sibling: &Sibling| {
+                sibling.dot.incarnation == written.dot.incarnation && sibling.dot.counter < written.dot.counter
             };
             if !self.siblings.iter().any(covers_survivor) {
-                seen.context.add(own.dot);
+                causal_context.context.add(written.dot);
             }
         }
-        seen
+        causal_context
     }
 
     /// Returns the values and tombstones that have not been replaced.
@@ -228,11 +228,11 @@ impl Record {
         }
         live.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.write_order()));
         // An operation with several dots is still one value, so keep only its latest attempt.
-        let later = live.clone();
-        let mut at = 0;
+        let newest_first = live.clone();
+        let mut index = 0;
         live.retain(|sibling| {
-            at += 1;
-            !later[..at - 1].iter().any(|it| it.operation.is(sibling.operation))
+            index += 1;
+            !newest_first[..index - 1].iter().any(|newer| newer.operation.is(sibling.operation))
         });
         live
     }
@@ -251,8 +251,8 @@ impl Record {
     ///
     /// Timestamps cannot decide this. If a clock was briefly behind, the write would be applied
     /// twice and resurrect a replaced value.
-    pub fn may_have_evicted(&self, before: &Watermark) -> bool {
-        self.evicted.last_dots().any(|dot| !before.covers(dot))
+    pub fn may_have_evicted(&self, earlier_writes: &Watermark) -> bool {
+        self.evicted.last_dots().any(|dot| !earlier_writes.covers(dot))
     }
 
     /// Returns whether the record tracks superseded operations that were retried, whose duplicates
@@ -273,10 +273,10 @@ impl Record {
         if self.is_at_retry_limit() {
             return;
         }
-        let current = self.siblings.iter_mut().filter(|it| it.operation.is(operation));
-        current.for_each(|it| it.is_again = true);
-        let superseded = self.superseded.iter_mut().filter(|it| it.operation.is(operation));
-        superseded.for_each(|it| it.is_retried = true);
+        let current = self.siblings.iter_mut().filter(|entry| entry.operation.is(operation));
+        current.for_each(|entry| entry.is_again = true);
+        let superseded = self.superseded.iter_mut().filter(|entry| entry.operation.is(operation));
+        superseded.for_each(|entry| entry.is_retried = true);
     }
 
     /// Clears the retry mark of the superseded operations that `watermark` covers. All replicas
@@ -292,21 +292,21 @@ impl Record {
     /// siblings.
     pub fn put(&mut self, put: Put, conflict: Conflict) {
         debug_assert!(!self.context.covers(put.sibling.dot), "a dot must not be reused");
-        let seen = put.seen.as_ref().filter(|_| !planted(Bug::ContextIgnored));
-        let replaced = match seen {
-            Some(seen) => {
-                self.context.merge(&seen.context);
-                let Sibling { time, dot, operation: by, .. } = put.sibling;
-                for &operation in seen.operations.iter().filter(|it| !it.is(by)) {
+        let causal_context = put.seen.as_ref().filter(|_| !planted(Bug::ContextIgnored));
+        let replaced = match causal_context {
+            Some(causal_context) => {
+                self.context.merge(&causal_context.context);
+                let Sibling { time, dot, operation: superseded_by, .. } = put.sibling;
+                for &operation in causal_context.operations.iter().filter(|it| !it.is(superseded_by)) {
                     self.insert_superseded(Superseded {
                         time,
                         operation,
-                        by,
+                        superseded_by,
                         dot,
                         is_retried: false,
                     });
                 }
-                self.remove_siblings(|sibling| seen.covers(sibling))
+                self.remove_siblings(|sibling| causal_context.covers(sibling))
             }
             None => std::mem::take(&mut self.siblings),
         };
@@ -329,33 +329,33 @@ impl Record {
     /// The values are this record's other siblings and those in `remote`, another replica's record.
     /// Only earlier values are replaced, because otherwise two concurrent writes could replace each
     /// other. Nothing is replaced unless `operation` is still a sibling in both records.
-    pub fn replace_earlier(&mut self, operation: OperationId, held: &Record) -> bool {
-        let is_own = |it: &&Sibling| it.operation.is(operation);
-        let Some(own) = self.siblings.iter().find(is_own).cloned() else { return false };
-        if !held.siblings.iter().any(|it| is_own(&it)) {
+    pub fn replace_earlier(&mut self, operation: OperationId, remote: &Record) -> bool {
+        let is_blind_write = |sibling: &&Sibling| sibling.operation.is(operation);
+        let Some(blind_write) = self.siblings.iter().find(is_blind_write).cloned() else { return false };
+        if !remote.siblings.iter().any(|sibling| is_blind_write(&sibling)) {
             return false;
         }
         let should_remove =
-            |it: &Sibling| !it.operation.is(operation) && it.write_order() < own.write_order();
+            |sibling: &Sibling| !sibling.operation.is(operation) && sibling.write_order() < blind_write.write_order();
         // A dot covers all earlier dots of its incarnation, so skip a dot that would also cover a
         // surviving sibling.
-        let covers_survivor = |it: &Sibling| {
-            let survivor = held
+        let covers_survivor = |sibling: &Sibling| {
+            let survivor = remote
                 .siblings
                 .iter()
                 .chain(&self.siblings)
                 .filter(|survivor| !should_remove(survivor));
-            let mut same =
-                survivor.filter(|survivor| survivor.dot.incarnation == it.dot.incarnation);
-            same.any(|survivor| survivor.dot.counter < it.dot.counter)
+            let mut same_incarnation =
+                survivor.filter(|survivor| survivor.dot.incarnation == sibling.dot.incarnation);
+            same_incarnation.any(|survivor| survivor.dot.counter < sibling.dot.counter)
         };
-        let is_new = |it: &&Sibling| {
-            !self.context.covers(it.dot) && should_remove(it) && !covers_survivor(it)
+        let is_new = |sibling: &&Sibling| {
+            !self.context.covers(sibling.dot) && should_remove(sibling) && !covers_survivor(sibling)
         };
-        let mut removed: Siblings = held.siblings.iter().filter(is_new).cloned().collect();
-        removed.iter().for_each(|it| self.context.add(it.dot));
+        let mut removed: Siblings = remote.siblings.iter().filter(is_new).cloned().collect();
+        removed.iter().for_each(|sibling| self.context.add(sibling.dot));
         removed.extend(self.remove_siblings(should_remove));
-        self.record_superseded(&removed, Some(&own));
+        self.record_superseded(&removed, Some(&blind_write));
         !removed.is_empty()
     }
 
@@ -365,19 +365,19 @@ impl Record {
         &mut self,
         other: &Record,
         conflict: Conflict,
-        own: &Watermark,
-        others: &Watermark,
+        local_watermark: &Watermark,
+        remote_watermark: &Watermark,
     ) {
-        let have_both = !self.siblings.is_empty() && !other.siblings.is_empty();
-        let holds = |dot: Dot| other.siblings.iter().any(|sibling| sibling.dot == dot);
-        let replaced_there = |dot: Dot| other.context.covers(dot) || others.covers(dot);
+        let both_have_siblings = !self.siblings.is_empty() && !other.siblings.is_empty();
+        let other_holds = |dot: Dot| other.siblings.iter().any(|sibling| sibling.dot == dot);
+        let other_has_seen = |dot: Dot| other.context.covers(dot) || remote_watermark.covers(dot);
         let mut removed =
-            self.remove_siblings(|sibling| replaced_there(sibling.dot) && !holds(sibling.dot));
+            self.remove_siblings(|sibling| other_has_seen(sibling.dot) && !other_holds(sibling.dot));
         for sibling in &other.siblings {
-            if !self.context.covers(sibling.dot) && !own.covers(sibling.dot) {
+            if !self.context.covers(sibling.dot) && !local_watermark.covers(sibling.dot) {
                 self.insert(sibling.clone());
-            } else if let Some(mine) = self.siblings.iter_mut().find(|it| it.dot == sibling.dot) {
-                mine.is_again |= sibling.is_again;
+            } else if let Some(local_sibling) = self.siblings.iter_mut().find(|entry| entry.dot == sibling.dot) {
+                local_sibling.is_again |= sibling.is_again;
             } else {
                 removed.push(sibling.clone());
             }
@@ -387,10 +387,10 @@ impl Record {
         other.superseded.iter().for_each(|entry| self.insert_superseded(*entry));
         self.record_superseded(&removed, None);
         let latest = self.drop_superseded(removed);
-        if let Some(latest) = latest.filter(|_| have_both && self.siblings.is_empty()) {
+        if let Some(latest) = latest.filter(|_| both_have_siblings && self.siblings.is_empty()) {
             // Each side removed the other's values, and the entries that would resolve this were
             // evicted. Keep the latest value, so that one survives.
-            self.superseded.retain(|it| it.operation != latest.operation);
+            self.superseded.retain(|entry| entry.operation != latest.operation);
             self.insert(latest);
         }
         self.resolve(conflict);
@@ -435,8 +435,8 @@ impl Record {
     }
 
     fn insert(&mut self, sibling: Sibling) {
-        let at = self.siblings.partition_point(|mine| mine.dot < sibling.dot);
-        self.siblings.insert(at, sibling);
+        let index = self.siblings.partition_point(|local_sibling| local_sibling.dot < sibling.dot);
+        self.siblings.insert(index, sibling);
     }
 
     fn remove_siblings(&mut self, mut should_remove: impl FnMut(&Sibling) -> bool) -> Siblings {
@@ -456,8 +456,8 @@ impl Record {
         }
         if conflict == Conflict::LastWriterWins || planted(Bug::SiblingsDiscarded) {
             let Some(latest) = self.latest().cloned() else { return };
-            let lost = self.remove_siblings(|sibling| sibling.dot != latest.dot);
-            self.record_superseded(&lost, Some(&latest));
+            let discarded = self.remove_siblings(|sibling| sibling.dot != latest.dot);
+            self.record_superseded(&discarded, Some(&latest));
         }
     }
 
@@ -472,7 +472,7 @@ impl Record {
     fn drop_superseded(&mut self, mut candidates: Siblings) -> Option<Sibling> {
         let superseded = &self.superseded;
         let is_superseded =
-            |it: &Sibling| superseded.iter().any(|by| by.operation.is(it.operation));
+            |entry: &Sibling| superseded.iter().any(|by| by.operation.is(entry.operation));
         if self.siblings.iter().any(is_superseded) {
             let all = std::mem::take(&mut self.siblings);
             let (removed, kept): (Siblings, Siblings) = all.into_iter().partition(is_superseded);
@@ -486,11 +486,11 @@ impl Record {
         for sibling in candidates {
             if self.was_replaced(sibling.operation) {
                 let entries =
-                    self.superseded.iter_mut().filter(|it| it.operation.is(sibling.operation));
-                entries.for_each(|it| it.is_retried |= sibling.is_again);
+                    self.superseded.iter_mut().filter(|entry| entry.operation.is(sibling.operation));
+                entries.for_each(|entry| entry.is_retried |= sibling.is_again);
                 latest.get_or_insert(sibling);
             } else {
-                self.superseded.retain(|it| it.operation != sibling.operation);
+                self.superseded.retain(|entry| entry.operation != sibling.operation);
                 self.insert(sibling);
             }
         }
@@ -501,20 +501,20 @@ impl Record {
     /// superseding operations ends in a cycle.
     fn was_replaced(&self, operation: OperationId) -> bool {
         let mut visited: SmallVec<[OperationId; 4]> = SmallVec::from_slice(&[operation]);
-        let mut at = 0;
-        while let Some(&operation) = visited.get(at) {
-            at += 1;
+        let mut index = 0;
+        while let Some(&operation) = visited.get(index) {
+            index += 1;
             if self.siblings.iter().any(|sibling| sibling.operation.is(operation)) {
                 return true;
             }
             let mut is_known = false;
             for entry in self.superseded.iter().filter(|it| it.operation.is(operation)) {
                 is_known = true;
-                if entry.by == OperationId::NONE {
+                if entry.superseded_by == OperationId::NONE {
                     return true;
                 }
-                if !visited.contains(&entry.by) {
-                    visited.push(entry.by);
+                if !visited.contains(&entry.superseded_by) {
+                    visited.push(entry.superseded_by);
                 }
             }
             if !is_known {
@@ -527,30 +527,30 @@ impl Record {
     /// Records the operations of the `removed` siblings as superseded, unless another attempt of
     /// the same operation is still a sibling. `superseded_by` is the write that replaced them, if
     /// known.
-    fn record_superseded(&mut self, removed: &[Sibling], by: Option<&Sibling>) {
-        let by = by.map_or(OperationId::NONE, |by| by.operation);
+    fn record_superseded(&mut self, removed: &[Sibling], superseded_by: Option<&Sibling>) {
+        let superseded_by = superseded_by.map_or(OperationId::NONE, |superseded_by| superseded_by.operation);
         for sibling in removed {
             let Sibling { time, operation, dot, is_again: is_retried, .. } = *sibling;
-            let is_here = self.siblings.iter().any(|mine| mine.operation.is(operation));
+            let is_sibling = self.siblings.iter().any(|local_sibling| local_sibling.operation.is(operation));
             let is_known = self.superseded.iter().any(|entry| entry.operation.is(operation));
-            let is_redundant = is_known && by == OperationId::NONE;
-            if !is_here && !is_redundant {
-                self.insert_superseded(Superseded { time, operation, by, dot, is_retried });
+            let is_redundant = is_known && superseded_by == OperationId::NONE;
+            if !is_sibling && !is_redundant {
+                self.insert_superseded(Superseded { time, operation, superseded_by, dot, is_retried });
             }
         }
     }
 
-    fn insert_superseded(&mut self, new: Superseded) {
-        if new.operation == OperationId::NONE {
+    fn insert_superseded(&mut self, new_entry: Superseded) {
+        if new_entry.operation == OperationId::NONE {
             return;
         }
-        let is_same = |it: &&mut Superseded| it.operation == new.operation && it.by == new.by;
-        if let Some(known) = self.superseded.iter_mut().find(is_same) {
-            known.is_retried |= new.is_retried;
+        let is_same = |entry: &&mut Superseded| entry.operation == new_entry.operation && entry.superseded_by == new_entry.superseded_by;
+        if let Some(existing) = self.superseded.iter_mut().find(is_same) {
+            existing.is_retried |= new_entry.is_retried;
             return;
         }
-        let at = self.superseded.partition_point(|entry| entry.order() < new.order());
-        self.superseded.insert(at, new);
+        let index = self.superseded.partition_point(|entry| entry.order() < new_entry.order());
+        self.superseded.insert(index, new_entry);
         self.evict_oldest();
     }
 

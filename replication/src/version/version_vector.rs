@@ -39,8 +39,8 @@ impl VersionVector {
     /// Adds `dot`, and with it all earlier dots of its incarnation.
     pub fn add(&mut self, dot: Dot) {
         match self.entries.binary_search_by_key(&dot.incarnation, |entry| entry.0) {
-            Ok(at) => self.entries[at].1 = self.entries[at].1.max(dot.counter),
-            Err(at) => self.entries.insert(at, (dot.incarnation, dot.counter)),
+            Ok(index) => self.entries[index].1 = self.entries[index].1.max(dot.counter),
+            Err(index) => self.entries.insert(index, (dot.incarnation, dot.counter)),
         }
     }
 
@@ -59,8 +59,8 @@ impl VersionVector {
         self.entries.is_empty()
     }
 
-    fn dots<'a>(&self, of: &'a VersionVector) -> impl Iterator<Item = Dot> + use<'a> {
-        of.entries.iter().map(|&(incarnation, counter)| Dot { incarnation, counter })
+    fn dots<'a>(&self, vector: &'a VersionVector) -> impl Iterator<Item = Dot> + use<'a> {
+        vector.entries.iter().map(|&(incarnation, counter)| Dot { incarnation, counter })
     }
 
     #[inline]

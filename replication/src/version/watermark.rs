@@ -31,7 +31,7 @@ pub struct Watermark {
     /// The latest covered write of each node, as (node, (incarnation number, counter)). The inner
     /// pair is the write's *position*, and orders the writes of one node. Sorted by node, without
     /// duplicates.
-    pub(super) last: Vec<(NodeId, (u64, u64))>,
+    pub(super) entries: Vec<(NodeId, (u64, u64))>,
     /// An upper bound on the timestamps of purged writes. New writes get a later timestamp, as they
     /// would if the purged record still existed.
     pub time: Timestamp,
@@ -39,27 +39,27 @@ pub struct Watermark {
 
 impl Watermark {
     /// The watermark that covers no writes.
-    pub const NONE: Watermark = Watermark { last: Vec::new(), time: Timestamp(0) };
+    pub const NONE: Watermark = Watermark { entries: Vec::new(), time: Timestamp(0) };
 
     /// Returns whether `dot` is at or below the watermark.
     #[inline]
     pub fn covers(&self, dot: Dot) -> bool {
         let position = (dot.incarnation.birth, dot.counter);
-        self.last.iter().any(|&(node, last)| node == dot.incarnation.node && position <= last)
+        self.entries.iter().any(|&(node, covered_position)| node == dot.incarnation.node && position <= covered_position)
     }
 
     /// Raises the entry of the dot's node to `dot`, unless it is already higher.
     pub fn raise(&mut self, dot: Dot) {
-        let (node, last) = (dot.incarnation.node, (dot.incarnation.birth, dot.counter));
-        match self.last.binary_search_by_key(&node, |entry| entry.0) {
-            Ok(at) => self.last[at].1 = self.last[at].1.max(last),
-            Err(at) => self.last.insert(at, (node, last)),
+        let (node, position) = (dot.incarnation.node, (dot.incarnation.birth, dot.counter));
+        match self.entries.binary_search_by_key(&node, |entry| entry.0) {
+            Ok(index) => self.entries[index].1 = self.entries[index].1.max(position),
+            Err(index) => self.entries.insert(index, (node, position)),
         }
     }
 
     /// Removes the entry of `node`, so that none of its writes are covered.
     pub fn remove_node(&mut self, node: NodeId) {
-        self.last.retain(|entry| entry.0 != node);
+        self.entries.retain(|entry| entry.0 != node);
     }
 
     /// Merges `other` into this watermark, keeping the higher entry of each node and the later
@@ -71,8 +71,8 @@ impl Watermark {
 
     /// Returns the latest covered dot of each node.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.last.iter().map(|&(node, (birth, counter))| Dot {
-            incarnation: Incarnation { node, birth },
+        self.entries.iter().map(|&(node, (incarnation_number, counter))| Dot {
+            incarnation: Incarnation { node, birth: incarnation_number },
             counter,
         })
     }

@@ -79,15 +79,15 @@ impl VersionVector {
 
     /// Decodes entries from the front of `bytes` into this vector, which must be empty.
     fn take_entries(&mut self, bytes: &mut &[u8]) -> Option<()> {
-        let mut last = None;
+        let mut previous = None;
         for _ in 0..take_varint(bytes)? {
             let node = NodeId(take_varint(bytes)?);
             let incarnation = Incarnation { node, birth: take_varint(bytes)? };
             let counter = take_varint(bytes)?;
-            if counter == 0 || last >= Some(incarnation) {
+            if counter == 0 || previous >= Some(incarnation) {
                 return None;
             }
-            last = Some(incarnation);
+            previous = Some(incarnation);
             self.entries.push((incarnation, counter));
         }
         Some(())
@@ -97,12 +97,12 @@ impl VersionVector {
 impl Watermark {
     /// Encodes the watermark.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(9 + 12 * self.last.len());
+        let mut bytes = Vec::with_capacity(9 + 12 * self.entries.len());
         bytes.extend_from_slice(&self.time.0.to_le_bytes());
-        put_varint(&mut bytes, self.last.len() as u64);
-        for (node, (birth, counter)) in &self.last {
+        put_varint(&mut bytes, self.entries.len() as u64);
+        for (node, (incarnation_number, counter)) in &self.entries {
             put_varint(&mut bytes, node.0);
-            put_varint(&mut bytes, *birth);
+            put_varint(&mut bytes, *incarnation_number);
             put_varint(&mut bytes, *counter);
         }
         bytes
@@ -115,15 +115,15 @@ impl Watermark {
     pub fn decode(bytes: &[u8]) -> Result<Watermark> {
         decode_exact(bytes, "watermark", |bytes| {
             let time = Timestamp(take_u64(bytes)?);
-            let mut last: Vec<(NodeId, (u64, u64))> = Vec::new();
+            let mut entries: Vec<(NodeId, (u64, u64))> = Vec::new();
             for _ in 0..take_varint(bytes)? {
                 let node = NodeId(take_varint(bytes)?);
-                if last.last().is_some_and(|entry| entry.0 >= node) {
+                if entries.last().is_some_and(|entry| entry.0 >= node) {
                     return None;
                 }
-                last.push((node, (take_varint(bytes)?, take_varint(bytes)?)));
+                entries.push((node, (take_varint(bytes)?, take_varint(bytes)?)));
             }
-            Some(Watermark { last, time })
+            Some(Watermark { entries, time })
         })
     }
 }
@@ -131,7 +131,7 @@ impl Watermark {
 impl Record {
     /// Encodes the record.
     pub fn encode(&self) -> Vec<u8> {
-        let values = self.siblings.iter().map(|it| it.value.as_ref().map_or(0, Bytes::len));
+        let values = self.siblings.iter().map(|sibling| sibling.value.as_ref().map_or(0, Bytes::len));
         let values: usize = values.map(|length| length + 40).sum();
         let length = 8 + values + 28 * self.context.entries.len() + 20 * self.superseded.len();
         let mut bytes = Vec::with_capacity(length);
@@ -151,15 +151,15 @@ impl Record {
         // The (timestamp, operation) of the previous entry.
         let mut previous = self.superseded_base();
         for entry in self.superseded.iter().rev() {
-            let has_by = entry.by != previous.1;
+            let has_superseded_by = entry.superseded_by != previous.1;
             let flags =
-                (u8::from(entry.is_retried) * IS_RETRIED) | (u8::from(has_by) * HAS_SUPERSEDED_BY);
+                (u8::from(entry.is_retried) * IS_RETRIED) | (u8::from(has_superseded_by) * HAS_SUPERSEDED_BY);
             bytes.push(flags);
             self.put_dot(entry.dot, bytes);
             put_varint(bytes, previous.0.0.wrapping_sub(entry.time.0));
             bytes.extend_from_slice(&entry.operation.0.to_le_bytes());
-            if has_by {
-                bytes.extend_from_slice(&entry.by.0.to_le_bytes());
+            if has_superseded_by {
+                bytes.extend_from_slice(&entry.superseded_by.0.to_le_bytes());
             }
             previous = (entry.time, entry.operation);
         }
@@ -200,7 +200,7 @@ impl Record {
         let count = take_varint(rest)?;
         for _ in 0..count {
             let sibling = take_sibling(&self.context, buffer, rest)?;
-            if self.siblings.last().is_some_and(|last| last.dot >= sibling.dot) {
+            if self.siblings.last().is_some_and(|previous| previous.dot >= sibling.dot) {
                 return None;
             }
             self.siblings.push(sibling);
@@ -218,18 +218,18 @@ impl Record {
             let dot = take_dot(&self.context, rest)?;
             let time = Timestamp(previous.0.0.wrapping_sub(take_varint(rest)?));
             let operation = OperationId(take_u64(rest)?);
-            let by = match flags & HAS_SUPERSEDED_BY {
+            let superseded_by = match flags & HAS_SUPERSEDED_BY {
                 0 => previous.1,
                 _ => OperationId(take_u64(rest)?),
             };
             let is_retried = flags & IS_RETRIED != 0;
-            self.superseded.push(Superseded { time, operation, by, dot, is_retried });
+            self.superseded.push(Superseded { time, operation, superseded_by, dot, is_retried });
             previous = (time, operation);
         }
         self.superseded.reverse();
         for _ in 0..take_varint(rest)? {
             let dot = take_dot(&self.context, rest)?;
-            if self.evicted.entries.last().is_some_and(|last| last.0 >= dot.incarnation) {
+            if self.evicted.entries.last().is_some_and(|previous| previous.0 >= dot.incarnation) {
                 return None;
             }
             self.evicted.entries.push((dot.incarnation, dot.counter));
@@ -246,11 +246,11 @@ impl Record {
 
     /// Appends `dot`, relative to the entry of the version vector that covers it.
     fn put_dot(&self, dot: Dot, bytes: &mut Vec<u8>) {
-        let seen = &self.context.entries;
-        let entry = seen.iter().position(|entry| entry.0 == dot.incarnation);
+        let entries = &self.context.entries;
+        let entry = entries.iter().position(|entry| entry.0 == dot.incarnation);
         let entry = entry.expect("a record's version vector covers all of its dots");
         put_varint(bytes, entry as u64);
-        put_varint(bytes, seen[entry].1 - dot.counter);
+        put_varint(bytes, entries[entry].1 - dot.counter);
     }
 
     fn put_sibling(&self, sibling: &Sibling, bytes: &mut Vec<u8>) {
@@ -296,9 +296,9 @@ impl<'a> RecordView<'a> {
         // Only writes need the remaining fields. Skip them anyway: if they end exactly at the end
         // of the record, the value is complete.
         for _ in 0..take_varint(&mut rest)? {
-            let has_by = take_u8(&mut rest)? & HAS_SUPERSEDED_BY != 0;
+            let has_superseded_by = take_u8(&mut rest)? & HAS_SUPERSEDED_BY != 0;
             skip_varints::<3>(&mut rest)?;
-            rest = rest.get(size_of::<OperationId>() << u8::from(has_by)..)?;
+            rest = rest.get(size_of::<OperationId>() << u8::from(has_superseded_by)..)?;
         }
         (0..take_varint(&mut rest)?).try_for_each(|_| skip_varints::<2>(&mut rest))?;
         let value = value.filter(|_| expires.is_none_or(|expires| now_millis < expires));
@@ -310,8 +310,8 @@ fn take_sibling(context: &VersionVector, buffer: &Bytes, rest: &mut &[u8]) -> Op
     let flags = take_u8(rest)?;
     let dot = take_dot(context, rest)?;
     let SiblingFields { time, operation, expires, value } = SiblingFields::take(flags, rest)?;
-    let (value, is_again) = (value.map(|value| buffer.slice_ref(value)), flags & IS_RETRIED != 0);
-    Some(Sibling { dot, time, operation, is_again, expires, value })
+    let (value, is_retried) = (value.map(|value| buffer.slice_ref(value)), flags & IS_RETRIED != 0);
+    Some(Sibling { dot, time, operation, is_again: is_retried, expires, value })
 }
 
 /// The fields of an encoded sibling that follow its dot.
@@ -347,8 +347,8 @@ impl<'a> SiblingFields<'a> {
 
 #[inline(always)]
 fn take_dot(context: &VersionVector, rest: &mut &[u8]) -> Option<Dot> {
-    let (incarnation, last) = *context.entries.get(usize::try_from(take_varint(rest)?).ok()?)?;
-    let counter = last.checked_sub(take_varint(rest)?).filter(|counter| *counter > 0)?;
+    let (incarnation, last_counter) = *context.entries.get(usize::try_from(take_varint(rest)?).ok()?)?;
+    let counter = last_counter.checked_sub(take_varint(rest)?).filter(|counter| *counter > 0)?;
     Some(Dot { incarnation, counter })
 }
 
@@ -361,12 +361,12 @@ fn decode_exact<T>(
 ) -> Result<T> {
     let mut rest = bytes;
     match take(&mut rest) {
-        Some(taken) if rest.is_empty() => Ok(taken),
+        Some(decoded) if rest.is_empty() => Ok(decoded),
         _ => {
-            let at = bytes.len() - rest.len();
+            let offset = bytes.len() - rest.len();
             Err(Error::malformed(
                 what,
-                format!("invalid encoding near byte {at} of {}", bytes.len()),
+                format!("invalid encoding near byte {offset} of {}", bytes.len()),
             ))
         }
     }

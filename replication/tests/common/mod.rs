@@ -46,8 +46,8 @@ pub(crate) fn page(response: Response) -> Page {
 
 /// Returns the latest value of each entry as text.
 pub(crate) fn values(page: &Page) -> Vec<Option<&str>> {
-    let latest = page.entries.iter().map(|found| found.values.first());
-    latest.map(|value| value.map(|it| std::str::from_utf8(&it.value).unwrap())).collect()
+    let latest = page.entries.iter().map(|entry| entry.values.first());
+    latest.map(|value| value.map(|value| std::str::from_utf8(&value.value).unwrap())).collect()
 }
 
 /// Returns the message of an invalid-request error. Panics on any other response.

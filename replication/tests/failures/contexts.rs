@@ -20,16 +20,16 @@ fn write_replaces_values_that_its_coordinator_missed() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     mini.clock_offsets_ms.insert(NodeId(3), -3_600_000);
-    let tree = key("tree", "");
-    let write = |value, seen, after| {
-        let entry = Entry { seen, ..entry(&tree, value) };
+    let tree_key = key("tree", "");
+    let write = |value, causal_context, after| {
+        let entry = Entry { seen: causal_context, ..entry(&tree_key, value) };
         Write { after, ..Write::new(vec![entry], Level::Quorum) }
     };
     mini.cut = [(NodeId(1), NodeId(3))].into();
     let old = receipt(mini.execute(1, keyspace, write(Some("old"), None, Timestamp(0))));
     mini.cut.clear();
     let new = receipt(mini.execute(3, keyspace, write(Some("new"), None, old.time)));
-    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree, Level::All))), ["new"]);
+    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree_key, Level::All))), ["new"]);
 
     // The receipt's context covers the replaced values, so passing it back must not resurrect them.
     mini.cut = [(NodeId(3), NodeId(1))].into();
@@ -37,25 +37,25 @@ fn write_replaces_values_that_its_coordinator_missed() {
     let newer = receipt(mini.execute(3, keyspace, newer));
     mini.cut.clear();
     receipt(mini.execute(1, keyspace, write(None, None, newer.time)));
-    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree, Level::All))), [""; 0]);
+    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree_key, Level::All))), [""; 0]);
 }
 
 #[test]
 fn receipt_context_does_not_cover_unread_siblings() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
-    let mut put = |value, seen| {
-        let entry = Entry { seen: Some(seen), ..entry(&tree, Some(value)) };
-        let answer = mini.execute(1, keyspace, write(vec![entry], Level::Quorum, true));
-        receipt(answer).seen.remove(0)
+    let tree_key = key("tree", "");
+    let mut put = |value, causal_context| {
+        let entry = Entry { seen: Some(causal_context), ..entry(&tree_key, Some(value)) };
+        let response = mini.execute(1, keyspace, write(vec![entry], Level::Quorum, true));
+        receipt(response).seen.remove(0)
     };
     put("of another client", CausalContext::EMPTY);
-    let mine = put("first", CausalContext::EMPTY);
-    let mine = put("second", mine);
-    put("third", mine);
-    let found = all_values(mini.execute(2, keyspace, get(&tree, Level::All)));
-    assert_eq!(found, ["of another client", "third"]);
+    let causal_context = put("first", CausalContext::EMPTY);
+    let causal_context = put("second", causal_context);
+    put("third", causal_context);
+    let result = all_values(mini.execute(2, keyspace, get(&tree_key, Level::All)));
+    assert_eq!(result, ["of another client", "third"]);
 }
 
 #[test]
@@ -66,9 +66,9 @@ fn multi_key_read_of_equal_replicas_triggers_no_read_repair() {
     let entries = keys.iter().map(|key| entry(key, Some("oak"))).collect();
     receipt(mini.execute(1, keyspace, write(entries, Level::All, true)));
     keys.reverse();
-    let found = page(mini.execute(2, keyspace, read(ReadTarget::Keys(keys.clone()), Level::All)));
-    assert_eq!(values(&found), [Some("oak"); 20]);
-    assert!(found.entries.iter().map(|found| &found.key).eq(&keys));
+    let result = page(mini.execute(2, keyspace, read(ReadTarget::Keys(keys.clone()), Level::All)));
+    assert_eq!(values(&result), [Some("oak"); 20]);
+    assert!(result.entries.iter().map(|result| &result.key).eq(&keys));
     assert_eq!(gauge(&mini, "read repairs"), 0);
 }
 
@@ -78,48 +78,48 @@ fn merged_siblings_above_the_limit_can_be_read_and_replaced() {
     // the limit.
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
+    let tree_key = key("tree", "");
     for (one, other) in [(1, 2), (2, 3), (3, 1)] {
         mini.partition(&[one], &[other]);
     }
     for node in 1..=3 {
         for _ in 0..100 {
-            let entry = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree, Some("oak")) };
+            let entry = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree_key, Some("oak")) };
             receipt(mini.execute(node, keyspace, write(vec![entry], Level::ONE, true)));
         }
     }
     mini.cut.clear();
     mini.held.clear();
     mini.advance_time(20_000_000);
-    let found = page(mini.execute(1, keyspace, get(&tree, Level::All))).entries.remove(0);
-    assert_eq!(found.values.len(), 300);
-    let entry = Entry { seen: Some(found.seen), ..entry(&tree, Some("elm")) };
+    let result = page(mini.execute(1, keyspace, get(&tree_key, Level::All))).entries.remove(0);
+    assert_eq!(result.values.len(), 300);
+    let entry = Entry { seen: Some(result.seen), ..entry(&tree_key, Some("elm")) };
     receipt(mini.execute(2, keyspace, write(vec![entry], Level::All, true)));
-    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree, Level::All))), ["elm"]);
+    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::All))), ["elm"]);
 }
 
 #[test]
 fn forged_context_does_not_hide_later_writes() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
-    let mut seen = receipt(mini.execute(1, keyspace, put(&tree, "oak", Level::All))).seen.remove(0);
-    let dots: Vec<Dot> = seen.context.last_dots().collect();
-    dots.iter().for_each(|dot| seen.context.add(Dot { counter: 1 << 60, ..*dot }));
+    let tree_key = key("tree", "");
+    let mut causal_context = receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All))).seen.remove(0);
+    let dots: Vec<Dot> = causal_context.context.last_dots().collect();
+    dots.iter().for_each(|dot| causal_context.context.add(Dot { counter: 1 << 60, ..*dot }));
     for node in [2, 1] {
-        let entry = Entry { seen: Some(seen.clone()), ..entry(&tree, Some("forged")) };
+        let entry = Entry { seen: Some(causal_context.clone()), ..entry(&tree_key, Some("forged")) };
         mini.execute(node, keyspace, write(vec![entry], Level::All, true));
     }
     for value in ["elm", "ash"] {
         while !matches!(
-            mini.execute(1, keyspace, put(&tree, value, Level::All)),
+            mini.execute(1, keyspace, put(&tree_key, value, Level::All)),
             Response::Written(_)
         ) {
             mini.advance_time(50_000);
         }
         for node in 1..=3 {
-            let found = all_values(mini.execute(node, keyspace, get(&tree, Level::All)));
-            assert_eq!(found, [value], "n{node}");
+            let result = all_values(mini.execute(node, keyspace, get(&tree_key, Level::All)));
+            assert_eq!(result, [value], "n{node}");
         }
     }
 }
@@ -129,10 +129,10 @@ fn client_cannot_set_the_write_timestamp() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let conflict = Conflict::LastWriterWins;
     let keyspace = mini.create_with(Settings { conflict, ..MiniCluster::settings("quorum", 3, 1) });
-    let tree = key("tree", "");
-    let Request::Write(first) = put(&tree, "oak", Level::Quorum) else { unreachable!() };
-    let taken = Some(Timestamp(u64::MAX));
-    mini.execute(3, keyspace, Request::Write(Write { taken, ..first }));
-    receipt(mini.execute(1, keyspace, put(&tree, "elm", Level::Quorum)));
-    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree, Level::Quorum))), ["elm"]);
+    let tree_key = key("tree", "");
+    let Request::Write(first) = put(&tree_key, "oak", Level::Quorum) else { unreachable!() };
+    let accepted_time = Some(Timestamp(u64::MAX));
+    mini.execute(3, keyspace, Request::Write(Write { taken: accepted_time, ..first }));
+    receipt(mini.execute(1, keyspace, put(&tree_key, "elm", Level::Quorum)));
+    assert_eq!(all_values(mini.execute(2, keyspace, get(&tree_key, Level::Quorum))), ["elm"]);
 }

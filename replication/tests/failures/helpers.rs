@@ -7,11 +7,11 @@ use crate::common::{MiniCluster, entry, key, page, read, write};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
-use treering_replication::engine::{Level, ReadTarget, Receipt, Request, Response, Write};
-use treering_replication::store::{Call, Key, Reply, Span, Table};
+use treering_replication::engine::{Level, ReadTarget, WriteReceipt, Request, Response, Write};
+use treering_replication::store::{StoreRequest, Key, StoreResponse, Span, ColumnFamily};
 use treering_replication::version::OperationId;
 
-pub(crate) fn receipt(response: Response) -> Receipt {
+pub(crate) fn receipt(response: Response) -> WriteReceipt {
     let Response::Written(receipt) = response else {
         panic!("expected a write receipt, got {response:?}")
     };
@@ -34,20 +34,20 @@ pub(crate) fn get(key: &Key, level: Level) -> Request {
 
 /// Returns all values of the first key in a read response, sorted.
 pub(crate) fn all_values(response: Response) -> Vec<Bytes> {
-    let mut found: Vec<Bytes> =
-        page(response).entries[0].values.iter().map(|it| it.value.clone()).collect();
-    found.sort_unstable();
-    found
+    let mut values: Vec<Bytes> =
+        page(response).entries[0].values.iter().map(|value| value.value.clone()).collect();
+    values.sort_unstable();
+    values
 }
 
 /// Returns the sum of a gauge or counter over all running nodes.
 pub(crate) fn gauge(mini: &MiniCluster, name: &str) -> u64 {
-    let gauges = mini.nodes.values().flat_map(|(node, _)| node.gauges()).flat_map(|it| it.1);
+    let gauges = mini.nodes.values().flat_map(|(node, _)| node.gauges()).flat_map(|keyspace_gauges| keyspace_gauges.1);
     gauges.filter(|gauge| gauge.0 == name).map(|gauge| gauge.1).sum()
 }
 
 /// Returns the replicas that serve reads of a tablet.
-pub(crate) fn members(mini: &MiniCluster, keyspace: KeyspaceId, tablet: u32) -> Vec<u64> {
+pub(crate) fn replica_ids(mini: &MiniCluster, keyspace: KeyspaceId, tablet: u32) -> Vec<u64> {
     let keyspace = mini.cluster.keyspace(keyspace).unwrap();
     keyspace.tablet(TabletId(tablet)).members().read.iter().map(|node| node.0).collect()
 }
@@ -62,21 +62,21 @@ pub(crate) fn keys_by_node(
     for number in 0..count {
         let key = key(&format!("tree {number}"), "");
         let tablet = mini.cluster.keyspace(keyspace).unwrap().tablet_of(key.token());
-        keys.entry(members(mini, keyspace, tablet.0)[0]).or_default().push(key);
+        keys.entry(replica_ids(mini, keyspace, tablet.0)[0]).or_default().push(key);
     }
     keys
 }
 
 /// Scans the store of `node` directly.
-pub(crate) fn entries(
+pub(crate) fn scan_store(
     mini: &MiniCluster,
     node: u64,
-    table: Table,
+    column_family: ColumnFamily,
     span: Span,
 ) -> Vec<(Bytes, Bytes)> {
-    let call = Call::Scan(table, span, usize::MAX);
-    match mini.nodes[&NodeId(node)].1.carry_out(&call) {
-        Ok(Reply::Page { entries, .. }) => entries,
+    let request = StoreRequest::Scan(column_family, span, usize::MAX);
+    match mini.nodes[&NodeId(node)].1.carry_out(&request) {
+        Ok(StoreResponse::Page { entries, .. }) => entries,
         other => panic!("expected a page, got {other:?}"),
     }
 }

@@ -4,14 +4,14 @@
 //! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
 
 use crate::common::{MiniCluster, entry, key, page, values, write};
-use crate::helpers::{entries, get, members, put, receipt};
+use crate::helpers::{scan_store, get, replica_ids, put, receipt};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 use treering_replication::engine::{Level, RequestId};
 use treering_replication::node::create_engine;
 use treering_replication::placement::Node as Place;
-use treering_replication::store::{Call, Span, StoreError, Table};
+use treering_replication::store::{StoreRequest, Span, StoreError, ColumnFamily};
 
 #[test]
 fn late_responses_to_a_previous_process_acknowledge_no_write() {
@@ -23,15 +23,15 @@ fn late_responses_to_a_previous_process_acknowledge_no_write() {
     for number in 0..100 {
         mini.submit(1, keyspace, put(&key(&format!("old {number}"), ""), "oak", Level::Quorum));
     }
-    let late = std::mem::take(&mut mini.held);
-    assert!(late.len() >= 200);
+    let late_messages = std::mem::take(&mut mini.held);
+    assert!(late_messages.len() >= 200);
     mini.stop(NodeId(1), false, 0);
     mini.partition(&[1], &[2, 3]);
     mini.start(NodeId(1));
-    let new = |number| put(&key(&format!("new {number}"), ""), "elm", Level::Quorum);
+    let new_write = |number| put(&key(&format!("new {number}"), ""), "elm", Level::Quorum);
     let in_flight: Vec<RequestId> =
-        (0..100).map(|number| mini.submit(1, keyspace, new(number))).collect();
-    for (from, to, message) in late {
+        (0..100).map(|number| mini.submit(1, keyspace, new_write(number))).collect();
+    for (from, to, message) in late_messages {
         mini.deliver(from, to, message);
     }
     for request in in_flight {
@@ -45,15 +45,15 @@ fn acknowledgement_from_before_a_replica_set_change_is_ignored() {
     // rejoin without the write.
     let mut mini = MiniCluster::new(create_engine, 4);
     let keyspace = mini.create("quorum", 3, 1);
-    let old = members(&mini, keyspace, 0);
-    let (coordinator, silent, leaving) = (old[0], old[1], old[2]);
+    let old_replicas = replica_ids(&mini, keyspace, 0);
+    let (coordinator, silent, leaving) = (old_replicas[0], old_replicas[1], old_replicas[2]);
     mini.cut.insert((NodeId(silent), NodeId(coordinator)));
     let request = mini.submit(coordinator, keyspace, put(&key("tree", ""), "oak", Level::All));
-    let late = std::mem::take(&mut mini.held);
+    let late_messages = std::mem::take(&mut mini.held);
     mini.partition(&[coordinator], &[silent]);
     mini.command(&Command::ChangeNode(Place::new(NodeId(leaving), 0, "east", "a")));
     mini.broadcast_state();
-    for (from, to, message) in late {
+    for (from, to, message) in late_messages {
         mini.deliver(from, to, message);
     }
     assert_eq!(
@@ -67,35 +67,35 @@ fn acknowledgement_from_before_a_replica_set_change_is_ignored() {
 fn write_held_only_by_a_former_replica_survives_tombstone_purging() {
     let mut mini = MiniCluster::new(create_engine, 4);
     let keyspace = mini.create("quorum", 3, 1);
-    let old = members(&mini, keyspace, 0);
-    let leaver = old[0];
-    let (only, deleted) = (key("only", ""), key("grave", ""));
+    let old_replicas = replica_ids(&mini, keyspace, 0);
+    let leaving_node = old_replicas[0];
+    let (unreplicated_key, deleted_key) = (key("only", ""), key("grave", ""));
     // One write reaches only this node. A later deletion reaches all replicas.
-    mini.partition(&[leaver], &old[1..]);
-    receipt(mini.execute(leaver, keyspace, put(&only, "oak", Level::ONE)));
+    mini.partition(&[leaving_node], &old_replicas[1..]);
+    receipt(mini.execute(leaving_node, keyspace, put(&unreplicated_key, "oak", Level::ONE)));
     mini.cut.clear();
     mini.held.clear();
-    receipt(mini.execute(leaver, keyspace, write(vec![entry(&deleted, None)], Level::All, true)));
-    mini.stop(NodeId(leaver), false, 0);
-    mini.command(&Command::ChangeNode(Place::new(NodeId(leaver), 0, "east", "a")));
+    receipt(mini.execute(leaving_node, keyspace, write(vec![entry(&deleted_key, None)], Level::All, true)));
+    mini.stop(NodeId(leaving_node), false, 0);
+    mini.command(&Command::ChangeNode(Place::new(NodeId(leaving_node), 0, "east", "a")));
     mini.broadcast_state();
     mini.advance_time(200_000_000);
-    assert!(!members(&mini, keyspace, 0).contains(&leaver));
-    mini.start(NodeId(leaver));
+    assert!(!replica_ids(&mini, keyspace, 0).contains(&leaving_node));
+    mini.start(NodeId(leaving_node));
     mini.advance_time(20_000_000);
-    let everything = Span { start: Bytes::new(), end: None };
-    let records = Table::Records(keyspace);
+    let full_span = Span { start: Bytes::new(), end: None };
+    let records = ColumnFamily::Records(keyspace);
     assert_eq!(
-        entries(&mini, leaver, records, everything.clone()),
+        scan_store(&mini, leaving_node, records, full_span.clone()),
         [],
         "the former replica must have handed over its records"
     );
-    let found = page(mini.execute(old[1], keyspace, get(&only, Level::Quorum)));
-    assert_eq!(values(&found), [Some("oak")]);
+    let result = page(mini.execute(old_replicas[1], keyspace, get(&unreplicated_key, Level::Quorum)));
+    assert_eq!(values(&result), [Some("oak")]);
     // After the handover, the tombstone can be purged.
     mini.advance_time(200_000_000);
-    for node in members(&mini, keyspace, 0) {
-        assert_eq!(entries(&mini, node, Table::Graves(keyspace), everything.clone()), []);
+    for node in replica_ids(&mini, keyspace, 0) {
+        assert_eq!(scan_store(&mini, node, ColumnFamily::Graves(keyspace), full_span.clone()), []);
     }
 }
 
@@ -104,17 +104,17 @@ fn dropping_a_keyspace_completes_in_flight_requests() {
     for engine in ["quorum", "local"] {
         let mut mini = MiniCluster::new(create_engine, 4);
         let keyspace = mini.create(engine, 3, 1);
-        let tree = key("tree", "");
+        let tree_key = key("tree", "");
         for node in 1..=4 {
             let others: Vec<u64> = (1..=4).filter(|other| *other != node).collect();
             mini.partition(&[node], &others);
         }
-        let ask = |mini: &mut MiniCluster, node, request| mini.submit(node, keyspace, request);
+        let submit = |mini: &mut MiniCluster, node, request| mini.submit(node, keyspace, request);
         let level = if engine == "quorum" { Level::All } else { Level::ONE };
         let mut in_flight = Vec::new();
         for node in 1..=4 {
-            in_flight.push(ask(&mut mini, node, put(&tree, "oak", level)));
-            in_flight.push(ask(&mut mini, node, get(&tree, level)));
+            in_flight.push(submit(&mut mini, node, put(&tree_key, "oak", level)));
+            in_flight.push(submit(&mut mini, node, get(&tree_key, level)));
         }
         mini.command(&Command::DropKeyspace(keyspace));
         mini.broadcast_state();
@@ -139,27 +139,27 @@ fn dropped_keyspace_is_removed_from_every_store() {
         mini.execute(1, keyspace, request);
     }
     mini.advance_time(3_000_000);
-    let own = |table, prefix: &[u8]| (table, Span::prefix(prefix));
+    let prefix_range = |column_family, prefix: &[u8]| (column_family, Span::prefix(prefix));
     let id = keyspace.0.to_be_bytes();
     let mut ranges = vec![
-        own(Table::Records(keyspace), b""),
-        own(Table::Sums(keyspace), b""),
-        own(Table::Graves(keyspace), b""),
+        prefix_range(ColumnFamily::Records(keyspace), b""),
+        prefix_range(ColumnFamily::Sums(keyspace), b""),
+        prefix_range(ColumnFamily::Graves(keyspace), b""),
     ];
-    ranges.extend(b"fhrw".map(|kind| own(Table::System, &[&[kind], &id[..]].concat())));
-    let remaining = |mini: &MiniCluster| -> Vec<(u64, Table, usize)> {
-        let all = mini.nodes.keys().flat_map(|node| ranges.iter().map(|place| (node.0, place)));
-        let count = |(node, (table, span)): (u64, &(Table, Span))| {
-            (node, *table, entries(mini, node, *table, span.clone()).len())
+    ranges.extend(b"fhrw".map(|kind| prefix_range(ColumnFamily::System, &[&[kind], &id[..]].concat())));
+    let remaining = |mini: &MiniCluster| -> Vec<(u64, ColumnFamily, usize)> {
+        let all = mini.nodes.keys().flat_map(|node| ranges.iter().map(|range| (node.0, range)));
+        let count = |(node, (column_family, span)): (u64, &(ColumnFamily, Span))| {
+            (node, *column_family, scan_store(mini, node, *column_family, span.clone()).len())
         };
-        all.map(count).filter(|found| found.2 > 0).collect()
+        all.map(count).filter(|count_entry| count_entry.2 > 0).collect()
     };
     assert!(
-        remaining(&mini).iter().any(|found| found.1 == Table::System),
+        remaining(&mini).iter().any(|count_entry| count_entry.1 == ColumnFamily::System),
         "the setup must create hints"
     );
-    let fails = |call: &Call| {
-        matches!(call, Call::Write { .. } | Call::WriteIf { .. }).then_some(StoreError::NoSpace)
+    let fails = |request: &StoreRequest| {
+        matches!(request, StoreRequest::Write { .. } | StoreRequest::WriteIf { .. }).then_some(StoreError::NoSpace)
     };
     mini.failing.insert(NodeId(1), fails);
     mini.command(&Command::DropKeyspace(keyspace));

@@ -8,7 +8,7 @@
 //! The field `seen` is the causal context.
 
 use crate::common::{MiniCluster, entry, key, page, write};
-use crate::helpers::{all_values, gauge, get, members, put, put_with_id, receipt};
+use crate::helpers::{all_values, gauge, get, replica_ids, put, put_with_id, receipt};
 use treering_replication::base::ids::NodeId;
 use treering_replication::engine::{Entry, Level, Request, RequestError, Response, Write};
 use treering_replication::node::create_engine;
@@ -34,22 +34,22 @@ fn deduplicated_retry_returns_contexts_in_entry_order() {
 fn outcome_is_unknown_if_one_replica_rejects_and_another_may_have_written() {
     let mut mini = MiniCluster::new(create_engine, 4);
     let keyspace = mini.create("quorum", 3, 1);
-    let members = members(&mini, keyspace, 0);
-    let non_replica = (1..=4).find(|node| !members.contains(node)).unwrap();
-    let tree = key("tree", "");
-    let new = || {
-        let entry = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree, Some("oak")) };
+    let replicas = replica_ids(&mini, keyspace, 0);
+    let non_replica = (1..=4).find(|node| !replicas.contains(node)).unwrap();
+    let tree_key = key("tree", "");
+    let new_sibling = || {
+        let entry = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree_key, Some("oak")) };
         write(vec![entry], Level::ONE, true)
     };
     // Isolate the second replica and fill its record up to the sibling limit, so that it rejects
     // the write.
-    mini.partition(&[members[1]], &[members[0], members[2]]);
+    mini.partition(&[replicas[1]], &[replicas[0], replicas[2]]);
     for _ in 0..100 {
-        receipt(mini.execute(members[1], keyspace, new()));
+        receipt(mini.execute(replicas[1], keyspace, new_sibling()));
     }
     // The first replica applies the write, but its response is lost.
-    mini.cut.insert((NodeId(members[0]), NodeId(non_replica)));
-    let request = mini.submit(non_replica, keyspace, new());
+    mini.cut.insert((NodeId(replicas[0]), NodeId(non_replica)));
+    let request = mini.submit(non_replica, keyspace, new_sibling());
     mini.advance_time(3_000_000);
     let response = mini.take_response(request);
     assert!(
@@ -64,19 +64,19 @@ fn retry_through_a_stale_replica_is_not_applied_twice() {
     // The retry goes to a replica that missed all of these writes.
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
-    let first = put_with_id(&tree, "old", Level::Quorum, 7);
+    let tree_key = key("tree", "");
+    let first = put_with_id(&tree_key, "old", Level::Quorum, 7);
     mini.partition(&[3], &[1, 2]);
     receipt(mini.execute(1, keyspace, Request::Write(first.clone())));
     for _ in 0..12 {
-        receipt(mini.execute(1, keyspace, put(&tree, "new", Level::Quorum)));
+        receipt(mini.execute(1, keyspace, put(&tree_key, "new", Level::Quorum)));
     }
     mini.cut.clear();
     mini.held.clear();
     let retry = Write { age_ms: Some(1000), ..first };
     let response = mini.execute(3, keyspace, Request::Write(retry));
     assert_eq!(response, Response::Refused(RequestError::Forgotten));
-    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree, Level::All))), ["new"]);
+    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree_key, Level::All))), ["new"]);
 }
 
 #[test]
@@ -85,42 +85,42 @@ fn evictions_before_the_first_attempt_do_not_block_a_retry() {
     // must not block the retry.
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
+    let tree_key = key("tree", "");
     for _ in 0..50 {
-        receipt(mini.execute(1, keyspace, put(&tree, "old", Level::Quorum)));
+        receipt(mini.execute(1, keyspace, put(&tree_key, "old", Level::Quorum)));
     }
     mini.advance_time(5_000_000);
-    let retry = Write { age_ms: Some(1000), ..put_with_id(&tree, "new", Level::Quorum, 7) };
+    let retry = Write { age_ms: Some(1000), ..put_with_id(&tree_key, "new", Level::Quorum, 7) };
     receipt(mini.execute(2, keyspace, Request::Write(retry)));
-    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree, Level::All))), ["new"]);
+    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree_key, Level::All))), ["new"]);
 }
 
 #[test]
 fn late_first_attempt_does_not_resurrect_a_replaced_retry() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
-    let first = put_with_id(&tree, "old", Level::Quorum, 7);
+    let tree_key = key("tree", "");
+    let first = put_with_id(&tree_key, "old", Level::Quorum, 7);
     mini.partition(&[3], &[1, 2]);
     mini.submit(3, keyspace, Request::Write(first.clone()));
     mini.advance_time(1_000_000);
     let retry = Write { age_ms: Some(1000), ..first };
     receipt(mini.execute(1, keyspace, Request::Write(retry)));
     for _ in 0..20 {
-        receipt(mini.execute(1, keyspace, put(&tree, "new", Level::Quorum)));
+        receipt(mini.execute(1, keyspace, put(&tree_key, "new", Level::Quorum)));
     }
     mini.cut.clear();
     mini.advance_time(30_000_000);
-    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree, Level::All))), ["new"]);
+    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::All))), ["new"]);
 }
 
 #[test]
 fn one_of_two_retried_writes_that_replace_each_other_survives() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
+    let tree_key = key("tree", "");
     let [one, other] =
-        [("one", 7), ("other", 8)].map(|(value, id)| put_with_id(&tree, value, Level::Quorum, id));
+        [("one", 7), ("other", 8)].map(|(value, id)| put_with_id(&tree_key, value, Level::Quorum, id));
     mini.partition(&[3], &[1, 2]);
     for write in [&one, &other] {
         mini.submit(3, keyspace, Request::Write(write.clone()));
@@ -130,14 +130,14 @@ fn one_of_two_retried_writes_that_replace_each_other_survives() {
         let retry = Write { age_ms: Some(1000), ..write };
         receipt(mini.execute(1, keyspace, Request::Write(retry)));
     }
-    let sibling = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree, Some("beside")) };
+    let sibling = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree_key, Some("beside")) };
     receipt(mini.execute(1, keyspace, write(vec![sibling], Level::Quorum, true)));
     mini.cut.clear();
     mini.advance_time(200_000_000);
     // The two writes were concurrent, so either may win.
-    let found = all_values(mini.execute(3, keyspace, get(&tree, Level::All)));
-    assert_eq!(found.len(), 2, "{found:?}");
-    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree, Level::All))), found);
+    let result = all_values(mini.execute(3, keyspace, get(&tree_key, Level::All)));
+    assert_eq!(result.len(), 2, "{result:?}");
+    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree_key, Level::All))), result);
 }
 
 #[test]
@@ -165,16 +165,16 @@ fn multi_key_retry_writes_only_keys_that_lack_the_operation() {
 fn retries_are_accepted_after_a_restart() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
+    let tree_key = key("tree", "");
     for _ in 0..50 {
-        receipt(mini.execute(1, keyspace, put(&tree, "old", Level::Quorum)));
+        receipt(mini.execute(1, keyspace, put(&tree_key, "old", Level::Quorum)));
     }
     for node in 1..=3 {
         mini.stop(NodeId(node), false, 0);
         mini.start(NodeId(node));
     }
     mini.advance_time(20_000_000);
-    let retry = Write { age_ms: Some(1000), ..put_with_id(&tree, "new", Level::Quorum, 7) };
+    let retry = Write { age_ms: Some(1000), ..put_with_id(&tree_key, "new", Level::Quorum, 7) };
     receipt(mini.execute(2, keyspace, Request::Write(retry)));
 }
 
@@ -184,12 +184,12 @@ fn retry_age_includes_time_spent_waiting() {
     // would appear to predate it.
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
-    let first = Write { timeout_ms: 5000, ..put_with_id(&tree, "old", Level::Quorum, 7) };
+    let tree_key = key("tree", "");
+    let first = Write { timeout_ms: 5000, ..put_with_id(&tree_key, "old", Level::Quorum, 7) };
     mini.advance_time(5_000_000);
     receipt(mini.execute(1, keyspace, Request::Write(first.clone())));
     for _ in 0..12 {
-        receipt(mini.execute(1, keyspace, put(&tree, "new", Level::Quorum)));
+        receipt(mini.execute(1, keyspace, put(&tree_key, "new", Level::Quorum)));
     }
     mini.advance_time(1_000_000);
     mini.partition(&[3], &[1, 2]);
@@ -197,16 +197,16 @@ fn retry_age_includes_time_spent_waiting() {
     mini.advance_time(1_700_000);
     mini.cut.clear();
     assert_eq!(mini.wait(retry), Response::Refused(RequestError::Forgotten));
-    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree, Level::All))), ["new"]);
+    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree_key, Level::All))), ["new"]);
 }
 
 #[test]
 fn many_retried_writes_are_not_resurrected() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
+    let tree_key = key("tree", "");
     let writes = (1..=12).map(|operation| {
-        let entry = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree, Some("old")) };
+        let entry = Entry { seen: Some(CausalContext::EMPTY), ..entry(&tree_key, Some("old")) };
         let Request::Write(write) = write(vec![entry], Level::Quorum, true) else { unreachable!() };
         Write { operation: OperationId(operation), ..write }
     });
@@ -220,13 +220,13 @@ fn many_retried_writes_are_not_resurrected() {
         let retry = Write { age_ms: Some(1000), ..write };
         receipt(mini.execute(1, keyspace, Request::Write(retry)));
     }
-    let found = page(mini.execute(2, keyspace, get(&tree, Level::Quorum)));
-    assert_eq!(found.entries[0].values.len(), 12);
-    let entry = Entry { seen: Some(found.entries[0].seen.clone()), ..entry(&tree, Some("new")) };
+    let result = page(mini.execute(2, keyspace, get(&tree_key, Level::Quorum)));
+    assert_eq!(result.entries[0].values.len(), 12);
+    let entry = Entry { seen: Some(result.entries[0].seen.clone()), ..entry(&tree_key, Some("new")) };
     receipt(mini.execute(1, keyspace, write(vec![entry], Level::Quorum, true)));
     mini.cut.clear();
     mini.advance_time(30_000_000);
-    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree, Level::All))), ["new"]);
+    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::All))), ["new"]);
     assert!(gauge(&mini, "rounds completed") > 0);
 }
 
@@ -234,9 +234,9 @@ fn many_retried_writes_are_not_resurrected() {
 fn failed_retry_reports_an_unknown_outcome() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
-    let tree = key("tree", "");
+    let tree_key = key("tree", "");
     for level in [Level::All, Level::Linearizable] {
-        let first = put_with_id(&tree, "oak", level, 7);
+        let first = put_with_id(&tree_key, "oak", level, 7);
         mini.partition(&[1], &[2, 3]);
         mini.execute(1, keyspace, Request::Write(first.clone()));
         mini.advance_time(10_000_000);

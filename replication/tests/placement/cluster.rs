@@ -53,10 +53,10 @@ impl Cluster {
             );
         }
         let mut counts = BTreeMap::new();
-        let mut left = 5;
+        let mut remaining_count = 5;
         for (name, size) in sizes {
-            let count = random.below(1 + left.min(size)) as u16;
-            left -= u64::from(count);
+            let count = random.below(1 + remaining_count.min(size)) as u16;
+            remaining_count -= u64::from(count);
             if count > 0 {
                 counts.insert(name, count);
             }
@@ -100,17 +100,17 @@ impl Cluster {
     /// Applies a random change of the kind `event`: 0 join, 1 leave, 2 drain, 3 replace, 4 new
     /// weight, 5 new rack, otherwise a new replication factor.
     pub(crate) fn change(&mut self, event: u64, random: &mut Random) {
-        let at = random.below(self.nodes.len() as u64) as usize;
+        let index = random.below(self.nodes.len() as u64) as usize;
         match event {
             0 => self.join(random),
-            1 => drop(self.nodes.remove(at)),
-            2 => self.nodes[at].weight = 0,
+            1 => drop(self.nodes.remove(index)),
+            2 => self.nodes[index].weight = 0,
             3 => {
-                self.nodes[at].id = NodeId(self.next_id);
+                self.nodes[index].id = NodeId(self.next_id);
                 self.next_id += 1;
             }
-            4 => self.nodes[at].weight = Self::random_weight(random),
-            5 => self.nodes[at].rack = format!("r{}", random.below(self.racks + 1)),
+            4 => self.nodes[index].weight = Self::random_weight(random),
+            5 => self.nodes[index].rack = format!("r{}", random.below(self.racks + 1)),
             _ => self.factor = self.random_factor(random),
         }
     }

@@ -9,7 +9,7 @@ use treering_replication::base::token::Tablets;
 use treering_replication::placement::Placement;
 use xxhash_rust::xxh3::xxh3_64;
 
-fn malformed(bytes: &[u8]) -> String {
+fn expect_malformed(bytes: &[u8]) -> String {
     match Placement::decode(bytes) {
         Err(Error::Malformed { what: "placement", detail }) => detail,
         other => panic!("{other:?}"),
@@ -56,13 +56,13 @@ fn corrupt_or_truncated_encoding_is_rejected() {
     let mut cluster = Cluster::generate(&mut random);
     cluster.tablets = Tablets::new(64).unwrap();
     let bytes = cluster.place(None).unwrap().encode().unwrap();
-    for at in 0..bytes.len() {
+    for offset in 0..bytes.len() {
         let mut corrupt = bytes.clone();
-        corrupt[at] ^= 1 << random.below(8);
-        malformed(&corrupt);
-        malformed(&bytes[..at]);
+        corrupt[offset] ^= 1 << random.below(8);
+        expect_malformed(&corrupt);
+        expect_malformed(&bytes[..offset]);
     }
-    malformed(&[&bytes[..], &[0]].concat());
+    expect_malformed(&[&bytes[..], &[0]].concat());
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn mutated_encoding_with_valid_checksum_is_rejected_or_round_trips() {
     let seed = 13;
     println!("seed {seed}");
     let mut random = Random::new(seed);
-    let (mut decoded, mut rejected) = (0, 0);
+    let (mut decoded_count, mut rejected_count) = (0, 0);
     for _ in 0..200 {
         let mut cluster = Cluster::generate(&mut random);
         cluster.tablets = Tablets::new(1 << random.below(7)).unwrap();
@@ -80,33 +80,33 @@ fn mutated_encoding_with_valid_checksum_is_rejected_or_round_trips() {
             let mut mutated = bytes.clone();
             for _ in 0..1 + random.below(3) {
                 // Favour the 16-byte header, where a mutation is most likely to pass validation.
-                let at = match random.below(3) {
+                let offset = match random.below(3) {
                     0 => random.below(16.min(mutated.len() as u64)),
                     _ => random.below(mutated.len() as u64),
                 } as usize;
                 match random.below(4) {
-                    0 => mutated[at] = random.next_u64() as u8,
-                    1 => mutated[at] = [0, 1, 2, 0xff][random.below(4) as usize],
-                    2 => mutated.truncate(at.max(1)),
-                    _ => mutated.insert(at, random.next_u64() as u8),
+                    0 => mutated[offset] = random.next_u64() as u8,
+                    1 => mutated[offset] = [0, 1, 2, 0xff][random.below(4) as usize],
+                    2 => mutated.truncate(offset.max(1)),
+                    _ => mutated.insert(offset, random.next_u64() as u8),
                 }
             }
             fix_checksum(&mut mutated);
             match Placement::decode(&mutated) {
                 Ok(placement) => {
                     assert_eq!(placement.encode().unwrap(), mutated);
-                    decoded += 1;
+                    decoded_count += 1;
                 }
-                Err(Error::Malformed { .. }) => rejected += 1,
+                Err(Error::Malformed { .. }) => rejected_count += 1,
                 Err(error) => panic!("{error}"),
             }
         }
         let mut noise: Vec<u8> = (0..random.below(200)).map(|_| random.next_u64() as u8).collect();
         fix_checksum(&mut noise);
-        malformed(&noise);
+        expect_malformed(&noise);
     }
-    println!("{decoded} decoded, {rejected} rejected");
-    assert!(decoded > 100 && rejected > 1000);
+    println!("{decoded_count} decoded, {rejected_count} rejected");
+    assert!(decoded_count > 100 && rejected_count > 1000);
 }
 
 #[test]
@@ -116,12 +116,12 @@ fn newer_version_and_huge_node_count_are_rejected() {
     let mut newer = bytes.clone();
     newer[4] = 2;
     assert!(
-        malformed(&newer).contains("unsupported format version 2, expected 1; upgrade this node")
+        expect_malformed(&newer).contains("unsupported format version 2, expected 1; upgrade this node")
     );
     let mut huge = bytes;
     huge[12..16].fill(0xff);
     fix_checksum(&mut huge);
-    assert!(malformed(&huge).contains("4294967295 nodes"));
+    assert!(expect_malformed(&huge).contains("4294967295 nodes"));
 }
 
 #[test]

@@ -28,24 +28,24 @@ fn random_changes_copy_the_minimum_number_of_replicas() {
         let mut placement = cluster.place(None).unwrap();
         check_placement(&cluster, &placement);
         for step in 0..2 {
-            let before = cluster.clone();
+            let previous = cluster.clone();
             let event = (number + step * 3) % 7;
             cluster.change(event, &mut random);
             let next = match cluster.place(Some(&placement)) {
                 Ok(next) => next,
                 Err(Error::TooFewNodes { .. } | Error::InvalidSetting { .. }) => {
-                    cluster = before;
+                    cluster = previous;
                     rejected += 1;
                     continue;
                 }
                 Err(error) => panic!("{error}"),
             };
             check_placement(&cluster, &next);
-            let moved = copies(&placement, &next);
-            let fewer = could_copy_fewer(&cluster, &placement, &next);
-            assert!(!fewer, "cluster {number}, event {event}: {moved} copies; {cluster:?}");
+            let copy_count = copies(&placement, &next);
+            let has_cheaper_placement = could_copy_fewer(&cluster, &placement, &next);
+            assert!(!has_cheaper_placement, "cluster {number}, event {event}: {copy_count} copies; {cluster:?}");
             lower_bound += u64::from(copies_lower_bound(&cluster, &placement));
-            copied += u64::from(moved);
+            copied += u64::from(copy_count);
             changes += 1;
             placement = next;
         }
@@ -57,12 +57,12 @@ fn random_changes_copy_the_minimum_number_of_replicas() {
 
 /// Returns a lower bound on the copies that ignores zones: the replicas that nodes lack of their
 /// shares, or the replicas on removed and drained nodes, whichever is larger.
-fn copies_lower_bound(cluster: &Cluster, before: &Placement) -> u32 {
-    let shares = cluster.shares(before);
-    let lacking = shares.iter().map(|s| (s.ideal.floor() as u32).saturating_sub(s.replicas));
+fn copies_lower_bound(cluster: &Cluster, previous: &Placement) -> u32 {
+    let shares = cluster.shares(previous);
+    let lacking = shares.iter().map(|share| (share.ideal.floor() as u32).saturating_sub(share.replicas));
     let stranded = shares.iter().filter(|share| share.ideal == 0.0).map(|share| share.replicas);
-    let grown = u32::from(before.replica_count()) <= cluster.factor.replica_count();
-    lacking.sum::<u32>().max(if grown { stranded.sum() } else { 0 })
+    let factor_did_not_shrink = u32::from(previous.replica_count()) <= cluster.factor.replica_count();
+    lacking.sum::<u32>().max(if factor_did_not_shrink { stranded.sum() } else { 0 })
 }
 
 #[test]
@@ -81,18 +81,18 @@ fn rebalancing_cost_does_not_grow_after_many_changes() {
         next_id: 24,
     };
     let mut placement = cluster.place(None).unwrap();
-    let (mut copied, mut least) = (0, 0);
+    let (mut copied, mut minimum) = (0, 0);
     for _ in 0..60 {
         let event = if cluster.nodes.len() < 20 { 0 } else { random.below(2) };
         cluster.change(event, &mut random);
         let next = cluster.place(Some(&placement)).unwrap();
         check_placement(&cluster, &next);
         copied += copies(&placement, &next);
-        least += copies_lower_bound(&cluster, &placement);
+        minimum += copies_lower_bound(&cluster, &placement);
         placement = next;
     }
-    println!("{copied} copies, lower bound {least}");
-    assert!(copied * 100 <= least * 105);
+    println!("{copied} copies, lower bound {minimum}");
+    assert!(copied * 100 <= minimum * 105);
 }
 
 #[test]
@@ -107,57 +107,57 @@ fn copy_count_matches_exhaustive_search() {
         cluster.nodes.truncate(5);
         cluster.tablets = Tablets::new(4).unwrap();
         cluster.factor = ReplicationFactor::Total(1 + random.below(2) as u16);
-        let before = cluster.place(None).unwrap();
+        let previous = cluster.place(None).unwrap();
         let event = random.below(6);
         cluster.change(event, &mut random);
         if cluster.nodes.len() > 5 {
             cluster.nodes.remove(0);
         }
-        let Ok(next) = cluster.place(Some(&before)) else { continue };
-        assert_eq!(copies(&before, &next), least_copies(&cluster, &before), "{cluster:?}");
-        copied += copies(&before, &next);
+        let Ok(next) = cluster.place(Some(&previous)) else { continue };
+        assert_eq!(copies(&previous, &next), minimum_copies(&cluster, &previous), "{cluster:?}");
+        copied += copies(&previous, &next);
     }
     assert!(copied > 100, "the changes must move some replicas");
 }
 
 /// Returns the fewest copies of any placement that satisfies zone spreading and the shares, by
 /// exhaustive search.
-fn least_copies(cluster: &Cluster, before: &Placement) -> u32 {
+fn minimum_copies(cluster: &Cluster, previous: &Placement) -> u32 {
     let zones = Zones::new(cluster);
-    let eligible: Vec<NodeId> = zones.of.keys().copied().collect();
+    let eligible: Vec<NodeId> = zones.node_zones.keys().copied().collect();
     let width = cluster.factor.replica_count();
     let sets: Vec<Vec<NodeId>> = (0u32..1 << eligible.len())
         .filter(|set| set.count_ones() == width)
         .map(|set| {
-            (0..eligible.len()).filter(|at| set >> at & 1 == 1).map(|at| eligible[at]).collect()
+            (0..eligible.len()).filter(|index| set >> index & 1 == 1).map(|index| eligible[index]).collect()
         })
         .filter(|set: &Vec<NodeId>| zones.is_spread(&zones.count(set)))
         .collect();
-    let shares = cluster.shares(before);
-    let mut least = u32::MAX;
+    let shares = cluster.shares(previous);
+    let mut minimum = u32::MAX;
     let tablets: Vec<_> = cluster.tablets.all().collect();
     let mut digits = vec![0; tablets.len()];
     loop {
-        let mut held: HashMap<NodeId, u32> = HashMap::new();
+        let mut replica_count: HashMap<NodeId, u32> = HashMap::new();
         let mut copied = 0;
         for (&tablet, &digit) in tablets.iter().zip(&digits) {
             for node in &sets[digit] {
-                *held.entry(*node).or_default() += 1;
-                copied += u32::from(!before.replicas(tablet).contains(node));
+                *replica_count.entry(*node).or_default() += 1;
+                copied += u32::from(!previous.replicas(tablet).contains(node));
             }
         }
-        let fair = shares.iter().all(|share| {
-            let held = f64::from(held.get(&share.node.id).copied().unwrap_or(0));
-            (held - share.ideal).abs() < 1.0 - 1e-6
+        let is_fair = shares.iter().all(|share| {
+            let replica_count = f64::from(replica_count.get(&share.node.id).copied().unwrap_or(0));
+            (replica_count - share.ideal).abs() < 1.0 - 1e-6
         });
-        if fair {
-            least = least.min(copied);
+        if is_fair {
+            minimum = minimum.min(copied);
         }
-        let Some(at) = digits.iter().position(|&digit| digit + 1 < sets.len()) else {
-            return least;
+        let Some(index) = digits.iter().position(|&digit| digit + 1 < sets.len()) else {
+            return minimum;
         };
-        digits[..at].fill(0);
-        digits[at] += 1;
+        digits[..index].fill(0);
+        digits[index] += 1;
     }
 }
 
@@ -168,7 +168,7 @@ fn shares_deviate_from_weights_only_as_zones_require() {
     let seed = 3;
     println!("seed {seed}");
     let mut random = Random::new(seed);
-    let (mut blocked, mut unconstrained) = (0, 0);
+    let (mut constrained_pairs, mut unconstrained) = (0, 0);
     for _ in 0..400 {
         let cluster = Cluster::generate(&mut random);
         let placement = cluster.place(None).unwrap();
@@ -178,10 +178,10 @@ fn shares_deviate_from_weights_only_as_zones_require() {
             assert!(shares.iter().all(|share| !share.is_constrained()), "{shares:?}");
             unconstrained += 1;
         }
-        blocked += pairs;
+        constrained_pairs += pairs;
     }
-    println!("{blocked} node pairs constrained by zones; {unconstrained} unconstrained clusters");
-    assert!(blocked > 1000 && unconstrained > 50);
+    println!("{constrained_pairs} node pairs constrained by zones; {unconstrained} unconstrained clusters");
+    assert!(constrained_pairs > 1000 && unconstrained > 50);
 }
 
 #[test]
@@ -193,8 +193,8 @@ fn placement_is_independent_of_node_order() {
         cluster.change(4, &mut random);
         let second = cluster.place(Some(&first)).unwrap();
         let mut shuffled = cluster.clone();
-        for at in (1..shuffled.nodes.len()).rev() {
-            shuffled.nodes.swap(at, random.below(at as u64 + 1) as usize);
+        for index in (1..shuffled.nodes.len()).rev() {
+            shuffled.nodes.swap(index, random.below(index as u64 + 1) as usize);
         }
         assert_eq!(shuffled.place(Some(&first)).unwrap(), second);
     }

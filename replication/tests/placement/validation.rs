@@ -18,7 +18,7 @@ fn try_place(nodes: &[Node], factor: &ReplicationFactor) -> Result<Placement> {
     place(&Request { nodes, factor, tablets, holders: &[] })
 }
 
-fn setting(nodes: &[Node], factor: &ReplicationFactor) -> String {
+fn setting_error(nodes: &[Node], factor: &ReplicationFactor) -> String {
     match try_place(nodes, factor) {
         Err(Error::InvalidSetting { setting, detail }) => format!("{setting}: {detail}"),
         other => panic!("{other:?}"),
@@ -27,8 +27,8 @@ fn setting(nodes: &[Node], factor: &ReplicationFactor) -> String {
 
 #[test]
 fn factor_above_the_node_count_is_rejected() {
-    let too_few_nodes = |place: &str, wanted, found| {
-        Err(Error::TooFewNodes { place: place.to_owned(), wanted, found })
+    let too_few_nodes = |place: &str, required, available| {
+        Err(Error::TooFewNodes { place: place.to_owned(), wanted: required, found: available })
     };
     assert_eq!(
         try_place(&nodes(2), &ReplicationFactor::Total(3)),
@@ -41,40 +41,40 @@ fn factor_above_the_node_count_is_rejected() {
         try_place(&drained, &ReplicationFactor::Total(3)),
         too_few_nodes("the cluster", 3, 2)
     );
-    let per = |east, west| {
-        let counts = [("east", east), ("west", west)].map(|(name, n)| (name.to_owned(), n));
+    let per_datacenter = |east, west| {
+        let counts = [("east", east), ("west", west)].map(|(name, count)| (name.to_owned(), count));
         ReplicationFactor::PerDatacenter(BTreeMap::from(counts))
     };
-    assert_eq!(try_place(&nodes(3), &per(2, 1)), too_few_nodes("datacenter west", 1, 0));
-    assert_eq!(try_place(&nodes(3), &per(4, 1)), too_few_nodes("datacenter east", 4, 3));
-    let text = try_place(&nodes(2), &ReplicationFactor::Total(3)).unwrap_err().to_string();
+    assert_eq!(try_place(&nodes(3), &per_datacenter(2, 1)), too_few_nodes("datacenter west", 1, 0));
+    assert_eq!(try_place(&nodes(3), &per_datacenter(4, 1)), too_few_nodes("datacenter east", 4, 3));
+    let message = try_place(&nodes(2), &ReplicationFactor::Total(3)).unwrap_err().to_string();
     assert!(
-        text.contains("the cluster has 2 nodes with a nonzero weight, too few for 3 replicas"),
-        "{text}"
+        message.contains("the cluster has 2 nodes with a nonzero weight, too few for 3 replicas"),
+        "{message}"
     );
 }
 
 #[test]
 fn factor_out_of_range_is_rejected() {
     for count in [0, REPLICA_COUNT_MAX + 1] {
-        let text = setting(&nodes(30), &ReplicationFactor::Total(count));
+        let message = setting_error(&nodes(30), &ReplicationFactor::Total(count));
         assert!(
-            text.starts_with(&format!("replication factor: must be 1 to 16, got {count}")),
-            "{text}"
+            message.starts_with(&format!("replication factor: must be 1 to 16, got {count}")),
+            "{message}"
         );
     }
     let zero = BTreeMap::from([("east".to_owned(), 2), ("west".to_owned(), 0)]);
     assert!(
-        setting(&nodes(30), &ReplicationFactor::PerDatacenter(zero))
+        setting_error(&nodes(30), &ReplicationFactor::PerDatacenter(zero))
             .contains("0 for datacenter west")
     );
-    let none = ReplicationFactor::PerDatacenter(BTreeMap::new());
-    assert!(setting(&nodes(30), &none).starts_with("replication factor: must be 1 to 16, got 0"));
+    let no_datacenters = ReplicationFactor::PerDatacenter(BTreeMap::new());
+    assert!(setting_error(&nodes(30), &no_datacenters).starts_with("replication factor: must be 1 to 16, got 0"));
     // A total that overflows 16 bits must not bypass the limit.
-    let many = (0..5).map(|at| (format!("dc{at}"), u16::MAX)).collect();
-    assert!(setting(&nodes(30), &ReplicationFactor::PerDatacenter(many)).contains("got 327675"));
-    let all = (0..1 << 17).map(|at| (format!("dc{at}"), u16::MAX)).collect();
-    assert!(setting(&nodes(30), &ReplicationFactor::PerDatacenter(all)).contains("got 4294967295"));
+    let many = (0..5).map(|index| (format!("dc{index}"), u16::MAX)).collect();
+    assert!(setting_error(&nodes(30), &ReplicationFactor::PerDatacenter(many)).contains("got 327675"));
+    let all = (0..1 << 17).map(|index| (format!("dc{index}"), u16::MAX)).collect();
+    assert!(setting_error(&nodes(30), &ReplicationFactor::PerDatacenter(all)).contains("got 4294967295"));
 }
 
 #[test]
@@ -89,15 +89,15 @@ fn invalid_node_list_is_rejected() {
     let mut heavy = nodes(3);
     heavy[1].weight = WEIGHT_MAX + 1;
     assert!(
-        setting(&heavy, &ReplicationFactor::Total(2))
+        setting_error(&heavy, &ReplicationFactor::Total(2))
             .contains("n1 has weight 1000001, but the range is 0 to 1000000")
     );
     let mut empty = nodes(3);
     empty.iter_mut().for_each(|node| node.weight = 0);
-    assert!(setting(&empty, &ReplicationFactor::Total(2)).contains("all 3 nodes have weight 0"));
+    assert!(setting_error(&empty, &ReplicationFactor::Total(2)).contains("all 3 nodes have weight 0"));
     let too_many = nodes(NODE_COUNT_MAX as u64 + 1);
     assert!(
-        setting(&too_many, &ReplicationFactor::Total(2))
+        setting_error(&too_many, &ReplicationFactor::Total(2))
             .contains("at most 1024 are supported, got 1025")
     );
 }
@@ -110,8 +110,8 @@ fn changing_the_tablet_count_is_rejected() {
     let tablets = Tablets::new(128).unwrap();
     let holders = before.holders();
     let request = Request { nodes: &nodes, factor: &factor, tablets, holders: &holders };
-    let text = place(&request).unwrap_err().to_string();
-    assert!(text.contains("number of tablets from 64 to 128"), "{text}");
+    let message = place(&request).unwrap_err().to_string();
+    assert!(message.contains("number of tablets from 64 to 128"), "{message}");
     assert!(place(&Request { holders: &[], ..request }).is_ok());
 }
 
@@ -121,17 +121,17 @@ fn oversized_placement_is_rejected() {
     let tablets = Tablets::new(1 << 16).unwrap();
     let request =
         Request { nodes: &nodes, factor: &ReplicationFactor::Total(1), tablets, holders: &[] };
-    let text = place(&request).unwrap_err().to_string();
-    assert!(text.contains(&format!("at most {PAIR_COUNT_MAX}")), "{text}");
+    let message = place(&request).unwrap_err().to_string();
+    assert!(message.contains(&format!("at most {PAIR_COUNT_MAX}")), "{message}");
 }
 
 #[test]
 fn extreme_weights_and_full_zones_do_not_overflow() {
     // Placement must succeed for every weight and replication factor in range.
     let mut nodes = nodes(17);
-    for (at, node) in nodes.iter_mut().enumerate() {
-        node.weight = if at % 2 == 0 { WEIGHT_MAX } else { 1 };
-        node.rack = format!("r{}", at % 5);
+    for (index, node) in nodes.iter_mut().enumerate() {
+        node.weight = if index % 2 == 0 { WEIGHT_MAX } else { 1 };
+        node.rack = format!("r{}", index % 5);
     }
     for count in [1, 8, REPLICA_COUNT_MAX] {
         let placement = try_place(&nodes, &ReplicationFactor::Total(count)).unwrap();

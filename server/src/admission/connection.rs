@@ -5,7 +5,7 @@
 //! memory is scarce.
 
 use super::Admission;
-use crate::base::gate::{Gate, Permit};
+use crate::base::semaphore::{ByteSemaphore, Permit};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,16 +18,16 @@ use tonic::transport::server::Connected;
 const ALLOWANCE_BYTES: usize = 32 << 10;
 /// While response memory is scarce, a connection that holds some of it must receive
 /// [`PROGRESS_BYTES`] within this time, or it is closed.
-const STALL_MAX: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_BYTES: usize = 256 << 10;
 
 /// Tracks the memory of one connection's unsent responses.
 #[derive(Debug)]
 pub(crate) struct ResponseMemory {
     /// The unsent responses of all connections, bounded by the node's limit.
-    node: Arc<Gate>,
+    node: Arc<ByteSemaphore>,
     /// The unsent responses of this connection. It only counts them, and has no limit.
-    connection: Arc<Gate>,
+    connection: Arc<ByteSemaphore>,
 }
 
 /// Reserved response memory. It is released on drop.
@@ -38,8 +38,8 @@ pub(crate) struct Reservation {
 }
 
 impl ResponseMemory {
-    pub(super) fn new(node: &Arc<Gate>) -> Arc<ResponseMemory> {
-        let (node, connection) = (Arc::clone(node), Gate::new(usize::MAX));
+    pub(super) fn new(node: &Arc<ByteSemaphore>) -> Arc<ResponseMemory> {
+        let (node, connection) = (Arc::clone(node), ByteSemaphore::new(usize::MAX));
         Arc::new(ResponseMemory { node, connection })
     }
 
@@ -50,7 +50,7 @@ impl ResponseMemory {
             return Some(self.reserve(bytes));
         }
         let node = self.node.try_acquire(bytes)?;
-        Some(Reservation { node, connection: self.connection.force(bytes) })
+        Some(Reservation { node, connection: self.connection.force_acquire(bytes) })
     }
 
     /// Like [`ResponseMemory::try_reserve`], but for a stream. A client may leave a stream unread
@@ -65,7 +65,7 @@ impl ResponseMemory {
     /// Reserves memory regardless of the limit, for a response that must be sent, such as the
     /// acknowledgement of a write.
     pub(crate) fn reserve(&self, bytes: usize) -> Reservation {
-        Reservation { node: self.node.force(bytes), connection: self.connection.force(bytes) }
+        Reservation { node: self.node.force_acquire(bytes), connection: self.connection.force_acquire(bytes) }
     }
 
     /// Returns true if more than half of the node's response memory is in use.
@@ -90,7 +90,7 @@ impl Reservation {
 pub(crate) struct MeteredConnection<C> {
     inner: C,
     admission: Arc<Admission>,
-    responses: Arc<ResponseMemory>,
+    response_memory: Arc<ResponseMemory>,
     /// Bytes read since the connection's task last yielded.
     read_bytes: usize,
     /// Bytes written since `stalled_since`.
@@ -114,7 +114,7 @@ impl<C> MeteredConnection<C> {
             _slot: admission.open_connection()?,
             inner,
             admission: Arc::clone(admission),
-            responses: admission.new_responses(),
+            response_memory: admission.new_response_memory(),
             read_bytes: 0,
             written_bytes: 0,
             is_trusted: Box::new(is_trusted),
@@ -126,16 +126,16 @@ impl<C> MeteredConnection<C> {
     /// closing the connection frees the data that HTTP/2 has queued. Keep-alive pings ensure that
     /// this check also runs on an idle connection.
     fn check_stall(&mut self) -> io::Result<()> {
-        let connection = &self.responses.connection;
+        let connection = &self.response_memory.connection;
         if connection.used() <= ALLOWANCE_BYTES
-            || !self.responses.is_scarce()
+            || !self.response_memory.is_scarce()
             || self.written_bytes >= PROGRESS_BYTES
         {
             (self.stalled_since, self.written_bytes) = (None, 0);
             return Ok(());
         }
         let now = self.admission.clock.elapsed();
-        if now - *self.stalled_since.get_or_insert(now) < STALL_MAX {
+        if now - *self.stalled_since.get_or_insert(now) < STALL_TIMEOUT {
             return Ok(());
         }
         tracing::warn!(
@@ -150,7 +150,7 @@ impl<C> Connected for MeteredConnection<C> {
     type ConnectInfo = Arc<ResponseMemory>;
 
     fn connect_info(&self) -> Arc<ResponseMemory> {
-        Arc::clone(&self.responses)
+        Arc::clone(&self.response_memory)
     }
 }
 
@@ -172,9 +172,9 @@ impl<C: AsyncRead + Unpin> AsyncRead for MeteredConnection<C> {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let (filled, read_bytes) = (buffer.filled().len(), std::mem::take(&mut this.read_bytes));
+        let (filled_before, read_bytes) = (buffer.filled().len(), std::mem::take(&mut this.read_bytes));
         ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
-        this.read_bytes = read_bytes + buffer.filled().len() - filled;
+        this.read_bytes = read_bytes + buffer.filled().len() - filled_before;
         Poll::Ready(Ok(()))
     }
 }

@@ -23,7 +23,7 @@ pub(crate) use plan::MemoryPlan;
 pub(crate) use window::{Cost, Window, page_bytes};
 
 use crate::base::clock::Clock;
-use crate::base::gate::{Gate, Permit};
+use crate::base::semaphore::{ByteSemaphore, Permit};
 use axum::http::HeaderMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -36,17 +36,17 @@ const WARNING_INTERVAL_S: u64 = 10;
 /// Memory for messages that are being received or processed.
 #[derive(Debug)]
 pub(crate) struct MessagePools {
-    medium: Arc<Gate>,
-    large: Arc<Gate>,
+    medium: Arc<ByteSemaphore>,
+    large: Arc<ByteSemaphore>,
 }
 
 impl MessagePools {
     fn new(bytes: usize) -> MessagePools {
-        MessagePools { medium: Gate::new(bytes), large: Gate::new(bytes) }
+        MessagePools { medium: ByteSemaphore::new(bytes), large: ByteSemaphore::new(bytes) }
     }
 
     /// Returns the pool for a message of `bytes`.
-    pub(crate) fn for_size(&self, bytes: usize) -> &Arc<Gate> {
+    pub(crate) fn for_size(&self, bytes: usize) -> &Arc<ByteSemaphore> {
         if bytes <= MEDIUM_BYTES_MAX { &self.medium } else { &self.large }
     }
 }
@@ -57,16 +57,16 @@ pub(crate) struct Admission {
     pub(crate) plan: MemoryPlan,
     pub(crate) clock: Clock,
     /// Open calls of the `Kv` service.
-    pub(crate) calls: Arc<Gate>,
+    pub(crate) calls: Arc<ByteSemaphore>,
     /// Open calls of the other services. The separate limit keeps an overloaded node reachable for
     /// operators.
-    pub(crate) control_calls: Arc<Gate>,
+    pub(crate) control_calls: Arc<ByteSemaphore>,
     pub(crate) client_messages: MessagePools,
     pub(crate) peer_messages: MessagePools,
     pub(crate) window: Window,
-    connections: Arc<Gate>,
-    waiting: Arc<Gate>,
-    responses: Arc<Gate>,
+    connections: Arc<ByteSemaphore>,
+    waiting_memory: Arc<ByteSemaphore>,
+    response_memory: Arc<ByteSemaphore>,
     rejection_count: AtomicU64,
     next_warning_s: AtomicU64,
 }
@@ -76,14 +76,14 @@ impl Admission {
         Arc::new(Admission {
             plan,
             clock,
-            calls: Gate::new(plan.call_bytes),
-            control_calls: Gate::new(plan.call_bytes),
+            calls: ByteSemaphore::new(plan.call_bytes),
+            control_calls: ByteSemaphore::new(plan.call_bytes),
             client_messages: MessagePools::new(plan.message_bytes),
             peer_messages: MessagePools::new(plan.message_bytes),
             window: Window::new(plan.in_flight_bytes, clock),
-            connections: Gate::new(plan.connection_count),
-            waiting: Gate::new(plan.waiting_bytes),
-            responses: Gate::new(plan.response_bytes),
+            connections: ByteSemaphore::new(plan.connection_count),
+            waiting_memory: ByteSemaphore::new(plan.waiting_bytes),
+            response_memory: ByteSemaphore::new(plan.response_bytes),
             rejection_count: AtomicU64::new(0),
             next_warning_s: AtomicU64::new(0),
         })
@@ -92,8 +92,8 @@ impl Admission {
     /// Reserves the memory that a paused stream can accumulate in its receive window.
     /// `unread_bytes` is how much its client may still send. Returns `None` if that memory is
     /// exhausted, in which case the caller must reject the request instead of waiting.
-    pub(crate) fn start_waiting(&self, unread_bytes: usize) -> Option<Permit> {
-        self.waiting.try_acquire(unread_bytes.min(self.plan.stream_window_bytes))
+    pub(crate) fn reserve_for_waiting(&self, unread_bytes: usize) -> Option<Permit> {
+        self.waiting_memory.try_acquire(unread_bytes.min(self.plan.stream_window_bytes))
     }
 
     /// Estimates the memory used by the headers of a call.
@@ -103,8 +103,8 @@ impl Admission {
     }
 
     /// Creates the response memory tracker for a new connection.
-    pub(crate) fn new_responses(&self) -> Arc<ResponseMemory> {
-        ResponseMemory::new(&self.responses)
+    pub(crate) fn new_response_memory(&self) -> Arc<ResponseMemory> {
+        ResponseMemory::new(&self.response_memory)
     }
 
     /// Counts a request or connection that was rejected because `limit` was reached.

@@ -48,23 +48,23 @@ pub(crate) struct MemoryPlan {
 }
 
 impl MemoryPlan {
-    pub(crate) fn new(memory: u64) -> MemoryPlan {
-        let total = usize::try_from(memory).unwrap_or(usize::MAX).max(SCALE_BYTES_MIN);
-        let scale = total.min(SCALE_BYTES_MAX);
-        let buffer_bytes = (112 * MIB + scale / 16) as u64;
+    pub(crate) fn new(memory_bytes: u64) -> MemoryPlan {
+        let total_bytes = usize::try_from(memory_bytes).unwrap_or(usize::MAX).max(SCALE_BYTES_MIN);
+        let scale_bytes = total_bytes.min(SCALE_BYTES_MAX);
+        let buffer_bytes = (112 * MIB + scale_bytes / 16) as u64;
         MemoryPlan {
-            engine_bytes: (memory - buffer_bytes.min(memory / 2)).max(memory.min(ENGINE_BYTES_MIN)),
-            connection_count: total / (128 * KIB),
-            stream_window_bytes: (scale / 1024).min(MIB),
-            frame_bytes: (scale / (16 * KIB)).min(128 * KIB),
-            call_bytes: total / 8,
-            waiting_bytes: scale / 8,
-            message_bytes: scale / 16,
-            request_bytes_max: (scale / 16).max(LARGEST_PUT_BYTES),
-            in_flight_bytes: (scale / 32).min(64 * MIB),
-            replication_bytes: scale / 16 * 7,
-            link_bytes: scale / 8,
-            response_bytes: (scale / 8).max(2 * LARGEST_PUT_BYTES),
+            engine_bytes: (memory_bytes - buffer_bytes.min(memory_bytes / 2)).max(memory_bytes.min(ENGINE_BYTES_MIN)),
+            connection_count: total_bytes / (128 * KIB),
+            stream_window_bytes: (scale_bytes / 1024).min(MIB),
+            frame_bytes: (scale_bytes / (16 * KIB)).min(128 * KIB),
+            call_bytes: total_bytes / 8,
+            waiting_bytes: scale_bytes / 8,
+            message_bytes: scale_bytes / 16,
+            request_bytes_max: (scale_bytes / 16).max(LARGEST_PUT_BYTES),
+            in_flight_bytes: (scale_bytes / 32).min(64 * MIB),
+            replication_bytes: scale_bytes / 16 * 7,
+            link_bytes: scale_bytes / 8,
+            response_bytes: (scale_bytes / 8).max(2 * LARGEST_PUT_BYTES),
         }
     }
 }

@@ -9,7 +9,7 @@
 
 use super::MEDIUM_BYTES_MAX;
 use crate::base::clock::Clock;
-use crate::base::gate::{Gate, Permit};
+use crate::base::semaphore::{ByteSemaphore, Permit};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -20,7 +20,7 @@ use treering_replication::engine::{Page, RequestError, Response, VALUE_BYTES_MAX
 const OPERATION_BYTES: usize = 1 << 10;
 const TARGET_LATENCY: Duration = Duration::from_millis(200);
 /// The shortest interval over which throughput is measured.
-const INTERVAL: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum window. At twice the HTTP/2 window of a peer link, it keeps a link with a long round
 /// trip busy.
 const WINDOW_BYTES_MIN: usize = 2 << 20;
@@ -39,58 +39,58 @@ pub(crate) enum Cost {
 /// Admits operations to the replication layer.
 #[derive(Debug)]
 pub(crate) struct Window {
-    gate: Arc<Gate>,
+    small: Arc<ByteSemaphore>,
     /// Large operations queue separately, under the same limit, so that small ones can overtake
     /// them.
-    large: Arc<Gate>,
+    large: Arc<ByteSemaphore>,
     bytes_max: usize,
     clock: Clock,
     /// Work completed since `interval_start`.
     completed_bytes: AtomicUsize,
     interval_start: Mutex<Duration>,
     /// Moving averages of the size of a result. They rise quickly and fall slowly.
-    get_bytes: AtomicUsize,
-    scan_bytes: AtomicUsize,
+    get_result_bytes: AtomicUsize,
+    scan_result_bytes: AtomicUsize,
 }
 
 impl Window {
     pub(super) fn new(bytes_max: usize, clock: Clock) -> Window {
         Window {
-            gate: Gate::new(WINDOW_BYTES_MIN),
-            large: Gate::new(WINDOW_BYTES_MIN),
+            small: ByteSemaphore::new(WINDOW_BYTES_MIN),
+            large: ByteSemaphore::new(WINDOW_BYTES_MIN),
             bytes_max,
             clock,
             completed_bytes: AtomicUsize::new(0),
             interval_start: Mutex::new(clock.elapsed()),
-            get_bytes: AtomicUsize::new(0),
-            scan_bytes: AtomicUsize::new(0),
+            get_result_bytes: AtomicUsize::new(0),
+            scan_result_bytes: AtomicUsize::new(0),
         }
     }
 
     /// Returns the bytes in flight and their current limit.
     pub(crate) fn usage(&self) -> (usize, usize) {
-        (self.gate.used() + self.large.used(), self.gate.limit())
+        (self.small.used() + self.large.used(), self.small.limit())
     }
 
     /// Returns how many bytes of the window an operation occupies.
     pub(crate) fn bytes_of(&self, cost: Cost) -> usize {
         OPERATION_BYTES
             + match cost {
-                Cost::Get(key_bytes) => key_bytes + self.get_bytes.load(Relaxed),
-                Cost::Scan => self.scan_bytes.load(Relaxed),
+                Cost::Get(key_bytes) => key_bytes + self.get_result_bytes.load(Relaxed),
+                Cost::Scan => self.scan_result_bytes.load(Relaxed),
                 Cost::Write(bytes) => bytes,
             }
     }
 
     /// Admits `bytes` of work if that is possible without waiting.
     pub(crate) fn try_admit(&self, bytes: usize) -> Option<Permit> {
-        self.gate_for(bytes).try_acquire(bytes)
+        self.semaphore_for(bytes).try_acquire(bytes)
     }
 
     /// Waits until `bytes()` of work fit in the window. Cancel safe.
     pub(crate) async fn admit(&self, bytes: impl Fn() -> usize) -> Permit {
         self.resize(self.clock.elapsed());
-        self.gate_for(bytes()).acquire_with(bytes).await
+        self.semaphore_for(bytes()).acquire_with(bytes).await
     }
 
     /// Releases a finished operation's permit, and updates the throughput and size estimates.
@@ -101,49 +101,49 @@ impl Window {
         }
         drop(permit);
         let estimate = match cost {
-            Cost::Get(_) => &self.get_bytes,
-            Cost::Scan => &self.scan_bytes,
+            Cost::Get(_) => &self.get_result_bytes,
+            Cost::Scan => &self.scan_result_bytes,
             Cost::Write(_) => return,
         };
         // Concurrent updates may overwrite each other, which an estimate tolerates.
-        let old = estimate.load(Relaxed);
-        let new = match response {
+        let old_estimate = estimate.load(Relaxed);
+        let new_estimate = match response {
             Response::Read(page) => match page_bytes(page) {
-                bytes if bytes > old => old.midpoint(bytes),
-                bytes => old - (old - bytes).div_ceil(8),
+                bytes if bytes > old_estimate => old_estimate.midpoint(bytes),
+                bytes => old_estimate - (old_estimate - bytes).div_ceil(8),
             },
             // The results in flight did not fit the replication layer's budget.
             Response::Refused(RequestError::Overloaded { .. }) => {
-                (2 * old + 1).min(VALUE_BYTES_MAX)
+                (2 * old_estimate + 1).min(VALUE_BYTES_MAX)
             }
-            _ => old,
+            _ => old_estimate,
         };
-        estimate.store(new, Relaxed);
+        estimate.store(new_estimate, Relaxed);
     }
 
-    fn gate_for(&self, bytes: usize) -> &Arc<Gate> {
-        if bytes <= MEDIUM_BYTES_MAX { &self.gate } else { &self.large }
+    fn semaphore_for(&self, bytes: usize) -> &Arc<ByteSemaphore> {
+        if bytes <= MEDIUM_BYTES_MAX { &self.small } else { &self.large }
     }
 
     fn resize(&self, now: Duration) {
         let mut start = self.interval_start.lock();
         let elapsed = now.saturating_sub(*start);
-        if elapsed < INTERVAL {
+        if elapsed < SAMPLE_INTERVAL {
             return;
         }
         *start = now;
-        let completed = self.completed_bytes.swap(0, Relaxed) as f64;
-        let ideal = (completed * TARGET_LATENCY.div_duration_f64(elapsed)) as usize;
-        let limit = self.gate.limit().midpoint(ideal).clamp(WINDOW_BYTES_MIN, self.bytes_max);
-        self.gate.set_limit(limit);
+        let completed_bytes = self.completed_bytes.swap(0, Relaxed) as f64;
+        let ideal_bytes = (completed_bytes * TARGET_LATENCY.div_duration_f64(elapsed)) as usize;
+        let limit = self.small.limit().midpoint(ideal_bytes).clamp(WINDOW_BYTES_MIN, self.bytes_max);
+        self.small.set_limit(limit);
         self.large.set_limit(limit);
     }
 }
 
 /// Returns the size of the keys and values of a page.
 pub(crate) fn page_bytes(page: &Page) -> usize {
-    let entries = page.entries.iter().map(|found| {
-        found.key.stored().len() + found.values.iter().map(|it| it.value.len()).sum::<usize>()
+    let entries = page.entries.iter().map(|entry| {
+        entry.key.stored().len() + entry.values.iter().map(|sibling| sibling.value.len()).sum::<usize>()
     });
     entries.sum()
 }
@@ -151,25 +151,25 @@ pub(crate) fn page_bytes(page: &Page) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use treering_replication::engine::Receipt;
+    use treering_replication::engine::WriteReceipt;
 
     #[test]
     fn window_follows_throughput_and_ignores_rejections() {
         let window = Window::new(64 << 20, Clock::start());
         let mut now = Duration::from_secs(1);
-        let mut limit_after = |bytes_per_second: usize, response: Response| {
+        let mut limit_mib_after = |bytes_per_second: usize, response: Response| {
             for _ in 0..30 {
                 let cost = Cost::Write(bytes_per_second / 10 - OPERATION_BYTES);
-                window.complete(cost, window.gate.force(0), &response);
-                now += INTERVAL;
+                window.complete(cost, window.small.force_acquire(0), &response);
+                now += SAMPLE_INTERVAL;
                 window.resize(now);
             }
             window.usage().1.div_ceil(1 << 20)
         };
-        let written = || Response::Written(Receipt::default());
-        assert_eq!(limit_after(100 << 20, written()), 20);
-        assert_eq!(limit_after(1000 << 20, written()), 64);
+        let written = || Response::Written(WriteReceipt::default());
+        assert_eq!(limit_mib_after(100 << 20, written()), 20);
+        assert_eq!(limit_mib_after(1000 << 20, written()), 64);
         let rejected = Response::Refused(RequestError::Overloaded { retry_after_ms: 1 });
-        assert_eq!(limit_after(1000 << 20, rejected), 2);
+        assert_eq!(limit_mib_after(1000 << 20, rejected), 2);
     }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 /// An existing directory keeps its mode, because the operator may have chosen it.
 pub(crate) fn create_private(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
-    let missing: Vec<&Path> = path.ancestors().take_while(|it| !it.exists()).collect();
+    let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
     for directory in missing.into_iter().rev() {
         match DirBuilder::new().mode(0o700).create(directory) {
             // Another process, such as a second node, may create a common parent concurrently.

@@ -3,7 +3,7 @@
 pub mod clock;
 pub(crate) mod directory;
 pub mod error;
-pub(crate) mod gate;
+pub(crate) mod semaphore;
 pub mod text;
 pub(crate) mod toml_file;
 pub mod wire;

@@ -27,7 +27,7 @@ pub(crate) fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T>
 /// Decodes a text file, with replacement characters for invalid sequences.
 fn decode(bytes: &[u8]) -> String {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|it| unit([it[0], it[1]])).collect();
+        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
         String::from_utf16_lossy(&units)
     };
     let text = match bytes {
@@ -43,9 +43,9 @@ fn decode(bytes: &[u8]) -> String {
 fn undecodable_offset(text: &str) -> Option<usize> {
     let original = text.parse::<toml::Table>().ok()?;
     // A character is in a comment if the document means the same without it.
-    text.match_indices(REPLACEMENT_CHARACTER).find_map(|(offset, found)| {
-        let without = [&text[..offset], &text[offset + found.len()..]].concat();
-        (without.parse::<toml::Table>().ok().as_ref() != Some(&original)).then_some(offset)
+    text.match_indices(REPLACEMENT_CHARACTER).find_map(|(offset, matched)| {
+        let text_without_character = [&text[..offset], &text[offset + matched.len()..]].concat();
+        (text_without_character.parse::<toml::Table>().ok().as_ref() != Some(&original)).then_some(offset)
     })
 }
 
@@ -60,9 +60,9 @@ mod tests {
     #[test]
     fn windows_encodings_are_read() {
         let text = "\u{feff}# Zürich\r\nrack = 'é1'\r\n\u{feff}weight = 1\r\n";
-        let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-        for bytes in [text.as_bytes(), &little, &big] {
+        let little_endian: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big_endian: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [text.as_bytes(), &little_endian, &big_endian] {
             assert_eq!(table(bytes).unwrap()["rack"].as_str(), Some("é1"));
         }
     }

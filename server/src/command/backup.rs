@@ -17,10 +17,10 @@ use treering_lsm::file::name::CURRENT;
 /// Writes an incoming backup to disk. Dropping it before `finish` removes the partial files.
 pub(super) struct BackupWriter {
     directory: PathBuf,
-    partial: PathBuf,
+    partial_directory: PathBuf,
     /// The file being written: its path, its handle and the number of bytes written so far.
-    open: Option<(PathBuf, File, u64)>,
-    bytes: u64,
+    open_file: Option<(PathBuf, File, u64)>,
+    received_bytes: u64,
     total_bytes: u64,
     progress: ProgressBar,
 }
@@ -47,19 +47,19 @@ impl BackupWriter {
             .ok_or_else(|| already_exists(&directory, "choose a new directory name"))?
             .to_owned();
         name.push(".partial");
-        let partial = directory.with_file_name(name);
-        std::fs::DirBuilder::new().mode(0o700).create(&partial).map_err(|error| {
+        let partial_directory = directory.with_file_name(name);
+        std::fs::DirBuilder::new().mode(0o700).create(&partial_directory).map_err(|error| {
             match error.kind() {
                 ErrorKind::AlreadyExists => {
-                    already_exists(&partial, "remove it, unless another backup is writing to it")
+                    already_exists(&partial_directory, "remove it, unless another backup is writing to it")
                 }
-                _ => Error::file(&partial)(error),
+                _ => Error::file(&partial_directory)(error),
             }
         })?;
         let progress = if shows_progress { ProgressBar::new(0) } else { ProgressBar::hidden() };
         let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
         progress.set_style(style.expect("the progress template is valid"));
-        Ok(BackupWriter { directory, partial, open: None, bytes: 0, total_bytes: 0, progress })
+        Ok(BackupWriter { directory, partial_directory, open_file: None, received_bytes: 0, total_bytes: 0, progress })
     }
 
     /// Validates and writes the next chunk.
@@ -70,37 +70,37 @@ impl BackupWriter {
         if checksum::extend(0, &chunk.bytes) != chunk.checksum {
             return Err(corrupt_backup("checksum mismatch"));
         }
-        let path = self.partial.join(&chunk.file);
+        let path = self.partial_directory.join(&chunk.file);
         if chunk.offset == 0 {
             self.sync_open_file()?;
             let file = File::create_new(&path).map_err(Error::file(&path))?;
-            self.open = Some((path.clone(), file, 0));
+            self.open_file = Some((path.clone(), file, 0));
         }
-        let open = self.open.as_mut().filter(|open| open.0 == path && open.2 == chunk.offset);
-        let (_, file, written) = open.ok_or_else(|| corrupt_backup("a chunk is missing"))?;
+        let open_file = self.open_file.as_mut().filter(|open_file| open_file.0 == path && open_file.2 == chunk.offset);
+        let (_, file, written_bytes) = open_file.ok_or_else(|| corrupt_backup("a chunk is missing"))?;
         file.write_all(&chunk.bytes).map_err(Error::file(&path))?;
-        *written += chunk.bytes.len() as u64;
-        self.bytes += chunk.bytes.len() as u64;
+        *written_bytes += chunk.bytes.len() as u64;
+        self.received_bytes += chunk.bytes.len() as u64;
         self.total_bytes = chunk.total_bytes;
         self.progress.set_length(self.total_bytes);
-        self.progress.set_position(self.bytes);
+        self.progress.set_position(self.received_bytes);
         Ok(())
     }
 
     /// Syncs the backup, durably renames it to its final name, and returns its size in bytes.
     pub(super) fn finish(mut self) -> Result<u64> {
-        if self.bytes != self.total_bytes || !self.partial.join(CURRENT).exists() {
+        if self.received_bytes != self.total_bytes || !self.partial_directory.join(CURRENT).exists() {
             return Err(corrupt_backup("the stream ended early"));
         }
         self.sync_open_file()?;
-        sync_directory(&self.partial)?;
-        std::fs::rename(&self.partial, &self.directory).map_err(Error::file(&self.directory))?;
+        sync_directory(&self.partial_directory)?;
+        std::fs::rename(&self.partial_directory, &self.directory).map_err(Error::file(&self.directory))?;
         self.directory.parent().map_or(Ok(()), sync_directory)?;
-        Ok(self.bytes)
+        Ok(self.received_bytes)
     }
 
     fn sync_open_file(&mut self) -> Result<()> {
-        self.open
+        self.open_file
             .take()
             .map_or(Ok(()), |(path, file, _)| file.sync_all().map_err(Error::file(&path)))
     }
@@ -111,7 +111,7 @@ impl Drop for BackupWriter {
         self.progress.finish_and_clear();
         // After `finish` the directory no longer exists. If the removal fails for another reason,
         // the next backup reports the leftover directory.
-        let _ = std::fs::remove_dir_all(&self.partial);
+        let _ = std::fs::remove_dir_all(&self.partial_directory);
     }
 }
 
@@ -121,25 +121,25 @@ mod tests {
 
     #[test]
     fn incomplete_or_corrupt_backup_is_discarded() {
-        let piece = |file: &str, offset| {
+        let chunk = |file: &str, offset| {
             let (file, checksum) = (file.to_owned(), checksum::extend(0, b"ab"));
             BackupResponse { file, offset, bytes: "ab".into(), checksum, total_bytes: 6 }
         };
         let parent = tempfile::tempdir().unwrap();
         let receive = |second: Option<BackupResponse>| {
-            let mut copy = BackupWriter::create(&parent.path().join("copy"), false)?;
-            let pieces = [Some(piece("table", 0)), second, Some(piece(CURRENT, 0))];
-            pieces.iter().flatten().try_for_each(|piece| copy.write_chunk(piece))?;
-            copy.finish()
+            let mut writer = BackupWriter::create(&parent.path().join("copy"), false)?;
+            let chunks = [Some(chunk("table", 0)), second, Some(chunk(CURRENT, 0))];
+            chunks.iter().flatten().try_for_each(|chunk| writer.write_chunk(chunk))?;
+            writer.finish()
         };
-        let flipped = BackupResponse { bytes: "ac".into(), ..piece("table", 2) };
-        let wrong =
-            [flipped, piece("table", 3), piece("table", 0), piece("other", 2), piece("../out", 0)];
-        for second in wrong.map(Some).into_iter().chain([None]) {
+        let corrupt_chunk = BackupResponse { bytes: "ac".into(), ..chunk("table", 2) };
+        let invalid_chunks =
+            [corrupt_chunk, chunk("table", 3), chunk("table", 0), chunk("other", 2), chunk("../out", 0)];
+        for second in invalid_chunks.map(Some).into_iter().chain([None]) {
             assert!(receive(second.clone()).is_err(), "{second:?}");
             assert_eq!(parent.path().read_dir().unwrap().count(), 0, "{second:?}");
         }
-        assert_eq!(receive(Some(piece("table", 2))).unwrap(), 6);
+        assert_eq!(receive(Some(chunk("table", 2))).unwrap(), 6);
         assert_eq!(std::fs::read_to_string(parent.path().join("copy/table")).unwrap(), "abab");
     }
 }

@@ -7,7 +7,7 @@
 
 use super::compare::Comparison;
 use super::exit::{Exit, Result};
-use super::target::{Effect, Target, failure};
+use super::target::{Effect, Target, classify_status};
 use super::{backup, keyspaces, output, render};
 use crate::base::error::Error;
 use crate::base::wire::v1::admin_client::AdminClient;
@@ -232,7 +232,7 @@ fn client(channel: Channel) -> AdminClient<Channel> {
 
 /// Fetches the cluster status. With `at_rest`, the node first waits for rebalancing to finish. With
 /// `with_roots`, the status includes the Merkle root of every tablet replica.
-async fn status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
+async fn fetch_status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
     let request = StatusRequest { is_local: false, at_rest, with_roots };
     let send = async |channel, request| client(channel).status(request).await;
     Ok(target.call(Effect::Read, request, send).await?.into_inner())
@@ -267,14 +267,14 @@ impl ClusterCommand {
     pub(super) async fn run(self) -> Result<()> {
         match self {
             ClusterCommand::Status { target, wait } => {
-                let status = status(&target, wait, false).await?;
+                let status = fetch_status(&target, wait, false).await?;
                 match target.json {
                     true => output::print_json(&render::json(&status))?,
                     false => output::print(render::status(&status))?,
                 }
             }
             ClusterCommand::Compare { target, wait } => loop {
-                let comparison = Comparison::of(&status(&target, wait, true).await?);
+                let comparison = Comparison::of(&fetch_status(&target, wait, true).await?);
                 if !wait || comparison.is_equal() {
                     match target.json {
                         true => output::print_json(&comparison.json())?,
@@ -282,7 +282,7 @@ impl ClusterCommand {
                     }
                     return match comparison.is_equal() {
                         true => Ok(()),
-                        false => Err(Exit::Negative.with(
+                        false => Err(Exit::Negative.with_message(
                             "some replicas differ or are unreachable; anti-entropy repair fixes \
                              differences once all nodes are up (use --wait to wait for it)",
                         )),
@@ -291,27 +291,27 @@ impl ClusterCommand {
                 tokio::time::sleep(COMPARE_POLL_INTERVAL).await;
             },
             ClusterCommand::Ring { target, keyspace } => {
-                let status = status(&target, false, false).await?;
-                let found = status.keyspaces.iter().find(|it| it.name == keyspace);
-                let found = found.ok_or_else(|| {
+                let status = fetch_status(&target, false, false).await?;
+                let keyspace_status = status.keyspaces.iter().find(|it| it.name == keyspace);
+                let keyspace_status = keyspace_status.ok_or_else(|| {
                     let names: Vec<&str> = status.keyspaces.iter().map(|it| &it.name[..]).collect();
-                    Exit::Failed.with(format!(
+                    Exit::Failed.with_message(format!(
                         "keyspace {keyspace:?} does not exist; the keyspaces are {names:?}"
                     ))
                 })?;
                 match target.json {
-                    true => output::print_json(&render::keyspace_json(found))?,
-                    false => output::print(render::ring(&status, found))?,
+                    true => output::print_json(&render::keyspace_json(keyspace_status))?,
+                    false => output::print(render::ring(&status, keyspace_status))?,
                 }
             }
-            ClusterCommand::Keyspace(call) => call.run().await?,
-            ClusterCommand::Node(call) => call.run().await?,
+            ClusterCommand::Keyspace(command) => command.run().await?,
+            ClusterCommand::Node(command) => command.run().await?,
             ClusterCommand::Backup { target, directory } => {
                 target.require_one_node("backup")?;
                 let mut writer = backup::BackupWriter::create(&directory, !target.json)?;
                 let mut chunks = call!(target, backup, BackupRequest {});
                 while let Some(chunk) =
-                    chunks.message().await.map_err(|it| failure(&it, Effect::Read))?
+                    chunks.message().await.map_err(|it| classify_status(&it, Effect::Read))?
                 {
                     // Write on a blocking thread, so that a slow disk does not keep this thread
                     // from responding to the node's keepalive pings.
@@ -343,11 +343,11 @@ impl KeyspaceCommand {
     async fn run(self) -> Result<()> {
         match self {
             KeyspaceCommand::List { target } => {
-                let mut list = status(&target, false, false).await?.keyspaces;
-                list.sort_by(|one, other| one.name.cmp(&other.name));
+                let mut statuses = fetch_status(&target, false, false).await?.keyspaces;
+                statuses.sort_by(|one, other| one.name.cmp(&other.name));
                 match target.json {
-                    true => output::print(keyspaces::json_lines(&list))?,
-                    false => output::print(keyspaces::table(&list))?,
+                    true => output::print(keyspaces::json_lines(&statuses))?,
+                    false => output::print(keyspaces::table(&statuses))?,
                 }
             }
             KeyspaceCommand::Create {

@@ -56,13 +56,13 @@ impl Comparison {
             let list = |has_mismatch| -> Vec<Value> {
                 let differences = keyspace.differences.iter();
                 differences
-                    .filter(|it| it.has_mismatch() == has_mismatch)
+                    .filter(|difference| difference.has_mismatch() == has_mismatch)
                     .map(Difference::json)
                     .collect()
             };
             let (name, tablets) = (&keyspace.name, keyspace.tablet_count);
-            let (differ, silent): (Vec<_>, Vec<_>) = (list(true), list(false));
-            json!({ "keyspace": name, "tablets": tablets, "differ": differ, "silent": silent })
+            let (mismatched, unreachable): (Vec<_>, Vec<_>) = (list(true), list(false));
+            json!({ "keyspace": name, "tablets": tablets, "differ": mismatched, "silent": unreachable })
         });
         json!({ "is_equal": self.is_equal(), "keyspaces": keyspaces.collect::<Vec<_>>() })
     }
@@ -103,9 +103,9 @@ impl fmt::Display for Comparison {
                 writeln!(f, "{name}: the replicas of all {tablet_count} tablets are equal")?;
                 continue;
             }
-            let differ_count = differences.iter().filter(|it| it.has_mismatch()).count();
-            write!(f, "{name}: {differ_count} of {tablet_count} tablets differ")?;
-            match differences.len() - differ_count {
+            let mismatch_count = differences.iter().filter(|difference| difference.has_mismatch()).count();
+            write!(f, "{name}: {mismatch_count} of {tablet_count} tablets differ")?;
+            match differences.len() - mismatch_count {
                 0 => writeln!(f)?,
                 count => writeln!(f, ", and {count} have an unreachable replica")?,
             }

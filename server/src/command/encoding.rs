@@ -42,7 +42,7 @@ impl Encoding {
         match self {
             Encoding::Text => Ok(input.into()),
             Encoding::Hex => from_hex(&String::from_utf8_lossy(&input))
-                .map_err(|problem| Exit::Usage.with(format!("{name}: {problem}"))),
+                .map_err(|problem| Exit::Usage.with_message(format!("{name}: {problem}"))),
         }
     }
 

@@ -30,25 +30,25 @@ pub(super) enum Exit {
 
 /// The exit code and error message of a failed command.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct CommandError {
     pub(super) exit: Exit,
     pub(super) message: String,
 }
 
-pub(super) type Result<T> = std::result::Result<T, Failure>;
+pub(super) type Result<T> = std::result::Result<T, CommandError>;
 
 impl Exit {
-    pub(super) fn with(self, message: impl Into<String>) -> Failure {
-        Failure { exit: self, message: message.into() }
+    pub(super) fn with_message(self, message: impl Into<String>) -> CommandError {
+        CommandError { exit: self, message: message.into() }
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<Error> for CommandError {
+    fn from(error: Error) -> CommandError {
         let exit = match error {
             Error::Setting { .. } => Exit::Usage,
             _ => Exit::Failed,
         };
-        exit.with(error.to_string())
+        exit.with_message(error.to_string())
     }
 }

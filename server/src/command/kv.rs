@@ -4,7 +4,7 @@ use super::encoding::{HexOptions, from_hex};
 use super::exit::{Exit, Result};
 use super::level::Consistency;
 use super::output;
-use super::target::{Effect, Target, failure};
+use super::target::{Effect, Target, classify_status};
 use crate::base::error::Error;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_client::KvClient;
@@ -120,7 +120,7 @@ impl KvCommand {
         match self {
             KvCommand::Get { common, key, sort, raw } => get(&common, key, sort, raw).await,
             KvCommand::Put { common, key, value, sort, ttl, context } => {
-                let (key, sort) = (common.key("key", key)?, common.key("sort", sort)?);
+                let (key, sort) = (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
                 let ttl = ttl.map(Duration::try_from_secs_f64).transpose();
                 let ttl = ttl.map_err(|error| Error::setting("ttl", error.to_string()))?;
                 if ttl.is_some_and(|ttl| ttl.as_millis() == 0) {
@@ -132,7 +132,7 @@ impl KvCommand {
                     keyspace: common.keyspace.clone(),
                     key,
                     sort,
-                    value: common.value(value)?,
+                    value: common.decode_value(value)?,
                     context,
                     ttl_ms: ttl.map_or(0, |ttl| ttl.as_millis() as u64),
                     options: Some(common.write_options()?),
@@ -145,8 +145,8 @@ impl KvCommand {
             KvCommand::Delete { common, key, sort, context } => {
                 let delete = DeleteRequest {
                     keyspace: common.keyspace.clone(),
-                    key: common.key("key", key)?,
-                    sort: common.key("sort", sort)?,
+                    key: common.decode_key("key", key)?,
+                    sort: common.decode_key("sort", sort)?,
                     context,
                     options: Some(common.write_options()?),
                 };
@@ -168,15 +168,15 @@ fn client(channel: Channel) -> KvClient<Channel> {
 
 impl KvOptions {
     /// Decodes the key or sort key argument called `name`.
-    fn key(&self, name: &str, argument: OsString) -> Result<Bytes> {
+    fn decode_key(&self, name: &str, argument: OsString) -> Result<Bytes> {
         self.encoding.keys().decode(name, argument.into_vec())
     }
 
     /// Decodes the value argument, or standard input if there is none.
-    fn value(&self, argument: Option<OsString>) -> Result<Bytes> {
+    fn decode_value(&self, argument: Option<OsString>) -> Result<Bytes> {
         let too_large = || {
             let limit_mib = VALUE_BYTES_MAX >> 20;
-            Exit::Failed.with(format!(
+            Exit::Failed.with_message(format!(
                 "the value exceeds the limit of {limit_mib} MiB; split it across several entries"
             ))
         };
@@ -195,25 +195,25 @@ impl KvOptions {
 
     fn write_options(&self) -> Result<WriteOptions> {
         let Consistency { level, replicas } = self.level;
-        let operation = crate::node::identity::random_id()?;
-        Ok(WriteOptions { level: level.into(), replicas, operation, ..WriteOptions::default() })
+        let operation_id = crate::node::identity::random_id()?;
+        Ok(WriteOptions { level: level.into(), replicas, operation: operation_id, ..WriteOptions::default() })
     }
 
-    fn print_write_result(&self, written: WriteResponse) -> Result<()> {
+    fn print_write_result(&self, response: WriteResponse) -> Result<()> {
         if self.target.json {
             output::print_json(&json!({
-                "replicas": written.replicas,
-                "racks": written.racks,
-                "synced": written.synced,
-                "is_deferred": written.is_deferred,
-                "is_superseded": written.is_superseded,
+                "replicas": response.replicas,
+                "racks": response.racks,
+                "synced": response.synced,
+                "is_deferred": response.is_deferred,
+                "is_superseded": response.is_superseded,
             }))?;
-        } else if written.is_deferred {
-            output::note(
+        } else if response.is_deferred {
+            output::print_stderr(
                 "no replica is reachable; the node stored the write and will deliver it later",
             );
-        } else if written.is_superseded {
-            output::note(
+        } else if response.is_superseded {
+            output::print_stderr(
                 "the write was accepted, but a write with a later timestamp supersedes it",
             );
         }
@@ -223,7 +223,7 @@ impl KvOptions {
     /// Formats an entry of a scan, including the newline.
     fn scan_line(&self, entry: &Entry, is_raw: bool) -> Vec<u8> {
         let (keys, values) = (self.encoding.keys(), self.encoding.values());
-        let value = entry.values.first().map(|it| it.value.clone()).unwrap_or_default();
+        let value = entry.values.first().map(|newest| newest.value.clone()).unwrap_or_default();
         if self.target.json {
             let document = serde_json::Value::from_iter([
                 keys.json_field("key", &entry.key),
@@ -247,39 +247,39 @@ impl KvOptions {
 
 async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) -> Result<()> {
     let (keys, values) = (common.encoding.keys(), common.encoding.values());
-    let key = common.key("key", key)?;
+    let key = common.decode_key("key", key)?;
     let get = GetRequest {
         keyspace: common.keyspace.clone(),
         key: key.clone(),
-        sort: common.key("sort", sort)?,
+        sort: common.decode_key("sort", sort)?,
         options: Some(common.read_options()),
     };
     let send = async |channel, request| client(channel).get(request).await;
-    let found = common.target.call(Effect::Read, get, send).await?.into_inner();
+    let response = common.target.call(Effect::Read, get, send).await?.into_inner();
     if common.target.json {
-        let siblings = found.values.iter().map(|it| {
-            let written = ("written_ms".to_owned(), it.written_ms.into());
-            serde_json::Value::from_iter([values.json_field("value", &it.value), written])
+        let siblings = response.values.iter().map(|sibling| {
+            let written_field = ("written_ms".to_owned(), sibling.written_ms.into());
+            serde_json::Value::from_iter([values.json_field("value", &sibling.value), written_field])
         });
         return output::print_json(&serde_json::Value::from_iter([
             keys.json_field("key", &key),
             ("values".to_owned(), siblings.collect()),
-            ("context".to_owned(), hex::encode(&found.context).into()),
+            ("context".to_owned(), hex::encode(&response.context).into()),
         ]));
     }
-    let Some(latest) = found.values.first() else {
-        return Err(Exit::Negative.with(format!("key \"{}\" has no value", keys.display(&key))));
+    let Some(newest) = response.values.first() else {
+        return Err(Exit::Negative.with_message(format!("key \"{}\" has no value", keys.display(&key))));
     };
     let printed = match (is_raw, std::io::stdout().is_terminal()) {
-        (true, _) => values.raw(&latest.value),
-        (false, true) => (values.display(&latest.value) + "\n").into(),
-        (false, false) => [&values.raw(&latest.value)[..], b"\n"].concat().into(),
+        (true, _) => values.raw(&newest.value),
+        (false, true) => (values.display(&newest.value) + "\n").into(),
+        (false, false) => [&values.raw(&newest.value)[..], b"\n"].concat().into(),
     };
     output::write(&printed)?;
-    if found.values.len() > 1 {
-        output::note(&format!(
+    if response.values.len() > 1 {
+        output::print_stderr(&format!(
             "the key has {} concurrent values; printed the newest (use --json to see all of them)",
-            found.values.len()
+            response.values.len()
         ));
     }
     Ok(())
@@ -288,7 +288,7 @@ async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) ->
 async fn scan(common: &KvOptions, key: Option<OsString>, limit: u64, is_raw: bool) -> Result<()> {
     let request = ScanRequest {
         keyspace: common.keyspace.clone(),
-        key: common.key("key", key.unwrap_or_default())?,
+        key: common.decode_key("key", key.unwrap_or_default())?,
         limit,
         options: Some(common.read_options()),
         ..ScanRequest::default()
@@ -298,13 +298,13 @@ async fn scan(common: &KvOptions, key: Option<OsString>, limit: u64, is_raw: boo
         let mut pages = client(channel).scan(request).await?.into_inner();
         Ok((pages.message().await?, pages))
     };
-    let (mut next, mut pages) = common.target.call(Effect::Read, request, open).await?;
-    while let Some(page) = next {
-        let lines: Vec<_> = page.entries.iter().map(|it| common.scan_line(it, is_raw)).collect();
+    let (mut next_page, mut pages) = common.target.call(Effect::Read, request, open).await?;
+    while let Some(page) = next_page {
+        let lines: Vec<_> = page.entries.iter().map(|entry| common.scan_line(entry, is_raw)).collect();
         if !output::write(&lines.concat())? {
             break;
         }
-        next = pages.message().await.map_err(|status| failure(&status, Effect::Read))?;
+        next_page = pages.message().await.map_err(|status| classify_status(&status, Effect::Read))?;
     }
     Ok(())
 }
@@ -312,7 +312,7 @@ async fn scan(common: &KvOptions, key: Option<OsString>, limit: u64, is_raw: boo
 /// Reads standard input, and stops one byte after [`INPUT_BYTES_MAX`].
 fn read_input() -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read = std::io::stdin().lock().take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(|source| Error::File { path: "standard input".into(), source })?;
+    let result = std::io::stdin().lock().take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
+    result.map_err(|source| Error::File { path: "standard input".into(), source })?;
     Ok(bytes)
 }

@@ -20,7 +20,7 @@ use crate::base::text::escape_message;
 use crate::serve;
 use crate::settings::{PartialSettings, Settings, available_memory_bytes};
 use clap::{Args, Parser, Subcommand};
-use exit::{Exit, Failure, Result};
+use exit::{Exit, CommandError, Result};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -89,22 +89,22 @@ impl Serve {
 impl Program {
     /// Runs the command and returns the exit code. Errors are printed to standard error.
     pub fn run(self) -> ExitCode {
-        let done = match self.command {
+        let result = match self.command {
             // Parse again, so that the environment variables of `serve` apply.
             None => return Program::parse_from(["treering", "serve"]).run(),
-            Some(Command::Serve(serve)) => run(serve).map_err(|failure| match failure.exit {
-                Exit::Usage => failure,
-                _ => Exit::Negative.with(failure.message),
+            Some(Command::Serve(serve)) => run(serve).map_err(|error| match error.exit {
+                Exit::Usage => error,
+                _ => Exit::Negative.with_message(error.message),
             }),
             Some(Command::Config(serve)) => print_config(serve),
             Some(Command::Token { name, rights }) => generate_token(&name, &rights),
-            Some(Command::Call(call)) => block_on(call.run()),
-            Some(Command::Cluster(call)) => block_on(call.run()),
+            Some(Command::Call(command)) => block_on(command.run()),
+            Some(Command::Cluster(command)) => block_on(command.run()),
         };
-        match done {
+        match result {
             Ok(()) => ExitCode::SUCCESS,
-            Err(Failure { exit, message }) => {
-                output::note(&format!("treering: {message}"));
+            Err(CommandError { exit, message }) => {
+                output::print_stderr(&format!("treering: {message}"));
                 ExitCode::from(exit as u8)
             }
         }
@@ -120,7 +120,7 @@ fn print_config(serve: Serve) -> Result<()> {
 fn generate_token(name: &str, rights: &str) -> Result<()> {
     let parts = [crate::node::identity::random_id()?, crate::node::identity::random_id()?];
     let token: String = parts.iter().map(|part| format!("{part:016x}")).collect();
-    output::note(&format!("token secret (shown only once): {token}"));
+    output::print_stderr(&format!("token secret (shown only once): {token}"));
     // An escaped JSON string is also a TOML string, on one line and without control characters.
     let name = output::json_line(&name.into());
     output::print(format_args!(
@@ -131,18 +131,18 @@ fn generate_token(name: &str, rights: &str) -> Result<()> {
 }
 
 /// Runs a future to completion on the current thread.
-fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|error| Error::Refused(format!("cannot start the async runtime: {error}")))?;
-    runtime.block_on(work)
+    runtime.block_on(future)
 }
 
 fn run(serve: Serve) -> Result<()> {
     let settings = serve.settings()?;
     log::init(&settings)?;
     check_resource_limits(&settings);
-    let serving = serve::serve(settings, signal(), |settings, identity| {
+    let serving = serve::serve(settings, shutdown_signal(), |settings, identity| {
         let banner = [
             format!("treering node {} of cluster {:?}", identity.node.0, settings.cluster),
             format!("  clients  {}", settings.listen),
@@ -150,8 +150,8 @@ fn run(serve: Serve) -> Result<()> {
             format!("  data     {}", escape_message(&settings.data.display().to_string())),
             "  try      treering put oak '600 years'; treering get oak; treering status".to_owned(),
         ];
-        if let Err(failure) = output::print(banner.join("\n") + "\n") {
-            tracing::warn!("{}", failure.message);
+        if let Err(error) = output::print(banner.join("\n") + "\n") {
+            tracing::warn!("{}", error.message);
         }
     });
     block_on(async { Ok(serving.await?) })
@@ -174,7 +174,7 @@ fn check_resource_limits(settings: &Settings) {
 }
 
 /// Resolves when the process receives SIGTERM or SIGINT.
-async fn signal() {
+async fn shutdown_signal() {
     use tokio::signal::unix::{SignalKind, signal};
     match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {
         (Ok(mut terminate), Ok(mut interrupt)) => {

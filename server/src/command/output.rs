@@ -15,7 +15,7 @@ pub(super) fn write(bytes: &[u8]) -> Result<bool> {
     match output.write_all(bytes).and_then(|()| output.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Exit::Failed.with(format!("cannot write to standard output: {error}"))),
+        Err(error) => Err(Exit::Failed.with_message(format!("cannot write to standard output: {error}"))),
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) fn print_json(document: &serde_json::Value) -> Result<()> {
 }
 
 /// Writes a message to standard error as one line, with unprintable characters escaped.
-pub(super) fn note(message: &str) {
+pub(super) fn print_stderr(message: &str) {
     // There is no other place to report a failure of standard error.
     let _ = std::io::stderr().write_all((escape_message(message) + "\n").as_bytes());
 }

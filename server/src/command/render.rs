@@ -36,12 +36,12 @@ fn format_duration(seconds: u64) -> String {
 }
 
 /// Combines the values of the gauge `name` over all keyspaces of a node with `fold`.
-fn gauge(node: &NodeStatus, name: &str, fold: fn(u64, u64) -> u64) -> u64 {
+fn fold_gauge(node: &NodeStatus, name: &str, fold: fn(u64, u64) -> u64) -> u64 {
     node.gauges.iter().filter(|gauge| gauge.name == name).map(|gauge| gauge.value).fold(0, fold)
 }
 
 /// Returns the number of tablets of `keyspace` that have a replica on `node`.
-fn held(keyspace: &KeyspaceStatus, node: u64) -> usize {
+fn count_replicas(keyspace: &KeyspaceStatus, node: u64) -> usize {
     keyspace.tablets.iter().filter(|tablet| tablet.members.contains(&node)).count()
 }
 
@@ -60,11 +60,11 @@ fn voters(status: &StatusResponse) -> impl Iterator<Item = u64> {
 
 /// Summarizes the faults of the cluster. The result is empty if the cluster is healthy.
 fn faults(status: &StatusResponse) -> Vec<String> {
-    let down = status.nodes.iter().filter(|node| node.is_down).count();
-    let degraded = status.nodes.iter().filter(|node| !node.is_down && is_degraded(node)).count();
+    let down_count = status.nodes.iter().filter(|node| node.is_down).count();
+    let degraded_count = status.nodes.iter().filter(|node| !node.is_down && is_degraded(node)).count();
     let faults = [
-        (down > 0).then(|| format!("{down} DOWN")),
-        (degraded > 0).then(|| format!("{degraded} DEGRADED")),
+        (down_count > 0).then(|| format!("{down_count} DOWN")),
+        (degraded_count > 0).then(|| format!("{degraded_count} DEGRADED")),
         (status.leader == 0).then(|| "NO LEADER".to_owned()),
     ];
     faults.into_iter().flatten().collect()
@@ -121,10 +121,10 @@ fn node_table(status: &StatusResponse) -> String {
 }
 
 fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
-    let held: usize = status.keyspaces.iter().map(|it| held(it, node.id)).sum();
+    let node_replica_count: usize = status.keyspaces.iter().map(|it| count_replicas(it, node.id)).sum();
     let tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
-    let replica_count: usize = tablets.map(|it| it.members.len()).sum();
-    let state = match (node.weight, held) {
+    let total_replica_count: usize = tablets.map(|it| it.members.len()).sum();
+    let state = match (node.weight, node_replica_count) {
         _ if node.is_down => "DOWN",
         _ if is_degraded(node) => "DEGRADED",
         (0, 0) => "drained",
@@ -138,17 +138,17 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
         escape(&node.address).to_string(),
         format!("{}/{}", escape(&node.datacenter), escape(&node.rack)),
         node.weight.to_string(),
-        format!("{:.0}%", 100.0 * held as f64 / replica_count.max(1) as f64),
+        format!("{:.0}%", 100.0 * node_replica_count as f64 / total_replica_count.max(1) as f64),
         if_up(format_bytes(node.bytes)),
         if_up(format_duration(node.uptime_s)),
-        if_up(format_duration(gauge(node, OLDEST_UNVERIFIED_MS, u64::max) / 1000)),
+        if_up(format_duration(fold_gauge(node, OLDEST_UNVERIFIED_MS, u64::max) / 1000)),
     ]
 }
 
 /// Returns the lines that are printed under the row of a node.
 fn node_notes(node: &NodeStatus) -> Vec<String> {
     let [stored, delivered] =
-        [HINTS_STORED, HINTS_DELIVERED].map(|name| gauge(node, name, u64::saturating_add));
+        [HINTS_STORED, HINTS_DELIVERED].map(|name| fold_gauge(node, name, u64::saturating_add));
     let skew = is_skewed(node.clock_skew_ms).then(|| describe_skew(node.clock_skew_ms));
     let notes = [
         (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
@@ -172,7 +172,7 @@ fn keyspace_line(keyspace: &KeyspaceStatus) -> String {
     let rebalancing = match (keyspace.moves_left, keyspace.moves_left_s.map(format_duration)) {
         (0, _) => "no pending moves".to_owned(),
         (count, None) => format!("rebalancing ({count} to move)"),
-        (count, Some(left)) => format!("rebalancing ({count} to move, about {left} left)"),
+        (count, Some(time_left)) => format!("rebalancing ({count} to move, about {time_left} left)"),
     };
     format!(
         "  keyspace \"{}\": replication factor {factor}, engine {}{}, {}, {rebalancing}\n",
@@ -203,7 +203,7 @@ pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
                     tablets.iter().filter(|tablet| tablet.members.contains(&node.id)).count();
                 let is_incoming = tablets
                     .iter()
-                    .any(|it| it.moves_to.contains(&node.id) && !it.members.contains(&node.id));
+                    .any(|tablet| tablet.moves_to.contains(&node.id) && !tablet.members.contains(&node.id));
                 match (replica_count, is_incoming) {
                     (_, true) => '+',
                     (0, _) => '·',
@@ -212,7 +212,7 @@ pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
                 }
             })
             .collect();
-        let _ = writeln!(text, "  {:>3} {row} {:>5} tablets", node.id, held(keyspace, node.id));
+        let _ = writeln!(text, "  {:>3} {row} {:>5} tablets", node.id, count_replicas(keyspace, node.id));
     }
     let _ = writeln!(text, "\n  █ replica of all tablets   ▄ of some   · of none   + incoming");
     text
@@ -221,7 +221,7 @@ pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
 /// Renders a keyspace and the replicas of its tablets as JSON.
 pub(super) fn keyspace_json(keyspace: &KeyspaceStatus) -> Value {
     let tablets = keyspace.tablets.iter().map(
-        |it| json!({"members": it.members, "moves_to": it.moves_to, "is_switched": it.is_switched}),
+        |tablet| json!({"members": tablet.members, "moves_to": tablet.moves_to, "is_switched": tablet.is_switched}),
     );
     json!({
         "name": keyspace.name,
@@ -238,7 +238,7 @@ pub(super) fn keyspace_json(keyspace: &KeyspaceStatus) -> Value {
 fn node_json(node: &NodeStatus) -> Value {
     let gauges = node.gauges.iter();
     let gauges =
-        gauges.map(|it| json!({"keyspace": it.keyspace, "name": it.name, "value": it.value}));
+        gauges.map(|gauge| json!({"keyspace": gauge.keyspace, "name": gauge.name, "value": gauge.value}));
     json!({
         "id": node.id,
         "address": node.address,
@@ -289,23 +289,23 @@ mod tests {
 
     #[test]
     fn heading_is_all_up_only_without_faults() {
-        let with = |change: fn(&mut StatusResponse)| {
+        let render_with = |change: fn(&mut StatusResponse)| {
             let mut cluster = healthy();
             change(&mut cluster);
             let text = status(&cluster);
             assert_eq!(json(&cluster)["is_healthy"], text.contains("all up"));
             text
         };
-        let text = with(|it| it.nodes[0].clock_skew_ms = 500);
+        let text = render_with(|response| response.nodes[0].clock_skew_ms = 500);
         assert!(
             text.contains("all up; epoch 0\nmetadata leader: node 2; voters: 1, 2\n"),
             "{text}"
         );
         for (text, expected) in [
-            (with(|it| it.nodes[0].is_down = true), "3 nodes, 1 DOWN;"),
-            (with(|it| it.nodes[0].trouble = "disk full".to_owned()), "3 nodes, 1 DEGRADED;"),
-            (with(|it| it.nodes[0].clock_skew_ms = -501), "3 nodes, 1 DEGRADED;"),
-            (with(|it| it.leader = 0), "3 nodes, NO LEADER; epoch 0\nmetadata leader: none"),
+            (render_with(|response| response.nodes[0].is_down = true), "3 nodes, 1 DOWN;"),
+            (render_with(|response| response.nodes[0].trouble = "disk full".to_owned()), "3 nodes, 1 DEGRADED;"),
+            (render_with(|response| response.nodes[0].clock_skew_ms = -501), "3 nodes, 1 DEGRADED;"),
+            (render_with(|response| response.leader = 0), "3 nodes, NO LEADER; epoch 0\nmetadata leader: none"),
         ] {
             assert!(text.contains(expected), "{text}");
         }

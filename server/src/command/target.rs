@@ -1,6 +1,6 @@
 //! The connection of a command to the cluster: addresses, credentials and failover.
 
-use super::exit::{Exit, Failure, Result};
+use super::exit::{Exit, CommandError, Result};
 use crate::base::error::Error;
 use crate::net::dial::Dialer;
 use clap::Args;
@@ -99,7 +99,7 @@ impl Target {
     pub(super) fn require_one_node(&self, command: &str) -> Result<()> {
         match self.addresses().count() {
             0 | 1 => Ok(()),
-            count => Err(Exit::Usage.with(format!(
+            count => Err(Exit::Usage.with_message(format!(
                 "`{command}` operates on one node, but {count} were given; choose one with --node"
             ))),
         }
@@ -117,7 +117,7 @@ impl Target {
     ) -> Result<T> {
         let mut candidates: VecDeque<_> = self.addresses().map(|address| (address, None)).collect();
         if candidates.is_empty() {
-            return Err(Exit::Usage.with("--node is empty; specify HOST:PORT"));
+            return Err(Exit::Usage.with_message("--node is empty; specify HOST:PORT"));
         }
         let (mut unreachable, mut rejection) = (Vec::new(), None);
         while let Some((address, channel)) = candidates.pop_front() {
@@ -140,15 +140,15 @@ impl Target {
                 Ok(response) => return Ok(response),
                 Err(status) => status,
             };
-            let failure = failure(&status, effect);
-            match failure.exit {
+            let error = classify_status(&status, effect);
+            match error.exit {
                 Exit::Unreachable => unreachable.push(format!("{address} ({})", cause(&status))),
-                Exit::Unavailable if effect != Effect::Change => rejection = Some(failure),
-                _ => return Err(failure),
+                Exit::Unavailable if effect != Effect::Change => rejection = Some(error),
+                _ => return Err(error),
             }
         }
         Err(rejection.unwrap_or_else(|| {
-            Exit::Unreachable.with(format!(
+            Exit::Unreachable.with_message(format!(
                 "cannot reach any node: {}; start one with `treering serve`, or specify another \
                  with --node HOST:PORT",
                 unreachable.join(", ")
@@ -196,18 +196,18 @@ fn cause(status: &Status) -> String {
 }
 
 /// Classifies the failure of a request that was sent.
-pub(super) fn failure(status: &Status, effect: Effect) -> Failure {
+pub(super) fn classify_status(status: &Status, effect: Effect) -> CommandError {
     if is_connection_error(status) {
-        let lost = format!("the connection to the node was lost ({})", cause(status));
+        let message = format!("the connection to the node was lost ({})", cause(status));
         return match effect {
-            Effect::Read => Exit::Unreachable.with(lost),
-            _ => Exit::UnknownOutcome.with(format!("{lost}: the request may have been applied")),
+            Effect::Read => Exit::Unreachable.with_message(message),
+            _ => Exit::UnknownOutcome.with_message(format!("{message}: the request may have been applied")),
         };
     }
     let reason = status.get_details_error_info().map(|info| info.reason);
     let exit = match (status.code(), reason.as_deref()) {
         (Code::Unimplemented, _) if status.message().is_empty() => {
-            return Exit::Failed.with(
+            return Exit::Failed.with_message(
                 "the server does not support this command; check that --node is a client port \
                  (default 4200) and not a peer port (default 4201)",
             );
@@ -225,7 +225,7 @@ pub(super) fn failure(status: &Status, effect: Effect) -> Failure {
         (Code::Unauthenticated | Code::PermissionDenied, _) => Exit::Denied,
         _ => Exit::Failed,
     };
-    exit.with(status.message())
+    exit.with_message(status.message())
 }
 
 #[cfg(test)]
@@ -249,8 +249,8 @@ mod tests {
             (from_node(Code::ResourceExhausted, "OVERLOADED"), Exit::Unavailable),
             (from_node(Code::NotFound, "NO_SUCH_KEYSPACE"), Exit::Failed),
         ] {
-            assert_eq!(failure(&status, Effect::Write).exit, exit, "{status:?}");
+            assert_eq!(classify_status(&status, Effect::Write).exit, exit, "{status:?}");
         }
-        assert_eq!(failure(&broken, Effect::Read).exit, Exit::Unreachable);
+        assert_eq!(classify_status(&broken, Effect::Read).exit, Exit::Unreachable);
     }
 }

@@ -19,14 +19,14 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// A resettable deadline that one task sleeps on. All times are readings of the monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
-    times: Mutex<Times>,
+    schedule: Mutex<Schedule>,
     wake_early: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Times {
+struct Schedule {
     /// When the state machine's earliest timer is due.
-    due: Duration,
+    due_at: Duration,
     /// When the task's current sleep ends. Zero once the task has been notified.
     wakes_at: Duration,
 }
@@ -34,26 +34,26 @@ struct Times {
 impl Alarm {
     /// Sets the time of the earliest timer, or `None` if there is no timer.
     pub(super) fn set(&self, due_us: Option<u64>) {
-        let mut times = self.times.lock();
-        times.due = due_us.map_or(Duration::MAX, Duration::from_micros);
-        if times.due < times.wakes_at.saturating_sub(SLACK) {
-            times.wakes_at = Duration::ZERO;
-            drop(times);
+        let mut schedule = self.schedule.lock();
+        schedule.due_at = due_us.map_or(Duration::MAX, Duration::from_micros);
+        if schedule.due_at < schedule.wakes_at.saturating_sub(SLACK) {
+            schedule.wakes_at = Duration::ZERO;
+            drop(schedule);
             self.wake_early.notify_one();
         }
     }
 
     /// Sleeps until a timer is due. May return early. Only one task may wait at a time.
     pub(super) async fn wait(&self, now: Duration) {
-        let _woken_or_due =
+        let _result =
             tokio::time::timeout(self.schedule_sleep(now), self.wake_early.notified()).await;
     }
 
     /// Returns how long to sleep, and records when that sleep ends.
     fn schedule_sleep(&self, now: Duration) -> Duration {
-        let mut times = self.times.lock();
-        let sleep = times.due.saturating_sub(now).clamp(SLEEP_MIN, SLEEP_MAX);
-        times.wakes_at = now + sleep;
+        let mut schedule = self.schedule.lock();
+        let sleep = schedule.due_at.saturating_sub(now).clamp(SLEEP_MIN, SLEEP_MAX);
+        schedule.wakes_at = now + sleep;
         sleep
     }
 }

@@ -34,14 +34,14 @@ impl AtomicClusterTime {
         if self.1.load(Ordering::Relaxed) != uncertainty_ms {
             self.1.store(uncertainty_ms, Ordering::Relaxed);
         }
-        let word = match time {
+        let encoded = match time {
             ClusterTime::Unknown => UNKNOWN,
             ClusterTime::Local => LOCAL,
             ClusterTime::Offset(offset_ms) => offset_ms.max(LOCAL + 1),
         };
         // The value rarely changes, and a store would invalidate every reading thread's cache line.
-        if self.0.load(Ordering::Relaxed) != word {
-            self.0.store(word, Ordering::Relaxed);
+        if self.0.load(Ordering::Relaxed) != encoded {
+            self.0.store(encoded, Ordering::Relaxed);
         }
     }
 
@@ -86,7 +86,7 @@ impl Driver {
                 true => peers.own_clock_skew_ms(now.steady_us, now.wall_ms()),
                 false => peers.peer_clock_skew_ms(id, now.steady_us),
             };
-            node.cluster().nodes().filter_map(|it| Some((it.id, skew_ms(it.id)?))).collect()
+            node.cluster().nodes().filter_map(|member| Some((member.id, skew_ms(member.id)?))).collect()
         })
     }
 }

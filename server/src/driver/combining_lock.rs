@@ -69,8 +69,8 @@ impl<S, I> CombiningLock<S, I> {
 
     /// Processes up to [`COMBINE_COUNT_MAX`] inputs and hands the remainder to the worker. Does
     /// nothing if another thread holds the lock.
-    pub(super) fn try_process(&self, work: impl FnMut(&mut S, &mut VecDeque<I>)) {
-        self.process_up_to(COMBINE_COUNT_MAX, work);
+    pub(super) fn try_process(&self, process: impl FnMut(&mut S, &mut VecDeque<I>)) {
+        self.process_up_to(COMBINE_COUNT_MAX, process);
     }
 
     /// Wakes the worker to process the inbox.
@@ -79,8 +79,8 @@ impl<S, I> CombiningLock<S, I> {
     }
 
     /// Processes inputs until the inbox is empty or another thread holds the lock.
-    pub(super) fn process_all(&self, work: impl FnMut(&mut S, &mut VecDeque<I>)) {
-        self.process_up_to(usize::MAX, work);
+    pub(super) fn process_all(&self, process: impl FnMut(&mut S, &mut VecDeque<I>)) {
+        self.process_up_to(usize::MAX, process);
     }
 
     /// Calls `inspect` with the state between two batches, blocking until the lock is free.
@@ -91,13 +91,13 @@ impl<S, I> CombiningLock<S, I> {
         inspect(&self.state.lock().0)
     }
 
-    fn process_up_to(&self, mut quota: usize, mut work: impl FnMut(&mut S, &mut VecDeque<I>)) {
+    fn process_up_to(&self, mut quota: usize, mut process: impl FnMut(&mut S, &mut VecDeque<I>)) {
         while let Some(mut guard) = self.state.try_lock() {
             // Even the worker uses bounded batches, because outputs are sent between batches.
             while quota > 0 && self.dequeue(quota.min(COMBINE_COUNT_MAX), &mut guard.1) {
                 let (state, inputs) = &mut *guard;
                 quota -= inputs.len();
-                work(state, inputs);
+                process(state, inputs);
                 debug_assert!(inputs.is_empty());
                 // Yield the lock, or a thread blocked in `inspect` would starve under load.
                 MutexGuard::bump(&mut guard);
@@ -137,21 +137,21 @@ mod tests {
     fn every_input_is_processed_exactly_once() {
         let (sender, wakeups) = sync_channel(1);
         let sender = Arc::new(Mutex::new(Some(sender)));
-        let caller = Arc::clone(&sender);
+        let shared_sender = Arc::clone(&sender);
         let lock = CombiningLock::new([0_usize; 2], move || {
             // If the channel is full, the pending wake-up covers this one too.
-            let _ = caller.lock().as_ref().expect("the wake-up channel is still open").try_send(());
+            let _ = shared_sender.lock().as_ref().expect("the wake-up channel is still open").try_send(());
         });
-        let work = |by: usize| {
-            move |done: &mut [usize; 2], inputs: &mut VecDeque<()>| {
-                done[by] += inputs.drain(..).count();
+        let process = |counter_index: usize| {
+            move |processed: &mut [usize; 2], inputs: &mut VecDeque<()>| {
+                processed[counter_index] += inputs.drain(..).count();
             }
         };
         std::thread::scope(|scope| {
             let lock = &lock;
             let worker = scope.spawn(move || {
                 for () in wakeups {
-                    lock.process_all(work(1));
+                    lock.process_all(process(1));
                 }
             });
             let combiners: Vec<_> = (0..THREAD_COUNT)
@@ -166,7 +166,7 @@ mod tests {
                             }
                             match round % 3 {
                                 0 => lock.hand_off(),
-                                _ => lock.try_process(work(0)),
+                                _ => lock.try_process(process(0)),
                             }
                         }
                     })
@@ -175,16 +175,16 @@ mod tests {
             combiners.into_iter().for_each(|combiner| combiner.join().unwrap());
             // No other combiner follows, so the worker must process the remainder.
             lock.enqueue(std::iter::repeat_n((), COMBINE_COUNT_MAX + 1));
-            lock.try_process(work(0));
+            lock.try_process(process(0));
             // Closing the channel stops the worker after it has handled all pending wake-ups. Only
             // combiners send them.
             sender.lock().take();
             worker.join().unwrap();
         });
-        let [by_combiners, by_worker] = lock.inspect(|done| *done);
-        let large = ROUND_COUNT.div_ceil(8);
-        let put = THREAD_COUNT * (ROUND_COUNT - large + large * (COMBINE_COUNT_MAX + 1));
-        assert_eq!(by_combiners + by_worker, put + COMBINE_COUNT_MAX + 1);
+        let [by_combiners, by_worker] = lock.inspect(|processed| *processed);
+        let burst_count = ROUND_COUNT.div_ceil(8);
+        let enqueued_count = THREAD_COUNT * (ROUND_COUNT - burst_count + burst_count * (COMBINE_COUNT_MAX + 1));
+        assert_eq!(by_combiners + by_worker, enqueued_count + COMBINE_COUNT_MAX + 1);
         assert!(by_worker > 0, "the worker processed no inputs, so the hand-off was not tested");
         assert_eq!(lock.inbox_len(), 0);
     }
@@ -197,12 +197,12 @@ mod tests {
         });
         lock.enqueue(std::iter::repeat_n((), 3 * COMBINE_COUNT_MAX));
         // Refill the inbox, so that it never becomes empty.
-        let mut work = |done: &mut usize, inputs: &mut VecDeque<()>| {
-            *done += inputs.len();
+        let mut process = |processed: &mut usize, inputs: &mut VecDeque<()>| {
+            *processed += inputs.len();
             lock.enqueue(inputs.drain(..));
         };
-        lock.try_process(&mut work);
-        assert_eq!(lock.inspect(|done| *done), COMBINE_COUNT_MAX);
+        lock.try_process(&mut process);
+        assert_eq!(lock.inspect(|processed| *processed), COMBINE_COUNT_MAX);
         assert_eq!(wakeups.try_recv(), Ok(()), "the worker was not woken");
         assert_eq!(lock.try_enqueue(3 * COMBINE_COUNT_MAX, ()), Err(()));
         assert_eq!(lock.try_enqueue(3 * COMBINE_COUNT_MAX + 1, ()), Ok(()));

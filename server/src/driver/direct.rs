@@ -7,14 +7,14 @@
 use super::Driver;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::Level;
-use treering_replication::store::{Key, Table};
+use treering_replication::store::{Key, ColumnFamily};
 use treering_replication::version::RecordView;
 
 /// Maximum size of a record that is read directly. A direct read copies the record, so larger
 /// records go through the state machine, which passes them on without copying.
 pub const DIRECT_BYTES_MAX: usize = 8 << 10;
 /// Estimated size of an encoded key, for preallocation.
-const KEY_BYTES: usize = 48;
+const ESTIMATED_KEY_BYTES: usize = 48;
 
 /// A point read.
 #[derive(Clone, Copy, Debug)]
@@ -38,27 +38,27 @@ impl Driver {
         gets: impl ExactSizeIterator<Item = Get<'a>>,
         mut on_result: impl FnMut(usize, &RecordView<'_>),
     ) {
-        let Some(reads) = self.direct_reads.read().get(&keyspace).cloned() else { return };
-        let mut key_buffer = Vec::with_capacity(KEY_BYTES * gets.len());
-        let mut started = Vec::with_capacity(gets.len());
+        let Some(direct_reads) = self.direct_reads.read().get(&keyspace).cloned() else { return };
+        let mut key_buffer = Vec::with_capacity(ESTIMATED_KEY_BYTES * gets.len());
+        let mut started_reads = Vec::with_capacity(gets.len());
         for (index, Get { key, sort, level }) in gets.enumerate() {
             let start = key_buffer.len();
             let key = Key::put(key, sort, &mut key_buffer).ok();
-            match key.and_then(|()| reads.begin(&key_buffer[start..], level)) {
-                Some(token) => started.push((start..key_buffer.len(), index, level, token)),
+            match key.and_then(|()| direct_reads.begin(&key_buffer[start..], level)) {
+                Some(token) => started_reads.push((start..key_buffer.len(), index, level, token)),
                 None => key_buffer.truncate(start),
             }
         }
-        if started.is_empty() {
+        if started_reads.is_empty() {
             return;
         }
         let now_ms = self.cluster_time_ms();
-        let keys: Vec<&[u8]> = started.iter().map(|(key, ..)| &key_buffer[key.clone()]).collect();
-        self.store.visit_cached(Table::Records(keyspace), &keys, |position, record| {
-            let (_, index, level, token) = started[position];
+        let keys: Vec<&[u8]> = started_reads.iter().map(|(key, ..)| &key_buffer[key.clone()]).collect();
+        self.store.visit_cached(ColumnFamily::Records(keyspace), &keys, |position, record| {
+            let (_, index, level, token) = started_reads[position];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)
                 && let Some(view) =
-                    &reads.end(token, keys[position], level, record, now_ms.unwrap_or(0))
+                    &direct_reads.end(token, keys[position], level, record, now_ms.unwrap_or(0))
                 // If the cluster time is unknown, a value with a TTL is left to the state machine,
                 // which delays the read until the time is known.
                 && (now_ms.is_some() || view.expires.is_none())

@@ -4,43 +4,43 @@
 //! too many large results. The storage engine bounds the results that it has not returned yet.
 
 use super::{Driver, Input};
-use crate::base::gate::{Gate, Permit};
+use crate::base::semaphore::{ByteSemaphore, Permit};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use treering_replication::engine::Ticket;
 use treering_replication::node::Event;
-use treering_replication::store::{Reply, StoreError};
+use treering_replication::store::{StoreResponse, StoreError};
 
 /// Reading pauses while the results in the inbox exceed this size.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 /// Smaller results are not counted: the in-flight window bounds their number.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 
-type StoreResult = Result<Reply, StoreError>;
+type StoreResult = Result<StoreResponse, StoreError>;
 
 /// Passes the results of asynchronous store requests to the state machine.
 #[derive(Clone)]
 pub(super) struct ResultSink {
     driver: Weak<Driver>,
-    waiting: Arc<Gate>,
+    inbox_bytes: Arc<ByteSemaphore>,
 }
 
 impl ResultSink {
     pub(super) fn new(driver: Weak<Driver>) -> ResultSink {
-        ResultSink { driver, waiting: Gate::new(WAITING_BYTES_MAX) }
+        ResultSink { driver, inbox_bytes: ByteSemaphore::new(WAITING_BYTES_MAX) }
     }
 
     /// Waits until another result may be read.
     pub(super) async fn await_capacity(&self) {
-        self.waiting.acquire(0).await;
+        self.inbox_bytes.acquire(0).await;
     }
 
     /// Completes an asynchronous read, polling it only while the inbox has capacity for its result.
     pub(super) async fn read(
         self,
-        ticket: Ticket,
+        store_request_id: Ticket,
         mut read: Pin<Box<dyn Future<Output = StoreResult> + Send>>,
     ) {
         loop {
@@ -51,27 +51,27 @@ impl ResultSink {
                 false => read.as_mut().poll(context).map(Some),
                 true => Poll::Ready(None),
             });
-            if let Some(reply) = polled.await {
-                return self.deliver(ticket, reply);
+            if let Some(result) = polled.await {
+                return self.deliver(store_request_id, result);
             }
         }
     }
 
-    pub(super) fn deliver(&self, ticket: Ticket, reply: StoreResult) {
+    pub(super) fn deliver(&self, store_request_id: Ticket, result: StoreResult) {
         let Some(driver) = self.driver.upgrade() else { return };
-        let permit = self.reserve(&reply);
-        let event = Input::Event(Event::Stored { ticket, reply });
+        let permit = self.reserve(&result);
+        let event = Input::Event(Event::Stored { ticket: store_request_id, reply: result });
         driver.submit([event].into_iter().chain(permit.map(Input::Release)));
     }
 
-    fn reserve(&self, reply: &StoreResult) -> Option<Permit> {
-        let bytes = match reply {
-            Ok(Reply::Values(values)) => values.iter().flatten().map(|it| it.len()).sum(),
-            Ok(Reply::Page { entries, .. }) => {
+    fn reserve(&self, result: &StoreResult) -> Option<Permit> {
+        let bytes = match result {
+            Ok(StoreResponse::Values(values)) => values.iter().flatten().map(|it| it.len()).sum(),
+            Ok(StoreResponse::Page { entries, .. }) => {
                 entries.iter().map(|it| it.0.len() + it.1.len()).sum()
             }
             _ => 0,
         };
-        (bytes >= COUNTED_BYTES_MIN).then(|| self.waiting.force(bytes))
+        (bytes >= COUNTED_BYTES_MIN).then(|| self.inbox_bytes.force_acquire(bytes))
     }
 }

@@ -12,7 +12,7 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 use treering_replication::engine::Ticket;
 use treering_replication::node::Event;
-use treering_replication::store::{Call, Store};
+use treering_replication::store::{StoreRequest, Store};
 
 /// The longest time that a sync waits for more writes to join its group.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
@@ -20,21 +20,21 @@ const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
 /// Syncs the writes received from `unsynced` and reports their completion, until the driver is
 /// dropped.
 pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Vec<Ticket>>) {
-    let mut last_counts = [0; 2];
-    while let Ok(mut tickets) = unsynced.recv() {
+    let mut last_group_sizes = [0; 2];
+    while let Ok(mut request_ids) = unsynced.recv() {
         let Some(driver) = driver.upgrade() else { return };
         let deadline = driver.clock.elapsed() + GROUP_WAIT_MAX;
-        let target_count = last_counts[0].max(last_counts[1]) / 2;
-        while tickets.len() < target_count
-            && let Ok(more) = unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
+        let target_size = last_group_sizes[0].max(last_group_sizes[1]) / 2;
+        while request_ids.len() < target_size
+            && let Ok(more_ids) = unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
         {
-            tickets.extend(more);
+            request_ids.extend(more_ids);
         }
-        tickets.extend(unsynced.try_iter().flatten());
-        last_counts = [tickets.len(), last_counts[0]];
+        request_ids.extend(unsynced.try_iter().flatten());
+        last_group_sizes = [request_ids.len(), last_group_sizes[0]];
         // An empty synced write makes all earlier writes in the WAL durable.
-        let reply = driver.store.carry_out(&Call::Write { changes: Vec::new(), is_synced: true });
-        let stored = |ticket| Input::Event(Event::Stored { ticket, reply: reply.clone() });
-        driver.submit(tickets.into_iter().map(stored));
+        let response = driver.store.carry_out(&StoreRequest::Write { changes: Vec::new(), is_synced: true });
+        let completion = |id| Input::Event(Event::Stored { ticket: id, reply: response.clone() });
+        driver.submit(request_ids.into_iter().map(completion));
     }
 }

@@ -29,9 +29,9 @@ impl Addresses {
 
     /// Records a gossiped address, unless one with the same or a higher version was already
     /// received.
-    pub(super) fn learn(&self, node: NodeId, address: Address) {
+    pub(super) fn record_gossip(&self, node: NodeId, address: Address) {
         let mut gossiped = self.gossiped.lock();
-        if gossiped.get(&node).is_none_or(|known| known.moves < address.moves) {
+        if gossiped.get(&node).is_none_or(|current| current.moves < address.moves) {
             gossiped.insert(node, address);
         }
     }
@@ -59,7 +59,7 @@ impl Place {
         Place { node: node.0, peer, client, moves }
     }
 
-    pub(super) fn address(self) -> (NodeId, Address) {
+    pub(super) fn into_parts(self) -> (NodeId, Address) {
         let Place { node, peer, client, moves } = self;
         (NodeId(node), Address { peer, client, moves })
     }

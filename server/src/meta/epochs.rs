@@ -25,15 +25,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl Meta {
     /// Records that this node serves client requests under `epoch`.
     pub(crate) fn report_served(&self, epoch: Epoch) {
-        self.served.send_if_modified(|served| served.replace(epoch) != Some(epoch));
+        self.served_epoch.send_if_modified(|served| served.replace(epoch) != Some(epoch));
     }
 
     /// Waits briefly until this node serves `epoch`. Returns the epoch that it serves.
     pub(crate) async fn await_served(&self, epoch: Epoch) -> Epoch {
-        let mut served = self.served.subscribe();
+        let mut served = self.served_epoch.subscribe();
         // After a timeout, the older epoch is returned.
         let _ =
-            timeout(EPOCH_WAIT_MAX, served.wait_for(|it| it.is_none_or(|it| it >= epoch))).await;
+            timeout(EPOCH_WAIT_MAX, served.wait_for(|served_epoch| served_epoch.is_none_or(|served_epoch| served_epoch >= epoch))).await;
         let served = *served.borrow();
         served.unwrap_or_else(|| self.state().cluster.epoch())
     }

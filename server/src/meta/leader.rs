@@ -12,7 +12,7 @@ use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 
 /// The outcome of a committed entry, and its index in the log.
-pub(super) type Committed = Result<(Outcome, u64), MetaError>;
+pub(super) type CommitResult = Result<(Outcome, u64), MetaError>;
 
 /// Appends entries and membership changes while this node is the leader. On any other node its
 /// methods change nothing.
@@ -24,25 +24,25 @@ pub(super) struct Leader {
     pub(super) state: watch::Receiver<Arc<MetaState>>,
     /// Held from a check until the commit that depends on it, so that no other checked change
     /// intervenes.
-    pub(super) exclusive: Mutex<()>,
+    pub(super) change_lock: Mutex<()>,
 }
 
 impl Leader {
     /// Commits and applies a proposal. Waits indefinitely if there is no quorum.
-    pub(super) async fn commit(&self, payload: Payload) -> Committed {
+    pub(super) async fn commit(&self, payload: Payload) -> CommitResult {
         let change = match payload {
             Payload::Reports(reports) => return self.commit_reports(reports).await,
             Payload::Change(change) => change,
         };
-        let removed = match change {
+        let removed_node = match change {
             Change::Command(Command::RemoveNode { node, .. }) => Some(node),
             _ if limits::can_grow(&change) => None,
             _ => return self.write(Payload::Change(change)).await,
         };
-        let _exclusive = self.exclusive.lock().await;
+        let _guard = self.change_lock.lock().await;
         let state = self.latest_state().await?;
         limits::check(&state, &change).map_err(MetaError::Refused)?;
-        if let Some(node) = removed {
+        if let Some(node) = removed_node {
             self.demote(node, &state, &change).await?;
         }
         self.write(Payload::Change(change)).await
@@ -53,17 +53,17 @@ impl Leader {
         if self.peers.take_rejected_batch() {
             // An older node cannot decode a batched entry. Purging the log makes it catch up from a
             // snapshot instead.
-            let applied = self.raft.metrics().borrow().last_applied.map_or(0, |last| last.index);
+            let applied_index = self.raft.metrics().borrow().last_applied.map_or(0, |last_log_id| last_log_id.index);
             self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
-            self.raft.trigger().purge_log(applied).await.map_err(|error| error.to_string())?;
+            self.raft.trigger().purge_log(applied_index).await.map_err(|error| error.to_string())?;
         }
-        let _exclusive = self.exclusive.lock().await;
+        let _guard = self.change_lock.lock().await;
         let state = self.state.borrow().clone();
         self.voters().maintain(&state).await
     }
 
     fn voters(&self) -> Voters<'_> {
-        Voters { own: self.node, raft: &self.raft, peers: &self.peers }
+        Voters { local_node: self.node, raft: &self.raft, peers: &self.peers }
     }
 
     /// Returns the state after applying every entry in this leader's log, including entries of
@@ -78,9 +78,9 @@ impl Leader {
             }
         };
         let vote = leadership().await?;
-        let last = self.log.last().map_err(|_| MetaError::NoLeader)?;
+        let last_log_id = self.log.last_log_id().map_err(|_| MetaError::NoLeader)?;
         let wait = self.raft.wait(None);
-        let applied = wait.metrics(|it| it.last_applied >= last || it.vote != vote, "log applied");
+        let applied = wait.metrics(|metrics| metrics.last_applied >= last_log_id || metrics.vote != vote, "log applied");
         applied.await.map_err(|_| MetaError::NoLeader)?;
         match leadership().await? == vote {
             true => Ok(self.state.borrow().clone()),
@@ -99,23 +99,23 @@ impl Leader {
         if !self.voters().contains(node) {
             return Ok(());
         }
-        let (mut next, removal) = (state.clone(), removal.clone());
-        let trial = tokio::task::spawn_blocking(move || (next.apply(&removal), next)).await;
-        let (outcome, next) = trial.map_err(|_| MetaError::NoLeader)?;
+        let (mut next_state, removal) = (state.clone(), removal.clone());
+        let trial = tokio::task::spawn_blocking(move || (next_state.apply(&removal), next_state)).await;
+        let (outcome, next_state) = trial.map_err(|_| MetaError::NoLeader)?;
         outcome.into_result()?;
-        if let Err(error) = self.voters().reconfigure(&next).await {
+        if let Err(error) = self.voters().reconfigure(&next_state).await {
             tracing::debug!(error, node = node.0, "cannot demote the voter");
         }
         match self.voters().contains(node) {
             false => Ok(()),
-            true if next.cluster.nodes().next().is_none() => Ok(()),
+            true if next_state.cluster.nodes().next().is_none() => Ok(()),
             true => Err(MetaError::NoLeader),
         }
     }
 
     /// Commits progress reports of tablet migrations as one entry if every member can decode that,
     /// and otherwise as one entry each.
-    async fn commit_reports(&self, reports: Vec<Command>) -> Committed {
+    async fn commit_reports(&self, reports: Vec<Command>) -> CommitResult {
         if !reports.iter().all(Command::is_report) {
             return Err(MetaError::Refused(
                 "a batched log entry may contain only progress reports".to_owned(),
@@ -141,8 +141,8 @@ impl Leader {
         nodes.all(|node| node == self.node || self.peers.contact(node).protocol >= 1)
     }
 
-    async fn write(&self, payload: Payload) -> Committed {
-        let written = self.raft.client_write(payload).await.map_err(|_| MetaError::NoLeader)?;
-        written.data.into_result().map(|outcome| (outcome, written.log_id.index))
+    async fn write(&self, payload: Payload) -> CommitResult {
+        let response = self.raft.client_write(payload).await.map_err(|_| MetaError::NoLeader)?;
+        response.data.into_result().map(|outcome| (outcome, response.log_id.index))
     }
 }

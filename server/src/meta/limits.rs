@@ -17,7 +17,7 @@ const TABLET_COUNT_MAX: u64 = 1 << 17;
 /// The sum of tablets times replication factor over all keyspaces.
 const REPLICA_COUNT_MAX: u64 = 1 << 19;
 /// Tablets of one keyspace times nodes. Computing a placement takes about 40 bytes per pair.
-const PAIR_COUNT_MAX: u64 = 1 << 21;
+const TABLET_NODE_PAIR_COUNT_MAX: u64 = 1 << 21;
 /// Maximum length of the name of a keyspace, replication engine, datacenter, rack or cluster.
 const NAME_BYTES_MAX: usize = 128;
 /// The longest DNS name, a colon and a port.
@@ -68,8 +68,8 @@ pub(super) fn check(state: &MetaState, change: &Change) -> Result<(), String> {
             // Applying the command reports an unknown keyspace.
             let Ok(keyspace) = cluster.keyspace(*keyspace) else { return Ok(()) };
             let settings = keyspace.settings();
-            let added = factor.replica_count().saturating_sub(settings.factor.replica_count());
-            check_replicas(cluster, settings, added)
+            let added_count = factor.replica_count().saturating_sub(settings.factor.replica_count());
+            check_replicas(cluster, settings, added_count)
         }
         Change::Command(_) => Ok(()),
     }
@@ -98,17 +98,17 @@ fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Result<(), Stri
 }
 
 /// Checks that each tablet of a keyspace can have `added_count` more replicas.
-fn check_replicas(cluster: &Cluster, settings: &Settings, added: u32) -> Result<(), String> {
+fn check_replicas(cluster: &Cluster, settings: &Settings, added_count: u32) -> Result<(), String> {
     // Applying the command rejects an impossible factor with a more precise error.
-    if added == 0 || added > u32::from(treering_replication::placement::REPLICA_COUNT_MAX) {
+    if added_count == 0 || added_count > u32::from(treering_replication::placement::REPLICA_COUNT_MAX) {
         return Ok(());
     }
     let replicas =
         |settings: &Settings, factor: u32| u64::from(settings.tablets.count()) * u64::from(factor);
     let existing = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
-    let existing: u64 = existing.map(|it| replicas(it, it.factor.replica_count())).sum();
+    let existing: u64 = existing.map(|keyspace_settings| replicas(keyspace_settings, keyspace_settings.factor.replica_count())).sum();
     let remedy = "use a lower replication factor or drop a keyspace";
-    check_count("tablet replicas", existing + replicas(settings, added), REPLICA_COUNT_MAX, remedy)
+    check_count("tablet replicas", existing + replicas(settings, added_count), REPLICA_COUNT_MAX, remedy)
 }
 
 fn check_new_node(cluster: &Cluster) -> Result<(), String> {
@@ -116,28 +116,28 @@ fn check_new_node(cluster: &Cluster) -> Result<(), String> {
     check_count("nodes", count, NODE_COUNT_MAX as u64, "remove a node first")?;
     // A keyspace that an earlier release allowed to exceed the limit must not stop the cluster from
     // growing.
-    let all = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
-    all.filter(|it| check_pairs(it, count - 1).is_ok()).try_for_each(|it| check_pairs(it, count))
+    let all_settings = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
+    all_settings.filter(|keyspace_settings| check_pairs(keyspace_settings, count - 1).is_ok()).try_for_each(|keyspace_settings| check_pairs(keyspace_settings, count))
 }
 
 fn check_pairs(settings: &Settings, node_count: u64) -> Result<(), String> {
     let tablet_count = u64::from(settings.tablets.count());
-    if tablet_count * node_count <= PAIR_COUNT_MAX {
+    if tablet_count * node_count <= TABLET_NODE_PAIR_COUNT_MAX {
         return Ok(());
     }
     Err(format!(
         "keyspace {:?} with {tablet_count} tablets is limited to {} nodes, and the cluster would \
          have {node_count}; use a keyspace with fewer tablets",
         settings.name,
-        PAIR_COUNT_MAX / tablet_count
+        TABLET_NODE_PAIR_COUNT_MAX / tablet_count
     ))
 }
 
-fn check_count(what: &str, count: u64, limit: u64, remedy: &str) -> Result<(), String> {
+fn check_count(noun: &str, count: u64, limit: u64, remedy: &str) -> Result<(), String> {
     if count <= limit {
         return Ok(());
     }
-    Err(format!("the cluster would have {count} {what}, and the limit is {limit}; {remedy}"))
+    Err(format!("the cluster would have {count} {noun}, and the limit is {limit}; {remedy}"))
 }
 
 /// Checks a datacenter and a rack name. Names that a node already uses are exempt.
@@ -151,8 +151,8 @@ fn check_location(cluster: &Cluster, datacenter: &str, rack: &str) -> Result<(),
     Ok(())
 }
 
-fn check_name(what: &str, name: &str) -> Result<(), String> {
-    check_text(&format!("{what} name"), name, NAME_BYTES_MAX)
+fn check_name(noun: &str, name: &str) -> Result<(), String> {
+    check_text(&format!("{noun} name"), name, NAME_BYTES_MAX)
 }
 
 fn check_address(address: &Address) -> Result<(), String> {
@@ -160,15 +160,15 @@ fn check_address(address: &Address) -> Result<(), String> {
     check_text("client address", &address.client, ADDRESS_BYTES_MAX)
 }
 
-fn check_text(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
+fn check_text(noun: &str, text: &str, bytes_max: usize) -> Result<(), String> {
     if text.len() > bytes_max {
         let length = text.len();
         return Err(format!(
-            "the {what} has {length} bytes, and the limit is {bytes_max}; use a shorter one"
+            "the {noun} has {length} bytes, and the limit is {bytes_max}; use a shorter one"
         ));
     }
     if text.contains(char::is_control) {
-        return Err(format!("the {what} {text:?} contains a control character; remove it"));
+        return Err(format!("the {noun} {text:?} contains a control character; remove it"));
     }
     Ok(())
 }

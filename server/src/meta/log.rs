@@ -56,9 +56,9 @@ impl DiskFullRetry {
                     }
                     tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
                 }
-                written => {
+                result => {
                     self.0.store(false, Ordering::Relaxed);
-                    return written;
+                    return result;
                 }
             }
         }
@@ -73,23 +73,23 @@ pub(super) struct Log {
     disk_retry: DiskFullRetry,
 }
 
-type Failure = StorageError<u64>;
+type RaftStorageError = StorageError<u64>;
 
-fn key(index: u64) -> Vec<u8> {
+fn entry_key(index: u64) -> Vec<u8> {
     [ENTRY_PREFIX, &index.to_be_bytes()].concat()
 }
 
-fn read_error(error: impl std::error::Error + 'static) -> Failure {
+fn read_error(error: impl std::error::Error + 'static) -> RaftStorageError {
     StorageIOError::read_logs(AnyError::new(&error)).into()
 }
 
-fn write_error(error: impl std::error::Error + 'static) -> Failure {
+fn write_error(error: impl std::error::Error + 'static) -> RaftStorageError {
     StorageIOError::write_logs(AnyError::new(&error)).into()
 }
 
-fn decode_error(what: &str) -> Failure {
+fn decode_error(noun: &str) -> RaftStorageError {
     let error = AnyError::error(format!(
-        "cannot decode the Raft {what}: it is corrupt or was written by a newer version"
+        "cannot decode the Raft {noun}: it is corrupt or was written by a newer version"
     ));
     StorageIOError::read_logs(error).into()
 }
@@ -99,15 +99,15 @@ impl Log {
         Log { db, keyspace, disk_retry }
     }
 
-    fn read<T: serde::de::DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, Failure> {
-        let stored = self.keyspace.get(key).map_err(read_error)?;
-        stored.map(|bytes| decode(&bytes).ok_or_else(|| decode_error("vote"))).transpose()
+    fn read<T: serde::de::DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, RaftStorageError> {
+        let encoded = self.keyspace.get(key).map_err(read_error)?;
+        encoded.map(|bytes| decode(&bytes).ok_or_else(|| decode_error("vote"))).transpose()
     }
 
     /// Returns the id of the last entry, or `None` if all entries were purged.
-    pub(super) fn last(&self) -> Result<Option<LogId<u64>>, Failure> {
+    pub(super) fn last_log_id(&self) -> Result<Option<LogId<u64>>, RaftStorageError> {
         let mut cursor = self.keyspace.cursor(&ReadOptions::default()).map_err(read_error)?;
-        if cursor.seek_for_prev(&key(u64::MAX)).map_err(read_error)?
+        if cursor.seek_for_prev(&entry_key(u64::MAX)).map_err(read_error)?
             && cursor.key().starts_with(ENTRY_PREFIX)
         {
             let entry: Entry<LogTypes> =
@@ -118,11 +118,11 @@ impl Log {
     }
 
     /// Reads the entries in `keys`, stopping once their encoded size reaches `bytes_max`.
-    fn entries(
+    fn read_entries(
         &self,
         keys: Range<Vec<u8>>,
         bytes_max: usize,
-    ) -> Result<Vec<Entry<LogTypes>>, Failure> {
+    ) -> Result<Vec<Entry<LogTypes>>, RaftStorageError> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         if keys.is_empty() {
             return Ok(entries);
@@ -143,42 +143,42 @@ impl RaftLogReader<LogTypes> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry<LogTypes>>, Failure> {
+    ) -> Result<Vec<Entry<LogTypes>>, RaftStorageError> {
         let first = match range.start_bound() {
             Bound::Included(index) => *index,
             Bound::Excluded(index) => index.saturating_add(1),
             Bound::Unbounded => 0,
         };
         let end = match range.end_bound() {
-            Bound::Included(index) => key(index.saturating_add(1)),
-            Bound::Excluded(index) => key(*index),
-            Bound::Unbounded => key(u64::MAX),
+            Bound::Included(index) => entry_key(index.saturating_add(1)),
+            Bound::Excluded(index) => entry_key(*index),
+            Bound::Unbounded => entry_key(u64::MAX),
         };
-        self.entries(key(first)..end, usize::MAX)
+        self.read_entries(entry_key(first)..end, usize::MAX)
     }
 
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<Entry<LogTypes>>, Failure> {
-        self.entries(key(start)..key(end), APPEND_BYTES_MAX)
+    ) -> Result<Vec<Entry<LogTypes>>, RaftStorageError> {
+        self.read_entries(entry_key(start)..entry_key(end), APPEND_BYTES_MAX)
     }
 }
 
 impl RaftLogStorage<LogTypes> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> Result<LogState<LogTypes>, Failure> {
+    async fn get_log_state(&mut self) -> Result<LogState<LogTypes>, RaftStorageError> {
         let purged: Option<LogId<u64>> = self.read(PURGED_KEY)?;
-        Ok(LogState { last_purged_log_id: purged, last_log_id: self.last()?.or(purged) })
+        Ok(LogState { last_purged_log_id: purged, last_log_id: self.last_log_id()?.or(purged) })
     }
 
     async fn get_log_reader(&mut self) -> Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), Failure> {
+    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), RaftStorageError> {
         let vote = encode(vote);
         let save = || self.keyspace.put_with(VOTE_KEY, &vote, &WriteOptions::sync());
         self.disk_retry
@@ -187,11 +187,11 @@ impl RaftLogStorage<LogTypes> for Log {
             .map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, Failure> {
+    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, RaftStorageError> {
         self.read(VOTE_KEY)
     }
 
-    async fn append<I>(&mut self, entries: I, written: LogFlushed<LogTypes>) -> Result<(), Failure>
+    async fn append<I>(&mut self, entries: I, callback: LogFlushed<LogTypes>) -> Result<(), RaftStorageError>
     where
         I: IntoIterator<Item = Entry<LogTypes>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -199,23 +199,23 @@ impl RaftLogStorage<LogTypes> for Log {
         let mut batch = WriteBatch::new();
         for entry in entries {
             let bytes = encode(&entry);
-            batch.put(&self.keyspace, &key(entry.log_id.index), &bytes).map_err(write_error)?;
+            batch.put(&self.keyspace, &entry_key(entry.log_id.index), &bytes).map_err(write_error)?;
         }
         let write = || self.db.write(&batch, &WriteOptions::sync());
         self.disk_retry.write(write).await.map_err(write_error)?;
-        written.log_io_completed(Ok(()));
+        callback.log_io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<u64>) -> Result<(), Failure> {
-        let truncate = || self.keyspace.delete_range(key(from.index)..key(u64::MAX));
+    async fn truncate(&mut self, from: LogId<u64>) -> Result<(), RaftStorageError> {
+        let truncate = || self.keyspace.delete_range(entry_key(from.index)..entry_key(u64::MAX));
         self.disk_retry.write(truncate).await.map_err(write_error)
     }
 
-    async fn purge(&mut self, to: LogId<u64>) -> Result<(), Failure> {
+    async fn purge(&mut self, to: LogId<u64>) -> Result<(), RaftStorageError> {
         let mut batch = WriteBatch::new();
         batch.put(&self.keyspace, PURGED_KEY, &encode(&to)).map_err(write_error)?;
-        let purged = key(0)..key(to.index.saturating_add(1));
+        let purged = entry_key(0)..entry_key(to.index.saturating_add(1));
         batch.delete_range(&self.keyspace, purged).map_err(write_error)?;
         let write = || self.db.write(&batch, &WriteOptions::default());
         self.disk_retry.write(write).await.map_err(write_error)

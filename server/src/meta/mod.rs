@@ -37,7 +37,7 @@ use crate::net::dial::Dialer;
 use crate::net::hello::hello;
 use addresses::Addresses;
 use bytes::Bytes;
-use leader::{Committed, Leader};
+use leader::{CommitResult, Leader};
 use log::{DiskFullRetry, Log};
 use network::{CALL_TIMEOUT, Network};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -112,7 +112,7 @@ pub struct Meta {
     leader: Arc<Leader>,
     peers: Arc<Peers>,
     /// The epoch under which client requests are served; `None` if the node has no such service.
-    served: watch::Sender<Option<Epoch>>,
+    served_epoch: watch::Sender<Option<Epoch>>,
     state: watch::Receiver<Arc<MetaState>>,
     addresses: Arc<Addresses>,
     disk_retry: DiskFullRetry,
@@ -166,11 +166,11 @@ impl Meta {
         let config = Arc::new(config.validate().map_err(|error| error.to_string())?);
         let disk_retry = DiskFullRetry::default();
         let (store, applied) = StateStore::load(db.clone(), keyspace.clone(), disk_retry.clone())?;
-        let machine = StateMachine::new(store, applied);
-        let state = machine.watch();
+        let state_machine = StateMachine::new(store, applied);
+        let state = state_machine.watch();
         let addresses = Arc::new(Addresses::new(state.clone()));
         let log = Log::new(db.clone(), keyspace, disk_retry.clone());
-        let (send_raft, raft) = oneshot::channel();
+        let (raft_sender, raft) = oneshot::channel();
         let (shutdown, shutdown_signal) = oneshot::channel::<Infallible>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
@@ -181,8 +181,8 @@ impl Meta {
         // Log appends block on fsync, so Raft gets a thread of its own.
         let run = move || {
             runtime.block_on(async move {
-                let raft = Raft::new(node.0, config, network, raft_log, machine).await;
-                let _ = send_raft.send(raft);
+                let raft = Raft::new(node.0, config, network, raft_log, state_machine).await;
+                let _ = raft_sender.send(raft);
                 // Resolves with an error when the last `Meta` handle is dropped.
                 let _ = shutdown_signal.await;
             });
@@ -198,7 +198,7 @@ impl Meta {
             log,
             peers: Arc::clone(&peers),
             state: state.clone(),
-            exclusive: Mutex::default(),
+            change_lock: Mutex::default(),
         };
         Ok(Meta {
             node,
@@ -206,7 +206,7 @@ impl Meta {
             raft,
             leader: Arc::new(leader),
             peers,
-            served: watch::Sender::default(),
+            served_epoch: watch::Sender::default(),
             state,
             addresses,
             disk_retry,
@@ -245,7 +245,7 @@ impl Meta {
 
     /// Records the address that `node` reported, unless a newer one is known.
     pub fn learn_address(&self, node: NodeId, address: Address) {
-        self.addresses.learn(node, address);
+        self.addresses.record_gossip(node, address);
     }
 
     /// Returns [`Meta::addresses`] in the form that is gossiped to other nodes.
@@ -254,11 +254,11 @@ impl Meta {
     }
 
     /// Merges addresses that another node of this cluster has gossiped.
-    pub(crate) fn merge_gossip(&self, places: Vec<Place>) {
-        for (node, address) in places.into_iter().map(Place::address) {
+    pub(crate) fn merge_gossip(&self, addresses: Vec<Place>) {
+        for (node, address) in addresses.into_iter().map(Place::into_parts) {
             // This node is the authority on its own address.
             if node != self.node {
-                self.addresses.learn(node, address);
+                self.addresses.record_gossip(node, address);
             }
         }
     }
@@ -362,7 +362,7 @@ impl Meta {
             return self.current_leader();
         }
         let others: Vec<NodeId> =
-            self.addresses.all().into_keys().filter(|it| *it != self.node).collect();
+            self.addresses.all().into_keys().filter(|node| *node != self.node).collect();
         let slot = self.clock.elapsed().as_secs() / FORWARDER_ROTATION_S;
         others.get(slot.checked_rem(others.len() as u64)? as usize).copied()
     }
@@ -377,7 +377,7 @@ impl Meta {
     }
 
     /// Proposes `payload`, and retries while there is no leader.
-    async fn propose_with_retry(&self, payload: Payload) -> Committed {
+    async fn propose_with_retry(&self, payload: Payload) -> CommitResult {
         let attempts = async {
             loop {
                 match self.propose_once(payload.clone(), 0).await {
@@ -389,10 +389,10 @@ impl Meta {
         tokio::time::timeout(CHANGE_TIMEOUT, attempts).await.unwrap_or(Err(MetaError::NoLeader))
     }
 
-    async fn propose_once(&self, payload: Payload, hops: u32) -> Committed {
+    async fn propose_once(&self, payload: Payload, hops: u32) -> CommitResult {
         let leader = self.proposal_target().ok_or(MetaError::NoLeader)?;
         if leader == self.node {
-            let is_full = async {
+            let disk_full = async {
                 while !self.disk_retry.is_blocked() {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -400,7 +400,7 @@ impl Meta {
             return tokio::select! {
                 committed = self.leader.commit(payload) => committed,
                 // The entry cannot be written; the caller retries with the next leader.
-                () = is_full => Err(MetaError::NoLeader),
+                () = disk_full => Err(MetaError::NoLeader),
             };
         }
         if hops >= HOPS_MAX {
@@ -412,12 +412,12 @@ impl Meta {
             limits::check(&self.state(), change).map_err(MetaError::Refused)?;
         }
         let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
-        let first_address = membership.membership().get_node(&leader.0).map(|it| &it.addr[..]);
+        let initial_address = membership.membership().get_node(&leader.0).map(|member| &member.addr[..]);
         let change = Bytes::from(encode(&payload));
         let request = ProposeRequest { cluster: self.cluster, change, hops: hops + 1 };
         let call = self
             .peers
-            .call(leader, first_address, |mut client| async move { client.propose(request).await });
+            .call(leader, initial_address, |mut client| async move { client.propose(request).await });
         let response = call.await.map_err(|_| MetaError::NoLeader)?;
         let outcome = decode::<Outcome>(&response.outcome).ok_or(MetaError::NoLeader)?;
         outcome.into_result().map(|outcome| (outcome, response.index))
@@ -453,11 +453,11 @@ impl Meta {
             return None;
         }
         let payload: Payload = decode(&request.change)?;
-        if let Payload::Change(Change::Join { replaces: Some(dead), address, .. }) = &payload
+        if let Payload::Change(Change::Join { replaces: Some(dead_node), address, .. }) = &payload
             && request.hops == 0
             // If the new node has the old node's address, the old node cannot be running there.
-            && self.addresses.get(*dead).is_some_and(|known| known.peer != address.peer)
-            && let Err(MetaError::Refused(reason)) = self.check_dead(*dead).await
+            && self.addresses.get(*dead_node).is_some_and(|dead_address| dead_address.peer != address.peer)
+            && let Err(MetaError::Refused(reason)) = self.check_dead(*dead_node).await
         {
             let outcome = Bytes::from(encode(&Outcome::Refused(reason)));
             return Some(ProposeResponse { outcome, index: 0 });

@@ -27,16 +27,16 @@ use treering_replication::base::ids::NodeId;
 /// Deadline of one call. HTTP/2 keep-alive detects a dead connection much earlier.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Failure<E> = RPCError<u64, BasicNode, E>;
-type AppendResult = Result<AppendEntriesResponse<u64>, Failure<RaftError<u64>>>;
-type Position = Option<LogId<u64>>;
+type RaftRpcError<E> = RPCError<u64, BasicNode, E>;
+type AppendResult = Result<AppendEntriesResponse<u64>, RaftRpcError<RaftError<u64>>>;
+type LogPosition = Option<LogId<u64>>;
 
 /// Creates a [`RaftClient`] for each replication stream and election.
 pub(super) struct Network(pub(super) Arc<Peers>);
 
 /// Sends calls to one node.
 #[derive(Clone)]
-struct Caller {
+struct RpcSender {
     node: NodeId,
     /// The node's address when it joined the Raft group. Used if no newer address is known.
     initial_address: String,
@@ -47,14 +47,14 @@ struct Caller {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct AppendRange {
     vote: Vote<u64>,
-    previous: Position,
-    last: Position,
-    commit: Position,
+    previous: LogPosition,
+    last: LogPosition,
+    commit: LogPosition,
 }
 
 /// openraft's client for one target node.
 pub(super) struct RaftClient {
-    caller: Caller,
+    sender: RpcSender,
     in_flight: Option<(AppendRange, JoinHandle<AppendResult>)>,
     /// The result of the last append with entries, until openraft has received it.
     undelivered: Option<(AppendRange, AppendEntriesResponse<u64>)>,
@@ -65,12 +65,12 @@ impl RaftNetworkFactory<LogTypes> for Network {
 
     async fn new_client(&mut self, id: u64, node: &BasicNode) -> RaftClient {
         let (initial_address, peers) = (node.addr.clone(), Arc::clone(&self.0));
-        let caller = Caller { node: NodeId(id), initial_address, peers };
-        RaftClient { caller, in_flight: None, undelivered: None }
+        let sender = RpcSender { node: NodeId(id), initial_address, peers };
+        RaftClient { sender, in_flight: None, undelivered: None }
     }
 }
 
-impl Caller {
+impl RpcSender {
     /// Sends one RPC and returns its encoded result.
     async fn send(&self, request: Request) -> Result<Bytes, Status> {
         let mut request = tonic::Request::new(RaftRequest {
@@ -89,7 +89,7 @@ impl Caller {
         Ok(response.result)
     }
 
-    fn parse<T, E>(&self, response: Result<Bytes, Status>) -> Result<T, Failure<E>>
+    fn parse_response<T, E>(&self, response: Result<Bytes, Status>) -> Result<T, RaftRpcError<E>>
     where
         T: DeserializeOwned,
         E: Error + DeserializeOwned,
@@ -102,7 +102,7 @@ impl Caller {
     }
 
     async fn append(self, request: AppendEntriesRequest<LogTypes>) -> AppendResult {
-        let sent = Some(self.peers.clock.elapsed());
+        let sent_at = Some(self.peers.clock.elapsed());
         let response = self.send(Request::Append(Bytes::from(encode(&request)))).await;
         if response.as_ref().is_err_and(|status| status.code() == Code::InvalidArgument)
             && request.entries.iter().any(is_batch)
@@ -110,14 +110,14 @@ impl Caller {
             self.peers.update(self.node, |contact| contact.protocol = 0);
             self.peers.record_rejected_batch();
         }
-        let appended: AppendResult = self.parse(response);
+        let appended: AppendResult = self.parse_response(response);
         self.peers.update(self.node, |contact| match &appended {
             Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)) => {
-                contact.acknowledged = contact.acknowledged.max(sent);
+                contact.acknowledged_at = contact.acknowledged_at.max(sent_at);
             }
             Ok(AppendEntriesResponse::Conflict) => {}
             Ok(AppendEntriesResponse::HigherVote(_)) | Err(_) => {
-                contact.failed = contact.failed.max(sent);
+                contact.failed_at = contact.failed_at.max(sent_at);
             }
         });
         appended
@@ -166,13 +166,13 @@ impl AppendRange {
 }
 
 impl RaftClient {
-    fn start(&mut self, request: AppendEntriesRequest<LogTypes>) {
+    fn start_append(&mut self, request: AppendEntriesRequest<LogTypes>) {
         let range = AppendRange::of(&request);
-        self.in_flight = Some((range, tokio::spawn(self.caller.clone().append(request))));
+        self.in_flight = Some((range, tokio::spawn(self.sender.clone().append(request))));
     }
 
     /// Waits for the append in flight. If the wait is cancelled, the append stays in flight.
-    async fn finish(&mut self) -> Option<(AppendRange, AppendResult)> {
+    async fn finish_append(&mut self) -> Option<(AppendRange, AppendResult)> {
         let (range, task) = self.in_flight.as_mut()?;
         let appended = match task.await {
             Ok(appended) => appended,
@@ -195,7 +195,7 @@ impl RaftNetwork<LogTypes> for RaftClient {
             // Do not delay entries behind an in-flight heartbeat. Its task continues, detached.
             self.in_flight.take_if(|(earlier, _)| earlier.is_heartbeat());
         }
-        if let Some((earlier, appended)) = self.finish().await {
+        if let Some((earlier, appended)) = self.finish_append().await {
             let response = appended?;
             let inferred = range.infer(&earlier, &response).filter(|_| range.is_heartbeat());
             if !earlier.is_heartbeat() {
@@ -203,7 +203,7 @@ impl RaftNetwork<LogTypes> for RaftClient {
             }
             if let Some(inferred) = inferred {
                 // The follower still needs this heartbeat and its commit index.
-                self.start(request);
+                self.start_append(request);
                 return Ok(inferred);
             }
         }
@@ -212,7 +212,7 @@ impl RaftNetwork<LogTypes> for RaftClient {
             && let Some(inferred) = range.infer(&earlier, &response)
         {
             if range.commit > earlier.commit && inferred.is_success() {
-                self.start(AppendEntriesRequest {
+                self.start_append(AppendEntriesRequest {
                     prev_log_id: range.last,
                     entries: Vec::new(),
                     ..request
@@ -220,28 +220,28 @@ impl RaftNetwork<LogTypes> for RaftClient {
             }
             return Ok(inferred);
         }
-        self.start(request);
-        self.finish().await.expect("an append was just started").1
+        self.start_append(request);
+        self.finish_append().await.expect("an append was just started").1
     }
 
     async fn install_snapshot(
         &mut self,
         request: InstallSnapshotRequest<LogTypes>,
         _: RPCOption,
-    ) -> Result<InstallSnapshotResponse<u64>, Failure<RaftError<u64, InstallSnapshotError>>> {
-        let response = self.caller.send(Request::Snapshot(Bytes::from(encode(&request)))).await;
-        self.caller.parse(response)
+    ) -> Result<InstallSnapshotResponse<u64>, RaftRpcError<RaftError<u64, InstallSnapshotError>>> {
+        let response = self.sender.send(Request::Snapshot(Bytes::from(encode(&request)))).await;
+        self.sender.parse_response(response)
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<u64>,
         _: RPCOption,
-    ) -> Result<VoteResponse<u64>, Failure<RaftError<u64>>> {
-        let (caller, request) = (self.caller.clone(), Request::Vote(Bytes::from(encode(&request))));
+    ) -> Result<VoteResponse<u64>, RaftRpcError<RaftError<u64>>> {
+        let (sender, request) = (self.sender.clone(), Request::Vote(Bytes::from(encode(&request))));
         // If this election times out during the handshake, the next one finds the connection open.
-        let response = tokio::spawn(async move { caller.send(request).await }).await;
-        self.caller.parse(response.map_err(|error| Unreachable::new(&error))?)
+        let response = tokio::spawn(async move { sender.send(request).await }).await;
+        self.sender.parse_response(response.map_err(|error| Unreachable::new(&error))?)
     }
 }
 
@@ -251,19 +251,19 @@ mod tests {
     use AppendEntriesResponse::{Conflict, PartialSuccess, Success};
     use openraft::CommittedLeaderId;
 
-    fn at(index: u64) -> Position {
+    fn position(index: u64) -> LogPosition {
         Some(LogId::new(CommittedLeaderId::new(1, 1), index))
     }
 
     fn range(previous: u64, last: u64) -> AppendRange {
         let vote = Vote::new_committed(1, 1);
-        AppendRange { vote, previous: at(previous), last: at(last), commit: None }
+        AppendRange { vote, previous: position(previous), last: position(last), commit: None }
     }
 
     #[test]
     fn earlier_response_acknowledges_only_the_entries_it_covered() {
         assert_eq!(range(5, 9).infer(&range(5, 9), &Success), Some(Success));
-        assert_eq!(range(5, 12).infer(&range(5, 9), &Success), Some(PartialSuccess(at(9))));
+        assert_eq!(range(5, 12).infer(&range(5, 9), &Success), Some(PartialSuccess(position(9))));
         assert_eq!(range(5, 12).infer(&range(5, 9), &Conflict), Some(Conflict));
         assert_eq!(range(5, 9).infer(&range(5, 5), &Success), None);
         assert_eq!(range(3, 9).infer(&range(5, 9), &Conflict), None);

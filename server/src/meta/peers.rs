@@ -31,9 +31,9 @@ pub(super) struct Contact {
     /// The protocol version in its last message; 0 if there was none.
     pub(super) protocol: u32,
     /// When the newest append that it acknowledged was sent.
-    pub(super) acknowledged: Option<Duration>,
+    pub(super) acknowledged_at: Option<Duration>,
     /// When the newest append that failed was sent.
-    pub(super) failed: Option<Duration>,
+    pub(super) failed_at: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -68,13 +68,13 @@ impl Peers {
 
     /// Returns a connection to the node's current address, or to `fallback` if none is known.
     pub(super) fn channel(&self, node: NodeId, fallback: Option<&str>) -> Result<Channel, Status> {
-        let known = self.addresses.get(node).map(|address| address.peer);
-        let address = known.or(fallback.map(str::to_owned));
+        let known_address = self.addresses.get(node).map(|address| address.peer);
+        let address = known_address.or(fallback.map(str::to_owned));
         let address = address
             .ok_or_else(|| Status::unavailable("the address of the target node is unknown"))?;
         let mut peers = self.peers.lock();
         let connection = &mut peers.entry(node).or_default().connection;
-        if let Some((_, channel)) = connection.as_ref().filter(|(old, _)| *old == address) {
+        if let Some((_, channel)) = connection.as_ref().filter(|(connected_address, _)| *connected_address == address) {
             return Ok(channel.clone());
         }
         let _entered = self.runtime.enter();

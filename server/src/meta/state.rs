@@ -120,12 +120,12 @@ mod cluster_bytes {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use treering_replication::cluster::Cluster;
 
-    pub(super) fn serialize<S: Serializer>(cluster: &Cluster, to: S) -> Result<S::Ok, S::Error> {
-        cluster.encode().serialize(to)
+    pub(super) fn serialize<S: Serializer>(cluster: &Cluster, serializer: S) -> Result<S::Ok, S::Error> {
+        cluster.encode().serialize(serializer)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Cluster, D::Error> {
-        Cluster::decode(&Vec::<u8>::deserialize(from)?).map_err(serde::de::Error::custom)
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Cluster, D::Error> {
+        Cluster::decode(&Vec::<u8>::deserialize(deserializer)?).map_err(serde::de::Error::custom)
     }
 }
 
@@ -139,8 +139,8 @@ impl MetaState {
     /// Returns true if `node` has been removed from the cluster. Returns false if this state
     /// predates the node's join.
     pub fn was_removed(&self, node: NodeId) -> bool {
-        let newest = self.cluster.nodes().map(|node| node.id.0).max().unwrap_or(0);
-        self.cluster.node(node).is_none() && node.0 <= newest.max(self.last_node)
+        let highest_id = self.cluster.nodes().map(|node| node.id.0).max().unwrap_or(0);
+        self.cluster.node(node).is_none() && node.0 <= highest_id.max(self.last_node)
     }
 
     /// Applies `change` atomically. A rejected change leaves the state unmodified.
@@ -173,7 +173,7 @@ impl MetaState {
                     return Ok(Outcome::TooSoon);
                 }
                 self.check_address_unused(address, *replaces)?;
-                let before = self.data_node_count();
+                let old_data_node_count = self.data_node_count();
                 let (datacenter, rack) = (datacenter.clone(), rack.clone());
                 let node =
                     self.apply_command(&Command::AddNode { weight: *weight, datacenter, rack })?;
@@ -183,10 +183,10 @@ impl MetaState {
                 self.addresses.insert(node, address.clone());
                 self.tickets.insert(*ticket, node);
                 self.last_node = node.0;
-                if let Some(dead) = replaces {
-                    self.apply_command(&Command::RemoveNode { node: *dead, is_dead: true })?;
+                if let Some(dead_node) = replaces {
+                    self.apply_command(&Command::RemoveNode { node: *dead_node, is_dead: true })?;
                 }
-                if self.data_node_count() > before {
+                if self.data_node_count() > old_data_node_count {
                     self.grow_default_keyspace()?;
                 }
                 Ok(Outcome::Node(node))
@@ -195,8 +195,8 @@ impl MetaState {
                 // The address may still be registered to another node. Rejecting that would
                 // deadlock two nodes that have swapped addresses.
                 match self.addresses.get_mut(node) {
-                    Some(known) if known.moves > address.moves => {}
-                    Some(known) => *known = address.clone(),
+                    Some(recorded) if recorded.moves > address.moves => {}
+                    Some(recorded) => *recorded = address.clone(),
                     None => return Err(format!("node {node} is no longer in the cluster")),
                 }
                 Ok(Outcome::Done)
@@ -223,9 +223,9 @@ impl MetaState {
 
     fn apply_command(&mut self, command: &Command) -> Result<Outcome, String> {
         let outcome = self.cluster.apply(command).map_err(|error| error.to_string())?;
-        let nodes = |node: &NodeId| self.cluster.node(*node).is_some();
-        self.addresses.retain(|node, _| nodes(node));
-        self.tickets.retain(|_, node| nodes(node));
+        let is_member = |node: &NodeId| self.cluster.node(*node).is_some();
+        self.addresses.retain(|node, _| is_member(node));
+        self.tickets.retain(|_, node| is_member(node));
         Ok(match outcome {
             cluster::Outcome::Done => Outcome::Done,
             cluster::Outcome::Node(node) => Outcome::Node(node),
@@ -241,9 +241,9 @@ impl MetaState {
     /// Creates the default keyspace when the first node joins. While that keyspace has a replica on
     /// every data node, each additional data node raises its replication factor by 1, up to 3.
     fn grow_default_keyspace(&mut self) -> Result<(), String> {
-        let nodes = self.data_node_count();
+        let data_node_count = self.data_node_count();
         let Ok(id) = self.cluster.find_keyspace(DEFAULT_KEYSPACE) else {
-            if self.cluster.nodes().count() == 1 && nodes == 1 {
+            if self.cluster.nodes().count() == 1 && data_node_count == 1 {
                 let settings = default_settings(DEFAULT_KEYSPACE, 1);
                 self.apply_command(&Command::CreateKeyspace(settings))?;
             }
@@ -251,8 +251,8 @@ impl MetaState {
         };
         let factor = self.cluster.keyspace(id).map(|keyspace| keyspace.settings().factor.clone());
         let factor = factor.map_err(|error| error.to_string())?;
-        let target = nodes.min(DEFAULT_FACTOR);
-        if factor == ReplicationFactor::Total(target.saturating_sub(1)) && target == nodes {
+        let target = data_node_count.min(DEFAULT_FACTOR);
+        if factor == ReplicationFactor::Total(target.saturating_sub(1)) && target == data_node_count {
             let factor = ReplicationFactor::Total(target);
             self.apply_command(&Command::SetFactor { keyspace: id, factor })?;
         }
@@ -306,9 +306,9 @@ mod tests {
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
         let join = |ticket| join(ticket, None);
-        let before = state.clone();
+        let initial_state = state.clone();
         assert_eq!(state.apply(&join(8)), Outcome::TooSoon);
-        assert_eq!(state, before);
+        assert_eq!(state, initial_state);
         assert_eq!(state.apply(&join(7)), Outcome::Node(NodeId(1)));
         assert_eq!(state.apply(&join(8)), Outcome::Node(NodeId(2)));
     }
@@ -334,9 +334,9 @@ mod tests {
 
     #[test]
     fn stale_address_never_replaces_a_newer_one() {
-        let address = |port: u32, moves| {
+        let address = |port: u32, version| {
             let [peer, client] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
-            Address { peer, client, moves }
+            Address { peer, client, moves: version }
         };
         let mut state = MetaState::default();
         state.apply(&Change::Found { id: 7, name: "forest".to_owned() });

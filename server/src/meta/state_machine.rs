@@ -12,7 +12,7 @@ use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-type Failure = StorageError<u64>;
+type RaftStorageError = StorageError<u64>;
 
 /// The state machine of the metadata log. Its state is in the database when `apply` returns,
 /// ordered before every later write, so a snapshot is simply the current state.
@@ -24,19 +24,19 @@ pub(super) struct StateMachine {
 
 /// Runs CPU-bound work off the Raft thread, which must keep sending heartbeats. Placing the tablets
 /// of a large cluster takes seconds.
-async fn compute<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)).into())
+) -> Result<T, RaftStorageError> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)).into())
 }
 
 fn apply_entries(
     base: AppliedState,
     entries: Vec<Entry<LogTypes>>,
 ) -> (AppliedState, Vec<Outcome>) {
-    let AppliedState { mut last, mut membership, state: old } = base;
-    let mut state = MetaState::clone(&old);
+    let AppliedState { mut last, mut membership, state: old_state } = base;
+    let mut state = MetaState::clone(&old_state);
     let mut outcomes = Vec::new();
     for entry in entries {
         last = Some(entry.log_id);
@@ -49,13 +49,13 @@ fn apply_entries(
                 }
                 Outcome::Done
             }
-            EntryPayload::Membership(new) => {
-                membership = Membership::new(last, new);
+            EntryPayload::Membership(new_membership) => {
+                membership = Membership::new(last, new_membership);
                 Outcome::Done
             }
         });
     }
-    let state = if state == *old { old } else { Arc::new(state) };
+    let state = if state == *old_state { old_state } else { Arc::new(state) };
     (AppliedState { last, membership, state }, outcomes)
 }
 
@@ -69,7 +69,7 @@ impl StateMachine {
         self.published.subscribe()
     }
 
-    async fn replace(&mut self, applied: AppliedState) -> Result<(), Failure> {
+    async fn replace(&mut self, applied: AppliedState) -> Result<(), RaftStorageError> {
         let saved = self.store.save(&self.applied, &applied).await;
         saved.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)))?;
         if !Arc::ptr_eq(&self.applied.state, &applied.state) {
@@ -92,7 +92,7 @@ impl StateMachine {
 pub(super) struct SnapshotMarker(SnapshotMeta<u64, BasicNode>);
 
 impl RaftSnapshotBuilder<LogTypes> for SnapshotMarker {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<LogTypes>, Failure> {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<LogTypes>, RaftStorageError> {
         Ok(Snapshot { meta: self.0.clone(), snapshot: Box::default() })
     }
 }
@@ -100,17 +100,17 @@ impl RaftSnapshotBuilder<LogTypes> for SnapshotMarker {
 impl RaftStateMachine<LogTypes> for StateMachine {
     type SnapshotBuilder = SnapshotMarker;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId<u64>>, Membership), Failure> {
+    async fn applied_state(&mut self) -> Result<(Option<LogId<u64>>, Membership), RaftStorageError> {
         Ok((self.applied.last, self.applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, Failure>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, RaftStorageError>
     where
         I: IntoIterator<Item = Entry<LogTypes>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let (base, entries) = (self.applied.clone(), entries.into_iter().collect());
-        let (applied, outcomes) = compute(move || apply_entries(base, entries)).await?;
+        let (applied, outcomes) = run_blocking(move || apply_entries(base, entries)).await?;
         self.replace(applied).await?;
         Ok(outcomes)
     }
@@ -119,7 +119,7 @@ impl RaftStateMachine<LogTypes> for StateMachine {
         SnapshotMarker(self.snapshot_meta())
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, Failure> {
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, RaftStorageError> {
         Ok(Box::default())
     }
 
@@ -127,8 +127,8 @@ impl RaftStateMachine<LogTypes> for StateMachine {
         &mut self,
         meta: &SnapshotMeta<u64, BasicNode>,
         snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), Failure> {
-        let state = compute(move || decode::<MetaState>(snapshot.get_ref())).await?;
+    ) -> Result<(), RaftStorageError> {
+        let state = run_blocking(move || decode::<MetaState>(snapshot.get_ref())).await?;
         let state = state.ok_or_else(|| {
             let error = AnyError::error(
                 "cannot decode the Raft snapshot: it is corrupt or was written by a newer version",
@@ -140,12 +140,12 @@ impl RaftStateMachine<LogTypes> for StateMachine {
     }
 
     /// Returns the state as JSON, which every version can install.
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<LogTypes>>, Failure> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<LogTypes>>, RaftStorageError> {
         if self.applied.last.is_none() {
             return Ok(None);
         }
         let state = Arc::clone(&self.applied.state);
-        let snapshot = Box::new(Cursor::new(compute(move || encode(&state)).await?));
+        let snapshot = Box::new(Cursor::new(run_blocking(move || encode(&state)).await?));
         Ok(Some(Snapshot { meta: self.snapshot_meta(), snapshot }))
     }
 }

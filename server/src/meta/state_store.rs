@@ -65,7 +65,7 @@ impl Directory {
         Directory { id, name, addresses, tickets, last_node }
     }
 
-    fn with(self, cluster: Cluster) -> MetaState {
+    fn into_state(self, cluster: Cluster) -> MetaState {
         let Directory { id, name, addresses, tickets, last_node } = self;
         MetaState { id, name, cluster, addresses, tickets, last_node }
     }
@@ -87,25 +87,25 @@ impl StateStore {
         keyspace: Keyspace,
         disk_retry: DiskFullRetry,
     ) -> Result<(StateStore, AppliedState), String> {
-        let failed = |error: Error| error.to_string();
+        let to_message = |error: Error| error.to_string();
         let unreadable =
             "the cluster metadata cannot be read: it is corrupt or was written by a newer version";
         let (mut applied, mut budget_bytes) = (AppliedState::default(), 0);
-        match keyspace.get(CHECKPOINT_KEY).map_err(failed)? {
+        match keyspace.get(CHECKPOINT_KEY).map_err(to_message)? {
             None => {}
             Some(json) if json.starts_with(b"{") => applied = decode(&json).ok_or(unreadable)?,
             Some(record) => {
                 budget_bytes = record.len();
-                let read = |_, bytes: &[u8]| Cluster::decode(bytes).ok();
-                applied = apply_record(applied, &record, read).ok_or(unreadable)?;
+                let read_cluster = |_, bytes: &[u8]| Cluster::decode(bytes).ok();
+                applied = apply_record(applied, &record, read_cluster).ok_or(unreadable)?;
             }
         }
         let deltas = keyspace.range(delta_key(0)..delta_key(u64::MAX), &ReadOptions::default());
-        for entry in deltas.map_err(failed)? {
-            let (_, record) = entry.map_err(failed)?;
+        for entry in deltas.map_err(to_message)? {
+            let (_, record) = entry.map_err(to_message)?;
             budget_bytes = budget_bytes.saturating_sub(record.len());
-            let read = |base: Cluster, bytes: &[u8]| base.apply_delta(bytes).ok();
-            applied = apply_record(applied, &record, read).ok_or(unreadable)?;
+            let read_cluster = |base: Cluster, bytes: &[u8]| base.apply_delta(bytes).ok();
+            applied = apply_record(applied, &record, read_cluster).ok_or(unreadable)?;
         }
         Ok((StateStore { db, keyspace, disk_retry, budget_bytes }, applied))
     }
@@ -170,7 +170,7 @@ fn apply_record(
     let directory = header.directory.unwrap_or_else(|| Directory::of(&base.state));
     let cluster = read_cluster(Arc::unwrap_or_clone(base.state).cluster, cluster)?;
     let membership = header.membership.unwrap_or(base.membership);
-    Some(AppliedState { last: header.last, membership, state: Arc::new(directory.with(cluster)) })
+    Some(AppliedState { last: header.last, membership, state: Arc::new(directory.into_state(cluster)) })
 }
 
 #[cfg(test)]
@@ -186,7 +186,7 @@ mod tests {
             .unwrap()
     }
 
-    fn after(applied: &AppliedState, command: Command) -> AppliedState {
+    fn apply_command(applied: &AppliedState, command: Command) -> AppliedState {
         let mut state = MetaState::clone(&applied.state);
         state.apply(&Change::Command(command)).into_result().unwrap();
         let index = applied.last.map_or(0, |last| last.index + 1);
@@ -204,10 +204,10 @@ mod tests {
         let db = Db::open(directory.path(), Options::default()).unwrap();
         let (mut store, mut applied) = open(&db);
         let creates =
-            (0..100).map(|it| Command::CreateKeyspace(default_settings(&it.to_string(), 1)));
+            (0..100).map(|number| Command::CreateKeyspace(default_settings(&number.to_string(), 1)));
         let mut bytes = 0;
         for (step, command) in [add_node("r".to_owned())].into_iter().chain(creates).enumerate() {
-            let next = after(&applied, command);
+            let next = apply_command(&applied, command);
             bytes += store.save(&applied, &next).await.unwrap();
             applied = next;
             if step % 10 == 0 {
@@ -224,13 +224,13 @@ mod tests {
     async fn version_1_is_migrated_by_one_atomic_write() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open(directory.path(), Options::default()).unwrap();
-        let old = after(&AppliedState::default(), add_node("r".to_owned()));
+        let old = apply_command(&AppliedState::default(), add_node("r".to_owned()));
         db.default_keyspace().put(CHECKPOINT_KEY, &encode(&old)).unwrap();
         // Loading writes nothing, so a crash before the first save leaves version 1 intact.
         assert_eq!(open(&db).1, old);
         assert_eq!(db.default_keyspace().get(CHECKPOINT_KEY).unwrap().unwrap()[..], encode(&old));
 
-        let new = after(&old, Command::StopMoves);
+        let new = apply_command(&old, Command::StopMoves);
         open(&db).0.save(&old, &new).await.unwrap();
         assert_eq!(open(&db).1, new);
         let record = db.default_keyspace().get(CHECKPOINT_KEY).unwrap().unwrap();
@@ -246,7 +246,7 @@ mod tests {
         let db = Db::open(directory.path(), Options::default()).unwrap();
         // Version 1 wrote each of these bytes as "122,", which exceeds the 64 MiB value limit.
         let (mut store, empty) = open(&db);
-        let huge = after(&empty, add_node("z".repeat(17 << 20)));
+        let huge = apply_command(&empty, add_node("z".repeat(17 << 20)));
         store.save(&empty, &huge).await.unwrap();
         assert!(open(&db).1 == huge);
     }

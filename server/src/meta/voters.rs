@@ -25,8 +25,8 @@ const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the voters that `nodes` should have, or an empty set if no choice has a live majority.
 /// Only live nodes are promoted. Dead voters stay only if no live node can take their place.
-fn choose(nodes: &[&Node], voting: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTreeSet<u64> {
-    let is_eligible = |node: &&Node| voting.contains(&node.id.0) || live.contains(&node.id.0);
+fn choose(nodes: &[&Node], current_voters: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTreeSet<u64> {
+    let is_eligible = |node: &&Node| current_voters.contains(&node.id.0) || live.contains(&node.id.0);
     let nodes: Vec<&Node> = nodes.iter().copied().filter(is_eligible).collect();
     let live_count = nodes.iter().filter(|node| live.contains(&node.id.0)).count();
     // The count is odd, because one more voter would not tolerate any more failures.
@@ -37,15 +37,15 @@ fn choose(nodes: &[&Node], voting: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTre
         let candidates =
             nodes.iter().filter(|node| !chosen.iter().any(|other| other.id == node.id));
         let best = candidates.min_by_key(|node| {
-            let same = |of: fn(&Node) -> (&str, &str)| {
-                chosen.iter().filter(|other| of(other) == of(node)).count()
+            let count_chosen_in = |location: fn(&Node) -> (&str, &str)| {
+                chosen.iter().filter(|other| location(other) == location(node)).count()
             };
-            let datacenter = same(|node| (&node.datacenter, ""));
-            let rack = same(|node| (&node.datacenter, &node.rack));
-            let (is_dead, is_learner) = (!live.contains(&node.id.0), !voting.contains(&node.id.0));
+            let same_datacenter_count = count_chosen_in(|node| (&node.datacenter, ""));
+            let same_rack_count = count_chosen_in(|node| (&node.datacenter, &node.rack));
+            let (is_dead, is_learner) = (!live.contains(&node.id.0), !current_voters.contains(&node.id.0));
             // Avoid draining nodes (weight 0): a node must not be the only voter when its own
             // removal is committed.
-            (is_dead, node.weight == 0, datacenter, rack, is_learner, node.id)
+            (is_dead, node.weight == 0, same_datacenter_count, same_rack_count, is_learner, node.id)
         });
         chosen.extend(best);
     }
@@ -54,7 +54,7 @@ fn choose(nodes: &[&Node], voting: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTre
 
 /// Changes the membership of the Raft group. Only the leader's calls have an effect.
 pub(super) struct Voters<'a> {
-    pub(super) own: NodeId,
+    pub(super) local_node: NodeId,
     pub(super) raft: &'a Raft<LogTypes>,
     pub(super) peers: &'a Peers,
 }
@@ -68,22 +68,22 @@ impl Voters<'_> {
     /// Adds new nodes as learners, adjusts the voters, and drops nodes that have left.
     pub(super) async fn maintain(&self, state: &MetaState) -> Result<(), String> {
         let leader = self.raft.metrics().borrow().current_leader;
-        let known: BTreeSet<u64> = self.membership().nodes().map(|(id, _)| *id).collect();
-        self.peers.retain(|node| known.contains(&node.0) || state.addresses.contains_key(&node));
+        let members: BTreeSet<u64> = self.membership().nodes().map(|(id, _)| *id).collect();
+        self.peers.retain(|node| members.contains(&node.0) || state.addresses.contains_key(&node));
         // During bootstrap, the founder is a voter before it appears in the node list.
-        if leader != Some(self.own.0) || state.addresses.is_empty() {
+        if leader != Some(self.local_node.0) || state.addresses.is_empty() {
             return Ok(());
         }
-        for (node, address) in state.addresses.iter().filter(|(node, _)| !known.contains(&node.0)) {
+        for (node, address) in state.addresses.iter().filter(|(node, _)| !members.contains(&node.0)) {
             let added = self.raft.add_learner(node.0, BasicNode::new(&address.peer), false).await;
             added.map_err(|error| error.to_string())?;
         }
         // Past acknowledgements decide only whether a probe is worthwhile.
-        let recently = self.peers.clock.elapsed().saturating_sub(UNRESPONSIVE_TIMEOUT);
-        if !self.is_current(&self.choose(state, &self.live_since(recently))) {
+        let cutoff = self.peers.clock.elapsed().saturating_sub(UNRESPONSIVE_TIMEOUT);
+        if !self.is_current(&self.choose(state, &self.live_since(cutoff))) {
             self.reconfigure(state).await?;
         }
-        let departed = known.into_iter().map(NodeId);
+        let departed = members.into_iter().map(NodeId);
         let departed =
             departed.filter(|node| !state.addresses.contains_key(node) && !self.contains(*node));
         let departed: BTreeSet<u64> = departed.map(|node| node.0).collect();
@@ -135,11 +135,11 @@ impl Voters<'_> {
         let metrics = self.raft.metrics().borrow().clone();
         let applied = metrics.last_applied.map_or(0, |last| last.index);
         let live = metrics.replication.into_iter().flatten().filter(|(id, matched)| {
-            let has_caught_up = matched.is_some_and(|it| it.index + LAG_MAX >= applied);
-            self.peers.contact(NodeId(*id)).acknowledged >= Some(time)
+            let has_caught_up = matched.is_some_and(|log_id| log_id.index + LAG_MAX >= applied);
+            self.peers.contact(NodeId(*id)).acknowledged_at >= Some(time)
                 && (has_caught_up || self.contains(NodeId(*id)))
         });
-        live.map(|(id, _)| id).chain([self.own.0]).collect()
+        live.map(|(id, _)| id).chain([self.local_node.0]).collect()
     }
 
     /// Sends a heartbeat and returns the members that acknowledge it.
@@ -148,7 +148,7 @@ impl Voters<'_> {
         self.raft.trigger().heartbeat().await.map_err(|error| error.to_string())?;
         let is_decided = |node: NodeId| {
             let contact = self.peers.contact(node);
-            node == self.own || contact.acknowledged.max(contact.failed) >= Some(start)
+            node == self.local_node || contact.acknowledged_at.max(contact.failed_at) >= Some(start)
         };
         while !membership.nodes().all(|(id, _)| is_decided(NodeId(*id)))
             && self.peers.clock.elapsed() < start + PROBE_TIMEOUT
@@ -164,8 +164,8 @@ mod tests {
     use super::*;
 
     /// Chooses among nodes that are all live.
-    fn choose_live(nodes: &[&Node], voting: &BTreeSet<u64>) -> BTreeSet<u64> {
-        choose(nodes, voting, &nodes.iter().map(|node| node.id.0).collect())
+    fn choose_live(nodes: &[&Node], current_voters: &BTreeSet<u64>) -> BTreeSet<u64> {
+        choose(nodes, current_voters, &nodes.iter().map(|node| node.id.0).collect())
     }
 
     #[test]
@@ -174,11 +174,11 @@ mod tests {
         let set = |bits: u64| (0..6).filter(|id| bits >> id & 1 == 1).collect::<BTreeSet<u64>>();
         for count in 1..=6 {
             let nodes: Vec<&Node> = nodes.iter().take(count).collect();
-            for voting in (0..64).map(set) {
+            for current_voters in (0..64).map(set) {
                 for live in (1..1 << count).map(set) {
-                    let chosen = choose(&nodes, &voting, &live);
+                    let chosen = choose(&nodes, &current_voters, &live);
                     assert!(2 * chosen.intersection(&live).count() > chosen.len());
-                    assert!(chosen.difference(&voting).all(|id| live.contains(id)));
+                    assert!(chosen.difference(&current_voters).all(|id| live.contains(id)));
                     assert_eq!(
                         choose(&nodes, &chosen, &live),
                         chosen,
@@ -193,15 +193,15 @@ mod tests {
     fn voters_are_odd_in_number_and_spread_over_racks() {
         let node = |id, rack| Node::new(NodeId(id), 100, "east", rack);
         let nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "c")];
-        let of = |count: usize, voting: &[u64]| {
+        let choose_among_first = |count: usize, current_voters: &[u64]| {
             choose_live(
                 &nodes.iter().take(count).collect::<Vec<_>>(),
-                &voting.iter().copied().collect(),
+                &current_voters.iter().copied().collect(),
             )
         };
-        assert_eq!(of(1, &[]), BTreeSet::from([1]));
-        assert_eq!(of(2, &[2]), BTreeSet::from([2]));
-        assert_eq!(of(4, &[1, 2, 3]), BTreeSet::from([1, 3, 4]));
+        assert_eq!(choose_among_first(1, &[]), BTreeSet::from([1]));
+        assert_eq!(choose_among_first(2, &[2]), BTreeSet::from([2]));
+        assert_eq!(choose_among_first(4, &[1, 2, 3]), BTreeSet::from([1, 3, 4]));
     }
 
     #[test]

@@ -100,11 +100,11 @@ impl Queue {
     }
 
     /// Drops messages until `work` is done. Returns `None` if the link was closed first.
-    async fn discard_during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let mut work = pin!(work);
+    async fn discard_during<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
         loop {
             tokio::select! {
-                done = &mut work => return Some(done),
+                output = &mut future => return Some(output),
                 message = self.recv() => drop(message?),
             }
         }
@@ -145,20 +145,20 @@ impl Links {
     pub fn send(&self, to: NodeId, message: Bytes) {
         let links = self.links.read();
         let Some(link) = links.get(&to) else { return };
-        let share = (self.memory_bytes / links.len()).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
+        let queue_bytes_max = (self.memory_bytes / links.len()).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
         let sender = if message.len() <= SMALL_BYTES_MAX { &link.small } else { &link.bulk };
-        sender.send(message, share);
+        sender.send(message, queue_bytes_max);
     }
 
     /// Replaces the set of peers and their addresses. Links whose address is unchanged stay open.
     pub fn set(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
         let mut links = self.links.write();
-        let mut old = std::mem::take(&mut *links);
+        let mut old_links = std::mem::take(&mut *links);
         for (node, address) in addresses.into_iter().filter(|(node, _)| *node != self.from) {
-            let link = match old.remove(&node) {
+            let link = match old_links.remove(&node) {
                 Some(link) if link.address == address => link,
                 _ => {
-                    let [small, bulk] = [false, true].map(|it| self.open(node, &address, it));
+                    let [small, bulk] = [false, true].map(|is_bulk| self.open(node, &address, is_bulk));
                     Link { address, small, bulk }
                 }
             };
@@ -279,8 +279,8 @@ impl http_body::Body for Packets {
             if count == PACKET_COUNT_MAX || packet.len() >= PACKET_BYTES_MAX {
                 break;
             }
-            let Poll::Ready(Some(more)) = queue.poll_recv(context) else { break };
-            message = more;
+            let Poll::Ready(Some(next_message)) = queue.poll_recv(context) else { break };
+            message = next_message;
         }
         let length = packet.len() - 5 + payload.as_ref().map_or(0, Bytes::len);
         packet[1..5].copy_from_slice(&(length as u32).to_be_bytes());

@@ -37,7 +37,7 @@ pub struct Callers {
 }
 
 /// The contents of the files, and the acceptor and client verifier built from them.
-type Loaded = (Vec<u8>, TlsAcceptor, Option<Arc<dyn ClientCertVerifier>>);
+type LoadedConfig = (Vec<u8>, TlsAcceptor, Option<Arc<dyn ClientCertVerifier>>);
 
 /// The reloadable TLS configuration of one listener.
 pub struct Certificates {
@@ -45,7 +45,7 @@ pub struct Certificates {
     key: PathBuf,
     /// The requirements on callers' certificates, or `None` if callers need no certificate.
     callers: Option<Callers>,
-    current: RwLock<Loaded>,
+    current: RwLock<LoadedConfig>,
     /// The number of reloads that found changed files.
     version: AtomicU64,
 }
@@ -84,13 +84,13 @@ impl Certificates {
     /// Reads the files again, and returns true if they have changed. On an error, the previous
     /// configuration remains in use.
     pub fn reload(&self) -> Result<bool> {
-        let new = build_acceptor(&self.certificate, &self.key, self.callers.as_ref())?;
-        let is_new = self.current.read().0 != new.0;
-        if is_new {
-            *self.current.write() = new;
+        let loaded = build_acceptor(&self.certificate, &self.key, self.callers.as_ref())?;
+        let has_changed = self.current.read().0 != loaded.0;
+        if has_changed {
+            *self.current.write() = loaded;
             self.version.fetch_add(1, Ordering::Release);
         }
-        Ok(is_new)
+        Ok(has_changed)
     }
 }
 
@@ -105,29 +105,29 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
 }
 
-fn build_acceptor(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<Loaded> {
+fn build_acceptor(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<LoadedConfig> {
     let invalid = |path: &Path, detail: String| Error::setting(path.display().to_string(), detail);
-    let mut files = read(certificate)?;
-    let chain = parse_certificates(certificate, &files)?;
+    let mut file_contents = read(certificate)?;
+    let chain = parse_certificates(certificate, &file_contents)?;
     let key_bytes = read(key)?;
-    let private = PrivateKeyDer::from_pem_slice(&key_bytes)
+    let private_key = PrivateKeyDer::from_pem_slice(&key_bytes)
         .map_err(|error| invalid(key, format!("cannot read a PEM private key: {error}")))?;
-    files.extend(key_bytes);
+    file_contents.extend(key_bytes);
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| invalid(certificate, error.to_string()))?;
     if let Some(callers) = callers {
-        files.extend(read(&callers.authorities)?);
+        file_contents.extend(read(&callers.authorities)?);
     }
     let verifier = callers.map(Callers::verifier).transpose()?;
     let builder = match verifier.clone() {
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
-    let config = builder.with_single_cert(chain, private);
+    let config = builder.with_single_cert(chain, private_key);
     let mut config = config.map_err(|error| invalid(certificate, error.to_string()))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok((files, TlsAcceptor::from(Arc::new(config)), verifier))
+    Ok((file_contents, TlsAcceptor::from(Arc::new(config)), verifier))
 }
 
 impl Callers {
@@ -195,10 +195,10 @@ impl ClientCertVerifier for NameVerifier {
 }
 
 fn parse_certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
-    let all = CertificateDer::pem_slice_iter(bytes).collect::<std::result::Result<Vec<_>, _>>();
+    let certificates = CertificateDer::pem_slice_iter(bytes).collect::<std::result::Result<Vec<_>, _>>();
     let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
-    match all {
-        Ok(all) if !all.is_empty() => Ok(all),
+    match certificates {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(invalid("the file contains no PEM certificate".to_owned())),
         Err(error) => Err(invalid(format!("cannot parse the PEM certificates: {error}"))),
     }

@@ -75,7 +75,7 @@ pub enum Denial {
 /// The tokens that a node accepts.
 pub struct Tokens {
     path: PathBuf,
-    known: RwLock<HashMap<[u8; 32], Arc<Token>>>,
+    by_hash: RwLock<HashMap<[u8; 32], Arc<Token>>>,
     /// The number of successful reloads.
     version: AtomicU64,
     reloaded: Notify,
@@ -93,11 +93,11 @@ pub fn hash(token: &str) -> String {
 fn parse(path: &Path) -> Result<HashMap<[u8; 32], Arc<Token>>> {
     let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
     let file: TokenFile = crate::base::toml_file::parse(path, &read(path)?)?;
-    let known = file.token.into_iter().map(|token| {
-        let pair = |at: usize| u8::from_str_radix(token.sha256.get(at..at + 2)?, 16).ok();
-        let bytes: Option<Vec<u8>> = (0..32).map(|byte| pair(2 * byte)).collect();
+    let entries = file.token.into_iter().map(|token| {
+        let hex_byte = |offset: usize| u8::from_str_radix(token.sha256.get(offset..offset + 2)?, 16).ok();
+        let bytes: Option<Vec<u8>> = (0..32).map(|byte| hex_byte(2 * byte)).collect();
         let hash =
-            bytes.filter(|_| token.sha256.len() == 64).and_then(|it| <[u8; 32]>::try_from(it).ok());
+            bytes.filter(|_| token.sha256.len() == 64).and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
         let hash = hash.ok_or_else(|| {
             invalid(format!(
                 "the sha256 of token {:?} must be 64 hexadecimal digits; generate it with \
@@ -107,20 +107,20 @@ fn parse(path: &Path) -> Result<HashMap<[u8; 32], Arc<Token>>> {
         })?;
         Ok((hash, Arc::new(token)))
     });
-    known.collect()
+    entries.collect()
 }
 
 impl Tokens {
     /// Loads the token file at `path`.
     pub fn load(path: &Path) -> Result<Tokens> {
-        let known = RwLock::new(parse(path)?);
+        let by_hash = RwLock::new(parse(path)?);
         let (version, reloaded) = (AtomicU64::new(0), Notify::new());
-        Ok(Tokens { path: path.to_owned(), known, version, reloaded })
+        Ok(Tokens { path: path.to_owned(), by_hash, version, reloaded })
     }
 
     /// Reloads the token file. On an error, the previous tokens stay in effect.
     pub fn reload(&self) -> Result<()> {
-        *self.known.write() = parse(&self.path)?;
+        *self.by_hash.write() = parse(&self.path)?;
         self.version.fetch_add(1, Ordering::Release);
         self.reloaded.notify_waiters();
         Ok(())
@@ -134,16 +134,16 @@ impl Tokens {
         right: Right,
         keyspace: Option<&str>,
     ) -> Denial {
-        self.denied(|| self.grant(headers)?.check(right, keyspace)).await
+        self.wait_until_denied(|| self.grant(headers)?.check(right, keyspace)).await
     }
 
     /// Resolves once the token in `headers` is no longer in the file.
     pub async fn removed(&self, headers: &MetadataMap) -> Denial {
-        self.denied(|| self.grant(headers).map(drop)).await
+        self.wait_until_denied(|| self.grant(headers).map(drop)).await
     }
 
     /// Runs `check` now and after every reload, until it fails.
-    async fn denied(&self, check: impl Fn() -> std::result::Result<(), Denial>) -> Denial {
+    async fn wait_until_denied(&self, check: impl Fn() -> std::result::Result<(), Denial>) -> Denial {
         loop {
             // Created before the check, so that a reload in between is not missed.
             let reloaded = self.reloaded.notified();
@@ -167,7 +167,7 @@ impl Tokens {
             header.and_then(|value| value.strip_prefix("Bearer ")).ok_or(Denial::Unknown)?;
         // The lookup is by hash, so its timing reveals nothing about valid tokens.
         let hash: [u8; 32] = Sha256::digest(token.trim().as_bytes()).into();
-        self.known.read().get(&hash).cloned().map(Grant).ok_or(Denial::Unknown)
+        self.by_hash.read().get(&hash).cloned().map(Grant).ok_or(Denial::Unknown)
     }
 }
 
@@ -180,17 +180,17 @@ impl Grant {
         let Grant(token) = self;
         let has_keyspace = match (&token.keyspaces, keyspace) {
             (None, _) => true,
-            (Some(allowed), Some(keyspace)) => allowed.iter().any(|it| it == keyspace),
+            (Some(allowed), Some(keyspace)) => allowed.iter().any(|name| name == keyspace),
             (Some(_), None) => false,
         };
         if token.rights >= right && has_keyspace {
             return Ok(());
         }
         // Truncate the name, which comes from the caller and may have any length.
-        let place =
-            keyspace.map(|it| format!(" in {:?}", format!("{it:.256}"))).unwrap_or_default();
-        let wanted = format!("{}{place}", format!("{right:?}").to_lowercase());
-        Err(Denial::NotAllowed { name: token.name.clone(), wanted })
+        let scope =
+            keyspace.map(|name| format!(" in {:?}", format!("{name:.256}"))).unwrap_or_default();
+        let required = format!("{}{scope}", format!("{right:?}").to_lowercase());
+        Err(Denial::NotAllowed { name: token.name.clone(), wanted: required })
     }
 }
 
@@ -200,13 +200,13 @@ mod tests {
 
     #[test]
     fn token_grants_only_its_listed_permissions() {
-        let line = format!(
+        let contents = format!(
             "[[token]]\nname = 'shop'\nsha256 = '{}'\nrights = 'write'\nkeyspaces = ['orders']\n",
             hash("secret")
         );
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("tokens.toml");
-        std::fs::write(&path, line).unwrap();
+        std::fs::write(&path, contents).unwrap();
         let tokens = Tokens::load(&path).unwrap();
         let mut headers = MetadataMap::new();
         assert_eq!(tokens.grant(&headers).unwrap_err(), Denial::Unknown);

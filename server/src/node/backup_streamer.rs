@@ -69,14 +69,14 @@ impl BackupStreamer {
         let error_slot = sender.clone().try_reserve_owned().expect("a new channel has capacity");
         let streamer = self.clone();
         std::thread::Builder::new().name("treering-backup".to_owned()).spawn(move || {
-            let sent = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 streamer.run(db, is_alone, &sender)
             }));
             streamer.remove_checkpoint();
             // Release the permit before the stream ends, so that a client can start the next backup
             // as soon as it sees the end.
             drop(permit);
-            if let Err(error) = sent
+            if let Err(error) = result
                 .unwrap_or_else(|_| Err(Error::Refused("the backup thread panicked".to_owned())))
             {
                 tracing::warn!(%error, "backup aborted");
@@ -109,7 +109,7 @@ impl BackupStreamer {
             let source = source(std::fs::File::open(&path).map_err(Error::file(&path))?);
             for offset in (0..size.max(1)).step_by(CHUNK_BYTES as usize) {
                 let length = CHUNK_BYTES.min(size - offset) as usize;
-                let bytes = source.read(offset, length).await.map_err(Error::file(&path))?;
+                let bytes = source.read_at(offset, length).await.map_err(Error::file(&path))?;
                 let (file, checksum) = (name.clone(), checksum::extend(0, &bytes));
                 let chunk =
                     BackupResponse { file, offset, bytes: bytes.into(), checksum, total_bytes };
@@ -155,27 +155,27 @@ impl FileReader {
         FileReader::Uring(tokio_uring::fs::File::from_std(file))
     }
 
-    async fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    async fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
-        let (read, bytes) = match self {
+        let (result, bytes) = match self {
             // `read_exact_at` of tokio-uring does not support an empty buffer.
             FileReader::Uring(_) if length == 0 => (Ok(()), bytes),
             FileReader::Uring(file) => file.read_exact_at(bytes, offset).await,
             FileReader::Plain(file) => (file.read_exact_at(&mut bytes, offset), bytes),
         };
-        read.map(|()| bytes)
+        result.map(|()| bytes)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use treering_lsm::{IoChoice, Options};
+    use treering_lsm::{IoBackend, Options};
     use treering_random::Random;
 
     #[tokio::test]
     async fn checkpoint_is_removed_after_completed_and_abandoned_backups() {
-        for io in [IoChoice::Auto, IoChoice::Posix] {
+        for io in [IoBackend::Auto, IoBackend::Posix] {
             let directory = tempfile::tempdir().unwrap();
             let mut options = Options::default();
             options.io = io;
@@ -194,12 +194,12 @@ mod tests {
             assert!(!streamer.directory.exists());
 
             let mut chunks = streamer.start(db, false).unwrap().unwrap();
-            let (mut bytes, mut last) = (0, BackupResponse::default());
+            let (mut bytes, mut last_chunk) = (0, BackupResponse::default());
             while let Some(chunk) = chunks.recv().await {
-                last = chunk.unwrap();
-                bytes += last.bytes.len() as u64;
+                last_chunk = chunk.unwrap();
+                bytes += last_chunk.bytes.len() as u64;
             }
-            assert_eq!((&last.file[..], last.total_bytes), (CURRENT, bytes));
+            assert_eq!((&last_chunk.file[..], last_chunk.total_bytes), (CURRENT, bytes));
             assert!(!streamer.directory.exists());
         }
     }

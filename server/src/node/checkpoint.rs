@@ -39,7 +39,7 @@ pub fn create(db: &Db, directory: &Path, is_alone: bool) -> Result<()> {
     if is_alone {
         return Ok(());
     }
-    mark(directory).map_err(Error::file(directory)).inspect_err(|_| discard(directory))
+    write_marker(directory).map_err(Error::file(directory)).inspect_err(|_| discard(directory))
 }
 
 /// Like [`create`], but builds the checkpoint in `DIRECTORY.partial` and then renames it. A crash
@@ -54,10 +54,10 @@ pub fn create_atomically(db: &Db, directory: &Path, is_alone: bool) -> Result<()
             directory.display()
         )));
     }
-    let mut partial = directory.to_owned();
-    partial.as_mut_os_string().push(".partial");
-    create(db, &partial, is_alone)?;
-    let renamed = std::fs::rename(&partial, directory).inspect_err(|_| discard(&partial));
+    let mut partial_directory = directory.to_owned();
+    partial_directory.as_mut_os_string().push(".partial");
+    create(db, &partial_directory, is_alone)?;
+    let renamed = std::fs::rename(&partial_directory, directory).inspect_err(|_| discard(&partial_directory));
     renamed
         .and_then(|()| File::open(directory.join(".."))?.sync_all())
         .map_err(Error::file(directory))
@@ -68,7 +68,7 @@ fn discard(directory: &Path) {
     let _ = std::fs::remove_dir_all(directory);
 }
 
-fn mark(directory: &Path) -> std::io::Result<()> {
+fn write_marker(directory: &Path) -> std::io::Result<()> {
     let mut file = File::create(directory.join(MARKER_FILE))?;
     file.write_all(MARKER_TEXT.as_bytes())?;
     file.sync_all()?;
@@ -80,8 +80,8 @@ fn mark(directory: &Path) -> std::io::Result<()> {
 /// # Errors
 /// [`Error::Refused`] if the directory contains the marker file.
 pub fn check_unmarked(directory: &Path) -> Result<()> {
-    let mark = directory.join(MARKER_FILE);
-    if !mark.exists() {
+    let marker_path = directory.join(MARKER_FILE);
+    if !marker_path.exists() {
         return Ok(());
     }
     Err(Error::Refused(format!(
@@ -90,6 +90,6 @@ pub fn check_unmarked(directory: &Path) -> Result<()> {
          node from its peers. Only if all other nodes are lost too, delete {} to start from this \
          copy",
         directory.display(),
-        mark.display()
+        marker_path.display()
     )))
 }

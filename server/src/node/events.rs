@@ -33,9 +33,9 @@ pub async fn log_events(meta: Meta, driver: Arc<Driver>, clock: Clock) {
 async fn log_metadata_events(meta: &Meta, node: NodeId, clock: Clock) {
     let mut states = meta.watch();
     // A new node replays the Raft log from before it joined. Do not log those changes as events.
-    let first = states.wait_for(|state| state.cluster.node(node).is_some()).await;
-    let Ok(first) = first.map(|state| Arc::clone(&state)) else { return };
-    let (mut log, events) = MetadataLog::start(node, first, clock.elapsed());
+    let first_state = states.wait_for(|state| state.cluster.node(node).is_some()).await;
+    let Ok(first_state) = first_state.map(|state| Arc::clone(&state)) else { return };
+    let (mut log, events) = MetadataLog::start(node, first_state, clock.elapsed());
     events.iter().for_each(Event::log);
     while states.changed().await.is_ok() {
         let state = Arc::clone(&states.borrow_and_update());
@@ -44,11 +44,11 @@ async fn log_metadata_events(meta: &Meta, node: NodeId, clock: Clock) {
 }
 
 async fn log_health_events(meta: &Meta, driver: Arc<Driver>, clock: Clock) {
-    let (mut log, started) = (HealthLog::default(), clock.elapsed());
+    let (mut log, started_at) = (HealthLog::default(), clock.elapsed());
     // A strong reference would keep the driver's threads alive after the shutdown.
-    let weak = Arc::downgrade(&driver);
+    let weak_driver = Arc::downgrade(&driver);
     drop(driver);
-    while let Some(driver) = weak.upgrade() {
+    while let Some(driver) = weak_driver.upgrade() {
         let meta = meta.clone();
         // The storage engine's health report may have to wait for a manifest write.
         let observing = tokio::task::spawn_blocking(move || {
@@ -56,7 +56,7 @@ async fn log_health_events(meta: &Meta, driver: Arc<Driver>, clock: Clock) {
             (!driver.is_draining()).then_some(health)
         });
         let Ok(Some(health)) = observing.await else { return };
-        log.observe(health, clock.elapsed() - started).iter().for_each(Event::log);
+        log.observe(health, clock.elapsed() - started_at).iter().for_each(Event::log);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -94,12 +94,12 @@ impl MetadataLog {
             "this is node {} of cluster \"{}\" (nodes: {})",
             node.0,
             escape(&state.name),
-            list(cluster.nodes().map(|node| node.id))
+            format_ids(cluster.nodes().map(|node| node.id))
         )];
         let draining = cluster.nodes().filter(|node| node.weight == 0).map(|node| node.id);
         let draining = draining.filter(|node| holds_replicas(cluster, *node)).collect();
         let mut log = MetadataLog { last: state, rebalancing_since: None, draining };
-        log.progress(now, &mut lines);
+        log.rebalancing_changes(now, &mut lines);
         (log, lines.into_iter().map(Event::Info).collect())
     }
 
@@ -108,44 +108,44 @@ impl MetadataLog {
         membership_changes(&old, &self.last, &mut lines);
         self.node_changes(&old, &mut lines);
         keyspace_changes(&old.cluster, &self.last.cluster, &mut lines);
-        self.progress(now, &mut lines);
+        self.rebalancing_changes(now, &mut lines);
         lines.into_iter().map(Event::Info).collect()
     }
 
     /// Reports changes of weight, location and address.
     fn node_changes(&mut self, old: &MetaState, lines: &mut Vec<String>) {
         for node in self.last.cluster.nodes() {
-            let (Some(before), id) = (old.cluster.node(node.id), node.id.0) else { continue };
-            if before.weight != node.weight && node.weight == 0 {
+            let (Some(old_node), id) = (old.cluster.node(node.id), node.id.0) else { continue };
+            if old_node.weight != node.weight && node.weight == 0 {
                 self.draining.insert(node.id);
                 lines.push(format!("node {id} is draining"));
-            } else if before.weight != node.weight {
+            } else if old_node.weight != node.weight {
                 self.draining.remove(&node.id);
-                let (from, to) = (before.weight, node.weight);
+                let (from, to) = (old_node.weight, node.weight);
                 lines.push(format!("node {id} changed its weight from {from} to {to}"));
             }
-            if (&before.datacenter, &before.rack) != (&node.datacenter, &node.rack) {
-                lines.push(format!("node {id} is now in {}", location(node)));
+            if (&old_node.datacenter, &old_node.rack) != (&node.datacenter, &node.rack) {
+                lines.push(format!("node {id} is now in {}", format_location(node)));
             }
             if old.addresses.get(&node.id) != self.last.addresses.get(&node.id) {
-                lines.push(format!("node {id} is now at {}", address(&self.last, node.id)));
+                lines.push(format!("node {id} is now at {}", format_address(&self.last, node.id)));
             }
         }
     }
 
     /// Reports the start and end of rebalancing, and completed drains.
-    fn progress(&mut self, now: Duration, lines: &mut Vec<String>) {
+    fn rebalancing_changes(&mut self, now: Duration, lines: &mut Vec<String>) {
         let cluster = &self.last.cluster;
-        let mut moves_left = cluster.keyspaces().map(|(_, keyspace)| keyspace.moves_left());
+        let mut pending_counts = cluster.keyspaces().map(|(_, keyspace)| keyspace.moves_left());
         match self.rebalancing_since {
             None => {
-                let count: usize = moves_left.sum();
+                let count: usize = pending_counts.sum();
                 if count > 0 {
                     self.rebalancing_since = Some(now);
                     lines.push(format!("rebalancing started (tablets to move: {count})"));
                 }
             }
-            Some(since) if moves_left.all(|count| count == 0) => {
+            Some(since) if pending_counts.all(|count| count == 0) => {
                 self.rebalancing_since = None;
                 let seconds = now.saturating_sub(since).as_secs_f64();
                 lines.push(format!("rebalancing finished after {seconds:.1} s"));
@@ -169,13 +169,13 @@ fn membership_changes(old: &MetaState, new: &MetaState, lines: &mut Vec<String>)
     let removed: Vec<&Node> =
         old.cluster.nodes().filter(|node| new.cluster.node(node.id).is_none()).collect();
     let details = |node: &Node| {
-        format!("at {} in {} with weight {}", address(new, node.id), location(node), node.weight)
+        format!("at {} in {} with weight {}", format_address(new, node.id), format_location(node), node.weight)
     };
-    if let ([node], [dead]) = (&added[..], &removed[..]) {
+    if let ([node], [replaced]) = (&added[..], &removed[..]) {
         return lines.push(format!(
             "node {} replaced node {} {}",
             node.id.0,
-            dead.id.0,
+            replaced.id.0,
             details(node)
         ));
     }
@@ -193,13 +193,13 @@ fn keyspace_changes(old: &Cluster, new: &Cluster, lines: &mut Vec<String>) {
         match old.keyspace(id) {
             Err(_) => lines.push(format!(
                 "keyspace \"{name}\" was created (replication factor: {}, tablets: {})",
-                factor(&settings.factor),
+                format_factor(&settings.factor),
                 keyspace.tablets().count()
             )),
-            Ok(before) if before.settings().factor != settings.factor => lines.push(format!(
+            Ok(old_keyspace) if old_keyspace.settings().factor != settings.factor => lines.push(format!(
                 "keyspace \"{name}\" changed its replication factor from {} to {}",
-                factor(&before.settings().factor),
-                factor(&settings.factor)
+                format_factor(&old_keyspace.settings().factor),
+                format_factor(&settings.factor)
             )),
             Ok(_) => {}
         }
@@ -210,15 +210,15 @@ fn holds_replicas(cluster: &Cluster, node: NodeId) -> bool {
     cluster.keyspaces().any(|(_, keyspace)| keyspace.is_held_by(node))
 }
 
-fn address(state: &MetaState, node: NodeId) -> String {
+fn format_address(state: &MetaState, node: NodeId) -> String {
     escape(state.addresses.get(&node).map_or("", |address| &address.client)).to_string()
 }
 
-fn location(node: &Node) -> String {
+fn format_location(node: &Node) -> String {
     format!("{}/{}", escape(&node.datacenter), escape(&node.rack))
 }
 
-fn factor(factor: &ReplicationFactor) -> String {
+fn format_factor(factor: &ReplicationFactor) -> String {
     match factor {
         ReplicationFactor::Total(count) => count.to_string(),
         ReplicationFactor::PerDatacenter(counts) => {
@@ -228,7 +228,7 @@ fn factor(factor: &ReplicationFactor) -> String {
     }
 }
 
-fn list(nodes: impl IntoIterator<Item = NodeId>) -> String {
+fn format_ids(nodes: impl IntoIterator<Item = NodeId>) -> String {
     nodes.into_iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join(", ")
 }
 
@@ -276,7 +276,7 @@ impl HealthLog {
             events.push(Event::Info(format!("node {} is up", node.0)));
         }
         if new.voters != old.voters {
-            let voters = list(new.voters.iter().copied());
+            let voters = format_ids(new.voters.iter().copied());
             events.push(Event::Info(format!("metadata voters: {voters}")));
         }
         // The storage engine reports a new error on each retry. Log only a change in the kind of
@@ -308,7 +308,7 @@ impl HealthLog {
         Some(Event::Warn(format!(
             "no metadata leader: nodes and keyspaces cannot be changed until a majority of the \
              voters ({}) elects one",
-            list(self.last.voters.iter().copied())
+            format_ids(self.last.voters.iter().copied())
         )))
     }
 
@@ -384,7 +384,7 @@ mod tests {
             let storage = error.map(|error| StorageFault::Background(error.to_owned()));
             log.observe(Health { storage, ..health.clone() }, Duration::ZERO)
         };
-        assert!(matches!(&observe(Some("a\nb"))[..], [Event::Error(it)] if it.ends_with(r"a\nb")));
+        assert!(matches!(&observe(Some("a\nb"))[..], [Event::Error(line)] if line.ends_with(r"a\nb")));
         assert_eq!(observe(Some("another file")), []);
         assert!(matches!(observe(None)[..], [Event::Info(_)]));
     }

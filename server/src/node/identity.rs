@@ -89,10 +89,10 @@ pub async fn identify(
     address: &mut Address,
     dialer: &Dialer,
 ) -> Result<Identity> {
-    let failed = |source| Error::Database { path: settings.data.clone(), source };
+    let database_error = |source| Error::Database { path: settings.data.clone(), source };
     let keyspace =
-        db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default()).map_err(failed)?;
-    let stored = keyspace.get(KEY).map_err(failed)?;
+        db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default()).map_err(database_error)?;
+    let stored = keyspace.get(KEY).map_err(database_error)?;
     let stored = stored.map(|bytes| {
         postcard::from_bytes::<StoredIdentity>(&bytes).map_err(|_| {
             Error::Refused(
@@ -104,13 +104,13 @@ pub async fn identify(
     });
     let save = |stored: &StoredIdentity| {
         let bytes = postcard::to_allocvec(stored).expect("an identity is serializable");
-        keyspace.put_with(KEY, &bytes, &WriteOptions::sync()).map_err(failed)
+        keyspace.put_with(KEY, &bytes, &WriteOptions::sync()).map_err(database_error)
     };
-    let old = keyspace.get(ADDRESS_KEY).map_err(failed)?;
-    let old: Address = old.and_then(|bytes| decode(&bytes)).unwrap_or_default();
-    let has_moved = (&old.peer, &old.client) != (&address.peer, &address.client);
-    address.moves = old.moves + u64::from(has_moved);
-    let save_address = || match has_moved {
+    let old_address = keyspace.get(ADDRESS_KEY).map_err(database_error)?;
+    let old_address: Address = old_address.and_then(|bytes| decode(&bytes)).unwrap_or_default();
+    let has_address_changed = (&old_address.peer, &old_address.client) != (&address.peer, &address.client);
+    address.moves = old_address.moves + u64::from(has_address_changed);
+    let save_address = || match has_address_changed {
         // Persist the address before advertising it. Otherwise a crash could give two different
         // addresses the same version.
         true => keyspace.put_with(ADDRESS_KEY, &encode(address), &WriteOptions::sync()),
@@ -118,13 +118,13 @@ pub async fn identify(
     };
     match stored.transpose()? {
         Some(StoredIdentity::Known(identity)) => {
-            save_address().map_err(failed)?;
+            save_address().map_err(database_error)?;
             Ok(identity)
         }
         None if settings.join.is_empty() => {
             check_can_bootstrap(db, &keyspace, settings)?;
             let identity = Identity { cluster: random_id()?, node: NodeId(1), is_founder: true };
-            save_address().map_err(failed)?;
+            save_address().map_err(database_error)?;
             save(&StoredIdentity::Known(identity))?;
             Ok(identity)
         }
@@ -140,7 +140,7 @@ pub async fn identify(
                 Some(StoredIdentity::Joining { ticket }) => ticket,
                 _ => random_id()?,
             };
-            save_address().map_err(failed)?;
+            save_address().map_err(database_error)?;
             save(&StoredIdentity::Joining { ticket })?;
             let identity = join(ticket, settings, address, dialer).await?;
             save(&StoredIdentity::Known(identity))?;
@@ -182,14 +182,14 @@ fn check_can_bootstrap(db: &Db, identity_keyspace: &Keyspace, settings: &Setting
 pub async fn check_cluster(identity: Identity, settings: &Settings, dialer: &Dialer) -> Result<()> {
     for seed in &settings.join {
         // Unreachable seeds are ignored.
-        if let Ok(other) = hello(dialer, seed, HelloRequest::default()).await
-            && other.cluster != identity.cluster
+        if let Ok(response) = hello(dialer, seed, HelloRequest::default()).await
+            && response.cluster != identity.cluster
         {
             return Err(Error::Refused(format!(
                 "{} belongs to a different cluster than {:?}, the cluster of {seed}; choose an \
                  empty directory with --data, or omit --join",
                 settings.data.display(),
-                other.cluster_name
+                response.cluster_name
             )));
         }
     }
@@ -233,9 +233,9 @@ async fn try_join(change: Bytes, settings: &Settings, dialer: &Dialer) -> Result
     let mut errors = Vec::new();
     for seed in &settings.join {
         let other = match hello(dialer, seed, HelloRequest::default()).await {
-            Ok(other) => other,
-            Err(why) => {
-                errors.push(format!("{seed}: {why}"));
+            Ok(response) => response,
+            Err(reason) => {
+                errors.push(format!("{seed}: {reason}"));
                 continue;
             }
         };
@@ -266,8 +266,8 @@ async fn try_join(change: Bytes, settings: &Settings, dialer: &Dialer) -> Result
                 return Ok(Some(Identity { cluster, node, is_founder: false }));
             }
             Some(Outcome::TooSoon) => return Ok(None),
-            Some(Outcome::Refused(why)) => {
-                return Err(Error::Refused(format!("the cluster rejected this node: {why}")));
+            Some(Outcome::Refused(reason)) => {
+                return Err(Error::Refused(format!("the cluster rejected this node: {reason}")));
             }
             _ => errors.push(format!("{seed}: invalid response")),
         }

@@ -39,14 +39,14 @@ struct Source {
 impl KeyspaceNames {
     /// Creates a cache from the current state. Call [`KeyspaceNames::set`] to update it.
     pub fn new(state: watch::Receiver<Arc<MetaState>>) -> KeyspaceNames {
-        let names = KeyspaceNames::closed(state);
+        let names = KeyspaceNames::new_closed(state);
         names.set(&names.state());
         names.open();
         names
     }
 
     /// Creates a cache that resolves no names until [`KeyspaceNames::open`] is called.
-    pub(crate) fn closed(state: watch::Receiver<Arc<MetaState>>) -> KeyspaceNames {
+    pub(crate) fn new_closed(state: watch::Receiver<Arc<MetaState>>) -> KeyspaceNames {
         let (ids, source) = (RwLock::default(), Mutex::default());
         KeyspaceNames { ids, source, state, updates: watch::Sender::default() }
     }
@@ -83,12 +83,12 @@ impl KeyspaceNames {
         if !source.is_open {
             return;
         }
-        let known = source.cluster.keyspaces().map(|(id, keyspace)| {
+        let by_name = source.cluster.keyspaces().map(|(id, keyspace)| {
             let settings = keyspace.settings();
             (settings.name.clone(), (id, settings.tablets))
         });
-        let known = known.collect();
-        *self.ids.write() = known;
+        let by_name = by_name.collect();
+        *self.ids.write() = by_name;
         self.updates.send_replace(());
     }
 
@@ -110,8 +110,8 @@ impl KeyspaceNames {
         let mut updates = self.updates.subscribe();
         let lookup = async {
             loop {
-                if let Some(found) = self.find(name) {
-                    return Some(found);
+                if let Some(keyspace) = self.find(name) {
+                    return Some(keyspace);
                 }
                 updates.changed().await.ok()?;
             }

@@ -137,7 +137,7 @@ const DEPRECATED_METRIC: &str = "treering_replication_oldest_tablet_not_verified
 pub struct Metrics {
     registry: Registry,
     /// The latency histograms of successful and failed requests, indexed by [`Method`].
-    calls: Vec<[Histogram; 2]>,
+    latencies: Vec<[Histogram; 2]>,
     pipe_direct_reads: Counter,
     clock: Clock,
 }
@@ -151,7 +151,7 @@ impl Metrics {
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(16e-6, 2.0, 20)));
         let histogram =
             |name, outcome| family.get_or_create(&[("method", name), ("outcome", outcome)]).clone();
-        let calls = METHODS.map(|(_, name)| ["ok", "error"].map(|it| histogram(name, it))).to_vec();
+        let latencies = METHODS.map(|(_, name)| ["ok", "error"].map(|outcome| histogram(name, outcome))).to_vec();
         registry.register_with_unit(
             "call",
             "Latency of client requests in seconds, by method and outcome; scans are timed per \
@@ -164,7 +164,7 @@ impl Metrics {
             included in treering_call_seconds";
         registry.register("pipe_direct_reads", help, pipe_direct_reads.clone());
         registry.register_collector(Box::new(ScrapeCollector { driver, meta, clock }));
-        Metrics { registry, calls, pipe_direct_reads, clock }
+        Metrics { registry, latencies, pipe_direct_reads, clock }
     }
 
     /// Returns the start time of a request, to be passed to [`Metrics::end`].
@@ -173,9 +173,9 @@ impl Metrics {
     }
 
     /// Records the latency and outcome of a request that started at `started_at`.
-    pub fn end(&self, method: Method, started: Duration, is_ok: bool) {
-        let latency = self.clock.elapsed().saturating_sub(started);
-        self.calls[method as usize][usize::from(!is_ok)].observe(latency.as_secs_f64());
+    pub fn end(&self, method: Method, started_at: Duration, is_ok: bool) {
+        let latency = self.clock.elapsed().saturating_sub(started_at);
+        self.latencies[method as usize][usize::from(!is_ok)].observe(latency.as_secs_f64());
     }
 
     /// Counts reads on a `Pipe` stream that were served directly from memory.
@@ -210,8 +210,8 @@ fn describe_counter_samples(open_metrics: &str) -> String {
     let mut page = String::with_capacity(open_metrics.len());
     let mut lines = open_metrics.split_inclusive('\n').peekable();
     while let Some(line) = lines.next() {
-        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|it| it.split_once(' '))
-            && let Some(type_line) = lines.next_if(|it| *it == format!("# TYPE {name} counter\n"))
+        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|text| text.split_once(' '))
+            && let Some(type_line) = lines.next_if(|text| *text == format!("# TYPE {name} counter\n"))
         {
             page += type_line;
             page += &format!("# HELP {name}_total {help}# TYPE {name}_total counter\n");
@@ -349,8 +349,8 @@ impl Collector for ScrapeCollector {
             let descriptor = encoder.encode_descriptor(name, help, None, metric.metric_type())?;
             metric.encode(descriptor)?;
         }
-        let own = self.driver.inspect(|node| node.id());
-        let skew_ms = self.driver.clock_skews_ms().get(&own).copied().unwrap_or(0);
+        let node_id = self.driver.inspect(|node| node.id());
+        let skew_ms = self.driver.clock_skews_ms().get(&node_id).copied().unwrap_or(0);
         let help =
             "Seconds by which this node's clock is ahead of the cluster time; negative if behind";
         let skew =
@@ -365,7 +365,7 @@ impl Collector for ScrapeCollector {
             keyspaces.iter().map(|(id, gauges)| (name_of(*id), gauges)).collect();
         let samples = |name: &'static str| {
             keyspaces.iter().filter_map(move |(keyspace, gauges)| {
-                let (_, value) = gauges.iter().find(|(other, _)| *other == name)?;
+                let (_, value) = gauges.iter().find(|(label, _)| *label == name)?;
                 Some(([("keyspace", keyspace.as_str())], *value))
             })
         };
@@ -404,7 +404,7 @@ mod tests {
     #[test]
     fn every_engine_label_is_exported_with_its_type() {
         let kind = |label: &str| {
-            REPLICATION_METRICS.iter().find(|metric| metric.label == label).map(|it| it.kind)
+            REPLICATION_METRICS.iter().find(|metric| metric.label == label).map(|metric| metric.kind)
         };
         let mut label_count = 0;
         for name in ["quorum", "local"] {

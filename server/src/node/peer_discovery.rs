@@ -53,36 +53,36 @@ impl PeerDiscovery {
     /// Like [`PeerDiscovery::exchange_addresses`], and returns the latest epoch among the peers
     /// that respond.
     pub(crate) async fn poll_peers(&self) -> Result<Epoch, Removed> {
-        let known = self.meta.addresses().into_values().map(|address| address.peer);
-        let mut addresses: BTreeSet<String> = known.chain(self.seeds.iter().cloned()).collect();
+        let known_addresses = self.meta.addresses().into_values().map(|address| address.peer);
+        let mut addresses: BTreeSet<String> = known_addresses.chain(self.seeds.iter().cloned()).collect();
         addresses.remove(&self.own);
         let mut requests: JoinSet<_> = addresses
             .into_iter()
             .map(|address| {
-                let (cluster, places) = (self.meta.cluster(), self.meta.gossip_addresses());
-                let request = HelloRequest { cluster, places, node: self.node.0, await_epoch: 0 };
+                let (cluster, gossip) = (self.meta.cluster(), self.meta.gossip_addresses());
+                let request = HelloRequest { cluster, places: gossip, node: self.node.0, await_epoch: 0 };
                 let dialer = self.dialer.clone();
                 async move { hello(&dialer, &address, request).await }
             })
             .collect();
-        let (mut newest, mut epochs) = (Epoch(0), JoinSet::new());
+        let (mut newest_epoch, mut epochs) = (Epoch(0), JoinSet::new());
         while let Some(response) = requests.join_next().await {
             // Ignore unreachable addresses: another peer may know the node's current one.
-            if let Ok(Ok(mut other)) = response
-                && other.cluster == self.meta.cluster()
+            if let Ok(Ok(mut hello_response)) = response
+                && hello_response.cluster == self.meta.cluster()
             {
-                if other.was_removed {
+                if hello_response.was_removed {
                     return Err(Removed);
                 }
-                self.meta.merge_gossip(std::mem::take(&mut other.places));
+                self.meta.merge_gossip(std::mem::take(&mut hello_response.places));
                 let meta = self.meta.clone();
-                epochs.spawn(async move { meta.epoch_of(&other).await });
+                epochs.spawn(async move { meta.epoch_of(&hello_response).await });
             }
         }
         while let Some(epoch) = epochs.join_next().await {
-            newest = newest.max(epoch.ok().flatten().unwrap_or_default());
+            newest_epoch = newest_epoch.max(epoch.ok().flatten().unwrap_or_default());
         }
-        Ok(newest)
+        Ok(newest_epoch)
     }
 
     /// Exchanges addresses every second while there is no leader. Returns only if this node has

@@ -1,7 +1,7 @@
 //! Admission control for the calls outside the `Kv` service: administration, health and reflection.
 
 use crate::admission::Admission;
-use crate::base::gate::Permit;
+use crate::base::semaphore::Permit;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::Next;
@@ -24,15 +24,15 @@ pub(super) async fn admit(admission: Arc<Admission>, request: Request, next: Nex
         admission.count_rejection("open calls");
         return Status::resource_exhausted("too many calls are open; retry later").into_http();
     };
-    next.run(request).await.map(|body| Body::new(Admitted { body, _slot: slot }))
+    next.run(request).await.map(|body| Body::new(AdmittedBody { body, _slot: slot }))
 }
 
-struct Admitted {
+struct AdmittedBody {
     body: Body,
     _slot: Permit,
 }
 
-impl http_body::Body for Admitted {
+impl http_body::Body for AdmittedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

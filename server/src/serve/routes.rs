@@ -97,7 +97,7 @@ fn is_grpc(headers: &HeaderMap) -> bool {
     let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let media_type = value.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
     let accepted = ["application/grpc", "application/grpc+proto"];
-    accepted.iter().any(|it| media_type.eq_ignore_ascii_case(it))
+    accepted.iter().any(|accepted_type| media_type.eq_ignore_ascii_case(accepted_type))
 }
 
 async fn unknown_path(request: Request) -> Response {
@@ -112,7 +112,7 @@ fn readiness(health: HealthReporter) -> MethodRouter {
     let service = Arc::new(HealthService::from_health_reporter(health));
     get(move || async move {
         let checked = service.check(tonic::Request::new(HealthCheckRequest::default())).await;
-        match checked.is_ok_and(|it| it.get_ref().status() == ServingStatus::Serving) {
+        match checked.is_ok_and(|response| response.get_ref().status() == ServingStatus::Serving) {
             true => (StatusCode::OK, "ready\n"),
             false => (StatusCode::SERVICE_UNAVAILABLE, "not ready\n"),
         }
@@ -124,8 +124,8 @@ fn metrics_page(metrics: Arc<Metrics>, tokens: Option<Arc<Tokens>>) -> MethodRou
     get(move |request: Request| async move {
         let (request, _) = request.into_parts();
         let headers = MetadataMap::from_headers(request.headers);
-        let allow = |tokens: &Arc<Tokens>| tokens.grant(&headers)?.check(Right::Read, None);
-        if let Some(Err(denial)) = tokens.as_ref().map(allow) {
+        let authorize = |tokens: &Arc<Tokens>| tokens.grant(&headers)?.check(Right::Read, None);
+        if let Some(Err(denial)) = tokens.as_ref().map(authorize) {
             return Err((StatusCode::UNAUTHORIZED, format!("{denial}\n")));
         }
         let query = request.uri.query().unwrap_or_default();

@@ -97,23 +97,23 @@ impl StateSync {
     pub(super) async fn catch_up(
         &self,
         discovery: &PeerDiscovery,
-        mut newest: Epoch,
+        mut newest_epoch: Epoch,
     ) -> Result<(), Removed> {
         let log_epoch = self.meta.state().cluster.epoch();
         let epoch = || self.driver.inspect(|node| node.cluster().epoch());
-        while timeout(PEER_POLL_INTERVAL, poll_until(|| epoch() >= newest.max(log_epoch)))
+        while timeout(PEER_POLL_INTERVAL, poll_until(|| epoch() >= newest_epoch.max(log_epoch)))
             .await
             .is_err()
         {
             tracing::warn!(
                 epoch = epoch().0,
-                wanted = newest.max(log_epoch).0,
+                wanted = newest_epoch.max(log_epoch).0,
                 "not serving yet: waiting for the current cluster metadata"
             );
-            newest = newest.min(discovery.poll_peers().await?);
+            newest_epoch = newest_epoch.min(discovery.poll_peers().await?);
         }
-        let started = poll_until(|| self.driver.inspect(|node| node.is_ready()));
-        if timeout(ENGINE_START_TIMEOUT, started).await.is_err() {
+        let engines_ready = poll_until(|| self.driver.inspect(|node| node.is_ready()));
+        if timeout(ENGINE_START_TIMEOUT, engines_ready).await.is_err() {
             tracing::warn!("some keyspaces cannot read their local state and reject requests");
         }
         self.names.set_cluster(&self.driver.inspect(|node| node.cluster().clone()));

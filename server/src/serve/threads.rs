@@ -29,29 +29,29 @@ struct ThreadSetup {
 pub(super) struct Threads {
     pub(super) runtimes: Vec<Handle>,
     setup_senders: Vec<oneshot::Sender<ThreadSetup>>,
-    pub(super) clients: Vec<SocketSender>,
-    pub(super) peers: Vec<SocketSender>,
+    pub(super) client_senders: Vec<SocketSender>,
+    pub(super) peer_senders: Vec<SocketSender>,
     exit_receivers: Vec<oneshot::Receiver<()>>,
 }
 
 impl Threads {
     pub(super) fn start(count: usize) -> Result<Threads> {
-        let (runtimes, setup_senders, clients) = (Vec::new(), Vec::new(), Vec::new());
+        let (runtimes, setup_senders, client_senders) = (Vec::new(), Vec::new(), Vec::new());
         let mut threads = Threads {
             runtimes,
             setup_senders,
-            clients,
-            peers: Vec::new(),
+            client_senders,
+            peer_senders: Vec::new(),
             exit_receivers: Vec::new(),
         };
-        let failed = |error: std::io::Error| {
+        let spawn_error = |error: std::io::Error| {
             Error::Refused(format!("cannot spawn a serving thread: {error}"))
         };
         for number in 0..count {
             let (setup_sender, setup_receiver) = oneshot::channel::<ThreadSetup>();
             let (exit_sender, exit_receiver) = oneshot::channel();
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(failed)?;
+            let runtime = runtime.map_err(spawn_error)?;
             threads.runtimes.push(runtime.handle().clone());
             let serve = move || {
                 runtime.block_on(async move {
@@ -68,7 +68,7 @@ impl Threads {
                     let _ = reply.send((clients, peers));
                     let [client_routes, peer_routes] = services;
                     let plan = admission.plan;
-                    let for_clients = server()
+                    let client_server = server()
                         // Streams that wait for admission must not exhaust the flow-control window
                         // of their connection.
                         .initial_connection_window_size(
@@ -85,7 +85,7 @@ impl Threads {
                     let clients = ReceiverStream::new(client_connections).filter_map(admit);
                     let peers = ReceiverStream::new(peer_connections);
                     tokio::join!(
-                        serve_connections(for_clients, client_routes, clients, shutdown.clone()),
+                        serve_connections(client_server, client_routes, clients, shutdown.clone()),
                         serve_connections(server(), peer_routes, peers, shutdown),
                     );
                 });
@@ -94,7 +94,7 @@ impl Threads {
             std::thread::Builder::new()
                 .name(format!("treering-{number}"))
                 .spawn(serve)
-                .map_err(failed)?;
+                .map_err(spawn_error)?;
             threads.setup_senders.push(setup_sender);
             threads.exit_receivers.push(exit_receiver);
         }
@@ -122,22 +122,22 @@ impl Threads {
             let (clients, peers) = reply_receiver
                 .recv()
                 .map_err(|_| Error::Refused("a serving thread exited during startup".to_owned()))?;
-            self.clients.push(clients);
-            self.peers.push(peers);
+            self.client_senders.push(clients);
+            self.peer_senders.push(peers);
         }
         Ok(())
     }
 
     /// Waits up to 2 s for the threads to send their last responses and exit.
     pub(super) async fn join(self) {
-        drop((self.clients, self.peers));
-        let all = async {
+        drop((self.client_senders, self.peer_senders));
+        let all_exited = async {
             for exit_receiver in self.exit_receivers {
                 let _ = exit_receiver.await;
             }
         };
         // Open streams never end on their own, so the wait needs a timeout.
-        let _ = tokio::time::timeout(Duration::from_secs(2), all).await;
+        let _ = tokio::time::timeout(Duration::from_secs(2), all_exited).await;
     }
 }
 
@@ -159,7 +159,7 @@ async fn serve_connections<C: AsyncRead + AsyncWrite + Connected + Unpin + Send 
     mut shutdown: watch::Receiver<bool>,
 ) {
     let signal = async move {
-        let _ = shutdown.wait_for(|is_ending| *is_ending).await;
+        let _ = shutdown.wait_for(|is_shutting_down| *is_shutting_down).await;
     };
     let served = server.add_routes(routes).serve_with_incoming_shutdown(connections, signal);
     if let Err(error) = served.await {

@@ -5,7 +5,7 @@
 
 mod until_revoked;
 
-use super::response::{denied, error, status};
+use super::response::{denial_error, new_error, to_status};
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::admin_client::AdminClient;
@@ -71,15 +71,15 @@ pub struct AdminService {
     pub is_for_nodes: bool,
 }
 
-fn invalid(message: impl Into<String>) -> Status {
-    status(error(Code::InvalidArgument, ErrorReason::Invalid, message))
+fn invalid_argument(message: impl Into<String>) -> Status {
+    to_status(new_error(Code::InvalidArgument, ErrorReason::Invalid, message))
 }
 
 fn store_failed(cause: impl ToString) -> Status {
-    status(error(Code::FailedPrecondition, ErrorReason::StoreFailed, cause.to_string()))
+    to_status(new_error(Code::FailedPrecondition, ErrorReason::StoreFailed, cause.to_string()))
 }
 
-fn factor(
+fn parse_factor(
     replicas: u32,
     datacenters: HashMap<String, u32>,
 ) -> Result<Option<ReplicationFactor>, Status> {
@@ -89,10 +89,10 @@ fn factor(
         (0, true) => Ok(None),
         (replicas, true) => Ok(Some(ReplicationFactor::Total(count(replicas)))),
         (0, false) => {
-            let each = datacenters.into_iter().map(|(name, replicas)| (name, count(replicas)));
-            Ok(Some(ReplicationFactor::PerDatacenter(each.collect())))
+            let per_datacenter = datacenters.into_iter().map(|(name, replicas)| (name, count(replicas)));
+            Ok(Some(ReplicationFactor::PerDatacenter(per_datacenter.collect())))
         }
-        _ => Err(invalid(
+        _ => Err(invalid_argument(
             "specify either a total replica count or a count for each datacenter, not both",
         )),
     }
@@ -107,8 +107,8 @@ impl AdminService {
             ));
         }
         let Some(tokens) = &self.tokens else { return Ok(()) };
-        let allowed = tokens.grant(request.metadata()).and_then(|it| it.check(right, None));
-        allowed.map_err(|denial| status(denied(&denial)))
+        let allowed = tokens.grant(request.metadata()).and_then(|grant| grant.check(right, None));
+        allowed.map_err(|denial| to_status(denial_error(&denial)))
     }
 
     /// Returns a future that resolves to the error for the caller once it loses `right`.
@@ -120,7 +120,7 @@ impl AdminService {
         let (tokens, headers) = (self.tokens.clone(), request.metadata().clone());
         async move {
             let Some(tokens) = tokens else { return std::future::pending().await };
-            status(denied(&tokens.revoked(&headers, right, None).await))
+            to_status(denial_error(&tokens.revoked(&headers, right, None).await))
         }
     }
 
@@ -133,21 +133,21 @@ impl AdminService {
         };
         match changing.await {
             Ok(_) => Ok(()),
-            Err(refused @ MetaError::Refused(_)) => {
+            Err(cause @ MetaError::Refused(_)) => {
                 let error =
-                    error(Code::FailedPrecondition, ErrorReason::Invalid, refused.to_string());
-                Err(status(error))
+                    new_error(Code::FailedPrecondition, ErrorReason::Invalid, cause.to_string());
+                Err(to_status(error))
             }
-            Err(failed @ MetaError::NoLeader) => {
-                let error = error(Code::Unavailable, ErrorReason::Unavailable, failed.to_string());
-                Err(status(error))
+            Err(cause @ MetaError::NoLeader) => {
+                let error = new_error(Code::Unavailable, ErrorReason::Unavailable, cause.to_string());
+                Err(to_status(error))
             }
         }
     }
 
-    fn keyspace(&self, name: &str) -> Result<treering_replication::base::ids::KeyspaceId, Status> {
-        self.meta.state().cluster.find_keyspace(name).map_err(|unknown| {
-            status(error(Code::NotFound, ErrorReason::NoSuchKeyspace, unknown.to_string()))
+    fn find_keyspace(&self, name: &str) -> Result<treering_replication::base::ids::KeyspaceId, Status> {
+        self.meta.state().cluster.find_keyspace(name).map_err(|cause| {
+            to_status(new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, cause.to_string()))
         })
     }
 
@@ -156,7 +156,7 @@ impl AdminService {
         let state = self.meta.state();
         let stats = self.driver.store().db().stats();
         let fault = StorageFault::of(&self.driver.store().db().health());
-        let trouble = fault.map(|fault| fault.to_string()).unwrap_or_default();
+        let fault_message = fault.map(|fault| fault.to_string()).unwrap_or_default();
         let gauges = self.driver.inspect(|node| node.gauges());
         let gauges = gauges.into_iter().flat_map(|(id, gauges)| {
             let name = state.cluster.keyspace(id).map(|keyspace| keyspace.settings().name.clone());
@@ -170,8 +170,8 @@ impl AdminService {
         NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: self.clock.elapsed().as_secs(),
-            bytes: stats.keyspaces.iter().flat_map(|it| &it.levels).map(|level| level.bytes).sum(),
-            trouble,
+            bytes: stats.keyspaces.iter().flat_map(|keyspace| &keyspace.levels).map(|level| level.bytes).sum(),
+            trouble: fault_message,
             gauges: gauges.collect(),
             ..self.status_from_metadata(&state, self.node)
         }
@@ -181,14 +181,14 @@ impl AdminService {
     fn status_from_metadata(&self, state: &MetaState, id: NodeId) -> NodeStatus {
         let address = state.addresses.get(&id).cloned().unwrap_or_default();
         let (_, voters) = self.meta.leader_and_voters();
-        let known = state.cluster.node(id);
+        let node_info = state.cluster.node(id);
         NodeStatus {
             id: id.0,
             address: address.client,
             peer_address: address.peer,
-            datacenter: known.map(|node| node.datacenter.clone()).unwrap_or_default(),
-            rack: known.map(|node| node.rack.clone()).unwrap_or_default(),
-            weight: known.map_or(0, |node| node.weight),
+            datacenter: node_info.map(|node| node.datacenter.clone()).unwrap_or_default(),
+            rack: node_info.map(|node| node.rack.clone()).unwrap_or_default(),
+            weight: node_info.map_or(0, |node| node.weight),
             is_voter: voters.contains(&id),
             ..NodeStatus::default()
         }
@@ -199,16 +199,16 @@ impl AdminService {
     async fn local_status_with_roots(&self, with_roots: bool) -> NodeStatus {
         let service = self.clone();
         // Reading the storage engine's statistics can block on a manifest write.
-        let own = tokio::task::spawn_blocking(move || service.local_status()).await;
-        let mut status = own.unwrap_or_default();
+        let local_status = tokio::task::spawn_blocking(move || service.local_status()).await;
+        let mut status = local_status.unwrap_or_default();
         if with_roots {
             let (state, store) = (self.meta.state(), Arc::clone(self.driver.store()));
             let reading = tokio::task::spawn_blocking(move || {
-                let of = |(id, keyspace): (KeyspaceId, &Keyspace)| {
+                let read_roots = |(id, keyspace): (KeyspaceId, &Keyspace)| {
                     let by_tablet = roots(&*store, id, keyspace.settings().tablets).ok()?;
                     Some(Roots { keyspace: keyspace.settings().name.clone(), by_tablet })
                 };
-                state.cluster.keyspaces().filter_map(of).collect()
+                state.cluster.keyspaces().filter_map(read_roots).collect()
             });
             status.roots = reading.await.unwrap_or_default();
         }
@@ -248,18 +248,18 @@ impl AdminService {
         let requests: Vec<_> = requests.collect();
         response.nodes.push(self.local_status_with_roots(with_roots).await);
         for (id, task) in requests {
-            let known = self.status_from_metadata(&state, id);
+            let from_metadata = self.status_from_metadata(&state, id);
             let reported = task.await.ok().flatten();
             let is_down = reported.is_none() || down.contains(&id);
-            let is_voter = known.is_voter;
-            response.nodes.push(NodeStatus { is_down, is_voter, ..reported.unwrap_or(known) });
+            let is_voter = from_metadata.is_voter;
+            response.nodes.push(NodeStatus { is_down, is_voter, ..reported.unwrap_or(from_metadata) });
         }
         self.set_clock_skews(&mut response.nodes);
         response.nodes.sort_by_key(|node| node.id);
         response.keyspaces = state
             .cluster
             .keyspaces()
-            .map(|(id, it)| keyspace_status(it, self.moves.time_left(self.clock.elapsed(), id)))
+            .map(|(id, keyspace)| keyspace_status(keyspace, self.moves.time_left(self.clock.elapsed(), id)))
             .collect();
         Ok(response)
     }
@@ -293,8 +293,8 @@ fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> Keyspace
     let settings = keyspace.settings();
     let (replicas, datacenters) = match &settings.factor {
         ReplicationFactor::Total(replicas) => (u32::from(*replicas), HashMap::new()),
-        ReplicationFactor::PerDatacenter(each) => {
-            (0, each.iter().map(|(name, count)| (name.clone(), u32::from(*count))).collect())
+        ReplicationFactor::PerDatacenter(per_datacenter) => {
+            (0, per_datacenter.iter().map(|(name, count)| (name.clone(), u32::from(*count))).collect())
         }
     };
     let tablets = keyspace.tablets().map(|(_, tablet)| {
@@ -314,7 +314,7 @@ fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> Keyspace
         last_writer_wins: settings.conflict == Conflict::LastWriterWins,
         tablets: tablets.collect(),
         moves_left: keyspace.moves_left() as u32,
-        moves_left_s: time_left.map(|left| left.as_secs_f64().ceil() as u64),
+        moves_left_s: time_left.map(|duration| duration.as_secs_f64().ceil() as u64),
     }
 }
 
@@ -339,22 +339,22 @@ impl Admin for AdminService {
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let request = request.into_inner();
-        let node_count = self.meta.state().cluster.nodes().filter(|it| it.weight > 0).count();
+        let node_count = self.meta.state().cluster.nodes().filter(|node| node.weight > 0).count();
         let mut settings = default_settings(&request.name, (node_count as u16).clamp(1, 3));
-        if let Some(factor) = factor(request.replicas, request.datacenters)? {
+        if let Some(factor) = parse_factor(request.replicas, request.datacenters)? {
             settings.factor = factor;
         }
         if !request.engine.is_empty() {
             if treering_replication::node::create_engine(&request.engine).is_none() {
                 let engine = request.engine;
                 let message = format!("unknown replication engine {engine:?}; use quorum or local");
-                return Err(invalid(message));
+                return Err(invalid_argument(message));
             }
             settings.engine = request.engine;
         }
         if request.tablets > 0 {
             settings.tablets =
-                Tablets::new(request.tablets).map_err(|error| invalid(error.to_string()))?;
+                Tablets::new(request.tablets).map_err(|error| invalid_argument(error.to_string()))?;
         }
         if request.last_writer_wins {
             settings.conflict = Conflict::LastWriterWins;
@@ -368,7 +368,7 @@ impl Admin for AdminService {
         request: Request<DropKeyspaceRequest>,
     ) -> Result<Response<DropKeyspaceResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
-        let keyspace = self.keyspace(&request.get_ref().name)?;
+        let keyspace = self.find_keyspace(&request.get_ref().name)?;
         self.change(Command::DropKeyspace(keyspace)).await?;
         Ok(Response::new(DropKeyspaceResponse {}))
     }
@@ -379,9 +379,9 @@ impl Admin for AdminService {
     ) -> Result<Response<SetFactorResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let request = request.into_inner();
-        let keyspace = self.keyspace(&request.name)?;
-        let factor = factor(request.replicas, request.datacenters)?;
-        let factor = factor.ok_or_else(|| invalid("the replication factor must be at least 1"))?;
+        let keyspace = self.find_keyspace(&request.name)?;
+        let factor = parse_factor(request.replicas, request.datacenters)?;
+        let factor = factor.ok_or_else(|| invalid_argument("the replication factor must be at least 1"))?;
         self.change(Command::SetFactor { keyspace, factor }).await?;
         Ok(Response::new(SetFactorResponse {}))
     }
@@ -395,8 +395,8 @@ impl Admin for AdminService {
         let id = NodeId(request.id);
         let state = self.meta.state();
         let Some(mut node) = state.cluster.node(id).cloned() else {
-            let unknown = treering_replication::Error::NoSuchNode { node: id };
-            return Err(status(error(Code::NotFound, ErrorReason::Invalid, unknown.to_string())));
+            let cause = treering_replication::Error::NoSuchNode { node: id };
+            return Err(to_status(new_error(Code::NotFound, ErrorReason::Invalid, cause.to_string())));
         };
         node.weight = request.weight.unwrap_or(node.weight);
         node.datacenter = request.datacenter.unwrap_or(node.datacenter);
@@ -432,10 +432,10 @@ impl Admin for AdminService {
         let name = request.into_inner().name;
         let is_valid = !name.is_empty()
             && name.len() <= 100
-            && name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it))
+            && name.chars().all(|character| character.is_ascii_alphanumeric() || "-_.".contains(character))
             && !name.starts_with('.');
         if !is_valid {
-            return Err(invalid(format!(
+            return Err(invalid_argument(format!(
                 "invalid checkpoint name {name:?}; use 1 to 100 ASCII letters, digits, '-', '_' or \
                  '.', and do not start with '.'"
             )));
@@ -465,9 +465,9 @@ impl Admin for AdminService {
             self.mover.start(db, self.meta.state().is_alone(self.node)).map_err(store_failed)?;
         let chunks = chunks.ok_or_else(|| {
             let message = "another backup of this node is in progress; retry when it has finished";
-            status(error(Code::ResourceExhausted, ErrorReason::Overloaded, message))
+            to_status(new_error(Code::ResourceExhausted, ErrorReason::Overloaded, message))
         })?;
-        let chunks = ReceiverStream::new(chunks).map(|it| it.map_err(store_failed));
+        let chunks = ReceiverStream::new(chunks).map(|chunk| chunk.map_err(store_failed));
         let revoked = self.revoked(&request, Right::Admin);
         Ok(Response::new(Box::pin(UntilRevoked::new(chunks, revoked))))
     }

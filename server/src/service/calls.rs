@@ -4,14 +4,14 @@
 //! the length prefix, and does not report when a response has been sent. These routes reserve
 //! memory for both the request and the response.
 
-use super::framing::{self, MessageReader, Next};
-use super::kv::{CallState, KvService, WAIT_MAX};
+use super::framing::{self, MessageReader, ReadItem};
+use super::kv::{CallState, KvService, ADMISSION_WAIT_MAX};
 use super::outbox::Outbox;
 use super::pipe::PIPE_PATH;
-use super::response::{denied, overloaded, status};
+use super::response::{denial_error, reject_overloaded, to_status};
 use super::{operation, request, scan};
 use crate::admission::{Admission, ResponseMemory};
-use crate::base::gate::{Permit, attach};
+use crate::base::semaphore::{Permit, attach_guard};
 use crate::base::wire::v1::kv_server::{Kv, SERVICE_NAME};
 use crate::base::wire::v1::{Error, ScanRequest};
 use axum::Router;
@@ -88,9 +88,9 @@ impl KvService {
     ) -> Result<(Permit, Arc<ResponseMemory>), Status> {
         let admission = self.admission();
         let slot = admission.calls.try_acquire(bytes + Admission::header_bytes(&head.headers));
-        let slot = slot.ok_or_else(|| status(overloaded(admission, "open calls")))?;
-        let responses = head.extensions.get().cloned();
-        Ok((slot, responses.unwrap_or_else(|| admission.new_responses())))
+        let slot = slot.ok_or_else(|| to_status(reject_overloaded(admission, "open calls")))?;
+        let response_memory = head.extensions.get().cloned();
+        Ok((slot, response_memory.unwrap_or_else(|| admission.new_response_memory())))
     }
 
     async fn receive<T: Message + Default>(
@@ -99,30 +99,30 @@ impl KvService {
         check: Check,
     ) -> Result<Received<T>, Status> {
         let (head, body) = request.into_parts();
-        let (slot, responses) = self.open_call(&head, CALL_BYTES)?;
+        let (slot, response_memory) = self.open_call(&head, CALL_BYTES)?;
         let headers = MetadataMap::from_headers(head.headers);
         let mut reader = MessageReader::new(body, SMALL_BYTES_MAX);
         let (mut permit, mut waited) = (None, Duration::ZERO);
-        let wrong_count = || Status::internal("this call requires exactly one request message");
+        let wrong_message_count = || Status::internal("this call requires exactly one request message");
         let message = match reader.next_with_timeout().await? {
-            Next::End => return Err(wrong_count()),
-            Next::Burst(burst) if framing::messages(&burst).count() > 1 => {
-                return Err(wrong_count());
+            ReadItem::End => return Err(wrong_message_count()),
+            ReadItem::Burst(burst) if framing::messages(&burst).count() > 1 => {
+                return Err(wrong_message_count());
             }
-            Next::Burst(burst) => burst.slice(framing::PREFIX_BYTES..),
-            Next::Large(bytes) => {
+            ReadItem::Burst(burst) => burst.slice(framing::PREFIX_BYTES..),
+            ReadItem::Large(bytes) => {
                 let reserved;
                 (reserved, waited) = Box::pin(self.reserve_message(bytes, &headers)).await?;
                 permit = Some(reserved);
                 reader.read_large(bytes).await?.into()
             }
         };
-        if !matches!(reader.next_with_timeout().await?, Next::End) {
-            return Err(wrong_count());
+        if !matches!(reader.next_with_timeout().await?, ReadItem::End) {
+            return Err(wrong_message_count());
         }
-        check(&message).map_err(status)?;
+        check(&message).map_err(to_status)?;
         let message = T::decode(message).map_err(|error| Status::internal(error.to_string()))?;
-        let state = Arc::new(CallState::new(responses, request::deadline(&headers), waited));
+        let state = Arc::new(CallState::new(response_memory, request::parse_grpc_timeout(&headers), waited));
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(&state));
         let request = Request::from_parts(headers, extensions, message);
@@ -137,19 +137,19 @@ impl KvService {
     ) -> Result<(Permit, Duration), Status> {
         // A caller without a valid token must not be able to occupy the pool.
         if let Some(tokens) = &self.tokens {
-            tokens.grant(headers).map_err(|denial| status(denied(&denial)))?;
+            tokens.grant(headers).map_err(|denial| to_status(denial_error(&denial)))?;
         }
         let admission = self.admission();
         if bytes > admission.plan.request_bytes_max {
-            return Err(status(operation::too_large(bytes, admission.plan.request_bytes_max)));
+            return Err(to_status(operation::too_large_error(bytes, admission.plan.request_bytes_max)));
         }
         let pool = admission.client_messages.for_size(bytes);
         if let Some(permit) = pool.try_acquire(bytes) {
             return Ok((permit, Duration::ZERO));
         }
-        let rejected = || status(overloaded(admission, "request memory"));
-        let _waiting = admission.start_waiting(bytes).ok_or_else(rejected)?;
-        let max_wait = request::deadline(headers).map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 2));
+        let rejected = || to_status(reject_overloaded(admission, "request memory"));
+        let _waiting = admission.reserve_for_waiting(bytes).ok_or_else(rejected)?;
+        let max_wait = request::parse_grpc_timeout(headers).map_or(ADMISSION_WAIT_MAX, |timeout| ADMISSION_WAIT_MAX.min(timeout / 2));
         let started_at = self.clock.elapsed();
         let permit = tokio::time::timeout(max_wait, pool.acquire(bytes)).await;
         Ok((permit.map_err(|_| rejected())?, self.clock.elapsed() - started_at))
@@ -165,12 +165,12 @@ impl KvService {
             // A long-running scan must not hold memory from the message pool, which writes need.
             // Charge its key bounds to the call instead.
             let bounds = self.admission().calls.try_acquire(request.get_ref().encoded_len());
-            slot.merge(bounds.ok_or_else(|| status(overloaded(self.admission(), "open calls")))?);
+            slot.merge(bounds.ok_or_else(|| to_status(reject_overloaded(self.admission(), "open calls")))?);
         }
-        let (scanner, expiry) = self.open_scan(request).await?;
+        let (scanner, abort_conditions) = self.open_scan(request).await?;
         let (outbox, response) =
-            Outbox::open(Arc::clone(&state.responses), scan::UNSENT_BYTES_MAX, slot);
-        tokio::spawn(scanner.send_to_outbox(expiry, outbox));
+            Outbox::open(Arc::clone(&state.response_memory), scan::UNSENT_BYTES_MAX, slot);
+        tokio::spawn(scanner.send_to_outbox(abort_conditions, outbox));
         Ok(response)
     }
 }
@@ -182,9 +182,9 @@ fn respond<U: Message>(
     slot: Permit,
 ) -> http::Response<Body> {
     let mut encoded = Vec::new();
-    framing::put(&mut encoded, response.get_ref());
+    framing::put_message(&mut encoded, response.get_ref());
     let guard = (state.take_reservation(encoded.len()), slot);
-    let body = UnaryBody { message: Some(attach(encoded, guard)), is_done: false };
+    let body = UnaryBody { message: Some(attach_guard(encoded, guard)), is_done: false };
     framing::response(Body::new(body))
 }
 

@@ -47,7 +47,7 @@ pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
 }
 
 /// Appends `message` and its prefix to `bytes`.
-pub(super) fn put(bytes: &mut Vec<u8>, message: &impl Message) {
+pub(super) fn put_message(bytes: &mut Vec<u8>, message: &impl Message) {
     let length = message.encoded_len();
     bytes.reserve(PREFIX_BYTES + length);
     bytes.extend_from_slice(&prefix(length));
@@ -67,7 +67,7 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// The next part of a stream.
-pub(super) enum Next {
+pub(super) enum ReadItem {
     /// One or more small messages. Iterate over them with [`messages`].
     Burst(Bytes),
     /// A message of this length, for which no memory has been allocated. The caller must continue
@@ -80,9 +80,9 @@ pub(super) enum Next {
 pub(super) struct MessageReader<B> {
     /// `None` once the body has ended or failed.
     body: Option<B>,
-    bytes: BytesMut,
+    buffer: BytesMut,
     /// The error that ended the body, if any.
-    failure: Option<Status>,
+    error: Option<Status>,
     small_bytes_max: usize,
     message_bytes_max: usize,
 }
@@ -91,8 +91,8 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
     /// Creates a reader that reports messages of more than `small_bytes_max` as
     /// [`ReadItem::Large`].
     pub(super) fn new(body: B, small_bytes_max: usize) -> MessageReader<B> {
-        let (bytes, message_bytes_max) = (BytesMut::new(), MESSAGE_BYTES_MAX);
-        MessageReader { body: Some(body), bytes, failure: None, small_bytes_max, message_bytes_max }
+        let (buffer, message_bytes_max) = (BytesMut::new(), MESSAGE_BYTES_MAX);
+        MessageReader { body: Some(body), buffer, error: None, small_bytes_max, message_bytes_max }
     }
 
     /// Replaces the limit on the length of a message.
@@ -101,42 +101,42 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
     }
 
     /// Waits for the next message. An error is returned after all messages that precede it.
-    pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Next, Status>> {
+    pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<ReadItem, Status>> {
         loop {
             let length = self.front_length()?;
             if let Some(length) = length.filter(|it| *it > self.small_bytes_max) {
-                self.bytes.advance(PREFIX_BYTES);
-                return Poll::Ready(Ok(Next::Large(length)));
+                self.buffer.advance(PREFIX_BYTES);
+                return Poll::Ready(Ok(ReadItem::Large(length)));
             }
-            let is_complete = length.is_some_and(|it| PREFIX_BYTES + it <= self.bytes.len());
-            if is_complete && self.bytes.len() >= BURST_BYTES {
+            let is_complete = length.is_some_and(|it| PREFIX_BYTES + it <= self.buffer.len());
+            if is_complete && self.buffer.len() >= BURST_BYTES {
                 break;
             }
             match self.poll_data(context) {
-                Poll::Ready(Some(data)) => self.bytes.extend_from_slice(&data),
+                Poll::Ready(Some(data)) => self.buffer.extend_from_slice(&data),
                 _ if is_complete => break,
                 Poll::Pending => {
-                    if self.bytes.is_empty() {
+                    if self.buffer.is_empty() {
                         // An idle stream keeps no buffer.
-                        self.bytes = BytesMut::new();
+                        self.buffer = BytesMut::new();
                     }
                     return Poll::Pending;
                 }
-                Poll::Ready(None) if self.bytes.is_empty() && self.failure.is_none() => {
-                    return Poll::Ready(Ok(Next::End));
+                Poll::Ready(None) if self.buffer.is_empty() && self.error.is_none() => {
+                    return Poll::Ready(Ok(ReadItem::End));
                 }
-                Poll::Ready(None) => return Poll::Ready(Err(self.truncated())),
+                Poll::Ready(None) => return Poll::Ready(Err(self.truncation_error())),
             }
         }
-        let burst = messages(&self.bytes).take_while(|it| it.len() <= self.small_bytes_max);
+        let burst = messages(&self.buffer).take_while(|it| it.len() <= self.small_bytes_max);
         let length = burst.take(BURST_COUNT_MAX).map(|it| PREFIX_BYTES + it.len()).sum();
-        Poll::Ready(Ok(Next::Burst(self.bytes.split_to(length).freeze())))
+        Poll::Ready(Ok(ReadItem::Burst(self.buffer.split_to(length).freeze())))
     }
 
     /// Like [`MessageReader::poll_next`], but fails after [`PROGRESS_TIMEOUT`].
-    pub(super) async fn next_with_timeout(&mut self) -> Result<Next, Status> {
-        let next = tokio::time::timeout(PROGRESS_TIMEOUT, poll_fn(|it| self.poll_next(it)));
-        next.await.unwrap_or_else(|_| Err(too_slow()))
+    pub(super) async fn next_with_timeout(&mut self) -> Result<ReadItem, Status> {
+        let next = tokio::time::timeout(PROGRESS_TIMEOUT, poll_fn(|context| self.poll_next(context)));
+        next.await.unwrap_or_else(|_| Err(too_slow_error()))
     }
 
     /// Reads the message reported by [`ReadItem::Large`] into a separate buffer.
@@ -150,35 +150,35 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
     }
 
     /// Consumes `length` bytes and returns the first `output_length` of them.
-    async fn consume(&mut self, length: usize, kept_length: usize) -> Result<Vec<u8>, Status> {
-        let mut kept = Vec::with_capacity(kept_length);
+    async fn consume(&mut self, length: usize, output_length: usize) -> Result<Vec<u8>, Status> {
+        let mut output = Vec::with_capacity(output_length);
         let mut remaining = length;
-        let mut data = std::mem::take(&mut self.bytes).freeze();
+        let mut data = std::mem::take(&mut self.buffer).freeze();
         while remaining > 0 {
-            let goal = remaining.saturating_sub(PROGRESS_BYTES);
+            let remaining_target = remaining.saturating_sub(PROGRESS_BYTES);
             let step = poll_fn(|context| {
-                while remaining > goal {
+                while remaining > remaining_target {
                     if data.is_empty() {
-                        data = ready!(self.poll_data(context)).ok_or_else(|| self.truncated())?;
+                        data = ready!(self.poll_data(context)).ok_or_else(|| self.truncation_error())?;
                     }
                     let part = data.split_to(data.len().min(remaining));
-                    kept.extend_from_slice(&part[..part.len().min(kept_length - kept.len())]);
+                    output.extend_from_slice(&part[..part.len().min(output_length - output.len())]);
                     remaining -= part.len();
                 }
                 Poll::Ready(Ok(()))
             });
             tokio::time::timeout(PROGRESS_TIMEOUT, step)
                 .await
-                .unwrap_or_else(|_| Err(too_slow()))?;
+                .unwrap_or_else(|_| Err(too_slow_error()))?;
         }
-        self.bytes.extend_from_slice(&data);
-        Ok(kept)
+        self.buffer.extend_from_slice(&data);
+        Ok(output)
     }
 
     /// Checks the prefix of the first buffered message and returns its length.
     #[inline]
     fn front_length(&self) -> Result<Option<usize>, Status> {
-        let Some([compressed, length @ ..]) = self.bytes.first_chunk::<PREFIX_BYTES>() else {
+        let Some([compressed, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
         match (compressed, u32::from_be_bytes(*length) as usize, self.message_bytes_max) {
@@ -196,20 +196,20 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         match ready!(Pin::new(body).poll_frame(context)) {
             Some(Ok(frame)) => return Poll::Ready(Some(frame.into_data().unwrap_or_default())),
-            Some(Err(error)) => self.failure = Some(Status::cancelled(error.to_string())),
+            Some(Err(error)) => self.error = Some(Status::cancelled(error.to_string())),
             None => {}
         }
         self.body = None;
         Poll::Ready(None)
     }
 
-    fn truncated(&mut self) -> Status {
-        let failure = self.failure.take();
-        failure.unwrap_or_else(|| Status::internal("the stream ends in the middle of a message"))
+    fn truncation_error(&mut self) -> Status {
+        let error = self.error.take();
+        error.unwrap_or_else(|| Status::internal("the stream ends in the middle of a message"))
     }
 }
 
-fn too_slow() -> Status {
+fn too_slow_error() -> Status {
     Status::deadline_exceeded(format!(
         "the request arrived too slowly: the minimum is {} KiB in {} s",
         PROGRESS_BYTES >> 10,
@@ -250,9 +250,9 @@ mod tests {
     async fn all_messages_arrive_for_any_chunking_and_trailing_error() {
         let lengths = (0..600).map(|number| number % 7).chain([2 * BURST_BYTES, 0, 3]);
         let sent: Vec<Vec<u8>> = lengths.map(|length| vec![length as u8; length]).collect();
-        let whole: Vec<u8> =
+        let encoded: Vec<u8> =
             sent.iter().flat_map(|it| [&prefix(it.len())[..], it].concat()).collect();
-        let ends: [(&[u8], Code); 7] = [
+        let endings: [(&[u8], Code); 7] = [
             (&prefix(2000), Code::Internal),
             (&[], Code::Ok),
             (&[0, 0], Code::Internal),
@@ -262,22 +262,22 @@ mod tests {
             (b"GET /", Code::Internal),
         ];
         for ((end, expected), size) in
-            ends.into_iter().flat_map(|it| [3, 1000, usize::MAX].map(|size| (it, size)))
+            endings.into_iter().flat_map(|it| [3, 1000, usize::MAX].map(|size| (it, size)))
         {
             let mut reader =
-                MessageReader::new(ChunkedBody([&whole, end].concat().into(), size, false), 1000);
+                MessageReader::new(ChunkedBody([&encoded, end].concat().into(), size, false), 1000);
             let mut received = Vec::new();
             let code = loop {
                 match reader.next_with_timeout().await {
-                    Ok(Next::Burst(burst)) => {
+                    Ok(ReadItem::Burst(burst)) => {
                         assert!((1..=BURST_COUNT_MAX).contains(&messages(&burst).count()));
                         received.extend(messages(&burst).map(<[u8]>::to_vec));
                     }
-                    Ok(Next::Large(length)) => match reader.read_large(length).await {
+                    Ok(ReadItem::Large(length)) => match reader.read_large(length).await {
                         Ok(message) => received.push(message),
                         Err(status) => break status.code(),
                     },
-                    Ok(Next::End) => break Code::Ok,
+                    Ok(ReadItem::End) => break Code::Ok,
                     Err(status) => break status.code(),
                 }
             };

@@ -128,28 +128,28 @@ impl GetEncoder {
         let mut writer = SliceWriter(&mut self.bytes[self.end..]);
         let remaining = writer.0.len();
         let prefix = writer.take();
-        let found = writer.begin(2);
+        let get_response_field = writer.begin_field(2);
         // `replicas` = 1, followed by the tag of `time`.
         *writer.take() = [3 << 3 | VARINT, 1, 5 << 3 | FIXED_64];
         *writer.take() = time.0.to_le_bytes();
         if let Some(value) = value {
-            let (sibling, bytes) = (writer.begin(1), writer.begin(1));
+            let (sibling_field, value_field) = (writer.begin_field(1), writer.begin_field(1));
             writer.put(value);
-            writer.end(bytes);
+            writer.end_field(value_field);
             writer.number(2, time.millis());
             writer.number(3, expires.unwrap_or(0));
-            writer.end(sibling);
+            writer.end_field(sibling_field);
         }
         // The causal context, in the same encoding as `response::encode_context`.
-        let context_field = writer.begin(2);
+        let context_field = writer.begin_field(2);
         writer.varint(context.len() as u64);
         writer.put(context);
         *writer.take() = [(operation != OperationId::NONE).into()];
         if operation != OperationId::NONE {
             writer.varint(operation.0);
         }
-        writer.end(context_field);
-        writer.end(found);
+        writer.end_field(context_field);
+        writer.end_field(get_response_field);
         writer.number(1, id);
         let length = remaining - writer.0.len();
         *prefix = framing::prefix(length - framing::PREFIX_BYTES);
@@ -193,9 +193,9 @@ impl<'a> SliceWriter<'a> {
     }
 
     #[inline(always)]
-    fn put(&mut self, bytes: &[u8]) {
-        let (front, rest) = std::mem::take(&mut self.0).split_at_mut(bytes.len());
-        front.copy_from_slice(bytes);
+    fn put(&mut self, value_field: &[u8]) {
+        let (front, rest) = std::mem::take(&mut self.0).split_at_mut(value_field.len());
+        front.copy_from_slice(value_field);
         self.0 = rest;
     }
 
@@ -218,14 +218,14 @@ impl<'a> SliceWriter<'a> {
     }
 
     #[inline(always)]
-    fn begin(&mut self, field: u8) -> OpenField<'a> {
+    fn begin_field(&mut self, field: u8) -> OpenField<'a> {
         let [tag, length @ ..] = self.take::<3>();
         *tag = field << 3 | DELIMITED;
         OpenField { length, remaining: self.0.len() }
     }
 
     #[inline(always)]
-    fn end(&self, field: OpenField<'_>) {
+    fn end_field(&self, field: OpenField<'_>) {
         *field.length = two_byte_varint(field.remaining - self.0.len());
     }
 
@@ -258,7 +258,7 @@ mod tests {
     /// Returns true if the parser accepts `message`, and asserts that the result then matches
     /// prost's.
     fn parses_like_prost(message: &[u8]) -> bool {
-        let parsed = PipeGet::parse(message).filter(|it| str::from_utf8(it.keyspace).is_ok());
+        let parsed = PipeGet::parse(message).filter(|get| str::from_utf8(get.keyspace).is_ok());
         let Some(PipeGet { id, keyspace, get }) = parsed else { return false };
         let request = PipeRequest::decode(message).unwrap();
         let Some(Operation::Get(expected)) = request.operation else { panic!("{message:?}") };
@@ -278,11 +278,11 @@ mod tests {
             let message = PipeRequest { id, operation: Some(Operation::Get(get)) }.encode_to_vec();
             assert!(parses_like_prost(&message));
             assert!(!parses_like_prost(&message.repeat(2)));
-            for at in 0..message.len() {
-                assert!(!parses_like_prost(&message[..at]));
+            for offset in 0..message.len() {
+                assert!(!parses_like_prost(&message[..offset]));
                 let mut changed = message.clone();
                 for byte in 0..=u8::MAX {
-                    changed[at] = byte;
+                    changed[offset] = byte;
                     parses_like_prost(&changed);
                 }
             }
@@ -292,9 +292,9 @@ mod tests {
     #[test]
     fn keyspace_comparison_checks_every_byte() {
         let get = PipeGet::parse(&[2 << 3 | DELIMITED, 3, 2 << 3 | DELIMITED, 1, b'k']).unwrap();
-        let name = |length, odd| (0..length).map(|at| b'a' + u8::from(at == odd)).collect();
+        let name = |length, differing_index| (0..length).map(|index| b'a' + u8::from(index == differing_index)).collect();
         let names: Vec<Vec<u8>> =
-            (0..12).flat_map(|length| (0..=length).map(move |odd| name(length, odd))).collect();
+            (0..12).flat_map(|length| (0..=length).map(move |differing_index| name(length, differing_index))).collect();
         for (one, other) in names.iter().flat_map(|one| names.iter().map(move |it| (one, it))) {
             let [first, second] = [one, other].map(|keyspace| PipeGet { keyspace, ..get });
             assert_eq!(first.has_same_keyspace(&second), one == other);
@@ -317,7 +317,7 @@ mod tests {
             (0..3).for_each(|_| bytes.put(number, &view));
             let bytes = bytes.finish();
             let responses: Vec<_> = framing::messages(&bytes).map(PipeResponse::decode).collect();
-            let outcome = Some(Outcome::Found(response::from_view(&view)));
+            let outcome = Some(Outcome::Found(response::direct_get_response(&view)));
             assert_eq!(responses, vec![Ok(PipeResponse { id: number, outcome }); 3]);
         }
     }

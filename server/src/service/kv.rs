@@ -6,7 +6,7 @@
 use super::operation::{DeferredProcessing, OperationExt, Timing, check_count};
 use super::peer::header_u64;
 use super::request;
-use super::response::{self, error, overloaded, status};
+use super::response::{self, new_error, reject_overloaded, to_status};
 use crate::admission::{Admission, Cost, Reservation, ResponseMemory};
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
@@ -42,13 +42,13 @@ use treering_replication::version::{OperationId, RecordView};
 const MULTI_GET_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
 /// The longest that a unary call waits for admission. It also waits no more than half of its
 /// timeout.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
+pub(super) const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Errors quote at most this many characters of a keyspace name.
 const QUOTED_NAME_LENGTH_MAX: usize = 256;
 
 /// The timing and the response memory of a unary call.
 pub(super) struct CallState {
-    pub(super) responses: Arc<ResponseMemory>,
+    pub(super) response_memory: Arc<ResponseMemory>,
     /// The call's `grpc-timeout`.
     pub(super) timeout: Option<Duration>,
     /// How long the call has waited for memory for its message.
@@ -58,22 +58,22 @@ pub(super) struct CallState {
 
 impl CallState {
     pub(super) fn new(
-        responses: Arc<ResponseMemory>,
+        response_memory: Arc<ResponseMemory>,
         timeout: Option<Duration>,
         waited: Duration,
     ) -> CallState {
-        CallState { responses, timeout, waited, reserved: Mutex::new(None) }
+        CallState { response_memory, timeout, waited, reserved: Mutex::new(None) }
     }
 
     /// Returns the reservation for a response of `bytes`.
     pub(super) fn take_reservation(&self, bytes: usize) -> Reservation {
-        self.reserved.lock().take().unwrap_or_else(|| self.responses.reserve(bytes))
+        self.reserved.lock().take().unwrap_or_else(|| self.response_memory.reserve(bytes))
     }
 
     /// Returns how much longer an operation with this timeout option may wait for admission.
     fn max_wait(&self, timeout_ms: u32) -> Duration {
         let timeout = Duration::from_millis(request::timeout_ms(timeout_ms, self.timeout).into());
-        WAIT_MAX.min(timeout / 2).saturating_sub(self.waited)
+        ADMISSION_WAIT_MAX.min(timeout / 2).saturating_sub(self.waited)
     }
 
     /// Returns the timing of an operation that has waited `waited` for the in-flight window.
@@ -87,24 +87,24 @@ impl CallState {
     /// would exceed `bytes_max`, or if no memory is available.
     fn reserve_result(
         &self,
-        found: GetResponse,
+        response: GetResponse,
         bytes_max: usize,
         admission: &Admission,
     ) -> Result<GetResponse, Error> {
-        let (bytes, mut reserved) = (found.encoded_len(), self.reserved.lock());
+        let (bytes, mut reserved) = (response.encoded_len(), self.reserved.lock());
         if reserved.as_ref().map_or(0, Reservation::bytes) + bytes > bytes_max {
             return Err(match bytes_max {
                 MULTI_GET_BYTES_MAX => multi_get_too_large(),
-                _ => response::too_many_siblings(bytes),
+                _ => response::too_many_siblings_error(bytes),
             });
         }
-        let more = self.responses.try_reserve(bytes);
-        let more = more.ok_or_else(|| overloaded(admission, "unsent responses"))?;
+        let reservation = self.response_memory.try_reserve(bytes);
+        let reservation = reservation.ok_or_else(|| reject_overloaded(admission, "unsent responses"))?;
         match &mut *reserved {
-            Some(reserved) => reserved.merge(more),
-            none => *none = Some(more),
+            Some(reserved) => reserved.merge(reservation),
+            empty => *empty = Some(reservation),
         }
-        Ok(found)
+        Ok(response)
     }
 }
 
@@ -153,7 +153,7 @@ impl KvService {
         }
         let message =
             "this node belongs to a different cluster; refresh the routing table from another node";
-        Err(status(error(Code::FailedPrecondition, ErrorReason::OtherCluster, message)))
+        Err(to_status(new_error(Code::FailedPrecondition, ErrorReason::OtherCluster, message)))
     }
 
     /// Checks that the caller has `right` in the request's keyspace, and unwraps the request.
@@ -167,26 +167,26 @@ impl KvService {
         if let Some(tokens) = &self.tokens {
             let keyspace = keyspace_name(keyspace(request.get_ref()));
             let grant = tokens.grant(request.metadata());
-            let allowed = grant.and_then(|it| it.check(right, Some(keyspace)));
-            allowed.map_err(|denial| status(response::denied(&denial)))?;
+            let allowed = grant.and_then(|grant| grant.check(right, Some(keyspace)));
+            allowed.map_err(|denial| to_status(response::denial_error(&denial)))?;
         }
         // The state is missing if the call did not come through `KvService::routes`.
         let call = request.extensions().get().cloned().unwrap_or_else(|| {
-            let timeout = request::deadline(request.metadata());
-            Arc::new(CallState::new(self.admission().new_responses(), timeout, Duration::ZERO))
+            let timeout = request::parse_grpc_timeout(request.metadata());
+            Arc::new(CallState::new(self.admission().new_response_memory(), timeout, Duration::ZERO))
         });
         Ok((request.into_inner(), call))
     }
 
-    pub(super) async fn keyspace(&self, name: &str) -> Result<(KeyspaceId, Tablets), Error> {
-        if let Some(found) = self.names.find(name) {
-            return Ok(found);
+    pub(super) async fn resolve_keyspace(&self, name: &str) -> Result<(KeyspaceId, Tablets), Error> {
+        if let Some(keyspace) = self.names.find(name) {
+            return Ok(keyspace);
         }
         let was_open = self.names.is_open();
         self.names.await_name(name).await.ok_or_else(|| {
             if !was_open || self.names.state().id == 0 {
                 let message = "this node is catching up with the cluster; try another node";
-                let error = error(Code::Unavailable, ErrorReason::Unavailable, message);
+                let error = new_error(Code::Unavailable, ErrorReason::Unavailable, message);
                 return Error { retry_after_ms: 200, ..error };
             }
             let name: String = name.chars().take(QUOTED_NAME_LENGTH_MAX).collect();
@@ -194,7 +194,7 @@ impl KvService {
                 "keyspace {name:?} does not exist; check the name, or run `treering keyspace \
                  create`"
             );
-            error(Code::NotFound, ErrorReason::NoSuchKeyspace, message)
+            new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, message)
         })
     }
 
@@ -208,10 +208,10 @@ impl KvService {
         let started_at = self.metrics.begin();
         let level = request::read_level(request.options)?;
         let get = std::iter::once(Get { key: &request.key, sort: &request.sort, level });
-        let mut found = None;
-        let on_result = |_, view: &RecordView<'_>| found = Some(response::from_view(view));
+        let mut response = None;
+        let on_result = |_, view: &RecordView<'_>| response = Some(response::direct_get_response(view));
         self.driver.read_directly(self.direct_read_keyspace(&request.keyspace)?, get, on_result);
-        found.inspect(|_| self.metrics.end(Method::Get, started_at, true))
+        response.inspect(|_| self.metrics.end(Method::Get, started_at, true))
     }
 
     /// Admits and executes one operation. `convert` runs as soon as the result exists.
@@ -225,11 +225,11 @@ impl KvService {
         let started_at = self.metrics.begin();
         let executing = async {
             let cost = self.cost(&operation)?;
-            let (keyspace, _) = self.keyspace(operation.keyspace()).await?;
+            let (keyspace, _) = self.resolve_keyspace(operation.keyspace()).await?;
             let timeout_ms = operation.timeout_ms();
             let (permit, waited) = self.admit(cost, call.max_wait(timeout_ms)).await?;
             if self.driver.is_draining() {
-                return Err(draining());
+                return Err(draining_error());
             }
             let request = self.build_request(operation, call.timing(timeout_ms, waited))?;
             let (sender, result) = oneshot::channel();
@@ -240,8 +240,8 @@ impl KvService {
             }
             // The node may shut down before it responds.
             result.await.unwrap_or_else(|_| match method {
-                Method::Get => Err(draining()),
-                _ => Err(response::request_error(&RequestError::Unknown {
+                Method::Get => Err(draining_error()),
+                _ => Err(response::from_request_error(&RequestError::Unknown {
                     operation: OperationId::NONE,
                     acknowledged: 0,
                 })),
@@ -249,7 +249,7 @@ impl KvService {
         };
         let result = executing.await;
         self.metrics.end(method, started_at, result.is_ok());
-        result.map(Response::new).map_err(status)
+        result.map(Response::new).map_err(to_status)
     }
 
     /// Returns a function that converts the result of a read and reserves memory for it.
@@ -259,7 +259,7 @@ impl KvService {
         bytes_max: usize,
     ) -> impl FnOnce(engine::Response) -> Result<GetResponse, Error> + Send + 'static {
         let (call, admission) = (Arc::clone(call), Arc::clone(self.admission()));
-        move |response| call.reserve_result(response::get(response)?, bytes_max, &admission)
+        move |response| call.reserve_result(response::into_get_response(response)?, bytes_max, &admission)
     }
 }
 
@@ -269,47 +269,47 @@ fn multi_get_too_large() -> Error {
          call",
         MULTI_GET_BYTES_MAX >> 20
     );
-    let error = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
+    let error = new_error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
     Error { retry_after_ms: 1, ..error }
 }
 
 /// Returns the error for a request that arrives while the node is shutting down.
-pub(super) fn draining() -> Error {
+pub(super) fn draining_error() -> Error {
     let message = "the node is shutting down; retry on another node";
-    let error = error(Code::Unavailable, ErrorReason::Draining, message);
+    let error = new_error(Code::Unavailable, ErrorReason::Draining, message);
     Error { retry_after_ms: 1, ..error }
 }
 
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let (request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
-        if let Some(found) = self.get_directly(&request) {
-            return Ok(Response::new(found));
+        let (request, call) = self.authorize(request, Right::Read, |message| &message.keyspace)?;
+        if let Some(response) = self.get_directly(&request) {
+            return Ok(Response::new(response));
         }
         self.execute(Operation::Get(request), &call, self.read_converter(&call, MESSAGE_BYTES_MAX))
             .await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteResponse>, Status> {
-        let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
-        self.execute(Operation::Put(request), &call, response::write).await
+        let (request, call) = self.authorize(request, Right::Write, |message| &message.keyspace)?;
+        self.execute(Operation::Put(request), &call, response::into_write_response).await
     }
 
     async fn delete(
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<WriteResponse>, Status> {
-        let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
-        self.execute(Operation::Delete(request), &call, response::write).await
+        let (request, call) = self.authorize(request, Right::Write, |message| &message.keyspace)?;
+        self.execute(Operation::Delete(request), &call, response::into_write_response).await
     }
 
     async fn write(
         &self,
         request: Request<WriteRequest>,
     ) -> Result<Response<WriteResponse>, Status> {
-        let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
-        self.execute(Operation::Write(request), &call, response::write).await
+        let (request, call) = self.authorize(request, Right::Write, |message| &message.keyspace)?;
+        self.execute(Operation::Write(request), &call, response::into_write_response).await
     }
 
     async fn multi_get(
@@ -318,18 +318,18 @@ impl Kv for KvService {
     ) -> Result<Response<MultiGetResponse>, Status> {
         let (request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
         let started_at = self.metrics.begin();
-        check_count(request.keys.len(), "keys").map_err(status)?;
-        let (keyspace, _) = self.keyspace(&request.keyspace).await.map_err(status)?;
+        check_count(request.keys.len(), "keys").map_err(to_status)?;
+        let (keyspace, _) = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
         if self.driver.is_draining() {
-            return Err(status(draining()));
+            return Err(to_status(draining_error()));
         }
         let mut direct = vec![None; request.keys.len()];
         if let Some(level) = request::read_level(request.options) {
             let gets = request.keys.iter().map(|it| Get { key: &it.key, sort: &it.sort, level });
             self.driver.read_directly(keyspace, gets, |index, view| {
-                let found = response::from_view(view);
+                let get_response = response::direct_get_response(view);
                 direct[index] =
-                    Some(call.reserve_result(found, MULTI_GET_BYTES_MAX, self.admission()));
+                    Some(call.reserve_result(get_response, MULTI_GET_BYTES_MAX, self.admission()));
             });
         }
         // Queue as many of the remaining keys as the in-flight window allows before stepping the
@@ -367,9 +367,9 @@ impl Kv for KvService {
         let mut outcomes = Vec::with_capacity(receivers.len());
         for response in receivers {
             let outcome = match response.await {
-                Ok(Ok(found)) => outcome::Outcome::Found(found),
+                Ok(Ok(get_response)) => outcome::Outcome::Found(get_response),
                 Ok(Err(error)) => outcome::Outcome::Error(error),
-                Err(_) => outcome::Outcome::Error(draining()),
+                Err(_) => outcome::Outcome::Error(draining_error()),
             };
             outcomes.push(Outcome { outcome: Some(outcome) });
         }
@@ -383,9 +383,9 @@ impl Kv for KvService {
         &self,
         request: Request<ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        let (scanner, expiry) = self.open_scan(request).await?;
+        let (scanner, abort_conditions) = self.open_scan(request).await?;
         let (sender, pages) = mpsc::channel(1);
-        tokio::spawn(scanner.send_to_channel(expiry, sender));
+        tokio::spawn(scanner.send_to_channel(abort_conditions, sender));
         Ok(Response::new(ReceiverStream::new(pages)))
     }
 
@@ -393,8 +393,8 @@ impl Kv for KvService {
         &self,
         request: Request<RouteRequest>,
     ) -> Result<Response<RouteResponse>, Status> {
-        let (request, _) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
-        let (id, _) = self.keyspace(&request.keyspace).await.map_err(status)?;
+        let (request, _) = self.authorize(request, Right::Read, |message| &message.keyspace)?;
+        let (id, _) = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
         let state = self.names.state();
         let addresses = state.addresses.iter();
         let addresses = addresses.map(|(node, address)| (node.0, address.client.clone())).collect();

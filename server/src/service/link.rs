@@ -4,9 +4,9 @@
 //! the replication layer has dropped the packet's messages. A slow replica thus applies
 //! backpressure to its coordinators.
 
-use super::framing::{self, MessageReader, Next};
+use super::framing::{self, MessageReader, ReadItem};
 use super::peer::PeerService;
-use crate::base::gate::attach;
+use crate::base::semaphore::attach_guard;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::Packet;
 use crate::net::links::LINK_PATH;
@@ -24,14 +24,14 @@ const SMALL_BYTES_MAX: usize = 4 << 10;
 /// A packet is dropped if no memory becomes available within this time, and its messages are
 /// retransmitted. Waiting longer could deadlock, because the memory may be held by messages that
 /// wait for a later packet on the same link.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl PeerService {
     /// Returns the route of the `Link` call.
     pub(crate) fn link_route(self) -> Router {
         let link = move |request: http::Request<Body>| async move {
-            let ended = self.receive_packets(request).await.err();
-            ended.unwrap_or(Status::ok("")).into_http::<Body>()
+            let error = self.receive_packets(request).await.err();
+            error.unwrap_or(Status::ok("")).into_http::<Body>()
         };
         Router::new().route(LINK_PATH, axum::routing::post(link))
     }
@@ -48,14 +48,14 @@ impl PeerService {
             MessageReader::new(body, SMALL_BYTES_MAX).with_limit(2 * MESSAGE_BYTES_MAX);
         loop {
             match poll_fn(|context| reader.poll_next(context)).await? {
-                Next::End => return Ok(()),
-                Next::Burst(burst) => {
+                ReadItem::End => return Ok(()),
+                ReadItem::Burst(burst) => {
                     framing::messages(&burst).try_for_each(|it| deliver(burst.slice_ref(it)))?;
                 }
-                Next::Large(bytes) => {
+                ReadItem::Large(bytes) => {
                     let pool = self.driver.admission().peer_messages.for_size(bytes);
-                    match tokio::time::timeout(WAIT_MAX, pool.acquire(bytes)).await {
-                        Ok(permit) => deliver(attach(reader.read_large(bytes).await?, permit))?,
+                    match tokio::time::timeout(MEMORY_WAIT_MAX, pool.acquire(bytes)).await {
+                        Ok(permit) => deliver(attach_guard(reader.read_large(bytes).await?, permit))?,
                         Err(_) => drop(reader.skip_large(bytes).await?),
                     }
                 }

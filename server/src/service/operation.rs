@@ -6,9 +6,9 @@
 
 use super::kv::KvService;
 use super::request;
-use super::response::{error, overloaded};
+use super::response::{new_error, reject_overloaded};
 use crate::admission::Cost;
-use crate::base::gate::Permit;
+use crate::base::semaphore::Permit;
 use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::{Error, ErrorReason, WriteOptions};
 use crate::driver::Driver;
@@ -66,7 +66,7 @@ pub(super) fn check_count(count: usize, noun: &str) -> Result<(), Error> {
         return Ok(());
     }
     let message = format!("the request has {count} {noun}; the limit is {ENTRY_COUNT_MAX}");
-    Err(error(Code::InvalidArgument, ErrorReason::Invalid, message))
+    Err(new_error(Code::InvalidArgument, ErrorReason::Invalid, message))
 }
 
 /// Checks the number of mutations in an encoded `WriteRequest`.
@@ -83,16 +83,16 @@ pub(super) fn check_multi_get(message: &[u8]) -> Result<(), Error> {
 /// id.
 pub(super) fn check_pipe_request(message: &[u8]) -> Result<(), (u64, Error)> {
     let PipeOutline { id, write } = outline(message);
-    check_count(write.map_or(0, |it| it.mutations.len()), "entries").map_err(|error| (id, error))
+    check_count(write.map_or(0, |outline| outline.mutations.len()), "entries").map_err(|error| (id, error))
 }
 
 /// Returns the error for a request that exceeds the limit derived from the `memory` setting.
-pub(super) fn too_large(bytes: usize, bytes_max: usize) -> Error {
+pub(super) fn too_large_error(bytes: usize, bytes_max: usize) -> Error {
     let message = format!(
         "the request needs {bytes} bytes of memory, and this node allows {bytes_max} for one \
          request; split it, or raise --memory"
     );
-    error(Code::InvalidArgument, ErrorReason::Invalid, message)
+    new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }
 
 /// Accessors for the generated [`Operation`] type.
@@ -118,12 +118,12 @@ impl OperationExt for Operation {
     }
 
     fn timeout_ms(&self) -> u32 {
-        let of_write = |options: Option<WriteOptions>| options.map_or(0, |it| it.timeout_ms);
+        let write_timeout_ms = |options: Option<WriteOptions>| options.map_or(0, |options| options.timeout_ms);
         match self {
-            Operation::Get(get) => get.options.map_or(0, |it| it.timeout_ms),
-            Operation::Put(put) => of_write(put.options),
-            Operation::Delete(delete) => of_write(delete.options),
-            Operation::Write(write) => of_write(write.options),
+            Operation::Get(get) => get.options.map_or(0, |options| options.timeout_ms),
+            Operation::Put(put) => write_timeout_ms(put.options),
+            Operation::Delete(delete) => write_timeout_ms(delete.options),
+            Operation::Write(write) => write_timeout_ms(write.options),
         }
     }
 }
@@ -148,14 +148,14 @@ impl DeferredProcessing<'_> {
     }
 
     /// Awaits `future`. If it is not ready, first processes the queued requests.
-    pub(super) async fn wait<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = pin!(work);
+    pub(super) async fn wait<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
         poll_fn(|context| {
-            let done = work.as_mut().poll(context);
-            if done.is_pending() {
+            let poll = future.as_mut().poll(context);
+            if poll.is_pending() {
                 self.flush();
             }
-            done
+            poll
         })
         .await
     }
@@ -176,24 +176,24 @@ impl Drop for DeferredProcessing<'_> {
 impl KvService {
     /// Returns the cost of an operation in the in-flight window. Fails if a write is too large.
     pub(super) fn cost(&self, operation: &Operation) -> Result<Cost, Error> {
-        let context = |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
+        let context_bytes = |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
         let bytes = match operation {
             Operation::Get(it) => return Ok(Cost::Get(it.key.len() + it.sort.len())),
             Operation::Put(it) => {
-                it.key.len() + it.sort.len() + it.value.len() + context(&it.context)
+                it.key.len() + it.sort.len() + it.value.len() + context_bytes(&it.context)
             }
-            Operation::Delete(it) => it.key.len() + it.sort.len() + context(&it.context),
+            Operation::Delete(it) => it.key.len() + it.sort.len() + context_bytes(&it.context),
             Operation::Write(write) => {
                 // Every entry gets a copy of the partition key.
                 let entries = write.mutations.iter().map(|it| {
-                    let value = it.value.as_ref().map_or(0, Bytes::len);
-                    ENTRY_BYTES + write.key.len() + it.sort.len() + value + context(&it.context)
+                    let value_bytes = it.value.as_ref().map_or(0, Bytes::len);
+                    ENTRY_BYTES + write.key.len() + it.sort.len() + value_bytes + context_bytes(&it.context)
                 });
                 entries.sum()
             }
         };
         let bytes_max = self.admission().plan.request_bytes_max;
-        if bytes > bytes_max { Err(too_large(bytes, bytes_max)) } else { Ok(Cost::Write(bytes)) }
+        if bytes > bytes_max { Err(too_large_error(bytes, bytes_max)) } else { Ok(Cost::Write(bytes)) }
     }
 
     /// Waits up to `max_wait` for capacity in the in-flight window. Returns the permit and the time
@@ -210,7 +210,7 @@ impl KvService {
         let started_at = self.clock.elapsed();
         match tokio::time::timeout(max_wait, window.admit(|| window.bytes_of(cost))).await {
             Ok(permit) => Ok((permit, self.clock.elapsed() - started_at)),
-            Err(_) => Err(overloaded(self.admission(), "requests in flight")),
+            Err(_) => Err(reject_overloaded(self.admission(), "requests in flight")),
         }
     }
 
@@ -221,10 +221,10 @@ impl KvService {
         timing: Timing,
     ) -> Result<Request, Error> {
         let mut request = match operation {
-            Operation::Get(get) => request::get(&get, timing.timeout_ms),
-            Operation::Put(put) => request::put(put, &self.driver, timing.timeout_ms),
-            Operation::Delete(delete) => request::delete(&delete, timing.timeout_ms),
-            Operation::Write(write) => request::batch(write, &self.driver, timing.timeout_ms),
+            Operation::Get(get) => request::from_get(&get, timing.timeout_ms),
+            Operation::Put(put) => request::from_put(put, &self.driver, timing.timeout_ms),
+            Operation::Delete(delete) => request::from_delete(&delete, timing.timeout_ms),
+            Operation::Write(write) => request::from_batch(write, &self.driver, timing.timeout_ms),
         }?;
         // Deduplication relies on the age of a retry, so add the time spent waiting for admission.
         if let Request::Write(write) = &mut request

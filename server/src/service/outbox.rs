@@ -5,7 +5,7 @@
 
 use super::framing::{self, PREFIX_BYTES};
 use crate::admission::{Reservation, ResponseMemory};
-use crate::base::gate::{Gate, Permit, attach};
+use crate::base::semaphore::{ByteSemaphore, Permit, attach_guard};
 use crate::base::wire::v1::PipeResponse;
 use axum::body::Body;
 use axum::http::{self, HeaderMap};
@@ -40,23 +40,23 @@ enum Item {
 /// The sending side of a stream.
 pub(super) struct Outbox {
     items: mpsc::UnboundedSender<Item>,
-    unsent: Arc<Gate>,
+    unsent: Arc<ByteSemaphore>,
     unsent_bytes_max: usize,
-    pub(super) responses: Arc<ResponseMemory>,
+    pub(super) response_memory: Arc<ResponseMemory>,
 }
 
 impl Outbox {
     /// Returns an outbox and the HTTP response that drains it. The response body holds the call's
     /// permit `slot`.
     pub(super) fn open(
-        responses: Arc<ResponseMemory>,
+        response_memory: Arc<ResponseMemory>,
         unsent_bytes_max: usize,
         slot: Permit,
     ) -> (Outbox, http::Response<Body>) {
         let (items, receiver) = mpsc::unbounded_channel();
         let status = Some(Status::internal("internal error: the stream ended without a status"));
         let body = OutboxBody { receiver, status, _slot: slot };
-        let outbox = Outbox { items, unsent: Gate::new(0), unsent_bytes_max, responses };
+        let outbox = Outbox { items, unsent: ByteSemaphore::new(0), unsent_bytes_max, response_memory };
         (outbox, framing::response(Body::new(body)))
     }
 
@@ -93,11 +93,11 @@ impl Outbox {
     }
 
     fn limit(&self) -> usize {
-        if self.responses.is_scarce() { 0 } else { self.unsent_bytes_max }
+        if self.response_memory.is_scarce() { 0 } else { self.unsent_bytes_max }
     }
 
     fn charge(&self, shared: Reservation) -> Unsent {
-        Unsent { stream: self.unsent.force(shared.bytes()), shared }
+        Unsent { stream: self.unsent.force_acquire(shared.bytes()), shared }
     }
 
     fn queue(&self, item: Item) {
@@ -125,7 +125,7 @@ impl http_body::Body for OutboxBody {
         while chunk.len() < CHUNK_BYTES {
             let unsent = match self.receiver.poll_recv(context) {
                 Poll::Ready(Some(Item::Response(response, unsent))) => {
-                    framing::put(&mut chunk, &response);
+                    framing::put_message(&mut chunk, &response);
                     unsent
                 }
                 Poll::Ready(Some(Item::Encoded(messages, unsent))) => {
@@ -156,6 +156,6 @@ impl http_body::Body for OutboxBody {
                 None => total = Some(unsent),
             }
         }
-        Poll::Ready(Some(Ok(Frame::data(attach(chunk, total)))))
+        Poll::Ready(Some(Ok(Frame::data(attach_guard(chunk, total)))))
     }
 }

@@ -46,7 +46,7 @@ impl PeerService {
         if header_u64(headers, CLUSTER_HEADER) != Some(self.cluster) {
             return Err(Status::permission_denied("this node belongs to a different cluster"));
         }
-        header_u64(headers, NODE_HEADER).map(NodeId).ok_or_else(undecodable)
+        header_u64(headers, NODE_HEADER).map(NodeId).ok_or_else(undecodable_error)
     }
 }
 
@@ -54,7 +54,7 @@ pub(super) fn header_u64(headers: &MetadataMap, name: &str) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-fn undecodable() -> Status {
+fn undecodable_error() -> Status {
     Status::invalid_argument(
         "cannot decode the peer message; all nodes of a cluster must run the same or adjacent \
          minor versions",
@@ -69,7 +69,7 @@ impl Peer for PeerService {
         if !self.meta.accepts(request.get_ref()) {
             return Err(Status::unavailable("this node is not the target, or its disk is full"));
         }
-        let result = self.meta.handle_raft(request.into_inner()).await.ok_or_else(undecodable)?;
+        let result = self.meta.handle_raft(request.into_inner()).await.ok_or_else(undecodable_error)?;
         Ok(Response::new(RaftResponse { result, protocol: PROTOCOL }))
     }
 
@@ -86,10 +86,10 @@ impl Peer for PeerService {
         &self,
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
-        let HelloRequest { cluster, places, node, await_epoch } = request.into_inner();
+        let HelloRequest { cluster, places: gossip, node, await_epoch } = request.into_inner();
         let is_same_cluster = cluster == self.cluster;
         if is_same_cluster {
-            self.meta.merge_gossip(places);
+            self.meta.merge_gossip(gossip);
         }
         let served_epoch = self.meta.await_served(Epoch(await_epoch)).await.0;
         Ok(Response::new(HelloResponse {

@@ -5,15 +5,15 @@
 //! block later operations. The task stops reading while the node is at capacity or the client is
 //! not reading its responses, so HTTP/2 flow control applies backpressure to the client.
 
-use super::framing::{self, BURST_COUNT_MAX, MessageReader, Next};
+use super::framing::{self, BURST_COUNT_MAX, MessageReader, ReadItem};
 use super::get_codec::{GetEncoder, PipeGet};
-use super::kv::{KvService, draining};
+use super::kv::{KvService, draining_error};
 use super::operation::{self, DeferredProcessing, OperationExt, Timing};
 use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::request;
-use super::response::{self, error, overloaded, status};
+use super::response::{self, new_error, reject_overloaded, to_status};
 use crate::admission::Cost;
-use crate::base::gate::Permit;
+use crate::base::semaphore::Permit;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::pipe_response::Outcome;
@@ -104,18 +104,18 @@ impl KvService {
 /// Admits and authenticates a stream, and spawns its reader task.
 fn open(service: KvService, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
     let (head, body) = request.into_parts();
-    let (slot, responses) = service.open_call(&head, STREAM_BYTES)?;
+    let (slot, response_memory) = service.open_call(&head, STREAM_BYTES)?;
     let headers = MetadataMap::from_headers(head.headers);
     service.check_cluster(&headers)?;
     let caller = Caller::new(service.tokens.clone(), &headers);
-    let caller = caller.map_err(|denial| status(response::denied(&denial)))?;
-    let deadline = request::deadline(&headers).map(|it| service.clock.elapsed().saturating_add(it));
+    let caller = caller.map_err(|denial| to_status(response::denial_error(&denial)))?;
+    let deadline = request::parse_grpc_timeout(&headers).map(|timeout| service.clock.elapsed().saturating_add(timeout));
     let unsent_bytes_max = UNSENT_BYTES_MAX.min(service.admission().plan.response_bytes / 4);
-    let (outbox, response) = Outbox::open(responses, unsent_bytes_max, slot);
+    let (outbox, response) = Outbox::open(response_memory, unsent_bytes_max, slot);
     let stream = Arc::new(Stream { service, outbox, deadline });
     tokio::spawn(async move {
         let Stream { service, outbox, .. } = &*stream;
-        let removed = async {
+        let token_removed = async {
             let Some(tokens) = &service.tokens else { return std::future::pending().await };
             tokens.removed(&headers).await
         };
@@ -124,7 +124,7 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
         // However the stream ends, operations in flight still complete and get a response.
         tokio::select! {
             biased;
-            denial = removed => outbox.finish(Err(status(response::denied(&denial)))),
+            denial = token_removed => outbox.finish(Err(to_status(response::denial_error(&denial)))),
             expired = service.await_deadline(deadline) => outbox.finish(Err(expired)),
             () = outbox.closed() => {}
             result = reader.read(MessageReader::new(body, SMALL_BYTES_MAX)) => {
@@ -155,12 +155,12 @@ impl PendingOperation {
             let bytes = response.encoded_len();
             if bytes > MESSAGE_BYTES_MAX {
                 // An oversized message would fail the stream and every operation on it.
-                response = respond(Outcome::Error(response::too_many_siblings(bytes)));
+                response = respond(Outcome::Error(response::too_many_siblings_error(bytes)));
             } else {
                 reservation =
-                    outbox.responses.try_reserve_for_stream(RESPONSE_OVERHEAD_BYTES + bytes);
+                    outbox.response_memory.try_reserve_for_stream(RESPONSE_OVERHEAD_BYTES + bytes);
                 if reservation.is_none() {
-                    let error = overloaded(service.admission(), "unsent responses");
+                    let error = reject_overloaded(service.admission(), "unsent responses");
                     response = respond(Outcome::Error(error));
                 }
             }
@@ -168,7 +168,7 @@ impl PendingOperation {
         // Write acknowledgements bypass the memory limit: a stored write must never be reported as
         // rejected.
         let reservation = reservation.unwrap_or_else(|| {
-            outbox.responses.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
+            outbox.response_memory.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
         });
         let method = if self.is_read { Method::Get } else { Method::Write };
         service.metrics.end(
@@ -188,17 +188,17 @@ impl PendingOperation {
         // The stream's deadline shortens the timeout of an operation, but never extends it.
         let requested_ms = request::timeout_ms(operation.timeout_ms(), None);
         let timeout_ms =
-            request::timeout_ms(requested_ms, stream.deadline.map(|it| it.saturating_sub(now)));
+            request::timeout_ms(requested_ms, stream.deadline.map(|deadline| deadline.saturating_sub(now)));
         let timing = Timing { waited: now.saturating_sub(self.started_at), timeout_ms };
         let request = match service.driver.is_draining() {
-            true => Err(draining()),
+            true => Err(draining_error()),
             false => service.build_request(operation, timing),
         };
         match request {
             Ok(request) => service.submit(keyspace, request, admitted, move |response| {
                 let outcome = match self.is_read {
-                    true => response::get(response).map(Outcome::Found),
-                    false => response::write(response).map(Outcome::Written),
+                    true => response::into_get_response(response).map(Outcome::Found),
+                    false => response::into_write_response(response).map(Outcome::Written),
                 };
                 self.complete(outcome);
             }),
@@ -216,11 +216,11 @@ impl PendingOperation {
         let admission = service.admission();
         let bytes = TASK_BYTES + operation.keyspace().len() + admission.window.bytes_of(cost);
         let Some(slot) = admission.calls.try_acquire(bytes) else {
-            return self.complete(Err(overloaded(admission, "open calls")));
+            return self.complete(Err(reject_overloaded(admission, "open calls")));
         };
         tokio::spawn(async move {
             let admitting = async {
-                let (keyspace, _) = service.keyspace(operation.keyspace()).await?;
+                let (keyspace, _) = service.resolve_keyspace(operation.keyspace()).await?;
                 Ok((keyspace, service.admit(cost, Duration::MAX).await?.0))
             };
             match admitting.await {
@@ -250,12 +250,12 @@ impl Reader<'_> {
         let Stream { service, outbox, .. } = &**self.stream;
         loop {
             if !outbox.has_capacity() && self.pause(outbox.await_capacity()).await.is_none() {
-                return Err(status(overloaded(service.admission(), "unsent responses")));
+                return Err(to_status(reject_overloaded(service.admission(), "unsent responses")));
             }
             match self.deferred.wait(poll_fn(|context| input.poll_next(context))).await? {
-                Next::End => return Ok(()),
-                Next::Burst(burst) => self.read_burst(burst).await?,
-                Next::Large(bytes) => self.read_large(&mut input, bytes).await?,
+                ReadItem::End => return Ok(()),
+                ReadItem::Burst(burst) => self.read_burst(burst).await?,
+                ReadItem::Large(bytes) => self.read_large(&mut input, bytes).await?,
             }
             self.credit = None;
         }
@@ -263,9 +263,9 @@ impl Reader<'_> {
 
     /// Stops reading until `future` is ready. Returns `None` if too many streams are paused
     /// already.
-    async fn pause<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let _waiting = self.stream.service.admission().start_waiting(usize::MAX)?;
-        Some(self.deferred.wait(work).await)
+    async fn pause<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        let _waiting = self.stream.service.admission().reserve_for_waiting(usize::MAX)?;
+        Some(self.deferred.wait(future).await)
     }
 
     async fn read_burst(&mut self, burst: Bytes) -> Result<(), Status> {
@@ -292,7 +292,7 @@ impl Reader<'_> {
         let (admission, started_at) = (service.admission(), service.metrics.begin());
         let pool = admission.client_messages.for_size(bytes);
         let rejection = if bytes > admission.plan.request_bytes_max {
-            operation::too_large(bytes, admission.plan.request_bytes_max)
+            operation::too_large_error(bytes, admission.plan.request_bytes_max)
         } else {
             let permit = match pool.try_acquire(bytes) {
                 None => {
@@ -305,12 +305,12 @@ impl Reader<'_> {
                 let message = self.deferred.wait(input.read_large(bytes)).await?;
                 return self.execute(message.into(), permit, started_at, 1).await;
             }
-            overloaded(admission, "request memory")
+            reject_overloaded(admission, "request memory")
         };
         let head = self.deferred.wait(input.skip_large(bytes)).await?;
-        match id_of(&head, bytes) {
-            Some(id) => self.pending(id, false, started_at, None).complete(Err(rejection)),
-            None => return Err(status(rejection)),
+        match parse_request_id(&head, bytes) {
+            Some(id) => self.new_pending(id, false, started_at, None).complete(Err(rejection)),
+            None => return Err(to_status(rejection)),
         }
         Ok(())
     }
@@ -330,14 +330,14 @@ impl Reader<'_> {
         for gets in gets.chunk_by(|one, next| one.0.has_same_keyspace(&next.0)) {
             let name = str::from_utf8(gets[0].0.keyspace).ok();
             let name = name.filter(|name| self.caller.check(true, name).is_ok());
-            let Some(keyspace) = name.and_then(|it| service.direct_read_keyspace(it)) else {
+            let Some(keyspace) = name.and_then(|name| service.direct_read_keyspace(name)) else {
                 continue;
             };
             let (mut bytes, mut count) = (GetEncoder::new(gets.len()), 0);
-            let reads = gets.iter().map(|(read, _)| read.get);
+            let reads = gets.iter().map(|(pipe_get, _)| pipe_get.get);
             service.driver.read_directly(keyspace, reads, |position, view| {
-                let (read, index) = &gets[position];
-                bytes.put(read.id, view);
+                let (pipe_get, index) = &gets[position];
+                bytes.put(pipe_get.id, view);
                 is_pending[*index] = false;
                 count += 1;
             });
@@ -345,7 +345,7 @@ impl Reader<'_> {
                 continue;
             }
             let bytes = bytes.finish();
-            match outbox.responses.try_reserve_for_stream(bytes.capacity()) {
+            match outbox.response_memory.try_reserve_for_stream(bytes.capacity()) {
                 Some(reservation) => {
                     service.metrics.count_direct_reads(count);
                     outbox.send_encoded(bytes, reservation);
@@ -357,7 +357,7 @@ impl Reader<'_> {
         is_pending
     }
 
-    fn pending(
+    fn new_pending(
         &self,
         id: u64,
         is_read: bool,
@@ -384,15 +384,15 @@ impl Reader<'_> {
     ) -> Result<(), Status> {
         let service = &self.stream.service;
         if let Err((id, error)) = operation::check_pipe_request(&message) {
-            self.pending(id, false, started_at, None).complete(Err(error));
+            self.new_pending(id, false, started_at, None).complete(Err(error));
             return Ok(());
         }
         let PipeRequest { id, operation } =
             PipeRequest::decode(message).map_err(|error| Status::internal(error.to_string()))?;
         let is_read = operation.as_ref().is_some_and(Operation::is_read);
-        let pending = self.pending(id, is_read, started_at, memory);
+        let pending = self.new_pending(id, is_read, started_at, memory);
         let checked = operation.ok_or_else(unknown_operation).and_then(|operation| {
-            self.caller.check(is_read, operation.keyspace()).map_err(|it| response::denied(&it))?;
+            self.caller.check(is_read, operation.keyspace()).map_err(|denial| response::denial_error(&denial))?;
             Ok((service.cost(&operation)?, operation))
         });
         match checked {
@@ -405,7 +405,7 @@ impl Reader<'_> {
                             pending.submit(keyspace, operation, (cost, permit));
                     }
                     None => {
-                        pending.complete(Err(overloaded(service.admission(), "requests in flight")))
+                        pending.complete(Err(reject_overloaded(service.admission(), "requests in flight")))
                     }
                 },
             },
@@ -435,7 +435,7 @@ impl Reader<'_> {
 /// Extracts the id of a `PipeRequest` of length `bytes` from its first bytes. Encoders write the id
 /// first, and omit it if it is 0. Returns `None` for any other layout, in which case the caller can
 /// only fail the whole stream.
-fn id_of(head: &[u8], bytes: usize) -> Option<u64> {
+fn parse_request_id(head: &[u8], bytes: usize) -> Option<u64> {
     let (tag, mut rest) = head.split_first()?;
     let number = take_varint(&mut rest)?;
     let is_only_field = number == (bytes - (head.len() - rest.len())) as u64;
@@ -445,5 +445,5 @@ fn id_of(head: &[u8], bytes: usize) -> Option<u64> {
 fn unknown_operation() -> Error {
     let message = "the request has no operation that this node supports; the client may be newer \
         than the server";
-    error(Code::InvalidArgument, ErrorReason::Invalid, message)
+    new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }

@@ -4,7 +4,7 @@
 //! and that the write replaces. A [`Span`] is a key range, and a tablet is a token range of a
 //! keyspace.
 
-use super::response::error;
+use super::response::new_error;
 use crate::base::wire::v1::{
     DeleteRequest, Error, ErrorReason, GetRequest, Level as WireLevel, PutRequest, ReadOptions,
     ScanRequest, WriteOptions, WriteRequest,
@@ -29,13 +29,13 @@ const PAGE_BYTES: u32 = 1 << 20;
 /// Longer scan bounds are truncated to this length, which exceeds the length of any key.
 const BOUND_BYTES_MAX: usize = 64 << 10;
 
-fn invalid(message: impl Into<String>) -> Error {
-    error(Code::InvalidArgument, ErrorReason::Invalid, message)
+fn invalid_argument(message: impl Into<String>) -> Error {
+    new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }
 
 /// Parses the `grpc-timeout` header: up to 8 digits and a unit. Returns `None` if it is missing or
 /// malformed.
-pub(super) fn deadline(headers: &MetadataMap) -> Option<Duration> {
+pub(super) fn parse_grpc_timeout(headers: &MetadataMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let count = u64::from(digits.parse::<u32>().ok().filter(|_| digits.len() <= 8)?);
@@ -51,11 +51,11 @@ pub(super) fn deadline(headers: &MetadataMap) -> Option<Duration> {
 }
 
 /// Returns the timeout of an operation from its options and the deadline of its call.
-pub(super) fn timeout_ms(requested: u32, deadline: Option<Duration>) -> u32 {
-    let requested = (requested > 0).then(|| Duration::from_millis(requested.into()));
+pub(super) fn timeout_ms(requested_timeout: u32, deadline: Option<Duration>) -> u32 {
+    let requested_timeout = (requested_timeout > 0).then(|| Duration::from_millis(requested_timeout.into()));
     // Leave 10% of the deadline for the response to reach the client.
     let deadline = deadline.map(|deadline| deadline.mul_f64(0.9));
-    let timeout = requested.into_iter().chain(deadline).min().unwrap_or(DEFAULT_TIMEOUT);
+    let timeout = requested_timeout.into_iter().chain(deadline).min().unwrap_or(DEFAULT_TIMEOUT);
     timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX).as_millis() as u32
 }
 
@@ -76,51 +76,51 @@ fn parse_level(level: i32, replicas: u32) -> Option<Level> {
     })
 }
 
-fn level(level: i32, replicas: u32) -> Result<Level, Error> {
+fn require_level(level: i32, replicas: u32) -> Result<Level, Error> {
     parse_level(level, replicas).ok_or_else(|| match replicas {
-        0 => invalid(format!("unknown consistency level {level}")),
-        _ => invalid(format!("the request asks for {replicas} replicas; the maximum is 255")),
+        0 => invalid_argument(format!("unknown consistency level {level}")),
+        _ => invalid_argument(format!("the request asks for {replicas} replicas; the maximum is 255")),
     })
 }
 
-fn key(key: &[u8], sort: &[u8]) -> Result<Key, Error> {
-    Key::new(key, sort).map_err(|error| invalid(error.to_string()))
+fn build_key(key: &[u8], sort: &[u8]) -> Result<Key, Error> {
+    Key::new(key, sort).map_err(|error| invalid_argument(error.to_string()))
 }
 
-fn causal_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Error> {
+fn decode_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Error> {
     let decode = |bytes: &Bytes| match bytes.is_empty() {
         true => Ok(CausalContext::EMPTY),
         false => postcard::from_bytes(bytes).map_err(|_| {
-            invalid("invalid causal context; pass back the context bytes of a read unchanged")
+            invalid_argument("invalid causal context; pass back the context bytes of a read unchanged")
         }),
     };
     context.map(decode).transpose()
 }
 
 /// Converts a TTL to an expiry in cluster time. A TTL of 0 means that the value does not expire.
-fn expires(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
+fn expiry_ms(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
     if ttl_ms == 0 {
         return Ok(None);
     }
     let now_ms = driver.ttl_start_ms().ok_or_else(|| {
         let message = "the node is starting and does not know the cluster time yet; retry shortly";
-        let starting = error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
+        let starting = new_error(Code::ResourceExhausted, ErrorReason::Overloaded, message);
         Error { retry_after_ms: 100, ..starting }
     })?;
     Ok(Some(now_ms.saturating_add(ttl_ms)))
 }
 
-fn read(
+fn read_request(
     target: ReadTarget,
     options: Option<&ReadOptions>,
     timeout_ms: u32,
 ) -> Result<Request, Error> {
     let options = options.copied().unwrap_or_default();
-    let level = level(options.level, options.replicas)?;
+    let level = require_level(options.level, options.replicas)?;
     Ok(Request::Read(Read { what: target, level, timeout_ms }))
 }
 
-fn write(
+fn write_request(
     entries: Vec<Entry>,
     options: Option<&WriteOptions>,
     timeout_ms: u32,
@@ -130,7 +130,7 @@ fn write(
         entries,
         operation: OperationId(options.operation),
         age_ms: (options.age_ms > 0).then_some(options.age_ms),
-        level: level(options.level, options.replicas)?,
+        level: require_level(options.level, options.replicas)?,
         is_synced: !options.unsynced,
         timeout_ms,
         // Set only for a deferred write, by the node that stores it for later delivery.
@@ -140,9 +140,9 @@ fn write(
 }
 
 /// Converts a point read.
-pub(super) fn get(request: &GetRequest, timeout_ms: u32) -> Result<Request, Error> {
-    let target = ReadTarget::Keys(vec![key(&request.key, &request.sort)?]);
-    read(target, request.options.as_ref(), timeout_ms)
+pub(super) fn from_get(request: &GetRequest, timeout_ms: u32) -> Result<Request, Error> {
+    let target = ReadTarget::Keys(vec![build_key(&request.key, &request.sort)?]);
+    read_request(target, request.options.as_ref(), timeout_ms)
 }
 
 /// Returns the consistency level of a read, or `None` if the options are invalid.
@@ -153,60 +153,60 @@ pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
 }
 
 /// Converts a put.
-pub(super) fn put(request: PutRequest, driver: &Driver, timeout_ms: u32) -> Result<Request, Error> {
+pub(super) fn from_put(request: PutRequest, driver: &Driver, timeout_ms: u32) -> Result<Request, Error> {
     let entry = Entry {
-        key: key(&request.key, &request.sort)?,
+        key: build_key(&request.key, &request.sort)?,
         value: Some(request.value),
-        seen: causal_context(request.context.as_ref())?,
-        expires: expires(request.ttl_ms, driver)?,
+        seen: decode_context(request.context.as_ref())?,
+        expires: expiry_ms(request.ttl_ms, driver)?,
     };
-    write(vec![entry], request.options.as_ref(), timeout_ms)
+    write_request(vec![entry], request.options.as_ref(), timeout_ms)
 }
 
 /// Converts a delete.
-pub(super) fn delete(request: &DeleteRequest, timeout_ms: u32) -> Result<Request, Error> {
+pub(super) fn from_delete(request: &DeleteRequest, timeout_ms: u32) -> Result<Request, Error> {
     let (key, causal_context) =
-        (key(&request.key, &request.sort)?, causal_context(request.context.as_ref())?);
+        (build_key(&request.key, &request.sort)?, decode_context(request.context.as_ref())?);
     let entry = Entry { key, value: None, seen: causal_context, expires: None };
-    write(vec![entry], request.options.as_ref(), timeout_ms)
+    write_request(vec![entry], request.options.as_ref(), timeout_ms)
 }
 
 /// Converts a batch of mutations to one partition.
-pub(super) fn batch(
+pub(super) fn from_batch(
     request: WriteRequest,
     driver: &Driver,
     timeout_ms: u32,
 ) -> Result<Request, Error> {
     let entries = request.mutations.into_iter().map(|mutation| {
         Ok(Entry {
-            key: key(&request.key, &mutation.sort)?,
+            key: build_key(&request.key, &mutation.sort)?,
             value: mutation.value,
-            seen: causal_context(mutation.context.as_ref())?,
-            expires: expires(mutation.ttl_ms, driver)?,
+            seen: decode_context(mutation.context.as_ref())?,
+            expires: expiry_ms(mutation.ttl_ms, driver)?,
         })
     });
-    write(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
+    write_request(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
 }
 
 /// Returns the key ranges of a scan: one range within a partition or, if the request has no
 /// partition key, the range of each tablet.
-pub(super) fn spans(
+pub(super) fn scan_spans(
     request: &ScanRequest,
     tablets: Tablets,
 ) -> Result<Box<dyn Iterator<Item = Span> + Send + Sync>, Error> {
     if request.key.is_empty() {
         if !request.sort_from.is_empty() || !request.sort_to.is_empty() {
-            return Err(invalid("sort key bounds require a partition key"));
+            return Err(invalid_argument("sort key bounds require a partition key"));
         }
         return Ok(Box::new(tablets.all().map(move |tablet| Span::tablet(tablets, tablet))));
     }
-    let all = Span::partition(key(&request.key, b"")?.parts().map_or(&[][..], |parts| parts.0));
+    let partition = Span::partition(build_key(&request.key, b"")?.parts().map_or(&[][..], |parts| parts.0));
     // No stored key is as long as a truncated bound, so truncation changes no comparison.
     let bound = |sort: &[u8]| {
-        Bytes::from([&all.start[..], &sort[..sort.len().min(BOUND_BYTES_MAX)]].concat())
+        Bytes::from([&partition.start[..], &sort[..sort.len().min(BOUND_BYTES_MAX)]].concat())
     };
     let end = match request.sort_to.is_empty() {
-        true => all.end.clone(),
+        true => partition.end.clone(),
         false => Some(bound(&request.sort_to)),
     };
     let start = bound(&request.sort_from);
@@ -215,10 +215,10 @@ pub(super) fn spans(
 }
 
 /// Builds the request for the first page of `span`.
-pub(super) fn scan(span: Span, options: Option<ReadOptions>) -> Result<Request, Error> {
+pub(super) fn for_scan_page(span: Span, options: Option<ReadOptions>) -> Result<Request, Error> {
     // The deadline is for the whole stream; each page has its own timeout.
     let timeout_ms = timeout_ms(options.map_or(0, |it| it.timeout_ms), None);
-    read(ReadTarget::Span { span, bytes_max: PAGE_BYTES }, options.as_ref(), timeout_ms)
+    read_request(ReadTarget::Span { span, bytes_max: PAGE_BYTES }, options.as_ref(), timeout_ms)
 }
 
 #[cfg(test)]
@@ -227,15 +227,15 @@ mod tests {
 
     #[test]
     fn deadline_is_parsed_validated_and_clamped() {
-        let read = |text: &str| {
+        let parse = |text: &str| {
             let mut headers = MetadataMap::new();
             headers.insert("grpc-timeout", text.parse().unwrap());
-            deadline(&headers)
+            parse_grpc_timeout(&headers)
         };
-        assert_eq!(read("2S"), Some(Duration::from_secs(2)));
-        assert_eq!(read("1500m"), Some(Duration::from_millis(1500)));
+        assert_eq!(parse("2S"), Some(Duration::from_secs(2)));
+        assert_eq!(parse("1500m"), Some(Duration::from_millis(1500)));
         for malformed in ["", "S", "5", "xS", "5s", "123456789S", "99999999999999999999S"] {
-            assert_eq!(read(malformed), None, "{malformed:?}");
+            assert_eq!(parse(malformed), None, "{malformed:?}");
         }
         assert_eq!(timeout_ms(0, None), 5000);
         assert_eq!(timeout_ms(300, Some(Duration::from_secs(1))), 300);
@@ -252,11 +252,11 @@ mod tests {
             sort_to: Bytes::from_static(to),
             ..ScanRequest::default()
         };
-        let spans = spans(&request(b"oak", b"b", b"d"), tablets).unwrap().collect::<Vec<_>>();
+        let spans = scan_spans(&request(b"oak", b"b", b"d"), tablets).unwrap().collect::<Vec<_>>();
         let contains = |sort: &[u8]| spans[0].contains(Key::new(b"oak", sort).unwrap().stored());
         assert!(!contains(b"a") && contains(b"b") && contains(b"cc") && !contains(b"d"));
-        assert_eq!(super::spans(&request(b"", b"", b""), tablets).unwrap().count(), 4);
-        assert!(super::spans(&request(b"", b"a", b""), tablets).is_err());
-        assert!(super::spans(&request(b"oak", b"d", b"b"), tablets).unwrap().next().is_none());
+        assert_eq!(super::scan_spans(&request(b"", b"", b""), tablets).unwrap().count(), 4);
+        assert!(super::scan_spans(&request(b"", b"a", b""), tablets).is_err());
+        assert!(super::scan_spans(&request(b"oak", b"d", b"b"), tablets).unwrap().next().is_none());
     }
 }

@@ -16,58 +16,58 @@ use bytes::Bytes;
 use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
-use treering_replication::engine::{self, Found, Page, Receipt, RequestError, Response};
+use treering_replication::engine::{self, ReadEntry, Page, WriteReceipt, RequestError, Response};
 use treering_replication::version::{CausalContext, RecordView};
 
 /// The `domain` of the `google.rpc.ErrorInfo` that is attached to errors.
 const DOMAIN: &str = "treering";
 /// The initial capacity for an encoded causal context. A typical context covers the writes of one
 /// node and holds one operation ID.
-const CONTEXT_BYTES: usize = 48;
+const ESTIMATED_CONTEXT_BYTES: usize = 48;
 
 /// Creates an error without a retry delay. Clients do not retry such an error.
-pub(super) fn error(code: Code, reason: ErrorReason, message: impl Into<String>) -> Error {
+pub(super) fn new_error(code: Code, reason: ErrorReason, message: impl Into<String>) -> Error {
     let (code, reason) = (code as i32, reason as i32);
     Error { code, reason, message: message.into(), retry_after_ms: 0 }
 }
 
 /// Counts a rejection by admission control, and returns the error for it. `limit` names the limit
 /// that the node has reached.
-pub(super) fn overloaded(admission: &Admission, limit: &str) -> Error {
+pub(super) fn reject_overloaded(admission: &Admission, limit: &str) -> Error {
     admission.count_rejection(limit);
     let message = format!(
         "the node is overloaded (limit: {limit}) and did not execute the request; retry later"
     );
     Error {
         retry_after_ms: 100,
-        ..error(Code::ResourceExhausted, ErrorReason::Overloaded, message)
+        ..new_error(Code::ResourceExhausted, ErrorReason::Overloaded, message)
     }
 }
 
 /// Returns the error for a key whose siblings do not fit in one response.
-pub(super) fn too_many_siblings(bytes: usize) -> Error {
+pub(super) fn too_many_siblings_error(bytes: usize) -> Error {
     let message = format!(
         "the values of this key total {bytes} bytes, which exceeds the response size limit; \
          overwrite the key to replace them"
     );
-    error(Code::FailedPrecondition, ErrorReason::TooManySiblings, message)
+    new_error(Code::FailedPrecondition, ErrorReason::TooManySiblings, message)
 }
 
 /// Converts an error to a gRPC status. The reason and the retry delay become `google.rpc.ErrorInfo`
 /// and `google.rpc.RetryInfo` details.
-pub(super) fn status(error: Error) -> Status {
+pub(super) fn to_status(error: Error) -> Status {
     let mut details = ErrorDetails::new();
     let reason = error.reason().as_str_name().trim_start_matches("ERROR_REASON_");
     details.set_error_info(reason, DOMAIN, std::collections::HashMap::new());
     if error.retry_after_ms > 0 {
-        let after = Duration::from_millis(error.retry_after_ms.into());
-        details.set_retry_info(Some(after));
+        let retry_delay = Duration::from_millis(error.retry_after_ms.into());
+        details.set_retry_info(Some(retry_delay));
     }
     Status::with_error_details(Code::from(error.code), error.message, details)
 }
 
 /// Converts an error of the replication layer, choosing its gRPC code, reason and retry delay.
-pub(super) fn request_error(cause: &RequestError) -> Error {
+pub(super) fn from_request_error(cause: &RequestError) -> Error {
     let (code, reason, retry_after_ms) = match cause {
         // The write may or may not have been applied.
         RequestError::Unknown { .. } => (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 50),
@@ -90,49 +90,49 @@ pub(super) fn request_error(cause: &RequestError) -> Error {
         RequestError::Invalid { .. } => (Code::InvalidArgument, ErrorReason::Invalid, 0),
         _ => (Code::Unknown, ErrorReason::Unspecified, 0),
     };
-    Error { retry_after_ms, ..error(code, reason, cause.to_string()) }
+    Error { retry_after_ms, ..new_error(code, reason, cause.to_string()) }
 }
 
 /// Converts an authentication or authorization failure to an error.
-pub(super) fn denied(denial: &Denial) -> Error {
+pub(super) fn denial_error(denial: &Denial) -> Error {
     let code = match denial {
         Denial::Unknown => Code::Unauthenticated,
         Denial::NotAllowed { .. } => Code::PermissionDenied,
     };
-    error(code, ErrorReason::NotAllowed, denial.to_string())
+    new_error(code, ErrorReason::NotAllowed, denial.to_string())
 }
 
 /// Encodes a causal context as the opaque bytes that clients pass back with a write.
-pub(super) fn context(seen: &CausalContext) -> Bytes {
-    let bytes = postcard::to_extend(seen, Vec::with_capacity(CONTEXT_BYTES));
+pub(super) fn encode_context(context: &CausalContext) -> Bytes {
+    let bytes = postcard::to_extend(context, Vec::with_capacity(ESTIMATED_CONTEXT_BYTES));
     Bytes::from(bytes.expect("a causal context is serializable"))
 }
 
 /// Converts one of a key's values to its protobuf message. An expiry time of 0 means no expiry.
-pub(super) fn value(value: engine::Value) -> Value {
+pub(super) fn to_proto_value(value: engine::Value) -> Value {
     let expires_ms = value.expires.unwrap_or(0);
     Value { value: value.value, written_ms: value.time.millis(), expires_ms }
 }
 
 /// Converts an entry that was read from `replica_count` replicas.
-fn found(found: Found, replica_count: u8) -> GetResponse {
+fn to_get_response(entry: ReadEntry, replica_count: u8) -> GetResponse {
     GetResponse {
-        has_too_many_values: found.has_too_many_values(),
-        context: context(&found.seen),
-        time: found.time.0,
-        values: found.values.into_iter().map(value).collect(),
+        has_too_many_values: entry.has_too_many_values(),
+        context: encode_context(&entry.seen),
+        time: entry.time.0,
+        values: entry.values.into_iter().map(to_proto_value).collect(),
         replicas: replica_count.into(),
     }
 }
 
 /// Builds the response to a direct read, which the local replica served from memory on its own.
-pub(super) fn from_view(view: &RecordView<'_>) -> GetResponse {
+pub(super) fn direct_get_response(view: &RecordView<'_>) -> GetResponse {
     let RecordView { time, expires, .. } = *view;
-    let copy = |bytes| value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires });
-    let mut context = Vec::with_capacity(CONTEXT_BYTES);
+    let copy_value = |bytes| to_proto_value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires });
+    let mut context = Vec::with_capacity(ESTIMATED_CONTEXT_BYTES);
     view.put_causal_context(&mut context);
     GetResponse {
-        values: view.value.map(copy).into_iter().collect(),
+        values: view.value.map(copy_value).into_iter().collect(),
         context: context.into(),
         replicas: 1,
         has_too_many_values: false,
@@ -140,8 +140,8 @@ pub(super) fn from_view(view: &RecordView<'_>) -> GetResponse {
     }
 }
 
-fn mismatched_response() -> Error {
-    error(
+fn mismatched_response_error() -> Error {
+    new_error(
         Code::Internal,
         ErrorReason::Unspecified,
         "internal error: the response does not match the type of the request",
@@ -149,34 +149,34 @@ fn mismatched_response() -> Error {
 }
 
 /// Converts the response to a point read, which is a page with one entry.
-pub(super) fn get(response: Response) -> Result<GetResponse, Error> {
-    let page = page(response)?;
-    let entry = page.entries.into_iter().next().ok_or_else(mismatched_response)?;
-    Ok(found(entry, page.replica_count))
+pub(super) fn into_get_response(response: Response) -> Result<GetResponse, Error> {
+    let page = into_page(response)?;
+    let entry = page.entries.into_iter().next().ok_or_else(mismatched_response_error)?;
+    Ok(to_get_response(entry, page.replica_count))
 }
 
 /// Extracts the page of entries from the response to a point read or a scan.
-pub(super) fn page(response: Response) -> Result<Page, Error> {
+pub(super) fn into_page(response: Response) -> Result<Page, Error> {
     match response {
         Response::Read(page) => Ok(page),
-        Response::Refused(cause) => Err(request_error(&cause)),
-        Response::Written(_) => Err(mismatched_response()),
+        Response::Refused(cause) => Err(from_request_error(&cause)),
+        Response::Written(_) => Err(mismatched_response_error()),
     }
 }
 
 /// Converts the response to a write.
-pub(super) fn write(response: Response) -> Result<WriteResponse, Error> {
+pub(super) fn into_write_response(response: Response) -> Result<WriteResponse, Error> {
     match response {
-        Response::Written(receipt) => Ok(written(&receipt)),
-        Response::Refused(cause) => Err(request_error(&cause)),
-        Response::Read(_) => Err(mismatched_response()),
+        Response::Written(receipt) => Ok(to_write_response(&receipt)),
+        Response::Refused(cause) => Err(from_request_error(&cause)),
+        Response::Read(_) => Err(mismatched_response_error()),
     }
 }
 
 /// Converts the receipt of a successful write, which has one causal context per written entry.
-fn written(receipt: &Receipt) -> WriteResponse {
+fn to_write_response(receipt: &WriteReceipt) -> WriteResponse {
     WriteResponse {
-        contexts: receipt.seen.iter().map(context).collect(),
+        contexts: receipt.seen.iter().map(encode_context).collect(),
         replicas: receipt.replica_count.into(),
         racks: receipt.rack_count.into(),
         synced: receipt.synced_count.into(),

@@ -5,7 +5,7 @@
 use crate::base::error::{Error, Result};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-const DEFAULT: &str = "info,openraft=error";
+const DEFAULT_FILTER: &str = "info,openraft=error";
 
 /// The crates of this program that can log.
 const CRATES: [&str; 13] = [
@@ -51,7 +51,7 @@ pub(super) fn normalize(filter: &str) -> Result<String> {
         }
     }
     if directives.is_empty() {
-        return Ok(DEFAULT.to_owned());
+        return Ok(DEFAULT_FILTER.to_owned());
     }
     if !has_effect {
         return Err(invalid(format!("{filter:?} matches no module of this program")));
@@ -94,6 +94,6 @@ mod tests {
     #[test]
     fn blanks_and_empty_directives_are_dropped() {
         assert_eq!(normalize(" info, openraft = off,").unwrap(), "info,openraft=off");
-        assert_eq!(normalize("").unwrap(), DEFAULT);
+        assert_eq!(normalize("").unwrap(), DEFAULT_FILTER);
     }
 }

@@ -29,30 +29,30 @@ fn lowest_limit(read: ReadFile<'_>) -> Option<u64> {
     let [meminfo, groups, mounts] = ["/proc/meminfo", "/proc/self/cgroup", "/proc/self/mountinfo"]
         .map(|path| read(Path::new(path)).unwrap_or_default());
     let cgroups = mounts.lines().filter_map(|mount| cgroup_limit(mount, &groups, read));
-    cgroups.chain(field(&meminfo, "MemTotal:")).min()
+    cgroups.chain(parse_size_field(&meminfo, "MemTotal:")).min()
 }
 
 /// Returns the size on the line that starts with `name`.
-fn field(text: &str, name: &str) -> Option<u64> {
+fn parse_size_field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| parse_bytes(line.strip_prefix(name)?))
 }
 
 /// Returns the lowest limit visible through `mount`, a line of `/proc/self/mountinfo`, if it is a
 /// memory cgroup hierarchy. `groups` is the text of `/proc/self/cgroup`. See cgroups(7).
 fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<u64> {
-    let lists = |list: &str, name: &str| list.split(',').any(|item| item == name);
+    let list_contains = |list: &str, name: &str| list.split(',').any(|item| item == name);
     let (location, file_system) = mount.split_once(" - ")?;
     let (controller, files) = match file_system.split(' ').collect::<Vec<_>>()[..] {
         // Above `memory.high` the kernel throttles the process, so it is a limit too.
         ["cgroup2", ..] => ("", &["memory.max", "memory.high"][..]),
-        ["cgroup", _, options] if lists(options, "memory") => {
+        ["cgroup", _, options] if list_contains(options, "memory") => {
             ("memory", &["memory.limit_in_bytes"][..])
         }
         _ => return None,
     };
     let group = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        lists(controllers, controller).then_some(Path::new(path))
+        list_contains(controllers, controller).then_some(Path::new(path))
     })?;
     let mut paths = location.split(' ').skip(3).map(unescape_mount_path);
     let (root, mount_point) = (paths.next()?, paths.next()?);
@@ -67,7 +67,7 @@ fn cgroup_limit(mount: &str, groups: &str, read: ReadFile<'_>) -> Option<u64> {
     let limits = files.filter_map(|file| parse_bytes(&read(&directory(&file))?));
     // cgroup v1 also reports the limits of ancestors above the mounted subtree.
     let statistics = read(&directory(relative).join("memory.stat")).unwrap_or_default();
-    limits.chain(field(&statistics, "hierarchical_memory_limit ")).min()
+    limits.chain(parse_size_field(&statistics, "hierarchical_memory_limit ")).min()
 }
 
 fn unescape_mount_path(path: &str) -> String {
@@ -90,8 +90,8 @@ mod tests {
             ("/proc/self/mountinfo", mounts),
         ];
         let read = |path: &Path| {
-            let found = system.iter().chain(files).find(|(name, _)| Path::new(name) == path);
-            found.map(|(_, text)| (*text).to_owned())
+            let file = system.iter().chain(files).find(|(name, _)| Path::new(name) == path);
+            file.map(|(_, text)| (*text).to_owned())
         };
         lowest_limit(&read).unwrap()
     }
@@ -99,10 +99,10 @@ mod tests {
     #[test]
     fn v2_takes_the_lowest_limit_of_the_group_and_its_ancestors() {
         let nested = |files: &[(&str, &str)]| limit("0::/a/b\n", V2_MOUNT, files);
-        let (own, sibling) = (("/cg/a/b/memory.max", "max\n"), ("/cg/a/c/memory.max", "1\n"));
-        assert_eq!(nested(&[own, sibling]), 16 * GIB);
+        let (own_limit, sibling) = (("/cg/a/b/memory.max", "max\n"), ("/cg/a/c/memory.max", "1\n"));
+        assert_eq!(nested(&[own_limit, sibling]), 16 * GIB);
         let parent = ("/cg/a/memory.max", "2147483648\n");
-        assert_eq!(nested(&[own, parent]), 2 * GIB);
+        assert_eq!(nested(&[own_limit, parent]), 2 * GIB);
         assert_eq!(nested(&[parent, ("/cg/a/b/memory.high", "1073741824\n")]), GIB);
     }
 
@@ -118,12 +118,12 @@ mod tests {
         let groups = "5:cpu:/x\n4:blkio,memory:/docker/a\\x2db/job\n0::/\n";
         let mounts = "1 0 0:1 / /cpu rw - cgroup cgroup rw,cpu\n\
                       2 0 0:2 /docker/a\\134x2db /my\\040cg rw - cgroup cgroup rw,blkio,memory\n";
-        let own = ("/my cg/job/memory.limit_in_bytes", "9223372036854771712\n");
-        assert_eq!(limit(groups, mounts, &[own]), 16 * GIB);
+        let own_limit = ("/my cg/job/memory.limit_in_bytes", "9223372036854771712\n");
+        assert_eq!(limit(groups, mounts, &[own_limit]), 16 * GIB);
         let parent = ("/my cg/memory.limit_in_bytes", "2147483648\n");
-        assert_eq!(limit(groups, mounts, &[own, parent]), 2 * GIB);
+        assert_eq!(limit(groups, mounts, &[own_limit, parent]), 2 * GIB);
         let hidden = ("/my cg/job/memory.stat", "rss 5\nhierarchical_memory_limit 1073741824\n");
-        assert_eq!(limit(groups, mounts, &[own, parent, hidden]), GIB);
+        assert_eq!(limit(groups, mounts, &[own_limit, parent, hidden]), GIB);
     }
 
     #[test]

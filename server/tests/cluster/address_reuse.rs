@@ -6,23 +6,23 @@ use treering_server::client::{Client, Error, ErrorReason};
 #[test]
 fn new_cluster_at_a_reused_address_rejects_traffic_for_the_old_one() {
     let mut nodes = start_three_nodes();
-    let addresses = nodes.each_ref().map(|node| node.client.clone());
-    let [first, ..] = addresses.clone();
+    let addresses = nodes.each_ref().map(|node| node.client_address.clone());
+    let [first_address, ..] = addresses.clone();
     block_on(async {
         let client = Client::connect(addresses).await.unwrap();
-        let single_seed_client = Client::connect([first]).await.unwrap();
-        let keys = client.keyspace("default");
+        let single_seed_client = Client::connect([first_address]).await.unwrap();
+        let keyspace = client.keyspace("default");
         for number in 0..100 {
-            keys.put(format!("key{number}"), "old").await.unwrap();
+            keyspace.put(format!("key{number}"), "old").await.unwrap();
         }
         nodes[0].kill();
         nodes[0].wipe();
         // Without its data and without `--join`, the node bootstraps a new cluster.
         nodes[0].launch();
         for number in 0..100 {
-            let found = keys.get(format!("key{number}")).await.unwrap();
-            assert_eq!(found.value(), Some(&b"old"[..]), "key{number}");
-            keys.put(format!("key{number}"), "new").await.unwrap();
+            let response = keyspace.get(format!("key{number}")).await.unwrap();
+            assert_eq!(response.value(), Some(&b"old"[..]), "key{number}");
+            keyspace.put(format!("key{number}"), "new").await.unwrap();
         }
         assert_eq!(nodes[0].cli_ok(&["scan"]), "");
 

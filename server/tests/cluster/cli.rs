@@ -10,11 +10,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::{Command, Stdio};
 
 /// Text that would forge a line and clear the screen.
-const HOSTILE: &str = "a\"b\nyew = fake\x1b[2J\u{9b}";
+const INJECTION_TEXT: &str = "a\"b\nyew = fake\x1b[2J\u{9b}";
 
 fn command(node: &Node, arguments: &[&str]) -> Command {
     let mut command = node.program();
-    command.args(arguments).env("TREERING_NODE", &node.client).stdin(Stdio::null());
+    command.args(arguments).env("TREERING_NODE", &node.client_address).stdin(Stdio::null());
     command
 }
 
@@ -28,7 +28,7 @@ fn closed_address() -> String {
 
 #[track_caller]
 fn assert_printable(text: &str) {
-    assert!(!text.contains(|it: char| it.is_control() && it != '\n'), "{text:?}");
+    assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{text:?}");
     assert!(!text.lines().any(|line| line.starts_with("yew")), "{text:?}");
 }
 
@@ -36,8 +36,8 @@ fn assert_printable(text: &str) {
 fn closed_pipe_does_not_change_the_exit_code() {
     let node = Node::start(&[]);
     node.cli_ok(&["put", "oak", "600 years"]);
-    let elsewhere = tempfile::tempdir().unwrap();
-    let backup = format!("backup {}/copy", elsewhere.path().display());
+    let backup_directory = tempfile::tempdir().unwrap();
+    let backup = format!("backup {}/copy", backup_directory.path().display());
     let commands = [
         "status",
         "status --json",
@@ -60,8 +60,8 @@ fn closed_pipe_does_not_change_the_exit_code() {
         let status = command.stdout(closed_pipe()).stderr(closed_pipe()).status().unwrap();
         assert_eq!(status.code(), Some(code), "{line}");
     }
-    let full = File::options().write(true).open("/dev/full").unwrap();
-    let output = command(&node, &["status"]).stdout(full).output().unwrap();
+    let full_device = File::options().write(true).open("/dev/full").unwrap();
+    let output = command(&node, &["status"]).stdout(full_device).output().unwrap();
     assert_eq!(
         output.status.code(),
         Some(4),
@@ -112,10 +112,10 @@ fn user_text_is_escaped_in_all_output() {
     // New keyspace names must not contain control characters.
     let name = r#"a"b\c"#;
     node.cli_ok(&["keyspace", "create", name, "--tablets", "4"]);
-    node.cli_ok(&["put", "oak = elm", HOSTILE]);
+    node.cli_ok(&["put", "oak = elm", INJECTION_TEXT]);
     let escaped = r#"a"b\nyew = fake\x1b[2J\xc2\x9b"#;
     assert_eq!(node.cli_ok(&["scan"]), format!("oak \\x3d elm = {escaped}\n"));
-    assert_eq!(node.cli_ok(&["scan", "--raw"]), format!("oak = elm = {HOSTILE}\n"));
+    assert_eq!(node.cli_ok(&["scan", "--raw"]), format!("oak = elm = {INJECTION_TEXT}\n"));
     for arguments in [
         &["scan", "--json"][..],
         &["get", "oak = elm", "--json"],
@@ -127,18 +127,18 @@ fn user_text_is_escaped_in_all_output() {
         assert_printable(&node.cli_ok(arguments));
     }
     for arguments in [
-        &["get", HOSTILE][..],
+        &["get", INJECTION_TEXT][..],
         &["get", "oak", "-k", "missing"],
         &["ring", "-k", "missing"],
-        &["keyspace", "create", HOSTILE],
-        &["keyspace", "create", "forest", "--engine", HOSTILE],
-        &["backup", &format!("/nonexistent/{HOSTILE}")],
+        &["keyspace", "create", INJECTION_TEXT],
+        &["keyspace", "create", "forest", "--engine", INJECTION_TEXT],
+        &["backup", &format!("/nonexistent/{INJECTION_TEXT}")],
     ] {
         assert_printable(&node.cli_err(arguments));
     }
 
     // script(1) runs the command on a pseudo-terminal.
-    let get = format!("'{PROGRAM}' get 'oak = elm' --node {}", node.client);
+    let get = format!("'{PROGRAM}' get 'oak = elm' --node {}", node.client_address);
     match Command::new("script").args(["-qec", &get, "/dev/null"]).output() {
         Ok(output) => assert_eq!(String::from_utf8_lossy(&output.stdout).trim_end(), escaped),
         Err(error) => eprintln!("skipped the terminal check: no script(1): {error}"),
@@ -147,7 +147,7 @@ fn user_text_is_escaped_in_all_output() {
 
 #[test]
 fn token_output_is_valid_toml_for_any_name() {
-    let name = format!("{HOSTILE}\x7f\\ e\u{301} 🌳");
+    let name = format!("{INJECTION_TEXT}\x7f\\ e\u{301} 🌳");
     let printed = String::from_utf8(run(&["token", &name]).stdout).unwrap();
     assert_printable(&printed);
     let file: toml::Table = printed.parse().unwrap();
@@ -168,8 +168,8 @@ fn exit_codes_distinguish_the_failures() {
     }
 
     let tokens = tempfile::NamedTempFile::new().unwrap();
-    let guarded = Node::start(&["--tokens", tokens.path().to_str().unwrap()]);
-    assert_eq!(guarded.cli(&["get", "oak"]).status.code(), Some(7));
+    let token_node = Node::start(&["--tokens", tokens.path().to_str().unwrap()]);
+    assert_eq!(token_node.cli(&["get", "oak"]).status.code(), Some(7));
 }
 
 #[test]
@@ -187,23 +187,23 @@ fn levels_are_accepted_in_any_case_and_as_numbers() {
 #[test]
 fn commands_fail_over_to_the_next_node() {
     let node = Node::start(&[]);
-    let closed = closed_address();
+    let dead_address = closed_address();
     // This listener accepts connections and never responds, like a stopped process.
-    let hung = TcpListener::bind("127.0.0.1:0").unwrap();
-    let hung_address = hung.local_addr().unwrap().to_string();
-    node.cli_ok(&["put", "oak", "600 years", "--node", &format!("{closed},{hung_address}")]);
-    assert_eq!(node.cli_ok(&["get", "oak", "--node", &closed]), "600 years\n");
-    assert_eq!(node.cli_ok(&["scan", "--node", &node.peer]), "oak = 600 years\n");
+    let hung_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let hung_address = hung_listener.local_addr().unwrap().to_string();
+    node.cli_ok(&["put", "oak", "600 years", "--node", &format!("{dead_address},{hung_address}")]);
+    assert_eq!(node.cli_ok(&["get", "oak", "--node", &dead_address]), "600 years\n");
+    assert_eq!(node.cli_ok(&["scan", "--node", &node.peer_address]), "oak = 600 years\n");
     let mut create = command(&node, &["keyspace", "create", "forest"]);
-    create.env("TREERING_NODE", format!("{closed}, {}", node.client));
+    create.env("TREERING_NODE", format!("{dead_address}, {}", node.client_address));
     assert!(create.status().unwrap().success());
-    assert!(node.cli_err(&["checkpoint", "monday", "--node", &closed]).contains("choose one"));
+    assert!(node.cli_err(&["checkpoint", "monday", "--node", &dead_address]).contains("choose one"));
 
-    let other = closed_address();
-    let output = run(&["status", "--node", &closed, "--node", &other]);
+    let other_dead_address = closed_address();
+    let output = run(&["status", "--node", &dead_address, "--node", &other_dead_address]);
     let error = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(3));
-    assert!(error.contains(&closed) && error.contains(&other), "{error}");
+    assert!(error.contains(&dead_address) && error.contains(&other_dead_address), "{error}");
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn keyspace_list_shows_every_keyspace() {
     let node = Node::start(&[]);
     node.cli_ok(&["keyspace", "create", "birch", "--tablets", "4", "--last-writer-wins"]);
     let table = node.cli_ok(&["keyspace", "list"]);
-    let rows: Vec<Vec<&str>> = table.lines().map(|it| it.split_whitespace().collect()).collect();
+    let rows: Vec<Vec<&str>> = table.lines().map(|row| row.split_whitespace().collect()).collect();
     assert_eq!(rows.len(), 3, "{table}");
     assert_eq!(rows[1], ["birch", "1", "quorum", "4", "last-writer-wins"]);
     let name = |line| serde_json::from_str::<Value>(line).unwrap()["name"].clone();

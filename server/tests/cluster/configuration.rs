@@ -16,7 +16,7 @@ fn config(file: &str, environment: &[(&str, &str)], flags: &[&str]) -> Output {
 }
 
 /// Returns the node's command, run by a shell after `setup`.
-fn after_shell(setup: &str, node: &Node) -> Command {
+fn command_after_shell_setup(setup: &str, node: &Node) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{setup} && exec \"$@\""), "sh", PROGRAM]);
     command.args(node.command().get_args());
@@ -70,8 +70,8 @@ fn default_memory_respects_the_cgroup_limit() {
     let setup = "grep -Eq ' /sys/fs/cgroup(/memory)? .* - cgroup' /proc/self/mountinfo \
                  && mount -t tmpfs none /sys/fs/cgroup && cd /sys/fs/cgroup && mkdir memory \
                  && echo 1073741824 | tee memory.max >memory/memory.limit_in_bytes";
-    let run = |then: &str| {
-        let script = format!("{setup} && {then}");
+    let run = |command: &str| {
+        let script = format!("{setup} && {command}");
         Command::new("unshare").args(["--mount", "sh", "-c", &script, PROGRAM]).output()
     };
     if !run("true").is_ok_and(|output| output.status.success()) {
@@ -85,7 +85,7 @@ fn default_memory_respects_the_cgroup_limit() {
 #[test]
 fn soft_limit_on_open_files_is_raised() {
     let mut node = Node::new(&[]);
-    node.launch_with(after_shell("ulimit -Sn 128 && ulimit -Hn 1000", &node));
+    node.launch_with(command_after_shell_setup("ulimit -Sn 128 && ulimit -Hn 1000", &node));
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.process_id())).unwrap();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     assert_eq!(line.split_whitespace().collect::<Vec<_>>(), ["1000", "1000", "files"]);
@@ -94,17 +94,17 @@ fn soft_limit_on_open_files_is_raised() {
 #[test]
 fn new_directories_are_private_and_existing_ones_keep_their_mode() {
     let mut node = Node::new(&[]);
-    std::fs::remove_dir(node.data()).unwrap();
-    node.launch_with(after_shell("umask 022", &node));
+    std::fs::remove_dir(node.data_path()).unwrap();
+    node.launch_with(command_after_shell_setup("umask 022", &node));
     node.cli_ok(&["checkpoint", "monday"]);
-    node.cli_ok(&["backup", node.data().join("backup").to_str().unwrap()]);
+    node.cli_ok(&["backup", node.data_path().join("backup").to_str().unwrap()]);
     for name in ["checkpoints", "checkpoints/monday", "backup", ""] {
-        assert_eq!(mode(&node.data().join(name)), 0o700, "{name:?}");
+        assert_eq!(mode(&node.data_path().join(name)), 0o700, "{name:?}");
     }
     node.kill();
-    std::fs::set_permissions(node.data(), Permissions::from_mode(0o750)).unwrap();
+    std::fs::set_permissions(node.data_path(), Permissions::from_mode(0o750)).unwrap();
     node.launch();
-    assert_eq!(mode(node.data()), 0o750);
+    assert_eq!(mode(node.data_path()), 0o750);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn default_log_has_no_raft_errors_while_a_node_is_down() {
     let mut command = first.command();
     command.stderr(log.reopen().unwrap());
     first.launch_with(command);
-    let mut second = Node::start(&["--join", &first.peer]);
+    let mut second = Node::start(&["--join", &first.peer_address]);
     first.wait_for_rebalancing();
     second.kill();
     wait_until("the second node is down", || first.cli_ok(&["status"]).contains("DOWN"));

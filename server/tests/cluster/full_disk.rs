@@ -8,7 +8,7 @@ use tonic_types::StatusExt;
 use treering_server::base::wire::v1::PutRequest;
 use treering_server::base::wire::v1::kv_client::KvClient;
 
-const FILLER: &str = ".filler";
+const FILLER_FILE_NAME: &str = ".filler";
 
 /// A small file system on a node's data directory.
 struct Volume(PathBuf);
@@ -30,12 +30,12 @@ impl Volume {
         // The node may have deleted it already.
         let _ = std::fs::remove_file(self.0.join("BALLAST"));
         let mut file = std::fs::File::options();
-        let mut file = file.create(true).append(true).open(self.0.join(FILLER)).unwrap();
+        let mut file = file.create(true).append(true).open(self.0.join(FILLER_FILE_NAME)).unwrap();
         while file.write_all(&[0; 4096]).is_ok() {}
     }
 
     fn free(&self) {
-        std::fs::remove_file(self.0.join(FILLER)).unwrap();
+        std::fs::remove_file(self.0.join(FILLER_FILE_NAME)).unwrap();
     }
 }
 
@@ -49,12 +49,12 @@ impl Drop for Volume {
 /// tuple, so it is dropped first.
 fn start_on_volume(flags: &[&str]) -> Option<(Volume, Node)> {
     let mut node = Node::new(flags);
-    let volume = Volume::mount(node.data())?;
+    let volume = Volume::mount(node.data_path())?;
     node.launch();
     Some((volume, node))
 }
 
-fn restart_full((volume, node): &mut (Volume, Node)) {
+fn restart_with_full_disk((volume, node): &mut (Volume, Node)) {
     node.kill();
     volume.fill();
     node.launch();
@@ -64,7 +64,7 @@ fn restart_full((volume, node): &mut (Volume, Node)) {
 fn put_once(node: &Node, keyspace: &str, key: &str) -> Result<(), (String, String)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let mut client = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
+        let mut client = KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
         let (keyspace, key, value) = (keyspace.to_owned(), key.to_owned().into(), vec![7; 60_000]);
         let put = PutRequest { keyspace, key, value: value.into(), ..PutRequest::default() };
         client.put(put).await.map(drop).map_err(|status| {
@@ -94,19 +94,19 @@ fn assert_reports_no_space(node: &Node, keyspace: &str) {
 #[test]
 fn single_node_restarts_on_a_full_disk_serves_reads_and_resumes() {
     // `.0` is the volume and `.1` is the node.
-    let Some(mut full) = start_on_volume(&[]) else { return };
-    full.1.cli_ok(&["keyspace", "create", "cache", "--engine", "local"]);
-    full.1.cli_ok(&["put", "oak", "600"]);
-    full.0.fill();
-    assert_reports_no_space(&full.1, "");
+    let Some(mut volume_and_node) = start_on_volume(&[]) else { return };
+    volume_and_node.1.cli_ok(&["keyspace", "create", "cache", "--engine", "local"]);
+    volume_and_node.1.cli_ok(&["put", "oak", "600"]);
+    volume_and_node.0.fill();
+    assert_reports_no_space(&volume_and_node.1, "");
     for _ in 0..2 {
-        restart_full(&mut full);
-        assert_eq!(full.1.cli_ok(&["get", "oak"]).trim(), "600");
-        assert_eq!(full.1.cli_ok(&["scan", "--keyspace", "cache"]), "");
-        assert_reports_no_space(&full.1, "");
-        assert_reports_no_space(&full.1, "cache");
+        restart_with_full_disk(&mut volume_and_node);
+        assert_eq!(volume_and_node.1.cli_ok(&["get", "oak"]).trim(), "600");
+        assert_eq!(volume_and_node.1.cli_ok(&["scan", "--keyspace", "cache"]), "");
+        assert_reports_no_space(&volume_and_node.1, "");
+        assert_reports_no_space(&volume_and_node.1, "cache");
     }
-    let (volume, node) = &mut full;
+    let (volume, node) = &mut volume_and_node;
     volume.free();
     for keyspace in ["", "cache"] {
         wait_until("writes resume", || put_once(node, keyspace, "yew").is_ok());
@@ -122,15 +122,15 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     // The first node is one of the full ones, so the metadata group also loses its leader. In each
     // tuple, `.0` is the volume and `.1` is the node.
     let Some(mut first) = start_on_volume(&[]) else { return };
-    let seed = first.1.peer.clone();
+    let seed = first.1.peer_address.clone();
     let Some(mut second) = start_on_volume(&["--join", &seed]) else { return };
     let third = Node::start(&["--join", &seed]);
     third.wait_for_rebalancing();
     let keys: Vec<String> = (0..10).map(|number| format!("tree{number}")).collect();
     keys.iter().for_each(|key| drop(third.cli_ok(&["put", key, "600", "--level", "all"])));
 
-    restart_full(&mut first);
-    restart_full(&mut second);
+    restart_with_full_disk(&mut first);
+    restart_with_full_disk(&mut second);
     for node in [&third, &first.1] {
         wait_until("a quorum read succeeds", || node.cli(&["get", "tree0"]).status.success());
     }
@@ -145,7 +145,7 @@ fn full_replicas_fail_writes_with_no_space_and_can_be_drained() {
     // A full leader stalls on the first change that it cannot log, and another node takes over.
     let set_weight = ["node", "weigh", "3", "101"];
     wait_until("the metadata group accepts changes", || third.cli(&set_weight).status.success());
-    let fourth = Node::start(&["--join", &third.peer]);
+    let fourth = Node::start(&["--join", &third.peer_address]);
     wait_until("the drain is accepted", || third.cli(&["node", "drain", "1"]).status.success());
     third.wait_for_rebalancing();
     third.cli_ok(&["node", "remove", "1"]);

@@ -8,10 +8,10 @@ use tonic::codegen::http::uri::PathAndQuery;
 use treering_server::net::dial::Dialer;
 
 /// Sends an HTTP/1.1 request, and returns the status code and the body.
-fn request(address: &str, line: &str, content_type: Option<&str>, body: &[u8]) -> (u16, String) {
-    let content_type = content_type.map(|it| format!("Content-Type: {it}\r\n")).unwrap_or_default();
+fn request(address: &str, request_line: &str, content_type: Option<&str>, body: &[u8]) -> (u16, String) {
+    let content_type = content_type.map(|value| format!("Content-Type: {value}\r\n")).unwrap_or_default();
     let head = format!(
-        "{line} HTTP/1.1\r\nHost: node\r\nConnection: close\r\nContent-Length: {}\r\n\
+        "{request_line} HTTP/1.1\r\nHost: node\r\nConnection: close\r\nContent-Length: {}\r\n\
          {content_type}\r\n",
         body.len()
     );
@@ -33,12 +33,12 @@ fn grpc_routes_reject_other_content_types() {
     node.cli_ok(&["keyspace", "create", "forest", "--tablets", "4"]);
     let drop_forest = b"\0\0\0\0\x08\x0a\x06forest";
     let routes = [
-        (&node.client, "POST /treering.v1.Admin/DropKeyspace"),
-        (&node.client, "POST /treering.v1.Kv/Put"),
-        (&node.client, "POST /treering.v1.Kv/Pipe"),
-        (&node.client, "POST /grpc.health.v1.Health/Check"),
-        (&node.peer, "POST /treering.v1.Admin/Status"),
-        (&node.peer, "POST /treering.peer.v1.Peer/Raft"),
+        (&node.client_address, "POST /treering.v1.Admin/DropKeyspace"),
+        (&node.client_address, "POST /treering.v1.Kv/Put"),
+        (&node.client_address, "POST /treering.v1.Kv/Pipe"),
+        (&node.client_address, "POST /grpc.health.v1.Health/Check"),
+        (&node.peer_address, "POST /treering.v1.Admin/Status"),
+        (&node.peer_address, "POST /treering.peer.v1.Peer/Raft"),
     ];
     let content_types = [
         None,
@@ -55,19 +55,19 @@ fn grpc_routes_reject_other_content_types() {
         }
     }
     let grpc = Some("application/grpc+proto");
-    let as_get = request(&node.client, "GET /treering.v1.Admin/DropKeyspace", grpc, drop_forest);
-    assert_eq!(as_get.0, 405);
+    let get_response = request(&node.client_address, "GET /treering.v1.Admin/DropKeyspace", grpc, drop_forest);
+    assert_eq!(get_response.0, 405);
     assert!(node.cli_ok(&["keyspace", "list"]).contains("forest"));
 
     // The same bytes are a valid request with the right content type.
-    assert_eq!(request(&node.client, routes[0].1, grpc, drop_forest).0, 200);
+    assert_eq!(request(&node.client_address, routes[0].1, grpc, drop_forest).0, 200);
     assert!(!node.cli_ok(&["keyspace", "list"]).contains("forest"));
 }
 
 #[tokio::test]
 async fn unknown_paths_are_not_found_or_unimplemented() {
     let node = Node::start(&[]);
-    for address in [&node.client, &node.peer] {
+    for address in [&node.client_address, &node.peer_address] {
         for path in ["/", "/health", "/metrics/x", "/other.Service/Method"] {
             assert_eq!(get(address, path).0, 404, "{path}");
         }
@@ -88,9 +88,9 @@ async fn unknown_paths_are_not_found_or_unimplemented() {
 fn health_endpoints_need_no_token() {
     let tokens = tempfile::NamedTempFile::new().unwrap();
     let node = Node::start(&["--tokens", tokens.path().to_str().unwrap()]);
-    assert_eq!(get(&node.client, "/healthz"), (200, "ok\n".to_owned()));
-    assert_eq!(get(&node.client, "/readyz"), (200, "ready\n".to_owned()));
-    assert_eq!(get(&node.client, "/metrics").0, 401);
+    assert_eq!(get(&node.client_address, "/healthz"), (200, "ok\n".to_owned()));
+    assert_eq!(get(&node.client_address, "/readyz"), (200, "ready\n".to_owned()));
+    assert_eq!(get(&node.client_address, "/metrics").0, 401);
 }
 
 /// Returns the findings of `promtool check metrics`, or `None` if it is not installed.
@@ -111,16 +111,16 @@ fn metrics_are_valid_for_any_keyspace_name() {
     let name = "a\"b\\c";
     node.cli_ok(&["keyspace", "create", name, "--tablets", "4"]);
     node.cli_ok(&["put", "oak", "600 years", "-k", name]);
-    let (_, page) = get(&node.client, "/metrics");
+    let (_, page) = get(&node.client_address, "/metrics");
     let labels = r#"{keyspace="a\"b\\c"} "#;
     for metric in [DEPRECATED, &DEPRECATED.replace("_ms", "_seconds")] {
         assert!(page.contains(&format!("\n{metric}{labels}")), "{page}");
     }
     assert!(page.contains("# TYPE treering_engine_stalls_total counter\n"), "{page}");
-    let (_, current) = get(&node.client, "/metrics?deprecated=false");
-    assert!(!current.contains(DEPRECATED), "{current}");
+    let (_, current_page) = get(&node.client_address, "/metrics?deprecated=false");
+    assert!(!current_page.contains(DEPRECATED), "{current_page}");
 
-    let Some(findings) = promtool(&current) else {
+    let Some(findings) = promtool(&current_page) else {
         eprintln!("skipped the lint: promtool is not installed");
         return;
     };

@@ -34,7 +34,7 @@ struct DirectClient {
 impl DirectClient {
     fn connect(node: &Node) -> DirectClient {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+        let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
         let channel = runtime.block_on(async { endpoint.connect_lazy() });
         DirectClient { channel, runtime }
     }
@@ -43,7 +43,7 @@ impl DirectClient {
         AdminClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    fn create(&self, name: &str, tablets: u32) -> Result<(), Status> {
+    fn create_keyspace(&self, name: &str, tablets: u32) -> Result<(), Status> {
         self.runtime.block_on(self.admin().create_keyspace(create_request(name, tablets))).map(drop)
     }
 
@@ -82,10 +82,10 @@ fn create_request(name: &str, tablets: u32) -> CreateKeyspaceRequest {
     CreateKeyspaceRequest { name: name.to_owned(), tablets, ..CreateKeyspaceRequest::default() }
 }
 
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
-    wait_until(what, || {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
+    wait_until(description, || {
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {description}");
         condition() || {
             std::thread::sleep(Duration::from_millis(10));
             false
@@ -101,17 +101,17 @@ fn spawn(node: &mut Node) {
 /// Starts a cluster without keyspaces, so that no tablets move, and waits for its voters.
 fn empty_cluster<const COUNT: usize>() -> [Node; COUNT] {
     let first = Node::start(&[]);
-    let direct = DirectClient::connect(&first);
-    direct.drop_keyspace("default");
-    let (seed, mut first) = (first.peer.clone(), Some(first));
+    let client = DirectClient::connect(&first);
+    client.drop_keyspace("default");
+    let (seed, mut first) = (first.peer_address.clone(), Some(first));
     let nodes =
         [(); COUNT].map(|()| first.take().unwrap_or_else(|| Node::start(&["--join", &seed])));
-    eventually("all nodes are voters", || direct.voters().len() == COUNT);
+    eventually("all nodes are voters", || client.voters().len() == COUNT);
     nodes
 }
 
 fn written_bytes(node: &Node) -> u64 {
-    let mut stream = TcpStream::connect(&node.client).unwrap();
+    let mut stream = TcpStream::connect(&node.client_address).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").unwrap();
     let mut page = String::new();
     stream.read_to_string(&mut page).unwrap();
@@ -123,7 +123,7 @@ fn written_bytes(node: &Node) -> u64 {
 /// Stops the node and returns the indexes of the entries in its metadata log.
 fn log_indexes(node: &mut Node) -> Vec<u64> {
     assert!(node.stop());
-    let db = Db::open(node.data(), Options::default()).unwrap();
+    let db = Db::open(node.data_path(), Options::default()).unwrap();
     let entries = db.keyspace("meta").unwrap().prefix(b"log/", &ScanOptions::default());
     let index = |key: &[u8]| u64::from_be_bytes(key[4..].try_into().unwrap());
     entries.unwrap().map(|entry| index(&entry.unwrap().0)).collect()
@@ -132,17 +132,17 @@ fn log_indexes(node: &mut Node) -> Vec<u64> {
 #[test]
 fn removing_a_voter_while_two_are_dead_keeps_a_leader() {
     let [mut first, mut second, third, _fourth, fifth] = empty_cluster();
-    let direct = DirectClient::connect(&third);
-    direct.create("small", 4).unwrap();
+    let client = DirectClient::connect(&third);
+    client.create_keyspace("small", 4).unwrap();
     third.cli_ok(&["node", "drain", "5"]);
     third.wait_for_rebalancing();
     first.kill();
     second.kill();
-    eventually("a new leader is elected", || direct.status(true).leader > 2);
+    eventually("a new leader is elected", || client.status(true).leader > 2);
 
     third.cli_ok(&["node", "remove", "5"]);
     drop(fifth);
-    let voters = direct.voters();
+    let voters = client.voters();
     assert!(voters.len() == 3 && voters.ends_with(&[3, 4]), "{voters:?}");
     eventually("a change commits", || third.cli(&["node", "weigh", "3", "50"]).status.success());
 }
@@ -155,11 +155,11 @@ fn invalid_names_are_rejected_before_the_commit() {
     misnamed.launch();
     let node = misnamed;
 
-    let error = DirectClient::connect(&node).create("a\u{1b}[2J", 1).unwrap_err();
+    let error = DirectClient::connect(&node).create_keyspace("a\u{1b}[2J", 1).unwrap_err();
     assert!(error.message().contains("control character"), "{error}");
-    let long = "r".repeat(129);
-    assert!(node.cli_err(&["node", "place", "1", "--rack", &long]).contains("the limit is 128"));
-    let joining = Node::new(&["--join", &node.peer, "--datacenter", "a\tb"]);
+    let long_name = "r".repeat(129);
+    assert!(node.cli_err(&["node", "place", "1", "--rack", &long_name]).contains("the limit is 128"));
+    let joining = Node::new(&["--join", &node.peer_address, "--datacenter", "a\tb"]);
     assert!(joining.launch_expecting_failure().contains("control character"));
     assert_eq!(DirectClient::connect(&node).status(false).nodes.len(), 1);
 }
@@ -167,28 +167,28 @@ fn invalid_names_are_rejected_before_the_commit() {
 #[test]
 fn distant_node_installs_the_largest_state() {
     let mut near = Node::new(&["--advertise", delay::HOST, "--memory", "256MiB"]);
-    let _near_link = Proxy::start(&near.peer, ROUND_TRIP);
+    let _near_link = Proxy::start(&near.peer_address, ROUND_TRIP);
     near.launch();
-    let direct = DirectClient::connect(&near);
-    direct.drop_keyspace("default");
+    let client = DirectClient::connect(&near);
+    client.drop_keyspace("default");
     // Enough entries to purge the start of the log, so that the new node needs a snapshot.
-    let no_op = |_| async { direct.admin().stop_moves(StopMovesRequest {}).await.unwrap() };
+    let no_op = |_| async { client.admin().stop_moves(StopMovesRequest {}).await.unwrap() };
     for _ in 0..12 {
-        direct.runtime.block_on(futures_util::future::join_all((0..100).map(no_op)));
+        client.runtime.block_on(futures_util::future::join_all((0..100).map(no_op)));
     }
     // Of these concurrent requests, only those that fit within the tablet limit succeed.
     let create = |name| {
-        let mut admin = direct.admin();
+        let mut admin = client.admin();
         async move { admin.create_keyspace(create_request(name, 65536)).await }
     };
     let names = ["a", "b", "c", "d"];
-    let results = direct.runtime.block_on(futures_util::future::join_all(names.map(create)));
-    let errors: Vec<&Status> = results.iter().filter_map(|it| it.as_ref().err()).collect();
+    let results = client.runtime.block_on(futures_util::future::join_all(names.map(create)));
+    let errors: Vec<&Status> = results.iter().filter_map(|response| response.as_ref().err()).collect();
     assert_eq!(errors.len(), 2, "{errors:?}");
-    assert!(errors.iter().all(|it| it.message().contains("the limit is 131072")), "{errors:?}");
+    assert!(errors.iter().all(|response| response.message().contains("the limit is 131072")), "{errors:?}");
     let name = names[results.iter().position(Result::is_ok).unwrap()];
 
-    let seed = near.peer.replace("127.0.0.1", delay::HOST);
+    let seed = near.peer_address.replace("127.0.0.1", delay::HOST);
     let mut far = Node::new(&[
         "--advertise",
         delay::HOST,
@@ -199,11 +199,11 @@ fn distant_node_installs_the_largest_state() {
         "--join",
         &seed,
     ]);
-    let _far_link = Proxy::start(&far.peer, ROUND_TRIP);
+    let _far_link = Proxy::start(&far.peer_address, ROUND_TRIP);
     let start = Instant::now();
     spawn(&mut far);
-    let far_direct = DirectClient::connect(&far);
-    eventually("the distant node serves", || far_direct.contains(name, "key").is_ok());
+    let far_client = DirectClient::connect(&far);
+    eventually("the distant node serves", || far_client.contains(name, "key").is_ok());
     println!("joined in {:.1?}", start.elapsed());
     assert!(log_indexes(&mut near)[0] > 0, "the log was complete, so no snapshot was sent");
 }
@@ -212,31 +212,31 @@ fn distant_node_installs_the_largest_state() {
 fn distant_nodes_replicate_the_log_and_elect_a_leader() {
     let start = |flags: &[&str]| {
         let mut node = Node::new(&[flags, &["--advertise", delay::HOST]].concat());
-        let link = Proxy::start(&node.peer, ROUND_TRIP);
+        let link = Proxy::start(&node.peer_address, ROUND_TRIP);
         spawn(&mut node);
         (node, link)
     };
     let (mut first, _link) = start(&[]);
-    let direct = DirectClient::connect(&first);
-    eventually("the first node serves", || direct.contains("", "key").is_ok());
-    direct.drop_keyspace("default");
+    let client = DirectClient::connect(&first);
+    eventually("the first node serves", || client.contains("", "key").is_ok());
+    client.drop_keyspace("default");
     for _ in 0..100 {
-        direct.runtime.block_on(direct.admin().stop_moves(StopMovesRequest {})).unwrap();
+        client.runtime.block_on(client.admin().stop_moves(StopMovesRequest {})).unwrap();
     }
-    let (seed, join_start) = (first.peer.replace("127.0.0.1", delay::HOST), Instant::now());
+    let (seed, join_start) = (first.peer_address.replace("127.0.0.1", delay::HOST), Instant::now());
     let others = [(); 2].map(|()| start(&["--join", &seed]));
-    eventually("all nodes are voters", || direct.voters().len() == 3);
+    eventually("all nodes are voters", || client.voters().len() == 3);
     let second = DirectClient::connect(&others[0].0);
     // A change that commits after the joint configuration also commits that configuration.
-    second.create("before", 1).unwrap();
+    second.create_keyspace("before", 1).unwrap();
     println!("3 voters after {:.1?}", join_start.elapsed());
     assert!(second.status(false).nodes.iter().all(|node| !node.is_down));
 
     first.kill();
-    let killed = Instant::now();
+    let kill_time = Instant::now();
     eventually("a new leader is elected", || second.status(true).leader > 1);
-    println!("new leader after {:.1?}", killed.elapsed());
-    second.create("after", 1).unwrap();
+    println!("new leader after {:.1?}", kill_time.elapsed());
+    second.create_keyspace("after", 1).unwrap();
 }
 
 #[test]
@@ -245,17 +245,17 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
     // The fourth node takes 25% of the replicas.
     const MOVE_COUNT: u64 = KEYSPACE_COUNT * 32 * 3 / 4;
     let [mut first, _second, _third] = empty_cluster();
-    let direct = DirectClient::connect(&first);
+    let client = DirectClient::connect(&first);
     for number in 0..KEYSPACE_COUNT {
-        direct.create(&format!("k{number}"), 32).unwrap();
+        client.create_keyspace(&format!("k{number}"), 32).unwrap();
     }
-    let before = written_bytes(&first);
-    let _fourth = Node::start(&["--join", &first.peer]);
+    let initial_bytes = written_bytes(&first);
+    let _fourth = Node::start(&["--join", &first.peer_address]);
     let status = first.wait_for_rebalancing();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 4);
 
     // The state takes about 8 KB in binary and 20 KB as JSON.
-    let bytes_per_move = (written_bytes(&first) - before) / MOVE_COUNT;
+    let bytes_per_move = (written_bytes(&first) - initial_bytes) / MOVE_COUNT;
     let entry_count = *log_indexes(&mut first).last().unwrap();
     println!("{MOVE_COUNT} moves: {entry_count} log entries, {bytes_per_move} bytes per move");
     assert!(bytes_per_move < 3000, "{bytes_per_move} bytes per move");
@@ -265,13 +265,13 @@ fn rebalancing_cost_is_proportional_to_the_moves() {
 #[test]
 fn restarted_node_never_serves_a_dropped_keyspace() {
     let [mut first, mut second, mut third] = empty_cluster();
-    let direct = DirectClient::connect(&first);
+    let client = DirectClient::connect(&first);
     for _ in 0..3 {
-        direct.create("reused", 1).unwrap();
+        client.create_keyspace("reused", 1).unwrap();
         first.cli_ok(&["put", "old", "value", "--keyspace", "reused", "--level", "all"]);
         third.kill();
-        direct.drop_keyspace("reused");
-        direct.create("reused", 1).unwrap();
+        client.drop_keyspace("reused");
+        client.create_keyspace("reused", 1).unwrap();
 
         let start = Instant::now();
         spawn(&mut third);
@@ -287,11 +287,11 @@ fn restarted_node_never_serves_a_dropped_keyspace() {
             }
         });
         println!("caught up after {:.1?}", start.elapsed());
-        direct.drop_keyspace("reused");
+        client.drop_keyspace("reused");
     }
 
     // With no peer reachable, the node serves from its local metadata.
-    direct.create("kept", 1).unwrap();
+    client.create_keyspace("kept", 1).unwrap();
     first.cli_ok(&["put", "key", "value", "--keyspace", "kept", "--level", "all"]);
     for node in [&mut first, &mut second, &mut third] {
         node.kill();
@@ -303,16 +303,16 @@ fn restarted_node_never_serves_a_dropped_keyspace() {
 #[test]
 fn keyspace_changes_are_visible_on_every_node_when_they_return() {
     let nodes: [Node; 3] = empty_cluster();
-    let directs = nodes.each_ref().map(DirectClient::connect);
+    let clients = nodes.each_ref().map(DirectClient::connect);
     for round in 0..30 {
-        let (creator, reader) = (&directs[round % 3], &directs[(round + 1 + round / 3) % 3]);
-        creator.create("reused", 4).unwrap();
+        let (creator, reader) = (&clients[round % 3], &clients[(round + 1 + round / 3) % 3]);
+        creator.create_keyspace("reused", 4).unwrap();
         assert!(
             !reader.contains("reused", "key").unwrap(),
             "a value of the dropped keyspace is visible"
         );
-        for direct in &directs {
-            direct.put("reused", "key").unwrap();
+        for client in &clients {
+            client.put("reused", "key").unwrap();
         }
         creator.drop_keyspace("reused");
         if round % 10 == 0 {

@@ -74,7 +74,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for name in self.machines.iter().map(|it| &it.namespace).chain([&self.switch]) {
+        for name in self.machines.iter().map(|machine| &machine.namespace).chain([&self.switch]) {
             ip(&format!("netns del {name}"));
         }
     }

@@ -6,20 +6,20 @@ use super::node::{Node, wait_until};
 /// Reads `key` at `QUORUM`, and returns its sorted siblings (concurrent values) and its causal
 /// context.
 fn values(node: &Node, key: &str) -> (Vec<String>, String) {
-    let found: serde_json::Value =
+    let response: serde_json::Value =
         serde_json::from_str(&node.cli_ok(&["get", key, "--json", "--level", "quorum"])).unwrap();
-    let values = found["values"].as_array().unwrap().iter();
+    let values = response["values"].as_array().unwrap().iter();
     let mut values: Vec<String> =
-        values.map(|it| it["value"].as_str().unwrap().to_owned()).collect();
+        values.map(|sibling| sibling["value"].as_str().unwrap().to_owned()).collect();
     values.sort_unstable();
-    (values, found["context"].as_str().unwrap().to_owned())
+    (values, response["context"].as_str().unwrap().to_owned())
 }
 
 #[test]
 fn writes_on_both_sides_of_a_partition_are_kept() {
     let Some(network) = Network::new(3) else { return };
     let first = Node::start_on(network.machine(0), &[]);
-    let seed = first.peer.clone();
+    let seed = first.peer_address.clone();
     let [second, third] =
         [1, 2].map(|index| Node::start_on(network.machine(index), &["--join", &seed]));
     third.wait_for_rebalancing();
@@ -27,9 +27,9 @@ fn writes_on_both_sides_of_a_partition_are_kept() {
     first.cli_ok(&["put", "elm", "here", "--level", "all"]);
 
     network.disconnect(2);
-    let at_one = ["--level", "one"];
-    third.cli_ok(&[&["put", "oak", "from the third"], &at_one[..]].concat());
-    second.cli_ok(&[&["put", "oak", "from the second"], &at_one[..]].concat());
+    let level_one = ["--level", "one"];
+    third.cli_ok(&[&["put", "oak", "from the third"], &level_one[..]].concat());
+    second.cli_ok(&[&["put", "oak", "from the second"], &level_one[..]].concat());
     // This side has a majority of the replicas, so a quorum write succeeds.
     first.cli_ok(&["delete", "elm"]);
     wait_until("the third node detects that it is isolated", || {
@@ -42,9 +42,9 @@ fn writes_on_both_sides_of_a_partition_are_kept() {
         let read_all = ["get", "ash", "--level", "all"];
         [&first, &second, &third].iter().all(|node| node.cli(&read_all).status.success())
     });
-    let both = ["from the second", "from the third"];
-    let (found, context) = values(&third, "oak");
-    assert_eq!(found, both);
+    let expected_siblings = ["from the second", "from the third"];
+    let (siblings, context) = values(&third, "oak");
+    assert_eq!(siblings, expected_siblings);
     second.cli_ok(&["put", "oak", "both have seen it", "--context", &context]);
     for node in [&first, &second, &third] {
         assert_eq!(values(node, "oak").0, ["both have seen it"]);

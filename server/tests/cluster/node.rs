@@ -20,8 +20,8 @@ pub(crate) fn free_port() -> u16 {
 /// killed on drop.
 pub(crate) struct Node {
     pub(crate) directory: TempDir,
-    pub(crate) client: String,
-    pub(crate) peer: String,
+    pub(crate) client_address: String,
+    pub(crate) peer_address: String,
     pub(crate) flags: Vec<String>,
     /// Environment variables of the server process.
     pub(crate) environment: Vec<(String, String)>,
@@ -40,8 +40,8 @@ impl Node {
     pub(crate) fn new(flags: &[&str]) -> Node {
         let mut node = Node {
             directory: tempfile::tempdir().unwrap(),
-            client: String::new(),
-            peer: String::new(),
+            client_address: String::new(),
+            peer_address: String::new(),
             flags: Vec::new(),
             environment: Vec::new(),
             namespace: None,
@@ -62,7 +62,7 @@ impl Node {
     /// Starts a node in its own network namespace.
     pub(crate) fn start_on(machine: &Machine, flags: &[&str]) -> Node {
         let mut node = Node::new(&[flags, &["--insecure"]].concat());
-        [node.client, node.peer] = [4200, 4201].map(|port| format!("{}:{port}", machine.address));
+        [node.client_address, node.peer_address] = [4200, 4201].map(|port| format!("{}:{port}", machine.address));
         node.namespace = Some(machine.namespace.clone());
         node.launch();
         node
@@ -82,17 +82,17 @@ impl Node {
     pub(crate) fn assign_new_addresses(&mut self) {
         assert!(self.process.is_none());
         let addresses = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
-        [self.client, self.peer] = addresses;
+        [self.client_address, self.peer_address] = addresses;
     }
 
-    pub(crate) fn data(&self) -> &Path {
+    pub(crate) fn data_path(&self) -> &Path {
         self.directory.path()
     }
 
     pub(crate) fn command(&self) -> Command {
         let mut command = self.program();
         command.arg("serve").arg("--data").arg(self.directory.path());
-        command.args(["--listen", &self.client, "--peer-listen", &self.peer]);
+        command.args(["--listen", &self.client_address, "--peer-listen", &self.peer_address]);
         for default in [["--memory", "64MiB"], ["--threads", "1"], ["--log", "error,openraft=off"]]
         {
             if !self.flags.iter().any(|flag| flag == default[0]) {
@@ -120,9 +120,9 @@ impl Node {
     pub(crate) fn launch_with(&mut self, mut command: Command) {
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap());
-        let mut first = String::new();
-        lines.read_line(&mut first).unwrap();
-        assert!(first.starts_with("treering node"), "the node did not start: {first:?}");
+        let mut first_line = String::new();
+        lines.read_line(&mut first_line).unwrap();
+        assert!(first_line.starts_with("treering node"), "the node did not start: {first_line:?}");
         // Keep draining stdout, so that the process never blocks on a full pipe.
         std::thread::spawn(move || lines.read_to_end(&mut Vec::new()));
         self.process = Some(process);
@@ -143,8 +143,8 @@ impl Node {
     /// Stops the process with SIGTERM. Returns true if it exited successfully.
     pub(crate) fn stop(&mut self) -> bool {
         let mut process = self.process.take().unwrap();
-        let killed = Command::new("kill").arg(process.id().to_string()).status().unwrap();
-        assert!(killed.success());
+        let kill_status = Command::new("kill").arg(process.id().to_string()).status().unwrap();
+        assert!(kill_status.success());
         process.wait().unwrap().success()
     }
 
@@ -158,9 +158,9 @@ impl Node {
     pub(crate) fn restore(&mut self, from: &str) {
         assert!(self.process.is_none());
         let directory = tempfile::tempdir().unwrap();
-        let copied =
+        let copy_status =
             Command::new("cp").args(["-r", &format!("{from}/.")]).arg(directory.path()).status();
-        assert!(copied.unwrap().success());
+        assert!(copy_status.unwrap().success());
         self.directory = directory;
     }
 
@@ -171,17 +171,17 @@ impl Node {
     /// Runs a CLI command against this node, in the node's network namespace.
     pub(crate) fn cli(&self, arguments: &[&str]) -> Output {
         let mut command = self.program();
-        command.args(arguments).args(["--node", &self.client]).stdin(Stdio::null());
+        command.args(arguments).args(["--node", &self.client_address]).stdin(Stdio::null());
         command.output().unwrap()
     }
 
     /// Runs a CLI command, asserts that it succeeds, and returns its stdout.
     pub(crate) fn cli_ok(&self, arguments: &[&str]) -> String {
         let output = self.cli(arguments);
-        let [out, err] =
+        let [stdout, stderr] =
             [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-        assert!(output.status.success(), "{arguments:?}: {err}");
-        out
+        assert!(output.status.success(), "{arguments:?}: {stderr}");
+        stdout
     }
 
     /// Runs a CLI command, asserts that it fails, and returns its stderr.
@@ -205,6 +205,6 @@ impl Drop for Node {
 
 /// Polls `condition` until it returns true. It does not sleep, so `condition` should make a real
 /// call. Panics after [`POLL_COUNT_MAX`] polls.
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    assert!((0..POLL_COUNT_MAX).any(|_| condition()), "gave up waiting until {what}");
+pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    assert!((0..POLL_COUNT_MAX).any(|_| condition()), "gave up waiting until {description}");
 }

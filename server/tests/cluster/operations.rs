@@ -27,7 +27,7 @@ fn eventually<T>(mut probe: impl FnMut() -> Result<T, String>) -> T {
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(last) => assert!(Instant::now() < deadline, "timed out: {last}"),
+            Err(last_error) => assert!(Instant::now() < deadline, "timed out: {last_error}"),
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -52,7 +52,7 @@ fn status_json(node: &Node) -> Value {
 }
 
 fn metric(node: &Node, name: &str) -> f64 {
-    let mut stream = TcpStream::connect(&node.client).unwrap();
+    let mut stream = TcpStream::connect(&node.client_address).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
     let mut page = String::new();
     stream.read_to_string(&mut page).unwrap();
@@ -113,7 +113,7 @@ fn log_has_one_line_for_each_change_of_the_cluster() {
     log.expect(&["this is node 1 of cluster", "node 1 is the metadata leader"]);
     first.cli_ok(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "8"]);
     log.expect(&["keyspace \"forest\" was created (replication factor: 1, tablets: 8)"]);
-    let join = ["--join", &first.peer];
+    let join = ["--join", &first.peer_address];
 
     let _second = Node::start(&[&join[..], &["--rack", r"a\b"]].concat());
     log.expect(&["node 2 joined at", r"/a\\b", "(tablets to move: 4)", "rebalancing finished"]);
@@ -146,9 +146,9 @@ fn log_has_one_line_for_each_change_of_the_cluster() {
 #[test]
 fn change_and_loss_of_the_leader_are_logged_and_shown() {
     let (mut first, _) = start_first_node();
-    let mut second = Node::new(&["--join", &first.peer]);
+    let mut second = Node::new(&["--join", &first.peer_address]);
     let mut log = Log::start(&mut second);
-    let mut third = Node::start(&["--join", &first.peer]);
+    let mut third = Node::start(&["--join", &first.peer_address]);
     log.expect(&["metadata voters: 1, 2, 3"]);
     wait_for_status(&third, "voters: 1, 2, 3");
     assert_eq!(
@@ -193,11 +193,11 @@ impl Drop for Tmpfs {
 #[test]
 fn full_disk_and_recovery_are_logged_and_shown() {
     let mut node = Node::new(&[]);
-    let Some(_tmpfs) = Tmpfs::mount(node.data()) else {
+    let Some(_tmpfs) = Tmpfs::mount(node.data_path()) else {
         return println!("skipped: mounting a tmpfs requires root");
     };
     let mut log = Log::start(&mut node);
-    let filler = node.data().join("filler");
+    let filler = node.data_path().join("filler");
     let mut file = File::options().create(true).append(true).open(&filler).unwrap();
     let value = "x".repeat(100_000);
     let status = wait_for_text("1 node, 1 DEGRADED", || {
@@ -232,11 +232,11 @@ fn expiry_ms(node: &Node, key: &'static str, level: Level) -> Option<u64> {
     let options = ReadOptions { level: level.into(), ..Default::default() };
     let (keyspace, options) = ("ttl".to_owned(), Some(options));
     let get = GetRequest { keyspace, key: key.into(), options, ..GetRequest::default() };
-    let found = eventually(|| {
+    let response = eventually(|| {
         block_on(async { KvClient::new(channel(node)).get(get.clone()).await })
             .map_err(|error| error.to_string())
     });
-    found.into_inner().values.first().map(|value| value.expires_ms)
+    response.into_inner().values.first().map(|value| value.expires_ms)
 }
 
 /// Writes a key through `node` alone, and waits until all replicas have it.
@@ -251,7 +251,7 @@ fn put_with_ttl(node: &Node, key: &'static str, ttl_ms: u64) {
 }
 
 fn channel(node: &Node) -> Channel {
-    let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
     // A small window keeps the server from sending a stream far ahead of the test.
     endpoint.initial_stream_window_size(1 << 16).connect_lazy()
 }
@@ -268,7 +268,7 @@ fn skewed_clock_is_reported_and_does_not_affect_ttls() {
         return println!("skipped: requires the package libfaketime");
     };
     let (first, mut log) = start_first_node();
-    let [_second, mut third] = [(); 2].map(|()| Node::start(&["--join", &first.peer]));
+    let [_second, mut third] = [(); 2].map(|()| Node::start(&["--join", &first.peer_address]));
     first.cli_ok(&["keyspace", "create", "ttl", "--factor", "3", "--tablets", "1"]);
     put_with_ttl(&first, "live", TTL_MS);
     put_with_ttl(&first, "expired", 1);
@@ -281,7 +281,7 @@ fn skewed_clock_is_reported_and_does_not_affect_ttls() {
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ];
         third.environment = environment.map(|(name, value)| (name.to_owned(), value)).into();
-        let mut own_log = Log::start(&mut third);
+        let mut third_log = Log::start(&mut third);
         for level in [Level::One, Level::Quorum] {
             assert!(expiry_ms(&third, "live", level).is_some(), "{skew_s} s, {level:?}");
             assert_eq!(expiry_ms(&third, "expired", level), None, "{skew_s} s, {level:?}");
@@ -290,19 +290,19 @@ fn skewed_clock_is_reported_and_does_not_affect_ttls() {
         let expiry_ms = expiry_ms(&first, "new", Level::Quorum).unwrap();
         assert!(expiry_ms.abs_diff(now_ms() + TTL_MS) < TTL_MS / 2, "{skew_s} s");
 
-        let described = format!(" s {direction} the cluster time");
-        own_log.expect(&["the clock of node 3 is ", &described]);
+        let skew_text = format!(" s {direction} the cluster time");
+        third_log.expect(&["the clock of node 3 is ", &skew_text]);
         let status = wait_for_status(&first, "3 nodes, 1 DEGRADED");
-        assert!(status.contains(&described), "{status}");
-        let shown_ms = status_json(&third)["nodes"][2]["clock_skew_ms"].as_f64().unwrap();
-        for measured_s in [shown_ms / 1000.0, metric(&third, "treering_clock_skew_seconds")] {
+        assert!(status.contains(&skew_text), "{status}");
+        let reported_skew_ms = status_json(&third)["nodes"][2]["clock_skew_ms"].as_f64().unwrap();
+        for measured_s in [reported_skew_ms / 1000.0, metric(&third, "treering_clock_skew_seconds")] {
             assert!((measured_s - f64::from(skew_s)).abs() < 60.0, "{measured_s}");
         }
     }
     log.expect(&["the clock of node 3 is 3"]);
     third.kill();
     third.environment.clear();
-    let _own_log = Log::start(&mut third);
+    let _third_log = Log::start(&mut third);
     log.expect(&["the clock of node 3 is in sync again"]);
     wait_for_status(&first, "3 nodes, all up");
 }
@@ -323,9 +323,9 @@ impl TokenFile {
             format!("[[token]]\nname = '{name}'\nsha256 = '{hash}'\nrights = '{rights}'\n")
         };
         // Replaced atomically, because the node also reloads the file periodically.
-        let next = self.0.path().with_extension("next");
-        std::fs::write(&next, rights.iter().map(entry).collect::<String>()).unwrap();
-        std::fs::rename(next, self.0.path()).unwrap();
+        let temporary_path = self.0.path().with_extension("next");
+        std::fs::write(&temporary_path, rights.iter().map(entry).collect::<String>()).unwrap();
+        std::fs::rename(temporary_path, self.0.path()).unwrap();
     }
 
     fn start_node(&self) -> Node {
@@ -365,9 +365,9 @@ fn backup_stream_ends_when_its_token_loses_permission() {
         let mut admin = AdminClient::new(channel(&node));
         let backup = admin.backup(with_token("backup", BackupRequest {})).await;
         let mut stream = backup.unwrap().into_inner();
-        let first = stream.message().await.unwrap().unwrap();
+        let first_chunk = stream.message().await.unwrap().unwrap();
         tokens.replace(&node, &[("backup", "write")]);
-        let mut received_bytes = first.bytes.len() as u64;
+        let mut received_bytes = first_chunk.bytes.len() as u64;
         let error = loop {
             match stream.message().await {
                 Ok(chunk) => {
@@ -378,7 +378,7 @@ fn backup_stream_ends_when_its_token_loses_permission() {
             }
         };
         assert_eq!(error.code(), Code::PermissionDenied, "{error}");
-        assert!(received_bytes < first.total_bytes);
+        assert!(received_bytes < first_chunk.total_bytes);
     });
 }
 
@@ -390,19 +390,19 @@ fn waiting_status_call_ends_when_its_token_is_revoked() {
     root(&["keyspace", "drop", "default"]);
     root(&["keyspace", "create", "forest", "--factor", "1", "--tablets", "1"]);
     // A tablet migration to a node that is down never finishes, so the status call keeps waiting.
-    drop(Node::start(&["--join", &first.peer]));
+    drop(Node::start(&["--join", &first.peer_address]));
     root(&["keyspace", "factor", "forest", "2"]);
     block_on(async {
         let mut admin = AdminClient::new(channel(&first));
         let mut same_connection = admin.clone();
         // `at_rest` delays the response until no rebalancing is in progress.
-        let waiting = StatusRequest { at_rest: true, ..StatusRequest::default() };
-        let local = StatusRequest { is_local: true, ..StatusRequest::default() };
-        let (waited, ()) = tokio::join!(admin.status(with_token("watcher", waiting)), async {
+        let waiting_request = StatusRequest { at_rest: true, ..StatusRequest::default() };
+        let local_request = StatusRequest { is_local: true, ..StatusRequest::default() };
+        let (wait_result, ()) = tokio::join!(admin.status(with_token("watcher", waiting_request)), async {
             // The earlier call has been admitted when this one returns.
-            same_connection.status(with_token("watcher", local)).await.unwrap();
+            same_connection.status(with_token("watcher", local_request)).await.unwrap();
             tokens.replace(&first, &[]);
         });
-        assert_eq!(waited.unwrap_err().code(), Code::Unauthenticated);
+        assert_eq!(wait_result.unwrap_err().code(), Code::Unauthenticated);
     });
 }

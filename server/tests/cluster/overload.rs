@@ -19,25 +19,25 @@ use treering_server::base::wire::v1::{
 };
 
 const MIB: usize = 1 << 20;
-const MEMORY: [&str; 4] = ["--memory", "256MiB", "--threads", "2"];
+const MEMORY_FLAGS: [&str; 4] = ["--memory", "256MiB", "--threads", "2"];
 /// 1.5 times the `--memory` setting.
 const PEAK_MIB_MAX: usize = 384;
 
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 fn start_cluster() -> Vec<Node> {
-    let mut nodes = vec![Node::start(&MEMORY)];
+    let mut nodes = vec![Node::start(&MEMORY_FLAGS)];
     for _ in 0..2 {
-        nodes.push(Node::start(&[&MEMORY[..], &["--join", &nodes[0].peer]].concat()));
+        nodes.push(Node::start(&[&MEMORY_FLAGS[..], &["--join", &nodes[0].peer_address]].concat()));
     }
     nodes[0].wait_for_rebalancing();
     nodes
 }
 
 fn endpoint(node: &Node) -> Endpoint {
-    Endpoint::from_shared(format!("http://{}", node.client)).unwrap()
+    Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap()
 }
 
 async fn connect_to(endpoint: Endpoint) -> KvClient<Channel> {
@@ -48,7 +48,7 @@ async fn connect(node: &Node) -> KvClient<Channel> {
     connect_to(endpoint(node)).await
 }
 
-fn peak_mib(node: &Node) -> usize {
+fn peak_rss_mib(node: &Node) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.process_id())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() >> 10
@@ -56,7 +56,7 @@ fn peak_mib(node: &Node) -> usize {
 
 #[track_caller]
 fn assert_within_memory(nodes: &[Node]) {
-    let peaks: Vec<usize> = nodes.iter().map(peak_mib).collect();
+    let peaks: Vec<usize> = nodes.iter().map(peak_rss_mib).collect();
     println!("peak RSS in MiB: {peaks:?}");
     assert!(peaks.iter().all(|peak| *peak <= PEAK_MIB_MAX), "peak RSS in MiB: {peaks:?}");
 }
@@ -77,12 +77,12 @@ fn get(key: impl ToString) -> GetRequest {
     GetRequest { key: key.to_string().into(), ..GetRequest::default() }
 }
 
-fn piped(id: u64, operation: Operation) -> PipeRequest {
+fn pipe_request(id: u64, operation: Operation) -> PipeRequest {
     PipeRequest { id, operation: Some(operation) }
 }
 
 /// Counts results by their code.
-fn tally<T>(results: Vec<Result<T, Status>>) -> BTreeMap<String, usize> {
+fn count_by_code<T>(results: Vec<Result<T, Status>>) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for result in results {
         let code = result.map_or_else(|status| status.code(), |_| Code::Ok);
@@ -101,7 +101,7 @@ fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
         let (node, value) = (&nodes[stream % 3], value.clone());
         async move {
             let request =
-                move |id| piped(id, Operation::Put(put(format!("{stream}/{id}"), &value)));
+                move |id| pipe_request(id, Operation::Put(put(format!("{stream}/{id}"), &value)));
             let requests = tokio_stream::iter((0..put_count).map(request));
             let mut responses = connect(node).await.pipe(requests).await.unwrap().into_inner();
             let mut reasons = Vec::new();
@@ -115,7 +115,7 @@ fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
         }
     })));
     let reasons = reasons.concat();
-    let count = |reason| reasons.iter().filter(|it| **it == reason).count();
+    let count = |reason| reasons.iter().filter(|actual| **actual == reason).count();
     assert_eq!(reasons.len(), stream_count * put_count as usize);
     assert_eq!(count(Some(ErrorReason::UnknownOutcome)), 0);
     assert!(count(None) * 2 > reasons.len(), "{} of {} succeeded", count(None), reasons.len());
@@ -124,7 +124,7 @@ fn unthrottled_streams_are_slowed_down_and_their_writes_succeed() {
 
 #[test]
 fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() {
-    let nodes = [Node::start(&MEMORY)];
+    let nodes = [Node::start(&MEMORY_FLAGS)];
     let value = incompressible(16 * MIB);
     block_on(async {
         let clients = join_all((0..60).map(|_| connect(&nodes[0]))).await;
@@ -132,7 +132,7 @@ fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() 
             let request = put(key, &value);
             async move { client.put(request).await }
         });
-        let counts = tally(join_all(puts).await);
+        let counts = count_by_code(join_all(puts).await);
         assert!(counts.keys().all(|code| code == "Ok" || code == "ResourceExhausted"));
 
         let mut client = clients[0].clone();
@@ -141,12 +141,12 @@ fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() 
         }
         let gets = (0..240).map(|number| {
             let mut client = clients[number % clients.len()].clone();
-            let length = |it: tonic::Response<treering_server::base::wire::v1::GetResponse>| {
-                assert_eq!(it.get_ref().values[0].value.len(), 16 * MIB);
+            let check_length = |response: tonic::Response<treering_server::base::wire::v1::GetResponse>| {
+                assert_eq!(response.get_ref().values[0].value.len(), 16 * MIB);
             };
-            async move { client.get(get(number % 12)).await.map(length) }
+            async move { client.get(get(number % 12)).await.map(check_length) }
         });
-        let counts = tally(join_all(gets).await);
+        let counts = count_by_code(join_all(gets).await);
         assert!(counts.keys().all(|code| code == "Ok" || code == "ResourceExhausted"));
         assert_eq!(client.get(get(0)).await.unwrap().into_inner().values[0].value, value);
     });
@@ -155,8 +155,8 @@ fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() 
 
 #[test]
 fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
-    let node = Node::start(&MEMORY);
-    let peak_before = peak_mib(&node);
+    let node = Node::start(&MEMORY_FLAGS);
+    let initial_peak_mib = peak_rss_mib(&node);
     let batch = |key_length: usize, count: usize| WriteRequest {
         key: vec![b'k'; key_length].into(),
         mutations: (0..count)
@@ -178,12 +178,12 @@ fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
             assert!(status.message().contains(cause), "{status}");
 
             // On a stream, only this operation fails.
-            let requests = [piped(0, Operation::Write(request)), piped(8, Operation::Get(get(1)))];
+            let requests = [pipe_request(0, Operation::Write(request)), pipe_request(8, Operation::Get(get(1)))];
             let mut responses =
                 client.pipe(tokio_stream::iter(requests)).await.unwrap().into_inner();
             let first = responses.message().await.unwrap().unwrap();
             assert!(
-                matches!(first.outcome, Some(Outcome::Error(it)) if it.message.contains(cause))
+                matches!(first.outcome, Some(Outcome::Error(error)) if error.message.contains(cause))
             );
             assert_eq!((first.id, responses.message().await.unwrap().unwrap().id), (0, 8));
         }
@@ -192,23 +192,23 @@ fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
         assert!(status.unwrap_err().message().contains("1000000 keys"));
         client.write(batch(1000, 1024)).await.unwrap();
     });
-    assert!(peak_mib(&node) < peak_before + 48, "from {peak_before} to {} MiB", peak_mib(&node));
+    assert!(peak_rss_mib(&node) < initial_peak_mib + 48, "from {initial_peak_mib} to {} MiB", peak_rss_mib(&node));
 }
 
 #[test]
 fn clients_that_do_not_read_responses_neither_exhaust_memory_nor_block_others() {
-    let nodes = [Node::start(&MEMORY)];
+    let nodes = [Node::start(&MEMORY_FLAGS)];
     block_on(async {
         let mut client = connect(&nodes[0]).await;
         let (small, large) = (incompressible(4 << 10), incompressible(MIB));
         client.put(put("small", &small)).await.unwrap();
         client.put(put("large", &large)).await.unwrap();
-        let mut unread = Vec::new();
+        let mut stalled_streams = Vec::new();
         for _ in 0..20 {
             let mut client = connect_to(endpoint(&nodes[0]).initial_stream_window_size(1024)).await;
-            let requests = (0..200).map(|id| piped(id, Operation::Get(get("large"))));
+            let requests = (0..200).map(|id| pipe_request(id, Operation::Get(get("large"))));
             let pipe = client.pipe(tokio_stream::iter(requests)).await.unwrap();
-            unread.push((pipe, client.scan(ScanRequest::default()).await.unwrap()));
+            stalled_streams.push((pipe, client.scan(ScanRequest::default()).await.unwrap()));
         }
         assert_eq!(client.get(get("small")).await.unwrap().into_inner().values[0].value, small);
         // Large responses fit again once the stalled connections have been closed.

@@ -16,8 +16,8 @@ use treering_server::client::{Client, Error, Mutation, Options};
 
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn unknown_keyspace_does_not_block_later_requests() {
     let node = Node::start(&[]);
     node.cli_ok(&["put", "oak", "600 years"]);
     block_on(async {
-        let mut client = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
+        let mut client = KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
         let get = |id, keyspace: &str| {
             let (key, keyspace) = ("oak".into(), keyspace.to_owned());
             let get = GetRequest { keyspace, key, ..GetRequest::default() };
@@ -33,19 +33,19 @@ fn unknown_keyspace_does_not_block_later_requests() {
         };
         let requests = [get(1, "forest"), get(2, "forest"), get(3, "default")];
         let mut responses = client.pipe(tokio_stream::iter(requests)).await.unwrap().into_inner();
-        let mut order = Vec::new();
+        let mut response_ids = Vec::new();
         while let Some(response) = responses.message().await.unwrap() {
-            order.push(response.id);
+            response_ids.push(response.id);
             match response.outcome.unwrap() {
-                pipe_response::Outcome::Found(found) => assert_eq!(found.values.len(), 1),
+                pipe_response::Outcome::Found(response) => assert_eq!(response.values.len(), 1),
                 pipe_response::Outcome::Error(error) => {
                     assert_eq!(error.reason(), ErrorReason::NoSuchKeyspace);
                 }
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(order[0], 3);
-        assert_eq!(order.len(), 3);
+        assert_eq!(response_ids[0], 3);
+        assert_eq!(response_ids.len(), 3);
     });
 }
 
@@ -54,17 +54,17 @@ fn client_rejects_an_oversized_request_locally() {
     let node = Node::start(&[]);
     block_on(async {
         let options = Options { streams: 1, ..Options::default() };
-        let client = Client::connect_with([node.client.clone()], options).await.unwrap();
-        let keys = client.keyspace("default");
+        let client = Client::connect_with([node.client_address.clone()], options).await.unwrap();
+        let keyspace = client.keyspace("default");
         let too_large =
             vec![Mutation { value: Some(vec![0; 8 << 20].into()), ..Mutation::default() }; 9];
-        match keys.write("oak", too_large).await {
+        match keyspace.write("oak", too_large).await {
             Err(Error::TooLarge { bytes, bytes_max }) => {
                 assert!(bytes > MESSAGE_BYTES_MAX && bytes_max <= MESSAGE_BYTES_MAX);
             }
             other => panic!("{other:?}"),
         }
-        keys.put("oak", "600 years").await.unwrap();
+        keyspace.put("oak", "600 years").await.unwrap();
     });
 }
 
@@ -72,7 +72,7 @@ fn client_rejects_an_oversized_request_locally() {
 fn multi_get_fails_only_the_keys_beyond_the_response_limit() {
     let node = Node::start(&[]);
     block_on(async {
-        let client = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
+        let client = KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
         let mut client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
         let count = 40_u8;
         for number in 0..count {
@@ -91,8 +91,8 @@ fn multi_get_fails_only_the_keys_beyond_the_response_limit() {
             let requested = std::mem::take(&mut remaining);
             for (key, outcome) in requested.into_iter().zip(outcomes) {
                 match outcome.outcome.unwrap() {
-                    Outcome::Found(found) => {
-                        assert_eq!(found.values[0].value.len(), 1 << 20);
+                    Outcome::Found(response) => {
+                        assert_eq!(response.values[0].value.len(), 1 << 20);
                         found_count += 1;
                     }
                     Outcome::Error(error) => {
@@ -112,15 +112,15 @@ fn fast_sender_is_throttled_instead_of_disconnected() {
     // frames, so flow control must block the client first.
     let node = Node::start(&[]);
     block_on(async {
-        let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+        let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
         // A small window soon blocks the responses, and the node then stops reading requests.
         let endpoint = endpoint.initial_stream_window_size(65_535);
         let mut client = KvClient::new(endpoint.connect().await.unwrap());
         let count = 20_000;
-        let mut next = 0;
+        let mut request_id = 0;
         let mut is_ready = false;
-        let (sending, sent) = tokio::sync::oneshot::channel::<()>();
-        let mut sending = Some(sending);
+        let (done_sender, done_receiver) = tokio::sync::oneshot::channel::<()>();
+        let mut done_sender = Some(done_sender);
         // Yield between messages, so that each gets its own frame, as with clients in other
         // languages.
         let requests = futures_util::stream::poll_fn(move |context| {
@@ -129,18 +129,18 @@ fn fast_sender_is_throttled_instead_of_disconnected() {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            next += 1;
-            if next > count {
-                drop(sending.take());
+            request_id += 1;
+            if request_id > count {
+                drop(done_sender.take());
                 return Poll::Ready(None);
             }
             let get = GetRequest { key: "oak".into(), ..GetRequest::default() };
-            Poll::Ready(Some(PipeRequest { id: next, operation: Some(Operation::Get(get)) }))
+            Poll::Ready(Some(PipeRequest { id: request_id, operation: Some(Operation::Get(get)) }))
         });
         let mut responses = client.pipe(requests).await.unwrap().into_inner();
         // Read no response until all requests have been sent or the connection has closed. In both
         // cases the sender is dropped without a message.
-        assert!(sent.await.is_err());
+        assert!(done_receiver.await.is_err());
         let mut response_count = 0;
         while responses.message().await.unwrap().is_some() {
             response_count += 1;
@@ -155,10 +155,10 @@ fn thousands_of_concurrent_first_reads_succeed() {
     // its own call on the same connection.
     let node = Node::start(&[]);
     block_on(async {
-        let client = Client::connect([node.client.clone()]).await.unwrap();
-        let keys = client.keyspace("default");
-        let found = join_all((0..6000).map(|number| keys.get(format!("{number}")))).await;
-        assert!(found.into_iter().all(|found| found.unwrap().value().is_none()));
+        let client = Client::connect([node.client_address.clone()]).await.unwrap();
+        let keyspace = client.keyspace("default");
+        let results = join_all((0..6000).map(|number| keyspace.get(format!("{number}")))).await;
+        assert!(results.into_iter().all(|results| results.unwrap().value().is_none()));
     });
 }
 
@@ -173,7 +173,7 @@ fn malformed_message_fails_the_stream_after_earlier_responses() {
 
     let node = Node::start(&[]);
     block_on(async {
-        let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+        let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
         let mut client = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
         let put = PutRequest { key: "oak".into(), ..PutRequest::default() };
         let requests =
@@ -194,7 +194,7 @@ fn batched_reads_each_get_their_own_response() {
     let node = Node::start(&[]);
     node.cli_ok(&["keyspace", "create", "forest"]);
     block_on(async {
-        let client = Client::connect([node.client.clone()]).await.unwrap();
+        let client = Client::connect([node.client_address.clone()]).await.unwrap();
         let keyspaces = ["default", "forest"].map(|name| client.keyspace(name));
         // Alternate between two keyspaces. Some keys are missing, and some values are too large for
         // the server's fast path for reads from memory.
@@ -202,7 +202,7 @@ fn batched_reads_each_get_their_own_response() {
         let value = |number: usize| {
             (!number.is_multiple_of(7)).then(|| vec![number as u8; number % 100 * 100])
         };
-        let puts = (0..600).filter_map(|it| Some(locate(it).0.put(locate(it).1, value(it)?)));
+        let puts = (0..600).filter_map(|number| Some(locate(number).0.put(locate(number).1, value(number)?)));
         assert!(join_all(puts).await.iter().all(Result::is_ok));
         let found = join_all((0..600).map(locate).map(|(keyspace, key)| keyspace.get(key))).await;
         for (number, found) in found.iter().enumerate() {

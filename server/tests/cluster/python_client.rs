@@ -17,20 +17,20 @@ fn python_client_can_use_kv_reflection_and_health_services() {
     }
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let (protos, stubs) = (package.join("proto"), tempfile::tempdir().unwrap());
-    let out = stubs.path().display();
-    let generated = Command::new("python3")
+    let stub_path = stubs.path().display();
+    let protoc_status = Command::new("python3")
         .args(["-m", "grpc_tools.protoc", "treering/v1/kv.proto"])
         .arg(format!("-I{}", protos.display()))
-        .args([format!("--python_out={out}"), format!("--grpc_python_out={out}")])
+        .args([format!("--python_out={stub_path}"), format!("--grpc_python_out={stub_path}")])
         .status()
         .unwrap();
-    assert!(generated.success());
+    assert!(protoc_status.success());
     let node = Node::start(&[]);
-    let run = Command::new("python3")
+    let output = Command::new("python3")
         .arg(package.join("tests/cluster/python_client.py"))
-        .arg(&node.client)
+        .arg(&node.client_address)
         .env("PYTHONPATH", stubs.path())
         .output()
         .unwrap();
-    assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

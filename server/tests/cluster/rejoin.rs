@@ -10,7 +10,7 @@ fn status(node: &Node) -> serde_json::Value {
 
 /// Creates a keyspace, retrying until the cluster has a metadata leader.
 fn create_keyspace(node: &Node, name: &str) {
-    let create = ["keyspace", "create", name, "--node", &node.client];
+    let create = ["keyspace", "create", name, "--node", &node.client_address];
     wait_until("the cluster accepts a metadata change", || {
         let output = run(&create);
         let error = String::from_utf8(output.stderr).unwrap();
@@ -22,13 +22,13 @@ fn create_keyspace(node: &Node, name: &str) {
 #[test]
 fn node_removed_while_down_refuses_to_restart() {
     let mut nodes = start_three_nodes();
-    let rejection = nodes[0].cli_err(&["node", "remove", "3", "--dead"]);
-    assert!(rejection.contains("is not dead"), "{rejection}");
+    let error = nodes[0].cli_err(&["node", "remove", "3", "--dead"]);
+    assert!(error.contains("is not dead"), "{error}");
     nodes[2].kill();
     nodes[0].cli_ok(&["keyspace", "factor", "default", "2"]);
     nodes[0].cli_ok(&["node", "remove", "3", "--dead"]);
     // The node must detect its removal with and without `--join`.
-    for flags in [&["--join", &nodes[1].peer.clone()][..], &[]] {
+    for flags in [&["--join", &nodes[1].peer_address.clone()][..], &[]] {
         nodes[2].set_flags(flags);
         let error = nodes[2].launch_expecting_failure();
         assert!(error.contains("was removed from the cluster"), "{error}");
@@ -47,21 +47,21 @@ fn cluster_recovers_through_one_seed_after_all_addresses_change() {
         node.kill();
         node.assign_new_addresses();
     }
-    let seed = nodes[0].peer.clone();
+    let seed = nodes[0].peer_address.clone();
     nodes[1].set_flags(&["--join", &seed]);
     nodes[2].set_flags(&["--join", &seed]);
     nodes.iter_mut().for_each(Node::launch);
     create_keyspace(&nodes[2], "forest");
-    let addresses: BTreeSet<String> = nodes.iter().map(|node| node.peer.clone()).collect();
+    let addresses: BTreeSet<String> = nodes.iter().map(|node| node.peer_address.clone()).collect();
     for node in &nodes {
         wait_until("the metadata has the new addresses", || {
             let status = status(node);
             let nodes = status["nodes"].as_array().unwrap().iter();
-            let known = nodes.map(|it| it["peer_address"].as_str().unwrap().to_owned());
-            known.collect::<BTreeSet<_>>() == addresses
+            let known_addresses = nodes.map(|entry| entry["peer_address"].as_str().unwrap().to_owned());
+            known_addresses.collect::<BTreeSet<_>>() == addresses
         });
         wait_until("the data is readable", || {
-            run(&["get", "oak", "--node", &node.client]).stdout == b"600 years\n"
+            run(&["get", "oak", "--node", &node.client_address]).stdout == b"600 years\n"
         });
     }
 }

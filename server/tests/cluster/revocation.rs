@@ -8,7 +8,7 @@ use treering_server::base::wire::v1::kv_client::KvClient;
 use treering_server::base::wire::v1::{PipeRequest, PutRequest, ScanRequest};
 use treering_server::net::tokens::hash;
 
-fn entry(secret: &str, keyspace: &str) -> String {
+fn token_entry(secret: &str, keyspace: &str) -> String {
     let sha256 = hash(secret);
     format!(
         "[[token]]\nname = '{secret}'\nsha256 = '{sha256}'\nrights = 'write'\n\
@@ -25,10 +25,10 @@ fn with_token<T>(secret: &str, message: T) -> Request<T> {
 #[tokio::test]
 async fn scans_and_pipes_end_when_their_permission_is_revoked() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let all = ["kept", "removed", "narrowed"].map(|secret| entry(secret, "default"));
-    std::fs::write(&file, all.concat()).unwrap();
+    let entries = ["kept", "removed", "narrowed"].map(|secret| token_entry(secret, "default"));
+    std::fs::write(&file, entries.concat()).unwrap();
     let node = Node::start(&["--tokens", file.path().to_str().unwrap()]);
-    let endpoint = Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.client_address)).unwrap();
     let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
     let mut client = KvClient::new(channel);
     // Each entry fills a page, and there are more pages than a scan reads ahead.
@@ -43,12 +43,12 @@ async fn scans_and_pipes_end_when_their_permission_is_revoked() {
         let scan = ScanRequest { key: "oak".into(), ..ScanRequest::default() };
         scans.push(client.scan(with_token(secret, scan)).await.unwrap().into_inner());
     }
-    let idle = with_token("removed", tokio_stream::pending::<PipeRequest>());
-    let mut pipe = client.pipe(idle).await.unwrap().into_inner();
+    let idle_request = with_token("removed", tokio_stream::pending::<PipeRequest>());
+    let mut pipe = client.pipe(idle_request).await.unwrap().into_inner();
 
-    std::fs::write(&file, entry("kept", "default") + &entry("narrowed", "other")).unwrap();
-    let process = node.process_id().to_string();
-    assert!(Command::new("kill").args(["-HUP", &process]).status().unwrap().success());
+    std::fs::write(&file, token_entry("kept", "default") + &token_entry("narrowed", "other")).unwrap();
+    let process_id = node.process_id().to_string();
+    assert!(Command::new("kill").args(["-HUP", &process_id]).status().unwrap().success());
 
     assert_eq!(pipe.message().await.unwrap_err().code(), Code::Unauthenticated);
     for (mut scan, expected) in

@@ -19,38 +19,38 @@ fn adding_a_node_rebalances_without_client_errors() {
     let nodes = start_three_nodes();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let addresses = nodes.each_ref().map(|node| node.client.clone());
+    let addresses = nodes.each_ref().map(|node| node.client_address.clone());
     let client = runtime.block_on(Client::connect(addresses)).unwrap();
     let should_stop = Arc::new(AtomicBool::new(false));
-    let work = |number: u64| {
-        let (keys, should_stop) = (client.keyspace("default").unsynced(), Arc::clone(&should_stop));
+    let run_client = |number: u64| {
+        let (keyspace, should_stop) = (client.keyspace("default").unsynced(), Arc::clone(&should_stop));
         async move {
-            let (mut random, mut written) = (Random::new(number), vec![0; KEY_COUNT as usize]);
-            while !should_stop.load(Ordering::Relaxed) || written.contains(&0) {
+            let (mut random, mut write_counts) = (Random::new(number), vec![0; KEY_COUNT as usize]);
+            while !should_stop.load(Ordering::Relaxed) || write_counts.contains(&0) {
                 let index = random.below(KEY_COUNT) as usize;
                 let key = format!("{number}/{index}");
                 // 50% reads and 50% updates, as in YCSB workload A.
-                if written[index] == 0 || random.below(2) == 0 && written[index] < WRITES_PER_KEY {
-                    written[index] += 1;
-                    keys.put(key, written[index].to_string()).await.unwrap();
+                if write_counts[index] == 0 || random.below(2) == 0 && write_counts[index] < WRITES_PER_KEY {
+                    write_counts[index] += 1;
+                    keyspace.put(key, write_counts[index].to_string()).await.unwrap();
                 } else {
-                    let found = keys.get(key.clone()).await.unwrap();
+                    let response = keyspace.get(key.clone()).await.unwrap();
                     assert_eq!(
-                        found.value(),
-                        Some(written[index].to_string().as_bytes()),
-                        "{key}: {found:?}"
+                        response.value(),
+                        Some(write_counts[index].to_string().as_bytes()),
+                        "{key}: {response:?}"
                     );
                 }
             }
-            for (index, written) in written.iter().enumerate() {
-                let found = keys.get(format!("{number}/{index}")).await.unwrap();
-                assert_eq!(found.value(), Some(written.to_string().as_bytes()), "{number}/{index}");
+            for (index, write_counts) in write_counts.iter().enumerate() {
+                let response = keyspace.get(format!("{number}/{index}")).await.unwrap();
+                assert_eq!(response.value(), Some(write_counts.to_string().as_bytes()), "{number}/{index}");
             }
         }
     };
-    let clients: Vec<_> = (0..CLIENT_COUNT).map(|number| runtime.spawn(work(number))).collect();
+    let clients: Vec<_> = (0..CLIENT_COUNT).map(|number| runtime.spawn(run_client(number))).collect();
 
-    let fourth = Node::start(&["--join", &nodes[1].peer]);
+    let fourth = Node::start(&["--join", &nodes[1].peer_address]);
     let status = fourth.wait_for_rebalancing();
     // A tablet is a partition of the keyspace, and `members` lists its replicas.
     let tablets = status["keyspaces"][0]["tablets"].as_array().unwrap().iter();

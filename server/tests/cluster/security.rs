@@ -12,18 +12,18 @@ use tempfile::TempDir;
 const PEER_NAME: &str = "node.treering";
 
 /// A certificate authority.
-struct Authority {
+struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-impl Authority {
-    fn new() -> Authority {
+impl CertificateAuthority {
+    fn new() -> CertificateAuthority {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let pem = params.self_signed(&key).unwrap().pem();
-        Authority { issuer: Issuer::new(params, key), pem }
+        CertificateAuthority { issuer: Issuer::new(params, key), pem }
     }
 
     /// Writes a certificate for 127.0.0.1 and its private key, and returns their paths.
@@ -60,16 +60,16 @@ fn path_string(path: PathBuf) -> String {
 
 /// Starts a node that requires client certificates and tokens. Returns the node, its CA, the
 /// client's TLS flags and the secret of a token with write permission.
-fn start_secured_node(directory: &TempDir) -> (Node, Authority, Vec<String>, String) {
-    let home = directory.path();
-    let authority = Authority::new();
-    let ca = authority.write(home, "ca.crt");
-    let [certificate, key] = authority.sign_node(home, "node");
-    let [own_certificate, own_key] = authority.sign(home, "client");
+fn start_secured_node(directory: &TempDir) -> (Node, CertificateAuthority, Vec<String>, String) {
+    let directory_path = directory.path();
+    let authority = CertificateAuthority::new();
+    let ca = authority.write(directory_path, "ca.crt");
+    let [certificate, key] = authority.sign_node(directory_path, "node");
+    let [client_certificate, client_key] = authority.sign(directory_path, "client");
     let output = run(&["token", "shop", "--rights", "write"]);
     let secret = String::from_utf8(output.stderr).unwrap();
     let secret = secret.trim().rsplit(' ').next().unwrap().to_owned();
-    let tokens = home.join("tokens.toml");
+    let tokens = directory_path.join("tokens.toml");
     std::fs::write(&tokens, output.stdout).unwrap();
     let tokens = path_string(tokens);
     let flags = [
@@ -81,7 +81,7 @@ fn start_secured_node(directory: &TempDir) -> (Node, Authority, Vec<String>, Str
         ["--tokens", &tokens],
     ];
     let node = Node::start(&flags.concat());
-    let tls_flags = ["--ca", &ca, "--certificate", &own_certificate, "--key-file", &own_key];
+    let tls_flags = ["--ca", &ca, "--certificate", &client_certificate, "--key-file", &client_key];
     (node, authority, tls_flags.map(str::to_owned).to_vec(), secret)
 }
 
@@ -108,11 +108,11 @@ fn client_needs_a_certificate_and_a_token_with_permission() {
 fn tls_node_joins_and_plaintext_node_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let (first, authority, tls_flags, secret) = start_secured_node(&directory);
-    let home = directory.path();
-    let ca = path_string(home.join("ca.crt"));
-    let [certificate, key] = authority.sign_node(home, "second");
+    let directory_path = directory.path();
+    let ca = path_string(directory_path.join("ca.crt"));
+    let [certificate, key] = authority.sign_node(directory_path, "second");
     let flags = [
-        ["--join", &first.peer],
+        ["--join", &first.peer_address],
         ["--tls-certificate", &certificate],
         ["--tls-key", &key],
         ["--tls-peer-ca", &ca],
@@ -126,20 +126,20 @@ fn tls_node_joins_and_plaintext_node_is_rejected() {
     assert_eq!(second.cli_ok(&[&["get", "oak"], &credentials[..]].concat()), "600 years\n");
 
     let data = tempfile::tempdir().unwrap();
-    let plain = [
+    let plaintext_flags = [
         "serve",
         "--listen",
         "127.0.0.1:0",
         "--peer-listen",
         "127.0.0.2:0",
         "--join",
-        &first.peer,
+        &first.peer_address,
         "--data",
     ];
-    let plaintext_node = run(&[&plain[..], &[data.path().to_str().unwrap()]].concat());
-    let error = String::from_utf8(plaintext_node.stderr).unwrap();
+    let plaintext_output = run(&[&plaintext_flags[..], &[data.path().to_str().unwrap()]].concat());
+    let error = String::from_utf8(plaintext_output.stderr).unwrap();
     assert!(
-        !plaintext_node.status.success()
+        !plaintext_output.status.success()
             && error.contains("cannot join the cluster through any --join address"),
         "{error}"
     );
@@ -149,11 +149,11 @@ fn tls_node_joins_and_plaintext_node_is_rejected() {
 fn peer_port_rejects_a_client_certificate_from_the_same_ca() {
     let directory = tempfile::tempdir().unwrap();
     let (node, _, tls_flags, _) = start_secured_node(&directory);
-    let home = directory.path();
+    let directory_path = directory.path();
     let [ca, certificate, key] =
-        ["ca.crt", "node.crt", "node.key"].map(|it| path_string(home.join(it)));
+        ["ca.crt", "node.crt", "node.key"].map(|name| path_string(directory_path.join(name)));
     let can_get_status = |tls_flags: &[&str]| {
-        let output = run(&[&["status", "--node", &node.peer, "--ca", &ca], tls_flags].concat());
+        let output = run(&[&["status", "--node", &node.peer_address, "--ca", &ca], tls_flags].concat());
         output.status.success()
     };
     assert!(can_get_status(&["--certificate", &certificate, "--key-file", &key]));
@@ -171,29 +171,29 @@ fn peer_port_rejects_a_client_certificate_from_the_same_ca() {
         ["--tls-peer-ca", &ca],
         ["--tls-client-ca", &ca],
     ];
-    let unnamed = run(&[&["serve"], &flags.concat()[..]].concat());
-    let error = String::from_utf8(unnamed.stderr).unwrap();
-    assert!(!unnamed.status.success() && error.contains("--tls-peer-name"), "{error}");
+    let serve_output = run(&[&["serve"], &flags.concat()[..]].concat());
+    let error = String::from_utf8(serve_output.stderr).unwrap();
+    assert!(!serve_output.status.success() && error.contains("--tls-peer-name"), "{error}");
 }
 
 #[test]
 fn metrics_require_read_permission_on_all_keyspaces() {
     let directory = tempfile::tempdir().unwrap();
-    let mut lines = Vec::new();
+    let mut token_file = Vec::new();
     let secrets = [("watcher", None), ("shop", Some("orders"))].map(|(name, keyspace)| {
         let output = run(&["token", name, "--rights", "read"]);
-        lines.extend(output.stdout);
+        token_file.extend(output.stdout);
         if let Some(keyspace) = keyspace {
-            lines.extend(format!("keyspaces = [{keyspace:?}]\n").into_bytes());
+            token_file.extend(format!("keyspaces = [{keyspace:?}]\n").into_bytes());
         }
         let secret = String::from_utf8(output.stderr).unwrap();
         format!("Authorization: Bearer {}\r\n", secret.trim().rsplit(' ').next().unwrap())
     });
     let tokens = directory.path().join("tokens.toml");
-    std::fs::write(&tokens, lines).unwrap();
+    std::fs::write(&tokens, token_file).unwrap();
     let node = Node::start(&["--tokens", &path_string(tokens)]);
     let page = |header: &str| {
-        let mut stream = TcpStream::connect(&node.client).unwrap();
+        let mut stream = TcpStream::connect(&node.client_address).unwrap();
         let request =
             format!("GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n{header}\r\n");
         stream.write_all(request.as_bytes()).unwrap();
@@ -207,8 +207,8 @@ fn metrics_require_read_permission_on_all_keyspaces() {
         metrics.starts_with("HTTP/1.1 200") && metrics.contains("treering_uptime"),
         "{metrics}"
     );
-    for typed in ["read_repairs counter", "requests_in_work gauge"] {
-        assert!(metrics.contains(&format!("# TYPE treering_replication_{typed}")), "{metrics}");
+    for name_and_type in ["read_repairs counter", "requests_in_work gauge"] {
+        assert!(metrics.contains(&format!("# TYPE treering_replication_{name_and_type}")), "{metrics}");
     }
     for header in ["", "Authorization: Bearer guess\r\n", shop] {
         let response = page(header);
@@ -221,16 +221,16 @@ fn metrics_require_read_permission_on_all_keyspaces() {
 fn certificates_are_reloaded_on_sighup() {
     let directory = tempfile::tempdir().unwrap();
     let (node, _, tls_flags, secret) = start_secured_node(&directory);
-    let home = directory.path();
-    let other = Authority::new();
-    other.sign(home, "node");
-    let ca = other.write(home, "other.crt");
-    let hangup =
+    let directory_path = directory.path();
+    let new_authority = CertificateAuthority::new();
+    new_authority.sign(directory_path, "node");
+    let ca = new_authority.write(directory_path, "other.crt");
+    let kill_status =
         Command::new("kill").args(["-HUP", &node.process_id().to_string()]).status().unwrap();
-    assert!(hangup.success());
+    assert!(kill_status.success());
     let mut credentials: Vec<&str> = tls_flags.iter().map(String::as_str).collect();
     credentials[1] = &ca;
-    credentials.extend(["--token", &secret, "--node", &node.client]);
+    credentials.extend(["--token", &secret, "--node", &node.client_address]);
     wait_until("the node presents its new certificate", || {
         run(&[&["put", "oak", "600 years"], &credentials[..]].concat()).status.success()
     });
@@ -248,11 +248,11 @@ async fn streams_end_when_the_client_ca_is_replaced() {
     let mut request = tonic::Request::new(tokio_stream::pending::<PipeRequest>());
     request.metadata_mut().insert("authorization", format!("Bearer {secret}").parse().unwrap());
     request.set_timeout(std::time::Duration::from_secs(60));
-    let mut client = KvClient::new(dialer.dial(&node.client).unwrap());
+    let mut client = KvClient::new(dialer.dial(&node.client_address).unwrap());
     let mut responses = client.pipe(request).await.unwrap().into_inner();
 
-    Authority::new().write(directory.path(), "ca.crt");
-    let process = node.process_id().to_string();
-    assert!(Command::new("kill").args(["-HUP", &process]).status().unwrap().success());
+    CertificateAuthority::new().write(directory.path(), "ca.crt");
+    let process_id = node.process_id().to_string();
+    assert!(Command::new("kill").args(["-HUP", &process_id]).status().unwrap().success());
     assert_ne!(responses.message().await.unwrap_err().code(), tonic::Code::DeadlineExceeded);
 }

@@ -10,13 +10,13 @@ fn shutdown_under_load_keeps_exactly_the_acknowledged_writes() {
     let mut node = Node::start(&[]);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let address = node.client.clone();
+    let address = node.client_address.clone();
     let writers: Vec<_> = (0..16)
         .map(|writer| {
             let address = address.clone();
             runtime.spawn(async move {
                 let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
-                let mut written = Vec::new();
+                let mut acknowledged = Vec::new();
                 for number in 0_u32.. {
                     let key = format!("{writer}/{number}");
                     let put = PutRequest {
@@ -28,30 +28,30 @@ fn shutdown_under_load_keeps_exactly_the_acknowledged_writes() {
                         Ok(response) => {
                             let WriteResponse { replicas, .. } = response.into_inner();
                             assert_eq!(replicas, 1);
-                            written.push(key);
+                            acknowledged.push(key);
                         }
                         Err(status) => {
                             // While the node drains, it rejects calls with a reason. Afterwards,
                             // the connection closes before the call is accepted.
                             let is_closed = std::error::Error::source(&status).is_some();
                             assert!(!status.details().is_empty() || is_closed, "{status:?}");
-                            return written;
+                            return acknowledged;
                         }
                     }
                 }
-                written
+                acknowledged
             })
         })
         .collect();
     while node.cli_ok(&["scan", "-n", "100"]).lines().count() < 100 {}
     assert!(node.stop());
-    let written: BTreeSet<String> =
+    let acknowledged: BTreeSet<String> =
         writers.into_iter().flat_map(|writer| runtime.block_on(writer).unwrap()).collect();
     node.launch();
-    let kept = node.cli_ok(&["scan"]);
-    let kept: BTreeSet<String> =
-        kept.lines().map(|line| line.trim_end_matches(" = ring").to_owned()).collect();
-    assert!(written.len() >= 100);
+    let stored = node.cli_ok(&["scan"]);
+    let stored: BTreeSet<String> =
+        stored.lines().map(|line| line.trim_end_matches(" = ring").to_owned()).collect();
+    assert!(acknowledged.len() >= 100);
     // Every acknowledged write is stored, and no unacknowledged one is.
-    assert_eq!(kept, written);
+    assert_eq!(stored, acknowledged);
 }

@@ -41,14 +41,14 @@ fn invalid_commands_fail_with_a_helpful_message() {
     assert_fails(&["checkpoint", "../elsewhere"], "letters");
 
     // A second process can use neither the same port nor the same data directory.
-    let data = node.data().to_str().unwrap();
-    let second = run(&["serve", "--data", data, "--listen", &node.client]);
-    let error = String::from_utf8(second.stderr).unwrap();
-    assert!(!second.status.success() && error.contains("another node may be running"), "{error}");
-    let second =
+    let data = node.data_path().to_str().unwrap();
+    let second_output = run(&["serve", "--data", data, "--listen", &node.client_address]);
+    let error = String::from_utf8(second_output.stderr).unwrap();
+    assert!(!second_output.status.success() && error.contains("another node may be running"), "{error}");
+    let second_output =
         run(&["serve", "--data", data, "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.2:0"]);
-    let error = String::from_utf8(second.stderr).unwrap();
-    assert!(!second.status.success() && error.contains("is open elsewhere"), "{error}");
+    let error = String::from_utf8(second_output.stderr).unwrap();
+    assert!(!second_output.status.success() && error.contains("is open elsewhere"), "{error}");
 }
 
 #[test]
@@ -70,14 +70,14 @@ fn single_node_restores_from_a_checkpoint() {
 #[test]
 fn single_node_restores_from_a_streamed_backup() {
     let mut node = Node::start(&[]);
-    let elsewhere = tempfile::tempdir().unwrap();
-    let path = elsewhere.path().join("monday").display().to_string();
+    let backup_directory = tempfile::tempdir().unwrap();
+    let path = backup_directory.path().join("monday").display().to_string();
     node.cli_ok(&["put", "oak", "600 years"]);
     node.cli_ok(&["backup", &path]);
     assert!(
         node.cli_err(&["backup", &path]).contains("already exists; choose a new directory name")
     );
-    assert_eq!(node.data().join("checkpoints").read_dir().unwrap().count(), 0);
+    assert_eq!(node.data_path().join("checkpoints").read_dir().unwrap().count(), 0);
     node.kill();
     node.restore(&path);
     node.launch();

@@ -11,7 +11,7 @@ use treering_server::client::Client;
 /// Starts 3 nodes, and waits until each has a replica of every tablet (partition of a keyspace).
 pub(crate) fn start_three_nodes() -> [Node; 3] {
     let first = Node::start(&[]);
-    let seed = first.peer.clone();
+    let seed = first.peer_address.clone();
     let [second, third] = [(); 2].map(|()| Node::start(&["--join", &seed]));
     let nodes = [first, second, third];
     assert_fully_replicated(&nodes[2]);
@@ -20,8 +20,8 @@ pub(crate) fn start_three_nodes() -> [Node; 3] {
 
 /// Waits until rebalancing has finished, and asserts that each tablet has 3 replicas. `last_node`
 /// must be the node that joined last, whose metadata is certain to include all nodes.
-fn assert_fully_replicated(last: &Node) {
-    let status = last.wait_for_rebalancing();
+fn assert_fully_replicated(last_node: &Node) {
+    let status = last_node.wait_for_rebalancing();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3);
     for tablet in status["keyspaces"][0]["tablets"].as_array().unwrap() {
         assert_eq!(tablet["members"].as_array().unwrap().len(), 3, "{tablet}");
@@ -29,8 +29,8 @@ fn assert_fully_replicated(last: &Node) {
     }
 }
 
-pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 /// Returns the number of keys to write. Set `TREERING_KEYS` for a longer run.
@@ -57,10 +57,10 @@ async fn for_each<F: Future<Output = ()>>(count: usize, work: impl Fn(usize) -> 
 
 async fn read_all(addresses: [String; 3], count: usize) {
     let client = Client::connect(addresses).await.unwrap();
-    let keys = client.keyspace("default");
+    let keyspace = client.keyspace("default");
     for_each(count, async |number| {
-        let found = keys.get(key(number)).await.unwrap();
-        assert_eq!(found.value(), Some(number.to_string().as_bytes()), "{}", key(number));
+        let response = keyspace.get(key(number)).await.unwrap();
+        assert_eq!(response.value(), Some(number.to_string().as_bytes()), "{}", key(number));
     })
     .await;
 }
@@ -68,25 +68,25 @@ async fn read_all(addresses: [String; 3], count: usize) {
 #[test]
 fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
     let mut nodes = start_three_nodes();
-    let addresses = nodes.each_ref().map(|node| node.client.clone());
+    let addresses = nodes.each_ref().map(|node| node.client_address.clone());
     let count = key_count();
     let victim = RefCell::new(&mut nodes[1]);
     let is_written: Vec<Cell<bool>> = vec![Cell::new(false); count];
     block_on(async {
         let client = Client::connect(addresses.clone()).await.unwrap();
-        let keys = client.keyspace("default");
+        let keyspace = client.keyspace("default");
         for_each(count, async |number| {
             if number == count / 3 {
                 victim.borrow_mut().kill();
             }
-            keys.put(key(number), number.to_string()).await.unwrap();
+            keyspace.put(key(number), number.to_string()).await.unwrap();
             is_written[number].set(true);
             // Read an earlier key, which may have been written before the node was killed.
             let earlier = number / 2;
             if is_written[earlier].get() {
-                let found = keys.get(key(earlier)).await.unwrap();
-                let written = earlier.to_string();
-                assert_eq!(found.value(), Some(written.as_bytes()), "{}", key(earlier));
+                let response = keyspace.get(key(earlier)).await.unwrap();
+                let expected = earlier.to_string();
+                assert_eq!(response.value(), Some(expected.as_bytes()), "{}", key(earlier));
             }
         })
         .await;
@@ -100,12 +100,12 @@ fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
     // A node that has lost its data rejoins as a new node, which replaces the old one.
     nodes[2].kill();
     nodes[2].wipe();
-    let seed = nodes[0].peer.clone();
+    let seed = nodes[0].peer_address.clone();
     nodes[2].set_flags(&["--join", &seed, "--replace", "3"]);
     nodes[2].launch();
     assert_fully_replicated(&nodes[2]);
-    let compared = nodes[0].cli_ok(&["compare", "--wait"]);
-    assert!(compared.contains("equal"), "{compared}");
+    let comparison = nodes[0].cli_ok(&["compare", "--wait"]);
+    assert!(comparison.contains("equal"), "{comparison}");
     nodes[0].kill();
     let error = nodes[1].cli_err(&["compare"]);
     assert!(error.contains("differ"), "{error}");
@@ -114,7 +114,7 @@ fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
     // `silent` lists tablets with an unreachable replica, and `differ` those that have diverged.
     let mut keyspaces = output["keyspaces"].as_array().unwrap().iter();
     assert!(
-        keyspaces.any(|it| it["silent"][0].is_object() && it["differ"][0].is_null()),
+        keyspaces.any(|keyspace_report| keyspace_report["silent"][0].is_object() && keyspace_report["differ"][0].is_null()),
         "{output}"
     );
     block_on(read_all(addresses, count));
@@ -126,19 +126,19 @@ fn last_write_of_a_client_wins_across_coordinators() {
     // receives it immediately afterwards and has not seen the previous one yet.
     let nodes = start_three_nodes();
     block_on(async {
-        let connect = |node: &Node| KvClient::connect(format!("http://{}", node.client));
+        let connect = |node: &Node| KvClient::connect(format!("http://{}", node.client_address));
         let clients: Vec<_> = join_all(nodes.iter().map(connect)).await;
         let clients: Vec<_> = clients.into_iter().map(Result::unwrap).collect();
         let write_sequence = async |number: usize| {
-            let (key, mut last_time) = (Bytes::from(key(number)), 0);
+            let (key, mut last_timestamp) = (Bytes::from(key(number)), 0);
             // Use a different coordinator for each request, and pass it the last timestamp.
             let mut nodes = clients.iter().cycle().skip(number % 3).cloned();
             for text in [Some("one"), Some("two"), Some("three"), None] {
                 let options =
-                    WriteOptions { after: last_time, unsynced: true, ..Default::default() };
+                    WriteOptions { after: last_timestamp, unsynced: true, ..Default::default() };
                 let (key, options) = (key.clone(), Some(options));
                 let mut client = nodes.next().unwrap();
-                let written = match text {
+                let write_result = match text {
                     Some(text) => {
                         let (key, value) = (key.clone(), text.into());
                         client.put(PutRequest { key, value, options, ..Default::default() }).await
@@ -148,12 +148,12 @@ fn last_write_of_a_client_wins_across_coordinators() {
                         client.delete(DeleteRequest { key, options, ..Default::default() }).await
                     }
                 };
-                last_time = written.unwrap().into_inner().time;
+                last_timestamp = write_result.unwrap().into_inner().time;
                 if matches!(text, Some("three") | None) {
                     let get = GetRequest { key, ..Default::default() };
-                    let found = nodes.next().unwrap().get(get).await.unwrap().into_inner();
-                    let values = found.values.iter().map(|it| &it.value[..]);
-                    assert!(values.eq(text.map(str::as_bytes)), "{number}: {found:?}");
+                    let response = nodes.next().unwrap().get(get).await.unwrap().into_inner();
+                    let values = response.values.iter().map(|sibling| &sibling.value[..]);
+                    assert!(values.eq(text.map(str::as_bytes)), "{number}: {response:?}");
                 }
             }
         };
@@ -167,9 +167,9 @@ fn last_write_of_a_client_wins_across_coordinators() {
 #[test]
 fn cluster_node_refuses_to_start_from_a_checkpoint_or_backup() {
     let first = Node::start(&[]);
-    let mut second = Node::start(&["--join", &first.peer]);
-    let elsewhere = tempfile::tempdir().unwrap();
-    let backup = elsewhere.path().join("monday").display().to_string();
+    let mut second = Node::start(&["--join", &first.peer_address]);
+    let backup_directory = tempfile::tempdir().unwrap();
+    let backup = backup_directory.path().join("monday").display().to_string();
     second.cli_ok(&["backup", &backup]);
     let checkpoint = second.cli_ok(&["checkpoint", "monday"]);
     // The node's own data directory is not marked as a copy, so it still restarts.

@@ -15,10 +15,10 @@
 //! ([`restore_old_wal`]) and starts over.
 
 use super::Plan;
-use super::placement::{Merge, TableMerge};
+use super::placement::{PlannedMerge, MergingIterator};
 use super::wal_plan::WalAction;
 use crate::database::Database;
-use crate::failure::Failure;
+use crate::error::CommandError;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -46,38 +46,38 @@ const WRITE_BUFFER_BYTES: u64 = 16 << 20;
 pub(super) fn execute_plan(
     database: &Database,
     mut plan: Plan,
-) -> std::result::Result<PathBuf, Failure> {
-    let lost = create_lost_directory(database)?;
-    let mut removed: Vec<String> = plan.lost.iter().map(|(name, _)| name.clone()).collect();
-    let rewritten = matches!(plan.wal.action, WalAction::Rewrite { .. });
-    if rewritten {
-        removed.extend(plan.wal.files.iter().cloned());
+) -> std::result::Result<PathBuf, CommandError> {
+    let lost_directory = create_lost_directory(database)?;
+    let mut removed_names: Vec<String> = plan.lost_files.iter().map(|(name, _)| name.clone()).collect();
+    let is_wal_rewritten = matches!(plan.wal.action, WalAction::Rewrite { .. });
+    if is_wal_rewritten {
+        removed_names.extend(plan.wal.files.iter().cloned());
     }
-    for name in &removed {
-        let (from, to) = (database.path.join(name), lost.join(name));
-        database.disk.hard_link(&from, &to).map_err(|e| Error::io("link", &to, e))?;
+    for name in &removed_names {
+        let (from, to) = (database.path.join(name), lost_directory.join(name));
+        database.disk.hard_link(&from, &to).map_err(|error| Error::io("link", &to, error))?;
     }
-    sync(database, &lost)?;
+    sync(database, &lost_directory)?;
 
-    let mut next = plan.manifest.0 + 1;
+    let mut next_file = plan.manifest_number.0 + 1;
     for merge in &plan.placement.merges {
         let record = &plan.edit.keyspaces[merge.keyspace.0 as usize];
-        let outputs = write_merged(database, merge, &record.options, &mut next)?;
-        let last = (LEVEL_COUNT - 1) as u8;
-        plan.edit.added.extend(outputs.into_iter().map(|info| (merge.keyspace, last, info)));
+        let outputs = write_merged(database, merge, &record.options, &mut next_file)?;
+        let last_level = (LEVEL_COUNT - 1) as u8;
+        plan.edit.added_tables.extend(outputs.into_iter().map(|info| (merge.keyspace, last_level, info)));
     }
-    plan.edit.next_file = Some(next);
+    plan.edit.next_file_number = Some(next_file);
     sync(database, &database.path)?;
     if let WalAction::Rewrite { from } = plan.wal.action {
-        rewrite_wal(database, &plan, from, &lost)?;
+        rewrite_wal(database, &plan, from, &lost_directory)?;
     }
-    ManifestWriter::create(&database.disk, &database.path, plan.manifest, &plan.edit)?;
-    if rewritten {
-        remove_directory(&lost.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest.0)))?;
+    ManifestWriter::create(&database.disk, &database.path, plan.manifest_number, &plan.edit)?;
+    if is_wal_rewritten {
+        remove_directory(&lost_directory.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest_number.0)))?;
     }
-    for name in &removed {
+    for name in &removed_names {
         // These names may now refer to the new `CURRENT` and the new WAL, which must stay.
-        let is_new = *name == name::CURRENT || rewritten && plan.wal.files.contains(name);
+        let is_new = *name == name::CURRENT || is_wal_rewritten && plan.wal.files.contains(name);
         if !is_new {
             let path = database.path.join(name);
             match database.disk.remove(&path) {
@@ -90,7 +90,7 @@ pub(super) fn execute_plan(
         }
     }
     sync(database, &database.path)?;
-    Ok(lost)
+    Ok(lost_directory)
 }
 
 /// Detects a repair that was interrupted while replacing the WAL. Returns its `lost-<n>` directory,
@@ -100,14 +100,14 @@ pub(crate) fn find_interrupted_repair(database: &Database) -> Result<Option<(Pat
     let current_manifest =
         walk_manifest::read_current(&database.disk, &database.path).ok().flatten();
     for entry in database.entries()?.iter().filter(|entry| entry.name.starts_with("lost-")) {
-        let lost = database.path.join(&entry.name);
-        let names = database.disk.list(&lost).map_err(|e| Error::io("list", &lost, e))?;
-        let staging = names.iter().find_map(|name| {
+        let lost_directory = database.path.join(&entry.name);
+        let names = database.disk.list(&lost_directory).map_err(|error| Error::io("list", &lost_directory, error))?;
+        let staging_directory = names.iter().find_map(|name| {
             let number: u64 = name.strip_prefix(WAL_STAGING_PREFIX)?.parse().ok()?;
-            current_manifest.is_none_or(|(current, _)| current.0 < number).then(|| lost.join(name))
+            current_manifest.is_none_or(|(current, _)| current.0 < number).then(|| lost_directory.join(name))
         });
-        if let Some(staging) = staging {
-            return Ok(Some((lost, staging)));
+        if let Some(staging_directory) = staging_directory {
+            return Ok(Some((lost_directory, staging_directory)));
         }
     }
     Ok(None)
@@ -115,30 +115,30 @@ pub(crate) fn find_interrupted_repair(database: &Database) -> Result<Option<(Pat
 
 /// Restores the old WAL from `lost_directory` after an interrupted repair. It is safe to run again
 /// if it is itself interrupted.
-pub(super) fn restore_old_wal(database: &Database, lost: &Path, staging: &Path) -> Result<()> {
+pub(super) fn restore_old_wal(database: &Database, lost_directory: &Path, staging_directory: &Path) -> Result<()> {
     let disk = &database.disk;
     let list_wal_files = |directory: &Path| -> Result<Vec<String>> {
-        let mut names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+        let mut names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
         names.retain(|name| matches!(name::parse(name), Some(FileKind::Wal(_) | FileKind::Ring)));
         Ok(names)
     };
-    let remove = |directory: &Path| -> Result<()> {
+    let remove_wal_files = |directory: &Path| -> Result<()> {
         list_wal_files(directory)?.into_iter().try_for_each(|name| {
             let path = directory.join(name);
-            disk.remove(&path).map_err(|e| Error::io("remove", &path, e))
+            disk.remove(&path).map_err(|error| Error::io("remove", &path, error))
         })
     };
-    remove(&database.path)?;
-    for name in list_wal_files(lost)? {
-        let (from, to) = (lost.join(&name), database.path.join(&name));
-        disk.hard_link(&from, &to).map_err(|e| Error::io("link", &to, e))?;
+    remove_wal_files(&database.path)?;
+    for name in list_wal_files(lost_directory)? {
+        let (from, to) = (lost_directory.join(&name), database.path.join(&name));
+        disk.hard_link(&from, &to).map_err(|error| Error::io("link", &to, error))?;
     }
     sync(database, &database.path)?;
-    remove(staging)?;
-    remove_directory(staging)?;
-    sync(database, lost)?;
+    remove_wal_files(staging_directory)?;
+    remove_directory(staging_directory)?;
+    sync(database, lost_directory)?;
     // The WAL files are back in the database, so remove their links from `lost-<n>`.
-    remove(lost)
+    remove_wal_files(lost_directory)
 }
 
 fn remove_directory(path: &Path) -> Result<()> {
@@ -149,23 +149,23 @@ fn remove_directory(path: &Path) -> Result<()> {
 }
 
 fn sync(database: &Database, directory: &Path) -> Result<()> {
-    database.disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))
+    database.disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))
 }
 
 /// Creates `lost-<n>` with the smallest unused number.
-fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, Failure> {
-    let taken = database.entries()?;
-    let free = (1..=LOST_DIRECTORIES_MAX)
+fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, CommandError> {
+    let existing_entries = database.entries()?;
+    let unused_name = (1..=LOST_DIRECTORIES_MAX)
         .map(|number| format!("lost-{number}"))
-        .find(|name| taken.iter().all(|entry| entry.name != *name));
-    let Some(name) = free else {
-        return Failure::usage(format!(
+        .find(|name| existing_entries.iter().all(|entry| entry.name != *name));
+    let Some(name) = unused_name else {
+        return CommandError::usage(format!(
             "the database already has {LOST_DIRECTORIES_MAX} lost-N directories; remove some and \
              retry"
         ));
     };
     let path = database.path.join(name);
-    database.disk.create_directory(&path).map_err(|e| Error::io("create", &path, e))?;
+    database.disk.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
     Ok(path)
 }
 
@@ -173,30 +173,30 @@ fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, Fa
 /// Tombstones are dropped, because no older data remains below them.
 fn write_merged(
     database: &Database,
-    merge: &Merge,
+    merge: &PlannedMerge,
     options: &KeyspaceOptions,
-    next: &mut u64,
+    next_file: &mut u64,
 ) -> Result<Vec<TableInfo>> {
-    let mut entries = TableMerge::open(database, merge.inputs.iter())?;
+    let mut table_merge = MergingIterator::open(database, merge.inputs.iter())?;
     let mut versions = Vec::new();
     let mut outputs = Vec::new();
     let mut writer: Option<TableWriter> = None;
-    while let Some(key) = entries.next_key(&mut versions)? {
+    while let Some(key) = table_merge.next_key(&mut versions)? {
         // Keep the leading merge operands and the newest version that is not an operand.
-        let base_index = entries.values.iter().position(|(tag, _)| tag.kind() != Kind::Merge);
-        entries.values.truncate(base_index.map_or(usize::MAX, |base_index| base_index + 1));
-        entries.values.retain(|(tag, _)| tag.kind() != Kind::Delete);
-        if entries.values.is_empty() {
+        let base_index = table_merge.values.iter().position(|(tag, _)| tag.kind() != Kind::Merge);
+        table_merge.values.truncate(base_index.map_or(usize::MAX, |base_index| base_index + 1));
+        table_merge.values.retain(|(tag, _)| tag.kind() != Kind::Delete);
+        if table_merge.values.is_empty() {
             continue;
         }
-        if let Some(full) = writer.take_if(|writer| writer.file_bytes() >= options.table_bytes) {
-            outputs.push(full.finish()?);
+        if let Some(full_writer) = writer.take_if(|writer| writer.file_bytes() >= options.table_bytes) {
+            outputs.push(full_writer.finish()?);
         }
-        let open = match &mut writer {
-            Some(open) => open,
+        let open_writer = match &mut writer {
+            Some(open_writer) => open_writer,
             None => {
-                let number = FileNumber(*next);
-                *next += 1;
+                let number = FileNumber(*next_file);
+                *next_file += 1;
                 let spec = TableSpec {
                     table_id: number.0,
                     block_bytes: options.block_bytes,
@@ -212,52 +212,52 @@ fn write_merged(
                 writer.insert(TableWriter::create(&database.disk, &path, spec)?)
             }
         };
-        for (tag, value) in &entries.values {
-            open.add(&key, *tag, value)?;
+        for (tag, value) in &table_merge.values {
+            open_writer.add(&key, *tag, value)?;
         }
     }
-    if let Some(last) = writer {
-        outputs.push(last.finish()?);
+    if let Some(last_writer) = writer {
+        outputs.push(last_writer.finish()?);
     }
     Ok(outputs)
 }
 
 /// Copies the readable WAL records to a new WAL in a staging directory, syncs it, and moves it into
 /// the database in place of the old files. Those are already linked in `lost_directory`.
-fn rewrite_wal(database: &Database, plan: &Plan, from: WalStart, lost: &Path) -> Result<()> {
-    let staging = lost.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest.0));
-    database.disk.create_directory(&staging).map_err(|e| Error::io("create", &staging, e))?;
-    sync(database, lost)?;
+fn rewrite_wal(database: &Database, plan: &Plan, from: WalStart, lost_directory: &Path) -> Result<()> {
+    let staging_directory = lost_directory.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest_number.0));
+    database.disk.create_directory(&staging_directory).map_err(|error| Error::io("create", &staging_directory, error))?;
+    sync(database, lost_directory)?;
     let start = WalStart { epoch: plan.wal.start.epoch, lsn: plan.wal.start.lsn };
     let options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES, Arc::new(SystemClock::new()));
-    let wal = Wal::create(&database.disk, &staging, options, start, &[])?;
-    let put =
+    let wal = Wal::create(&database.disk, &staging_directory, options, start, &[])?;
+    let append_record =
         |(sequence, count, batch): (u64, u32, Vec<u8>)| wal.append(sequence, count, &[&batch]);
     // Hold each record, as (sequence number, operation count, batch), back until the next one is
     // read. If the next one reuses its sequence numbers, its append had failed and the Cancel
     // fragment that revokes it was lost, so drop it.
     let mut pending: Option<(u64, u32, Vec<u8>)> = None;
     walk::walk(&database.disk, &database.path, from, &mut |record| {
-        let next = (record.sequence, record.count, record.batch.to_vec());
-        match pending.replace(next) {
+        let current = (record.sequence, record.count, record.batch.to_vec());
+        match pending.replace(current) {
             Some(previous) if previous.0 + u64::from(previous.1) <= record.sequence => {
-                put(previous).map(drop)
+                append_record(previous).map(drop)
             }
             _ => Ok(()),
         }
     })?;
-    pending.map(put).transpose()?;
+    pending.map(append_record).transpose()?;
     wal.close()?;
     drop(wal);
     for name in &plan.wal.files {
         let path = database.path.join(name);
-        database.disk.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+        database.disk.remove(&path).map_err(|error| Error::io("remove", &path, error))?;
     }
-    let names = database.disk.list(&staging).map_err(|e| Error::io("list", &staging, e))?;
+    let names = database.disk.list(&staging_directory).map_err(|error| Error::io("list", &staging_directory, error))?;
     for name in names {
         if let Some(FileKind::Wal(_) | FileKind::Ring) = name::parse(&name) {
-            let (from, to) = (staging.join(&name), database.path.join(&name));
-            database.disk.rename(&from, &to).map_err(|e| Error::io("rename", &from, e))?;
+            let (from, to) = (staging_directory.join(&name), database.path.join(&name));
+            database.disk.rename(&from, &to).map_err(|error| Error::io("rename", &from, error))?;
         }
     }
     sync(database, &database.path)

@@ -50,7 +50,7 @@ pub(super) struct Inventory {
     /// The largest file number of any table or manifest.
     pub(super) file_number_max: u64,
     /// Names of the files that repair replaces: manifests, `CURRENT` and temporary files.
-    replaced: Vec<String>,
+    replaced_files: Vec<String>,
     pub(super) notes: Vec<String>,
 }
 
@@ -65,7 +65,7 @@ impl Inventory {
             corrupt_change_files: Vec::new(),
             wal_files: WalFiles::read(database)?,
             file_number_max: 0,
-            replaced: Vec::new(),
+            replaced_files: Vec::new(),
             notes: Vec::new(),
         };
         let current = match walk::read_current(&database.disk, &database.path) {
@@ -80,28 +80,28 @@ impl Inventory {
             }
             Err(error) => return Err(error),
         };
-        let (mut numbers, mut changes) = (Vec::new(), Vec::new());
+        let (mut table_numbers, mut change_files) = (Vec::new(), Vec::new());
         for entry in database.entries()? {
             match entry.kind {
                 Some(FileKind::Manifest(number)) => {
                     inventory.file_number_max = inventory.file_number_max.max(number.0);
-                    inventory.replaced.push(entry.name);
+                    inventory.replaced_files.push(entry.name);
                     inventory.consider_manifest(database, number, current)?;
                 }
                 Some(FileKind::Table(number)) => {
                     inventory.file_number_max = inventory.file_number_max.max(number.0);
-                    numbers.push(number);
+                    table_numbers.push(number);
                 }
-                Some(FileKind::Changes(first)) => changes.push((first, entry.name)),
+                Some(FileKind::Changes(first_sequence)) => change_files.push((first_sequence, entry.name)),
                 Some(FileKind::Current | FileKind::Temporary) => {
-                    inventory.replaced.push(entry.name)
+                    inventory.replaced_files.push(entry.name)
                 }
                 _ => {}
             }
         }
-        inventory.read_tables(database, &numbers)?;
+        inventory.read_tables(database, &table_numbers)?;
         inventory.base_is_complete = inventory.is_base_complete();
-        inventory.read_changes(database, changes)?;
+        inventory.read_changes(database, change_files)?;
         Ok(inventory)
     }
 
@@ -110,9 +110,9 @@ impl Inventory {
     /// all.
     fn read_changes(&mut self, database: &Database, files: Vec<(u64, String)>) -> Result<()> {
         let base = self.base.as_ref().filter(|_| self.base_is_complete);
-        let live_up_to = base.map_or(0, |base| base.state.change_log_sequence);
-        for (first, name) in files.into_iter().filter(|(first, _)| *first <= live_up_to) {
-            match read_changes(database, first) {
+        let live_sequence_max = base.map_or(0, |base| base.state.change_log_sequence);
+        for (first_sequence, name) in files.into_iter().filter(|(first_sequence, _)| *first_sequence <= live_sequence_max) {
+            match read_changes(database, first_sequence) {
                 Err(error @ Error::NewerFormat { .. }) => return Err(error),
                 Err(error) => self.corrupt_change_files.push((name, error)),
                 Ok(_) => {}
@@ -140,7 +140,7 @@ impl Inventory {
             }
             Err(error) => return Err(error),
         };
-        if let Some(corruption) = &manifest.walked.corruption {
+        if let Some(corruption) = &manifest.contents.corruption {
             self.notes.push(report::error_line(corruption));
         }
         let rank = |manifest: &Manifest| {
@@ -158,27 +158,27 @@ impl Inventory {
     }
 
     fn read_tables(&mut self, database: &Database, numbers: &[FileNumber]) -> Result<()> {
-        let mut total = 0;
+        let mut total_bytes = 0;
         for &number in numbers {
             let path = name::table(&database.path, number);
-            total += path.metadata().map_or(0, |data| data.len());
+            total_bytes += path.metadata().map_or(0, |metadata| metadata.len());
         }
-        let progress = Progress::new("reading", total);
+        let progress = Progress::new("reading", total_bytes);
         let path_of = |number| name::table(&database.path, number);
         for &number in numbers {
             progress.set_file(&format!("{:06}.sst", number.0));
             let base = self.base.as_ref().map(|base| &base.state);
             // Only the manifest has the metadata of an ingested table.
-            let known = base.and_then(|state| state.ingested(number));
-            let is_removed = base.is_some_and(|state| state.removed.contains(&number.0));
-            let opened = match known {
+            let ingested_entry = base.and_then(|state| state.ingested_table(number));
+            let is_removed = base.is_some_and(|state| state.removed_tables.contains(&number.0));
+            let open_result = match ingested_entry {
                 Some((_, info)) => database.open_table_with_info(info),
                 None => database.open_table(number),
             };
-            let read = opened.and_then(|reader| {
+            let verify_result = open_result.and_then(|reader| {
                 reader.verify()?;
                 let mut properties = reader.properties().clone();
-                match known {
+                match ingested_entry {
                     Some((keyspace, _)) => properties.keyspace = keyspace,
                     None if has_global_sequence(&properties) && !is_removed => {
                         let detail =
@@ -191,7 +191,7 @@ impl Inventory {
                 }
                 Ok(properties)
             });
-            match read {
+            match verify_result {
                 Ok(properties) => {
                     progress.add(properties.info.file_bytes);
                     let (info, keyspace) = (properties.info.clone(), properties.keyspace);
@@ -212,12 +212,12 @@ impl Inventory {
             self.tables.iter().any(|table| table.info.table_id == number)
                 || self.corrupt_tables.iter().any(|(corrupt, _)| corrupt.0 == number)
         };
-        let newest = state.ever_added.last().copied().unwrap_or(0).max(base.number.0);
-        base.walked.corruption.is_none()
+        let newest_file_number = state.added_tables.last().copied().unwrap_or(0).max(base.number.0);
+        base.contents.corruption.is_none()
             && state.tables().all(|(_, _, info)| exists(info.table_id))
             // A truncated manifest lacks the newest tables or the newest WAL epoch.
             && self.tables.iter().all(|table| {
-                table.info.table_id <= newest || is_uncommitted_output(state, table)
+                table.info.table_id <= newest_file_number || is_uncommitted_output(state, table)
             })
             && self.wal_files.epoch().is_none_or(|epoch| epoch <= state.wal_start.epoch)
     }
@@ -226,7 +226,7 @@ impl Inventory {
     pub(super) fn is_removed(&self, table: &IntactTable) -> bool {
         self.base.as_ref().is_some_and(|base| {
             let keyspace = base.state.keyspaces.get(table.keyspace as usize);
-            base.state.removed.contains(&table.info.table_id)
+            base.state.removed_tables.contains(&table.info.table_id)
                 || keyspace.is_some_and(|keyspace| keyspace.is_dropped)
         })
     }
@@ -234,32 +234,32 @@ impl Inventory {
     /// Returns the largest sequence number in the tables or the base manifest.
     pub(super) fn last_sequence(&self) -> u64 {
         let tables = self.tables.iter().map(|table| table.info.sequence_max);
-        let known = self.base.as_ref().map(|base| base.state.last_sequence);
-        tables.chain(known).max().unwrap_or(0)
+        let base_sequence = self.base.as_ref().map(|base| base.state.last_sequence);
+        tables.chain(base_sequence).max().unwrap_or(0)
     }
 
     /// Returns a file number above all known ones.
     pub(super) fn next_file(&self) -> u64 {
-        let known = self.base.as_ref().map_or(0, |base| base.state.next_file);
-        known.max(self.file_number_max + 1)
+        let base_next_file = self.base.as_ref().map_or(0, |base| base.state.next_file);
+        base_next_file.max(self.file_number_max + 1)
     }
 
     /// Returns the files to move to `lost-<n>`, each with the reason.
     pub(super) fn lost_files(&self, placement: &Placement) -> Vec<(String, String)> {
-        let replaced = self.replaced.iter().map(|name| (name.clone(), "replaced".to_owned()));
+        let replaced = self.replaced_files.iter().map(|name| (name.clone(), "replaced".to_owned()));
         let corrupt = self
             .corrupt_tables
             .iter()
             .map(|(number, error)| (format!("{:06}.sst", number.0), report::error_line(error)));
         let changes = self.corrupt_change_files.iter();
         let changes = changes.map(|(name, error)| (name.clone(), report::error_line(error)));
-        let used: BTreeSet<u64> =
+        let placed_ids: BTreeSet<u64> =
             placement.placed.iter().map(|(_, _, info)| info.table_id).collect();
-        let unused = self.tables.iter().filter(|table| !used.contains(&table.info.table_id));
+        let unused = self.tables.iter().filter(|table| !placed_ids.contains(&table.info.table_id));
         let unused = unused.map(|table| {
-            let merged = placement.merges.iter().any(|merge| merge.inputs.contains(&table.info));
+            let is_merged = placement.merges.iter().any(|merge| merge.inputs.contains(&table.info));
             let reason =
-                if merged { "merged into new tables" } else { "the manifest has removed it" };
+                if is_merged { "merged into new tables" } else { "the manifest has removed it" };
             (format!("{:06}.sst", table.info.table_id), reason.to_owned())
         });
         replaced.chain(corrupt).chain(changes).chain(unused).collect()
@@ -271,8 +271,8 @@ impl Inventory {
 fn is_uncommitted_output(state: &ManifestState, table: &IntactTable) -> bool {
     let listed = state.tables().filter(|(keyspace, ..)| keyspace.record.id.0 == table.keyspace);
     let listed: Vec<&TableInfo> = listed.map(|(_, _, info)| info).collect();
-    let key = &table.info.smallest;
+    let smallest_key = &table.info.smallest;
     table.properties.level > 0
-        && listed.iter().any(|info| (&info.smallest..=&info.largest).contains(&key))
+        && listed.iter().any(|info| (&info.smallest..=&info.largest).contains(&smallest_key))
         && listed.iter().any(|info| info.sequence_max >= table.info.sequence_max)
 }

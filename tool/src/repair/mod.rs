@@ -28,8 +28,8 @@ mod wal_plan;
 use crate::arguments::Repair;
 use crate::check;
 use crate::database::Database;
-use crate::failure::{Failure, Verdict};
-use crate::report::{self, count};
+use crate::error::{CommandError, Verdict};
+use crate::report::{self, format_count};
 use inventory::Inventory;
 use placement::{Placement, place_tables};
 use serde_json::json;
@@ -44,29 +44,29 @@ use wal_plan::{WalAction, WalPlan};
 struct Plan {
     /// The first edit of the new manifest. Merged tables are added to it after they are written.
     edit: VersionEdit,
-    manifest: FileNumber,
+    manifest_number: FileNumber,
     placement: Placement,
     wal: WalPlan,
     /// The files to move to `lost-<n>`, each with the reason.
-    lost: Vec<(String, String)>,
+    lost_files: Vec<(String, String)>,
     /// Warnings for the operator.
     notes: Vec<String>,
 }
 
 /// Runs the `repair` command.
-pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result<Verdict, Failure> {
+pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
     let mut database = Database::from_directory(&arguments.directory)?;
     database.require_database_files()?;
     database.lock()?;
-    if let Some((lost, staging)) = execute::find_interrupted_repair(&database)? {
+    if let Some((lost_directory, staging_directory)) = execute::find_interrupted_repair(&database)? {
         if arguments.dry_run {
-            return Failure::usage(format!(
+            return CommandError::usage(format!(
                 "an earlier repair was interrupted; run without --dry-run to restore the WAL from \
                  {} and start over",
-                lost.display()
+                lost_directory.display()
             ));
         }
-        execute::restore_old_wal(&database, &lost, &staging)?;
+        execute::restore_old_wal(&database, &lost_directory, &staging_directory)?;
     }
     if check::check(&database)?.errors.is_empty() {
         match json {
@@ -88,9 +88,9 @@ pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result
         }
         return Ok(Verdict::Intact);
     }
-    let lost = execute::execute_plan(&database, plan)?;
+    let lost_directory = execute::execute_plan(&database, plan)?;
     if !json {
-        writeln!(out, "repaired; the removed files are in {}", lost.display())?;
+        writeln!(out, "repaired; the removed files are in {}", lost_directory.display())?;
         writeln!(
             out,
             "the next open replays the WAL; run `treering-tool check` to verify the result"
@@ -99,7 +99,7 @@ pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result
     Ok(Verdict::Intact)
 }
 
-fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Failure> {
+fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, CommandError> {
     let mut notes = inventory.notes.clone();
     let placement = place_tables(database, inventory, &mut notes)?;
     let wal = WalPlan::new(database, inventory, &mut notes)?;
@@ -118,21 +118,21 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Failu
     if let Some(base) = &inventory.base {
         // Without a complete manifest, it is unknown which change files are live. Treat none as
         // live, so that the change feed reports the earlier changes as unavailable.
-        let live_up_to = Some(base.state.change_log_sequence).filter(|&changes| changes > 0);
-        edit.changes = live_up_to.filter(|_| inventory.base_is_complete);
+        let live_sequence_max = Some(base.state.change_log_sequence).filter(|&changes| changes > 0);
+        edit.valid_changes_sequence = live_sequence_max.filter(|_| inventory.base_is_complete);
         // Time marks, which drive TTL expiry, stay valid even if the manifest is incomplete.
         edit.time_marks = base.state.time_marks.clone();
         for keyspace in &base.state.keyspaces {
-            let ranges = keyspace.ranges.ranges().map(|range| (keyspace.record.id, range));
+            let ranges = keyspace.range_tombstones.iter_tombstones().map(|range| (keyspace.record.id, range));
             edit.range_deletes.extend(ranges);
-            if keyspace.expired > 0 {
-                edit.expired.push((keyspace.record.id, keyspace.expired));
+            if keyspace.expiry_sequence > 0 {
+                edit.expiry_sequences.push((keyspace.record.id, keyspace.expiry_sequence));
             }
             if keyspace.is_dropped {
-                edit.dropped.push(keyspace.record.id);
+                edit.dropped_keyspaces.push(keyspace.record.id);
             }
-            if !keyspace.guards.keys().is_empty() {
-                edit.guards.push((keyspace.record.id, keyspace.guards.clone()));
+            if !keyspace.guard_keys.keys().is_empty() {
+                edit.guard_keys.push((keyspace.record.id, keyspace.guard_keys.clone()));
             }
         }
     }
@@ -146,23 +146,23 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Failu
                 .to_owned(),
         );
     }
-    edit.added = placement.placed.clone();
+    edit.added_tables = placement.placed.clone();
     // A table may have applied a range tombstone that is newer than every entry.
-    let applied = edit.added.iter().map(|(_, _, info)| info.applied).max();
-    edit.last_sequence = edit.last_sequence.max(applied);
-    let manifest = FileNumber(inventory.next_file());
-    let lost = inventory.lost_files(&placement);
-    Ok(Plan { edit, manifest, placement, wal, lost, notes })
+    let applied_sequence = edit.added_tables.iter().map(|(_, _, info)| info.applied).max();
+    edit.last_sequence = edit.last_sequence.max(applied_sequence);
+    let manifest_number = FileNumber(inventory.next_file());
+    let lost_files = inventory.lost_files(&placement);
+    Ok(Plan { edit, manifest_number, placement, wal, lost_files, notes })
 }
 
 /// Returns the keyspace records. Names and options come from the base manifest where possible.
 /// Otherwise the name is generated and the options are inferred from the tables.
 fn keyspaces(inventory: &Inventory, wal: &WalPlan, notes: &mut Vec<String>) -> Vec<KeyspaceRecord> {
     let base = inventory.base.as_ref().map(|base| &base.state.keyspaces);
-    let known = base.map_or(0, Vec::len) as u32;
+    let known_count = base.map_or(0, Vec::len) as u32;
     let count_from_tables =
         inventory.tables.iter().map(|table| table.keyspace + 1).max().unwrap_or(0);
-    let total = known.max(count_from_tables).max(wal.keyspace_count).max(1);
+    let keyspace_count = known_count.max(count_from_tables).max(wal.keyspace_count).max(1);
     let record = |id: u32| {
         if let Some(state) = base.and_then(|keyspaces| keyspaces.get(id as usize)) {
             return state.record.clone();
@@ -179,7 +179,7 @@ fn keyspaces(inventory: &Inventory, wal: &WalPlan, notes: &mut Vec<String>) -> V
             expires_from: 0,
         }
     };
-    (0..total).map(record).collect()
+    (0..keyspace_count).map(record).collect()
 }
 
 /// Infers a keyspace's options. The block size, filter and prefix length come from its newest
@@ -189,11 +189,11 @@ fn infer_options(inventory: &Inventory, id: u32) -> KeyspaceOptions {
     let mut tables: Vec<_> = inventory.tables.iter().filter(|table| table.keyspace == id).collect();
     tables.sort_by_key(|table| table.info.table_id);
     for table in tables {
-        let found = &table.properties;
-        (options.block_bytes, options.filter) = (found.block_bytes, found.filter);
-        options.prefix_bytes = found.prefix_bytes;
-        if let Some(slot) = options.compression.get_mut(usize::from(found.level)) {
-            *slot = found.compression;
+        let properties = &table.properties;
+        (options.block_bytes, options.filter) = (properties.block_bytes, properties.filter);
+        options.prefix_bytes = properties.prefix_bytes;
+        if let Some(compression) = options.compression.get_mut(usize::from(properties.level)) {
+            *compression = properties.compression;
         }
     }
     if options.validate().is_err() { KeyspaceOptions::default() } else { options }
@@ -204,22 +204,22 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
     for note in &plan.notes {
         writeln!(out, "note: {note}")?;
     }
-    for (name, reason) in &plan.lost {
+    for (name, reason) in &plan.lost_files {
         writeln!(out, "set aside {name}: {reason}")?;
     }
     for record in &edit.keyspaces {
         writeln!(out, "keyspace {} \"{}\"", record.id.0, record.name.escape_debug())?;
-        for (_, level, info) in edit.added.iter().filter(|(keyspace, _, _)| *keyspace == record.id)
+        for (_, level, info) in edit.added_tables.iter().filter(|(keyspace, _, _)| *keyspace == record.id)
         {
             writeln!(out, "  L{level} {}", report::table_line(info))?;
         }
         for merge in plan.placement.merges.iter().filter(|merge| merge.keyspace == record.id) {
-            let from = count(merge.inputs.len() as u64, "table");
-            writeln!(out, "  L6 merge of {from} that cannot be ordered by level")?;
+            let input_count = format_count(merge.inputs.len() as u64, "table");
+            writeln!(out, "  L6 merge of {input_count} that cannot be ordered by level")?;
         }
     }
     writeln!(out, "WAL: {}", plan.wal.describe())?;
-    writeln!(out, "new manifest: MANIFEST-{:06}", plan.manifest.0)
+    writeln!(out, "new manifest: MANIFEST-{:06}", plan.manifest_number.0)
 }
 
 fn json_document(plan: &Plan, dry_run: bool) -> serde_json::Value {
@@ -233,20 +233,20 @@ fn json_document(plan: &Plan, dry_run: bool) -> serde_json::Value {
     json!({
         "needed": true,
         "dry_run": dry_run,
-        "manifest": plan.manifest.0,
+        "manifest": plan.manifest_number.0,
         "log": {
             "epoch": epoch, "lsn": lsn, "records": plan.wal.records, "fate": plan.wal.describe()
         },
         "keyspaces": plan.edit.keyspaces.iter()
             .map(|record| json!({ "id": record.id.0, "name": record.name }))
             .collect::<Vec<_>>(),
-        "tables": plan.edit.added.iter()
+        "tables": plan.edit.added_tables.iter()
             .map(|(keyspace, level, info)| json!({
                 "keyspace": keyspace.0, "level": level, "table": report::table_json(info)
             }))
             .collect::<Vec<_>>(),
         "merges": merges.collect::<Vec<_>>(),
-        "lost": plan.lost.iter()
+        "lost": plan.lost_files.iter()
             .map(|(name, reason)| json!({ "file": name, "why": reason }))
             .collect::<Vec<_>>(),
         "notes": plan.notes,

@@ -39,7 +39,7 @@ use treering_lsm::limits::LEVEL_COUNT;
 
 /// Tables that must be merged into new tables in the last level.
 #[derive(Clone, Debug)]
-pub(super) struct Merge {
+pub(super) struct PlannedMerge {
     pub(super) keyspace: KeyspaceId,
     pub(super) inputs: Vec<TableInfo>,
 }
@@ -48,7 +48,7 @@ pub(super) struct Merge {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Placement {
     pub(super) placed: Vec<(KeyspaceId, u8, TableInfo)>,
-    pub(super) merges: Vec<Merge>,
+    pub(super) merges: Vec<PlannedMerge>,
 }
 
 /// Assigns every live table to a level or to a merge, and appends warnings to `notes`. If the
@@ -74,7 +74,7 @@ pub(super) fn place_tables(
     for (id, mut tables) in keyspaces {
         tables.sort_by(|a, b| a.info.smallest.cmp(&b.info.smallest));
         for group in overlap_groups(&tables) {
-            let (above, duplicates) = compare_tables(database, &group)?;
+            let (order_constraints, duplicates) = compare_tables(database, &group)?;
             for (left, right) in duplicates {
                 let (left, right) = (group[left].info.table_id, group[right].info.table_id);
                 notes.push(format!(
@@ -84,7 +84,7 @@ pub(super) fn place_tables(
                 ));
             }
             let keyspace = KeyspaceId(id);
-            match levels(&group, &above) {
+            match levels(&group, &order_constraints) {
                 Some(levels) => {
                     let placed = group.iter().zip(levels);
                     let placed = placed.map(|(table, level)| (keyspace, level, table.info.clone()));
@@ -93,13 +93,13 @@ pub(super) fn place_tables(
                 None => {
                     // Merging costs time and space, but avoids wrong reads.
                     let inputs = group.iter().map(|table| table.info.clone()).collect();
-                    placement.merges.push(Merge { keyspace, inputs });
+                    placement.merges.push(PlannedMerge { keyspace, inputs });
                 }
             }
         }
     }
-    let newest = |info: &TableInfo| std::cmp::Reverse((info.sequence_max, info.table_id));
-    placement.placed.sort_by_key(|(id, level, info)| (*id, *level, newest(info)));
+    let newest_first = |info: &TableInfo| std::cmp::Reverse((info.sequence_max, info.table_id));
+    placement.placed.sort_by_key(|(id, level, info)| (*id, *level, newest_first(info)));
     Ok(placement)
 }
 
@@ -118,88 +118,88 @@ fn overlap_groups<'a>(tables: &[&'a IntactTable]) -> Vec<Vec<&'a IntactTable>> {
 }
 
 /// Pairs of indexes into a group of tables.
-type Pairs = BTreeSet<(usize, usize)>;
+type TablePairs = BTreeSet<(usize, usize)>;
 
 /// Reads all tables of a group together. Returns the pairs in which the first table must be
 /// searched before the second, and the pairs that contain the same entry.
-fn compare_tables(database: &Database, group: &[&IntactTable]) -> Result<(Pairs, Pairs)> {
-    let (mut above, mut duplicates) = (Pairs::new(), Pairs::new());
+fn compare_tables(database: &Database, group: &[&IntactTable]) -> Result<(TablePairs, TablePairs)> {
+    let (mut order_constraints, mut duplicates) = (TablePairs::new(), TablePairs::new());
     if group.len() < 2 {
-        return Ok((above, duplicates));
+        return Ok((order_constraints, duplicates));
     }
-    let total = group.iter().map(|table| table.info.file_bytes).sum();
-    let progress = Progress::new("comparing", total);
-    let mut merge = TableMerge::open(database, group.iter().map(|table| &table.info))?;
+    let total_bytes = group.iter().map(|table| table.info.file_bytes).sum();
+    let progress = Progress::new("comparing", total_bytes);
+    let mut merge = MergingIterator::open(database, group.iter().map(|table| &table.info))?;
     let mut versions: Vec<(Tag, usize)> = Vec::new();
-    let mut entries = 0u64;
+    let mut unreported_entries = 0u64;
     while let Some(key) = merge.next_key(&mut versions)? {
         debug_assert!(!key.is_empty());
-        let Some(&(newest, _)) = versions.first() else { continue };
-        let holders = versions.iter().filter(|(tag, _)| *tag == newest).map(|(_, table)| *table);
-        let holders: BTreeSet<usize> = holders.collect();
-        for &(_, below) in versions.iter().filter(|(_, table)| !holders.contains(table)) {
-            above.extend(holders.iter().map(|&holder| (holder, below)));
+        let Some(&(newest_tag, _)) = versions.first() else { continue };
+        let newest_tables = versions.iter().filter(|(tag, _)| *tag == newest_tag).map(|(_, table)| *table);
+        let newest_tables: BTreeSet<usize> = newest_tables.collect();
+        for &(_, lower) in versions.iter().filter(|(_, table)| !newest_tables.contains(table)) {
+            order_constraints.extend(newest_tables.iter().map(|&upper| (upper, lower)));
         }
         // A merge operand depends on the older versions of its key, so all of them must be in
         // order.
-        if newest.kind() == Kind::Merge {
+        if newest_tag.kind() == Kind::Merge {
             let pairs = versions.windows(2).filter(|pair| pair[0].0 != pair[1].0);
-            above.extend(pairs.map(|pair| (pair[0].1, pair[1].1)).filter(|(a, b)| a != b));
+            order_constraints.extend(pairs.map(|pair| (pair[0].1, pair[1].1)).filter(|(a, b)| a != b));
         }
-        if newest.sequence() > 0 && holders.len() > 1 {
-            let list: Vec<usize> = holders.into_iter().collect();
-            duplicates.insert((list[0], list[1]));
+        if newest_tag.sequence() > 0 && newest_tables.len() > 1 {
+            let table_indexes: Vec<usize> = newest_tables.into_iter().collect();
+            duplicates.insert((table_indexes[0], table_indexes[1]));
         }
-        entries += versions.len() as u64;
-        if entries >= 4096 {
-            let all: u64 = group.iter().map(|table| table.info.entry_count).sum();
-            progress.add((total as f64 * entries as f64 / all.max(1) as f64) as u64);
-            entries = 0;
+        unreported_entries += versions.len() as u64;
+        if unreported_entries >= 4096 {
+            let total_entries: u64 = group.iter().map(|table| table.info.entry_count).sum();
+            progress.add((total_bytes as f64 * unreported_entries as f64 / total_entries.max(1) as f64) as u64);
+            unreported_entries = 0;
         }
     }
-    Ok((above, duplicates))
+    Ok((order_constraints, duplicates))
 }
 
 /// Returns a level for each table in the group, or `None` if it finds no assignment that satisfies
 /// `order_constraints`.
-fn levels(group: &[&IntactTable], above: &Pairs) -> Option<Vec<u8>> {
+fn levels(group: &[&IntactTable], order_constraints: &TablePairs) -> Option<Vec<u8>> {
     let mut levels: Vec<Option<usize>> = vec![None; group.len()];
     // For each table, the number of unplaced tables that must be below it.
-    let mut waiting = vec![0usize; group.len()];
-    above.iter().for_each(|(upper, _)| waiting[*upper] += 1);
+    let mut blocker_counts = vec![0usize; group.len()];
+    order_constraints.iter().for_each(|(upper, _)| blocker_counts[*upper] += 1);
     for _ in 0..group.len() {
         // Among the unblocked tables, pick the one written for the deepest level, then the oldest.
-        let order = |&index: &usize| {
+        let priority = |&index: &usize| {
             let IntactTable { info, properties, .. } = group[index];
             (std::cmp::Reverse(properties.level), info.sequence_max, info.table_id)
         };
-        let unblocked = (0..group.len()).filter(|&i| levels[i].is_none() && waiting[i] == 0);
-        let next = unblocked.min_by_key(order)?;
-        let info = &group[next].info;
+        let unblocked = (0..group.len()).filter(|&i| levels[i].is_none() && blocker_counts[i] == 0);
+        let next_index = unblocked.min_by_key(priority)?;
+        let info = &group[next_index].info;
         let overlaps =
             |other: &TableInfo| other.smallest <= info.largest && info.smallest <= other.largest;
         let overlapping = levels.iter().enumerate().filter(|(i, _)| overlaps(&group[*i].info));
-        let lowest = overlapping.filter_map(|(_, level)| *level).min().unwrap_or(LEVEL_COUNT);
-        levels[next] = Some(lowest.saturating_sub(1));
-        above.iter().filter(|(_, lower)| *lower == next).for_each(|(i, _)| waiting[*i] -= 1);
+        let top_level = overlapping.filter_map(|(_, level)| *level).min().unwrap_or(LEVEL_COUNT);
+        levels[next_index] = Some(top_level.saturating_sub(1));
+        order_constraints.iter().filter(|(_, lower)| *lower == next_index).for_each(|(i, _)| blocker_counts[*i] -= 1);
     }
     let levels: Vec<usize> = levels.into_iter().collect::<Option<_>>()?;
     let in_l0 = |index: usize| levels[index] == 0;
     // Only flushed tables may go in L0. They cover contiguous ranges of commits, so the tables that
     // the next WAL replay writes sort correctly among them.
-    let flushed = |index: usize| group[index].properties.level == 0;
-    let age = |index: usize| (group[index].info.sequence_max, group[index].info.table_id);
+    let is_flush_output = |index: usize| group[index].properties.level == 0;
+    let recency = |index: usize| (group[index].info.sequence_max, group[index].info.table_id);
     let is_satisfied = |&(upper, lower): &(usize, usize)| {
-        !in_l0(upper) || !in_l0(lower) || age(upper) > age(lower)
+        !in_l0(upper) || !in_l0(lower) || recency(upper) > recency(lower)
     };
     let is_valid =
-        (0..group.len()).all(|i| !in_l0(i) || flushed(i)) && above.iter().all(is_satisfied);
+        (0..group.len()).all(|i| !in_l0(i) || is_flush_output(i)) && order_constraints.iter().all(is_satisfied);
     is_valid.then(|| levels.into_iter().map(|level| level as u8).collect())
 }
 
 /// An iterator that merges several tables and returns one user key at a time.
 #[derive(Debug)]
-pub(super) struct TableMerge {
+pub(super) struct MergingIterator {
     cursors: Vec<TableCursor>,
     /// The current key and index of each cursor that is not exhausted.
     heads: BTreeSet<(Vec<u8>, usize)>,
@@ -207,12 +207,12 @@ pub(super) struct TableMerge {
     pub(super) values: Vec<(Tag, Vec<u8>)>,
 }
 
-impl TableMerge {
+impl MergingIterator {
     /// Opens the tables, positioned before the first key.
     pub(super) fn open<'a>(
         database: &Database,
         tables: impl Iterator<Item = &'a TableInfo>,
-    ) -> Result<TableMerge> {
+    ) -> Result<MergingIterator> {
         let (mut cursors, mut heads) = (Vec::new(), BTreeSet::new());
         for (index, info) in tables.enumerate() {
             let mut cursor = database.open_table_with_info(info)?.cursor(SCAN_OPTIONS);
@@ -222,7 +222,7 @@ impl TableMerge {
             }
             cursors.push(cursor);
         }
-        Ok(TableMerge { cursors, heads, values: Vec::new() })
+        Ok(MergingIterator { cursors, heads, values: Vec::new() })
     }
 
     /// Returns the next key, and fills `versions` with the tag and table index of each of its

@@ -21,7 +21,7 @@
 
 use super::inventory::Inventory;
 use crate::database::Database;
-use crate::report::count;
+use crate::report::format_count;
 use crate::wal::Segment;
 use std::collections::BTreeMap;
 use treering_lsm::file::wal::walk::{self, Gap};
@@ -62,7 +62,7 @@ pub(super) struct WalPlan {
 struct RecordSummary {
     lsn: u64,
     /// Whether all of the record's operations have been flushed.
-    in_tables: bool,
+    is_flushed: bool,
 }
 
 impl WalPlan {
@@ -72,16 +72,16 @@ impl WalPlan {
         inventory: &Inventory,
         notes: &mut Vec<String>,
     ) -> Result<WalPlan> {
-        let known = inventory.base.as_ref().map(|base| base.state.wal_start);
-        let found = inventory.wal_files.epoch();
-        let epoch = found.max(known.map(|mark| mark.epoch)).unwrap_or(0);
-        let known = known.filter(|mark| mark.epoch == epoch);
-        let lowest = inventory.wal_files.lowest_lsn(epoch).unwrap_or(0);
+        let manifest_start = inventory.base.as_ref().map(|base| base.state.wal_start);
+        let files_epoch = inventory.wal_files.epoch();
+        let epoch = files_epoch.max(manifest_start.map(|position| position.epoch)).unwrap_or(0);
+        let manifest_start = manifest_start.filter(|position| position.epoch == epoch);
+        let lowest_lsn = inventory.wal_files.lowest_lsn(epoch).unwrap_or(0);
         // Even in a truncated manifest, the WAL start was once valid: all earlier records are
         // flushed.
-        let lsn = known.map_or(lowest, |mark| frame_ceil(mark.lsn).max(mark.lsn));
+        let lsn = manifest_start.map_or(lowest_lsn, |position| frame_ceil(position.lsn).max(position.lsn));
         let from = WalStart { epoch, lsn };
-        let durable_lsn = inventory.base.as_ref().filter(|_| known.is_some());
+        let durable_lsn = inventory.base.as_ref().filter(|_| manifest_start.is_some());
         let durable_lsn = durable_lsn.map_or(0, |base| base.state.durable_lsn);
 
         let mut plan = WalPlan {
@@ -95,55 +95,55 @@ impl WalPlan {
         plan.files.extend(slots.map(|slot| format!("{slot:06}.wal")));
         plan.files.extend(inventory.wal_files.has_ring.then(|| "RING".to_owned()));
 
-        let in_tables = flushed_up_to(inventory);
-        let mut scanned: Vec<RecordSummary> = Vec::new();
-        let walked = walk::walk(&database.disk, &database.path, from, &mut |record| {
-            let mut all = true;
+        let flushed_sequences = flushed_sequences_by_keyspace(inventory);
+        let mut summaries: Vec<RecordSummary> = Vec::new();
+        let walk_result = walk::walk(&database.disk, &database.path, from, &mut |record| {
+            let mut all_flushed = true;
             let operations =
                 BatchReader::new(record.batch, record.count).map_while(|item| item.ok());
             for (operation, sequence) in operations.zip(record.sequence..) {
                 let id = operation.keyspace.0;
                 plan.keyspace_count = plan.keyspace_count.max(id + 1);
-                all &= in_tables.get(&id).is_some_and(|&flushed| sequence <= flushed);
+                all_flushed &= flushed_sequences.get(&id).is_some_and(|&flushed| sequence <= flushed);
             }
-            scanned.push(RecordSummary { lsn: record.lsn, in_tables: all });
+            summaries.push(RecordSummary { lsn: record.lsn, is_flushed: all_flushed });
             Ok(())
         })?;
-        let released = walked.holes.iter().filter(|hole| is_recycled(inventory, epoch, hole));
-        let released = released.map(|hole| hole.lsns.end).max().unwrap_or(from.lsn);
-        let from = WalStart { epoch, lsn: released };
-        let skipped =
-            scanned.iter().filter(|record| record.lsn < released && !record.in_tables).count();
-        if skipped > 0 {
+        let recycled_end = walk_result.holes.iter().filter(|hole| is_recycled(inventory, epoch, hole));
+        let recycled_end = recycled_end.map(|hole| hole.lsns.end).max().unwrap_or(from.lsn);
+        let from = WalStart { epoch, lsn: recycled_end };
+        let skipped_count =
+            summaries.iter().filter(|record| record.lsn < recycled_end && !record.is_flushed).count();
+        if skipped_count > 0 {
             notes.push(format!(
-                "skipping {} before LSN {released}: a later WAL segment was recycled, so they are \
+                "skipping {} before LSN {recycled_end}: a later WAL segment was recycled, so they are \
                  assumed to have been flushed",
-                count(skipped as u64, "record")
+                format_count(skipped_count as u64, "record")
             ));
         }
-        scanned.retain(|record| record.lsn >= released);
-        for start in start_candidates(inventory, from, &scanned) {
+        summaries.retain(|record| record.lsn >= recycled_end);
+        for start in start_candidates(inventory, from, &summaries) {
             let start = WalStart { epoch, lsn: start };
             // Run the same recovery as the next open, including its check of the record order.
             let mut order = RecordOrder::default();
             let apply = &mut |sequence, count, _: &[u8]| {
-                let is_next = order.next(sequence, count);
-                is_next.map_err(|detail| Error::corruption(&database.path, 0, detail))
+                let order_check = order.check_next(sequence, count);
+                order_check.map_err(|detail| Error::corruption(&database.path, 0, detail))
             };
             let recovered = wal::recover(&database.disk, &database.path, start, durable_lsn, apply);
-            let expected = scanned.iter().filter(|record| record.lsn >= start.lsn).count() as u64;
-            if recovered.is_ok_and(|recovered| recovered.records == expected) {
+            let expected_count = summaries.iter().filter(|record| record.lsn >= start.lsn).count() as u64;
+            if recovered.is_ok_and(|recovered| recovered.records == expected_count) {
                 plan.start.lsn = start.lsn;
-                plan.records = expected;
+                plan.records = expected_count;
                 return Ok(plan);
             }
         }
         plan.action = WalAction::Rewrite { from };
-        plan.records = scanned.len() as u64;
-        let end = walked.end.lsns.start;
-        plan.start = WalPosition { epoch: epoch + 1, lsn: frame_ceil(end.max(walked.durable_lsn)) };
-        let holes = walked.holes.iter().filter(|hole| hole.lsns.start >= released);
-        for gap in holes.chain([&walked.end]) {
+        plan.records = summaries.len() as u64;
+        let end = walk_result.end.lsns.start;
+        plan.start = WalPosition { epoch: epoch + 1, lsn: frame_ceil(end.max(walk_result.durable_lsn)) };
+        let holes = walk_result.holes.iter().filter(|hole| hole.lsns.start >= recycled_end);
+        for gap in holes.chain([&walk_result.end]) {
             notes.push(format!(
                 "the WAL is unreadable at LSN {} ({} at offset {}); any records at that position \
                  are lost",
@@ -158,7 +158,7 @@ impl WalPlan {
     /// Describes the plan on one line.
     pub(super) fn describe(&self) -> String {
         let WalPosition { epoch, lsn } = self.start;
-        let records = count(self.records, "record");
+        let records = format_count(self.records, "record");
         match self.action {
             WalAction::Keep => {
                 format!("kept; the next open replays {records} from epoch {epoch}, LSN {lsn}")
@@ -174,7 +174,7 @@ impl WalPlan {
 ///
 /// The map is empty if any table is corrupt, because the WAL may still hold that table's data.
 /// Ingested tables are ignored, because they can be newer than an unflushed memtable.
-fn flushed_up_to(inventory: &Inventory) -> BTreeMap<u32, u64> {
+fn flushed_sequences_by_keyspace(inventory: &Inventory) -> BTreeMap<u32, u64> {
     let mut flushed = BTreeMap::new();
     if inventory.corrupt_tables.is_empty() {
         for table in inventory.tables.iter().filter(|table| table.info.ingested.is_none()) {
@@ -190,25 +190,25 @@ fn flushed_up_to(inventory: &Inventory) -> BTreeMap<u32, u64> {
 /// because segments after its WAL start are not recycled.
 fn is_recycled(inventory: &Inventory, epoch: u64, hole: &Gap) -> bool {
     let files = &inventory.wal_files;
-    let unreadable = |segment: &Segment| segment.header.is_none() && !segment.is_spare;
+    let is_unreadable = |segment: &Segment| segment.header.is_none() && !segment.is_spare;
     !inventory.base_is_complete
         && hole.invalid_content.is_none()
         && hole.lsns.start == frame_ceil(hole.lsns.start)
-        && files.bases(epoch).contains(&hole.lsns.end)
-        && !files.bases(epoch).contains(&hole.lsns.start)
-        && !files.segments.iter().any(unreadable)
+        && files.base_lsns(epoch).contains(&hole.lsns.end)
+        && !files.base_lsns(epoch).contains(&hole.lsns.start)
+        && !files.segments.iter().any(is_unreadable)
 }
 
 /// Returns the candidate LSNs for the start of replay, best first: the last segment boundary before
 /// which everything is flushed, then the earlier ones.
-fn start_candidates(inventory: &Inventory, from: WalStart, scanned: &[RecordSummary]) -> Vec<u64> {
+fn start_candidates(inventory: &Inventory, from: WalStart, summaries: &[RecordSummary]) -> Vec<u64> {
     let mut start_candidates = vec![from.lsn];
     if !inventory.base_is_complete {
-        let needed = scanned.iter().find(|record| !record.in_tables).map(|record| record.lsn);
-        let last = needed.unwrap_or(u64::MAX);
-        let bases = inventory.wal_files.bases(from.epoch);
+        let first_unflushed_lsn = summaries.iter().find(|record| !record.is_flushed).map(|record| record.lsn);
+        let lsn_max = first_unflushed_lsn.unwrap_or(u64::MAX);
+        let bases = inventory.wal_files.base_lsns(from.epoch);
         start_candidates
-            .extend(bases.into_iter().filter(|base| (from.lsn + 1..=last).contains(base)));
+            .extend(bases.into_iter().filter(|base| (from.lsn + 1..=lsn_max).contains(base)));
     }
     start_candidates.reverse();
     start_candidates

@@ -19,16 +19,16 @@ pub use treering_random::Random;
 pub type Model = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 /// Number of distinct keys that the tests use.
-pub const KEYS: u64 = 6000;
+pub const KEY_COUNT: u64 = 6000;
 
 pub fn keyspace_options() -> KeyspaceOptions {
-    let mut keyspace = KeyspaceOptions::default();
-    keyspace.block_bytes = 1 << 10;
-    keyspace.table_bytes = 16 << 10;
-    keyspace.level_base_bytes = 16 << 10;
-    keyspace.level_fanout = 2;
-    keyspace.level0_tables = 2;
-    keyspace
+    let mut options = KeyspaceOptions::default();
+    options.block_bytes = 1 << 10;
+    options.table_bytes = 16 << 10;
+    options.level_base_bytes = 16 << 10;
+    options.level_fanout = 2;
+    options.level0_tables = 2;
+    options
 }
 
 /// Returns options with limits so small that a few thousand writes fill several levels.
@@ -64,7 +64,7 @@ impl Fixture {
 
     /// Applies `count` random puts and deletes to the database and the model. They are spread over
     /// the model's keyspaces and over `key_count` distinct keys.
-    pub fn write(&mut self, db: &Db, count: u64, keys: u64) {
+    pub fn write(&mut self, db: &Db, count: u64, key_count: u64) {
         let names: Vec<String> = self.model.keys().cloned().collect();
         for number in 0..count {
             let name = &names[self.random.below(names.len() as u64) as usize];
@@ -72,7 +72,7 @@ impl Fixture {
                 Ok(keyspace) => keyspace,
                 Err(_) => db.create_keyspace(name, keyspace_options()).unwrap(),
             };
-            let key = format!("key{:06}", self.random.below(keys)).into_bytes();
+            let key = format!("key{:06}", self.random.below(key_count)).into_bytes();
             let map = self.model.get_mut(name).unwrap();
             if self.random.below(4) == 0 {
                 keyspace.delete_with(&key, &WriteOptions::default()).unwrap();
@@ -87,13 +87,13 @@ impl Fixture {
 
     /// Creates a closed database with several levels, overwrites, deletes and unflushed WAL
     /// records.
-    pub fn filled(seed: u64) -> Fixture {
+    pub fn with_data(seed: u64) -> Fixture {
         let mut fixture = Fixture::new(seed);
         fixture.model.insert("other".to_owned(), BTreeMap::new());
         let db = fixture.open();
-        fixture.write(&db, 16_000, KEYS);
+        fixture.write(&db, 16_000, KEY_COUNT);
         db.wait_for_compactions().unwrap();
-        fixture.write(&db, 300, KEYS);
+        fixture.write(&db, 300, KEY_COUNT);
         db.close().unwrap();
         fixture
     }
@@ -104,15 +104,15 @@ impl Fixture {
         let mut model = Model::new();
         for name in db.keyspace_names() {
             let keyspace = db.keyspace(&name).unwrap();
-            let all = keyspace.range(.., &ReadOptions::default()).unwrap();
-            let map: BTreeMap<Vec<u8>, Vec<u8>> = all
+            let entries = keyspace.range(.., &ReadOptions::default()).unwrap();
+            let map: BTreeMap<Vec<u8>, Vec<u8>> = entries
                 .map(|entry| entry.map(|(key, value)| (key.to_vec(), value.to_vec())).unwrap())
                 .collect();
-            for number in 0..KEYS {
+            for number in 0..KEY_COUNT {
                 let key = format!("key{number:06}").into_bytes();
-                let got = keyspace.get(&key).unwrap();
+                let value_from_get = keyspace.get(&key).unwrap();
                 assert_eq!(
-                    got.as_deref(),
+                    value_from_get.as_deref(),
                     map.get(&key).map(|value| &value[..]),
                     "{name} {number}"
                 );
@@ -131,18 +131,18 @@ impl Fixture {
 
 pub fn files(directory: &Path, predicate: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap());
-    let mut found: Vec<PathBuf> = entries
+    let mut paths: Vec<PathBuf> = entries
         .filter(|entry| predicate(&entry.file_name().to_string_lossy()))
         .map(|entry| entry.path())
         .collect();
-    found.sort();
-    found
+    paths.sort();
+    paths
 }
 
-pub fn flip_bit(path: &Path, at: u64) {
+pub fn flip_bit(path: &Path, offset: u64) {
     let mut bytes = fs::read(path).unwrap();
-    let at = at as usize % bytes.len();
-    bytes[at] ^= 0x10;
+    let offset = offset as usize % bytes.len();
+    bytes[offset] ^= 0x10;
     fs::write(path, bytes).unwrap();
 }
 
@@ -153,10 +153,10 @@ pub fn tool(arguments: &[&str]) -> Output {
 /// Runs the tool, asserts that it exits with `code`, and returns its stdout.
 pub fn run(code: i32, arguments: &[&str]) -> String {
     let output = tool(arguments);
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {errors}\n{text}");
-    text
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stderr}\n{stdout}");
+    stdout
 }
 
 /// Runs the tool, asserts that it exits with code 2, and returns its stderr.

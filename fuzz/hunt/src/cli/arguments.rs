@@ -117,7 +117,7 @@ pub(crate) struct SuiteArguments {
 
 impl SuiteArguments {
     pub(crate) fn from_args(args: &[String]) -> Result<SuiteArguments, clap::Error> {
-        let line = std::iter::once("hunt").chain(args.iter().map(String::as_str));
-        SuiteCommandLine::try_parse_from(line).map(|line| line.arguments)
+        let command_line = std::iter::once("hunt").chain(args.iter().map(String::as_str));
+        SuiteCommandLine::try_parse_from(command_line).map(|command_line| command_line.arguments)
     }
 }

@@ -8,7 +8,7 @@ pub(crate) struct Progress {
     bar: ProgressBar,
     unit: &'static str,
     /// True if the bar measures seconds, false if it measures checked units.
-    by_time: bool,
+    measures_time: bool,
 }
 
 impl Progress {
@@ -23,7 +23,7 @@ impl Progress {
             bar.set_style(style);
         }
         bar.set_prefix(format!("suite {} {}", suite.number, suite.name));
-        Progress { bar, unit: suite.unit, by_time: budget.time.is_some() }
+        Progress { bar, unit: suite.unit, measures_time: budget.time.is_some() }
     }
 
     pub(crate) fn finish(&self) {
@@ -32,8 +32,8 @@ impl Progress {
 }
 
 impl ProgressObserver for Progress {
-    fn progress(&self, n: u64, bad: u64, elapsed: Duration) {
-        self.bar.set_position(if self.by_time { elapsed.as_secs() } else { n });
-        self.bar.set_message(format!("{n} {}, {bad} failed, {} s", self.unit, elapsed.as_secs()));
+    fn progress(&self, units_checked: u64, failed_cases: u64, elapsed: Duration) {
+        self.bar.set_position(if self.measures_time { elapsed.as_secs() } else { units_checked });
+        self.bar.set_message(format!("{units_checked} {}, {failed_cases} failed, {} s", self.unit, elapsed.as_secs()));
     }
 }

@@ -6,7 +6,7 @@ use std::cell::Cell;
 
 thread_local! {
     // Const-initialized and without a destructor, so the allocator can access it at any time.
-    static LARGEST: Cell<usize> = const { Cell::new(0) };
+    static LARGEST_ALLOCATION_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Wraps the system allocator and records each thread's largest request.
@@ -18,12 +18,12 @@ static ALLOCATOR: TrackingAllocator = TrackingAllocator;
 
 /// Returns the size in bytes of this thread's largest allocation since the previous call.
 pub fn take_largest_allocation() -> u64 {
-    LARGEST.with(|largest| largest.take()) as u64
+    LARGEST_ALLOCATION_BYTES.with(|largest| largest.take()) as u64
 }
 
 #[inline]
 fn record_allocation(bytes: usize) {
-    LARGEST.with(|largest| {
+    LARGEST_ALLOCATION_BYTES.with(|largest| {
         if bytes > largest.get() {
             largest.set(bytes);
         }

@@ -6,13 +6,13 @@ mod regressions;
 mod result;
 mod run;
 mod suite;
-mod tally;
+mod counters;
 
 pub use allocations::take_largest_allocation;
 pub use panics::{catch_panic, count as panic_count};
 pub use regressions::{RegressionSeed, regression_seeds, save_regression_seed};
 pub use result::{RunResult, Verdict};
 pub use run::{Budget, ProgressObserver, run};
-pub use suite::{CaseStatus, Failure, Suite};
-pub use tally::{RemainingBudget, Tally};
+pub use suite::{CaseStatus, TestFailure, Suite};
+pub use counters::{RemainingBudget, Counters};
 pub use treering_random::Random;

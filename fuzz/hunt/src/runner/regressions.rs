@@ -11,7 +11,7 @@
     reason = "the test runner's own files do not go through the engine's `Disk`"
 )]
 
-use super::suite::{Failure, Suite};
+use super::suite::{TestFailure, Suite};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ fn directory() -> PathBuf {
 ///
 /// # Errors
 /// Returns an I/O error if the file cannot be written.
-pub fn save_regression_seed(suite: &Suite, seed: u64, failure: &Failure) -> io::Result<PathBuf> {
+pub fn save_regression_seed(suite: &Suite, seed: u64, failure: &TestFailure) -> io::Result<PathBuf> {
     fs::create_dir_all(directory())?;
     let path = directory().join(format!("{:02}-{seed}.txt", suite.number));
     if !path.exists() {
@@ -53,7 +53,7 @@ pub fn regression_seeds() -> io::Result<Vec<RegressionSeed>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
     };
-    let mut all = Vec::new();
+    let mut seeds = Vec::new();
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if name == "README.md" {
@@ -63,13 +63,13 @@ pub fn regression_seeds() -> io::Result<Vec<RegressionSeed>> {
             let (suite, seed) = stem.split_once('-')?;
             Some(RegressionSeed { suite: suite.parse().ok()?, seed: seed.parse().ok()? })
         });
-        all.push(parsed.ok_or_else(|| {
+        seeds.push(parsed.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("seeds/{name}: expected a name of the form SUITE-SEED.txt"),
             )
         })?);
     }
-    all.sort_by_key(|entry| (entry.suite, entry.seed));
-    Ok(all)
+    seeds.sort_by_key(|entry| (entry.suite, entry.seed));
+    Ok(seeds)
 }

@@ -8,8 +8,8 @@
 //! of units checked, `bad` the number of failed cases and `fired` the number of faults that
 //! occurred. `complete=yes` means that the suite is finite and all of its cases ran.
 
-use super::suite::Failure;
-use super::tally::Tally;
+use super::suite::TestFailure;
+use super::counters::Counters;
 use std::fmt;
 
 /// The overall outcome of a run.
@@ -39,17 +39,17 @@ pub struct RunResult {
     /// The number of cases that ran.
     pub cases: u64,
     /// The number of cases that failed.
-    pub bad: u64,
+    pub failed_cases: u64,
     /// True if the suite is finite and all of its cases ran.
-    pub complete: bool,
+    pub is_complete: bool,
     /// The elapsed wall-clock time.
     pub seconds: f64,
     /// The first seed.
     pub seed: u64,
     /// The counters, summed over all cases.
-    pub tally: Tally,
+    pub counters: Counters,
     /// The first few failing seeds, each with its failure message.
-    pub failures: Vec<(u64, Failure)>,
+    pub failures: Vec<(u64, TestFailure)>,
 }
 
 impl RunResult {
@@ -58,29 +58,29 @@ impl RunResult {
         let mut fields: Vec<(String, String)> = [
             ("row", self.suite.to_string()),
             ("name", self.name.clone()),
-            ("n", self.tally.n.to_string()),
+            ("n", self.counters.units_checked.to_string()),
             ("unit", self.unit.clone()),
-            ("bad", self.bad.to_string()),
-            ("fired", self.tally.fired_total().to_string()),
+            ("bad", self.failed_cases.to_string()),
+            ("fired", self.counters.fault_count().to_string()),
             ("cases", self.cases.to_string()),
             ("secs", format!("{:.1}", self.seconds)),
             ("seed", self.seed.to_string()),
         ]
         .map(|(key, value)| (key.to_owned(), value))
         .into();
-        if self.complete {
+        if self.is_complete {
             fields.push(("complete".to_owned(), "yes".to_owned()));
         }
         let to_key = |text: &str| text.replace([' ', '='], "_");
-        let fired =
-            self.tally.fired.iter().map(|(kind, count)| (format!("fired_{}", to_key(kind)), count));
-        let counters = self.tally.counters.iter().map(|(name, count)| (to_key(name), count));
-        fields.extend(fired.chain(counters).map(|(key, count)| (key, count.to_string())));
+        let faults =
+            self.counters.faults.iter().map(|(kind, count)| (format!("fired_{}", to_key(kind)), count));
+        let named_counters = self.counters.by_name.iter().map(|(name, count)| (to_key(name), count));
+        fields.extend(faults.chain(named_counters).map(|(key, count)| (key, count.to_string())));
         fields
     }
 
     /// Formats the fields as one JSON object.
-    pub fn json(&self) -> String {
+    pub fn to_json(&self) -> String {
         let quoted = |text: &str| format!("\"{}\"", text.escape_default());
         let value = |text: &str| match text.parse::<f64>() {
             Ok(_) => text.to_owned(),

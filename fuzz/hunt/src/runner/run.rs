@@ -2,8 +2,8 @@
 
 use super::panics::{catch_panic, count as panic_count};
 use super::result::{RunResult, Verdict};
-use super::suite::{CaseStatus, Failure, Suite};
-use super::tally::{RemainingBudget, Tally};
+use super::suite::{CaseStatus, TestFailure, Suite};
+use super::counters::{RemainingBudget, Counters};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub struct Budget {
 /// Receives progress updates during a run.
 pub trait ProgressObserver: Sync {
     /// Called after each case, with the totals of checked units, failed cases and elapsed time.
-    fn progress(&self, n: u64, bad: u64, elapsed: Duration);
+    fn progress(&self, units_checked: u64, failed_cases: u64, elapsed: Duration);
 }
 
 /// Ignores all updates.
@@ -44,60 +44,60 @@ impl ProgressObserver for () {
 }
 
 struct Totals {
-    tally: Tally,
+    counters: Counters,
     cases: u64,
-    bad: u64,
-    failures: Vec<(u64, Failure)>,
+    failed_cases: u64,
+    failures: Vec<(u64, TestFailure)>,
 }
 
 /// Runs `suite` within `budget` and returns the result.
 pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> RunResult {
     let clock = SystemClock::new();
-    let next = AtomicU64::new(0);
+    let next_index = AtomicU64::new(0);
     // The lowest index for which the suite had no case.
-    let exhausted = AtomicU64::new(u64::MAX);
+    let first_exhausted_index = AtomicU64::new(u64::MAX);
     let unsupported = AtomicBool::new(false);
     let totals =
-        Mutex::new(Totals { tally: Tally::default(), cases: 0, bad: 0, failures: Vec::new() });
-    let work = || {
+        Mutex::new(Totals { counters: Counters::default(), cases: 0, failed_cases: 0, failures: Vec::new() });
+    let run_cases = || {
         loop {
-            let stop = exhausted.load(Ordering::Relaxed) < u64::MAX
+            let stop = first_exhausted_index.load(Ordering::Relaxed) < u64::MAX
                 || unsupported.load(Ordering::Relaxed)
                 || budget.time.is_some_and(|time| clock.now() >= time)
-                || budget.units.is_some_and(|units| lock(&totals).tally.n >= units)
-                || budget.failures.is_some_and(|failures| lock(&totals).bad >= failures);
+                || budget.units.is_some_and(|units| lock(&totals).counters.units_checked >= units)
+                || budget.failures.is_some_and(|failures| lock(&totals).failed_cases >= failures);
             if stop {
                 return;
             }
             // Check the other limits before claiming an index, so that no seed is skipped.
-            let index = next.fetch_add(1, Ordering::Relaxed);
+            let index = next_index.fetch_add(1, Ordering::Relaxed);
             if budget.cases.is_some_and(|cases| index >= cases) {
                 return;
             }
             let seed = budget.seed.wrapping_add(index);
-            let remaining = RemainingBudget {
+            let remaining_budget = RemainingBudget {
                 time: budget.time.map(|time| time.saturating_sub(clock.now())),
-                units: budget.units.map(|units| units.saturating_sub(lock(&totals).tally.n)),
+                units: budget.units.map(|units| units.saturating_sub(lock(&totals).counters.units_checked)),
             };
-            let mut tally = Tally { remaining, ..Tally::default() };
-            let result = run_case(suite, seed, &mut tally);
+            let mut counters = Counters { remaining_budget, ..Counters::default() };
+            let result = run_case(suite, seed, &mut counters);
             let mut totals = lock(&totals);
             match result {
                 Ok(CaseStatus::Exhausted) => {
-                    exhausted.fetch_min(index, Ordering::Relaxed);
+                    first_exhausted_index.fetch_min(index, Ordering::Relaxed);
                 }
                 Ok(CaseStatus::Unsupported) => unsupported.store(true, Ordering::Relaxed),
-                Ok(CaseStatus::Done) => totals.cases += 1,
+                Ok(CaseStatus::Passed) => totals.cases += 1,
                 Err(failure) => {
                     totals.cases += 1;
-                    totals.bad += 1;
+                    totals.failed_cases += 1;
                     if totals.failures.len() < FAILURES_KEPT_MAX {
                         totals.failures.push((seed, failure));
                     }
                 }
             }
-            totals.tally.add(&tally);
-            observer.progress(totals.tally.n, totals.bad, clock.now());
+            totals.counters.merge(&counters);
+            observer.progress(totals.counters.units_checked, totals.failed_cases, clock.now());
         }
     };
     let jobs = match (suite.parallel, budget.jobs) {
@@ -107,12 +107,12 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
     };
     std::thread::scope(|scope| {
         for _ in 1..jobs {
-            scope.spawn(work);
+            scope.spawn(run_cases);
         }
-        work();
+        run_cases();
     });
     let totals = totals.into_inner().unwrap_or_else(|poison| poison.into_inner());
-    let verdict = match (totals.bad, totals.tally.fired_total(), unsupported.into_inner()) {
+    let verdict = match (totals.failed_cases, totals.counters.fault_count(), unsupported.into_inner()) {
         (1.., _, _) => Verdict::Failed,
         (0, _, true) => Verdict::Unsupported,
         (0, 0, false) => Verdict::Inconclusive,
@@ -124,22 +124,22 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
         unit: suite.unit.to_owned(),
         verdict,
         cases: totals.cases,
-        bad: totals.bad,
-        complete: budget.seed == FIRST_SEED && exhausted.into_inner() == totals.cases,
+        failed_cases: totals.failed_cases,
+        is_complete: budget.seed == FIRST_SEED && first_exhausted_index.into_inner() == totals.cases,
         seconds: clock.now().as_secs_f64(),
         seed: budget.seed,
-        tally: totals.tally,
+        counters: totals.counters,
         failures: totals.failures,
     }
 }
 
 /// Runs one case. A panic on this thread fails the case. In a sequential suite, so does a panic on
 /// any other thread.
-pub(super) fn run_case(suite: &Suite, seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
-    let before = panic_count();
-    let result = catch_panic(|| (suite.run)(seed, tally)).and_then(|result| result);
+pub(super) fn run_case(suite: &Suite, seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
+    let panics_before = panic_count();
+    let result = catch_panic(|| (suite.run)(seed, counters)).and_then(|result| result);
     // When cases run in parallel, a panic on another thread may belong to a different case.
-    let other_thread_panicked = !suite.parallel && result.is_ok() && panic_count() > before;
+    let other_thread_panicked = !suite.parallel && result.is_ok() && panic_count() > panics_before;
     if other_thread_panicked { Err("a background thread panicked".to_owned()) } else { result }
 }
 
@@ -151,7 +151,7 @@ fn lock(totals: &Mutex<Totals>) -> std::sync::MutexGuard<'_, Totals> {
 mod tests {
     use super::*;
 
-    fn suite(run: fn(u64, &mut Tally) -> Result<CaseStatus, Failure>) -> Suite {
+    fn suite(run: fn(u64, &mut Counters) -> Result<CaseStatus, TestFailure>) -> Suite {
         Suite {
             number: 0,
             name: "test",
@@ -166,34 +166,34 @@ mod tests {
 
     #[test]
     fn finite_suite_runs_each_case_once() {
-        let suite = suite(|seed, tally| {
+        let suite = suite(|seed, counters| {
             if seed > 100 {
                 return Ok(CaseStatus::Exhausted);
             }
-            tally.checked(2);
-            tally.fired("cut", 1);
-            Ok(CaseStatus::Done)
+            counters.record_checked(2);
+            counters.record_fault("cut", 1);
+            Ok(CaseStatus::Passed)
         });
-        let outcome = run(&suite, &Budget { seed: 1, jobs: 4, ..Budget::default() }, &());
-        assert_eq!((outcome.tally.n, outcome.cases, outcome.tally.fired_total()), (200, 100, 100));
-        assert!(outcome.complete && outcome.verdict == Verdict::Passed);
+        let run_result = run(&suite, &Budget { seed: 1, jobs: 4, ..Budget::default() }, &());
+        assert_eq!((run_result.counters.units_checked, run_result.cases, run_result.counters.fault_count()), (200, 100, 100));
+        assert!(run_result.is_complete && run_result.verdict == Verdict::Passed);
         let second_half = run(&suite, &Budget { seed: 50, jobs: 4, ..Budget::default() }, &());
-        assert!(!second_half.complete, "a run that starts at seed 50 skips half of the cases");
+        assert!(!second_half.is_complete, "a run that starts at seed 50 skips half of the cases");
     }
 
     #[test]
     fn faultless_run_is_inconclusive_and_panic_fails() {
-        let faultless = suite(|_, tally| {
-            tally.checked(1);
-            Ok(CaseStatus::Done)
+        let faultless = suite(|_, counters| {
+            counters.record_checked(1);
+            Ok(CaseStatus::Passed)
         });
         let budget = Budget { cases: Some(3), ..Budget::default() };
         assert_eq!(run(&faultless, &budget, &()).verdict, Verdict::Inconclusive);
         let panics =
-            suite(|seed, _| if seed == 1 { panic!("lost a key") } else { Ok(CaseStatus::Done) });
-        let outcome = run(&panics, &budget, &());
-        assert_eq!((outcome.verdict, outcome.bad), (Verdict::Failed, 1));
-        assert_eq!(outcome.failures[0].0, 1);
-        assert!(outcome.failures[0].1.contains("lost a key"), "{:?}", outcome.failures);
+            suite(|seed, _| if seed == 1 { panic!("lost a key") } else { Ok(CaseStatus::Passed) });
+        let run_result = run(&panics, &budget, &());
+        assert_eq!((run_result.verdict, run_result.failed_cases), (Verdict::Failed, 1));
+        assert_eq!(run_result.failures[0].0, 1);
+        assert!(run_result.failures[0].1.contains("lost a key"), "{:?}", run_result.failures);
     }
 }

@@ -1,15 +1,15 @@
 //! The definition of a stress suite: a guarantee, and a function that tries to violate it.
 
-use super::tally::Tally;
+use super::counters::Counters;
 
 /// A human-readable description of why a case failed.
-pub type Failure = String;
+pub type TestFailure = String;
 
 /// The status of a case that did not fail.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum CaseStatus {
     /// The case ran and passed.
-    Done,
+    Passed,
     /// The suite is finite, and this seed is past its last case.
     Exhausted,
     /// This machine cannot run the suite, for example because it lacks root or loop devices. The
@@ -36,5 +36,5 @@ pub struct Suite {
     pub parallel: bool,
     /// Runs the case for `seed`, which determines all of its random choices. The case fails if it
     /// returns an error or panics.
-    pub run: fn(seed: u64, counters: &mut Tally) -> Result<CaseStatus, Failure>,
+    pub run: fn(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure>,
 }

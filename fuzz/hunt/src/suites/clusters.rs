@@ -5,7 +5,7 @@
 //! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
 //! converge. `treering_replication::sim` documents the checks.
 
-use crate::runner::{CaseStatus, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
 use crate::workload::{DIRECTORY, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,7 @@ use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::sim::{Plan, SimRandom, Stores, WorkloadKind, run as run_plan};
-use treering_replication::store::{Call, LsmStore, Reply, Store, StoreError};
+use treering_replication::store::{StoreRequest, LsmStore, StoreResponse, Store, StoreError};
 
 pub(super) const SUITE: Suite = Suite {
     number: 14,
@@ -28,31 +28,31 @@ pub(super) const SUITE: Suite = Suite {
     run,
 };
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let plan = Plan::from_seed(seed);
     let report = run_plan(&plan, &mut ClusterDisks::new(seed)).map_err(|failure| {
         // Rerun the case with tracing enabled for the key that the failure names.
         let plan = Plan { watch: WorkloadKind::key_of(&failure), ..plan.clone() };
-        let traced = run_plan(&plan, &mut ClusterDisks::new(seed)).err();
-        format!("{}\n{plan:?}", traced.unwrap_or(failure))
+        let traced_failure = run_plan(&plan, &mut ClusterDisks::new(seed)).err();
+        format!("{}\n{plan:?}", traced_failure.unwrap_or(failure))
     })?;
-    tally.checked(1);
-    tally.record("operations", report.operations);
-    tally.record("operations done", report.done);
-    tally.record("messages", report.messages);
-    tally.record("message bytes", report.message_bytes);
+    counters.record_checked(1);
+    counters.record("operations", report.operations);
+    counters.record("operations done", report.done);
+    counters.record("messages", report.messages);
+    counters.record("message bytes", report.message_bytes);
     // The time that the cluster took to converge after the faults stopped.
-    tally.record_max("max_ms_to_rest", report.rest_us / 1000);
+    counters.record_max("max_ms_to_rest", report.rest_us / 1000);
     for (fault, count) in &report.fired {
-        tally.fired(fault, *count);
+        counters.record_fault(fault, *count);
     }
     // Skip point-in-time gauges (requests in flight and the age of the oldest item), because only
     // counters can be summed across cases.
     let is_counter = |name: &&str| !name.ends_with("in work") && !name.starts_with("oldest");
     for (name, count) in report.gauges.iter().filter(|(name, _)| is_counter(name)) {
-        tally.record(name, *count);
+        counters.record(name, *count);
     }
-    Ok(CaseStatus::Done)
+    Ok(CaseStatus::Passed)
 }
 
 /// The simulated disk of each node. A disk outlives the crashes of its node.
@@ -99,10 +99,10 @@ impl Stores for ClusterDisks {
 }
 
 impl Store for SteppingStore {
-    fn carry_out(&self, call: &Call) -> Result<Reply, StoreError> {
-        let reply = self.0.carry_out(call);
+    fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+        let response = self.0.carry_out(request);
         // The next write reports any error of the background work.
-        let _reported_by_next_write = self.0.db().step();
-        reply
+        let _step_result = self.0.db().step();
+        response
     }
 }

@@ -12,10 +12,10 @@
 //! keyspace that has a TTL, a compaction filter and guard keys (keys at which tables are split).
 //! That keyspace is occasionally dropped and recreated.
 
-use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
 use crate::workload::{
-    Change, ChangeKind, ExpiringKeyspace, History, KEYSPACE_NAMES, Map, ScratchDir, WritePath,
-    contents, draw_keyspace_options, ingestible_changes, open, other_options, random_commit,
+    Change, ChangeKind, ExpiringKeyspace, History, KEYSPACE_NAMES, Contents, ScratchDir, WritePath,
+    contents, random_keyspace_options, ingestible_changes, open, other_keyspace_options, random_commit,
     tiny_options,
 };
 use std::sync::Arc;
@@ -35,20 +35,20 @@ pub(super) const SUITE: Suite = Suite {
 };
 
 /// The number of crash cycles per case.
-const CYCLES: usize = 8;
+const CYCLE_COUNT: usize = 8;
 /// The maximum number of consecutive crashes during one recovery.
 const RECOVERY_CRASHES_MAX: u64 = 3;
 /// The number of crash images checked per cycle.
-const IMAGES: u64 = 4;
+const IMAGES_PER_CYCLE: u64 = 4;
 /// The maximum number of random commits that are combined into one ingest.
-const INGESTED_MAX: u64 = 12;
+const INGESTED_COMMITS_MAX: u64 = 12;
 /// One in this many commits also writes to the keyspace with a TTL.
 const EXPIRING_ONE_IN: u64 = 3;
 /// A large batch has this many values, which together exceed a memtable. Their keys are chosen from
 /// `LARGE_KEY_COUNT` distinct keys.
-const LARGE_VALUES: usize = 8;
+const LARGE_VALUE_COUNT: usize = 8;
 const LARGE_VALUE_BYTES: usize = 3_000;
-const LARGE_KEYS: u64 = 300;
+const LARGE_KEY_COUNT: u64 = 300;
 
 /// The kind of a random operation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -58,13 +58,13 @@ enum OperationKind {
     IndexedBatch,
     Transaction,
     Ingest,
-    Step,
+    BackgroundStep,
     Flush,
     Compact,
     SetOptions,
     Checkpoint,
     DropKeyspace,
-    Wait,
+    AdvanceClock,
 }
 
 /// The relative frequency of each operation.
@@ -74,31 +74,31 @@ const WEIGHTS: [(OperationKind, u64); 12] = [
     (OperationKind::IndexedBatch, 60),
     (OperationKind::Transaction, 60),
     (OperationKind::Ingest, 16),
-    (OperationKind::Step, 175),
+    (OperationKind::BackgroundStep, 175),
     (OperationKind::Flush, 25),
     (OperationKind::Compact, 25),
     (OperationKind::SetOptions, 6),
     (OperationKind::Checkpoint, 5),
     (OperationKind::DropKeyspace, 4),
-    (OperationKind::Wait, 8),
+    (OperationKind::AdvanceClock, 8),
 ];
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let mut random = Random::scrambled(seed);
     let mut disk = SimDisk::new(seed);
     let (mut history, mut expiring) = (History::default(), ExpiringKeyspace::default());
     let db =
         open(&disk, &tiny_options()).map_err(|error| format!("initial open failed: {error}"))?;
-    db.create_keyspace("other", other_options()).map_err(|error| error.to_string())?;
+    db.create_keyspace("other", other_keyspace_options()).map_err(|error| error.to_string())?;
     drop(db);
-    let length = if random.one_in(8) { 4_000 } else { 400 };
-    for cycle in 0..CYCLES {
-        disk = run_cycle(disk, &mut random, &mut history, &mut expiring, length, tally)
+    let operation_count = if random.one_in(8) { 4_000 } else { 400 };
+    for cycle in 0..CYCLE_COUNT {
+        disk = run_cycle(disk, &mut random, &mut history, &mut expiring, operation_count, counters)
             .map_err(|failure| format!("cycle {cycle}: {failure}"))?;
     }
     let db = expiring.open(&disk).map_err(|error| format!("final open failed: {error}"))?;
     expiring.check_all_expired(&db)?;
-    Ok(CaseStatus::Done)
+    Ok(CaseStatus::Passed)
 }
 
 /// Runs one crash cycle: executes operations until the power fails, then recovers and checks each
@@ -108,27 +108,27 @@ fn run_cycle(
     random: &mut Random,
     history: &mut History,
     expiring: &mut ExpiringKeyspace,
-    length: usize,
-    tally: &mut Tally,
-) -> Result<SimDisk, Failure> {
+    operation_count: usize,
+    counters: &mut Counters,
+) -> Result<SimDisk, TestFailure> {
     let db = expiring.open(&disk).map_err(|error| format!("open failed: {error}"))?;
     expiring.create(&db).map_err(|error| error.to_string())?;
-    let ios_until_failure = random.below(1 + random.clone().below(length as u64 * 2));
+    let ios_until_failure = random.below(1 + random.clone().below(operation_count as u64 * 2));
     disk.cut_power_at(disk.io_count() + ios_until_failure);
     let mut cycle = Cycle { disk: &disk, db: &db, history, expiring, random };
-    for _ in 0..length {
+    for _ in 0..operation_count {
         let kind = cycle.random.weighted(&WEIGHTS);
         match cycle.execute(kind) {
-            Ok(()) => tally.record(kind.counter_name(), 1),
+            Ok(()) => counters.record(kind.counter_name(), 1),
             Err(_) if disk.power_is_cut() => break,
             Err(failure) => {
                 return Err(format!("{kind:?} failed before the power failure: {failure}"));
             }
         }
     }
-    tally.fired("cut", u64::from(disk.power_is_cut()));
-    let mut next = None;
-    for _ in 0..IMAGES {
+    counters.record_fault("cut", u64::from(disk.power_is_cut()));
+    let mut last_recovery = None;
+    for _ in 0..IMAGES_PER_CYCLE {
         let is_power_failure = !random.one_in(4);
         let model = *random.pick(&LossModel::ALL);
         let seed = random.next_u64();
@@ -137,15 +137,15 @@ fn run_cycle(
         let commits_min = if is_power_failure { history.synced } else { history.acknowledged };
         let with_context =
             |failure| format!("power failure: {is_power_failure}, loss model {model:?}: {failure}");
-        let (disk, survived) =
-            recover(image, random, (history, expiring), commits_min, is_power_failure, tally)
+        let (disk, surviving_commits) =
+            recover(image, random, (history, expiring), commits_min, is_power_failure, counters)
                 .map_err(with_context)?;
-        next = Some((disk, survived));
+        last_recovery = Some((disk, surviving_commits));
     }
     drop(db);
-    let (disk, survived) = next.expect("`IMAGES_PER_CYCLE` is not zero");
-    history.rebase(survived);
-    expiring.rebase(survived);
+    let (disk, surviving_commits) = last_recovery.expect("`IMAGES_PER_CYCLE` is not zero");
+    history.rebase(surviving_commits);
+    expiring.rebase(surviving_commits);
     Ok(disk)
 }
 
@@ -157,13 +157,13 @@ impl OperationKind {
             OperationKind::IndexedBatch => "indexed_batches",
             OperationKind::Transaction => "transactions",
             OperationKind::Ingest => "ingests",
-            OperationKind::Step => "steps",
+            OperationKind::BackgroundStep => "steps",
             OperationKind::Flush => "flushes",
             OperationKind::Compact => "compactions",
             OperationKind::SetOptions => "options_changed",
             OperationKind::Checkpoint => "checkpoints",
             OperationKind::DropKeyspace => "keyspaces_dropped",
-            OperationKind::Wait => "waits",
+            OperationKind::AdvanceClock => "waits",
         }
     }
 }
@@ -178,64 +178,64 @@ struct Cycle<'a> {
 }
 
 impl Cycle<'_> {
-    fn execute(&mut self, kind: OperationKind) -> Result<(), Failure> {
-        let failed = |error: Error| error.to_string();
+    fn execute(&mut self, kind: OperationKind) -> Result<(), TestFailure> {
+        let to_failure = |error: Error| error.to_string();
         match kind {
-            OperationKind::Step => self.db.step().map(drop).map_err(failed),
+            OperationKind::BackgroundStep => self.db.step().map(drop).map_err(to_failure),
             OperationKind::Flush => {
-                self.db.flush().map_err(failed)?;
+                self.db.flush().map_err(to_failure)?;
                 // A flush makes all acknowledged commits durable.
                 self.history.synced = self.history.acknowledged;
                 Ok(())
             }
-            OperationKind::Compact => self.db.compact().map_err(failed),
+            OperationKind::Compact => self.db.compact().map_err(to_failure),
             OperationKind::SetOptions => {
                 let keyspace = self
                     .db
                     .keyspace(KEYSPACE_NAMES[self.random.below(2) as usize])
-                    .map_err(failed)?;
-                keyspace.set_options(draw_keyspace_options(self.random)).map_err(failed)
+                    .map_err(to_failure)?;
+                keyspace.set_options(random_keyspace_options(self.random)).map_err(to_failure)
             }
             OperationKind::Checkpoint => self.checkpoint(),
-            OperationKind::DropKeyspace => self.expiring.recreate(self.db).map_err(failed),
-            OperationKind::Wait => {
+            OperationKind::DropKeyspace => self.expiring.recreate(self.db).map_err(to_failure),
+            OperationKind::AdvanceClock => {
                 self.expiring.advance_clock();
                 Ok(())
             }
-            OperationKind::Batch => self.write(WritePath::Batch).map_err(failed),
-            OperationKind::LargeBatch => self.write(WritePath::LargeBatch).map_err(failed),
-            OperationKind::IndexedBatch => self.write(WritePath::IndexedBatch).map_err(failed),
-            OperationKind::Transaction => self.write(WritePath::Transaction).map_err(failed),
+            OperationKind::Batch => self.write(WritePath::Batch).map_err(to_failure),
+            OperationKind::LargeBatch => self.write(WritePath::LargeBatch).map_err(to_failure),
+            OperationKind::IndexedBatch => self.write(WritePath::IndexedBatch).map_err(to_failure),
+            OperationKind::Transaction => self.write(WritePath::Transaction).map_err(to_failure),
             OperationKind::Ingest => {
-                self.write(WritePath::Ingest(&ScratchDir::on(self.disk))).map_err(failed)
+                self.write(WritePath::Ingest(&ScratchDir::on_sim_disk(self.disk))).map_err(to_failure)
             }
         }
     }
 
     fn write(&mut self, write_path: WritePath<'_>) -> Result<(), Error> {
-        let number = self.history.commits.len();
-        let mut commit = random_commit(self.random, number);
+        let commit_number = self.history.commits.len();
+        let mut commit = random_commit(self.random, commit_number);
         match write_path {
             WritePath::Ingest(_) => {
-                for _ in 0..self.random.below(INGESTED_MAX) {
-                    commit.extend(random_commit(self.random, number));
+                for _ in 0..self.random.below(INGESTED_COMMITS_MAX) {
+                    commit.extend(random_commit(self.random, commit_number));
                 }
                 commit.retain(|change| change.keyspace == 0);
                 commit = ingestible_changes(commit);
             }
             WritePath::LargeBatch => {
                 let (random, value) = (&mut *self.random, vec![b'x'; LARGE_VALUE_BYTES]);
-                let large = (0..LARGE_VALUES).map(|_| {
-                    let key = format!("key{:03}", random.below(LARGE_KEYS));
+                let large_puts = (0..LARGE_VALUE_COUNT).map(|_| {
+                    let key = format!("key{:03}", random.below(LARGE_KEY_COUNT));
                     Change::put(random.below(2) as u8, key, &value[..])
                 });
                 commit.retain(|change| !matches!(change.kind, ChangeKind::Merge(_)));
                 // Insert at the front, because the commit counter must be the last write.
-                commit.splice(0..0, large);
+                commit.splice(0..0, large_puts);
             }
             WritePath::Batch | WritePath::IndexedBatch | WritePath::Transaction => {
                 if self.random.one_in(EXPIRING_ONE_IN) {
-                    commit.insert(0, self.expiring.next_change(number));
+                    commit.insert(0, self.expiring.next_change(commit_number));
                 }
             }
         }
@@ -245,12 +245,12 @@ impl Cycle<'_> {
     }
 
     /// Creates a checkpoint and checks that it opens and contains every acknowledged commit.
-    fn checkpoint(&mut self) -> Result<(), Failure> {
+    fn checkpoint(&mut self) -> Result<(), TestFailure> {
         let environment = Environment::manual(Arc::new(self.disk.clone()));
-        let scratch = ScratchDir::on(self.disk);
-        let found = scratch.checkpoint(self.db, environment, &tiny_options(), contents);
-        let found = found.and_then(|found| found).map_err(|error| error.to_string())?;
-        self.history.check_prefix(&found, self.history.acknowledged)?;
+        let scratch = ScratchDir::on_sim_disk(self.disk);
+        let checkpoint_contents = scratch.checkpoint(self.db, environment, &tiny_options(), contents);
+        let checkpoint_contents = checkpoint_contents.and_then(|checkpoint_contents| checkpoint_contents).map_err(|error| error.to_string())?;
+        self.history.check_prefix(&checkpoint_contents, self.history.acknowledged)?;
         Ok(())
     }
 }
@@ -263,8 +263,8 @@ fn recover(
     (history, expiring): (&History, &ExpiringKeyspace),
     commits_min: usize,
     is_power_failure: bool,
-    tally: &mut Tally,
-) -> Result<(SimDisk, usize), Failure> {
+    counters: &mut Counters,
+) -> Result<(SimDisk, usize), TestFailure> {
     let mut disk = image;
     // Everything that survives a power failure is durable, so every recovery of the image must
     // produce the same contents.
@@ -279,33 +279,33 @@ fn recover(
             return Err(format!("recovery failed without a power failure: {error}"));
         }
         if disk.power_is_cut() {
-            tally.fired("cut_in_recovery", 1);
+            counters.record_fault("cut_in_recovery", 1);
         }
         let model = *random.pick(&LossModel::ALL);
-        let next = if is_power_failure {
+        let next_disk = if is_power_failure {
             disk.after_power_cut(random.next_u64(), model)
         } else {
             disk.after_kill()
         };
         drop(opened);
-        disk = next;
-        tally.checked(1);
-        tally.record("images_in_recovery", 1);
+        disk = next_disk;
+        counters.record_checked(1);
+        counters.record("images_in_recovery", 1);
     }
     let db = expiring.open(&disk).map_err(|error| format!("recovery failed: {error}"))?;
-    let found = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
-    let survived = history.check_prefix(&found, commits_min)?;
-    expiring.check(&db, survived)?;
-    if reference.is_some_and(|reference| reference != found) {
+    let recovered = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
+    let surviving_commits = history.check_prefix(&recovered, commits_min)?;
+    expiring.check(&db, surviving_commits)?;
+    if reference.is_some_and(|reference| reference != recovered) {
         return Err("two recoveries of the same crash image produced different contents".to_owned());
     }
     db.verify().map_err(|error| format!("verify failed: {error}"))?;
     db.close().map_err(|error| format!("close failed: {error}"))?;
-    tally.checked(1);
-    Ok((disk, survived))
+    counters.record_checked(1);
+    Ok((disk, surviving_commits))
 }
 
-fn recovered_contents(disk: &SimDisk, expiring: &ExpiringKeyspace) -> Result<Map, Failure> {
+fn recovered_contents(disk: &SimDisk, expiring: &ExpiringKeyspace) -> Result<Contents, TestFailure> {
     let db = expiring.open(disk).map_err(|error| format!("recovery failed: {error}"))?;
     contents(&db).map_err(|error| format!("scan failed: {error}"))
 }

@@ -16,10 +16,10 @@
 //! calls of a round: round, round + stride, round + 2 * stride, ...
 //! ```
 
-use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
 use crate::workload::{
-    CrashKind, FaultProbe, Injection, InjectionKind, PreparedWorkload, ScriptRunner, VARIANTS,
-    WORKLOADS, check_reopened, faults_fired, variant,
+    CrashKind, FaultProbe, Injection, InjectionKind, PreparedWorkload, ScriptRunner, VARIANT_COUNT,
+    WORKLOADS, check_reopened, fault_count, workloads_of_variant,
 };
 use treering_lsm::io::sim::LossModel;
 
@@ -57,24 +57,24 @@ struct CaseParameters {
     round: usize,
 }
 
-fn decode_seed(seed: u64) -> Result<Option<CaseParameters>, Failure> {
+fn decode_seed(seed: u64) -> Result<Option<CaseParameters>, TestFailure> {
     let Some(mut index) = seed.checked_sub(1) else { return Ok(None) };
-    let workloads = WORKLOADS.len() as u64;
-    for number in 0..VARIANTS {
-        let all = match variant(number) {
+    let workload_count = WORKLOADS.len() as u64;
+    for variant_number in 0..VARIANT_COUNT {
+        let prepared_workloads = match workloads_of_variant(variant_number) {
             Err(failure) if index == 0 => return Err(failure),
             Err(_) => return Ok(None),
-            Ok(all) => all,
+            Ok(prepared_workloads) => prepared_workloads,
         };
-        let rounds = all.iter().map(stride).max().unwrap_or(0);
+        let rounds = prepared_workloads.iter().map(stride).max().unwrap_or(0);
         let cases = rounds as u64 * CASES_PER_ROUND;
         if index >= cases {
             index -= cases;
             continue;
         }
-        let fault = index / workloads % FAULT_COUNT;
+        let fault = index / workload_count % FAULT_COUNT;
         return Ok(Some(CaseParameters {
-            prepared: &all[(index % workloads) as usize],
+            prepared: &prepared_workloads[(index % workload_count) as usize],
             kind: InjectionKind::ALL[(fault / 2) as usize],
             once: fault.is_multiple_of(2),
             round: (index / CASES_PER_ROUND) as usize,
@@ -96,78 +96,78 @@ fn call_indexes(
     (round..end).step_by(stride).filter(move |&index| kind.applies_to(prepared.trace[index].0))
 }
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let Some(CaseParameters { prepared, kind, once, round }) = decode_seed(seed)? else {
         return Ok(CaseStatus::Exhausted);
     };
-    tally.record_max("max_workloads", WORKLOADS.len() as u64);
+    counters.record_max("max_workloads", WORKLOADS.len() as u64);
     // A workload is complete after the last case of its last round: every call has then been tested
     // with every fault kind.
-    let last = (InjectionKind::ALL[InjectionKind::ALL.len() - 1], false, stride(prepared));
-    tally.record("workloads_whole", u64::from((kind, once, round + 1) == last));
-    tally.record_max(&format!("max_ios_{}", prepared.name), prepared.trace.len() as u64);
+    let last_case = (InjectionKind::ALL[InjectionKind::ALL.len() - 1], false, stride(prepared));
+    counters.record("workloads_whole", u64::from((kind, once, round + 1) == last_case));
+    counters.record_max(&format!("max_ios_{}", prepared.name), prepared.trace.len() as u64);
     for index in call_indexes(prepared, kind, round) {
         let fault = Injection { index: index as u64, kind, once };
         let mut random = Random::scrambled(seed ^ (index as u64) << 32);
-        run_with_fault(prepared, fault, &mut random, tally).map_err(|failure| {
+        run_with_fault(prepared, fault, &mut random, counters).map_err(|failure| {
             let (call, file) = prepared.trace[index];
-            let when = if once { "once" } else { "persistently" };
+            let mode = if once { "once" } else { "persistently" };
             format!(
-                "{} {kind:?} {when} at call {index} ({call:?} of {file:?}): {failure}",
+                "{} {kind:?} {mode} at call {index} ({call:?} of {file:?}): {failure}",
                 prepared.name
             )
         })?;
     }
-    Ok(CaseStatus::Done)
+    Ok(CaseStatus::Passed)
 }
 
 fn run_with_fault(
     prepared: &PreparedWorkload,
     fault: Injection,
     random: &mut Random,
-    tally: &mut Tally,
-) -> Result<(), Failure> {
-    let (disk, account) = prepared.fresh_copy();
+    counters: &mut Counters,
+) -> Result<(), TestFailure> {
+    let (disk, tracker) = prepared.fresh_copy();
     let probe = FaultProbe::arm(&disk, Some(fault), prepared.trace.len() * HANG_FACTOR);
     prepared.restrict_disk(&disk);
-    let mut player = ScriptRunner::new(&disk, &probe, Some(fault), &prepared.options, account);
+    let mut runner = ScriptRunner::new(&disk, &probe, Some(fault), &prepared.options, tracker);
     // Stop early in some runs, because later steps can mask data loss. For example, a flush masks
     // writes that are missing from the WAL.
     let steps_after_fault = match random.one_in(2) {
         true => STEPS_AFTER_FAULT,
         false => prepared.steps.len(),
     };
-    player.run_limited(&prepared.steps, random.below(steps_after_fault as u64 + 1) as usize)?;
-    let fired = faults_fired(&disk);
+    runner.run_limited(&prepared.steps, random.below(steps_after_fault as u64 + 1) as usize)?;
+    let fault_count = fault_count(&disk);
     disk.clear_faults();
-    let killed = disk.after_kill();
+    let kill_image = disk.after_kill();
     let model = *random.pick(&LossModel::ALL);
-    let cut = disk.after_power_cut(random.next_u64(), model);
-    let before = player.tracker.clone();
-    player.check_after_faults(prepared.next_number)?;
-    let mut account = before;
-    account.copy_visibility_from(&player.tracker);
-    check_reopened(&killed, &prepared.options, &account, CrashKind::Kill, random.one_in(4))
+    let power_cut_image = disk.after_power_cut(random.next_u64(), model);
+    let tracker_at_crash = runner.tracker.clone();
+    runner.check_after_faults(prepared.next_marker_number)?;
+    let mut tracker = tracker_at_crash;
+    tracker.copy_visibility_from(&runner.tracker);
+    check_reopened(&kill_image, &prepared.options, &tracker, CrashKind::Kill, random.one_in(4))
         .map_err(|failure| format!("after a process crash: {failure}"))?;
-    check_reopened(&cut, &prepared.options, &account, CrashKind::PowerCut, random.one_in(4))
+    check_reopened(&power_cut_image, &prepared.options, &tracker, CrashKind::PowerCut, random.one_in(4))
         .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
     if random.one_in(4) {
         let image = disk.after_power_cut(random.next_u64(), LossModel::DropAll);
-        check_reopened(&image, &prepared.options, &player.tracker, CrashKind::PowerCut, false)
+        check_reopened(&image, &prepared.options, &runner.tracker, CrashKind::PowerCut, false)
             .map_err(|failure| {
                 format!("after a power failure that followed the cleared fault: {failure}")
             })?;
     }
-    match fired {
-        0 => tally.record("without_effect", 1),
-        _ => tally.checked(1),
+    match fault_count {
+        0 => counters.record("without_effect", 1),
+        _ => counters.record_checked(1),
     }
-    tally.fired(fault.kind.name(), fired);
-    tally.record("reported", player.reported);
-    tally.record("runs_reporting", u64::from(player.reported > 0));
-    for (reason, count) in &player.tolerated {
-        tally.record("tolerated", *count);
-        tally.record(&format!("tolerated_{reason}"), *count);
+    counters.record_fault(fault.kind.name(), fault_count);
+    counters.record("reported", runner.reported_errors);
+    counters.record("runs_reporting", u64::from(runner.reported_errors > 0));
+    for (reason, count) in &runner.tolerated_errors {
+        counters.record("tolerated", *count);
+        counters.record(&format!("tolerated_{reason}"), *count);
     }
     Ok(())
 }
@@ -179,22 +179,22 @@ mod tests {
 
     #[test]
     fn seeds_cover_each_call_and_fault_exactly_once() {
-        let mut seen = HashSet::new();
+        let mut covered = HashSet::new();
         let mut seed = 1;
         while let Some(CaseParameters { prepared, kind, once, round }) =
             decode_seed(seed).expect("fault-free run")
         {
             for index in call_indexes(prepared, kind, round) {
                 let workload_id = std::ptr::from_ref(prepared) as usize;
-                assert!(seen.insert((workload_id, kind.name(), once, index)), "seed {seed}");
+                assert!(covered.insert((workload_id, kind.name(), once, index)), "seed {seed}");
             }
             seed += 1;
         }
         let fault_count =
             |call| InjectionKind::ALL.iter().filter(|kind| kind.applies_to(call)).count() * 2;
-        let all = (0..VARIANTS).flat_map(|number| variant(number).expect("fault-free run"));
-        let calls = all.flat_map(|prepared| prepared.trace.iter());
-        assert_eq!(seen.len(), calls.map(|(call, _)| fault_count(*call)).sum::<usize>());
-        println!("{} faults in {} cases", seen.len(), seed - 1);
+        let all_workloads = (0..VARIANT_COUNT).flat_map(|variant_number| workloads_of_variant(variant_number).expect("fault-free run"));
+        let calls = all_workloads.flat_map(|prepared| prepared.trace.iter());
+        assert_eq!(covered.len(), calls.map(|(call, _)| fault_count(*call)).sum::<usize>());
+        println!("{} faults in {} cases", covered.len(), seed - 1);
     }
 }

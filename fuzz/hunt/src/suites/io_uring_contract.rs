@@ -4,8 +4,8 @@
 //! `treering_lsm::io::uring::contract` defines the scenarios, the fake ring and the checks. A
 //! scenario takes only microseconds, so each case runs [`SCENARIOS_PER_CASE`] of them.
 
-use crate::runner::{CaseStatus, Failure, Suite, Tally};
-use treering_lsm::io::uring::contract::{self, Outcome};
+use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
+use treering_lsm::io::uring::contract::{self, EventCounts};
 
 pub(super) const SUITE: Suite = Suite {
     number: 12,
@@ -20,31 +20,31 @@ pub(super) const SUITE: Suite = Suite {
 };
 
 /// The number of scenarios per case. Seed `s` runs those starting at `s * SCENARIOS_PER_CASE`.
-const SCENARIOS: u64 = 1_000;
+const SCENARIOS_PER_CASE: u64 = 1_000;
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
-    let mut sum = Outcome::default();
-    for scenario in 0..SCENARIOS {
-        sum.add(&contract::run(seed.wrapping_mul(SCENARIOS).wrapping_add(scenario))?);
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
+    let mut totals = EventCounts::default();
+    for scenario in 0..SCENARIOS_PER_CASE {
+        totals.add(&contract::run(seed.wrapping_mul(SCENARIOS_PER_CASE).wrapping_add(scenario))?);
     }
-    tally.checked(SCENARIOS);
-    let kinds = [
-        ("short", sum.short),
-        ("nothing", sum.zero_length),
-        ("again", sum.would_block),
-        ("interrupted", sum.interrupted),
-        ("cancelled", sum.cancelled),
-        ("error", sum.errors),
-        ("refused_enter", sum.transient_enter_errors),
-        ("partial_submit", sum.partial_submits),
-        ("death", sum.ring_failures),
-        ("drop_in_flight", sum.dropped),
+    counters.record_checked(SCENARIOS_PER_CASE);
+    let fault_counts = [
+        ("short", totals.short_transfers),
+        ("nothing", totals.empty_transfers),
+        ("again", totals.would_block),
+        ("interrupted", totals.interrupted),
+        ("cancelled", totals.cancelled),
+        ("error", totals.request_errors),
+        ("refused_enter", totals.transient_enter_errors),
+        ("partial_submit", totals.partial_submits),
+        ("death", totals.ring_failures),
+        ("drop_in_flight", totals.dropped_queues),
     ];
-    for (kind, count) in kinds {
-        tally.fired(kind, count);
+    for (kind, count) in fault_counts {
+        counters.record_fault(kind, count);
     }
-    tally.record("requests", sum.requests);
-    tally.record("plain_calls", sum.blocking_calls);
-    tally.record("leaked_by_dead_rings", sum.leaked);
-    Ok(CaseStatus::Done)
+    counters.record("requests", totals.requests);
+    counters.record("plain_calls", totals.blocking_calls);
+    counters.record("leaked_by_dead_rings", totals.leaked_requests);
+    Ok(CaseStatus::Passed)
 }

@@ -18,7 +18,7 @@ mod power_cut;
 mod soak;
 mod threads;
 
-use crate::runner::{CaseStatus, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
 use crate::workload::{CHILD_ARGUMENT, init_child};
 use std::process::ExitCode;
 
@@ -52,9 +52,9 @@ pub const CANARY: Suite = Suite {
     run: canary,
 };
 
-fn canary(_: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
-    tally.checked(1);
-    tally.fired("lie", 1);
+fn canary(_: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
+    counters.record_checked(1);
+    counters.record_fault("lie", 1);
     Err("the canary failed as intended".to_owned())
 }
 

@@ -9,7 +9,7 @@
 //! ```
 
 use crate::results::fields;
-use crate::runner::{CaseStatus, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
 use crate::workload::PLANTED_VARIABLE;
 use std::path::Path;
 use std::process::Command;
@@ -28,39 +28,39 @@ pub(super) const SUITE: Suite = Suite {
 };
 
 /// The number of shuttle schedules per case.
-const SCHEDULES: u64 = 5_000;
+const SCHEDULES_PER_CASE: u64 = 5_000;
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
-    if seed == 1 { loom(tally) } else { shuttle(seed, tally) }.map(|()| CaseStatus::Done)
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
+    if seed == 1 { run_loom(counters) } else { run_shuttle(seed, counters) }.map(|()| CaseStatus::Passed)
 }
 
-fn loom(tally: &mut Tally) -> Result<(), Failure> {
-    let output = cargo("loom", &["--lib", "loom"], &[])?;
+fn run_loom(counters: &mut Counters) -> Result<(), TestFailure> {
+    let output = run_cargo_test("loom", &["--lib", "loom"], &[])?;
     let executions = output.lines().filter(|line| line.starts_with("loom_model="));
     let executions: u64 = executions.filter_map(|line| parse_field(line, "executions")).sum();
-    let last = output.lines().rfind(|line| line.starts_with("loom_models="));
-    let models = last.and_then(|line| parse_field(line, "loom_models")).unwrap_or(0);
-    let complete = last.and_then(|line| parse_field(line, "complete")).unwrap_or(0);
-    if models == 0 || models != complete {
-        return Err(format!("only {complete} of {models} loom models ran to completion"));
+    let summary_line = output.lines().rfind(|line| line.starts_with("loom_models="));
+    let model_count = summary_line.and_then(|line| parse_field(line, "loom_models")).unwrap_or(0);
+    let completed_count = summary_line.and_then(|line| parse_field(line, "complete")).unwrap_or(0);
+    if model_count == 0 || model_count != completed_count {
+        return Err(format!("only {completed_count} of {model_count} loom models ran to completion"));
     }
-    tally.checked(executions);
-    tally.fired("loom_execution", executions);
-    tally.record("loom_models_complete", complete);
+    counters.record_checked(executions);
+    counters.record_fault("loom_execution", executions);
+    counters.record("loom_models_complete", completed_count);
     Ok(())
 }
 
-fn shuttle(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
+fn run_shuttle(seed: u64, counters: &mut Counters) -> Result<(), TestFailure> {
     let variables =
-        [("TREERING_SCHEDULES", SCHEDULES.to_string()), ("TREERING_SEED", seed.to_string())];
-    let output = cargo("shuttle", &["--test", "shuttle"], &variables)?;
-    let last = output.lines().rfind(|line| line.starts_with("schedules="));
-    let schedules = last.and_then(|line| parse_field(line, "schedules")).unwrap_or(0);
-    if schedules < SCHEDULES {
-        return Err(format!("only {schedules} of {SCHEDULES} shuttle schedules ran"));
+        [("TREERING_SCHEDULES", SCHEDULES_PER_CASE.to_string()), ("TREERING_SEED", seed.to_string())];
+    let output = run_cargo_test("shuttle", &["--test", "shuttle"], &variables)?;
+    let summary_line = output.lines().rfind(|line| line.starts_with("schedules="));
+    let schedules = summary_line.and_then(|line| parse_field(line, "schedules")).unwrap_or(0);
+    if schedules < SCHEDULES_PER_CASE {
+        return Err(format!("only {schedules} of {SCHEDULES_PER_CASE} shuttle schedules ran"));
     }
-    tally.checked(schedules);
-    tally.fired("shuttle_schedule", schedules);
+    counters.record_checked(schedules);
+    counters.record_fault("shuttle_schedule", schedules);
     Ok(())
 }
 
@@ -70,10 +70,10 @@ fn parse_field(line: &str, name: &str) -> Option<u64> {
 
 /// Builds the engine for `checker` and runs the given tests. Returns their standard output, or the
 /// last 30 lines of all output if they fail.
-fn cargo(checker: &str, tests: &[&str], variables: &[(&str, String)]) -> Result<String, Failure> {
-    let planted = std::env::var_os(PLANTED_VARIABLE).is_some();
+fn run_cargo_test(checker: &str, tests: &[&str], variables: &[(&str, String)]) -> Result<String, TestFailure> {
+    let has_planted_bug = std::env::var_os(PLANTED_VARIABLE).is_some();
     let profile = if checker == "loom" { "models" } else { "hunt" };
-    let (flags, target) = match planted {
+    let (flags, target) = match has_planted_bug {
         true => (format!("--cfg {checker} --cfg planted"), format!("target/{checker}-planted")),
         false => (format!("--cfg {checker}"), format!("target/{checker}")),
     };

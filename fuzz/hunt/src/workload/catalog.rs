@@ -8,10 +8,10 @@
 use super::commit_tracker::{CommitTracker, CrashKind};
 use super::consequence::TargetFile;
 use super::options::tiny_options;
-use super::probe::{FaultProbe, NO_MAPS};
+use super::probe::{FaultProbe, MAP_UNSUPPORTED_ERRNO};
 use super::script::{ScriptBuilder, Step};
 use super::script_runner::ScriptRunner;
-use crate::runner::{Failure, Random};
+use crate::runner::{TestFailure, Random};
 use std::fmt;
 use std::sync::OnceLock;
 use treering_lsm::io::sim::{Call, Fault, LossModel, SimDisk};
@@ -21,7 +21,7 @@ use treering_lsm::{Durability, Options};
 const CALLS_MAX: usize = 100_000;
 
 /// The number of variants of each workload.
-pub const VARIANTS: u64 = 5;
+pub const VARIANT_COUNT: u64 = 5;
 
 /// The state in which the setup script leaves the disk.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -76,7 +76,7 @@ pub const WORKLOADS: [Workload; 13] = [
 
 impl WorkloadPlan {
     fn with_defaults(builder: &mut ScriptBuilder, setup: Vec<Step>) -> WorkloadPlan {
-        let steps = builder.take();
+        let steps = builder.take_steps();
         WorkloadPlan {
             options: tiny_options(),
             no_shared_maps: false,
@@ -95,7 +95,7 @@ fn setup_tables(builder: &mut ScriptBuilder) -> Vec<Step> {
     }
     builder.add(Step::Flush);
     builder.add(Step::WaitForCompactions);
-    builder.take()
+    builder.take_steps()
 }
 
 /// Creates a database on an empty disk.
@@ -166,7 +166,7 @@ fn reads(builder: &mut ScriptBuilder) -> WorkloadPlan {
         builder.add(Step::Flush);
     }
     builder.add(Step::WaitForCompactions);
-    let setup = builder.take();
+    let setup = builder.take_steps();
     for round in 0..6 {
         builder.get(12);
         builder.multi_get(12);
@@ -187,7 +187,7 @@ fn keyspaces(builder: &mut ScriptBuilder) -> WorkloadPlan {
     let setup = setup_tables(builder);
     for number in 2..6 {
         builder.add(Step::CreateKeyspace(number));
-        builder.keyspaces = number + 1;
+        builder.keyspace_count = number + 1;
         for _ in 0..12 {
             builder.write_small(4);
         }
@@ -210,7 +210,7 @@ fn recovery(builder: &mut ScriptBuilder) -> WorkloadPlan {
             builder.write_small(1);
         }
     }
-    setup.extend(builder.take());
+    setup.extend(builder.take_steps());
     builder.get(6);
     for _ in 0..10 {
         builder.write_small(3);
@@ -249,8 +249,8 @@ fn batches(builder: &mut ScriptBuilder) -> WorkloadPlan {
     let setup = setup_tables(builder);
     for round in 0..12 {
         let durability = if round % 3 == 0 { Durability::Sync } else { Durability::Buffered };
-        let bytes = [2_000, 8_000, 600][round % 3];
-        builder.write(durability, 30, 8, bytes);
+        let value_bytes = [2_000, 8_000, 600][round % 3];
+        builder.write(durability, 30, 8, value_bytes);
         builder.write_small(4);
         builder.add(Step::Background(1));
     }
@@ -283,7 +283,7 @@ fn direct(builder: &mut ScriptBuilder) -> WorkloadPlan {
 /// shrink the manifest.
 fn manifest(builder: &mut ScriptBuilder) -> WorkloadPlan {
     builder.key_prefix = vec![b'k'; 60_000];
-    builder.keyspaces = 1;
+    builder.keyspace_count = 1;
     let mut plan = WorkloadPlan::with_defaults(builder, Vec::new());
     plan.options.default_keyspace.level0_tables = 64;
     for _ in 0..11 {
@@ -293,7 +293,7 @@ fn manifest(builder: &mut ScriptBuilder) -> WorkloadPlan {
     }
     builder.add(Step::Reopen);
     builder.get(2);
-    plan.steps = builder.take();
+    plan.steps = builder.take_steps();
     plan
 }
 
@@ -340,7 +340,7 @@ pub struct PreparedWorkload {
     /// Every disk call of a fault-free run.
     pub trace: Vec<(Call, TargetFile)>,
     /// The first marker number that the script does not use.
-    pub next_number: usize,
+    pub next_marker_number: usize,
     tracker: CommitTracker,
     disk: SimDisk,
     no_shared_maps: bool,
@@ -351,18 +351,18 @@ impl PreparedWorkload {
     ///
     /// # Errors
     /// Fails if a run fails, or if the two runs make different disk calls.
-    pub fn new(workload: &Workload, variant: u64) -> Result<PreparedWorkload, Failure> {
+    pub fn new(workload: &Workload, variant: u64) -> Result<PreparedWorkload, TestFailure> {
         let with_context = |failure| format!("{} without faults: {failure}", workload.name);
         let mut builder = ScriptBuilder::new(Random::scrambled(variant));
         let plan = (workload.plan)(&mut builder);
-        let next_number = builder.next_number();
+        let next_marker_number = builder.next_marker_number();
         let disk = SimDisk::new(variant);
         let mut prepared = PreparedWorkload {
             name: workload.name,
             options: plan.options,
             steps: plan.steps,
             trace: Vec::new(),
-            next_number,
+            next_marker_number,
             tracker: CommitTracker::default(),
             disk: disk.clone(),
             no_shared_maps: plan.no_shared_maps,
@@ -380,8 +380,8 @@ impl PreparedWorkload {
             prepared.tracker = runner.tracker.clone();
         }
         let (trace, hash) = prepared.run_without_faults().map_err(with_context)?;
-        let (_, hash_again) = prepared.run_without_faults().map_err(with_context)?;
-        if hash != hash_again {
+        let (_, second_hash) = prepared.run_without_faults().map_err(with_context)?;
+        if hash != second_hash {
             return Err(with_context("the second run made different disk calls".to_owned()));
         }
         prepared.trace = trace;
@@ -397,19 +397,19 @@ impl PreparedWorkload {
     /// probe.
     pub fn restrict_disk(&self, disk: &SimDisk) {
         if self.no_shared_maps {
-            disk.fail_matching(|call, _| call == Call::Map, Fault::Error(NO_MAPS), false);
+            disk.fail_matching(|call, _| call == Call::Map, Fault::Error(MAP_UNSUPPORTED_ERRNO), false);
         }
     }
 
-    fn run_without_faults(&self) -> Result<(Vec<(Call, TargetFile)>, u64), Failure> {
+    fn run_without_faults(&self) -> Result<(Vec<(Call, TargetFile)>, u64), TestFailure> {
         let (disk, tracker) = self.fresh_copy();
         let probe = FaultProbe::arm(&disk, None, CALLS_MAX);
         self.restrict_disk(&disk);
         let mut runner = ScriptRunner::new(&disk, &probe, None, &self.options, tracker);
         runner.run(&self.steps)?;
         let (trace, hash) = (probe.trace(), disk.trace());
-        if let Some(found) = runner.contents()? {
-            runner.tracker.check(&found, CrashKind::Kill)?;
+        if let Some(contents) = runner.contents()? {
+            runner.tracker.check(&contents, CrashKind::Kill)?;
         }
         Ok((trace, hash))
     }
@@ -420,14 +420,14 @@ impl PreparedWorkload {
 ///
 /// # Errors
 /// Returns the errors of [`PreparedWorkload::new`].
-pub fn variant(number: u64) -> Result<&'static [PreparedWorkload], Failure> {
-    type All = Result<Vec<PreparedWorkload>, Failure>;
-    static VARIANT: [OnceLock<All>; VARIANTS as usize] =
-        [const { OnceLock::new() }; VARIANTS as usize];
+pub fn workloads_of_variant(number: u64) -> Result<&'static [PreparedWorkload], TestFailure> {
+    type PreparedVariant = Result<Vec<PreparedWorkload>, TestFailure>;
+    static PREPARED: [OnceLock<PreparedVariant>; VARIANT_COUNT as usize] =
+        [const { OnceLock::new() }; VARIANT_COUNT as usize];
     let prepare_all =
         || WORKLOADS.iter().map(|workload| PreparedWorkload::new(workload, number)).collect();
-    match VARIANT[number as usize].get_or_init(prepare_all) {
-        Ok(all) => Ok(all),
+    match PREPARED[number as usize].get_or_init(prepare_all) {
+        Ok(workloads) => Ok(workloads),
         Err(failure) => Err(failure.clone()),
     }
 }

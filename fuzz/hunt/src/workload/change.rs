@@ -1,6 +1,6 @@
 //! A single write operation, which can be applied to a model map or added to a real batch.
 
-use super::history::Map;
+use super::history::Contents;
 use crate::runner::Random;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ pub struct Change {
 pub type MapView<'a> = BTreeMap<(u8, &'a [u8]), Cow<'a, [u8]>>;
 
 /// Borrows a map as a [`MapView`].
-pub fn map_view(map: &Map) -> MapView<'_> {
+pub fn map_view(map: &Contents) -> MapView<'_> {
     let entries = map.iter();
     entries.map(|((keyspace, key), value)| ((*keyspace, &key[..]), value.into())).collect()
 }
@@ -82,19 +82,19 @@ impl Change {
     ///
     /// A range that should have no upper bound ends at `end_limit`, which must sort after all those
     /// keys. Pass an empty `end_limit` if the keyspace has no later keys to protect.
-    pub fn draw_range(
+    pub fn random_range_delete(
         random: &mut Random,
         keyspace: u8,
-        count: u64,
-        name: impl Fn(u64) -> Vec<u8>,
-        last: &[u8],
+        key_count: u64,
+        key_name: impl Fn(u64) -> Vec<u8>,
+        end_limit: &[u8],
     ) -> Change {
-        let from = random.below(count);
-        let to = from + 1 + random.below(RANGE_KEYS_MAX);
+        let start = random.below(key_count);
+        let end = start + 1 + random.below(RANGE_KEYS_MAX);
         match random.below(UNBOUNDED_ONE_IN) {
-            0 => Change::delete_range(keyspace, name(from), last),
-            1 => Change::delete_range(keyspace, Vec::new(), name(to)),
-            _ => Change::delete_range(keyspace, name(from), name(to)),
+            0 => Change::delete_range(keyspace, key_name(start), end_limit),
+            1 => Change::delete_range(keyspace, Vec::new(), key_name(end)),
+            _ => Change::delete_range(keyspace, key_name(start), key_name(end)),
         }
     }
 
@@ -112,10 +112,10 @@ impl Change {
                 map.remove(&full_key);
             }
             ChangeKind::DeleteRangeTo(_) => {
-                let inside = map.range(full_key..).map(|(full_key, _)| *full_key);
-                let inside: Vec<_> =
-                    inside.take_while(|(at, key)| self.affects(*at, key)).collect();
-                for full_key in inside {
+                let covered_keys = map.range(full_key..).map(|(full_key, _)| *full_key);
+                let covered_keys: Vec<_> =
+                    covered_keys.take_while(|(keyspace, key)| self.affects(*keyspace, key)).collect();
+                for full_key in covered_keys {
                     map.remove(&full_key);
                 }
             }
@@ -176,8 +176,8 @@ mod tests {
 
     #[test]
     fn range_delete_removes_only_keys_in_range() {
-        let all: Vec<Change> = [(0, "a"), (0, "b"), (0, "c"), (1, "a"), (1, "c")]
-            .map(|(at, key)| Change::put(at, key, "1"))
+        let puts: Vec<Change> = [(0, "a"), (0, "b"), (0, "c"), (1, "a"), (1, "c")]
+            .map(|(keyspace, key)| Change::put(keyspace, key, "1"))
             .into();
         for (range, remaining) in [
             (Change::delete_range(0, "a", "c"), &[(0, "c"), (1, "a"), (1, "c")][..]),
@@ -185,10 +185,10 @@ mod tests {
             (Change::delete_range(1, "", "b"), &[(0, "a"), (0, "b"), (0, "c"), (1, "c")]),
         ] {
             let mut map = MapView::new();
-            all.iter().chain([&range]).for_each(|change| change.apply(&mut map));
+            puts.iter().chain([&range]).for_each(|change| change.apply(&mut map));
             let keys: Vec<_> = map.into_keys().collect();
             let remaining: Vec<_> =
-                remaining.iter().map(|(at, key)| (*at, key.as_bytes())).collect();
+                remaining.iter().map(|(keyspace, key)| (*keyspace, key.as_bytes())).collect();
             assert_eq!(keys, remaining);
         }
     }

@@ -4,7 +4,7 @@
 //! A child reports a failure through its exit code and standard error. A panic on any of its
 //! threads aborts the process, so no panic goes unnoticed.
 
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::os::unix::process::ExitStatusExt;
@@ -39,7 +39,7 @@ pub enum ChildExit {
     /// The database returned a disk error. This is expected after a power cut.
     DiskError(String),
     /// The child detected a test failure.
-    TestFailure(Failure),
+    TestFailure(TestFailure),
 }
 
 impl ChildExit {
@@ -124,16 +124,16 @@ impl Child {
     /// # Errors
     /// Fails if the child had already exited. If `device_failed` is true, an exit caused by a disk
     /// error is accepted.
-    pub fn kill(&mut self, device_failed: bool) -> Result<(), Failure> {
+    pub fn kill(&mut self, device_failed: bool) -> Result<(), TestFailure> {
         self.process.kill().map_err(|error| format!("kill: {error}"))?;
         let (status, stderr) = self.wait()?;
-        let by_signal = match status.signal() {
+        let was_killed = match status.signal() {
             Some(libc::SIGKILL) => true,
             // Raised by a store to the mapped WAL ring buffer after its file system has failed.
             Some(libc::SIGBUS) => device_failed,
             _ => false,
         };
-        if by_signal || (device_failed && status.code() == Some(i32::from(EXIT_DISK_ERROR))) {
+        if was_killed || (device_failed && status.code() == Some(i32::from(EXIT_DISK_ERROR))) {
             return Ok(());
         }
         Err(format!("the child exited before it was killed ({status}): {stderr}"))
@@ -141,11 +141,11 @@ impl Child {
 
     /// Waits for the child to exit. Returns its standard output, and a failure unless it exited
     /// successfully.
-    pub fn finish(&mut self) -> (String, Result<(), Failure>) {
+    pub fn finish(&mut self) -> (String, Result<(), TestFailure>) {
         let mut output = String::new();
         if let Some(mut pipe) = self.process.stdout.take() {
             // Partial output is still useful.
-            let _partial_output_is_fine = pipe.read_to_string(&mut output);
+            let _read_result = pipe.read_to_string(&mut output);
         }
         let result = self.wait().and_then(|(status, stderr)| match status.success() {
             true => Ok(()),
@@ -155,12 +155,12 @@ impl Child {
     }
 
     /// Waits for the child to exit, and returns its status and standard error.
-    fn wait(&mut self) -> Result<(ExitStatus, String), Failure> {
+    fn wait(&mut self) -> Result<(ExitStatus, String), TestFailure> {
         let status = self.process.wait().map_err(|error| format!("wait: {error}"))?;
         let mut stderr = String::new();
         if let Some(mut pipe) = self.process.stderr.take() {
             // Partial output is still useful.
-            let _partial_output_is_fine = pipe.read_to_string(&mut stderr);
+            let _read_result = pipe.read_to_string(&mut stderr);
         }
         Ok((status, stderr.trim().to_owned()))
     }
@@ -169,7 +169,7 @@ impl Child {
 impl Drop for Child {
     fn drop(&mut self) {
         // The process may have exited already.
-        let _may_have_exited = self.process.kill();
-        let _may_have_exited = self.process.wait();
+        let _ignored = self.process.kill();
+        let _ignored = self.process.wait();
     }
 }

@@ -7,8 +7,8 @@
 //! to the base state.
 
 use super::change::{ChangeKind, map_view};
-use super::history::{Commit, Map};
-use crate::runner::Failure;
+use super::history::{Commit, Contents};
+use crate::runner::TestFailure;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ struct Entry {
 
 impl Entry {
     /// Returns true if the commit is part of the commit order that readers observed.
-    fn in_order(&self) -> bool {
+    fn is_in_commit_order(&self) -> bool {
         self.outcome != CommitOutcome::Failed || self.visible == Some(true)
     }
 }
@@ -60,13 +60,13 @@ pub type AllowedValues = BTreeMap<(u8, Vec<u8>), Vec<Option<Vec<u8>>>>;
 #[derive(Clone, Debug, Default)]
 pub struct CommitTracker {
     /// The contents found by the last recovery. They must survive any crash.
-    base: Arc<Map>,
+    base: Arc<Contents>,
     entries: Vec<Entry>,
     allowed_values: AllowedValues,
     /// Keyspaces that must exist. Those in `failed_keyspaces` may exist, although their creation
     /// failed.
     keyspaces: Vec<String>,
-    keyspaces_tried: Vec<String>,
+    failed_keyspaces: Vec<String>,
 }
 
 /// The prefix of all marker keys. It sorts after all other keys of a workload.
@@ -80,38 +80,38 @@ pub fn marker_key(number: usize) -> Vec<u8> {
 impl CommitTracker {
     /// Records a commit and its outcome. `number` identifies the commit's marker key.
     pub fn record(&mut self, number: usize, commit: &Arc<Commit>, outcome: CommitOutcome) {
-        let record = |choices: &mut Vec<Option<Vec<u8>>>, value: Option<&Vec<u8>>| {
+        let add_candidate = |candidates: &mut Vec<Option<Vec<u8>>>, value: Option<&Vec<u8>>| {
             if outcome != CommitOutcome::Failed {
-                choices.clear();
+                candidates.clear();
             }
-            choices.push(value.cloned());
+            candidates.push(value.cloned());
         };
         for change in commit.iter() {
             let full_key = (change.keyspace, change.key.clone());
             let value = match &change.kind {
                 ChangeKind::Put(value) => Some(value),
                 ChangeKind::Merge(operand) => {
-                    let choices = self.allowed_values.entry(full_key).or_insert(vec![None]);
+                    let candidates = self.allowed_values.entry(full_key).or_insert(vec![None]);
                     let append = |value: &Option<Vec<u8>>| {
                         Some([value.as_deref().unwrap_or_default(), operand].concat())
                     };
-                    let merged: Vec<_> = choices.iter().map(append).collect();
+                    let merged: Vec<_> = candidates.iter().map(append).collect();
                     if outcome != CommitOutcome::Failed {
-                        choices.clear();
+                        candidates.clear();
                     }
-                    choices.extend(merged);
+                    candidates.extend(merged);
                     continue;
                 }
                 ChangeKind::Delete => None,
                 ChangeKind::DeleteRangeTo(_) => {
                     let following = self.allowed_values.range_mut(full_key..);
                     following
-                        .take_while(|((at, key), _)| change.affects(*at, key))
-                        .for_each(|(_, choices)| record(choices, None));
+                        .take_while(|((keyspace, key), _)| change.affects(*keyspace, key))
+                        .for_each(|(_, candidates)| add_candidate(candidates, None));
                     continue;
                 }
             };
-            record(self.allowed_values.entry(full_key).or_insert(vec![None]), value);
+            add_candidate(self.allowed_values.entry(full_key).or_insert(vec![None]), value);
         }
         let commit = Arc::clone(commit);
         self.entries.push(Entry { commit, marker_key: marker_key(number), outcome, visible: None });
@@ -132,7 +132,7 @@ impl CommitTracker {
 
     /// Records an attempt to create a keyspace, and whether it succeeded.
     pub fn record_keyspace(&mut self, name: &str, created: bool) {
-        let list = if created { &mut self.keyspaces } else { &mut self.keyspaces_tried };
+        let list = if created { &mut self.keyspaces } else { &mut self.failed_keyspaces };
         list.push(name.to_owned());
     }
 
@@ -145,16 +145,16 @@ impl CommitTracker {
     ///
     /// # Errors
     /// Fails if a keyspace is missing or was never created.
-    pub fn check_keyspaces(&self, names: &[String]) -> Result<(), Failure> {
+    pub fn check_keyspaces(&self, names: &[String]) -> Result<(), TestFailure> {
         if let Some(lost) = self.keyspaces.iter().find(|name| !names.contains(name)) {
             return Err(format!("keyspace {lost:?} is missing"));
         }
-        let known = |name: &String| {
+        let is_known = |name: &String| {
             name == "default"
                 || self.keyspaces.contains(name)
-                || self.keyspaces_tried.contains(name)
+                || self.failed_keyspaces.contains(name)
         };
-        match names.iter().find(|name| !known(name)) {
+        match names.iter().find(|name| !is_known(name)) {
             Some(unexpected) => {
                 Err(format!("keyspace {unexpected:?} exists but was never created"))
             }
@@ -167,14 +167,14 @@ impl CommitTracker {
     /// # Errors
     /// Fails if a required commit is lost, a commit is partially applied or out of order, or the
     /// scan returned data that was never written.
-    pub fn check(&self, found: &Map, crash: CrashKind) -> Result<usize, Failure> {
+    pub fn check(&self, actual: &Contents, crash: CrashKind) -> Result<usize, TestFailure> {
         let included: Vec<bool> = self
             .entries
             .iter()
-            .map(|entry| found.contains_key(&(0, entry.marker_key.clone())))
+            .map(|entry| actual.contains_key(&(0, entry.marker_key.clone())))
             .collect();
-        let name = |index: usize| self.entries[index].marker_key.escape_ascii().to_string();
-        let all = || self.entries.iter().zip(&included).enumerate();
+        let marker_name = |index: usize| self.entries[index].marker_key.escape_ascii().to_string();
+        let indexed_entries = || self.entries.iter().zip(&included).enumerate();
         let must_survive = |entry: &Entry| match crash {
             CrashKind::Kill => {
                 matches!(entry.outcome, CommitOutcome::Durable | CommitOutcome::Acknowledged)
@@ -182,64 +182,64 @@ impl CommitTracker {
             CrashKind::PowerCut => entry.outcome == CommitOutcome::Durable,
         };
         if let Some((lost, _)) =
-            all().find(|(_, (entry, present))| must_survive(entry) && !**present)
+            indexed_entries().find(|(_, (entry, present))| must_survive(entry) && !**present)
         {
-            return Err(format!("commit {} had to survive but is lost", name(lost)));
+            return Err(format!("commit {} had to survive but is lost", marker_name(lost)));
         }
-        let gap = all().find(|(_, (entry, present))| entry.in_order() && !**present);
-        let last = all().rfind(|(_, (entry, present))| entry.in_order() && **present);
+        let gap = indexed_entries().find(|(_, (entry, present))| entry.is_in_commit_order() && !**present);
+        let last = indexed_entries().rfind(|(_, (entry, present))| entry.is_in_commit_order() && **present);
         if let (Some((gap, _)), Some((last, _))) = (gap, last)
             && gap < last
         {
             return Err(format!(
                 "commit {} is present, but the earlier commit {} is missing",
-                name(last),
-                name(gap)
+                marker_name(last),
+                marker_name(gap)
             ));
         }
         // A failed, invisible commit must not reappear once readers have seen later commits without
         // it.
-        let overtaken = |index: usize| {
+        let has_later_success = |index: usize| {
             self.entries[index + 1..].iter().any(|entry| entry.outcome != CommitOutcome::Failed)
         };
-        let reappeared = all().find(|(index, (entry, present))| {
-            **present && entry.visible == Some(false) && overtaken(*index)
+        let reappeared = indexed_entries().find(|(index, (entry, present))| {
+            **present && entry.visible == Some(false) && has_later_success(*index)
         });
         if let Some((reappeared, _)) = reappeared {
             return Err(format!(
                 "commit {} failed and was not visible, but has reappeared",
-                name(reappeared)
+                marker_name(reappeared)
             ));
         }
-        self.compare(found, &included)?;
+        self.compare(actual, &included)?;
         Ok(included.iter().filter(|present| **present).count())
     }
 
     /// Compares `actual` with the result of applying the included commits to the base state.
-    fn compare(&self, found: &Map, included: &[bool]) -> Result<(), Failure> {
+    fn compare(&self, actual: &Contents, included: &[bool]) -> Result<(), TestFailure> {
         let mut expected = map_view(&self.base);
         let present = self.entries.iter().zip(included).filter(|(_, present)| **present);
         let changes = present.flat_map(|(entry, _)| entry.commit.iter());
         changes.for_each(|change| change.apply(&mut expected));
-        let found = map_view(found);
-        if found == expected {
+        let actual = map_view(actual);
+        if actual == expected {
             return Ok(());
         }
-        let show = |key: &(u8, &[u8])| format!("{}:{}", key.0, key.1.escape_ascii());
-        let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
-        let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
+        let format_key = |key: &(u8, &[u8])| format!("{}:{}", key.0, key.1.escape_ascii());
+        let wrong = expected.iter().find(|(key, value)| actual.get(*key) != Some(*value));
+        let extra = actual.iter().find(|(key, _)| !expected.contains_key(*key));
         Err(format!(
             "contents do not match the surviving commits: first wrong or missing key {:?}, first \
              extra key {:?}",
-            wrong.map(|(key, _)| show(key)),
-            extra.map(|(key, _)| show(key)),
+            wrong.map(|(key, _)| format_key(key)),
+            extra.map(|(key, _)| format_key(key)),
         ))
     }
 
     /// Records which commits are visible in `actual`, a scan of the open database.
-    pub fn record_visible(&mut self, found: &Map) {
+    pub fn record_visible(&mut self, actual: &Contents) {
         for entry in &mut self.entries {
-            entry.visible = Some(found.contains_key(&(0, entry.marker_key.clone())));
+            entry.visible = Some(actual.contains_key(&(0, entry.marker_key.clone())));
         }
     }
 
@@ -291,12 +291,12 @@ impl CommitTracker {
 
     /// Makes `actual`, the contents after a recovery, the new base state. Recovery flushes to
     /// tables, so these contents are durable, and all other commits are permanently lost.
-    pub fn rebase(&mut self, found: Map, keyspaces: Vec<String>) {
-        let one = |value: &Vec<u8>| vec![Some(value.clone())];
-        self.allowed_values = found.iter().map(|(key, value)| (key.clone(), one(value))).collect();
+    pub fn rebase(&mut self, actual: Contents, keyspaces: Vec<String>) {
+        let single_candidate = |value: &Vec<u8>| vec![Some(value.clone())];
+        self.allowed_values = actual.iter().map(|(key, value)| (key.clone(), single_candidate(value))).collect();
         self.entries.clear();
-        self.base = Arc::new(found);
+        self.base = Arc::new(actual);
         self.keyspaces = keyspaces;
-        self.keyspaces_tried.clear();
+        self.failed_keyspaces.clear();
     }
 }

@@ -52,12 +52,12 @@ pub enum Consequence {
 pub(super) fn tolerated_reason(
     error: InjectedError,
     kind: InjectionKind,
-    opening: &[(Call, TargetFile)],
+    open_calls: &[(Call, TargetFile)],
 ) -> Option<&'static str> {
     let remove_ballast = (Call::Remove, Some(FileKind::Ballast));
     match (error.call, error.file) {
         // If the disk is full during an open, the engine deletes the ballast file and retries.
-        _ if kind == InjectionKind::Enospc && opening.contains(&remove_ballast) => {
+        _ if kind == InjectionKind::Enospc && open_calls.contains(&remove_ballast) => {
             Some("opened_anew")
         }
         // The file is orphaned. The next open deletes or reuses it.
@@ -103,17 +103,17 @@ pub(super) fn tolerated_reason(
 /// full disks in `docs/durability.md`.
 pub(super) fn consequence(error: InjectedError, kind: InjectionKind) -> Consequence {
     let is_wal_or_manifest = matches!(error.file, Some(FileKind::Wal(_) | FileKind::Manifest(_)));
-    let full = kind == InjectionKind::Enospc;
+    let is_disk_full = kind == InjectionKind::Enospc;
     match error.call {
         Call::Sync | Call::CheckWriteback if is_wal_or_manifest => Consequence::MustPoison,
-        Call::Write | Call::Sync if error.file == Some(FileKind::Temporary) && !full => {
+        Call::Write | Call::Sync if error.file == Some(FileKind::Temporary) && !is_disk_full => {
             Consequence::MustPoison
         }
         Call::SyncDirectory | Call::Sync if !matches!(error.file, Some(FileKind::Table(_))) => {
             Consequence::MayPoison
         }
         // A full disk is a recoverable condition in all remaining cases.
-        _ if full || error.is_manifest_mark() => Consequence::None,
+        _ if is_disk_full || error.is_manifest_mark() => Consequence::None,
         Call::Write | Call::WriteDurable if is_wal_or_manifest => Consequence::MustPoison,
         // Failed reads, listings and removals change no state, and background jobs are retried. The
         // engine also works without a memory mapping or a ballast file.

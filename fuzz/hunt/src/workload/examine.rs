@@ -4,11 +4,11 @@
 //! Correct data includes every durable commit. If the open fails, it must leave all existing files
 //! unchanged.
 
-use super::files::{Files, first_changed};
+use super::files::{Files, first_changed_file};
 use super::fixture::Fixture;
-use super::history::{COUNTER, Map};
+use super::history::{COMMIT_COUNTER_KEY, Contents};
 use super::options::{DIRECTORY, KEYSPACE_NAMES, open};
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::path::Path;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Db, Error, Keyspace, ReadOptions};
@@ -57,10 +57,10 @@ pub enum Examination {
 }
 
 /// Returns true if `error` reports corruption in a database file whose name satisfies `predicate`.
-pub fn is_corruption_of(error: &Error, names: impl Fn(&str) -> bool) -> bool {
+pub fn is_corruption_of(error: &Error, predicate: impl Fn(&str) -> bool) -> bool {
     let Error::Corruption { path, .. } = error else { return false };
     path.parent() == Some(Path::new(DIRECTORY))
-        && path.file_name().and_then(|name| name.to_str()).is_some_and(names)
+        && path.file_name().and_then(|name| name.to_str()).is_some_and(predicate)
 }
 
 /// Opens the database on `disk` and checks all of its contents. `files` returns the corrupted files
@@ -72,25 +72,25 @@ pub fn examine(
     fixture: &Fixture,
     disk: &SimDisk,
     files: &dyn Fn() -> Files,
-    expected: &Expectations<'_>,
-) -> Result<Examination, Failure> {
+    expectations: &Expectations<'_>,
+) -> Result<Examination, TestFailure> {
     disk.cut_power_at(IO_COUNT_MAX);
     let db = match open(disk, &fixture.options) {
         Ok(db) => db,
         Err(error) => {
-            if !(expected.is_expected_error)(&error) {
+            if !(expectations.is_expected_error)(&error) {
                 return Err(format!("open failed with an unexpected error: {error}"));
             }
-            let changed = first_changed(&files(), disk).map_err(|error| error.to_string())?;
+            let changed = first_changed_file(&files(), disk).map_err(|error| error.to_string())?;
             return match changed {
                 Some(name) => Err(format!("open changed {name} before it failed with: {error}")),
                 None => Ok(Examination::OpenFailed(error)),
             };
         }
     };
-    match expected.baseline.filter(|baseline| baseline.trace == disk.trace()) {
+    match expectations.baseline.filter(|baseline| baseline.trace == disk.trace()) {
         Some(baseline) => Ok(Examination::Correct(baseline.commits)),
-        None => examine_open_db(fixture, &db, expected),
+        None => examine_open_db(fixture, &db, expectations),
     }
 }
 
@@ -101,54 +101,54 @@ pub fn examine(
 pub fn examine_open_db(
     fixture: &Fixture,
     db: &Db,
-    expected: &Expectations<'_>,
-) -> Result<Examination, Failure> {
-    let mut errors = ErrorCollector { expected, first_error: None };
-    let keyspaces: Vec<(u8, Keyspace)> = expected
+    expectations: &Expectations<'_>,
+) -> Result<Examination, TestFailure> {
+    let mut errors = ErrorCollector { expectations, first_error: None };
+    let keyspaces: Vec<(u8, Keyspace)> = expectations
         .keyspaces
         .iter()
-        .map(|&number| Ok((number, db.keyspace(KEYSPACE_NAMES[usize::from(number)])?)))
+        .map(|&keyspace_number| Ok((keyspace_number, db.keyspace(KEYSPACE_NAMES[usize::from(keyspace_number)])?)))
         .collect::<treering_lsm::Result<_>>()
         .map_err(|error| format!("a keyspace is missing: {error}"))?;
     // Do not fill the block cache, so that every kind of read goes to the disk.
-    let cold = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-    let mut points = Vec::new();
-    let mut forward = Map::new();
-    let mut backward = Map::new();
-    for (number, keyspace) in &keyspaces {
-        let keys = &fixture.keys[usize::from(*number)];
-        let sampled = keys.iter().skip((expected.sample_offset % SAMPLED_ONE_IN) as usize);
+    let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
+    let mut point_reads = Vec::new();
+    let mut forward = Contents::new();
+    let mut backward = Contents::new();
+    for (keyspace_number, keyspace) in &keyspaces {
+        let keys = &fixture.keys[usize::from(*keyspace_number)];
+        let sampled = keys.iter().skip((expectations.sample_offset % SAMPLED_ONE_IN) as usize);
         for key in sampled.step_by(SAMPLED_ONE_IN as usize) {
-            let value = errors.collect(keyspace.get_with(key, &cold))?;
-            points.extend(value.map(|value| ("get", *number, key, value)));
+            let value = errors.collect(keyspace.get_with(key, &uncached))?;
+            point_reads.extend(value.map(|value| ("get", *keyspace_number, key, value)));
         }
-        let all: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-        for (key, value) in keys.iter().zip(keyspace.multi_get(&all, &cold)) {
+        let all_keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+        for (key, value) in keys.iter().zip(keyspace.multi_get(&all_keys, &uncached)) {
             let value = errors.collect(value)?;
-            points.extend(value.map(|value| ("multi_get", *number, key, value)));
+            point_reads.extend(value.map(|value| ("multi_get", *keyspace_number, key, value)));
         }
-        let scanned = scan(*number, keyspace, true, &cold, &mut forward);
+        let scanned = scan(*keyspace_number, keyspace, true, &uncached, &mut forward);
         errors.collect(scanned)?;
-        let scanned = scan(*number, keyspace, false, &cold, &mut backward);
+        let scanned = scan(*keyspace_number, keyspace, false, &uncached, &mut backward);
         errors.collect(scanned)?;
     }
-    let total = fixture.commits();
-    let commits = match (&errors.first_error, expected.commits_min == total) {
-        (None, _) => commits_in(&forward, expected)?,
+    let total = fixture.commit_count();
+    let commits = match (&errors.first_error, expectations.commits_min == total) {
+        (None, _) => commits_in(&forward, expectations)?,
         (Some(_), true) => total,
         // A scan was cut short by an error, so the number of surviving commits is unknown.
         (Some(_), false) => return errors.finish(db, total),
     };
-    if commits < expected.commits_min || commits > total {
-        let required = expected.commits_min;
+    if commits < expectations.commits_min || commits > total {
+        let required = expectations.commits_min;
         return Err(format!("found {commits} commits, expected {required} to {total}"));
     }
     let model =
-        fixture.state(commits).ok_or("the fixture has no state for this number of commits")?;
-    let is_subset = |map: &Map| map.iter().all(|(key, value)| model.get(key) == Some(value));
-    let is_equal = |map: &Map| {
-        let asked = model.iter().filter(|((number, _), _)| expected.keyspaces.contains(number));
-        asked.eq(map.iter())
+        fixture.state_after(commits).ok_or("the fixture has no state for this number of commits")?;
+    let is_subset = |map: &Contents| map.iter().all(|(key, value)| model.get(key) == Some(value));
+    let is_equal = |map: &Contents| {
+        let expected_entries = model.iter().filter(|((keyspace_number, _), _)| expectations.keyspaces.contains(keyspace_number));
+        expected_entries.eq(map.iter())
     };
     let is_correct = match errors.first_error {
         Some(_) => is_subset(&forward) && is_subset(&backward),
@@ -157,8 +157,8 @@ pub fn examine_open_db(
     if !is_correct {
         return Err(format!("a scan does not match the state after {commits} commits"));
     }
-    for (method, number, key, value) in points {
-        if value.as_deref() != model.get(&(number, key.clone())).map(Vec::as_slice) {
+    for (method, keyspace_number, key, value) in point_reads {
+        if value.as_deref() != model.get(&(keyspace_number, key.clone())).map(Vec::as_slice) {
             return Err(format!("{method} of {} returned a wrong value", key.escape_ascii()));
         }
     }
@@ -166,7 +166,7 @@ pub fn examine_open_db(
 }
 
 struct ErrorCollector<'a> {
-    expected: &'a Expectations<'a>,
+    expectations: &'a Expectations<'a>,
     /// The first corruption error.
     first_error: Option<Error>,
 }
@@ -174,10 +174,10 @@ struct ErrorCollector<'a> {
 impl ErrorCollector<'_> {
     /// Records an expected corruption error and returns `None` for it. Any other error fails the
     /// test.
-    fn collect<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Failure> {
+    fn collect<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, TestFailure> {
         match result {
             Ok(value) => Ok(Some(value)),
-            Err(error) if (self.expected.is_expected_error)(&error) => {
+            Err(error) if (self.expectations.is_expected_error)(&error) => {
                 self.first_error.get_or_insert(error);
                 Ok(None)
             }
@@ -187,16 +187,16 @@ impl ErrorCollector<'_> {
 
     /// Runs `verify`, which must detect corruption if any read did, and must report no unexpected
     /// error.
-    fn finish(mut self, db: &Db, commits: usize) -> Result<Examination, Failure> {
+    fn finish(mut self, db: &Db, commits: usize) -> Result<Examination, TestFailure> {
         let read_error = self.first_error.take();
         let verified = db.verify();
         match (self.collect(verified)?, read_error) {
             (Some(()), Some(error)) => Err(format!("verify succeeded, but a read failed: {error}")),
             (Some(()), None) => Ok(Examination::Correct(commits)),
             (None, read_error) => {
-                let report =
+                let error =
                     read_error.or(self.first_error).expect("a failed verify records its error");
-                Ok(Examination::CorruptionReported(report))
+                Ok(Examination::CorruptionReported(error))
             }
         }
     }
@@ -204,25 +204,25 @@ impl ErrorCollector<'_> {
 
 /// Adds a cursor's entries to `map`, until the cursor ends or fails.
 fn scan(
-    number: u8,
+    keyspace_number: u8,
     keyspace: &Keyspace,
     forward: bool,
     options: &ReadOptions,
-    map: &mut Map,
+    map: &mut Contents,
 ) -> Result<(), Error> {
     let mut cursor = keyspace.cursor(options)?;
     let mut valid = if forward { cursor.seek_to_first()? } else { cursor.seek_to_last()? };
     while valid {
-        map.insert((number, cursor.key().to_vec()), cursor.value().to_vec());
+        map.insert((keyspace_number, cursor.key().to_vec()), cursor.value().to_vec());
         valid = if forward { cursor.next()? } else { cursor.prev()? };
     }
     Ok(())
 }
 
 /// Returns the number of commits that a complete scan contains, according to its counter key.
-fn commits_in(map: &Map, expected: &Expectations<'_>) -> Result<usize, Failure> {
-    let number = expected.keyspaces.first().copied().unwrap_or(0);
-    let Some(value) = map.get(&(number, COUNTER.to_vec())) else { return Ok(0) };
+fn commits_in(map: &Contents, expectations: &Expectations<'_>) -> Result<usize, TestFailure> {
+    let keyspace_number = expectations.keyspaces.first().copied().unwrap_or(0);
+    let Some(value) = map.get(&(keyspace_number, COMMIT_COUNTER_KEY.to_vec())) else { return Ok(0) };
     let text = String::from_utf8_lossy(value);
     let count: usize =
         text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;

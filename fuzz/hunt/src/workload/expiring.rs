@@ -7,26 +7,26 @@
 
 use super::change::Change;
 use super::options::{DIRECTORY, tiny_options};
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use treering_lsm::base::clock::{Clock, ManualClock};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{
-    CompactionFilter, Db, Environment, Error, FilterEntry, FilterVerdict, Options, ReadOptions,
+    CompactionFilter, Db, Environment, Error, FilterEntry, FilterDecision, Options, ReadOptions,
 };
 
 /// The keyspace's name.
 pub(super) const NAME: &str = "passing";
 /// The keyspace's number in a [`Change`].
-pub(super) const EXPIRING: u8 = 2;
+pub(super) const EXPIRING_KEYSPACE: u8 = 2;
 /// The minimum time for which an entry is retained.
 const TTL: Duration = Duration::from_secs(8);
 /// How long after its TTL an entry must be gone, once background work has run.
 const EXPIRY_SLACK: Duration = Duration::from_secs(4);
 /// The guard keys. They fall between the keys that the workload writes.
-const GUARDS: [&str; 2] = ["key1", "key2"];
+const GUARD_KEYS: [&str; 2] = ["key1", "key2"];
 /// The compaction filter removes values that start with this byte.
 const REMOVE_PREFIX: u8 = b'-';
 
@@ -34,10 +34,10 @@ const REMOVE_PREFIX: u8 = b'-';
 struct RemovePrefixed;
 
 impl CompactionFilter for RemovePrefixed {
-    fn filter(&self, entry: &FilterEntry<'_>) -> FilterVerdict {
+    fn filter(&self, entry: &FilterEntry<'_>) -> FilterDecision {
         match entry.value.first() {
-            Some(&REMOVE_PREFIX) => FilterVerdict::Remove,
-            _ => FilterVerdict::Keep,
+            Some(&REMOVE_PREFIX) => FilterDecision::Remove,
+            _ => FilterDecision::Keep,
         }
     }
 }
@@ -47,8 +47,8 @@ impl CompactionFilter for RemovePrefixed {
 struct Entry {
     value: Vec<u8>,
     /// The number of the commit that wrote the entry.
-    commit: usize,
-    written: Duration,
+    commit_number: usize,
+    write_time: Duration,
     /// `Some(true)` if the keyspace has since been dropped, `Some(false)` if a drop was attempted
     /// but not acknowledged.
     is_dropped: Option<bool>,
@@ -83,7 +83,7 @@ impl ExpiringKeyspace {
         if !db.keyspace_names().iter().any(|name| name == NAME) {
             let mut options = tiny_options().default_keyspace;
             options.ttl = Some(TTL);
-            db.create_keyspace(NAME, options)?.set_guard_keys(GUARDS)?;
+            db.create_keyspace(NAME, options)?.set_guard_keys(GUARD_KEYS)?;
         }
         self.must_exist = true;
         Ok(())
@@ -91,14 +91,14 @@ impl ExpiringKeyspace {
 
     /// Returns a put to include in commit `commit_number`. The caller must attempt that commit
     /// next.
-    pub fn next_change(&mut self, commit: usize) -> Change {
-        let key = format!("key{}-{commit:06}", commit % 4).into_bytes();
-        let prefix = if commit.is_multiple_of(3) { "-" } else { "+" };
-        let value = format!("{prefix}{commit:050}").into_bytes();
-        let (written, is_dropped) = (self.clock.now(), None);
-        let entry = Entry { value: value.clone(), commit, written, is_dropped };
+    pub fn next_change(&mut self, commit_number: usize) -> Change {
+        let key = format!("key{}-{commit_number:06}", commit_number % 4).into_bytes();
+        let prefix = if commit_number.is_multiple_of(3) { "-" } else { "+" };
+        let value = format!("{prefix}{commit_number:050}").into_bytes();
+        let (write_time, is_dropped) = (self.clock.now(), None);
+        let entry = Entry { value: value.clone(), commit_number, write_time, is_dropped };
         self.entries.insert(key.clone(), entry);
-        Change::put(EXPIRING, key, value)
+        Change::put(EXPIRING_KEYSPACE, key, value)
     }
 
     /// Drops the keyspace and creates it again.
@@ -108,8 +108,8 @@ impl ExpiringKeyspace {
     pub fn recreate(&mut self, db: &Db) -> Result<(), Error> {
         self.must_exist = false;
         let mark_all = |entries: &mut BTreeMap<Vec<u8>, Entry>, is_dropped| {
-            let kept = entries.values_mut().filter(|it| it.is_dropped != Some(true));
-            kept.for_each(|entry| entry.is_dropped = Some(is_dropped));
+            let undropped = entries.values_mut().filter(|entry| entry.is_dropped != Some(true));
+            undropped.for_each(|entry| entry.is_dropped = Some(is_dropped));
         };
         mark_all(&mut self.entries, false);
         db.drop_keyspace(NAME)?;
@@ -126,21 +126,21 @@ impl ExpiringKeyspace {
     ///
     /// # Errors
     /// Fails if an entry is lost, has reappeared after a drop, or was never written.
-    pub fn check(&self, db: &Db, commits: usize) -> Result<(), Failure> {
+    pub fn check(&self, db: &Db, commit_count: usize) -> Result<(), TestFailure> {
         let keyspace = match db.keyspace(NAME) {
             Err(Error::KeyspaceNotFound { .. }) if !self.must_exist => return Ok(()),
             other => other.map_err(|error| error.to_string())?,
         };
-        let failed = |error: Error| format!("scan of {NAME:?}: {error}");
-        let found = keyspace.range(.., &ReadOptions::default()).map_err(failed)?;
-        let found: Result<Vec<_>, Error> = found.collect();
-        let found: BTreeMap<Vec<u8>, Vec<u8>> =
-            found.map_err(failed)?.into_iter().map(|(key, value)| (key, value.to_vec())).collect();
+        let to_failure = |error: Error| format!("scan of {NAME:?}: {error}");
+        let actual = keyspace.range(.., &ReadOptions::default()).map_err(to_failure)?;
+        let actual: Result<Vec<_>, Error> = actual.collect();
+        let actual: BTreeMap<Vec<u8>, Vec<u8>> =
+            actual.map_err(to_failure)?.into_iter().map(|(key, value)| (key, value.to_vec())).collect();
         let now = self.clock.now();
-        for (key, value) in &found {
+        for (key, value) in &actual {
             let key_text = key.escape_ascii();
             let entry = self.entries.get(key).filter(|entry| entry.value == *value);
-            let Some(entry) = entry.filter(|entry| entry.commit < commits) else {
+            let Some(entry) = entry.filter(|entry| entry.commit_number < commit_count) else {
                 return Err(format!(
                     "{NAME:?} contains {key_text}, which no surviving commit wrote"
                 ));
@@ -150,11 +150,11 @@ impl ExpiringKeyspace {
             }
         }
         let lost = self.entries.iter().find(|(key, entry)| {
-            let must_stay = entry.commit < commits
+            let must_stay = entry.commit_number < commit_count
                 && entry.is_dropped.is_none()
                 && entry.value.first() != Some(&REMOVE_PREFIX)
-                && now < entry.written + TTL;
-            must_stay && !found.contains_key(*key)
+                && now < entry.write_time + TTL;
+            must_stay && !actual.contains_key(*key)
         });
         match lost {
             Some((key, _)) => Err(format!("{NAME:?} lost key {}", key.escape_ascii())),
@@ -167,16 +167,16 @@ impl ExpiringKeyspace {
     ///
     /// # Errors
     /// Fails if an entry remains, and on any storage engine error.
-    pub fn check_all_expired(&self, db: &Db) -> Result<(), Failure> {
-        let failed = |error: Error| error.to_string();
+    pub fn check_all_expired(&self, db: &Db) -> Result<(), TestFailure> {
+        let to_failure = |error: Error| error.to_string();
         self.clock.sleep(TTL + EXPIRY_SLACK);
-        while db.step().map_err(failed)? {}
+        while db.step().map_err(to_failure)? {}
         let Ok(keyspace) = db.keyspace(NAME) else { return Ok(()) };
-        let mut remaining = keyspace.range(.., &ReadOptions::default()).map_err(failed)?;
+        let mut remaining = keyspace.range(.., &ReadOptions::default()).map_err(to_failure)?;
         match remaining.next() {
             None => Ok(()),
             Some(entry) => {
-                let key = entry.map_err(failed)?.0;
+                let key = entry.map_err(to_failure)?.0;
                 Err(format!("{} is still present after its TTL", key.escape_ascii()))
             }
         }
@@ -184,12 +184,12 @@ impl ExpiringKeyspace {
 
     /// Updates the model after a recovery that found `commit_count` commits. Discards lost, dropped
     /// and long-expired entries.
-    pub fn rebase(&mut self, commits: usize) {
+    pub fn rebase(&mut self, commit_count: usize) {
         let now = self.clock.now();
         self.entries.retain(|_, entry| {
-            entry.commit < commits
+            entry.commit_number < commit_count
                 && entry.is_dropped != Some(true)
-                && now < entry.written + 4 * TTL
+                && now < entry.write_time + 4 * TTL
         });
     }
 }

@@ -31,7 +31,7 @@ const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const FS_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587D;
 /// The maximum number of attempts to claim a free loop device, or to unmount while the kernel is
 /// still cleaning up after a killed child.
-const TRIES_MAX: usize = 200;
+const ATTEMPTS_MAX: usize = 200;
 
 /// The ext4 block size: one page, as on full-size disks. For a disk this small mkfs would choose
 /// smaller blocks, and a request for several of them could straddle two pages of the backing
@@ -93,24 +93,24 @@ pub fn external_temp_dir() -> io::Result<tempfile::TempDir> {
 
 fn unshare() -> io::Result<()> {
     // SAFETY: the call takes only flags, and affects only this thread's namespace.
-    check(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
+    check_errno(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
     let flags = libc::MS_REC | libc::MS_PRIVATE;
-    let none = std::ptr::null();
+    let null = std::ptr::null();
     // SAFETY: the path is NUL-terminated, and these flags allow null for the other pointers.
-    check(unsafe { libc::mount(none, c"/".as_ptr(), none, flags, none.cast()) })
+    check_errno(unsafe { libc::mount(null, c"/".as_ptr(), null, flags, null.cast()) })
 }
 
 /// An ext4 disk image and its mount point.
 #[derive(Debug)]
 pub struct Ext4Image {
-    memory: File,
+    create_memory_file: File,
     /// The loop device and its path, while mounted. Each mount uses a new device. A device's page
     /// cache outlives an unmount, so a reused device could return blocks that the power cut should
     /// have lost.
     device: Option<(File, PathBuf)>,
     mount_point: PathBuf,
     /// True if `backing_file` has been sealed against writes.
-    stopped: bool,
+    is_stopped: bool,
 }
 
 impl Ext4Image {
@@ -120,15 +120,15 @@ impl Ext4Image {
     /// # Errors
     /// Fails without root, loop devices or `mkfs.ext4`.
     pub fn create(bytes: u64, mount_point: &Path) -> io::Result<Ext4Image> {
-        Ext4Image::create_in(memory(bytes)?, mount_point)
+        Ext4Image::create_in(create_memory_file(bytes)?, mount_point)
     }
 
     /// Like [`Ext4Image::create`], but uses an existing backing file.
     ///
     /// # Errors
     /// Fails without root, loop devices or `mkfs.ext4`.
-    pub fn create_in(memory: File, mount_point: &Path) -> io::Result<Ext4Image> {
-        let (device, path) = attach_loop_device(&memory)?;
+    pub fn create_in(backing_file: File, mount_point: &Path) -> io::Result<Ext4Image> {
+        let (device, path) = attach_loop_device(&backing_file)?;
         let status = Command::new("mkfs.ext4")
             .args(["-q", "-b", BLOCK_BYTES, "-E", "nodiscard,lazy_itable_init=1", "-m", "0"])
             .arg(&path)
@@ -139,7 +139,7 @@ impl Ext4Image {
         }
         drop(device);
         let mut image =
-            Ext4Image { memory, device: None, mount_point: mount_point.to_owned(), stopped: false };
+            Ext4Image { create_memory_file: backing_file, device: None, mount_point: mount_point.to_owned(), is_stopped: false };
         image.mount()?;
         Ok(image)
     }
@@ -154,16 +154,16 @@ impl Ext4Image {
     /// # Errors
     /// Returns the error of any failed system call.
     pub fn mount(&mut self) -> io::Result<()> {
-        if self.stopped {
-            self.memory = copy_of(&self.memory)?;
-            self.stopped = false;
+        if self.is_stopped {
+            self.create_memory_file = sparse_copy(&self.create_memory_file)?;
+            self.is_stopped = false;
         }
         let target = c_path(&self.mount_point)?;
         let options = c"noinit_itable".as_ptr();
-        let (device, path) = attach_loop_device(&self.memory)?;
+        let (device, path) = attach_loop_device(&self.create_memory_file)?;
         let source = c_path(&path)?;
         // SAFETY: all pointers are to NUL-terminated strings.
-        check(unsafe {
+        check_errno(unsafe {
             libc::mount(
                 source.as_ptr(),
                 target.as_ptr(),
@@ -182,9 +182,9 @@ impl Ext4Image {
     /// Returns the error of the system call, which is `EBUSY` if a file stays open.
     pub fn unmount(&mut self) -> io::Result<()> {
         let target = c_path(&self.mount_point)?;
-        for _ in 0..TRIES_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             // SAFETY: the path is NUL-terminated.
-            match check(unsafe { libc::umount2(target.as_ptr(), 0) }) {
+            match check_errno(unsafe { libc::umount2(target.as_ptr(), 0) }) {
                 Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -208,8 +208,8 @@ impl Ext4Image {
                 let seal = libc::F_SEAL_FUTURE_WRITE;
                 // SAFETY: the call takes only integers, and `self.backing_file` owns the
                 // descriptor.
-                check(unsafe { libc::fcntl(self.memory.as_raw_fd(), libc::F_ADD_SEALS, seal) })?;
-                self.stopped = true;
+                check_errno(unsafe { libc::fcntl(self.create_memory_file.as_raw_fd(), libc::F_ADD_SEALS, seal) })?;
+                self.is_stopped = true;
                 return Ok(());
             }
             PowerCutMethod::JournalFlushed => 1,
@@ -217,7 +217,7 @@ impl Ext4Image {
         };
         let root = File::open(&self.mount_point)?;
         // SAFETY: the ioctl reads one `u32`, which `flags` provides.
-        check(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &flags) })
+        check_errno(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &flags) })
     }
 
     /// Returns true if the ext4 file system itself is corrupt.
@@ -236,7 +236,7 @@ impl Ext4Image {
         if self.mount().and_then(|()| self.unmount()).is_err() {
             return Ok(true);
         }
-        let (_device, path) = attach_loop_device(&self.memory)?;
+        let (_device, path) = attach_loop_device(&self.create_memory_file)?;
         let status = Command::new("e2fsck")
             .arg("-fn")
             .arg(path)
@@ -261,11 +261,11 @@ impl Drop for Ext4Image {
 }
 
 /// Creates an anonymous in-memory file of `bytes` bytes.
-fn memory(bytes: u64) -> io::Result<File> {
+fn create_memory_file(bytes: u64) -> io::Result<File> {
     let flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING;
     // SAFETY: the name is NUL-terminated.
     let descriptor = unsafe { libc::memfd_create(c"treering-hunt".as_ptr(), flags) };
-    check(descriptor)?;
+    check_errno(descriptor)?;
     // SAFETY: the descriptor was just created and has no other owner.
     let file = unsafe { File::from_raw_fd(descriptor) };
     file.set_len(bytes)?;
@@ -273,19 +273,19 @@ fn memory(bytes: u64) -> io::Result<File> {
 }
 
 /// Returns a writable copy of `original`, preserving its holes.
-fn copy_of(original: &File) -> io::Result<File> {
+fn sparse_copy(original: &File) -> io::Result<File> {
     let length = original.metadata()?.len();
-    let copy = memory(length)?;
+    let copy = create_memory_file(length)?;
     let mut buffer = vec![0; 1 << 20];
     let mut offset = 0;
-    while let Some(data) = seek(original, offset, libc::SEEK_DATA)? {
-        let end = seek(original, data, libc::SEEK_HOLE)?.unwrap_or(length);
-        offset = data;
+    while let Some(data_start) = seek(original, offset, libc::SEEK_DATA)? {
+        let end = seek(original, data_start, libc::SEEK_HOLE)?.unwrap_or(length);
+        offset = data_start;
         while offset < end {
-            let piece = buffer.len().min((end - offset) as usize);
-            original.read_exact_at(&mut buffer[..piece], offset)?;
-            copy.write_all_at(&buffer[..piece], offset)?;
-            offset += piece as u64;
+            let chunk_bytes = buffer.len().min((end - offset) as usize);
+            original.read_exact_at(&mut buffer[..chunk_bytes], offset)?;
+            copy.write_all_at(&buffer[..chunk_bytes], offset)?;
+            offset += chunk_bytes as u64;
         }
     }
     Ok(copy)
@@ -294,9 +294,9 @@ fn copy_of(original: &File) -> io::Result<File> {
 /// Returns the offset of the next data or hole at or after `offset`, if there is one.
 fn seek(file: &File, offset: u64, whence: libc::c_int) -> io::Result<Option<u64>> {
     // SAFETY: the call takes only integers, and `file` owns the descriptor.
-    let found = unsafe { libc::lseek(file.as_raw_fd(), offset as i64, whence) };
-    match u64::try_from(found) {
-        Ok(found) => Ok(Some(found)),
+    let position = unsafe { libc::lseek(file.as_raw_fd(), offset as i64, whence) };
+    match u64::try_from(position) {
+        Ok(position) => Ok(Some(position)),
         Err(_) => match io::Error::last_os_error() {
             error if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
             error => Err(error),
@@ -313,14 +313,14 @@ fn attach_loop_device(file: &File) -> io::Result<(File, PathBuf)> {
     let mut config: LoopConfig = unsafe { std::mem::zeroed() };
     config.descriptor = file.as_raw_fd() as u32;
     config.flags = LO_FLAGS_AUTOCLEAR;
-    for _ in 0..TRIES_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         // SAFETY: this ioctl takes no pointer.
         let number = unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) };
-        check(number)?;
+        check_errno(number)?;
         let path = format!("/dev/loop{number}");
         let device = open(&path)?;
         // SAFETY: `config` has the layout that the ioctl reads.
-        match check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &config) }) {
+        match check_errno(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &config) }) {
             Ok(()) => return Ok((device, PathBuf::from(path))),
             // Another process claimed the device first.
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {}
@@ -334,6 +334,6 @@ fn c_path(path: &Path) -> io::Result<CString> {
     Ok(CString::new(path.as_os_str().as_bytes())?)
 }
 
-fn check(result: libc::c_int) -> io::Result<()> {
+fn check_errno(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -16,7 +16,7 @@ pub type Files = BTreeMap<String, Arc<Vec<u8>>>;
 ///
 /// # Errors
 /// Returns any disk error.
-pub fn files_of(disk: &SimDisk) -> io::Result<Files> {
+pub fn read_files(disk: &SimDisk) -> io::Result<Files> {
     let directory = Path::new(DIRECTORY);
     let names = disk.list(directory)?;
     let read = |name: String| {
@@ -30,7 +30,7 @@ pub fn files_of(disk: &SimDisk) -> io::Result<Files> {
 ///
 /// # Errors
 /// Returns any disk error.
-pub fn disk_of(files: &Files) -> io::Result<SimDisk> {
+pub fn create_disk(files: &Files) -> io::Result<SimDisk> {
     let disk = SimDisk::new(1);
     let directory = Path::new(DIRECTORY);
     disk.create_directory(directory)?;
@@ -48,7 +48,7 @@ pub fn disk_of(files: &Files) -> io::Result<SimDisk> {
 ///
 /// # Errors
 /// Returns any disk error.
-pub fn first_changed(files: &Files, disk: &SimDisk) -> io::Result<Option<String>> {
-    let found = files_of(disk)?;
-    Ok(files.iter().find(|(name, bytes)| found.get(*name) != Some(bytes)).map(|(n, _)| n.clone()))
+pub fn first_changed_file(files: &Files, disk: &SimDisk) -> io::Result<Option<String>> {
+    let current_files = read_files(disk)?;
+    Ok(files.iter().find(|(name, bytes)| current_files.get(*name) != Some(bytes)).map(|(name, _)| name.clone()))
 }

@@ -2,17 +2,17 @@
 //! that recovery may produce from them.
 
 use super::change::Change;
-use super::files::{Files, files_of};
-use super::history::{COUNTER, Commit, History, Map};
+use super::files::{Files, read_files};
+use super::history::{COMMIT_COUNTER_KEY, Commit, History, Contents};
 use super::options::{KEYSPACE_NAMES, open};
 use super::write_path::WritePath;
-use crate::runner::{Failure, Random};
+use crate::runner::{TestFailure, Random};
 use std::collections::BTreeSet;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Db, Durability, KeyspaceOptions, Options};
 
 /// One in this many operations is a range delete.
-const RANGE_ONE_IN: u64 = 16;
+const RANGE_DELETE_ONE_IN: u64 = 16;
 
 /// How a fixture's database is shut down.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -33,11 +33,11 @@ pub struct FixtureSpec {
     /// The database options, including those of the default keyspace.
     pub options: Options,
     /// The options of the second keyspace.
-    pub other: KeyspaceOptions,
+    pub other_keyspace: KeyspaceOptions,
     /// The total number of commits.
-    pub commits: usize,
+    pub commit_count: usize,
     /// The number of distinct keys per keyspace.
-    pub keys: u64,
+    pub key_count: u64,
     /// The exclusive upper bound on the length of a value.
     pub value_bytes_end: u64,
     /// The number of commits between flushes, or 0 for no flushes. Every third flush is followed by
@@ -60,9 +60,9 @@ pub struct Fixture {
     /// The options with which to open the database.
     pub options: Options,
     /// The number of commits that WAL corruption must never remove without an error.
-    pub synced: usize,
+    pub synced_commits: usize,
     /// The contents after each number of commits from `synced_commits` up to the total.
-    states: Vec<Map>,
+    states: Vec<Contents>,
     /// For each keyspace, every key that was written, and next to each a key that never was.
     pub keys: [Vec<Vec<u8>>; KEYSPACE_NAMES.len()],
     /// Copies of the directory at earlier points in time, oldest first.
@@ -74,40 +74,40 @@ impl Fixture {
     ///
     /// # Errors
     /// Fails on any storage engine error, because no fault is injected.
-    pub fn create(spec: &FixtureSpec) -> Result<Fixture, Failure> {
+    pub fn create(spec: &FixtureSpec) -> Result<Fixture, TestFailure> {
         let mut random = Random::scrambled(spec.seed);
         let mut history = History::default();
         let mut disk = SimDisk::new(spec.seed);
-        let describe = |error: treering_lsm::Error| format!("cannot build the fixture: {error}");
+        let to_failure = |error: treering_lsm::Error| format!("cannot build the fixture: {error}");
         let runs = spec.earlier_runs + 1;
         let mut older_files = Vec::new();
-        let mut remember = |disk: &SimDisk| {
-            files_of(disk).map(|files| older_files.push(files)).map_err(|error| error.to_string())
+        let mut save_files = |disk: &SimDisk| {
+            read_files(disk).map(|files| older_files.push(files)).map_err(|error| error.to_string())
         };
         for run in 0..runs {
-            let db = open(&disk, &spec.options).map_err(describe)?;
+            let db = open(&disk, &spec.options).map_err(to_failure)?;
             if run == 0 {
-                db.create_keyspace(KEYSPACE_NAMES[1], spec.other.clone()).map_err(describe)?;
+                db.create_keyspace(KEYSPACE_NAMES[1], spec.other_keyspace.clone()).map_err(to_failure)?;
             }
-            remember(&disk)?;
+            save_files(&disk)?;
             for half in [1, 2] {
-                let upto = spec.commits * (2 * run + half) / (2 * runs);
-                fill(&db, spec, &mut random, &mut history, upto).map_err(describe)?;
-                remember(&disk)?;
+                let target_count = spec.commit_count * (2 * run + half) / (2 * runs);
+                write_commits(&db, spec, &mut random, &mut history, target_count).map_err(to_failure)?;
+                save_files(&disk)?;
             }
             if run + 1 < runs || spec.shutdown != Shutdown::Killed {
                 if spec.shutdown == Shutdown::Flushed {
-                    db.flush().map_err(describe)?;
+                    db.flush().map_err(to_failure)?;
                 }
-                db.close().map_err(describe)?;
+                db.close().map_err(to_failure)?;
                 history.synced = history.acknowledged;
             } else {
-                let next = disk.after_kill();
+                let next_disk = disk.after_kill();
                 drop(db);
-                disk = next;
+                disk = next_disk;
             }
         }
-        let files = files_of(&disk).map_err(|error| error.to_string())?;
+        let files = read_files(&disk).map_err(|error| error.to_string())?;
         let fixture = Fixture::from_history(files, spec.options.clone(), &history);
         Ok(Fixture { older_files, ..fixture })
     }
@@ -120,37 +120,37 @@ impl Fixture {
             keys.insert(key.clone());
             keys.insert([key, &b"-"[..]].concat());
         }
-        let all = history.synced..=history.commits.len();
+        let commit_counts = history.synced..=history.commits.len();
         Fixture {
             files,
             options,
-            synced: history.synced,
-            states: all.map(|count| history.state_after(count)).collect(),
+            synced_commits: history.synced,
+            states: commit_counts.map(|count| history.state_after(count)).collect(),
             keys: keys.map(|keys| keys.into_iter().collect()),
             older_files: Vec::new(),
         }
     }
 
     /// Returns the total number of commits.
-    pub fn commits(&self) -> usize {
-        self.synced + self.states.len() - 1
+    pub fn commit_count(&self) -> usize {
+        self.synced_commits + self.states.len() - 1
     }
 
     /// Returns the contents after `count` commits, or `None` if recovery cannot produce that count.
-    pub fn state(&self, count: usize) -> Option<&Map> {
-        self.states.get(count.checked_sub(self.synced)?)
+    pub fn state_after(&self, count: usize) -> Option<&Contents> {
+        self.states.get(count.checked_sub(self.synced_commits)?)
     }
 }
 
 /// Writes commits until the history has `target_count` of them.
-fn fill(
+fn write_commits(
     db: &Db,
     spec: &FixtureSpec,
     random: &mut Random,
     history: &mut History,
-    upto: usize,
+    target_count: usize,
 ) -> treering_lsm::Result<()> {
-    while history.commits.len() < upto {
+    while history.commits.len() < target_count {
         let number = history.commits.len();
         let commit = small_commit(spec, random, number);
         let sync = spec.sync_one_in > 0 && random.one_in(spec.sync_one_in);
@@ -172,13 +172,13 @@ fn fill(
 fn small_commit(spec: &FixtureSpec, random: &mut Random, number: usize) -> Commit {
     let mut commit = Commit::new();
     for keyspace in 0..KEYSPACE_NAMES.len() as u8 {
-        commit.push(Change::put(keyspace, COUNTER, number.to_string()));
-        let name = |number: u64| format!("key{number:03}").into_bytes();
-        if random.one_in(RANGE_ONE_IN) {
-            commit.push(Change::draw_range(random, keyspace, spec.keys, name, COUNTER));
+        commit.push(Change::put(keyspace, COMMIT_COUNTER_KEY, number.to_string()));
+        let key_name = |number: u64| format!("key{number:03}").into_bytes();
+        if random.one_in(RANGE_DELETE_ONE_IN) {
+            commit.push(Change::random_range_delete(random, keyspace, spec.key_count, key_name, COMMIT_COUNTER_KEY));
             continue;
         }
-        let key = name(random.below(spec.keys));
+        let key = key_name(random.below(spec.key_count));
         let letter = b'a' + (number % 26) as u8;
         let value = vec![letter; random.below(spec.value_bytes_end) as usize];
         commit.push(match random.one_in(4) {

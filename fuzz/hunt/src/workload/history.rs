@@ -5,24 +5,24 @@
 //! correct only if it equals the state after exactly that many commits.
 
 use super::change::{Batch, Change, MapView};
-use super::expiring::EXPIRING;
+use super::expiring::EXPIRING_KEYSPACE;
 use super::options::KEYSPACE_NAMES;
-use crate::runner::{Failure, Random};
+use crate::runner::{TestFailure, Random};
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Error, ReadOptions};
 
 /// The contents of all keyspaces, keyed by keyspace number and key.
-pub type Map = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
+pub type Contents = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 /// The operations of one commit.
 pub type Commit = Vec<Change>;
 
 /// The key to which each commit writes its number.
-pub const COUNTER: &[u8] = b"~commit";
+pub const COMMIT_COUNTER_KEY: &[u8] = b"~commit";
 
 /// The number of distinct keys per keyspace.
-const KEYS: u64 = 300;
+const KEY_COUNT: u64 = 300;
 /// One in this many operations is a range delete.
-const RANGE_ONE_IN: u64 = 12;
+const RANGE_DELETE_ONE_IN: u64 = 12;
 /// One in this many of the remaining operations is a merge.
 const MERGE_ONE_IN: u64 = 8;
 
@@ -40,12 +40,12 @@ pub struct History {
 impl History {
     /// Returns the contents after the first `count` commits, excluding the
     /// [`ExpiringKeyspace`](super::ExpiringKeyspace).
-    pub fn state_after(&self, count: usize) -> Map {
+    pub fn state_after(&self, count: usize) -> Contents {
         let mut map = MapView::new();
         let persistent =
-            self.commits[..count].iter().flatten().filter(|it| it.keyspace != EXPIRING);
+            self.commits[..count].iter().flatten().filter(|change| change.keyspace != EXPIRING_KEYSPACE);
         persistent.for_each(|change| change.apply(&mut map));
-        map.into_iter().map(|((at, key), value)| ((at, key.to_vec()), value.into_owned())).collect()
+        map.into_iter().map(|((keyspace, key), value)| ((keyspace, key.to_vec()), value.into_owned())).collect()
     }
 
     /// Checks that `actual` is the state after a prefix of at least `required` commits, and returns
@@ -54,49 +54,49 @@ impl History {
     /// # Errors
     /// Fails if a required commit is lost, a commit is partially applied, or `actual` contains data
     /// that was never written.
-    pub fn check_prefix(&self, found: &Map, required: usize) -> Result<usize, Failure> {
-        let survived = commits_in(found)?;
-        if survived < required {
-            return Err(format!("only {survived} commits survived, expected at least {required}"));
+    pub fn check_prefix(&self, actual: &Contents, required: usize) -> Result<usize, TestFailure> {
+        let surviving_count = commits_in(actual)?;
+        if surviving_count < required {
+            return Err(format!("only {surviving_count} commits survived, expected at least {required}"));
         }
-        if survived > self.commits.len() {
-            return Err(format!("found {survived} commits, more than were attempted"));
+        if surviving_count > self.commits.len() {
+            return Err(format!("found {surviving_count} commits, more than were attempted"));
         }
-        let expected = self.state_after(survived);
-        if *found != expected {
-            let show = |key: &(u8, Vec<u8>)| format!("{}:{}", key.0, key.1.escape_ascii());
-            let wrong = expected.iter().find(|(key, value)| found.get(*key) != Some(*value));
-            let extra = found.iter().find(|(key, _)| !expected.contains_key(*key));
+        let expected = self.state_after(surviving_count);
+        if *actual != expected {
+            let format_key = |key: &(u8, Vec<u8>)| format!("{}:{}", key.0, key.1.escape_ascii());
+            let wrong = expected.iter().find(|(key, value)| actual.get(*key) != Some(*value));
+            let extra = actual.iter().find(|(key, _)| !expected.contains_key(*key));
             return Err(format!(
-                "contents do not match the state after {survived} commits: first wrong or missing \
+                "contents do not match the state after {surviving_count} commits: first wrong or missing \
                  key {:?}, first extra key {:?}",
-                wrong.map(|(key, _)| show(key)),
-                extra.map(|(key, _)| show(key)),
+                wrong.map(|(key, _)| format_key(key)),
+                extra.map(|(key, _)| format_key(key)),
             ));
         }
-        Ok(survived)
+        Ok(surviving_count)
     }
 
     /// Truncates the history to the `surviving_count` commits that a recovery found. Recovery
     /// flushes them to tables, so they are now durable.
-    pub fn rebase(&mut self, survived: usize) {
+    pub fn rebase(&mut self, surviving_count: usize) {
         // Collapse the surviving state into the last commit, so that long histories replay quickly.
-        let state = self.state_after(survived);
-        self.commits.truncate(survived);
+        let state = self.state_after(surviving_count);
+        self.commits.truncate(surviving_count);
         self.commits.iter_mut().for_each(|commit| *commit = Commit::new());
         if let Some(last) = self.commits.last_mut() {
             last.extend(
                 state.into_iter().map(|((keyspace, key), value)| Change::put(keyspace, key, value)),
             );
         }
-        self.synced = survived;
-        self.acknowledged = survived;
+        self.synced = surviving_count;
+        self.acknowledged = surviving_count;
     }
 }
 
 /// Returns the number of commits that `state` contains, according to its counter key.
-fn commits_in(state: &Map) -> Result<usize, Failure> {
-    let Some(value) = state.get(&(0, COUNTER.to_vec())) else { return Ok(0) };
+fn commits_in(state: &Contents) -> Result<usize, TestFailure> {
+    let Some(value) = state.get(&(0, COMMIT_COUNTER_KEY.to_vec())) else { return Ok(0) };
     let text = String::from_utf8_lossy(value);
     let number: usize =
         text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;
@@ -111,18 +111,18 @@ pub fn random_commit(random: &mut Random, number: usize) -> Commit {
         commit.push(random_change(random, number));
     }
     for keyspace in 0..2 {
-        commit.push(Change::put(keyspace, COUNTER, number.to_string()));
+        commit.push(Change::put(keyspace, COMMIT_COUNTER_KEY, number.to_string()));
     }
     commit
 }
 
 fn random_change(random: &mut Random, number: usize) -> Change {
-    let name = |number: u64| format!("key{number:03}").into_bytes();
+    let key_name = |number: u64| format!("key{number:03}").into_bytes();
     let keyspace = random.below(2) as u8;
-    if random.one_in(RANGE_ONE_IN) {
-        return Change::draw_range(random, keyspace, KEYS, name, &[]);
+    if random.one_in(RANGE_DELETE_ONE_IN) {
+        return Change::random_range_delete(random, keyspace, KEY_COUNT, key_name, &[]);
     }
-    let key = name(random.below(KEYS));
+    let key = key_name(random.below(KEY_COUNT));
     if random.one_in(MERGE_ONE_IN) {
         return Change::merge(keyspace, key, format!("+{number}"));
     }
@@ -143,7 +143,7 @@ pub fn fill_batch<B: Batch>(mut batch: B, db: &Db, commit: &Commit) -> Result<B,
     let keyspaces = [db.default_keyspace().clone(), db.keyspace(KEYSPACE_NAMES[1])?];
     for change in commit {
         match change.keyspace {
-            EXPIRING => change.add_to(&mut batch, &db.keyspace(super::expiring::NAME)?)?,
+            EXPIRING_KEYSPACE => change.add_to(&mut batch, &db.keyspace(super::expiring::NAME)?)?,
             number => change.add_to(&mut batch, &keyspaces[usize::from(number)])?,
         }
     }
@@ -154,7 +154,7 @@ pub fn fill_batch<B: Batch>(mut batch: B, db: &Db, commit: &Commit) -> Result<B,
 ///
 /// # Errors
 /// Returns any storage engine error.
-pub fn contents(db: &Db) -> Result<Map, Error> {
+pub fn contents(db: &Db) -> Result<Contents, Error> {
     scan(db, &ReadOptions::default())
 }
 
@@ -162,7 +162,7 @@ pub fn contents(db: &Db) -> Result<Map, Error> {
 ///
 /// # Errors
 /// Returns any storage engine error.
-pub fn scan(db: &Db, options: &ReadOptions) -> Result<Map, Error> {
+pub fn scan(db: &Db, options: &ReadOptions) -> Result<Contents, Error> {
     scan_named(db, &KEYSPACE_NAMES, options)
 }
 
@@ -171,8 +171,8 @@ pub fn scan(db: &Db, options: &ReadOptions) -> Result<Map, Error> {
 ///
 /// # Errors
 /// Returns any storage engine error.
-pub fn scan_named(db: &Db, names: &[&str], options: &ReadOptions) -> Result<Map, Error> {
-    let mut map = Map::new();
+pub fn scan_named(db: &Db, names: &[&str], options: &ReadOptions) -> Result<Contents, Error> {
+    let mut map = Contents::new();
     for (number, name) in names.iter().enumerate() {
         let keyspace = match db.keyspace(name) {
             Err(Error::KeyspaceNotFound { .. }) => continue,

@@ -50,7 +50,7 @@ impl InjectionKind {
         }
     }
 
-    pub(super) fn fault(self) -> Fault {
+    pub(super) fn to_fault(self) -> Fault {
         match self {
             InjectionKind::Eio => Fault::Error(libc::EIO),
             InjectionKind::Enospc => Fault::Error(libc::ENOSPC),

@@ -5,13 +5,13 @@ use std::io::Write as _;
 use treering_lsm::limits::KEY_BYTES_MAX;
 
 /// The size of the hot set, from which 25% of all keys are drawn.
-const HOT_KEYS: u64 = 40;
+const HOT_KEY_COUNT: u64 = 40;
 
 /// A generator of random keys, ranges and values.
 #[derive(Clone, Debug)]
 pub struct KeyGenerator {
     /// The approximate number of distinct keys.
-    count: u64,
+    key_count: u64,
     /// The maximum length of most values.
     value_bytes: u64,
     /// The number of values generated. Each value starts with it, so values of 8 bytes or more are
@@ -22,23 +22,23 @@ pub struct KeyGenerator {
 impl KeyGenerator {
     /// Creates a generator for about `key_count` keys, with values that are mostly at most
     /// `value_bytes` long.
-    pub fn new(count: u64, value_bytes: u64) -> KeyGenerator {
-        KeyGenerator { count, value_bytes, serial: 0 }
+    pub fn new(key_count: u64, value_bytes: u64) -> KeyGenerator {
+        KeyGenerator { key_count, value_bytes, serial: 0 }
     }
 
     /// Replaces the contents of `key` with a random key.
-    pub fn draw(&self, random: &mut Random, key: &mut Vec<u8>) {
+    pub fn random_key(&self, random: &mut Random, key: &mut Vec<u8>) {
         key.clear();
         let number =
-            if random.one_in(4) { random.below(HOT_KEYS) } else { random.below(self.count) };
-        let draw = random.next_u64();
+            if random.one_in(4) { random.below(HOT_KEY_COUNT) } else { random.below(self.key_count) };
+        let bits = random.next_u64();
         match number % 8 {
-            _ if draw.is_multiple_of(8192) => longest_key(number % 4, key),
-            _ if draw % 512 == 1 => long_key(number % 64, key),
-            0..=2 => text(key, format_args!("user{number:08}")),
+            _ if bits.is_multiple_of(8192) => longest_key(number % 4, key),
+            _ if bits % 512 == 1 => long_key(number % 64, key),
+            0..=2 => write_text(key, format_args!("user{number:08}")),
             3 => key.extend_from_slice(&number.to_be_bytes()),
-            4 => text(key, format_args!("{number}")),
-            5 => text(
+            4 => write_text(key, format_args!("{number}")),
+            5 => write_text(
                 key,
                 format_args!("tenant/{:04}/a-rather-long-common-path/{number}", number % 7),
             ),
@@ -49,22 +49,22 @@ impl KeyGenerator {
 
     /// Replaces the contents of `prefix` with a random key minus its last 1 to 3 bytes. The result
     /// is occasionally empty.
-    pub fn prefix(&self, random: &mut Random, prefix: &mut Vec<u8>) {
-        self.draw(random, prefix);
-        let cut = 1 + random.below(3) as usize;
-        prefix.truncate(prefix.len().saturating_sub(cut));
+    pub fn random_prefix(&self, random: &mut Random, prefix: &mut Vec<u8>) {
+        self.random_key(random, prefix);
+        let removed_bytes = 1 + random.below(3) as usize;
+        prefix.truncate(prefix.len().saturating_sub(removed_bytes));
     }
 
     /// Returns a random range as an inclusive start and an exclusive end. An empty end is
     /// unbounded. Most ranges cover a few adjacent keys.
-    pub fn range(&self, random: &mut Random) -> (Vec<u8>, Vec<u8>) {
+    pub fn random_range(&self, random: &mut Random) -> (Vec<u8>, Vec<u8>) {
         let (mut start, mut end) = (Vec::new(), Vec::new());
-        self.draw(random, &mut start);
+        self.random_key(random, &mut start);
         match random.below(64) {
             0 => {}
             1 => std::mem::swap(&mut start, &mut end),
             2 | 3 => {
-                self.draw(random, &mut end);
+                self.random_key(random, &mut end);
                 if end < start {
                     std::mem::swap(&mut start, &mut end);
                 }
@@ -85,18 +85,18 @@ impl KeyGenerator {
     }
 
     /// Returns a random value. Values of 8 bytes or more are unique.
-    pub fn value(&mut self, random: &mut Random) -> Vec<u8> {
+    pub fn random_value(&mut self, random: &mut Random) -> Vec<u8> {
         self.serial += 1;
-        let draw = random.next_u64();
-        let length = match draw % 4096 {
+        let bits = random.next_u64();
+        let length = match bits % 4096 {
             0 => 1 + random.below(40_000),
             1..=60 => 0,
-            _ => 1 + (draw >> 32) % self.value_bytes,
+            _ => 1 + (bits >> 32) % self.value_bytes,
         };
         let mut value = self.serial.to_le_bytes().to_vec();
         // Make half of the bytes compressible.
         while (value.len() as u64) < length {
-            value.extend_from_slice(&draw.rotate_left(value.len() as u32).to_le_bytes());
+            value.extend_from_slice(&bits.rotate_left(value.len() as u32).to_le_bytes());
             value.extend_from_slice(b"ringring");
         }
         value.truncate(length as usize);
@@ -104,7 +104,7 @@ impl KeyGenerator {
     }
 }
 
-fn text(key: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
+fn write_text(key: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
     key.write_fmt(text).expect("writing to a Vec cannot fail");
 }
 

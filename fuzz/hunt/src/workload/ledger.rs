@@ -19,7 +19,7 @@
 
 use super::options::KEYSPACE_NAMES;
 use super::shared_words::SharedWords;
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,17 +65,17 @@ impl LedgerLayout {
             return None;
         }
         let mut value = format!("{key_id:?} {version} ").into_bytes();
-        let mix = (self.slot(key_id) as u64 + 1)
+        let hash = (self.slot(key_id) as u64 + 1)
             .wrapping_mul(0x9e37_79b9_7f4a_7c15)
             .wrapping_add(u64::from(version))
             .wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let long = if mix >> 58 == 0 { 16 } else { 1 };
-        let length = (mix >> 16) % (2 * self.value_bytes) * long;
-        let mut word = mix;
+        let length_factor = if hash >> 58 == 0 { 16 } else { 1 };
+        let length = (hash >> 16) % (2 * self.value_bytes) * length_factor;
+        let mut word = hash;
         for _ in 0..length / 8 {
             value.extend_from_slice(&word.to_le_bytes());
             // Repeat some of the words, so that the value is compressible.
-            word = if word & 2 == 0 { word.wrapping_mul(mix | 1) } else { word ^ 2 };
+            word = if word & 2 == 0 { word.wrapping_mul(hash | 1) } else { word ^ 2 };
         }
         Some(value)
     }
@@ -135,7 +135,7 @@ impl Ledger {
     }
 
     /// Returns the committed and pending versions of a key.
-    pub fn expected(&self, key_id: KeyId) -> KeyVersions {
+    pub fn versions(&self, key_id: KeyId) -> KeyVersions {
         let slot = self.words[self.layout.slot(key_id)].load(Ordering::Acquire);
         KeyVersions { committed: slot as u32, pending: (slot >> 32) as u32 }
     }
@@ -149,7 +149,7 @@ impl Ledger {
     /// issuing the operation.
     pub fn issue(&self, thread: usize, operation: &[(KeyId, u32)]) {
         for (key_id, version) in operation {
-            let committed = self.expected(*key_id).committed;
+            let committed = self.versions(*key_id).committed;
             self.store(*key_id, KeyVersions { committed, pending: *version });
         }
         self.phase(thread).store(ISSUED, Ordering::Release);
@@ -172,49 +172,49 @@ impl Ledger {
     ///
     /// # Errors
     /// Fails on lost, partially applied or spurious writes, and on any storage engine error.
-    pub fn verify(&self, db: &Db) -> Result<u64, Failure> {
-        let mut present = 0;
-        let mut outcomes = vec![Outcome::Unknown; self.layout.threads];
-        for (number, name) in KEYSPACE_NAMES.iter().enumerate() {
+    pub fn verify(&self, db: &Db) -> Result<u64, TestFailure> {
+        let mut key_count = 0;
+        let mut outcomes = vec![WriteOutcome::Unknown; self.layout.threads];
+        for (keyspace_number, name) in KEYSPACE_NAMES.iter().enumerate() {
             let keyspace = db.keyspace(name).map_err(|error| error.to_string())?;
-            present += self.verify_keyspace(&keyspace, number, &mut outcomes)?;
+            key_count += self.verify_keyspace(&keyspace, keyspace_number, &mut outcomes)?;
         }
         self.resolve_in_flight(&outcomes);
-        Ok(present)
+        Ok(key_count)
     }
 
     fn verify_keyspace(
         &self,
         keyspace: &Keyspace,
-        number: usize,
-        outcomes: &mut [Outcome],
-    ) -> Result<u64, Failure> {
+        keyspace_number: usize,
+        outcomes: &mut [WriteOutcome],
+    ) -> Result<u64, TestFailure> {
         let error =
-            |error: treering_lsm::Error| format!("scan of {}: {error}", KEYSPACE_NAMES[number]);
+            |error: treering_lsm::Error| format!("scan of {}: {error}", KEYSPACE_NAMES[keyspace_number]);
         let mut range = keyspace.range(.., &ReadOptions::default()).map_err(error)?;
         let mut entry = range.next().transpose().map_err(error)?;
-        let mut present = 0;
+        let mut key_count = 0;
         for (thread, combined) in outcomes.iter_mut().enumerate() {
             for key in 0..self.layout.keys {
-                let key_id = KeyId { thread, keyspace: number, key };
+                let key_id = KeyId { thread, keyspace: keyspace_number, key };
                 let bytes = LedgerLayout::key(key_id);
-                let mut found = None;
+                let mut actual = None;
                 if let Some((_, value)) = entry.take_if(|(key, _)| *key == bytes) {
-                    present += 1;
-                    found = Some(value);
+                    key_count += 1;
+                    actual = Some(value);
                     entry = range.next().transpose().map_err(error)?;
                 }
-                let outcome = self.classify(key_id, found.as_deref())?;
-                *combined = combined.and(outcome).ok_or_else(|| {
+                let outcome = self.classify(key_id, actual.as_deref())?;
+                *combined = combined.combine(outcome).ok_or_else(|| {
                     format!("the operation of thread {thread} was partially applied, at {key_id:?}")
                 })?;
             }
         }
         match entry {
-            None => Ok(present),
+            None => Ok(key_count),
             Some((key, _)) => Err(format!(
                 "{}: unexpected or out-of-order key {}",
-                KEYSPACE_NAMES[number],
+                KEYSPACE_NAMES[keyspace_number],
                 key.escape_ascii()
             )),
         }
@@ -222,31 +222,31 @@ impl Ledger {
 
     /// Determines from one key's value whether the in-flight operation was applied. Fails if the
     /// value matches no allowed version.
-    fn classify(&self, key_id: KeyId, found: Option<&[u8]>) -> Result<Outcome, Failure> {
-        let KeyVersions { committed, pending } = self.expected(key_id);
-        let has_version = |version| self.layout.value(key_id, version).as_deref() == found;
+    fn classify(&self, key_id: KeyId, actual: Option<&[u8]>) -> Result<WriteOutcome, TestFailure> {
+        let KeyVersions { committed, pending } = self.versions(key_id);
+        let has_version = |version| self.layout.value(key_id, version).as_deref() == actual;
         if committed == pending {
             return match has_version(committed) {
-                true => Ok(Outcome::Unknown),
-                false => Err(self.mismatch(key_id, found)),
+                true => Ok(WriteOutcome::Unknown),
+                false => Err(self.describe_mismatch(key_id, actual)),
             };
         }
-        let (old, new) = match self.phase(key_id.thread).load(Ordering::Acquire) {
+        let (matches_committed, matches_pending) = match self.phase(key_id.thread).load(Ordering::Acquire) {
             IDLE => (has_version(committed), false),
             ACKNOWLEDGED => (false, has_version(pending)),
             _ => (has_version(committed), has_version(pending)),
         };
-        match (old, new) {
-            (true, true) => Ok(Outcome::Unknown),
-            (true, false) => Ok(Outcome::NotApplied),
-            (false, true) => Ok(Outcome::Applied),
-            (false, false) => Err(self.mismatch(key_id, found)),
+        match (matches_committed, matches_pending) {
+            (true, true) => Ok(WriteOutcome::Unknown),
+            (true, false) => Ok(WriteOutcome::NotApplied),
+            (false, true) => Ok(WriteOutcome::Applied),
+            (false, false) => Err(self.describe_mismatch(key_id, actual)),
         }
     }
 
     /// Describes how a key's value differs from the ledger.
-    pub(super) fn mismatch(&self, key_id: KeyId, found: Option<&[u8]>) -> Failure {
-        let description = found.map_or("nothing".to_owned(), |value| {
+    pub(super) fn describe_mismatch(&self, key_id: KeyId, actual: Option<&[u8]>) -> TestFailure {
+        let description = actual.map_or("nothing".to_owned(), |value| {
             format!(
                 "{} bytes, {:?}",
                 value.len(),
@@ -256,7 +256,7 @@ impl Ledger {
         format!(
             "{} {key_id:?}: found {description}, but the ledger has {:?} in phase {}",
             KEYSPACE_NAMES[key_id.keyspace],
-            self.expected(key_id),
+            self.versions(key_id),
             self.phase(key_id.thread).load(Ordering::Acquire)
         )
     }
@@ -266,24 +266,24 @@ impl Ledger {
     ///
     /// # Errors
     /// Fails if the value matches no allowed version.
-    pub fn check(&self, key_id: KeyId, found: Option<&[u8]>) -> Result<(), Failure> {
-        self.classify(key_id, found).map(|_| ())
+    pub fn check(&self, key_id: KeyId, actual: Option<&[u8]>) -> Result<(), TestFailure> {
+        self.classify(key_id, actual).map(|_| ())
     }
 
-    fn resolve_in_flight(&self, outcomes: &[Outcome]) {
+    fn resolve_in_flight(&self, outcomes: &[WriteOutcome]) {
         for (thread, outcome) in outcomes.iter().enumerate() {
             // If the outcome is unknown, both versions read the same, so either choice is correct.
-            let present = match self.phase(thread).load(Ordering::Acquire) {
+            let is_applied = match self.phase(thread).load(Ordering::Acquire) {
                 IDLE => false,
                 ACKNOWLEDGED => true,
-                _ => *outcome == Outcome::Applied,
+                _ => *outcome == WriteOutcome::Applied,
             };
             for keyspace in 0..KEYSPACE_NAMES.len() {
                 for key in 0..self.layout.keys {
                     let key_id = KeyId { thread, keyspace, key };
-                    let KeyVersions { committed, pending } = self.expected(key_id);
+                    let KeyVersions { committed, pending } = self.versions(key_id);
                     if committed != pending {
-                        let version = if present { pending } else { committed };
+                        let version = if is_applied { pending } else { committed };
                         self.store(key_id, KeyVersions { committed: version, pending: version });
                     }
                 }
@@ -295,18 +295,18 @@ impl Ledger {
 
 /// Whether an in-flight operation was applied.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Outcome {
+enum WriteOutcome {
     Unknown,
     Applied,
     NotApplied,
 }
 
-impl Outcome {
+impl WriteOutcome {
     /// Combines the outcomes of two keys of one operation. Returns `None` if they conflict.
-    fn and(self, other: Outcome) -> Option<Outcome> {
+    fn combine(self, other: WriteOutcome) -> Option<WriteOutcome> {
         match (self, other) {
-            (Outcome::Unknown, outcome) | (outcome, Outcome::Unknown) => Some(outcome),
-            (one, two) => (one == two).then_some(one),
+            (WriteOutcome::Unknown, outcome) | (outcome, WriteOutcome::Unknown) => Some(outcome),
+            (first, second) => (first == second).then_some(first),
         }
     }
 }

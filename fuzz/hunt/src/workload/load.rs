@@ -3,15 +3,15 @@
 
 use super::ledger::{KeyId, Ledger, LedgerLayout};
 use super::options::KEYSPACE_NAMES;
-use crate::runner::{Failure, Random};
+use crate::runner::{TestFailure, Random};
 use treering_lsm::{Db, Durability, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 
 /// The maximum number of operations in a batch.
-const BATCH_MAX: u64 = 12;
+const BATCH_KEYS_MAX: u64 = 12;
 /// The maximum number of keys in a range delete.
 const RANGE_KEYS_MAX: u64 = 40;
 /// The number of keys that a scan covers.
-const SCAN_KEYS: usize = 50;
+const SCAN_KEY_COUNT: usize = 50;
 /// One in this many writes uses `Durability::Sync`.
 const SYNC_ONE_IN: u64 = 20;
 
@@ -21,7 +21,7 @@ pub enum StepError {
     /// The write returned an error. The next step retries the same operation.
     WriteFailed(Error),
     /// A read failed or returned wrong data.
-    TestFailure(Failure),
+    TestFailure(TestFailure),
 }
 
 impl StepError {
@@ -34,9 +34,9 @@ impl StepError {
 #[derive(Clone, Debug)]
 struct Operation {
     /// The distinct keys to write, with their new versions.
-    parts: Vec<(KeyId, u32)>,
+    key_versions: Vec<(KeyId, u32)>,
     /// True if the keys are consecutive in one keyspace and are removed by one range delete.
-    is_range: bool,
+    is_range_delete: bool,
     durability: Durability,
 }
 
@@ -82,8 +82,8 @@ impl<'a> LoadGenerator<'a> {
                 keyspace,
                 key,
             });
-            let parts = key_ids.map(|key_id| (key_id, self.put_version(key_id))).collect();
-            self.write(Operation { parts, is_range: false, durability: Durability::Buffered })?;
+            let key_versions = key_ids.map(|key_id| (key_id, self.next_put_version(key_id))).collect();
+            self.write(Operation { key_versions, is_range_delete: false, durability: Durability::Buffered })?;
         }
         Ok(())
     }
@@ -98,16 +98,16 @@ impl<'a> LoadGenerator<'a> {
         }
         match self.random.below(40) {
             0..=23 => {
-                let operation = self.draw(1);
+                let operation = self.random_write(1);
                 self.write(operation)
             }
             24 => {
-                let operation = self.draw_range();
+                let operation = self.random_range_delete();
                 self.write(operation)
             }
             25..=31 => {
-                let count = 2 + self.random.below(BATCH_MAX - 1);
-                let operation = self.draw(count);
+                let count = 2 + self.random.below(BATCH_KEYS_MAX - 1);
+                let operation = self.random_write(count);
                 self.write(operation)
             }
             _ => self.read(),
@@ -126,49 +126,49 @@ impl<'a> LoadGenerator<'a> {
         }
     }
 
-    fn draw(&mut self, count: u64) -> Operation {
-        let mut parts: Vec<(KeyId, u32)> = Vec::new();
+    fn random_write(&mut self, count: u64) -> Operation {
+        let mut key_versions: Vec<(KeyId, u32)> = Vec::new();
         for _ in 0..count {
-            let key_id = self.key_id();
-            if parts.iter().any(|(taken, _)| *taken == key_id) {
+            let key_id = self.random_key_id();
+            if key_versions.iter().any(|(existing, _)| *existing == key_id) {
                 continue;
             }
-            let put = self.put_version(key_id);
+            let put = self.next_put_version(key_id);
             let version = if self.random.one_in(5) { put + 1 } else { put };
-            parts.push((key_id, version));
+            key_versions.push((key_id, version));
         }
-        Operation { parts, is_range: false, durability: self.durability() }
+        Operation { key_versions, is_range_delete: false, durability: self.random_durability() }
     }
 
-    fn draw_range(&mut self) -> Operation {
-        let first = self.key_id();
+    fn random_range_delete(&mut self) -> Operation {
+        let first = self.random_key_id();
         let end = first.key + 1 + self.random.below(RANGE_KEYS_MAX) as usize;
         let key_ids =
             (first.key..end.min(self.ledger.layout().keys)).map(|key| KeyId { key, ..first });
-        let parts = key_ids.map(|key_id| (key_id, self.put_version(key_id) + 1)).collect();
-        Operation { parts, is_range: true, durability: self.durability() }
+        let key_versions = key_ids.map(|key_id| (key_id, self.next_put_version(key_id) + 1)).collect();
+        Operation { key_versions, is_range_delete: true, durability: self.random_durability() }
     }
 
-    fn durability(&mut self) -> Durability {
+    fn random_durability(&mut self) -> Durability {
         if self.random.one_in(SYNC_ONE_IN) { Durability::Sync } else { Durability::Buffered }
     }
 
-    fn key_id(&mut self) -> KeyId {
+    fn random_key_id(&mut self) -> KeyId {
         let keyspace = self.random.below(KEYSPACE_NAMES.len() as u64) as usize;
         let key = self.random.below(self.ledger.layout().keys as u64) as usize;
         KeyId { thread: self.thread, keyspace, key }
     }
 
     /// Returns the key's next put (odd) version. Adding 1 gives a delete version.
-    fn put_version(&self, key_id: KeyId) -> u32 {
-        (self.ledger.expected(key_id).committed + 1) | 1
+    fn next_put_version(&self, key_id: KeyId) -> u32 {
+        (self.ledger.versions(key_id).committed + 1) | 1
     }
 
     fn write(&mut self, operation: Operation) -> Result<(), StepError> {
-        self.ledger.issue(self.thread, &operation.parts);
+        self.ledger.issue(self.thread, &operation.key_versions);
         match self.issue(&operation) {
             Ok(()) => {
-                self.ledger.acknowledge(self.thread, &operation.parts);
+                self.ledger.acknowledge(self.thread, &operation.key_versions);
                 Ok(())
             }
             Err(error) => {
@@ -181,12 +181,12 @@ impl<'a> LoadGenerator<'a> {
     fn issue(&self, operation: &Operation) -> Result<(), Error> {
         let options = WriteOptions { durability: Some(operation.durability) };
         let layout = self.ledger.layout();
-        if let (true, [(first, _), .., (last, _)]) = (operation.is_range, &operation.parts[..]) {
+        if let (true, [(first, _), .., (last, _)]) = (operation.is_range_delete, &operation.key_versions[..]) {
             let (start, end) = (LedgerLayout::key(*first), LedgerLayout::key(*last));
             return self.keyspaces[first.keyspace]
                 .delete_range_with(&start[..]..=&end[..], &options);
         }
-        if let [(key_id, version)] = operation.parts[..] {
+        if let [(key_id, version)] = operation.key_versions[..] {
             let keyspace = &self.keyspaces[key_id.keyspace];
             return match layout.value(key_id, version) {
                 Some(value) => keyspace.put_with(&LedgerLayout::key(key_id), &value, &options),
@@ -194,7 +194,7 @@ impl<'a> LoadGenerator<'a> {
             };
         }
         let mut batch = WriteBatch::new();
-        for (key_id, version) in &operation.parts {
+        for (key_id, version) in &operation.key_versions {
             let keyspace = &self.keyspaces[key_id.keyspace];
             match layout.value(*key_id, *version) {
                 Some(value) => batch.put(keyspace, &LedgerLayout::key(*key_id), &value)?,
@@ -205,16 +205,16 @@ impl<'a> LoadGenerator<'a> {
     }
 
     fn get(&mut self) -> Result<(), StepError> {
-        let key_id = self.key_id();
-        let found = self.keyspaces[key_id.keyspace].get(&LedgerLayout::key(key_id));
-        let found = found.map_err(StepError::from_read)?;
-        self.ledger.check(key_id, found.as_deref()).map_err(StepError::TestFailure)
+        let key_id = self.random_key_id();
+        let actual = self.keyspaces[key_id.keyspace].get(&LedgerLayout::key(key_id));
+        let actual = actual.map_err(StepError::from_read)?;
+        self.ledger.check(key_id, actual.as_deref()).map_err(StepError::TestFailure)
     }
 
     /// Checks a short scan in a random direction.
     fn scan(&mut self) -> Result<(), StepError> {
-        let first = self.key_id();
-        let end = (first.key + SCAN_KEYS).min(self.ledger.layout().keys);
+        let first = self.random_key_id();
+        let end = (first.key + SCAN_KEY_COUNT).min(self.ledger.layout().keys);
         let [lower, upper] = [first.key, end].map(|key| LedgerLayout::key(KeyId { key, ..first }));
         let range =
             self.keyspaces[first.keyspace].range(&lower[..]..&upper[..], &ReadOptions::default());
@@ -230,10 +230,10 @@ impl<'a> LoadGenerator<'a> {
         for key in first.key..end {
             let key_id = KeyId { key, ..first };
             let bytes = LedgerLayout::key(key_id);
-            let found = entries.next_if(|(key, _)| *key == bytes);
-            let found = found.as_ref().map(|(_, value)| &value[..]);
+            let actual = entries.next_if(|(key, _)| *key == bytes);
+            let actual = actual.as_ref().map(|(_, value)| &value[..]);
             self.ledger
-                .check(key_id, found)
+                .check(key_id, actual)
                 .map_err(|failure| StepError::TestFailure(format!("scan: {failure}")))?;
         }
         match entries.next() {
@@ -246,21 +246,21 @@ impl<'a> LoadGenerator<'a> {
 
     /// Checks that a snapshot still returns a key's old value after the key is overwritten.
     fn snapshot(&mut self) -> Result<(), StepError> {
-        let key_id = self.key_id();
+        let key_id = self.random_key_id();
         if self.has_failed_write() {
             return self.get();
         }
         let options = ReadOptions { snapshot: Some(self.db.snapshot()), ..ReadOptions::default() };
-        let before = self.ledger.expected(key_id).committed;
-        let parts = vec![(key_id, self.put_version(key_id))];
-        self.write(Operation { parts, is_range: false, durability: Durability::Buffered })?;
-        let found = self.keyspaces[key_id.keyspace].get_with(&LedgerLayout::key(key_id), &options);
-        let found = found.map_err(StepError::from_read)?;
-        match self.ledger.layout().value(key_id, before).as_deref() == found.as_deref() {
+        let old_version = self.ledger.versions(key_id).committed;
+        let key_versions = vec![(key_id, self.next_put_version(key_id))];
+        self.write(Operation { key_versions, is_range_delete: false, durability: Durability::Buffered })?;
+        let actual = self.keyspaces[key_id.keyspace].get_with(&LedgerLayout::key(key_id), &options);
+        let actual = actual.map_err(StepError::from_read)?;
+        match self.ledger.layout().value(key_id, old_version).as_deref() == actual.as_deref() {
             true => Ok(()),
             false => Err(StepError::TestFailure(format!(
                 "snapshot: {}",
-                self.ledger.mismatch(key_id, found.as_deref())
+                self.ledger.describe_mismatch(key_id, actual.as_deref())
             ))),
         }
     }

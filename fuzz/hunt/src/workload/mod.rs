@@ -27,7 +27,7 @@ mod script_runner;
 mod shared_words;
 mod write_path;
 
-pub use catalog::{PreparedWorkload, VARIANTS, WORKLOADS, Workload, variant};
+pub use catalog::{PreparedWorkload, VARIANT_COUNT, WORKLOADS, Workload, workloads_of_variant};
 pub use change::{Batch, Change, ChangeKind, MapView, bounds, map_view};
 pub use child::{CHILD_ARGUMENT, Child, ChildExit, PLANTED_VARIABLE, init_child, set_program};
 pub use commit_tracker::{
@@ -39,21 +39,21 @@ pub use examine::{
 };
 pub use expiring::ExpiringKeyspace;
 pub use ext4_image::{Ext4Image, PowerCutMethod, external_temp_dir, in_private_mounts};
-pub use files::{Files, disk_of, files_of, first_changed};
+pub use files::{Files, create_disk, read_files, first_changed_file};
 pub use fixture::{Fixture, FixtureSpec, Shutdown};
 pub use history::{
-    COUNTER, Commit, History, Map, contents, fill_batch, random_commit, scan, scan_named,
+    COMMIT_COUNTER_KEY, Commit, History, Contents, contents, fill_batch, random_commit, scan, scan_named,
 };
 pub use injection::{Injection, InjectionKind};
 pub use keys::KeyGenerator;
 pub use ledger::{KeyId, KeyVersions, Ledger, LedgerLayout};
 pub use load::{LoadGenerator, StepError};
 pub use options::{
-    DIRECTORY, KEYSPACE_NAMES, draw_keyspace_options, keyspace_name, open, other_options,
+    DIRECTORY, KEYSPACE_NAMES, random_keyspace_options, keyspace_name, open, other_keyspace_options,
     tiny_options,
 };
 pub use orphans::check_directory;
-pub use probe::{FaultProbe, faults_fired};
+pub use probe::{FaultProbe, fault_count};
 pub use reopened::check_reopened;
 pub use scratch_dir::{ScratchDir, ingestible_changes};
 pub use script::{SCRIPT_KEYSPACES, ScriptBuilder, Step};

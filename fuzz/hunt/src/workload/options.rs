@@ -34,7 +34,7 @@ pub fn tiny_options() -> Options {
 }
 
 /// Returns the options of the second keyspace, which differ in compression, filter and block size.
-pub fn other_options() -> KeyspaceOptions {
+pub fn other_keyspace_options() -> KeyspaceOptions {
     let mut keyspace = tiny_options().default_keyspace;
     keyspace.compression = [Compression::Zstd; 7];
     keyspace.filter = FilterPolicy::Standard { bits: 10 };
@@ -43,7 +43,7 @@ pub fn other_options() -> KeyspaceOptions {
 }
 
 /// Returns random keyspace options, with tiny size limits and the `Append` merge operator.
-pub fn draw_keyspace_options(random: &mut Random) -> KeyspaceOptions {
+pub fn random_keyspace_options(random: &mut Random) -> KeyspaceOptions {
     let mut options = KeyspaceOptions::default();
     options.block_bytes = *random.pick(&[1 << 10, 1 << 10, 4 << 10]);
     options.table_bytes = *random.pick(&[16 << 10, 16 << 10, 64 << 10]);

@@ -3,7 +3,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "inspects the directory independently of the engine")]
 
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -18,13 +18,13 @@ const SEGMENTS_MAX: usize = 8;
 ///
 /// # Errors
 /// Fails if a file is unexpected or missing.
-pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, Failure> {
-    let failed = |error: std::io::Error| format!("{}: {error}", directory.display());
+pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailure> {
+    let to_failure = |error: std::io::Error| format!("{}: {error}", directory.display());
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let (mut bytes, mut table_bytes) = (0, 0);
-    for entry in fs::read_dir(directory).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        let size = entry.metadata().map_err(failed)?.len();
+    for entry in fs::read_dir(directory).map_err(to_failure)? {
+        let entry = entry.map_err(to_failure)?;
+        let size = entry.metadata().map_err(to_failure)?.len();
         bytes += size;
         let name = entry.file_name().to_string_lossy().into_owned();
         let kind = match parse(&name) {
@@ -48,11 +48,11 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, Failure> 
     }
     let count = |kind: &str| counts.get(kind).copied().unwrap_or(0);
     let levels = || stats.keyspaces.iter().flat_map(|keyspace| &keyspace.levels);
-    let tables: u64 = levels().map(|level| level.files).sum();
+    let listed_tables: u64 = levels().map(|level| level.files).sum();
     let listed_bytes: u64 = levels().map(|level| level.bytes).sum();
-    if count("table") as u64 != tables || table_bytes != listed_bytes {
+    if count("table") as u64 != listed_tables || table_bytes != listed_bytes {
         return Err(format!(
-            "the manifest lists {tables} tables with {listed_bytes} bytes, but the directory has \
+            "the manifest lists {listed_tables} tables with {listed_bytes} bytes, but the directory has \
              {} with {table_bytes} bytes",
             count("table")
         ));

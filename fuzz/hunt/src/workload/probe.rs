@@ -6,7 +6,7 @@
 
 use super::consequence::{Consequence, InjectedError, TargetFile, consequence};
 use super::injection::{Injection, InjectionKind};
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use treering_lsm::file::name::{self, FileKind};
@@ -18,10 +18,10 @@ struct CallLog {
     injected_errors: Vec<InjectedError>,
     /// Files with a failed sync, or a failed WAL or manifest write, since the database was last
     /// opened.
-    failed: Vec<FileKind>,
+    failed_files: Vec<FileKind>,
     /// The first forbidden access to one of those files.
-    violation: Option<Failure>,
-    worst: Option<Consequence>,
+    violation: Option<TestFailure>,
+    worst_consequence: Option<Consequence>,
     has_panicked: bool,
 }
 
@@ -49,21 +49,21 @@ impl FaultProbe {
             log.observe(call, target);
             let Some(injection) = injection else { return false };
             let index = index as u64;
-            let due =
+            let is_due =
                 if injection.once { index == injection.index } else { index >= injection.index };
-            let injected = due && injection.kind.applies_to(call);
+            let injected = is_due && injection.kind.applies_to(call);
             if injected {
                 log.record_injection(call, target, injection.kind);
             }
             injected
         };
-        let fault = injection.map_or(Fault::Error(libc::EIO), |injection| injection.kind.fault());
+        let fault = injection.map_or(Fault::Error(libc::EIO), |injection| injection.kind.to_fault());
         disk.fail_matching(matcher, fault, false);
         probe
     }
 
     /// Returns the number of disk calls so far.
-    pub fn calls(&self) -> usize {
+    pub fn call_count(&self) -> usize {
         lock(&self.log).calls.len()
     }
 
@@ -74,8 +74,8 @@ impl FaultProbe {
 
     /// Returns the injected errors, starting at index `start`. Faults that do not fail the call are
     /// not included.
-    pub fn injected_errors(&self, from: usize) -> Vec<InjectedError> {
-        lock(&self.log).injected_errors[from..].to_vec()
+    pub fn injected_errors(&self, start: usize) -> Vec<InjectedError> {
+        lock(&self.log).injected_errors[start..].to_vec()
     }
 
     /// Returns the number of injected errors.
@@ -86,25 +86,25 @@ impl FaultProbe {
     /// Returns the most severe consequence of the errors injected since the database was last
     /// opened.
     pub fn consequence(&self) -> Consequence {
-        lock(&self.log).worst.unwrap_or(Consequence::None)
+        lock(&self.log).worst_consequence.unwrap_or(Consequence::None)
     }
 
     /// Checks that the engine did not keep using a file after a failed write or sync.
     ///
     /// # Errors
     /// Returns the first such access.
-    pub fn check(&self) -> Result<(), Failure> {
+    pub fn check(&self) -> Result<(), TestFailure> {
         lock(&self.log).violation.clone().map_or(Ok(()), Err)
     }
 }
 
 /// The error with which a disk that lacks shared mappings fails them. No [`InjectionKind`] uses it.
-pub(super) const NO_MAPS: i32 = libc::EOPNOTSUPP;
+pub(super) const MAP_UNSUPPORTED_ERRNO: i32 = libc::EOPNOTSUPP;
 
 /// Returns the number of faults that have fired, excluding the mapping failures that a workload
 /// configures itself.
-pub fn faults_fired(disk: &SimDisk) -> u64 {
-    disk.fired() - disk.fired_by().of_kind(FaultKind::Error(NO_MAPS))
+pub fn fault_count(disk: &SimDisk) -> u64 {
+    disk.fault_count() - disk.fault_counts().of_kind(FaultKind::Error(MAP_UNSUPPORTED_ERRNO))
 }
 
 fn lock(log: &Mutex<CallLog>) -> MutexGuard<'_, CallLog> {
@@ -115,10 +115,10 @@ impl CallLog {
     fn observe(&mut self, call: Call, target: TargetFile) {
         self.calls.push((call, target));
         if call == Call::Lock {
-            self.failed.clear();
-            self.worst = None;
+            self.failed_files.clear();
+            self.worst_consequence = None;
         }
-        let Some(file) = target.filter(|file| self.failed.contains(file)) else { return };
+        let Some(file) = target.filter(|file| self.failed_files.contains(file)) else { return };
         let is_wal_or_manifest = matches!(file, FileKind::Wal(_) | FileKind::Manifest(_));
         let is_forbidden = match call {
             Call::Sync | Call::WriteDurable => true,
@@ -135,16 +135,16 @@ impl CallLog {
             return;
         }
         let index = self.calls.len() - 1;
-        let previous = index.checked_sub(1).map(|before| self.calls[before]);
+        let previous = index.checked_sub(1).map(|previous_index| self.calls[previous_index]);
         let injected = InjectedError { call, file: target, index, previous };
         let consequence = consequence(injected, kind);
-        self.worst = self.worst.max(Some(consequence));
+        self.worst_consequence = self.worst_consequence.max(Some(consequence));
         self.injected_errors.push(injected);
         let is_table_sync = matches!(target, Some(FileKind::Table(_))) && call == Call::Sync;
         if let Some(file) =
             target.filter(|_| consequence == Consequence::MustPoison || is_table_sync)
         {
-            self.failed.push(file);
+            self.failed_files.push(file);
         }
     }
 }

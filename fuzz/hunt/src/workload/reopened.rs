@@ -1,10 +1,10 @@
 //! Checks recovery by reopening a crashed disk image without injected faults.
 
 use super::commit_tracker::{CommitTracker, CrashKind};
-use super::history::{Map, scan_named};
+use super::history::{Contents, scan_named};
 use super::options::open;
 use super::script::SCRIPT_KEYSPACES;
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Options, ReadOptions, WriteOptions};
 
@@ -21,10 +21,10 @@ pub fn check_reopened(
     tracker: &CommitTracker,
     crash: CrashKind,
     recover_twice: bool,
-) -> Result<(), Failure> {
+) -> Result<(), TestFailure> {
     let db = open(image, options).map_err(|error| format!("open: {error}"))?;
-    let found = scan_all(&db)?;
-    tracker.check(&found, crash)?;
+    let first_contents = scan_all(&db)?;
+    tracker.check(&first_contents, crash)?;
     tracker.check_keyspaces(&db.keyspace_names())?;
     if !recover_twice {
         return Ok(());
@@ -35,9 +35,9 @@ pub fn check_reopened(
     let image = image.after_power_cut(1, LossModel::DropAll);
     drop(db);
     let db = open(&image, options).map_err(|error| format!("second open: {error}"))?;
-    let mut again = scan_all(&db)?;
-    let kept = again.remove(&(0, b"~after".to_vec()));
-    if kept.is_none() || again != found {
+    let mut second_contents = scan_all(&db)?;
+    let synced_value = second_contents.remove(&(0, b"~after".to_vec()));
+    if synced_value.is_none() || second_contents != first_contents {
         return Err(
             "the second recovery changed the recovered contents or lost a synced write".to_owned()
         );
@@ -45,7 +45,7 @@ pub fn check_reopened(
     Ok(())
 }
 
-fn scan_all(db: &Db) -> Result<Map, Failure> {
+fn scan_all(db: &Db) -> Result<Contents, TestFailure> {
     scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions::default())
         .map_err(|error| format!("scan: {error}"))
 }

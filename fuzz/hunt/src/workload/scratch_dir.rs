@@ -24,9 +24,9 @@ pub fn ingestible_changes(changes: impl IntoIterator<Item = Change>) -> Vec<Chan
     let is_ingestible =
         |change: &Change| matches!(change.kind, ChangeKind::Put(_) | ChangeKind::Delete);
     let changes = changes.into_iter().filter(is_ingestible);
-    let last: BTreeMap<Vec<u8>, Change> =
+    let last_by_key: BTreeMap<Vec<u8>, Change> =
         changes.map(|change| (change.key.clone(), change)).collect();
-    last.into_values().collect()
+    last_by_key.into_values().collect()
 }
 
 impl ScratchDir {
@@ -36,7 +36,7 @@ impl ScratchDir {
     }
 
     /// Uses a fixed directory on a simulated disk.
-    pub fn on(disk: &SimDisk) -> ScratchDir {
+    pub fn on_sim_disk(disk: &SimDisk) -> ScratchDir {
         ScratchDir::new(Arc::new(disk.clone()), "/aside")
     }
 
@@ -49,16 +49,16 @@ impl ScratchDir {
         &self,
         keyspace: &Keyspace,
         changes: &[Change],
-        files: usize,
+        files_max: usize,
         keyspace_options: &KeyspaceOptions,
         ingest_options: &IngestOptions,
     ) -> Result<(), Error> {
         self.clear()?;
         let mut paths = Vec::new();
-        for piece in changes.chunks(changes.len().div_ceil(files).max(1)) {
+        for chunk in changes.chunks(changes.len().div_ceil(files_max).max(1)) {
             let path = self.directory.join(format!("{}.sst", paths.len()));
             let mut writer = SstFileWriter::create_on(&self.disk, &path, keyspace_options)?;
-            for change in piece {
+            for change in chunk {
                 match &change.kind {
                     ChangeKind::Put(value) => writer.put(&change.key, value)?,
                     _ => writer.delete(&change.key)?,
@@ -112,12 +112,12 @@ impl ScratchDir {
 
     /// Creates the directory if necessary, and deletes all files in it.
     fn clear(&self) -> Result<(), Error> {
-        let failed = |error| Error::io("clear", &self.directory, error);
-        self.disk.create_directory(&self.directory).map_err(failed)?;
-        let names = self.disk.list(&self.directory).map_err(failed)?;
+        let to_error = |error| Error::io("clear", &self.directory, error);
+        self.disk.create_directory(&self.directory).map_err(to_error)?;
+        let names = self.disk.list(&self.directory).map_err(to_error)?;
         names
             .iter()
             .try_for_each(|name| self.disk.remove(&self.directory.join(name)))
-            .map_err(failed)
+            .map_err(to_error)
     }
 }

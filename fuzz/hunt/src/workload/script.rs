@@ -68,7 +68,7 @@ pub enum Step {
 }
 
 /// One in this many operations is a range delete.
-const RANGE_ONE_IN: u64 = 16;
+const RANGE_DELETE_ONE_IN: u64 = 16;
 
 /// Builds scripts with random keys and values.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ pub struct ScriptBuilder {
     /// The source of all random choices.
     pub random: Random,
     /// The number of keyspaces that steps use.
-    pub keyspaces: u8,
+    pub keyspace_count: u8,
     /// The number of distinct keys.
     pub key_count: u64,
     /// The prefix of every generated key.
@@ -93,18 +93,18 @@ impl ScriptBuilder {
 
     /// Starts an empty script whose first marker key has this number.
     pub fn starting_at(random: Random, number: usize) -> ScriptBuilder {
-        let (keyspaces, key_count) = (2, 200);
-        ScriptBuilder { random, keyspaces, key_count, key_prefix: vec![], number, steps: vec![] }
+        let (keyspace_count, key_count) = (2, 200);
+        ScriptBuilder { random, keyspace_count, key_count, key_prefix: vec![], number, steps: vec![] }
     }
 
     /// Returns the number of the next marker key.
-    pub fn next_number(&self) -> usize {
+    pub fn next_marker_number(&self) -> usize {
         self.number
     }
 
     /// Removes and returns the steps built so far. Later steps form a new script, and marker
     /// numbers keep increasing.
-    pub fn take(&mut self) -> Vec<Step> {
+    pub fn take_steps(&mut self) -> Vec<Step> {
         std::mem::take(&mut self.steps)
     }
 
@@ -114,39 +114,39 @@ impl ScriptBuilder {
     }
 
     /// Returns a random key.
-    pub fn key(&mut self) -> Vec<u8> {
+    pub fn random_key(&mut self) -> Vec<u8> {
         let number = self.random.below(self.key_count);
         key_name(&self.key_prefix, number)
     }
 
-    fn keys(&mut self, count: u64) -> Vec<Vec<u8>> {
-        (0..count).map(|_| self.key()).collect()
+    fn random_keys(&mut self, count: u64) -> Vec<Vec<u8>> {
+        (0..count).map(|_| self.random_key()).collect()
     }
 
     /// Appends a commit of `count` random operations and a marker key. One in `delete_one_in` point
     /// operations is a delete. Each value is padded by fewer than `value_bytes` bytes.
-    pub fn write(&mut self, durability: Durability, count: u64, deletes: u64, value_bytes: u64) {
+    pub fn write(&mut self, durability: Durability, count: u64, delete_one_in: u64, value_bytes: u64) {
         let number = self.number;
         self.number += 1;
         let mut commit: Commit =
-            (0..count).map(|_| self.change(number, deletes, value_bytes)).collect();
+            (0..count).map(|_| self.random_change(number, delete_one_in, value_bytes)).collect();
         commit.push(Change::put(0, marker_key(number), number.to_string()));
         self.add(Step::Write { number, commit: Arc::new(commit), durability });
     }
 
-    fn change(&mut self, number: usize, deletes: u64, value_bytes: u64) -> Change {
-        let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
-        if self.random.one_in(RANGE_ONE_IN) {
+    fn random_change(&mut self, number: usize, delete_one_in: u64, value_bytes: u64) -> Change {
+        let keyspace = self.random.below(u64::from(self.keyspace_count)) as u8;
+        if self.random.one_in(RANGE_DELETE_ONE_IN) {
             // Range deletes must not reach the marker keys, which sort last in the default
             // keyspace.
-            let last = if keyspace == 0 { MARKER_PREFIX } else { &[] };
+            let end_limit = if keyspace == 0 { MARKER_PREFIX } else { &[] };
             let (prefix, count) = (&self.key_prefix, self.key_count);
             let name = |number| key_name(prefix, number);
-            return Change::draw_range(&mut self.random, keyspace, count, name, last);
+            return Change::random_range_delete(&mut self.random, keyspace, count, name, end_limit);
         }
-        let key = self.key();
+        let key = self.random_key();
         let length = self.random.below(value_bytes);
-        if self.random.one_in(deletes) {
+        if self.random.one_in(delete_one_in) {
             return Change::delete(keyspace, key);
         }
         let mut value = format!("{number}:").into_bytes();
@@ -155,32 +155,32 @@ impl ScriptBuilder {
     }
 
     /// Appends a commit of 1 to 4 small operations. One in `sync_one_in` such commits is synced.
-    pub fn write_small(&mut self, sync: u64) {
+    pub fn write_small(&mut self, sync_one_in: u64) {
         let durability =
-            if self.random.one_in(sync) { Durability::Sync } else { Durability::Buffered };
+            if self.random.one_in(sync_one_in) { Durability::Sync } else { Durability::Buffered };
         let count = 1 + self.random.below(4);
         self.write(durability, count, 5, 200);
     }
 
     /// Appends `count` point reads.
     pub fn get(&mut self, count: u64) {
-        let keyspaces = u64::from(self.keyspaces);
-        let keys = (0..count).map(|_| (self.random.below(keyspaces) as u8, self.key())).collect();
+        let keyspace_count = u64::from(self.keyspace_count);
+        let keys = (0..count).map(|_| (self.random.below(keyspace_count) as u8, self.random_key())).collect();
         self.add(Step::Get(keys));
     }
 
     /// Appends a `multi_get` of `count` keys.
     pub fn multi_get(&mut self, count: u64) {
-        let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
-        let keys = self.keys(count);
+        let keyspace = self.random.below(u64::from(self.keyspace_count)) as u8;
+        let keys = self.random_keys(count);
         self.add(Step::MultiGet(keyspace, keys));
     }
 
     /// Appends a scan in a random direction: of a whole keyspace if `whole`, otherwise of a random
     /// range.
     pub fn scan(&mut self, whole: bool) {
-        let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
-        let mut bounds = self.keys(2);
+        let keyspace = self.random.below(u64::from(self.keyspace_count)) as u8;
+        let mut bounds = self.random_keys(2);
         bounds.sort();
         let upper = bounds.pop().filter(|_| !whole);
         let lower = bounds.pop().filter(|_| !whole);
@@ -190,8 +190,8 @@ impl ScriptBuilder {
 
     /// Appends `count` seeks.
     pub fn seek(&mut self, count: u64) {
-        let keyspace = self.random.below(u64::from(self.keyspaces)) as u8;
-        let keys = self.keys(count);
+        let keyspace = self.random.below(u64::from(self.keyspace_count)) as u8;
+        let keys = self.random_keys(count);
         self.add(Step::Seek(keyspace, keys));
     }
 }

@@ -12,14 +12,14 @@
 use super::change::Change;
 use super::commit_tracker::{AllowedValues, CommitOutcome, CommitTracker, CrashKind, marker_key};
 use super::consequence::{Consequence, TargetFile, tolerated_reason};
-use super::files::{Files, files_of};
-use super::history::{Commit, Map, scan_named};
+use super::files::{Files, read_files};
+use super::history::{Commit, Contents, scan_named};
 use super::injection::{Injection, InjectionKind};
-use super::options::{open, other_options};
-use super::probe::{FaultProbe, faults_fired};
+use super::options::{open, other_keyspace_options};
+use super::probe::{FaultProbe, fault_count};
 use super::range::check_range;
 use super::script::{SCRIPT_KEYSPACES, Step};
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Bound;
@@ -32,12 +32,12 @@ use treering_lsm::{
 };
 
 /// The number of consecutive attempts to open the database.
-const OPEN_TRIES: usize = 2;
+const OPEN_ATTEMPTS: usize = 2;
 /// The number of attempts within which writes must resume once faults stop. One unit of background
 /// work runs after each attempt.
-const RESUME_TRIES: usize = 20;
+const RESUME_ATTEMPTS: usize = 20;
 /// The number of cursor moves after a seek.
-const MOVES: usize = 3;
+const MOVES_AFTER_SEEK: usize = 3;
 
 /// Executes script steps and checks their results.
 #[derive(Debug)]
@@ -49,9 +49,9 @@ pub struct ScriptRunner<'a> {
     /// The model of the database's expected contents.
     pub tracker: CommitTracker,
     /// The number of database calls that returned an error.
-    pub reported: u64,
+    pub reported_errors: u64,
     /// The number of injected errors that the engine was allowed to hide, by reason.
-    pub tolerated: BTreeMap<&'static str, u64>,
+    pub tolerated_errors: BTreeMap<&'static str, u64>,
     probe: &'a FaultProbe,
     kind: Option<InjectionKind>,
     flips_every_read: bool,
@@ -73,8 +73,8 @@ impl<'a> ScriptRunner<'a> {
             disk,
             db: None,
             tracker,
-            reported: 0,
-            tolerated: BTreeMap::new(),
+            reported_errors: 0,
+            tolerated_errors: BTreeMap::new(),
             probe,
             kind: injection.map(|injection| injection.kind),
             flips_every_read: injection.is_some_and(|injection| {
@@ -90,7 +90,7 @@ impl<'a> ScriptRunner<'a> {
     ///
     /// # Errors
     /// Fails if an invariant is violated.
-    pub fn run(&mut self, steps: &[Step]) -> Result<(), Failure> {
+    pub fn run(&mut self, steps: &[Step]) -> Result<(), TestFailure> {
         self.run_limited(steps, usize::MAX)
     }
 
@@ -98,13 +98,13 @@ impl<'a> ScriptRunner<'a> {
     ///
     /// # Errors
     /// Fails if an invariant is violated.
-    pub fn run_limited(&mut self, steps: &[Step], count: usize) -> Result<(), Failure> {
+    pub fn run_limited(&mut self, steps: &[Step], count: usize) -> Result<(), TestFailure> {
         self.open()?;
         let mut remaining = count;
         for (number, step) in steps.iter().enumerate() {
-            if faults_fired(self.disk) > 0 {
+            if fault_count(self.disk) > 0 {
                 match remaining.checked_sub(1) {
-                    Some(fewer) => remaining = fewer,
+                    Some(decremented) => remaining = decremented,
                     None => break,
                 }
             }
@@ -124,7 +124,7 @@ impl<'a> ScriptRunner<'a> {
         &mut self,
         injected_before: usize,
         result: Result<T, Error>,
-    ) -> Result<Option<T>, Failure> {
+    ) -> Result<Option<T>, TestFailure> {
         let injected = self.probe.injected_errors(injected_before);
         match result {
             Ok(value) => {
@@ -133,26 +133,26 @@ impl<'a> ScriptRunner<'a> {
                     // With no open database, the call was an open or a close. Only an open deletes
                     // the ballast file (space reserved for a full disk).
                     let trace = if self.db.is_none() { self.probe.trace() } else { Vec::new() };
-                    let opening = trace.get(injected_error.index..).unwrap_or_default();
+                    let open_calls = trace.get(injected_error.index..).unwrap_or_default();
                     let reason =
-                        tolerated_reason(injected_error, kind, opening).ok_or_else(|| {
+                        tolerated_reason(injected_error, kind, open_calls).ok_or_else(|| {
                             format!("{injected_error:?} was not reported to the caller")
                         })?;
-                    *self.tolerated.entry(reason).or_default() += 1;
+                    *self.tolerated_errors.entry(reason).or_default() += 1;
                 }
                 Ok(Some(value))
             }
             Err(_) if self.disk.power_is_cut() => Ok(None),
             Err(error) => {
                 self.check_error(&error)?;
-                self.reported += 1;
+                self.reported_errors += 1;
                 Ok(None)
             }
         }
     }
 
     /// Checks that a fault has fired, and that `error` matches its kind.
-    fn check_error(&self, error: &Error) -> Result<(), Failure> {
+    fn check_error(&self, error: &Error) -> Result<(), TestFailure> {
         let root = match error {
             Error::Poisoned { cause } => cause,
             error => error,
@@ -171,31 +171,31 @@ impl<'a> ScriptRunner<'a> {
             (Some(InjectionKind::Eagain), Error::Locked { .. }) => true,
             _ => false,
         };
-        if is_expected && faults_fired(self.disk) > 0 {
+        if is_expected && fault_count(self.disk) > 0 {
             return Ok(());
         }
         Err(format!(
             "injected {:?} {} times, which does not explain the error {error:?}",
             self.kind,
-            faults_fired(self.disk)
+            fault_count(self.disk)
         ))
     }
 
     fn call<T>(
         &mut self,
         body: impl FnOnce(&Db) -> Result<T, Error>,
-    ) -> Result<Option<T>, Failure> {
+    ) -> Result<Option<T>, TestFailure> {
         let Some(db) = &self.db else { return Ok(None) };
-        let before = self.probe.injected_count();
+        let injected_before = self.probe.injected_count();
         let result = body(db);
-        self.check_result(before, result)
+        self.check_result(injected_before, result)
     }
 
     /// Runs one step.
     ///
     /// # Errors
     /// Fails if an invariant is violated.
-    pub fn run_step(&mut self, step: &Step) -> Result<(), Failure> {
+    pub fn run_step(&mut self, step: &Step) -> Result<(), TestFailure> {
         match step {
             Step::Reopen => {
                 self.close()?;
@@ -207,8 +207,8 @@ impl<'a> ScriptRunner<'a> {
         }
         match step {
             Step::Write { number, commit, durability } => self.write(*number, commit, *durability),
-            Step::Flush => self.durably(Db::flush),
-            Step::Compact => self.durably(Db::compact),
+            Step::Flush => self.call_and_mark_durable(Db::flush),
+            Step::Compact => self.call_and_mark_durable(Db::compact),
             Step::Background(count) => {
                 (0..*count).try_for_each(|_| self.call(Db::step).map(|_| ()))
             }
@@ -235,7 +235,7 @@ impl<'a> ScriptRunner<'a> {
             }
             Step::CreateKeyspace(number) => {
                 let name = SCRIPT_KEYSPACES[usize::from(*number)];
-                let created = self.call(|db| db.create_keyspace(name, other_options()))?;
+                let created = self.call(|db| db.create_keyspace(name, other_keyspace_options()))?;
                 if created.is_some() {
                     self.check_acknowledged()?;
                 }
@@ -252,7 +252,7 @@ impl<'a> ScriptRunner<'a> {
         number: usize,
         commit: &Arc<Commit>,
         durability: Durability,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TestFailure> {
         let Some(db) = &self.db else { return Ok(()) };
         let mut batch = WriteBatch::new();
         for change in commit.iter() {
@@ -277,7 +277,7 @@ impl<'a> ScriptRunner<'a> {
 
     /// Called after a write is acknowledged. Fails if the database should be poisoned, that is,
     /// should reject all writes until it is reopened.
-    fn check_acknowledged(&self) -> Result<(), Failure> {
+    fn check_acknowledged(&self) -> Result<(), TestFailure> {
         match self.probe.consequence() {
             Consequence::MustPoison => {
                 Err("a write was acknowledged after a WAL or manifest write or sync failed"
@@ -288,20 +288,20 @@ impl<'a> ScriptRunner<'a> {
     }
 
     /// Runs a call whose success makes all acknowledged commits durable.
-    fn durably(&mut self, body: impl FnOnce(&Db) -> Result<(), Error>) -> Result<(), Failure> {
+    fn call_and_mark_durable(&mut self, body: impl FnOnce(&Db) -> Result<(), Error>) -> Result<(), TestFailure> {
         if self.call(body)?.is_some() {
             self.tracker.record_durable();
         }
         Ok(())
     }
 
-    fn get(&mut self, keyspace: u8, key: &[u8]) -> Result<(), Failure> {
-        let found = self.call(|db| match keyspace_of(db, keyspace) {
+    fn get(&mut self, keyspace: u8, key: &[u8]) -> Result<(), TestFailure> {
+        let actual = self.call(|db| match keyspace_of(db, keyspace) {
             Some(keyspace) => keyspace.get(key),
             None => Ok(None),
         })?;
-        match found {
-            Some(found) => self.check_value(keyspace, key, found),
+        match actual {
+            Some(actual) => self.check_value(keyspace, key, actual),
             None => Ok(()),
         }
     }
@@ -310,12 +310,12 @@ impl<'a> ScriptRunner<'a> {
         &self,
         keyspace: u8,
         key: &[u8],
-        found: Option<PinnedSlice>,
-    ) -> Result<(), Failure> {
-        let choices = self.tracker.allowed_values().get(&(keyspace, key.to_vec()));
-        let is_allowed = match choices {
-            Some(choices) => choices.iter().any(|choice| choice.as_deref() == found.as_deref()),
-            None => found.is_none(),
+        actual: Option<PinnedSlice>,
+    ) -> Result<(), TestFailure> {
+        let candidates = self.tracker.allowed_values().get(&(keyspace, key.to_vec()));
+        let is_allowed = match candidates {
+            Some(candidates) => candidates.iter().any(|candidate| candidate.as_deref() == actual.as_deref()),
+            None => actual.is_none(),
         };
         if is_allowed {
             Ok(())
@@ -324,19 +324,19 @@ impl<'a> ScriptRunner<'a> {
         }
     }
 
-    fn multi_get(&mut self, keyspace: u8, keys: &[Vec<u8>]) -> Result<(), Failure> {
+    fn multi_get(&mut self, keyspace: u8, keys: &[Vec<u8>]) -> Result<(), TestFailure> {
         let Some(keyspace_handle) = self.db.as_ref().and_then(|db| keyspace_of(db, keyspace))
         else {
             return Ok(());
         };
         let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-        let before = self.probe.injected_count();
+        let injected_before = self.probe.injected_count();
         let results = keyspace_handle.multi_get(&keys, &ReadOptions::default());
         let first_error = results.iter().find_map(|result| result.as_ref().err().cloned());
-        self.check_result(before, first_error.map_or(Ok(()), Err))?;
+        self.check_result(injected_before, first_error.map_or(Ok(()), Err))?;
         for (key, result) in keys.iter().zip(results) {
             match result {
-                Ok(found) => self.check_value(keyspace, key, found)?,
+                Ok(actual) => self.check_value(keyspace, key, actual)?,
                 Err(_) if self.disk.power_is_cut() => {}
                 Err(error) => self.check_error(&error)?,
             }
@@ -345,32 +345,32 @@ impl<'a> ScriptRunner<'a> {
     }
 
     /// Checks a scan. Entries returned before an error must also be correct.
-    fn scan(&mut self, keyspace: u8, options: ReadOptions, reverse: bool) -> Result<(), Failure> {
-        let mut found = Vec::new();
+    fn scan(&mut self, keyspace: u8, options: ReadOptions, reverse: bool) -> Result<(), TestFailure> {
+        let mut actual = Vec::new();
         let completed = self.call(|db| {
             let Some(handle) = keyspace_of(db, keyspace) else { return Ok(()) };
-            let mut range = bounded(&handle, &options)?;
+            let mut range = bounded_range(&handle, &options)?;
             loop {
                 let next = if reverse { range.next_back() } else { range.next() };
                 let Some(entry) = next else { return Ok(()) };
-                found.push(entry?);
+                actual.push(entry?);
             }
         })?;
         let allowed_values = self.tracker.allowed_values();
-        check_range(allowed_values, keyspace, &options, reverse, &found, completed.is_some())
+        check_range(allowed_values, keyspace, &options, reverse, &actual, completed.is_some())
     }
 
-    fn scan_snapshots(&mut self) -> Result<(), Failure> {
+    fn scan_snapshots(&mut self) -> Result<(), TestFailure> {
         for index in 0..self.snapshots.len() {
             for keyspace in 0..2 {
                 let (snapshot, allowed_values) = &self.snapshots[index];
                 let (snapshot, allowed_values) = (snapshot.clone(), allowed_values.clone());
                 let options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
-                let mut found = Vec::new();
+                let mut actual = Vec::new();
                 let completed = self.call(|db| {
                     let Some(handle) = keyspace_of(db, keyspace) else { return Ok(()) };
-                    for entry in bounded(&handle, &options)? {
-                        found.push(entry?);
+                    for entry in bounded_range(&handle, &options)? {
+                        actual.push(entry?);
                     }
                     Ok(())
                 })?;
@@ -379,7 +379,7 @@ impl<'a> ScriptRunner<'a> {
                     keyspace,
                     &options,
                     false,
-                    &found,
+                    &actual,
                     completed.is_some(),
                 )
                 .map_err(|failure| format!("snapshot {index}: {failure}"))?;
@@ -390,21 +390,21 @@ impl<'a> ScriptRunner<'a> {
 
     /// Seeks to `key` and moves a few entries in each direction, checking the entries and their
     /// order.
-    fn seek(&mut self, keyspace: u8, key: &[u8]) -> Result<(), Failure> {
+    fn seek(&mut self, keyspace: u8, key: &[u8]) -> Result<(), TestFailure> {
         let mut forward = Vec::new();
         let lower = ReadOptions { lower_bound: Some(key.to_vec()), ..ReadOptions::default() };
         let completed = self.call(|db| {
             let Some(handle) = keyspace_of(db, keyspace) else { return Ok(()) };
             let mut cursor = handle.cursor(&ReadOptions::default())?;
             let mut valid = cursor.seek(key)?;
-            while valid && forward.len() < MOVES {
-                forward.push(entry(&cursor));
+            while valid && forward.len() < MOVES_AFTER_SEEK {
+                forward.push(current_entry(&cursor));
                 valid = cursor.next()?;
             }
             Ok(())
         })?;
-        let ended = completed.is_some() && forward.len() < MOVES;
-        check_range(self.tracker.allowed_values(), keyspace, &lower, false, &forward, ended)?;
+        let is_complete = completed.is_some() && forward.len() < MOVES_AFTER_SEEK;
+        check_range(self.tracker.allowed_values(), keyspace, &lower, false, &forward, is_complete)?;
         let mut backward = Vec::new();
         let upper = [key, &[0]].concat();
         let upper = ReadOptions { upper_bound: Some(upper), ..ReadOptions::default() };
@@ -412,41 +412,41 @@ impl<'a> ScriptRunner<'a> {
             let Some(handle) = keyspace_of(db, keyspace) else { return Ok(()) };
             let mut cursor = handle.cursor(&ReadOptions::default())?;
             let mut valid = cursor.seek_for_prev(key)?;
-            while valid && backward.len() < MOVES {
-                backward.push(entry(&cursor));
+            while valid && backward.len() < MOVES_AFTER_SEEK {
+                backward.push(current_entry(&cursor));
                 valid = cursor.prev()?;
             }
             Ok(())
         })?;
-        let ended = completed.is_some() && backward.len() < MOVES;
-        check_range(self.tracker.allowed_values(), keyspace, &upper, true, &backward, ended)
+        let is_complete = completed.is_some() && backward.len() < MOVES_AFTER_SEEK;
+        check_range(self.tracker.allowed_values(), keyspace, &upper, true, &backward, is_complete)
     }
 
     /// Opens the database, retrying once on failure, and checks the recovered contents.
-    fn open(&mut self) -> Result<(), Failure> {
-        for _ in 0..OPEN_TRIES {
+    fn open(&mut self) -> Result<(), TestFailure> {
+        for _ in 0..OPEN_ATTEMPTS {
             if self.disk.power_is_cut() {
                 return Ok(());
             }
-            let before = self.disk.after_kill();
-            let (calls, injected) = (self.probe.calls(), self.probe.injected_count());
+            let disk_before = self.disk.after_kill();
+            let (calls_before, injected_before) = (self.probe.call_count(), self.probe.injected_count());
             let opened = open(self.disk, self.options);
             let opened = self
-                .check_result(injected, opened)
+                .check_result(injected_before, opened)
                 .map_err(|failure| format!("open: {failure}"))?;
             match opened {
                 Some(db) => {
                     self.db = Some(db);
-                    return self.check_opened(calls);
+                    return self.check_opened(calls_before);
                 }
                 None if self.disk.power_is_cut() => {}
-                None => check_unchanged(&before, &self.disk.after_kill())?,
+                None => check_unchanged(&disk_before, &self.disk.after_kill())?,
             }
         }
         Ok(())
     }
 
-    fn check_opened(&mut self, calls_before: usize) -> Result<(), Failure> {
+    fn check_opened(&mut self, calls_before: usize) -> Result<(), TestFailure> {
         let is_wal_read = |(call, file): &(Call, TargetFile)| {
             *call == Call::Read && matches!(file, Some(FileKind::Wal(_) | FileKind::Ring))
         };
@@ -455,18 +455,18 @@ impl<'a> ScriptRunner<'a> {
         if self.flips_every_read && self.probe.trace()[calls_before..].iter().any(is_wal_read) {
             self.tracker = self.tracker.after_unreadable_wal();
         }
-        let Some(found) = self.contents()? else {
+        let Some(actual) = self.contents()? else {
             if self.flips_every_read {
                 self.tracker = self.tracker.after_unverified_open();
             }
             return Ok(());
         };
         self.tracker
-            .check(&found, CrashKind::Kill)
+            .check(&actual, CrashKind::Kill)
             .map_err(|failure| format!("after open: {failure}"))?;
         let names = self.db.as_ref().map(Db::keyspace_names).unwrap_or_default();
         self.tracker.check_keyspaces(&names)?;
-        self.tracker.rebase(found, names);
+        self.tracker.rebase(actual, names);
         Ok(())
     }
 
@@ -475,7 +475,7 @@ impl<'a> ScriptRunner<'a> {
     ///
     /// # Errors
     /// Fails if an invariant is violated.
-    pub fn contents(&mut self) -> Result<Option<Map>, Failure> {
+    pub fn contents(&mut self) -> Result<Option<Contents>, TestFailure> {
         // Do not fill the block cache, so that the script's own reads reach the disk.
         self.call(|db| {
             scan_named(
@@ -486,12 +486,12 @@ impl<'a> ScriptRunner<'a> {
         })
     }
 
-    fn close(&mut self) -> Result<(), Failure> {
+    fn close(&mut self) -> Result<(), TestFailure> {
         self.snapshots.clear();
         let Some(db) = self.db.take() else { return Ok(()) };
-        let injected = self.probe.injected_count();
+        let injected_before = self.probe.injected_count();
         let closed = db.close();
-        if self.check_result(injected, closed)?.is_some() {
+        if self.check_result(injected_before, closed)?.is_some() {
             self.tracker.record_durable();
         }
         Ok(())
@@ -503,19 +503,19 @@ impl<'a> ScriptRunner<'a> {
     ///
     /// # Errors
     /// Fails if an invariant is violated.
-    pub fn check_after_faults(&mut self, next_number: usize) -> Result<(), Failure> {
+    pub fn check_after_faults(&mut self, marker_number: usize) -> Result<(), TestFailure> {
         let Some(db) = &self.db else { return Ok(()) };
-        let found = scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions::default())
+        let actual = scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions::default())
             .map_err(|error| format!("scan: {error}"))?;
-        self.tracker.record_visible(&found);
+        self.tracker.record_visible(&actual);
         self.tracker
-            .check(&found, CrashKind::Kill)
+            .check(&actual, CrashKind::Kill)
             .map_err(|failure| format!("before reopening: {failure}"))?;
         let consequence = self.probe.consequence();
-        let mut last = None;
-        for _ in 0..RESUME_TRIES {
+        let mut last_error = None;
+        for _ in 0..RESUME_ATTEMPTS {
             let commit =
-                Arc::new(vec![Change::put(0, marker_key(next_number), next_number.to_string())]);
+                Arc::new(vec![Change::put(0, marker_key(marker_number), marker_number.to_string())]);
             let mut batch = WriteBatch::new();
             for change in commit.iter() {
                 let added = change.add_to(&mut batch, db.default_keyspace());
@@ -526,15 +526,15 @@ impl<'a> ScriptRunner<'a> {
                     return Err("a write was accepted after a WAL or manifest failure".to_owned());
                 }
                 Ok(()) => {
-                    self.tracker.record(next_number, &commit, CommitOutcome::Durable);
+                    self.tracker.record(marker_number, &commit, CommitOutcome::Durable);
                     return Ok(());
                 }
-                Err(error) => last = Some(error),
+                Err(error) => last_error = Some(error),
             }
             // Ignoring this error is safe: a persistent failure also fails the next write.
             let _ = db.step();
         }
-        match (consequence, last) {
+        match (consequence, last_error) {
             (Consequence::None, Some(error)) => Err(format!("writes did not resume: {error}")),
             _ => Ok(()),
         }
@@ -553,11 +553,11 @@ fn keyspace_of(db: &Db, number: u8) -> Option<Keyspace> {
     }
 }
 
-fn entry(cursor: &Cursor) -> (Vec<u8>, PinnedSlice) {
+fn current_entry(cursor: &Cursor) -> (Vec<u8>, PinnedSlice) {
     (cursor.key().to_vec(), cursor.pin_value())
 }
 
-fn bounded(keyspace: &Keyspace, options: &ReadOptions) -> Result<Range, Error> {
+fn bounded_range(keyspace: &Keyspace, options: &ReadOptions) -> Result<Range, Error> {
     let lower = options.lower_bound.as_deref().map_or(Bound::Unbounded, Bound::Included);
     let upper = options.upper_bound.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
     keyspace.range((lower, upper), options)
@@ -565,8 +565,8 @@ fn bounded(keyspace: &Keyspace, options: &ReadOptions) -> Result<Range, Error> {
 
 /// Checks that a failed open left the existing files unchanged, unless it installed a new manifest.
 /// The lock, ballast and temporary files are exempt.
-fn check_unchanged(before: &SimDisk, after: &SimDisk) -> Result<(), Failure> {
-    let files = |disk| match files_of(disk) {
+fn check_unchanged(before: &SimDisk, after: &SimDisk) -> Result<(), TestFailure> {
+    let files = |disk| match read_files(disk) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Files::new()),
         other => other.map_err(|error| format!("cannot read the database files: {error}")),
     };

@@ -79,13 +79,13 @@ mod tests {
     fn sum_is_independent_of_operand_grouping() {
         let numbers = [i64::MAX, 5, -7, i64::MIN, 1].map(Counter::add);
         let slices: Vec<&[u8]> = numbers.iter().map(<[u8; 8]>::as_slice).collect();
-        let all = Counter.merge(b"k", Some(slices[0]), &slices[1..]).unwrap();
-        for cut in 1..slices.len() {
-            let rest = Counter.combine(b"k", &slices[cut..]).unwrap();
-            let first = Counter.merge(b"k", Some(slices[0]), &slices[1..cut]).unwrap();
-            assert_eq!(Counter.merge(b"k", Some(&first), &[&rest]).unwrap(), all);
+        let expected_sum = Counter.merge(b"k", Some(slices[0]), &slices[1..]).unwrap();
+        for split in 1..slices.len() {
+            let combined_tail = Counter.combine(b"k", &slices[split..]).unwrap();
+            let merged_head = Counter.merge(b"k", Some(slices[0]), &slices[1..split]).unwrap();
+            assert_eq!(Counter.merge(b"k", Some(&merged_head), &[&combined_tail]).unwrap(), expected_sum);
         }
-        assert_eq!(Counter::value(&all), Some(-2));
+        assert_eq!(Counter::value(&expected_sum), Some(-2));
         assert!(Counter.merge(b"k", Some(b"12"), &slices).unwrap_err().contains("has 2"));
         assert_eq!(Counter.combine(b"k", &[b"x"]), None);
     }

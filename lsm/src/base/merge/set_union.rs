@@ -52,10 +52,10 @@ impl MergeOperator for SetUnion {
     ) -> Result<Vec<u8>, String> {
         let mut elements = Vec::new();
         for set in existing.iter().chain(operands) {
-            let mut rest = *set;
-            while !rest.is_empty() {
-                let length = rest.len();
-                elements.push(take_prefixed(&mut rest).ok_or_else(|| {
+            let mut remaining = *set;
+            while !remaining.is_empty() {
+                let length = remaining.len();
+                elements.push(take_prefixed(&mut remaining).ok_or_else(|| {
                     format!(
                         "the encoded set of {} bytes has a truncated element in its last {length} \
                          bytes",

@@ -29,23 +29,23 @@ impl DbInner {
             let mut commit = self.commit.lock();
             self.check_writable()?;
             let mut versions = self.versions.lock();
-            let found = versions.keyspace(name).map(|keyspace| keyspace.record.id);
-            let id = found.ok_or_else(|| Error::KeyspaceNotFound { name: name.to_owned() })?;
+            let live_id = versions.keyspace(name).map(|keyspace| keyspace.record.id);
+            let id = live_id.ok_or_else(|| Error::KeyspaceNotFound { name: name.to_owned() })?;
             // Id 0 is the default keyspace.
             if id.0 == 0 {
                 let detail =
                     "the default keyspace cannot be dropped; use delete_range(..) to empty it";
                 return Err(Error::invalid_option("name", detail));
             }
-            let edit = VersionEdit { dropped: vec![id], ..VersionEdit::default() };
-            let change = |view: &ReadState, shapes| ReadState { versions: shapes, ..view.clone() };
-            let installed = self.install_locked(&mut versions, &edit, change);
+            let edit = VersionEdit { dropped_keyspaces: vec![id], ..VersionEdit::default() };
+            let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState { versions: keyspace_versions, ..read_state.clone() };
+            let install_result = self.install_locked(&mut versions, &edit, build_read_state);
             // Check before returning an error: the edit may have been applied even though a later
             // step failed.
-            if versions.live(id).is_none() && !planted(Bug::DroppedKeyspaceWritable) {
+            if versions.live_keyspace(id).is_none() && !planted(Bug::DroppedKeyspaceWritable) {
                 commit.dropped_keyspaces.insert(id);
             }
-            installed?;
+            install_result?;
         }
         // Wake a background thread to unlink the keyspace's tables.
         self.schedule.wake();

@@ -9,7 +9,7 @@ use crate::base::limits::NUMBER_MAX;
 use crate::db::state::DbInner;
 use crate::file::name::{self, FileKind};
 use crate::io::OpenMode;
-use crate::job::output::remove_all;
+use crate::job::output::remove_files;
 
 impl DbInner {
     /// Implements [`Db::high_water_mark`](crate::Db::high_water_mark).
@@ -28,30 +28,30 @@ impl DbInner {
             let detail = format!("the high-water mark {value} exceeds the maximum of {NUMBER_MAX}");
             return Err(Error::invalid_option("value", detail));
         }
-        let _caller = self.begin_file_operation()?;
+        let _file_operation = self.begin_file_operation()?;
         let (disk, directory) = (&self.environment.disk, &self.directory);
         let marks = self.list_high_water_marks()?;
         if marks.iter().all(|mark| *mark < value) {
             let path = name::mark(directory, value);
             let created = disk.open(&path, OpenMode { exclusive: false, ..OpenMode::CREATE });
             // Fall back to a hard link to the empty lock file, which needs no new inode.
-            let link = |error| disk.hard_link(&directory.join(name::LOCK), &path).or(Err(error));
-            created.map(drop).or_else(link).map_err(|error| Error::io("create", &path, error))?;
+            let link_fallback = |error| disk.hard_link(&directory.join(name::LOCK), &path).or(Err(error));
+            created.map(drop).or_else(link_fallback).map_err(|error| Error::io("create", &path, error))?;
         }
         // Sync even if a large enough mark exists: the call that created it may not have synced it.
         disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;
-        let older = marks.into_iter().filter(|mark| *mark < value);
-        remove_all(&**disk, &older.map(|mark| name::mark(directory, mark)).collect::<Vec<_>>());
+        let older_marks = marks.into_iter().filter(|mark| *mark < value);
+        remove_files(&**disk, &older_marks.map(|mark| name::mark(directory, mark)).collect::<Vec<_>>());
         Ok(())
     }
 
     fn list_high_water_marks(&self) -> Result<Vec<u64>> {
         let names = self.environment.disk.list(&self.directory);
         let names = names.map_err(|error| Error::io("list", &self.directory, error))?;
-        let mark = |entry: &String| match name::parse(entry) {
+        let parse_mark = |entry: &String| match name::parse(entry) {
             Some(FileKind::Mark(value)) => Some(value),
             _ => None,
         };
-        Ok(names.iter().filter_map(mark).collect())
+        Ok(names.iter().filter_map(parse_mark).collect())
     }
 }

@@ -30,8 +30,8 @@ impl DbInner {
     /// Implements [`Keyspace::options`](crate::Keyspace::options).
     pub(crate) fn keyspace_options(&self, id: KeyspaceId) -> Result<KeyspaceOptions> {
         self.check_process()?;
-        let found = self.versions.lock().live(id).map(|keyspace| keyspace.record.options.clone());
-        found.ok_or_else(|| self.keyspace_dropped_error(id))
+        let options = self.versions.lock().live_keyspace(id).map(|keyspace| keyspace.record.options.clone());
+        options.ok_or_else(|| self.keyspace_dropped_error(id))
     }
 
     /// Implements [`Keyspace::set_options`](crate::Keyspace::set_options).
@@ -44,7 +44,7 @@ impl DbInner {
         options.validate()?;
         // No entry may expire under the old TTL once this call has returned. With expiry paused, a
         // run that used the old TTL has either finished or not started.
-        let _paused = self.pause_expiry();
+        let _expiry_guard = self.pause_expiry();
         let adds_ttl = options.ttl.is_some() && self.keyspace_options(id)?.ttl.is_none();
         // With a change log, `install_with_sequence` requires empty memtables. In that
         // configuration `flush_overlapping` flushes them all, then returns the commit lock.
@@ -54,33 +54,33 @@ impl DbInner {
         };
         self.check_writable()?;
         let mut versions = self.versions.lock();
-        let Some(old) = versions.live(id).map(|keyspace| keyspace.record.clone()) else {
+        let Some(old_record) = versions.live_keyspace(id).map(|keyspace| keyspace.record.clone()) else {
             drop(versions);
             return Err(self.keyspace_dropped_error(id));
         };
-        if options.merge_operator != old.options.merge_operator {
-            let operator = old.options.merge_operator.as_deref().unwrap_or("none");
+        if options.merge_operator != old_record.options.merge_operator {
+            let operator = old_record.options.merge_operator.as_deref().unwrap_or("none");
             let detail = format!(
                 "the merge operator (currently {operator}) cannot be changed, because stored \
                  operands depend on it; copy the data to a new keyspace instead"
             );
             return Err(Error::invalid_option("merge_operator", detail));
         }
-        if options == old.options {
+        if options == old_record.options {
             return Ok(());
         }
         let mut edit = VersionEdit::default();
-        let expires_from = match (options.ttl, old.options.ttl) {
-            (Some(_), None) => commit.sequence + 1,
+        let expires_from = match (options.ttl, old_record.options.ttl) {
+            (Some(_), None) => commit.last_sequence + 1,
             // The TTL is being removed. Compaction may now zero sequence numbers, but range
             // tombstones from expiry still exist, so record the highest number that they can have.
             (None, Some(_)) => {
-                edit.last_sequence = Some(commit.sequence);
-                commit.sequence
+                edit.last_sequence = Some(commit.last_sequence);
+                commit.last_sequence
             }
-            _ => old.expires_from,
+            _ => old_record.expires_from,
         };
-        edit.keyspaces.push(KeyspaceRecord { options, expires_from, ..old });
+        edit.keyspaces.push(KeyspaceRecord { options, expires_from, ..old_record });
         if adds_ttl {
             edit.time_marks.push(TimeMark {
                 millis: self.expiry_time_millis(&versions),
@@ -88,8 +88,8 @@ impl DbInner {
             });
             self.install_with_sequence(expires_from, commit, versions, edit)?;
         } else {
-            let change = |view: &ReadState, shapes| ReadState { versions: shapes, ..view.clone() };
-            self.install_locked(&mut versions, &edit, change)?;
+            let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState { versions: keyspace_versions, ..read_state.clone() };
+            self.install_locked(&mut versions, &edit, build_read_state)?;
             drop(versions);
             drop(commit);
         }
@@ -99,13 +99,13 @@ impl DbInner {
     }
 
     /// Replaces the guard keys, at which the keyspace's tables are split.
-    pub(crate) fn set_guards(&self, keyspace: KeyspaceId, guards: GuardKeys) -> Result<()> {
+    pub(crate) fn set_guard_keys(&self, keyspace: KeyspaceId, guard_keys: GuardKeys) -> Result<()> {
         self.check_writable()?;
         if self.current.state().version(keyspace).is_none() {
             return Err(self.keyspace_dropped_error(keyspace));
         }
-        let edit = VersionEdit { guards: vec![(keyspace, guards)], ..VersionEdit::default() };
-        self.install(&edit, |view, versions| ReadState { versions, ..view.clone() })?;
+        let edit = VersionEdit { guard_keys: vec![(keyspace, guard_keys)], ..VersionEdit::default() };
+        self.install(&edit, |read_state, versions| ReadState { versions, ..read_state.clone() })?;
         let is_dropped = self.current.state().version(keyspace).is_none();
         if is_dropped { Err(self.keyspace_dropped_error(keyspace)) } else { Ok(()) }
     }

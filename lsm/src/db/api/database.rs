@@ -10,7 +10,7 @@ use crate::db::api::keyspace::Keyspace;
 use crate::db::api::write_batch::WriteBatch;
 use crate::db::async_read::GetFuture;
 use crate::db::change_feed::ChangeFeed;
-use crate::db::observability::Timed;
+use crate::db::observability::TimedOperation;
 use crate::db::open::{self, AccessMode, DbHandle};
 use crate::db::read::ReadOptions;
 use crate::db::snapshot::Snapshot;
@@ -87,16 +87,16 @@ impl Db {
         path: impl AsRef<Path>,
         options: Options,
     ) -> Result<Db> {
-        Db::open_for(AccessMode::ReadWrite, environment, path.as_ref(), options)
+        Db::open_with_mode(AccessMode::ReadWrite, environment, path.as_ref(), options)
     }
 
-    fn open_for(
-        purpose: AccessMode,
+    fn open_with_mode(
+        mode: AccessMode,
         environment: Environment,
         path: &Path,
         options: Options,
     ) -> Result<Db> {
-        let inner = open::open(environment, path, options, purpose)?;
+        let inner = open::open(environment, path, options, mode)?;
         Ok(Db { default: Keyspace { handle: Arc::new(DbHandle { inner }), id: KeyspaceId(0) } })
     }
 
@@ -147,7 +147,7 @@ impl Db {
         path: impl AsRef<Path>,
         options: Options,
     ) -> Result<Db> {
-        Db::open_for(AccessMode::ReadOnly, environment, path.as_ref(), options)
+        Db::open_with_mode(AccessMode::ReadOnly, environment, path.as_ref(), options)
     }
 
     /// Deletes all files of the database in `path`. The directory itself is kept.
@@ -161,7 +161,7 @@ impl Db {
         open::destroy(path.as_ref())
     }
 
-    pub(super) fn engine(&self) -> &Arc<DbInner> {
+    pub(super) fn inner(&self) -> &Arc<DbInner> {
         &self.default.handle.inner
     }
 
@@ -236,10 +236,10 @@ impl Db {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn write(&self, batch: &WriteBatch, options: &WriteOptions) -> Result<()> {
-        let engine = self.engine();
-        batch.check_owner(engine)?;
-        let durability = options.durability.unwrap_or(engine.options.durability);
-        engine.timed(Timed::Write, || engine.write_batch(&batch.operations, durability))
+        let db = self.inner();
+        batch.check_owner(db)?;
+        let durability = options.durability.unwrap_or(db.options.durability);
+        db.timed(TimedOperation::Write, || db.write_batch(&batch.operations, durability))
     }
 
     /// Creates a checkpoint in `directory`: a consistent copy of the database that can be opened
@@ -280,7 +280,7 @@ impl Db {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn checkpoint(&self, directory: impl AsRef<Path>) -> Result<u64> {
-        self.engine().checkpoint(&self.engine().absolute(directory.as_ref())?)
+        self.inner().checkpoint(&self.inner().absolute_path(directory.as_ref())?)
     }
 
     /// Returns a feed of the commits after sequence number `after`, for change data capture.
@@ -333,25 +333,25 @@ impl Db {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn changes(&self, after: u64) -> Result<ChangeFeed> {
-        let engine = self.engine();
-        engine.health.check_open()?;
-        if engine.health.is_recovery_deferred() {
+        let db = self.inner();
+        db.health.check_open()?;
+        if db.health.is_recovery_deferred() {
             // Commits in the WAL reach the change log only when recovery completes.
-            engine.check_writable()?;
+            db.check_writable()?;
         }
-        let log = engine.change_log.as_ref().ok_or_else(|| {
+        let change_log = db.change_log.as_ref().ok_or_else(|| {
             let detail =
                 "the change log is disabled; set this option above 0 and open the database for \
                  writing";
             Error::invalid_option("change_log_bytes", detail)
         })?;
-        ChangeFeed::new(Arc::clone(&self.default.handle), Arc::clone(log), after)
+        ChangeFeed::new(Arc::clone(&self.default.handle), Arc::clone(change_log), after)
     }
 
     /// Takes a [`Snapshot`] of the current state of all keyspaces. To read from it, set
     /// [`ReadOptions::snapshot`]. Dropping the snapshot releases it.
     pub fn snapshot(&self) -> Snapshot {
-        self.engine().snapshots.take(&self.engine().current)
+        self.inner().snapshots.take(&self.inner().current)
     }
 
     /// Flushes the memtables of all keyspaces to tables and waits for the flush to finish. On
@@ -360,7 +360,7 @@ impl Db {
     /// # Errors
     /// Same as [`Keyspace::flush`].
     pub fn flush(&self) -> Result<()> {
-        self.engine().flush_all()
+        self.inner().flush_all()
     }
 
     /// Compacts each keyspace entirely into its last level and waits for completion.
@@ -368,13 +368,13 @@ impl Db {
     /// # Errors
     /// Same as [`Keyspace::compact_range`]. The call stops at the first keyspace that fails.
     pub fn compact(&self) -> Result<()> {
-        self.engine().check_process()?;
+        self.inner().check_process()?;
         let ids: Vec<KeyspaceId> = {
-            let versions = self.engine().versions.lock();
-            let live = versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
-            live.map(|keyspace| keyspace.record.id).collect()
+            let versions = self.inner().versions.lock();
+            let live_keyspaces = versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
+            live_keyspaces.map(|keyspace| keyspace.record.id).collect()
         };
-        ids.into_iter().try_for_each(|id| match self.engine().compact_range(id, None) {
+        ids.into_iter().try_for_each(|id| match self.inner().compact_range(id, None) {
             // The keyspace was dropped after the list was built.
             Err(Error::KeyspaceDropped { .. }) => Ok(()),
             other => other,
@@ -394,7 +394,7 @@ impl Db {
     /// # Errors
     /// Returns the most recent background error if the work cannot complete.
     pub fn wait_for_compactions(&self) -> Result<()> {
-        self.engine().wait_for_compactions()
+        self.inner().wait_for_compactions()
     }
 
     /// Reads every table and verifies its checksums, its key order, and its metadata in the
@@ -403,10 +403,10 @@ impl Db {
     /// # Errors
     /// [`Error::Corruption`] for the first corruption found, or [`Error::Io`] if a read fails.
     pub fn verify(&self) -> Result<()> {
-        self.engine().check_process()?;
-        let view = self.engine().current.state_full();
-        for shape in view.versions.iter().flatten() {
-            for table in shape.levels().iter().flat_map(|level| level.tables()) {
+        self.inner().check_process()?;
+        let read_state = self.inner().current.state_full();
+        for version in read_state.versions.iter().flatten() {
+            for table in version.levels().iter().flat_map(|level| level.tables()) {
                 table.verify()?;
             }
         }
@@ -419,7 +419,7 @@ impl Db {
     /// # Errors
     /// [`Error::Io`] if the directory cannot be listed, or [`Error::Closed`].
     pub fn high_water_mark(&self) -> Result<u64> {
-        self.engine().high_water_mark()
+        self.inner().high_water_mark()
     }
 
     /// Durably raises the database's high-water mark to at least `value`, even on a full disk.
@@ -437,7 +437,7 @@ impl Db {
     /// # Cost
     /// Each call lists and syncs the database directory.
     pub fn raise_high_water_mark(&self, value: u64) -> Result<()> {
-        self.engine().raise_high_water_mark(value)
+        self.inner().raise_high_water_mark(value)
     }
 
     /// Runs one unit of background work, such as a flush or a compaction, on the calling thread.
@@ -449,7 +449,7 @@ impl Db {
     /// # Errors
     /// Returns the job's error if it fails. The next call retries the job.
     pub fn step(&self) -> Result<bool> {
-        self.engine().step()
+        self.inner().step()
     }
 
     /// Stops background work, syncs the WAL and closes the database.
@@ -466,12 +466,12 @@ impl Db {
     /// failed earlier. In both cases the database is closed, and `Sync` writes are safe, but
     /// `Buffered` writes may not survive a power failure.
     pub fn close(self) -> Result<()> {
-        self.engine().close()
+        self.inner().close()
     }
 }
 
 impl fmt::Debug for Db {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Db({})", self.engine().directory.display())
+        write!(f, "Db({})", self.inner().directory.display())
     }
 }

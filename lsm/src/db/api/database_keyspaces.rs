@@ -16,12 +16,12 @@ impl Db {
     /// # Errors
     /// [`Error::KeyspaceNotFound`] if there is no such keyspace.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace> {
-        self.engine().check_process()?;
-        let versions = self.engine().versions.lock();
-        let state = versions
+        self.inner().check_process()?;
+        let versions = self.inner().versions.lock();
+        let keyspace_state = versions
             .keyspace(name)
             .ok_or_else(|| Error::KeyspaceNotFound { name: name.to_owned() })?;
-        Ok(Keyspace { handle: Arc::clone(&self.default.handle), id: state.record.id })
+        Ok(Keyspace { handle: Arc::clone(&self.default.handle), id: keyspace_state.record.id })
     }
 
     /// Returns a handle to the keyspace named `name`, creating it with `options` if it does not
@@ -64,12 +64,12 @@ impl Db {
 
     /// Returns the names of all keyspaces in order of creation.
     pub fn keyspace_names(&self) -> Vec<String> {
-        if self.engine().is_forked() {
+        if self.inner().is_forked() {
             return Vec::new();
         }
-        let versions = self.engine().versions.lock();
-        let live = versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
-        live.map(|keyspace| keyspace.record.name.clone()).collect()
+        let versions = self.inner().versions.lock();
+        let live_keyspaces = versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
+        live_keyspaces.map(|keyspace| keyspace.record.name.clone()).collect()
     }
 
     /// Creates an empty keyspace and returns a handle to it. The keyspace and its options are
@@ -89,15 +89,15 @@ impl Db {
             );
             return Err(Error::invalid_option("name", detail));
         }
-        let engine = self.engine();
-        engine.check_writable()?;
-        let mut versions = engine.versions.lock();
+        let db = self.inner();
+        db.check_writable()?;
+        let mut versions = db.versions.lock();
         // Allocate the memtable first, because other threads can write to the keyspace as soon as
         // its name is registered. If creation then fails, the extra memtable is harmless.
-        let mut memtables = 0;
-        while memtables <= versions.keyspaces().len() && versions.keyspace(name).is_none() {
-            memtables = versions.keyspaces().len() + 1;
-            MutexGuard::unlocked(&mut versions, || engine.add_memtables(memtables))?;
+        let mut memtable_count = 0;
+        while memtable_count <= versions.keyspaces().len() && versions.keyspace(name).is_none() {
+            memtable_count = versions.keyspaces().len() + 1;
+            MutexGuard::unlocked(&mut versions, || db.add_memtables(memtable_count))?;
         }
         versions.operators().find(options.merge_operator.as_deref())?;
         if versions.keyspace(name).is_some() {
@@ -113,15 +113,15 @@ impl Db {
         let id = KeyspaceId(versions.keyspaces().len() as u32);
         let record = KeyspaceRecord { id, name: name.to_owned(), options, expires_from: 0 };
         let edit = VersionEdit { keyspaces: vec![record], ..VersionEdit::default() };
-        versions.apply(&edit).map_err(|error| engine.record_failure(error))?;
-        let shapes = versions.versions();
-        engine.current.update(|view| crate::version::read_state::ReadState {
-            versions: shapes,
-            ..view.clone()
+        versions.apply(&edit).map_err(|error| db.record_failure(error))?;
+        let keyspace_versions = versions.versions();
+        db.current.update(|read_state| crate::version::read_state::ReadState {
+            versions: keyspace_versions,
+            ..read_state.clone()
         });
         drop(versions);
         // The keyspace may have a TTL, for which a background thread must schedule expiry.
-        engine.schedule.wake();
+        db.schedule.wake();
         Ok(Keyspace { handle: Arc::clone(&self.default.handle), id })
     }
 
@@ -155,6 +155,6 @@ impl Db {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn drop_keyspace(&self, name: &str) -> Result<()> {
-        self.engine().drop_keyspace(name)
+        self.inner().drop_keyspace(name)
     }
 }

@@ -9,7 +9,7 @@ impl Db {
     /// Returns the database's current statistics: I/O and compaction counters, memory usage, and
     /// the size of each level.
     pub fn stats(&self) -> Stats {
-        self.engine().stats()
+        self.inner().stats()
     }
 
     /// Returns the health of the database: healthy, read-only, degraded (with the reasons),
@@ -33,7 +33,7 @@ impl Db {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn health(&self) -> HealthReport {
-        self.engine().health_report()
+        self.inner().health_report()
     }
 
     /// Returns `true` if a write may block because writes are being throttled: compaction is
@@ -52,7 +52,7 @@ impl Db {
     /// ```
     #[inline]
     pub fn is_slowing_writes(&self) -> bool {
-        self.engine().write_controller.is_throttling()
+        self.inner().write_controller.is_throttling()
     }
 
     /// Runs `work` and returns its result together with a [`PerfContext`] that profiles the
@@ -81,7 +81,7 @@ impl Db {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn measure<T>(&self, work: impl FnOnce() -> T) -> (T, PerfContext) {
-        perf::measure(Arc::clone(&self.engine().environment.clock), work)
+        perf::measure(Arc::clone(&self.inner().environment.clock), work)
     }
 
     /// Returns the latency distribution of each type of operation, or `None` unless
@@ -105,14 +105,14 @@ impl Db {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn histograms(&self) -> Option<Latencies> {
-        self.engine().latencies()
+        self.inner().latencies()
     }
 
     /// Resets the latency histograms, and the write, flush, compaction and stall counters of
     /// [`Db::stats`]. The WAL and block cache counters are not reset.
     pub fn reset_stats(&self) {
-        if !self.engine().is_forked() {
-            self.engine().reset_stats();
+        if !self.inner().is_forked() {
+            self.inner().reset_stats();
         }
     }
 }

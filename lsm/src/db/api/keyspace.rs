@@ -4,10 +4,10 @@
 use crate::base::error::Result;
 use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{KeyspaceId, Kind};
-use crate::base::key_range::{KeyRange, bounds_of, range_to_delete};
+use crate::base::key_range::{KeyRange, half_open_bounds, range_delete_bounds};
 use crate::base::options::{Durability, KeyspaceOptions};
 use crate::db::bulk::{IngestOptions, SstFile};
-use crate::db::observability::Timed;
+use crate::db::observability::TimedOperation;
 use crate::db::open::DbHandle;
 use crate::db::read::{Estimate, ReadOptions};
 use crate::db::stats::LevelSummary;
@@ -93,8 +93,8 @@ impl Keyspace {
     /// [`Error::Poisoned`]: crate::Error::Poisoned
     #[inline]
     pub fn put_with(&self, key: &[u8], value: &[u8], options: &WriteOptions) -> Result<()> {
-        let (engine, durability) = (&self.handle.inner, self.durability(options));
-        engine.timed(Timed::Write, || engine.write_one(Kind::Put, self.id, key, value, durability))
+        let (db, durability) = (&self.handle.inner, self.durability(options));
+        db.timed(TimedOperation::Write, || db.write_one(Kind::Put, self.id, key, value, durability))
     }
 
     /// Deletes `key`, using the database's default durability mode. See [`Keyspace::delete_with`].
@@ -108,8 +108,8 @@ impl Keyspace {
     /// Same as [`Keyspace::put_with`].
     #[inline]
     pub fn delete_with(&self, key: &[u8], options: &WriteOptions) -> Result<()> {
-        let (engine, durability) = (&self.handle.inner, self.durability(options));
-        engine.timed(Timed::Write, || engine.write_one(Kind::Delete, self.id, key, &[], durability))
+        let (db, durability) = (&self.handle.inner, self.durability(options));
+        db.timed(TimedOperation::Write, || db.write_one(Kind::Delete, self.id, key, &[], durability))
     }
 
     /// Returns the approximate file size and entry count of the data in `range`.
@@ -139,7 +139,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn estimate(&self, range: impl KeyRange) -> Result<Estimate> {
-        let (lower, upper) = bounds_of(&range);
+        let (lower, upper) = half_open_bounds(&range);
         self.handle.inner.estimate(self.id, lower.as_deref(), upper.as_deref())
     }
 
@@ -186,9 +186,9 @@ impl Keyspace {
     /// flush or compaction collapses them.
     #[inline]
     pub fn merge_with(&self, key: &[u8], operand: &[u8], options: &WriteOptions) -> Result<()> {
-        let (engine, durability) = (&self.handle.inner, self.durability(options));
-        engine.timed(Timed::Write, || {
-            engine.write_one(Kind::Merge, self.id, key, operand, durability)
+        let (db, durability) = (&self.handle.inner, self.durability(options));
+        db.timed(TimedOperation::Write, || {
+            db.write_one(Kind::Merge, self.id, key, operand, durability)
         })
     }
 
@@ -227,15 +227,15 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn delete_range_with(&self, range: impl KeyRange, options: &WriteOptions) -> Result<()> {
-        let engine = &self.handle.inner;
-        match range_to_delete(&range)? {
+        let db = &self.handle.inner;
+        match range_delete_bounds(&range)? {
             Some((start, end)) => {
                 let durability = self.durability(options);
-                engine.timed(Timed::Write, || {
-                    engine.write_range_delete(self.id, &start, &end, durability)
+                db.timed(TimedOperation::Write, || {
+                    db.write_range_delete(self.id, &start, &end, durability)
                 })
             }
-            None => engine.check_writable(),
+            None => db.check_writable(),
         }
     }
 
@@ -324,14 +324,14 @@ impl Keyspace {
     /// ```
     pub fn set_guard_keys(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<()> {
         let keys: Vec<_> = keys.into_iter().collect();
-        let guards = GuardKeys::new(keys.iter().map(AsRef::as_ref))?;
-        self.handle.inner.set_guards(self.id, guards)
+        let guard_keys = GuardKeys::new(keys.iter().map(AsRef::as_ref))?;
+        self.handle.inner.set_guard_keys(self.id, guard_keys)
     }
 
     /// Returns the guard keys in ascending order. See [`Keyspace::set_guard_keys`].
     pub fn guard_keys(&self) -> Vec<Vec<u8>> {
-        let view = self.handle.inner.current.state();
-        view.version(self.id).map_or_else(Vec::new, |shape| shape.guards().keys().to_vec())
+        let read_state = self.handle.inner.current.state();
+        read_state.version(self.id).map_or_else(Vec::new, |version| version.guard_keys().keys().to_vec())
     }
 
     /// Exports `range` to SST files in `directory`, for use with [`ingest`](Keyspace::ingest).
@@ -377,9 +377,9 @@ impl Keyspace {
         directory: impl AsRef<Path>,
         options: &ReadOptions,
     ) -> Result<Vec<SstFile>> {
-        let engine = &self.handle.inner;
-        let directory = engine.absolute(directory.as_ref())?;
-        engine.export(self.id, &directory, &options.clone().within(bounds_of(&range)))
+        let db = &self.handle.inner;
+        let directory = db.absolute_path(directory.as_ref())?;
+        db.export(self.id, &directory, &options.clone().with_narrowed_bounds(half_open_bounds(&range)))
     }
 
     /// Atomically adds SST files to the keyspace, as if all their entries had been written in one
@@ -416,9 +416,9 @@ impl Keyspace {
     /// Reads continue meanwhile. Writes are blocked for a few milliseconds at the end, or for a
     /// flush if concurrent writes overlap the files' key ranges.
     pub fn ingest(&self, files: &[impl AsRef<Path>], options: &IngestOptions) -> Result<u64> {
-        let engine = &self.handle.inner;
-        let files = files.iter().map(|file| engine.absolute(file.as_ref()));
-        engine.ingest(self.id, &files.collect::<Result<Vec<_>>>()?, options)
+        let db = &self.handle.inner;
+        let files = files.iter().map(|file| db.absolute_path(file.as_ref()));
+        db.ingest(self.id, &files.collect::<Result<Vec<_>>>()?, options)
     }
 
     /// Flushes the memtables to tables and waits for the flush to finish. All keyspaces are flushed

@@ -5,7 +5,7 @@ use crate::base::key::SequenceNumber;
 use crate::base::slice::PinnedSlice;
 use crate::db::api::keyspace::Keyspace;
 use crate::db::async_read::{GetFuture, MultiGetFuture};
-use crate::db::observability::Timed;
+use crate::db::observability::TimedOperation;
 use crate::db::read::{Cached, Cursor, KeyLocation, ReadOptions};
 
 impl Keyspace {
@@ -21,9 +21,9 @@ impl Keyspace {
     /// [`Keyspace::get_with`].
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>> {
-        let engine = &self.handle.inner;
+        let db = &self.handle.inner;
         // No snapshot, and `fill_cache` enabled, as in the default `ReadOptions`.
-        engine.timed(Timed::Get, || engine.get(self.id, key, None, true))
+        db.timed(TimedOperation::Get, || db.get(self.id, key, None, true))
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist. Reads from
@@ -48,8 +48,8 @@ impl Keyspace {
     #[inline]
     pub fn get_with(&self, key: &[u8], options: &ReadOptions) -> Result<Option<PinnedSlice>> {
         let sequence = self.snapshot_sequence(options)?;
-        let engine = &self.handle.inner;
-        engine.timed(Timed::Get, || engine.get(self.id, key, sequence, options.fill_cache))
+        let db = &self.handle.inner;
+        db.timed(TimedOperation::Get, || db.get(self.id, key, sequence, options.fill_cache))
     }
 
     /// Starts reading the value of `key` and returns a future for the result, so that the calling
@@ -237,9 +237,9 @@ impl Keyspace {
         keys: &[&[u8]],
         options: &ReadOptions,
     ) -> Vec<Result<Option<PinnedSlice>>> {
-        let (engine, fill_cache) = (&self.handle.inner, options.fill_cache);
+        let (db, fill_cache) = (&self.handle.inner, options.fill_cache);
         let search = |sequence| {
-            engine.timed(Timed::MultiGet, || engine.multi_get(self.id, keys, sequence, fill_cache))
+            db.timed(TimedOperation::MultiGet, || db.multi_get(self.id, keys, sequence, fill_cache))
         };
         self.snapshot_sequence(options)
             .and_then(search)
@@ -277,12 +277,12 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_async(&self, keys: &[&[u8]], options: &ReadOptions) -> MultiGetFuture {
-        let engine = &self.handle.inner;
+        let db = &self.handle.inner;
         let mut options = options.clone();
         // The reads start at different times, so they need a snapshot to see the same state.
-        options.snapshot.get_or_insert_with(|| engine.snapshots.take(&engine.current));
-        let parts = keys.iter().map(|key| self.get_async(key, &options)).collect();
-        MultiGetFuture::new(parts, options.snapshot)
+        options.snapshot.get_or_insert_with(|| db.snapshots.take(&db.current));
+        let gets = keys.iter().map(|key| self.get_async(key, &options)).collect();
+        MultiGetFuture::new(gets, options.snapshot)
     }
 
     /// Returns a [`Cursor`] over the current state of the keyspace, or over

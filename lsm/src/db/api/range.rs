@@ -1,7 +1,7 @@
 //! Range and prefix scans of a keyspace, as double-ended iterators.
 
 use crate::base::error::Result;
-use crate::base::key_range::{KeyRange, bounds_of};
+use crate::base::key_range::{KeyRange, half_open_bounds};
 use crate::base::slice::PinnedSlice;
 use crate::db::api::keyspace::Keyspace;
 use crate::db::read::{Cursor, ReadOptions};
@@ -20,16 +20,16 @@ pub struct Range {
     keyspace: Keyspace,
     options: ReadOptions,
     front_started: bool,
-    done: bool,
+    is_finished: bool,
 }
 
 impl Range {
     pub(crate) fn new(keyspace: &Keyspace, mut options: ReadOptions) -> Result<Range> {
         // The two cursors are created at different times, so they need a snapshot to see the same
         // state.
-        let engine = &keyspace.handle.inner;
+        let db = &keyspace.handle.inner;
         let owns_snapshot = options.snapshot.is_none();
-        options.snapshot.get_or_insert_with(|| engine.snapshots.take(&engine.current));
+        options.snapshot.get_or_insert_with(|| db.snapshots.take(&db.current));
         let mut front = keyspace.cursor(&options)?;
         front.origin.owns_snapshot = owns_snapshot;
         Ok(Range {
@@ -38,45 +38,45 @@ impl Range {
             keyspace: keyspace.clone(),
             options,
             front_started: false,
-            done: false,
+            is_finished: false,
         })
     }
 
     fn step_front(&mut self) -> Result<Option<(Vec<u8>, PinnedSlice)>> {
-        let found =
+        let has_entry =
             if self.front_started { self.front.next()? } else { self.front.seek_to_first()? };
         self.front_started = true;
         let reached_back = |back: &Cursor| !back.valid() || back.key() <= self.front.key();
-        if !found || self.back.as_ref().is_some_and(reached_back) {
-            self.done = true;
+        if !has_entry || self.back.as_ref().is_some_and(reached_back) {
+            self.is_finished = true;
             return Ok(None);
         }
         Ok(Some((self.front.key().to_vec(), self.front.pin_value())))
     }
 
     fn step_back(&mut self) -> Result<Option<(Vec<u8>, PinnedSlice)>> {
-        let (back, found) = match &mut self.back {
+        let (back, has_entry) = match &mut self.back {
             Some(back) => {
-                let found = back.prev()?;
-                (back, found)
+                let has_entry = back.prev()?;
+                (back, has_entry)
             }
             None => {
                 let back = self.back.insert(self.keyspace.cursor(&self.options)?);
-                let found = back.seek_to_last()?;
-                (back, found)
+                let has_entry = back.seek_to_last()?;
+                (back, has_entry)
             }
         };
         let reached_front = self.front_started
-            && (!self.front.valid() || (found && back.key() <= self.front.key()));
-        if !found || reached_front {
-            self.done = true;
+            && (!self.front.valid() || (has_entry && back.key() <= self.front.key()));
+        if !has_entry || reached_front {
+            self.is_finished = true;
             return Ok(None);
         }
         Ok(Some((back.key().to_vec(), back.pin_value())))
     }
 
-    fn finish<T>(&mut self, step: Result<Option<T>>) -> Option<Result<T>> {
-        self.done |= !matches!(step, Ok(Some(_)));
+    fn finish_step<T>(&mut self, step: Result<Option<T>>) -> Option<Result<T>> {
+        self.is_finished |= !matches!(step, Ok(Some(_)));
         step.transpose()
     }
 }
@@ -85,21 +85,21 @@ impl Iterator for Range {
     type Item = Result<(Vec<u8>, PinnedSlice)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.done {
+        if self.is_finished {
             return None;
         }
         let step = self.step_front();
-        self.finish(step)
+        self.finish_step(step)
     }
 }
 
 impl DoubleEndedIterator for Range {
     fn next_back(&mut self) -> Option<Self::Item> {
-        if self.done {
+        if self.is_finished {
             return None;
         }
         let step = self.step_back();
-        self.finish(step)
+        self.finish_step(step)
     }
 }
 
@@ -127,7 +127,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn range(&self, range: impl KeyRange, options: &ReadOptions) -> Result<Range> {
-        Range::new(self, options.clone().within(bounds_of(&range)))
+        Range::new(self, options.clone().with_narrowed_bounds(half_open_bounds(&range)))
     }
 
     /// Returns an iterator over the entries whose keys start with `prefix`, in key order. The
@@ -156,16 +156,16 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn prefix(&self, prefix: &[u8], options: &ReadOptions) -> Result<Range> {
-        Range::new(self, options.clone().within((Some(prefix.to_vec()), prefix_end(prefix))))
+        Range::new(self, options.clone().with_narrowed_bounds((Some(prefix.to_vec()), prefix_end(prefix))))
     }
 }
 
 /// Returns the smallest key greater than every key that starts with `prefix`, or `None` if there is
 /// no such key.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
+    let last_index = prefix.iter().rposition(|&byte| byte != 0xff)?;
+    let mut end = prefix[..=last_index].to_vec();
+    end[last_index] += 1;
     Some(end)
 }
 

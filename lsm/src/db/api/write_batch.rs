@@ -1,7 +1,7 @@
 //! [`WriteBatch`], a list of writes that are committed atomically.
 
 use crate::base::error::{Error, Result};
-use crate::base::key_range::{KeyRange, range_to_delete};
+use crate::base::key_range::{KeyRange, range_delete_bounds};
 use crate::db::api::keyspace::Keyspace;
 use crate::db::state::DbInner;
 use crate::format::batch::BatchBuilder;
@@ -68,7 +68,7 @@ impl WriteBatch {
     /// same as [`WriteBatch::put`].
     pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
         self.bind_owner(keyspace)?;
-        match range_to_delete(&range)? {
+        match range_delete_bounds(&range)? {
             Some((start, end)) => self.operations.push_delete_range(keyspace.id(), &start, &end),
             None => Ok(()),
         }
@@ -110,9 +110,9 @@ impl WriteBatch {
         }
     }
 
-    pub(crate) fn check_owner(&self, engine: &DbInner) -> Result<()> {
+    pub(crate) fn check_owner(&self, db: &DbInner) -> Result<()> {
         match &self.owner {
-            Some(owner) if !Arc::ptr_eq(owner, &engine.identity) => {
+            Some(owner) if !Arc::ptr_eq(owner, &db.identity) => {
                 Err(wrong_database_error("batch"))
             }
             _ => Ok(()),

@@ -6,7 +6,7 @@ use crate::base::process::Process;
 use crate::base::slice::PinnedSlice;
 use crate::base::sync::Mutex;
 use crate::db::async_read::allowance::Reservation;
-use crate::db::async_read::large_reads::{DeferredGet, Ticket};
+use crate::db::async_read::large_reads::{DeferredGet, LargeReadHandle};
 use crate::db::lookup::GetResult;
 use crate::db::snapshot::Snapshot;
 use std::fmt;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 /// The reactor's response to a get.
-enum Outcome {
+enum GetResponse {
     /// The get has finished. The reservation accounts for the block that the result pins.
     Finished(GetResult, Option<Reservation>),
     /// The get needs a block that the reactor will not read. It continues in `large_reads`.
@@ -25,34 +25,34 @@ enum Outcome {
 
 /// The state that a promise and its future share.
 #[derive(Default)]
-struct Slot {
-    outcome: Option<Outcome>,
+struct ResponseSlot {
+    response: Option<GetResponse>,
     waker: Option<Waker>,
 }
 
 /// The sending half of a [`GetFuture`]. Dropping an unfulfilled promise completes the future with
 /// [`Error::Closed`], so a future never waits forever.
 pub(crate) struct Promise {
-    slot: Arc<Mutex<Slot>>,
+    slot: Arc<Mutex<ResponseSlot>>,
     is_fulfilled: bool,
 }
 
 impl Promise {
     /// Stores the result and wakes the future.
     pub(crate) fn fulfill(mut self, result: GetResult, reservation: Option<Reservation>) {
-        self.complete(Outcome::Finished(result, reservation));
+        self.complete(GetResponse::Finished(result, reservation));
     }
 
     /// Hands the unfinished get back to its future and wakes the future.
     pub(crate) fn defer(mut self, get: DeferredGet) {
-        self.complete(Outcome::Deferred(Box::new(get)));
+        self.complete(GetResponse::Deferred(Box::new(get)));
     }
 
-    fn complete(&mut self, outcome: Outcome) {
+    fn complete(&mut self, response: GetResponse) {
         self.is_fulfilled = true;
         let waker = {
             let mut slot = self.slot.lock();
-            slot.outcome = Some(outcome);
+            slot.response = Some(response);
             slot.waker.take()
         };
         // Wake outside the lock, because a waker can run arbitrary code.
@@ -65,7 +65,7 @@ impl Promise {
 impl Drop for Promise {
     fn drop(&mut self) {
         if !self.is_fulfilled {
-            self.complete(Outcome::Finished(Err(Error::Closed), None));
+            self.complete(GetResponse::Finished(Err(Error::Closed), None));
         }
     }
 }
@@ -88,8 +88,8 @@ pub struct GetFuture {
 enum State {
     Ready(GetResult),
     /// Waiting for the reactor. `Process` detects a poll in a forked child, which has no reactor.
-    Pending(Arc<Mutex<Slot>>, Process),
-    Deferred(Ticket),
+    Pending(Arc<Mutex<ResponseSlot>>, Process),
+    Deferred(LargeReadHandle),
     Completed,
 }
 
@@ -101,27 +101,27 @@ impl GetFuture {
 
     /// Creates a pending future and the promise that completes it.
     pub(crate) fn pending() -> (GetFuture, Promise) {
-        let slot: Arc<Mutex<Slot>> = Arc::default();
+        let slot: Arc<Mutex<ResponseSlot>> = Arc::default();
         let promise = Promise { slot: Arc::clone(&slot), is_fulfilled: false };
         (GetFuture { state: State::Pending(slot, Process::current()) }, promise)
     }
 
     /// Polls for the reactor's response.
     #[inline]
-    fn poll_outcome(&mut self, context: &mut Context<'_>) -> Poll<Outcome> {
+    fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<GetResponse> {
         match std::mem::replace(&mut self.state, State::Completed) {
-            State::Ready(result) => Poll::Ready(Outcome::Finished(result, None)),
+            State::Ready(result) => Poll::Ready(GetResponse::Finished(result, None)),
             State::Pending(slot, process) => {
                 if let Err(error) = process.check() {
-                    return Poll::Ready(Outcome::Finished(Err(error), None));
+                    return Poll::Ready(GetResponse::Finished(Err(error), None));
                 }
                 let response = {
                     let mut slot = slot.lock();
-                    let response = slot.outcome.take();
+                    let response = slot.response.take();
                     if response.is_none() {
                         match &mut slot.waker {
                             Some(waker) => waker.clone_from(context.waker()),
-                            none => *none = Some(context.waker().clone()),
+                            empty_waker => *empty_waker = Some(context.waker().clone()),
                         }
                     }
                     response
@@ -148,14 +148,14 @@ impl Future for GetFuture {
     /// Panics if the future is polled again after it has completed.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         loop {
-            if let State::Deferred(ticket) = &mut self.state {
-                let mut results = ready!(ticket.poll(context.waker()));
+            if let State::Deferred(large_read) = &mut self.state {
+                let mut results = ready!(large_read.poll(context.waker()));
                 self.state = State::Completed;
                 return Poll::Ready(results.swap_remove(0));
             }
-            match ready!(self.poll_outcome(context)) {
-                Outcome::Finished(result, _reservation) => return Poll::Ready(result),
-                Outcome::Deferred(get) => self.state = State::Deferred(Ticket::new(vec![*get])),
+            match ready!(self.poll_response(context)) {
+                GetResponse::Finished(result, _reservation) => return Poll::Ready(result),
+                GetResponse::Deferred(get) => self.state = State::Deferred(LargeReadHandle::new(vec![*get])),
             }
         }
     }
@@ -186,28 +186,28 @@ impl fmt::Debug for Promise {
 /// Its large values are read together, so all of them are in memory when it completes.
 #[must_use = "the results of the gets are lost unless the future is awaited"]
 pub struct MultiGetFuture {
-    parts: Vec<GetFuture>,
+    gets: Vec<GetFuture>,
     results: Vec<GetResult>,
     reservations: Vec<Reservation>,
     /// Gets that the reactor has deferred. They are collected here until every get has a response.
     deferred: Vec<DeferredGet>,
     /// For each deferred get, its index in `results`.
     deferred_indexes: Vec<usize>,
-    ticket: Option<Ticket>,
+    large_read: Option<LargeReadHandle>,
 }
 
 impl MultiGetFuture {
     /// Combines gets that were started at `snapshot`. Each get pins the tables that it may read, so
     /// the snapshot is released here. Keeping it would make compactions retain old versions.
-    pub(crate) fn new(parts: Vec<GetFuture>, snapshot: Option<Snapshot>) -> MultiGetFuture {
+    pub(crate) fn new(gets: Vec<GetFuture>, snapshot: Option<Snapshot>) -> MultiGetFuture {
         drop(snapshot);
         MultiGetFuture {
-            results: Vec::with_capacity(parts.len()),
-            parts,
+            results: Vec::with_capacity(gets.len()),
+            gets,
             reservations: Vec::new(),
             deferred: Vec::new(),
             deferred_indexes: Vec::new(),
-            ticket: None,
+            large_read: None,
         }
     }
 }
@@ -221,13 +221,13 @@ impl Future for MultiGetFuture {
         let this = &mut *self;
         // All reads were started when this future was created, so polling the gets in order loses
         // no concurrency and registers only one waker at a time.
-        while let Some(part) = this.parts.get_mut(this.results.len()) {
-            match ready!(part.poll_outcome(context)) {
-                Outcome::Finished(result, reservation) => {
+        while let Some(get) = this.gets.get_mut(this.results.len()) {
+            match ready!(get.poll_response(context)) {
+                GetResponse::Finished(result, reservation) => {
                     this.results.push(result);
                     this.reservations.extend(reservation);
                 }
-                Outcome::Deferred(get) => {
+                GetResponse::Deferred(get) => {
                     this.deferred.push(*get);
                     this.deferred_indexes.push(this.results.len());
                     this.results.push(Ok(None));
@@ -237,11 +237,11 @@ impl Future for MultiGetFuture {
         // Submit all deferred gets as one request, so that a future never holds some large values
         // while it waits for more.
         if !this.deferred.is_empty() {
-            this.ticket = Some(Ticket::new(std::mem::take(&mut this.deferred)));
+            this.large_read = Some(LargeReadHandle::new(std::mem::take(&mut this.deferred)));
         }
-        if let Some(ticket) = &mut this.ticket {
-            let results = ready!(ticket.poll(context.waker()));
-            this.ticket = None;
+        if let Some(large_read) = &mut this.large_read {
+            let results = ready!(large_read.poll(context.waker()));
+            this.large_read = None;
             for (&index, result) in this.deferred_indexes.iter().zip(results) {
                 this.results[index] = result;
             }
@@ -253,6 +253,6 @@ impl Future for MultiGetFuture {
 
 impl fmt::Debug for MultiGetFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "MultiGetFuture({} of {} keys)", self.results.len(), self.parts.len())
+        write!(f, "MultiGetFuture({} of {} keys)", self.results.len(), self.gets.len())
     }
 }

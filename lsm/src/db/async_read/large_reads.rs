@@ -46,7 +46,7 @@ pub(crate) struct DeferredGet {
     pub(super) search: KeySearch,
     pub(super) reader: Arc<TableReader>,
     pub(super) handle: BlockHandle,
-    pub(super) reads: Arc<LargeReads>,
+    pub(super) large_reads: Arc<LargeReads>,
 }
 
 impl DeferredGet {
@@ -56,14 +56,14 @@ impl DeferredGet {
         loop {
             let block = reader.block(handle, self.fill_cache)?;
             match search.resume(&block, &self.read_state, &self.key)? {
-                SearchOutcome::NeedsBlock(next, next_handle) => {
-                    (reader, handle) = (next, next_handle)
+                SearchOutcome::NeedsBlock(next_reader, next_handle) => {
+                    (reader, handle) = (next_reader, next_handle)
                 }
                 // Copy a small value, so that it does not pin a large value in the same block.
                 SearchOutcome::Done(Some(value)) if value.len() < block.byte_length() / 4 => {
                     return Ok(Some(PinnedSlice::from(value.to_vec())));
                 }
-                SearchOutcome::Done(found) => return Ok(found),
+                SearchOutcome::Done(value) => return Ok(value),
             }
         }
     }
@@ -95,7 +95,7 @@ struct State {
     queue: VecDeque<u64>,
     unclaimed_bytes: usize,
     /// How many times the grace period is doubled for the current unclaimed results.
-    doublings: u32,
+    grace_period_doublings: u32,
     /// True while the thread waits for a request.
     is_idle: bool,
     is_closed: bool,
@@ -106,7 +106,7 @@ struct State {
 pub(crate) struct LargeReads {
     budget_bytes: usize,
     state: Mutex<State>,
-    changed: Condvar,
+    state_changed: Condvar,
     /// The owning process. A forked child has no thread to serve the queue and must not lock
     /// `state`.
     process: Process,
@@ -121,7 +121,7 @@ impl LargeReads {
         Arc::new(LargeReads {
             budget_bytes,
             state: Mutex::default(),
-            changed: Condvar::default(),
+            state_changed: Condvar::default(),
             process: Process::current(),
         })
     }
@@ -133,7 +133,7 @@ impl LargeReads {
             state.is_closed = true;
             state.requests.values_mut().filter_map(|request| request.waker.take()).collect()
         };
-        self.changed.notify_one();
+        self.state_changed.notify_one();
         wakers.into_iter().for_each(Waker::wake);
     }
 
@@ -164,7 +164,7 @@ impl LargeReads {
         while !state.is_closed {
             let Some(&id) = state.queue.front() else {
                 state.is_idle = true;
-                self.changed.wait(&mut state);
+                self.state_changed.wait(&mut state);
                 continue;
             };
             let unclaimed_bytes = state.unclaimed_bytes;
@@ -174,13 +174,13 @@ impl LargeReads {
                 request.stage = Stage::Reading;
                 return Some((id, Arc::clone(&request.gets)));
             }
-            let grace = GRACE_PERIOD * (1 << state.doublings);
-            self.changed.wait_for(&mut state, grace);
+            let grace_period = GRACE_PERIOD * (1 << state.grace_period_doublings);
+            self.state_changed.wait_for(&mut state, grace_period);
             if state.unclaimed_bytes == unclaimed_bytes {
                 if has_probed {
                     discard_unclaimed(&mut state)
                 } else {
-                    probe(&mut state)
+                    probe_queued_requests(&mut state)
                 }
                 has_probed = true;
             }
@@ -192,8 +192,8 @@ impl LargeReads {
         let waker = {
             let state = &mut *self.state.lock();
             let Some(request) = state.requests.get_mut(&id) else { return };
-            let existing_doublings = if state.unclaimed_bytes == 0 { 0 } else { state.doublings };
-            state.doublings = existing_doublings.max(request.discard_count.min(DOUBLINGS_MAX));
+            let existing_doublings = if state.unclaimed_bytes == 0 { 0 } else { state.grace_period_doublings };
+            state.grace_period_doublings = existing_doublings.max(request.discard_count.min(DOUBLINGS_MAX));
             state.unclaimed_bytes += total_bytes(&results);
             request.stage = Stage::Ready(results);
             request.waker.take()
@@ -209,14 +209,14 @@ impl LargeReads {
             && total_bytes(results) > 0
         {
             state.unclaimed_bytes -= total_bytes(results);
-            self.changed.notify_one();
+            self.state_changed.notify_one();
         }
         Some(request)
     }
 }
 
 /// Dequeues and wakes all waiting requests, to find out which of them are still awaited.
-fn probe(state: &mut MutexGuard<'_, State>) {
+fn probe_queued_requests(state: &mut MutexGuard<'_, State>) {
     let mut wakers = Vec::new();
     for id in std::mem::take(&mut state.queue) {
         if let Some(request) = state.requests.get_mut(&id) {
@@ -242,66 +242,66 @@ fn discard_unclaimed(state: &mut MutexGuard<'_, State>) {
 
 /// A future's handle to its request. Dropping it cancels the request and frees its result.
 #[derive(Debug)]
-pub(crate) struct Ticket {
-    reads: Arc<LargeReads>,
+pub(crate) struct LargeReadHandle {
+    large_reads: Arc<LargeReads>,
     id: u64,
     get_count: usize,
 }
 
-impl Ticket {
+impl LargeReadHandle {
     /// Registers one or more gets, all from the same database. Reading starts after the first poll.
-    pub(crate) fn new(gets: Vec<DeferredGet>) -> Ticket {
-        let (reads, get_count) = (Arc::clone(&gets[0].reads), gets.len());
+    pub(crate) fn new(gets: Vec<DeferredGet>) -> LargeReadHandle {
+        let (large_reads, get_count) = (Arc::clone(&gets[0].large_reads), gets.len());
         let request =
             Request { gets: gets.into(), stage: Stage::Idle, waker: None, discard_count: 0 };
-        let (mut id, process) = (0, reads.process);
+        let (mut id, process) = (0, large_reads.process);
         if process.is_current() {
-            let mut state = reads.state.lock();
+            let mut state = large_reads.state.lock();
             id = state.next_id;
             state.next_id += 1;
             state.requests.insert(id, request);
         }
-        Ticket { reads, id, get_count }
+        LargeReadHandle { large_reads, id, get_count }
     }
 
     /// Returns one result for each get, in order. Must not be called again after it returns
     /// `Ready`.
     pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Vec<GetResult>> {
-        if let Err(error) = self.reads.process.check() {
+        if let Err(error) = self.large_reads.process.check() {
             return Poll::Ready(vec![Err(error); self.get_count]);
         }
         let waker = waker.clone();
-        let mut guard = self.reads.state.lock();
+        let mut guard = self.large_reads.state.lock();
         let state = &mut *guard;
         let request = state.requests.get_mut(&self.id).expect("large read polled after completion");
         if state.is_closed || matches!(request.stage, Stage::Ready(_)) {
-            let request = self.reads.remove(state, self.id);
+            let request = self.large_reads.remove(state, self.id);
             drop(guard);
             return Poll::Ready(match request.map(|request| request.stage) {
                 Some(Stage::Ready(results)) => results,
                 _ => (0..self.get_count).map(|_| Err(Error::Closed)).collect(),
             });
         }
-        let previous = request.waker.replace(waker);
+        let previous_waker = request.waker.replace(waker);
         if matches!(request.stage, Stage::Idle) {
             request.stage = Stage::Queued;
             state.queue.push_back(self.id);
             // Notify only an idle thread. A notification during the grace period would cut it
             // short.
             if std::mem::take(&mut state.is_idle) {
-                self.reads.changed.notify_one();
+                self.large_reads.state_changed.notify_one();
             }
         }
         drop(guard);
-        drop(previous);
+        drop(previous_waker);
         Poll::Pending
     }
 }
 
-impl Drop for Ticket {
+impl Drop for LargeReadHandle {
     fn drop(&mut self) {
-        if self.reads.process.is_current() {
-            let request = self.reads.remove(&mut self.reads.state.lock(), self.id);
+        if self.large_reads.process.is_current() {
+            let request = self.large_reads.remove(&mut self.large_reads.state.lock(), self.id);
             drop(request);
         }
     }

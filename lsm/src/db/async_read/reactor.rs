@@ -82,8 +82,8 @@ impl PendingGet {
         }
         let start = (u64::from(self.handle.offset) % self.reader.read_unit()) as usize;
         let end = start + self.handle.bytes as usize;
-        let is_read = completion.result.as_ref().is_ok_and(|&read| read >= end);
-        completion.buffer.get(start..end).filter(|_| is_read).map_or(0, frame::declared_bytes)
+        let is_fully_read = completion.result.as_ref().is_ok_and(|&read_bytes| read_bytes >= end);
+        completion.buffer.get(start..end).filter(|_| is_fully_read).map_or(0, frame::declared_bytes)
     }
 
     /// Continues the search with the block that was read. Returns the get if it needs another
@@ -93,7 +93,7 @@ impl PendingGet {
         let outcome =
             block.and_then(|block| self.search.resume(&block, &self.read_state, &self.key));
         match outcome {
-            Ok(SearchOutcome::Done(found)) => self.promise.fulfill(Ok(found), self.reservation),
+            Ok(SearchOutcome::Done(value)) => self.promise.fulfill(Ok(value), self.reservation),
             Err(error) => self.promise.fulfill(Err(error), None),
             Ok(SearchOutcome::NeedsBlock(reader, handle)) => {
                 (self.reader, self.handle) = (reader, handle);
@@ -129,21 +129,21 @@ impl Admission {
     #[cold]
     fn defer(&mut self, get: PendingGet) {
         let PendingGet { key, fill_cache, read_state, search, reader, handle, promise, .. } = get;
-        let is_last = self.last_read_state.0.as_ptr() == Arc::as_ptr(&read_state);
-        let tables = self.last_read_state.1.upgrade().filter(|_| is_last).unwrap_or_else(|| {
+        let is_same_as_last = self.last_read_state.0.as_ptr() == Arc::as_ptr(&read_state);
+        let tables_only_state = self.last_read_state.1.upgrade().filter(|_| is_same_as_last).unwrap_or_else(|| {
             let (active, keyspace_versions) =
                 (Arc::clone(&self.empty_generation), read_state.versions.clone());
             Arc::new(ReadState { active, frozen: Vec::new(), versions: keyspace_versions })
         });
-        self.last_read_state = (Arc::downgrade(&read_state), Arc::downgrade(&tables));
-        let (read_state, reads) = (tables, Arc::clone(&self.large_reads));
-        promise.defer(DeferredGet { key, fill_cache, read_state, search, reader, handle, reads });
+        self.last_read_state = (Arc::downgrade(&read_state), Arc::downgrade(&tables_only_state));
+        let (read_state, large_reads) = (tables_only_state, Arc::clone(&self.large_reads));
+        promise.defer(DeferredGet { key, fill_cache, read_state, search, reader, handle, large_reads });
     }
 }
 
 #[derive(Debug, Default)]
 struct Inbox {
-    arrivals: VecDeque<PendingGet>,
+    submitted_gets: VecDeque<PendingGet>,
     running: bool,
     /// Set once the thread for large reads is running.
     large_reads: Option<Arc<LargeReads>>,
@@ -156,7 +156,7 @@ struct Inbox {
 #[derive(Debug, Default)]
 struct Shared {
     inbox: Mutex<Inbox>,
-    arrived: Condvar,
+    get_submitted: Condvar,
     /// Signalled when a get arrives. Created with the thread, and unset if no eventfd is available.
     doorbell: OnceLock<Arc<Doorbell>>,
 }
@@ -164,7 +164,7 @@ struct Shared {
 impl Shared {
     fn wake(&self, was_waiting: bool) {
         if was_waiting {
-            self.arrived.notify_one();
+            self.get_submitted.notify_one();
             if let Some(doorbell) = self.doorbell.get() {
                 doorbell.ring();
             }
@@ -204,7 +204,7 @@ impl Reactor {
                 drop(inbox);
                 return get.promise.fulfill(Err(error), None);
             }
-            inbox.arrivals.push_back(get);
+            inbox.submitted_gets.push_back(get);
             std::mem::take(&mut inbox.waiting)
         };
         self.shared.wake(was_waiting);
@@ -219,18 +219,18 @@ impl Reactor {
         pool: &Pool,
         memory_limit: u64,
     ) -> Result<()> {
-        let result_bytes = (memory_limit / RESULT_BUDGET_DIVISOR) as usize;
+        let result_budget_bytes = (memory_limit / RESULT_BUDGET_DIVISOR) as usize;
         let large_reads = match &inbox.large_reads {
             Some(reads) => Arc::clone(reads),
             None => {
-                let reads = LargeReads::new(result_bytes);
-                let thread_reads = Arc::clone(&reads);
-                pool.start("treering-large", Priority::Normal, move || thread_reads.run())?;
+                let reads = LargeReads::new(result_budget_bytes);
+                let thread_large_reads = Arc::clone(&reads);
+                pool.spawn("treering-large", Priority::Normal, move || thread_large_reads.run())?;
                 Arc::clone(inbox.large_reads.insert(reads))
             }
         };
         let admission = Admission {
-            allowance: Allowance::new(result_bytes),
+            allowance: Allowance::new(result_budget_bytes),
             large_reads,
             empty_generation: Arc::new(Generation::new(0, ArenaPool::new(0, 0).take(0)?, &[])),
             last_read_state: Default::default(),
@@ -239,7 +239,7 @@ impl Reactor {
             self.shared.doorbell.get_or_init(|| Arc::new(doorbell));
         }
         let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(disk));
-        pool.start("treering-read", Priority::Normal, move || run(&shared, &*disk, admission))?;
+        pool.spawn("treering-read", Priority::Normal, move || run(&shared, &*disk, admission))?;
         inbox.running = true;
         Ok(())
     }
@@ -263,13 +263,13 @@ struct CloseInboxOnExit<'a> {
 
 impl Drop for CloseInboxOnExit<'_> {
     fn drop(&mut self) {
-        let arrivals = {
+        let submitted_gets = {
             let mut inbox = self.shared.inbox.lock();
             inbox.closed = true;
-            std::mem::take(&mut inbox.arrivals)
+            std::mem::take(&mut inbox.submitted_gets)
         };
         // Drop the gets outside the lock, because dropping them wakes their futures.
-        drop(arrivals);
+        drop(submitted_gets);
     }
 }
 
@@ -283,11 +283,11 @@ fn run(shared: &Shared, disk: &dyn Disk, admission: Admission) {
     let free_slots = (0..QUEUE_DEPTH).collect();
     let mut in_flight =
         InFlightReads { queue, doorbell, doorbell_armed: false, slots, free_slots, admission };
-    let mut ready: VecDeque<PendingGet> = VecDeque::new();
-    while in_flight.take_arrivals(shared, &mut ready) {
+    let mut ready_gets: VecDeque<PendingGet> = VecDeque::new();
+    while in_flight.take_submitted_gets(shared, &mut ready_gets) {
         in_flight.arm_doorbell();
         while let Some(slot) = in_flight.free_slots.pop() {
-            let Some(get) = ready.pop_front() else {
+            let Some(get) = ready_gets.pop_front() else {
                 in_flight.free_slots.push(slot);
                 break;
             };
@@ -297,7 +297,7 @@ fn run(shared: &Shared, disk: &dyn Disk, admission: Admission) {
                 None => in_flight.free_slots.push(slot),
             }
         }
-        in_flight.process_completions(&mut ready);
+        in_flight.process_completions(&mut ready_gets);
     }
 }
 
@@ -320,21 +320,21 @@ impl InFlightReads {
 
     /// Moves the gets in the inbox to `ready_gets`. If the reactor is idle and has no doorbell, it
     /// blocks until a get arrives. Returns false when the thread should exit.
-    fn take_arrivals(&self, shared: &Shared, ready: &mut VecDeque<PendingGet>) -> bool {
+    fn take_submitted_gets(&self, shared: &Shared, ready_gets: &mut VecDeque<PendingGet>) -> bool {
         let mut inbox = shared.inbox.lock();
-        let is_idle = ready.is_empty() && self.reads_in_flight() == 0;
-        while is_idle && self.doorbell.is_none() && inbox.arrivals.is_empty() && !inbox.closed {
+        let is_idle = ready_gets.is_empty() && self.reads_in_flight() == 0;
+        while is_idle && self.doorbell.is_none() && inbox.submitted_gets.is_empty() && !inbox.closed {
             inbox.waiting = true;
-            shared.arrived.wait(&mut inbox);
+            shared.get_submitted.wait(&mut inbox);
         }
         if inbox.closed {
-            let rejected = std::mem::take(&mut inbox.arrivals);
+            let rejected = std::mem::take(&mut inbox.submitted_gets);
             drop(inbox);
             drop(rejected);
-            ready.clear();
+            ready_gets.clear();
             return self.reads_in_flight() > 0;
         }
-        ready.append(&mut inbox.arrivals);
+        ready_gets.append(&mut inbox.submitted_gets);
         inbox.waiting = true;
         true
     }
@@ -360,7 +360,7 @@ impl InFlightReads {
 
     /// Waits for one completion, then processes all that are available. Gets that need another
     /// block are appended to `ready_gets`.
-    fn process_completions(&mut self, ready: &mut VecDeque<PendingGet>) {
+    fn process_completions(&mut self, ready_gets: &mut VecDeque<PendingGet>) {
         loop {
             let Some(completion) = self.queue.wait() else { return };
             if completion.token == DOORBELL_TOKEN {
@@ -375,7 +375,7 @@ impl InFlightReads {
                     self.slots[slot].take().expect("completion for a slot with no get in flight");
                 let bytes = get.declared_bytes(&completion);
                 let get = self.admission.admit(get, bytes);
-                ready.extend(get.and_then(|get| get.resume(completion)));
+                ready_gets.extend(get.and_then(|get| get.resume(completion)));
             }
             if self.queue.ready() == 0 {
                 return;

@@ -7,15 +7,15 @@ use crate::base::key::FileNumber;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
-use crate::db::observability::{CompactionReason, Timed, span};
+use crate::db::observability::{CompactionReason, TimedOperation, span};
 use crate::db::state::{DbInner, ScheduleState};
 use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
 use crate::job::compact::{CompactionResult, compact};
 use crate::job::counters::JobStats;
-use crate::job::output::remove_all;
-use crate::job::pick::{self, Action, PickContext, Plan};
+use crate::job::output::remove_files;
+use crate::job::pick::{self, CompactionAction, PickContext, CompactionPlan};
 use crate::version::keyspace::KeyspaceState;
 use crate::version::read_state::ReadState;
 use crate::version::set::VersionSet;
@@ -34,20 +34,20 @@ impl DbInner {
         if self.health.is_closed() {
             return Ok(false);
         }
-        let expired = self.expire()?;
+        let did_expire = self.expire()?;
         let deleted_tables = self.delete_obsolete_tables();
         let Some(plan) = self.next_plan() else {
             self.events.dispatch_pending();
-            return Ok(deleted_tables || expired);
+            return Ok(deleted_tables || did_expire);
         };
-        let result = self.run_plan(&plan, reason(&plan));
+        let result = self.run_plan(&plan, compaction_reason(&plan));
         if let Err(error) = &result {
             self.record_job_error(error);
         }
         {
             let mut state = self.schedule.state.lock();
-            state.compacting -= 1;
-            state.events += 1;
+            state.running_compactions -= 1;
+            state.wake_count += 1;
             state.compaction_error = result.as_ref().err().cloned();
             // Back off exponentially, so that an idle database does not keep retrying a failing
             // compaction. The delay does not apply while a caller waits for compactions. The tuple
@@ -55,8 +55,8 @@ impl DbInner {
             state.idle_backoff = match result {
                 Ok(()) => (Duration::ZERO, Duration::ZERO),
                 Err(_) => {
-                    let pause = (state.idle_backoff.0 * 2).clamp(IDLE_AFTER, IDLE_RETRY_DELAY_MAX);
-                    (pause, self.environment.clock.now() + pause)
+                    let delay = (state.idle_backoff.0 * 2).clamp(IDLE_AFTER, IDLE_RETRY_DELAY_MAX);
+                    (delay, self.environment.clock.now() + delay)
                 }
             };
             // A full disk or a shutdown affects all keyspaces, so it does not count against this
@@ -67,8 +67,8 @@ impl DbInner {
                 .retry_backoff
                 .record_outcome(plan.keyspace, result.as_ref().is_err_and(is_keyspace_error));
         }
-        self.schedule.done.notify_all();
-        self.schedule.work.notify_all();
+        self.schedule.job_finished.notify_all();
+        self.schedule.work_available.notify_all();
         self.events.dispatch_pending();
         result.map(|()| true)
     }
@@ -91,27 +91,27 @@ impl DbInner {
     /// Returns true if non-urgent compactions may run: the database is idle or a caller is waiting
     /// for compactions, and the disk has room for a second copy of all tables.
     fn allows_idle_compaction(&self, versions: &VersionSet, state: &mut ScheduleState) -> bool {
-        let (visible, now) = (self.current.visible(), self.environment.clock.now());
+        let (visible_sequence, now) = (self.current.visible_sequence(), self.environment.clock.now());
         // The tuple is (sequence number, time at which it was first observed).
-        if state.last_commit.0 != visible {
-            state.last_commit = (visible, now);
+        if state.last_observed_commit.0 != visible_sequence {
+            state.last_observed_commit = (visible_sequence, now);
         }
-        let is_idle = now.saturating_sub(state.last_commit.1) >= IDLE_AFTER;
+        let is_idle = now.saturating_sub(state.last_observed_commit.1) >= IDLE_AFTER;
         if state.compaction_waiters == 0 && (!is_idle || now < state.idle_backoff.1) {
             return false;
         }
         let keyspace_versions = versions.keyspaces().iter().map(|keyspace| &keyspace.version);
-        let bytes = keyspace_versions.flat_map(|version| pick::level_bytes(version)).sum::<u64>();
-        let free = self.environment.disk.free_bytes(&self.directory);
-        free.is_ok_and(|free| free >= bytes)
+        let table_bytes = keyspace_versions.flat_map(|version| pick::level_bytes(version)).sum::<u64>();
+        let free_bytes = self.environment.disk.free_bytes(&self.directory);
+        free_bytes.is_ok_and(|free_bytes| free_bytes >= table_bytes)
     }
 
     /// Picks the most urgent compaction across all keyspaces and reserves its input tables.
-    pub(crate) fn next_plan(&self) -> Option<Plan> {
+    pub(crate) fn next_plan(&self) -> Option<CompactionPlan> {
         let versions = self.versions.lock();
         let mut state = self.schedule.state.lock();
         let can_compact = !self.health.is_poisoned() && !self.health.is_read_only();
-        if state.exclusive > 0 || state.closing || !can_compact {
+        if state.manual_compactions > 0 || state.closing || !can_compact {
             return None;
         }
         let context_for = self.pick_context(&versions, &mut state);
@@ -130,15 +130,15 @@ impl DbInner {
         if !plan.reserve() {
             return None;
         }
-        state.compacting += 1;
+        state.running_compactions += 1;
         drop(state);
         self.update_write_throttle(&versions);
         Some(plan)
     }
 
     /// Runs a plan whose inputs are reserved, then releases the reservation.
-    pub(crate) fn run_plan(&self, plan: &Plan, reason: CompactionReason) -> Result<()> {
-        let started = self.environment.clock.now();
+    pub(crate) fn run_plan(&self, plan: &CompactionPlan, reason: CompactionReason) -> Result<()> {
+        let start = self.environment.clock.now();
         let _span = span!(
             "compaction",
             keyspace = plan.keyspace.0,
@@ -152,24 +152,24 @@ impl DbInner {
             // The input tables count towards the compaction backlog again.
             self.update_write_throttle(&self.versions.lock());
         }
-        let elapsed = self.environment.clock.now() - started;
-        self.record_duration(Timed::Compaction, elapsed);
+        let elapsed = self.environment.clock.now() - start;
+        self.record_duration(TimedOperation::Compaction, elapsed);
         self.notify_compaction_ended(plan, reason, &result, elapsed);
         result.map(drop)
     }
 
     /// Merges the inputs of a plan. If a compaction filter changed any entry, also returns a guard
     /// that blocks new snapshots. The caller must hold it until the outputs are installed.
-    fn merge_inputs(&self, plan: &Plan) -> Result<(CompactionResult, Option<MutexGuard<'_, ()>>)> {
-        let skip = planted(Bug::SnapshotsIgnored);
-        let snapshots = || if skip { Vec::new() } else { self.snapshots.list() };
-        let compacted = compact(&self.jobs, plan, snapshots(), plan.version.filter().cloned())?;
+    fn merge_inputs(&self, plan: &CompactionPlan) -> Result<(CompactionResult, Option<MutexGuard<'_, ()>>)> {
+        let ignore_snapshots = planted(Bug::SnapshotsIgnored);
+        let snapshots = || if ignore_snapshots { Vec::new() } else { self.snapshots.list() };
+        let compacted = compact(&self.jobs, plan, snapshots(), plan.version.compaction_filter().cloned())?;
         let Some(first_filtered_sequence) = compacted.oldest_filtered else {
             return Ok((compacted, None));
         };
         let snapshot_guard = self.snapshots.block_creation();
         let no_snapshot_affected =
-            self.snapshots.newest().is_none_or(|newest| newest < first_filtered_sequence);
+            self.snapshots.newest().is_none_or(|newest_snapshot| newest_snapshot < first_filtered_sequence);
         if no_snapshot_affected || planted(Bug::FilterIgnoresSnapshots) {
             return Ok((compacted, Some(snapshot_guard)));
         }
@@ -178,47 +178,47 @@ impl DbInner {
         drop(snapshot_guard);
         let numbers = compacted.tables.iter().map(|info| FileNumber(info.table_id));
         let paths: Vec<_> = numbers.map(|number| name::table(&self.directory, number)).collect();
-        remove_all(&*self.environment.disk, &paths);
+        remove_files(&*self.environment.disk, &paths);
         let mut unfiltered = compact(&self.jobs, plan, snapshots(), None)?;
-        unfiltered.work.filter_redone = 1;
+        unfiltered.stats.filter_reruns = 1;
         Ok((unfiltered, None))
     }
 
     /// Merges, moves or drops the input tables, as the plan specifies, and installs the edit.
-    fn execute_plan(&self, plan: &Plan) -> Result<VersionEdit> {
+    fn execute_plan(&self, plan: &CompactionPlan) -> Result<VersionEdit> {
         let clock = &self.environment.clock;
-        let (started, cpu_before) = (clock.now(), clock.thread_cpu());
-        let infos = || plan.inputs.iter().map(|(_, table)| table.info());
+        let (start, cpu_start) = (clock.now(), clock.thread_cpu());
+        let input_infos = || plan.inputs.iter().map(|(_, table)| table.info());
         let mut snapshot_guard = None;
-        let (added, mut work): (Vec<TableInfo>, JobStats) = match plan.action {
-            Action::Move => {
-                let moved_bytes = infos().map(|info| info.file_bytes).sum();
-                let work = JobStats { jobs: 1, moves: 1, moved_bytes, ..JobStats::default() };
-                (infos().cloned().collect(), work)
+        let (added_tables, mut job_stats): (Vec<TableInfo>, JobStats) = match plan.action {
+            CompactionAction::TrivialMove => {
+                let moved_bytes = input_infos().map(|info| info.file_bytes).sum();
+                let job_stats = JobStats { jobs: 1, trivial_moves: 1, moved_bytes, ..JobStats::default() };
+                (input_infos().cloned().collect(), job_stats)
             }
-            Action::Drop => {
-                let keys_dropped = infos().map(|info| info.entry_count).sum();
+            CompactionAction::Drop => {
+                let keys_dropped = input_infos().map(|info| info.entry_count).sum();
                 (Vec::new(), JobStats { jobs: 1, keys_dropped, ..JobStats::default() })
             }
-            Action::Merge => {
+            CompactionAction::Merge => {
                 let (compacted, guard) = self.merge_inputs(plan)?;
                 snapshot_guard = guard;
-                (compacted.tables, compacted.work)
+                (compacted.tables, compacted.stats)
             }
         };
-        work.time = clock.now() - started;
-        work.cpu = clock.thread_cpu().saturating_sub(cpu_before);
+        job_stats.elapsed = clock.now() - start;
+        job_stats.cpu_time = clock.thread_cpu().saturating_sub(cpu_start);
         let (id, output_level) = (plan.keyspace, plan.output_level as u8);
         let inputs = plan.inputs.iter();
         let edit = VersionEdit {
-            next_file: Some(self.jobs.next_file.load(Ordering::Relaxed)),
-            added: added.into_iter().map(|info| (id, output_level, info)).collect(),
-            removed: inputs.map(|(level, table)| (id, *level as u8, table.number())).collect(),
+            next_file_number: Some(self.jobs.next_file_number.load(Ordering::Relaxed)),
+            added_tables: added_tables.into_iter().map(|info| (id, output_level, info)).collect(),
+            removed_tables: inputs.map(|(level, table)| (id, *level as u8, table.number())).collect(),
             ..VersionEdit::default()
         };
-        if planted(Bug::InputsRemovedEarly) && plan.action == Action::Merge {
+        if planted(Bug::InputsRemovedEarly) && plan.action == CompactionAction::Merge {
             plan.inputs.iter().for_each(|(_, table)| {
-                remove_all(
+                remove_files(
                     &*self.environment.disk,
                     &[name::table(&self.directory, table.number())],
                 );
@@ -229,14 +229,14 @@ impl DbInner {
             ..read_state.clone()
         })?;
         drop(snapshot_guard);
-        self.counters.add(id, plan.output_level, &work);
+        self.job_counters.add(id, plan.output_level, &job_stats);
         Ok(edit)
     }
 }
 
 /// Returns the reason to report for an automatic compaction.
-pub(crate) fn reason(plan: &Plan) -> CompactionReason {
-    if plan.action == Action::Drop {
+pub(crate) fn compaction_reason(plan: &CompactionPlan) -> CompactionReason {
+    if plan.action == CompactionAction::Drop {
         return CompactionReason::Deleted;
     }
     let from_level0 = plan.inputs.iter().any(|(level, _)| *level == 0);

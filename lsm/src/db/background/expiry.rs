@@ -35,7 +35,7 @@ use crate::base::error::Result;
 use crate::base::key::SequenceNumber;
 use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::planted::{Bug, planted};
-use crate::base::range_deletes::RangeDelete;
+use crate::base::range_tombstones::RangeTombstone;
 use crate::base::sync::MutexGuard;
 use crate::db::state::DbInner;
 use crate::format::edit::{TimeMark, VersionEdit};
@@ -60,12 +60,12 @@ struct ExpiryPlan {
     /// marks before this time, only the newest is still needed.
     oldest_needed_millis: u64,
     /// The highest sequence number that has expired in any keyspace.
-    expired: SequenceNumber,
+    expired_sequence: SequenceNumber,
 }
 
 fn interval(versions: &VersionSet) -> Option<Duration> {
-    let shortest = versions.keyspaces().iter().filter_map(|k| k.record.options.ttl).min()?;
-    Some((shortest / INTERVALS_PER_TTL).clamp(INTERVAL_MIN, INTERVAL_MAX))
+    let shortest_ttl = versions.keyspaces().iter().filter_map(|keyspace| keyspace.record.options.ttl).min()?;
+    Some((shortest_ttl / INTERVALS_PER_TTL).clamp(INTERVAL_MIN, INTERVAL_MAX))
 }
 
 impl DbInner {
@@ -89,31 +89,31 @@ impl DbInner {
         }
         *last_run = Some(now);
         // This takes the commit lock, so it must be called before `versions` is locked.
-        let flushed = self.flushed_sequence();
-        let plan = self.plan_expiry(&self.versions.lock(), flushed);
-        let expires = !plan.edit.range_deletes.is_empty();
-        let frozen = self.freeze_expired(plan.expired)?;
+        let flushed_sequence = self.flushed_sequence();
+        let plan = self.plan_expiry(&self.versions.lock(), flushed_sequence);
+        let adds_tombstones = !plan.edit.range_deletes.is_empty();
+        let did_freeze = self.freeze_expired(plan.expired_sequence)?;
         if plan.edit.time_marks.is_empty() && plan.edit.range_deletes.is_empty() {
-            return Ok(frozen);
+            return Ok(did_freeze);
         }
         self.install_expiry(plan.edit)?;
         self.versions.lock().discard_time_marks_before(plan.oldest_needed_millis);
-        Ok(frozen || expires)
+        Ok(did_freeze || adds_tombstones)
     }
 
     /// Installs an expiry edit. If a range tombstone has a sequence number above the last commit's,
     /// consumes that number, so that all readers see the tombstone and no commit is assigned the
     /// same number.
     fn install_expiry(&self, edit: VersionEdit) -> Result<()> {
-        let publish = |read_state: &ReadState, keyspace_versions| ReadState {
+        let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
             versions: keyspace_versions,
             ..read_state.clone()
         };
-        let last = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
+        let tombstone_sequence = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
         let commit = self.commit.lock();
-        let Some(sequence) = last.filter(|&last| last > commit.sequence) else {
+        let Some(sequence) = tombstone_sequence.filter(|&tombstone_sequence| tombstone_sequence > commit.last_sequence) else {
             drop(commit);
-            return self.install(&edit, publish);
+            return self.install(&edit, build_read_state);
         };
         // The tombstone only reaches this sequence number if all earlier entries are in tables.
         self.install_with_sequence(sequence, commit, self.versions.lock(), edit)
@@ -128,20 +128,20 @@ impl DbInner {
     /// Returns the time in milliseconds since the Unix epoch. Unlike the wall clock, this clock
     /// never goes backwards or stops.
     pub(crate) fn expiry_time_millis(&self, versions: &VersionSet) -> u64 {
-        let (wall, now) =
+        let (wall_millis, now) =
             (self.environment.clock.wall().as_millis() as u64, self.environment.clock.now());
-        let mut time = self.expiry.clock_reference.lock();
-        let lower_bound = match *time {
+        let mut reference = self.expiry.clock_reference.lock();
+        let lower_bound_millis = match *reference {
             Some((millis, sampled_at)) => {
                 millis + now.saturating_sub(sampled_at).as_millis() as u64
             }
             None => versions.last_time_mark().map_or(0, |mark| mark.millis),
         };
-        let millis = wall.max(lower_bound);
+        let millis = wall_millis.max(lower_bound_millis);
         // While the wall clock is behind, keep the old reference point. Resetting it would lose a
         // fraction of a millisecond on every call.
-        if time.is_none() || wall >= lower_bound {
-            *time = Some((millis, now));
+        if reference.is_none() || wall_millis >= lower_bound_millis {
+            *reference = Some((millis, now));
         }
         millis
     }
@@ -149,17 +149,17 @@ impl DbInner {
     /// Returns the sequence number up to which all entries have been flushed to tables.
     fn flushed_sequence(&self) -> SequenceNumber {
         let commit = self.commit.lock();
-        let active = if commit.active.is_empty() { commit.sequence } else { commit.active_since };
+        let active_base_sequence = if commit.active.is_empty() { commit.last_sequence } else { commit.active_base_sequence };
         let state = self.schedule.state.lock();
-        state.frozen.front().map_or(active, |frozen| frozen.since)
+        state.frozen.front().map_or(active_base_sequence, |frozen| frozen.base_sequence)
     }
 
     /// Freezes the active generation (the memtables that receive writes) if it holds expired
     /// entries, because an expiry tombstone may only cover entries in tables. Returns true if it
     /// froze the generation.
-    fn freeze_expired(&self, expired: SequenceNumber) -> Result<bool> {
+    fn freeze_expired(&self, expired_sequence: SequenceNumber) -> Result<bool> {
         let mut commit = self.commit.lock();
-        let holds_expired = !commit.active.is_empty() && commit.active_since < expired;
+        let holds_expired = !commit.active.is_empty() && commit.active_base_sequence < expired_sequence;
         let can_freeze = (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1;
         if holds_expired && can_freeze {
             self.freeze(&mut commit, 0, 0)?;
@@ -177,50 +177,50 @@ impl DbInner {
         }
         // Read the sequence number first, so that every write that the mark covers precedes its
         // time.
-        let visible = self.current.visible();
-        let (millis, last) = (self.expiry_time_millis(versions), versions.last_time_mark());
+        let visible_sequence = self.current.visible_sequence();
+        let (millis, last_mark) = (self.expiry_time_millis(versions), versions.last_time_mark());
         // Move a second mark within the same millisecond to the next millisecond. Omitting it could
         // leave the latest writes without a mark until the next open.
-        let millis = last.map_or(millis, |mark| millis.max(mark.millis + 1));
-        if last.is_none_or(|mark| mark.sequence < visible) {
-            edit.last_sequence = Some(visible);
-            edit.time_marks.push(TimeMark { millis, sequence: visible });
+        let millis = last_mark.map_or(millis, |mark| millis.max(mark.millis + 1));
+        if last_mark.is_none_or(|mark| mark.sequence < visible_sequence) {
+            edit.last_sequence = Some(visible_sequence);
+            edit.time_marks.push(TimeMark { millis, sequence: visible_sequence });
         }
         edit
     }
 
     /// Computes the time mark and the range tombstones to write now. Entries above
     /// `flushed_sequence` may still be in memtables, so the tombstones do not cover them.
-    fn plan_expiry(&self, versions: &VersionSet, flushed: SequenceNumber) -> ExpiryPlan {
+    fn plan_expiry(&self, versions: &VersionSet, flushed_sequence: SequenceNumber) -> ExpiryPlan {
         let mut edit = self.time_mark_edit(versions);
-        let time = self.expiry_time_millis(versions);
-        let (mut oldest_needed_millis, mut expired) = (time, 0);
+        let now_millis = self.expiry_time_millis(versions);
+        let (mut oldest_needed_millis, mut expired_sequence) = (now_millis, 0);
         for keyspace in versions.keyspaces() {
             let Some(ttl) = keyspace.record.options.ttl else { continue };
-            let millis = time.saturating_sub(ttl.as_millis() as u64);
-            oldest_needed_millis = oldest_needed_millis.min(millis);
-            let far = planted(Bug::TtlExpiresEarly);
-            let sequence = versions.written_before(if far { time } else { millis });
-            expired = expired.max(sequence);
-            let sequence = sequence.min(flushed);
-            let (version, ranges) = (&keyspace.version, keyspace.version.ranges());
-            let is_hidden = |info: &TableInfo| {
-                let newer = || ranges.fully_covered_since(&info.smallest, &info.largest, sequence);
-                !ranges.is_empty() && newer().is_some()
+            let cutoff_millis = now_millis.saturating_sub(ttl.as_millis() as u64);
+            oldest_needed_millis = oldest_needed_millis.min(cutoff_millis);
+            let ignore_ttl = planted(Bug::TtlExpiresEarly);
+            let sequence = versions.last_sequence_before(if ignore_ttl { now_millis } else { cutoff_millis });
+            expired_sequence = expired_sequence.max(sequence);
+            let sequence = sequence.min(flushed_sequence);
+            let (version, tombstones) = (&keyspace.version, keyspace.version.range_tombstones());
+            let is_covered = |info: &TableInfo| {
+                let covering_sequence = || tombstones.fully_covered_since(&info.smallest, &info.largest, sequence);
+                !tombstones.is_empty() && covering_sequence().is_some()
             };
             // Do not rely on `TableInfo::applied`, the sequence number up to which range tombstones
             // have been applied to a table. It does not account for a tombstone that is added now
             // with an older sequence number.
             let mut tables = version.levels().iter().flat_map(|level| level.tables());
             let is_needed = tables
-                .any(|table| table.info().sequence_min <= sequence && !is_hidden(table.info()));
+                .any(|table| table.info().sequence_min <= sequence && !is_covered(table.info()));
             if sequence > 0 && is_needed {
                 // A range tombstone hides only entries below its own sequence number. Add 1 to
                 // include the entry at the mark. The range covers all keys: `[0]` is the smallest
                 // key, and an empty end is unbounded.
                 let tombstone_sequence = sequence + 1;
                 let range =
-                    RangeDelete { start: vec![0], end: Vec::new(), sequence: tombstone_sequence };
+                    RangeTombstone { start: vec![0], end: Vec::new(), sequence: tombstone_sequence };
                 edit.range_deletes.push((keyspace.record.id, range));
             }
         }
@@ -228,10 +228,10 @@ impl DbInner {
         // when the TTL was set, so marks from before that time must not expire anything.
         edit.range_deletes.retain(|(id, range)| {
             let expires_from =
-                versions.live(*id).map_or(0, |keyspace| keyspace.record.expires_from);
+                versions.live_keyspace(*id).map_or(0, |keyspace| keyspace.record.expires_from);
             range.sequence > expires_from
         });
-        edit.expired = edit.range_deletes.iter().map(|(id, range)| (*id, range.sequence)).collect();
-        ExpiryPlan { edit, oldest_needed_millis, expired }
+        edit.expiry_sequences = edit.range_deletes.iter().map(|(id, range)| (*id, range.sequence)).collect();
+        ExpiryPlan { edit, oldest_needed_millis, expired_sequence }
     }
 }

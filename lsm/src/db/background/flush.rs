@@ -10,7 +10,7 @@ use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
-use crate::db::observability::{FlushBegun, Timed, span};
+use crate::db::observability::{FlushBegun, TimedOperation, span};
 use crate::db::state::{CommitState, DbInner, FrozenGeneration, RECHECK_INTERVAL, ScheduleState};
 use crate::format::edit::{VersionEdit, WalPosition};
 use crate::job::counters::JobStats;
@@ -46,12 +46,12 @@ impl DbInner {
             // may have happened since the caller checked it.
             while state.frozen_count() as u64 >= MEMTABLE_COUNT_MAX - 1
                 && !state.closing
-                && self.health.check().is_ok()
+                && self.health.check_writable().is_ok()
             {
                 if state.flush_failures >= FLUSH_FAILURES_MAX {
                     return state.flush_error.clone();
                 }
-                self.schedule.done.wait_for(&mut state, RECHECK_INTERVAL);
+                self.schedule.job_finished.wait_for(&mut state, RECHECK_INTERVAL);
             }
             None
         });
@@ -64,23 +64,23 @@ impl DbInner {
         if !self.is_manual() && self.schedule.frozen_count() == 1 {
             // Pre-fault a spare arena, so that writes after the next memtable switch take no page
             // faults. With 2 frozen generations, all arenas already exist.
-            self.arenas.prepare();
+            self.arenas.prefault_spare();
         }
         let frozen = {
             let mut state = self.schedule.state.lock();
-            if state.flushing || state.closing || self.health.is_poisoned() {
+            if state.is_flushing || state.closing || self.health.is_poisoned() {
                 return Ok(false);
             }
             let Some(frozen) = state.frozen.front().cloned() else { return Ok(false) };
-            state.flushing = true;
+            state.is_flushing = true;
             frozen
         };
-        let started = self.environment.clock.now();
+        let start = self.environment.clock.now();
         let (generation, bytes) = (frozen.generation.number(), frozen.generation.data_bytes());
         let _span = span!("flush", generation = generation, bytes = bytes);
         self.events.raise(|| FlushBegun { generation, bytes }.into());
         let result = self.flush_generation(&frozen);
-        let elapsed = self.environment.clock.now() - started;
+        let elapsed = self.environment.clock.now() - start;
         // Record the error before taking the lock. Waiters check the health under that lock, and
         // would otherwise miss a full disk and keep sleeping.
         if let Err(error) = &result {
@@ -88,8 +88,8 @@ impl DbInner {
         }
         {
             let mut state = self.schedule.state.lock();
-            state.flushing = false;
-            state.events += 1;
+            state.is_flushing = false;
+            state.wake_count += 1;
             match &result {
                 Ok(_) => {
                     state.frozen.pop_front();
@@ -105,15 +105,15 @@ impl DbInner {
                     state.flush_error = Some(error.clone());
                     // A full disk (a retry-safe error) does not count: the health state reports it,
                     // and it can clear.
-                    let failed = u32::from(!error.is_retry_safe());
-                    state.flush_failures = state.flush_failures.saturating_add(failed);
+                    let failure_increment = u32::from(!error.is_retry_safe());
+                    state.flush_failures = state.flush_failures.saturating_add(failure_increment);
                 }
             }
         }
-        self.record_duration(Timed::Flush, elapsed);
+        self.record_duration(TimedOperation::Flush, elapsed);
         self.notify_flush_ended(&frozen, &result, elapsed);
-        self.schedule.done.notify_all();
-        self.schedule.work.notify_all();
+        self.schedule.job_finished.notify_all();
+        self.schedule.work_available.notify_all();
         self.events.dispatch_pending();
         result.map(|_| true)
     }
@@ -125,42 +125,42 @@ impl DbInner {
             versions.keyspaces().to_vec()
         };
         let mut edit = VersionEdit::default();
-        let mut work_done: Vec<(KeyspaceId, JobStats)> = Vec::new();
+        let mut keyspace_stats: Vec<(KeyspaceId, JobStats)> = Vec::new();
         for (id, memtable) in
             frozen.generation.memtables().filter(|(_, memtable)| !memtable.is_empty())
         {
             let clock = &self.environment.clock;
-            let (started, cpu_before) = (clock.now(), clock.thread_cpu());
+            let (start, cpu_start) = (clock.now(), clock.thread_cpu());
             let keyspace = &keyspaces[id.0 as usize];
             if keyspace.is_dropped {
                 continue;
             }
             let (options, version) = (&keyspace.record.options, &keyspace.version);
             let snapshots = self.snapshots.list();
-            let flushed = flush(&self.jobs, id, options, version, memtable, snapshots);
-            let FlushResult { tables, range_deletes, mut work } =
-                flushed.inspect_err(|_| self.remove_new_tables(&edit))?;
-            work.time = clock.now() - started;
-            work.cpu = clock.thread_cpu().saturating_sub(cpu_before);
-            edit.added.extend(tables.into_iter().map(|info| (id, 0, info)));
-            edit.range_deletes.extend(range_deletes.into_iter().map(|range| (id, range)));
-            work_done.push((id, work));
+            let flush_result = flush(&self.jobs, id, options, version, memtable, snapshots);
+            let FlushResult { tables, range_tombstones, stats: mut job_stats } =
+                flush_result.inspect_err(|_| self.remove_new_tables(&edit))?;
+            job_stats.elapsed = clock.now() - start;
+            job_stats.cpu_time = clock.thread_cpu().saturating_sub(cpu_start);
+            edit.added_tables.extend(tables.into_iter().map(|info| (id, 0, info)));
+            edit.range_deletes.extend(range_tombstones.into_iter().map(|range| (id, range)));
+            keyspace_stats.push((id, job_stats));
         }
-        edit.last_sequence = Some(self.current.visible());
+        edit.last_sequence = Some(self.current.visible_sequence());
         let changes = match &self.change_log {
             Some(changes) => {
-                let written = changes.write(frozen.generation.number());
-                written.inspect_err(|_| self.remove_new_tables(&edit))?
+                let write_result = changes.write_file(frozen.generation.number());
+                write_result.inspect_err(|_| self.remove_new_tables(&edit))?
             }
             None => None,
         };
-        let logged = changes.map(|(_, logged)| logged.last);
-        edit.changes = logged.or_else(|| self.disabled_change_log_sequence(&self.versions.lock()));
-        let late = planted(Bug::WalStartsTooLate);
-        let lsn = if late { self.wal.appended_lsn() } else { frozen.lsn };
+        let logged = changes.map(|(_, logged)| logged.last_sequence);
+        edit.valid_changes_sequence = logged.or_else(|| self.disabled_change_log_sequence(&self.versions.lock()));
+        let skip_unflushed_wal = planted(Bug::WalStartsTooLate);
+        let lsn = if skip_unflushed_wal { self.wal.appended_lsn() } else { frozen.lsn };
         edit.wal_start = Some(WalPosition { epoch: self.epoch, lsn });
         edit.durable_lsn = Some(self.wal.durable_lsn());
-        edit.next_file = Some(self.jobs.next_file.load(Ordering::Relaxed));
+        edit.next_file_number = Some(self.jobs.next_file_number.load(Ordering::Relaxed));
         self.install(&edit, |read_state, keyspace_versions| {
             let flushed_number = frozen.generation.number();
             let frozen =
@@ -171,11 +171,11 @@ impl DbInner {
                 versions: keyspace_versions,
             }
         })?;
-        for (id, work) in &work_done {
-            self.counters.add(*id, 0, work);
+        for (id, job_stats) in &keyspace_stats {
+            self.job_counters.add(*id, 0, job_stats);
         }
-        if let Some(log) = &self.change_log {
-            log.finish_flush(frozen.generation.number(), changes);
+        if let Some(change_log) = &self.change_log {
+            change_log.finish_flush(frozen.generation.number(), changes);
         }
         self.wal.release(frozen.lsn);
         Ok(edit)
@@ -184,7 +184,7 @@ impl DbInner {
     /// Freezes the active generation and waits until all frozen generations have been flushed.
     pub(crate) fn flush_all(&self) -> Result<()> {
         self.check_process()?;
-        let target = {
+        let generation_limit = {
             let mut commit = self.commit.lock();
             loop {
                 self.check_writable()?;
@@ -201,16 +201,16 @@ impl DbInner {
             }
             commit.active.number()
         };
-        self.wait_until_flushed(target)
+        self.wait_until_flushed(generation_limit)
     }
 
     /// Waits until every frozen generation with a number below `generation_limit` has been flushed.
-    pub(crate) fn wait_until_flushed(&self, target: u64) -> Result<()> {
-        let flushed = |state: &ScheduleState| {
-            state.frozen.iter().all(|frozen| frozen.generation.number() >= target)
+    pub(crate) fn wait_until_flushed(&self, generation_limit: u64) -> Result<()> {
+        let is_flushed = |state: &ScheduleState| {
+            state.frozen.iter().all(|frozen| frozen.generation.number() >= generation_limit)
         };
         if self.is_manual() {
-            while !flushed(&self.schedule.state.lock()) {
+            while !is_flushed(&self.schedule.state.lock()) {
                 if !self.flush_step()? {
                     self.check_writable()?;
                 }
@@ -219,7 +219,7 @@ impl DbInner {
         }
         let _bypass = self.jobs.cpu_throttle.bypass();
         let mut state = self.schedule.state.lock();
-        while !flushed(&state) {
+        while !is_flushed(&state) {
             if state.closing {
                 return Err(Error::Closed);
             }
@@ -227,7 +227,7 @@ impl DbInner {
             if let Some(error) = &state.flush_error {
                 return Err(error.clone());
             }
-            self.schedule.done.wait_for(&mut state, RECHECK_INTERVAL);
+            self.schedule.job_finished.wait_for(&mut state, RECHECK_INTERVAL);
         }
         Ok(())
     }

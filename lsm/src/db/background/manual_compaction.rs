@@ -15,13 +15,13 @@ impl DbInner {
         if self.health.is_read_only() {
             return Ok(());
         }
-        let _waiting = self.schedule.begin_waiting();
+        let _wait_guard = self.schedule.begin_waiting();
         if self.is_manual() {
             while self.step()? {}
             return Ok(());
         }
         loop {
-            let due = {
+            let is_compaction_due = {
                 let versions = self.versions.lock();
                 let context_for = self.pick_context(&versions, &mut self.schedule.state.lock());
                 versions.keyspaces().iter().any(|keyspace| {
@@ -37,7 +37,7 @@ impl DbInner {
             if state.closing {
                 return Err(Error::Closed);
             }
-            if !due && state.compacting == 0 && state.frozen.is_empty() {
+            if !is_compaction_due && state.running_compactions == 0 && state.frozen.is_empty() {
                 // Any earlier failure is resolved: another compaction did the work, or the keyspace
                 // was dropped.
                 state.compaction_error = None;
@@ -46,13 +46,13 @@ impl DbInner {
             if let Some(error) = &state.compaction_error {
                 return Err(error.clone());
             }
-            if due && state.compacting == 0 {
+            if is_compaction_due && state.running_compactions == 0 {
                 // A compaction can become necessary without any event that wakes a thread, for
                 // example when a snapshot is released or time passes.
-                state.events += 1;
-                self.schedule.work.notify_all();
+                state.wake_count += 1;
+                self.schedule.work_available.notify_all();
             }
-            self.schedule.done.wait_for(&mut state, RETRY_DELAY);
+            self.schedule.job_finished.wait_for(&mut state, RETRY_DELAY);
         }
     }
 
@@ -63,10 +63,10 @@ impl DbInner {
         range: Option<(&[u8], &[u8])>,
     ) -> Result<()> {
         self.flush_all()?;
-        let exclusive = self.begin_exclusive()?;
+        let exclusive_guard = self.begin_exclusive()?;
         let result = self.compact_exclusively(keyspace, range);
         self.delete_obsolete_tables();
-        drop(exclusive);
+        drop(exclusive_guard);
         self.events.dispatch_pending();
         result
     }
@@ -76,17 +76,17 @@ impl DbInner {
         // Stop waiting on close or poisoning: the jobs of a poisoned database may never finish.
         let should_abort = |state: &ScheduleState| state.closing || self.health.is_poisoned();
         // Wait for any other manual compaction, then for the running automatic compactions.
-        while state.exclusive > 0 && !should_abort(&state) {
-            self.schedule.done.wait(&mut state);
+        while state.manual_compactions > 0 && !should_abort(&state) {
+            self.schedule.job_finished.wait(&mut state);
         }
-        state.exclusive += 1;
-        while state.compacting > 0 && !should_abort(&state) {
-            self.schedule.done.wait(&mut state);
+        state.manual_compactions += 1;
+        while state.running_compactions > 0 && !should_abort(&state) {
+            self.schedule.job_finished.wait(&mut state);
         }
         let closing = state.closing;
         drop(state);
-        let exclusive = ExclusiveCompactionGuard { schedule: &self.schedule };
-        if closing { Err(Error::Closed) } else { self.check_writable().map(|()| exclusive) }
+        let exclusive_guard = ExclusiveCompactionGuard { schedule: &self.schedule };
+        if closing { Err(Error::Closed) } else { self.check_writable().map(|()| exclusive_guard) }
     }
 
     fn compact_exclusively(
@@ -96,11 +96,11 @@ impl DbInner {
     ) -> Result<()> {
         let plan = {
             let versions = self.versions.lock();
-            let Some(state) = versions.live(keyspace) else {
+            let Some(keyspace_state) = versions.live_keyspace(keyspace) else {
                 drop(versions);
                 return Err(self.keyspace_dropped_error(keyspace));
             };
-            let plan = pick::pick_range(keyspace, &state.version, &state.record.options, range);
+            let plan = pick::pick_manual_compaction(keyspace, &keyspace_state.version, &keyspace_state.record.options, range);
             let Some(plan) = plan else { return Ok(()) };
             // Reserve under the `versions` lock, because code that adds tables checks the
             // reservations under that lock.

@@ -50,7 +50,7 @@ impl Drop for PanicGuard<'_> {
         if std::thread::panicking() {
             let source = Arc::new(std::io::Error::other("a background thread panicked"));
             let path = self.db.directory.clone();
-            let _recorded_in_health =
+            let _error =
                 self.db.record_failure(Error::Io { operation: "background work", path, source });
         }
     }
@@ -60,18 +60,18 @@ impl DbInner {
     /// Starts the event, flush, compaction and WAL threads.
     pub(crate) fn start_threads(self: &Arc<Self>) -> Result<()> {
         self.events.start()?;
-        let jobs = job_count(&self.options);
+        let thread_count = job_count(&self.options);
         let db = Arc::clone(self);
-        self.pool
-            .start("treering-flush", Priority::Low, move || db.run_worker(DbInner::flush_step))?;
-        for index in 1..jobs.max(2) {
+        self.thread_pool
+            .spawn("treering-flush", Priority::Low, move || db.run_worker(DbInner::flush_step))?;
+        for index in 1..thread_count.max(2) {
             let db = Arc::clone(self);
-            self.pool.start(&format!("treering-compact-{index}"), Priority::Lowest, move || {
+            self.thread_pool.spawn(&format!("treering-compact-{index}"), Priority::Lowest, move || {
                 db.run_worker(DbInner::compaction_step)
             })?;
         }
         let db = Arc::clone(self);
-        self.pool.start("treering-wal", Priority::Normal, move || db.run_drain())
+        self.thread_pool.spawn("treering-wal", Priority::Normal, move || db.run_wal_thread())
     }
 
     /// Runs the main loop of a flush or compaction thread.
@@ -79,49 +79,49 @@ impl DbInner {
         let _guard = PanicGuard { db: &self };
         let mut retry_delay = RETRY_DELAY;
         loop {
-            let events_seen = {
+            let observed_wake_count = {
                 let state = self.schedule.state.lock();
                 if state.closing {
                     return;
                 }
-                state.events
+                state.wake_count
             };
-            let expiry = self.expiry_interval();
-            let worked = step(&self);
+            let expiry_interval = self.expiry_interval();
+            let step_result = step(&self);
             let mut state = self.schedule.state.lock();
-            match worked {
+            match step_result {
                 Ok(true) => retry_delay = RETRY_DELAY,
                 Ok(false) => {
                     retry_delay = RETRY_DELAY;
                     if self.health.is_disk_full() {
-                        self.schedule.work.wait_for(&mut state, RETRY_DELAY_MAX / 4);
+                        self.schedule.work_available.wait_for(&mut state, RETRY_DELAY_MAX / 4);
                         drop(state);
                         if self.health.is_disk_full() && self.try_resume() {
                             self.schedule.wake();
                         }
                         continue;
                     }
-                    if state.events == events_seen && !state.closing && !self.health.is_disk_full()
+                    if state.wake_count == observed_wake_count && !state.closing && !self.health.is_disk_full()
                     {
                         // Use a timeout, because two things send no notification: the last reader
                         // releasing an obsolete table, and new reads that make a postponed L0
                         // compaction urgent.
-                        let interval = expiry
+                        let interval = expiry_interval
                             .map_or(OBSOLETE_TABLE_CHECK_INTERVAL, |expiry_interval| {
                                 expiry_interval.min(OBSOLETE_TABLE_CHECK_INTERVAL)
                             });
                         let interval = match state.is_level0_postponed {
-                            true => interval.min(read_activity::INTERVAL),
+                            true => interval.min(read_activity::SAMPLE_INTERVAL),
                             false => interval,
                         };
-                        self.schedule.work.wait_for(&mut state, interval);
+                        self.schedule.work_available.wait_for(&mut state, interval);
                     }
                 }
                 Err(_) => {
                     // The step has already recorded the error. Back off before retrying. A
                     // notification on `work`, such as the one from closing, ends the wait early.
                     if !state.closing {
-                        self.schedule.work.wait_for(&mut state, retry_delay);
+                        self.schedule.work_available.wait_for(&mut state, retry_delay);
                     }
                     retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
                     drop(state);
@@ -134,13 +134,13 @@ impl DbInner {
     }
 
     /// Runs the main loop of the thread that drains the WAL ring buffer to the segment files.
-    fn run_drain(self: Arc<Self>) {
+    fn run_wal_thread(self: Arc<Self>) {
         let _guard = PanicGuard { db: &self };
         loop {
             {
-                let mut closing = self.schedule.drain.lock();
+                let mut closing = self.schedule.drain_shutdown.lock();
                 while !*closing && !self.schedule.drain_requested.load(Ordering::Acquire) {
-                    self.schedule.drain_work.wait(&mut closing);
+                    self.schedule.drain_wakeup.wait(&mut closing);
                 }
                 if *closing {
                     return;
@@ -164,8 +164,8 @@ impl DbInner {
             return self.wal.drain().map_err(|error| self.record_failure(error));
         }
         if !self.schedule.drain_requested.swap(true, Ordering::AcqRel) {
-            let _guard = self.schedule.drain.lock();
-            self.schedule.drain_work.notify_one();
+            let _guard = self.schedule.drain_shutdown.lock();
+            self.schedule.drain_wakeup.notify_one();
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ use crate::file::manifest::ManifestWriter;
 use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::io::{Disk, OpenMode};
-use crate::job::output::remove_all;
+use crate::job::output::remove_files;
 use crate::version::read_state::Versions;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -39,54 +39,54 @@ impl DbInner {
     pub(crate) fn checkpoint(&self, directory: &Path) -> Result<SequenceNumber> {
         let _span = span!("checkpoint", directory = %directory.display());
         let disk = &self.environment.disk;
-        check_target(disk, directory)?;
+        check_target_is_empty(disk, directory)?;
         // After the flush, the tables contain every commit up to this sequence number, and possibly
         // later ones. The manifest's last sequence number cannot be used instead, because it
         // includes commits made during the flush that are not in tables.
-        let sequence = self.current.visible();
+        let sequence = self.current.visible_sequence();
         if !planted(Bug::CheckpointUnflushed) {
             self.flush_all()?;
         }
-        let (snapshot, shapes) = self.capture_commit_prefix()?;
-        disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
-        let tables = shapes
+        let (manifest_edit, keyspace_versions) = self.capture_commit_prefix()?;
+        disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
+        let tables = keyspace_versions
             .iter()
             .flatten()
-            .flat_map(|shape| shape.levels())
+            .flat_map(|version| version.levels())
             .flat_map(|level| level.tables());
         // The files to remove on error. Each step below runs only if the previous one succeeded.
-        let mut created: Vec<PathBuf> = Vec::new();
-        let linked = tables.map(|table| table.number()).try_for_each(|number| {
-            let from = name::table(&self.directory, number);
-            let to = name::table(directory, number);
-            disk.hard_link(&from, &to).map_err(|e| link_error(&to, e))?;
-            created.push(to);
+        let mut created_paths: Vec<PathBuf> = Vec::new();
+        let link_result = tables.map(|table| table.number()).try_for_each(|file_number| {
+            let source_path = name::table(&self.directory, file_number);
+            let target_path = name::table(directory, file_number);
+            disk.hard_link(&source_path, &target_path).map_err(|error| link_error(&target_path, error))?;
+            created_paths.push(target_path);
             // Stop if the database is closing.
             self.jobs.check_open()
         });
-        let number = self.jobs.new_file();
-        created.push(name::manifest(directory, number));
-        created.push(name::temp_current(directory));
+        let file_number = self.jobs.new_file_number();
+        created_paths.push(name::manifest(directory, file_number));
+        created_paths.push(name::temp_current(directory));
         // Create the lock file now. A read-only open cannot create it, but needs it to exclude
         // writers.
-        let lock = directory.join(name::LOCK);
-        let locked = linked.and_then(|()| {
-            let file = disk.open(&lock, OpenMode::CREATE);
-            created.push(lock.clone());
-            file.map(drop).map_err(|error| Error::io("create", &lock, error))
+        let lock_path = directory.join(name::LOCK);
+        let lock_file_result = link_result.and_then(|()| {
+            let file = disk.open(&lock_path, OpenMode::CREATE);
+            created_paths.push(lock_path.clone());
+            file.map(drop).map_err(|error| Error::io("create", &lock_path, error))
         });
         // `ManifestWriter::create` syncs the directory before it writes `CURRENT`.
-        let written = locked
-            .and_then(|()| ManifestWriter::create(disk, directory, number, &snapshot).map(drop));
-        match written {
+        let manifest_result = lock_file_result
+            .and_then(|()| ManifestWriter::create(disk, directory, file_number, &manifest_edit).map(drop));
+        match manifest_result {
             Ok(()) => Ok(sequence),
             Err(error) => {
                 // `CURRENT` may exist if only the final sync failed. Remove it first, because
                 // `CURRENT` without its tables would look like a corrupt database.
-                let current = [directory.join(name::CURRENT)];
-                remove_all(&**disk, &current);
+                let current_path = [directory.join(name::CURRENT)];
+                remove_files(&**disk, &current_path);
                 let _best_effort = disk.sync_directory(directory);
-                remove_all(&**disk, &created);
+                remove_files(&**disk, &created_paths);
                 Err(error)
             }
         }
@@ -104,36 +104,36 @@ impl DbInner {
         // the captured state if all older generations have been flushed.
         let try_capture = || {
             let versions = self.versions.lock();
-            let (before, state) = (versions.ingest_generation(), self.schedule.state.lock());
+            let (ingest_generation, schedule_state) = (versions.ingest_generation(), self.schedule.state.lock());
             let has_older_unflushed =
-                state.frozen.iter().any(|frozen| frozen.generation.number() < before);
-            drop(state);
-            let found =
+                schedule_state.frozen.iter().any(|frozen| frozen.generation.number() < ingest_generation);
+            drop(schedule_state);
+            let captured =
                 (!has_older_unflushed).then(|| (versions.checkpoint(), versions.versions()));
-            (before, found)
+            (ingest_generation, captured)
         };
-        if let (_, Some(found)) = try_capture() {
-            return Ok(found);
+        if let (_, Some(captured)) = try_capture() {
+            return Ok(captured);
         }
         // Holding the commit lock blocks further ingests and large batches. Flushes do not need the
         // lock, so they can still finish.
-        let _commit = self.commit.lock();
+        let _commit_guard = self.commit.lock();
         loop {
             match try_capture() {
-                (_, Some(found)) => return Ok(found),
-                (before, None) => self.wait_until_flushed(before)?,
+                (_, Some(captured)) => return Ok(captured),
+                (ingest_generation, None) => self.wait_until_flushed(ingest_generation)?,
             }
         }
     }
 }
 
 /// Checks that `directory` is missing or empty.
-fn check_target(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
-    let relevant = |mut names: Vec<String>| {
+fn check_target_is_empty(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
+    let without_ignored = |mut names: Vec<String>| {
         names.retain(|entry| !name::is_ignored(entry));
         names
     };
-    match disk.list(directory).map(relevant) {
+    match disk.list(directory).map(without_ignored) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(Error::io("list", directory, error)),
         Ok(names) if names.is_empty() => Ok(()),
@@ -148,16 +148,16 @@ fn check_target(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
     }
 }
 
-fn link_error(to: &Path, error: std::io::Error) -> Error {
+fn link_error(target_path: &Path, error: std::io::Error) -> Error {
     match error.raw_os_error() {
         Some(libc::EXDEV) => {
             let detail = format!(
                 "cannot create the hard link {} on a different file system; use a directory on the \
                  database's file system",
-                to.display()
+                target_path.display()
             );
             Error::invalid_option("directory", detail)
         }
-        _ => Error::io("link", to, error),
+        _ => Error::io("link", target_path, error),
     }
 }

@@ -15,7 +15,7 @@ use crate::db::bulk::sst_file::{SstFile, SstFileWriter};
 use crate::db::observability::span;
 use crate::db::read::ReadOptions;
 use crate::db::state::DbInner;
-use crate::job::output::remove_all;
+use crate::job::output::remove_files;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,71 +30,71 @@ impl DbInner {
         options: &ReadOptions,
     ) -> Result<Vec<SstFile>> {
         let _span = span!("export", directory = %directory.display());
-        let (settings, shape) = {
+        let (keyspace_options, version) = {
             let versions = self.versions.lock();
-            let state = versions.live(keyspace);
+            let state = versions.live_keyspace(keyspace);
             let state =
                 state.map(|state| (state.record.options.clone(), Arc::clone(&state.version)));
             // If the keyspace was dropped, creating the cursor reports the error later.
             state.unwrap_or_default()
         };
         let disk = &self.environment.disk;
-        disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
-        let mut files =
-            ExportWriter { engine: self, directory, settings: &settings, finished: Vec::new() };
-        let written = files.write(keyspace, shape.guards(), options);
-        if written.is_err() {
-            let paths: Vec<&PathBuf> = files.finished.iter().map(|file| &file.path).collect();
-            remove_all(&**disk, &paths);
+        disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
+        let mut writer =
+            ExportWriter { db: self, directory, keyspace_options: &keyspace_options, finished_files: Vec::new() };
+        let write_result = writer.write(keyspace, version.guard_keys(), options);
+        if write_result.is_err() {
+            let paths: Vec<&PathBuf> = writer.finished_files.iter().map(|file| &file.path).collect();
+            remove_files(&**disk, &paths);
         }
-        written.map(|()| files.finished)
+        write_result.map(|()| writer.finished_files)
     }
 }
 
 /// Writes the files of one export. Starts a new file at each guard key (a key at which the
 /// keyspace's tables are split), and when the current file reaches the keyspace's table size.
 struct ExportWriter<'a> {
-    engine: &'a Arc<DbInner>,
+    db: &'a Arc<DbInner>,
     directory: &'a Path,
-    settings: &'a KeyspaceOptions,
-    finished: Vec<SstFile>,
+    keyspace_options: &'a KeyspaceOptions,
+    finished_files: Vec<SstFile>,
 }
 
 impl ExportWriter<'_> {
     fn write(
         &mut self,
         keyspace: KeyspaceId,
-        guards: &GuardKeys,
+        guard_keys: &GuardKeys,
         options: &ReadOptions,
     ) -> Result<()> {
-        let mut guards = guards.tracker();
+        let mut guard_keys = guard_keys.tracker();
         let options = ReadOptions { fill_cache: false, ..options.clone() };
-        let mut cursor = self.engine.cursor(keyspace, &options)?;
+        let mut cursor = self.db.cursor(keyspace, &options)?;
         let mut has_entry = cursor.seek_to_first()?;
         while has_entry {
             let mut writer = self.create_next_file()?;
             // Advance the tracker to the file's first key.
-            guards.crosses_guard(cursor.key());
+            guard_keys.crosses_guard(cursor.key());
             loop {
                 writer.put(cursor.key(), cursor.value())?;
                 has_entry = cursor.next()?;
-                let is_full = writer.file_bytes() >= self.settings.table_bytes;
-                if !has_entry || is_full || guards.crosses_guard(cursor.key()) {
+                let is_full = writer.file_bytes() >= self.keyspace_options.table_bytes;
+                if !has_entry || is_full || guard_keys.crosses_guard(cursor.key()) {
                     break;
                 }
             }
-            self.finished.push(writer.finish()?);
+            self.finished_files.push(writer.finish()?);
             // Stop between files if the database is closing.
-            self.engine.jobs.check_open()?;
+            self.db.jobs.check_open()?;
         }
         Ok(())
     }
 
     fn create_next_file(&self) -> Result<SstFileWriter> {
-        let name = format!("{:06}.sst", self.finished.len() + 1);
+        let name = format!("{:06}.sst", self.finished_files.len() + 1);
         let path = self.directory.join(&name);
-        let created = SstFileWriter::create_on(&self.engine.environment.disk, &path, self.settings);
-        created.map_err(|error| match error {
+        let create_result = SstFileWriter::create_on(&self.db.environment.disk, &path, self.keyspace_options);
+        create_result.map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == ErrorKind::AlreadyExists => {
                 let detail = format!(
                     "the export directory {} already contains {name:?}; remove the file or use \

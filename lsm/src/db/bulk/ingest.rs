@@ -34,7 +34,7 @@ use crate::file::name;
 use crate::file::table_reader::TableReader;
 use crate::format::table_info::TableInfo;
 use crate::io::OpenMode;
-use crate::job::output::remove_all;
+use crate::job::output::remove_files;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -62,7 +62,7 @@ impl Default for IngestOptions {
 }
 
 /// A file to be ingested.
-struct Source {
+struct SourceFile {
     path: PathBuf,
     /// The metadata stored in the file.
     info: TableInfo,
@@ -79,25 +79,25 @@ impl DbInner {
         let _span = span!("ingest", keyspace = keyspace.0, files = paths.len());
         self.check_writable()?;
         if paths.is_empty() {
-            return Ok(self.current.visible());
+            return Ok(self.current.visible_sequence());
         }
-        let _caller = self.begin_file_operation()?;
+        let _file_operation = self.begin_file_operation()?;
         let sources = self.read_ingest_sources(paths)?;
         if options.verify {
             sources.iter().try_for_each(|source| self.verify_source(source))?;
         }
-        let mut created = Vec::new();
-        let tables = self.link_or_copy_sources(&sources, options.copy, &mut created).inspect_err(
+        let mut created_paths = Vec::new();
+        let tables = self.link_or_copy_sources(&sources, options.copy, &mut created_paths).inspect_err(
             |error| {
-                remove_all(&*self.environment.disk, &created);
+                remove_files(&*self.environment.disk, &created_paths);
                 self.record_job_error(error);
             },
         )?;
         let tables = tables.into_iter().map(|info| (keyspace, info)).collect();
-        let external = ExternalTables { tables, ranges: Vec::new(), created_paths: created };
+        let external = ExternalTables { tables, range_tombstones: Vec::new(), created_paths: created_paths };
         let edit = self.install_external_tables(external, || Ok::<(), Error>(()))?;
-        let bytes = edit.added.iter().map(|(_, _, info)| info.file_bytes).sum();
-        self.write_counters.record_ingest(edit.added.len() as u64, bytes);
+        let bytes = edit.added_tables.iter().map(|(_, _, info)| info.file_bytes).sum();
+        self.write_counters.record_ingest(edit.added_tables.len() as u64, bytes);
         self.notify_ingested(&edit);
         self.events.dispatch_pending();
         Ok(edit.last_sequence.unwrap_or(0))
@@ -105,9 +105,9 @@ impl DbInner {
 
     /// Reads each file's metadata and returns the files in key order. Fails if a file was not
     /// created for ingestion or if two files overlap.
-    fn read_ingest_sources(&self, paths: &[PathBuf]) -> Result<Vec<Source>> {
+    fn read_ingest_sources(&self, paths: &[PathBuf]) -> Result<Vec<SourceFile>> {
         let disk = &self.environment.disk;
-        let source = |path: &PathBuf| {
+        let read_source = |path: &PathBuf| {
             if !TableReader::is_table(disk, path)? {
                 let detail = format!(
                     "{} is not an SST file or is truncated; ingest files created by SstFileWriter \
@@ -129,9 +129,9 @@ impl DbInner {
                 );
                 return Err(Error::invalid_option("files", detail));
             }
-            Ok(Source { path: path.clone(), info })
+            Ok(SourceFile { path: path.clone(), info })
         };
-        let mut sources = paths.iter().map(source).collect::<Result<Vec<_>>>()?;
+        let mut sources = paths.iter().map(read_source).collect::<Result<Vec<_>>>()?;
         sources.sort_by(|a, b| a.info.smallest.cmp(&b.info.smallest));
         match sources.windows(2).find(|pair| pair[0].info.largest >= pair[1].info.smallest) {
             None => Ok(sources),
@@ -148,14 +148,14 @@ impl DbInner {
     }
 
     /// Reads the whole file and verifies it.
-    fn verify_source(&self, source: &Source) -> Result<()> {
+    fn verify_source(&self, source: &SourceFile) -> Result<()> {
         self.jobs.check_open()?;
-        let (disk, tables) = (&self.environment.disk, &self.tables);
+        let (disk, table_context) = (&self.environment.disk, &self.table_context);
         // The file is read once, sequentially, so bypass the page cache.
-        let direct = true;
+        let direct_io = true;
         let (path, info) = (&source.path, &source.info);
-        let cache = Arc::clone(&tables.cache);
-        let reader = TableReader::open(disk, path, info, direct, cache, &tables.budget)?;
+        let cache = Arc::clone(&table_context.cache);
+        let reader = TableReader::open(disk, path, info, direct_io, cache, &table_context.budget)?;
         reader.verify().map(drop)
     }
 
@@ -163,17 +163,17 @@ impl DbInner {
     /// target path to `created_paths`, so that the caller can clean up after an error.
     fn link_or_copy_sources(
         &self,
-        sources: &[Source],
+        sources: &[SourceFile],
         must_copy: bool,
-        created: &mut Vec<PathBuf>,
+        created_paths: &mut Vec<PathBuf>,
     ) -> Result<Vec<TableInfo>> {
         let disk = &self.environment.disk;
         let mut tables = Vec::new();
-        for Source { path, info } in sources {
+        for SourceFile { path, info } in sources {
             self.jobs.check_open()?;
-            let number = self.jobs.new_file();
+            let number = self.jobs.new_file_number();
             let target = name::table(&self.directory, number);
-            created.push(target.clone());
+            created_paths.push(target.clone());
             if must_copy || !self.try_hard_link(path, &target)? {
                 copy(disk, path, &target, || self.jobs.check_open())?;
             }
@@ -181,7 +181,7 @@ impl DbInner {
             tables.push(info.clone().ingested_as(number.0, 0));
         }
         let directory = &self.directory;
-        disk.sync_directory(directory).map_err(|e| Error::io("sync", directory, e))?;
+        disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;
         Ok(tables)
     }
 

@@ -16,7 +16,7 @@ use crate::base::error::{Error, Result};
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, Tag};
 use crate::base::limits::{KEY_BYTES_MAX, LEVEL_COUNT, NUMBER_MAX, VALUE_BYTES_MAX};
-use crate::base::options::{IoChoice, KeyspaceOptions};
+use crate::base::options::{IoBackend, KeyspaceOptions};
 use crate::base::process::ProcessLocal;
 use crate::db::state::Environment;
 use crate::file::table_writer::{TableSpec, TableWriter};
@@ -89,7 +89,7 @@ impl SstFileWriter {
     pub fn create(path: impl AsRef<Path>, options: &KeyspaceOptions) -> Result<SstFileWriter> {
         // Use POSIX I/O: an io_uring queue is bound to the thread that created it, but the writer
         // may move to another thread.
-        let disk = Environment::system(IoChoice::Posix)?.disk;
+        let disk = Environment::system(IoBackend::Posix)?.disk;
         SstFileWriter::create_on(&disk, path.as_ref(), options)
     }
 
@@ -191,15 +191,15 @@ impl SstFileWriter {
     pub fn finish(mut self) -> Result<SstFile> {
         self.writer.process().check()?;
         let writer = self.writer.take().ok_or(Error::Closed)?;
-        let finished = writer.finish().and_then(|info| {
+        let finish_result = writer.finish().and_then(|info| {
             let directory = self.path.parent().unwrap_or(Path::new("."));
             // The parent of a bare file name is the empty path, which system calls reject.
             let directory =
                 if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
-            let synced = self.disk.sync_directory(directory);
-            synced.map(|()| info).map_err(|error| Error::io("sync", directory, error))
+            let sync_result = self.disk.sync_directory(directory);
+            sync_result.map(|()| info).map_err(|error| Error::io("sync", directory, error))
         });
-        match finished {
+        match finish_result {
             Ok(info) => Ok(SstFile {
                 path: self.path.clone(),
                 smallest: info.smallest,

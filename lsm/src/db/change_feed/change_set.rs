@@ -62,20 +62,20 @@ pub enum Change<'a> {
 /// The changes of one atomic commit: a single write, a batch, a transaction or an ingest.
 #[derive(Clone, Debug)]
 pub struct ChangeSet {
-    pub(super) head: FrameHeader,
+    pub(super) header: FrameHeader,
     pub(super) payload: Vec<u8>,
 }
 
 impl ChangeSet {
     /// Returns the first sequence number of the commit.
     pub fn first(&self) -> u64 {
-        self.head.sequence
+        self.header.sequence
     }
 
     /// Returns the last sequence number of the commit. To resume after this commit later, pass the
     /// number to [`Db::changes`](crate::Db::changes).
     pub fn last(&self) -> u64 {
-        self.head.last()
+        self.header.last_sequence()
     }
 
     /// Returns an iterator over the commit's changes, in the order in which they were applied.
@@ -84,16 +84,16 @@ impl ChangeSet {
     /// The iterator returns [`Error::Corruption`] and then ends if a record has a valid checksum
     /// but cannot be decoded.
     pub fn changes(&self) -> impl Iterator<Item = Result<Change<'_>>> {
-        let is_batch = self.head.kind == FrameKind::Batch;
-        let mut batch = is_batch.then(|| BatchReader::new(&self.payload, self.head.count));
-        let mut rest: &[u8] = if is_batch { &[] } else { &self.payload };
-        let mut done = false;
-        let corrupt = |detail: String| Error::corruption("the change log".as_ref(), 0, detail);
+        let is_batch = self.header.kind == FrameKind::Batch;
+        let mut batch = is_batch.then(|| BatchReader::new(&self.payload, self.header.count));
+        let mut ingest_records: &[u8] = if is_batch { &[] } else { &self.payload };
+        let mut is_finished = false;
+        let corruption_error = |detail: String| Error::corruption("the change log".as_ref(), 0, detail);
         std::iter::from_fn(move || {
-            if done {
+            if is_finished {
                 return None;
             }
-            let next = match &mut batch {
+            let next_change = match &mut batch {
                 Some(batch) => batch.next().map(|item| match item {
                     Ok(operation) => {
                         let (keyspace, key, value) =
@@ -108,18 +108,18 @@ impl ChangeSet {
                             }
                         })
                     }
-                    Err(error) => Err(corrupt(error.detail.to_string())),
+                    Err(error) => Err(corruption_error(error.detail.to_string())),
                 }),
-                None if rest.is_empty() => None,
-                None => Some(match take_ingested(&mut rest) {
+                None if ingest_records.is_empty() => None,
+                None => Some(match take_ingested(&mut ingest_records) {
                     Some((keyspace, smallest, largest)) => {
                         Ok(Change::Ingest { keyspace, smallest, largest })
                     }
-                    None => Err(corrupt("malformed ingest record".to_owned())),
+                    None => Err(corruption_error("malformed ingest record".to_owned())),
                 }),
             };
-            done = !matches!(next, Some(Ok(_)));
-            next
+            is_finished = !matches!(next_change, Some(Ok(_)));
+            next_change
         })
     }
 }

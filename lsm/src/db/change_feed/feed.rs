@@ -32,7 +32,7 @@ use std::time::Duration;
 /// far behind gets [`Error::ChangesGone`].
 pub struct ChangeFeed {
     handle: Arc<DbHandle>,
-    log: Arc<ChangeLog>,
+    change_log: Arc<ChangeLog>,
     /// A sequence number within the next commit to return.
     next: SequenceNumber,
     reader: Option<ChangeReader>,
@@ -41,32 +41,32 @@ pub struct ChangeFeed {
 impl ChangeFeed {
     pub(crate) fn new(
         handle: Arc<DbHandle>,
-        log: Arc<ChangeLog>,
+        change_log: Arc<ChangeLog>,
         after: u64,
     ) -> Result<ChangeFeed> {
-        let mut feed = ChangeFeed { handle, log, next: after.saturating_add(1), reader: None };
-        let visible = feed.handle.inner.current.visible();
-        if after > visible {
+        let mut feed = ChangeFeed { handle, change_log, next: after.saturating_add(1), reader: None };
+        let visible_sequence = feed.handle.inner.current.visible_sequence();
+        if after > visible_sequence {
             return Err(Error::ChangesGone {
                 wanted: after.saturating_add(1),
-                oldest: visible + 1,
+                oldest: visible_sequence + 1,
             });
         }
         // `lookup` returns (commit, gap marker, next available sequence number).
         let oldest_valid = match feed.lookup(after)? {
             // The last commit that the consumer saw was lost in a crash.
-            (None, Some(head), _) if head.kind == FrameKind::Lost => Some(head.last() + 1),
+            (None, Some(header), _) if header.kind == FrameKind::Lost => Some(header.last_sequence() + 1),
             // The commit survived, but an earlier one, which the consumer also saw, may not have.
             // Recovery writes a `Lost` frame and the recovered commits that follow it to the same
             // file, so checking this file is enough.
             (Some(_), ..) => {
                 let follows_loss = feed.reader.as_ref().is_some_and(ChangeReader::saw_lost_frame);
-                follows_loss.then_some(visible + 1)
+                follows_loss.then_some(visible_sequence + 1)
             }
             _ => None,
         };
-        if let Some(oldest) = oldest_valid {
-            return Err(Error::ChangesGone { wanted: after.saturating_add(1), oldest });
+        if let Some(oldest_available) = oldest_valid {
+            return Err(Error::ChangesGone { wanted: after.saturating_add(1), oldest: oldest_available });
         }
         feed.reader = None;
         // Report an unavailable position now rather than from the first `next`. Reset the reader
@@ -86,13 +86,13 @@ impl ChangeFeed {
     /// - [`Error::Closed`] if the database has been closed.
     #[allow(clippy::should_implement_trait, reason = "a feed continues after None")]
     pub fn next(&mut self) -> Result<Option<ChangeSet>> {
-        let engine = &self.handle.inner;
-        engine.health.check_open()?;
-        let found = self.find_next_commit()?;
-        if let Some(set) = &found {
-            self.next = set.last() + 1;
+        let db = &self.handle.inner;
+        db.health.check_open()?;
+        let commit = self.find_next_commit()?;
+        if let Some(change_set) = &commit {
+            self.next = change_set.last() + 1;
         }
-        Ok(found)
+        Ok(commit)
     }
 
     /// Like [`next`](Self::next), but waits up to `timeout` for a commit if the feed has caught up.
@@ -101,12 +101,12 @@ impl ChangeFeed {
     /// # Errors
     /// Same as [`next`](Self::next).
     pub fn wait(&mut self, timeout: Duration) -> Result<Option<ChangeSet>> {
-        if let Some(set) = self.next()? {
-            return Ok(Some(set));
+        if let Some(change_set) = self.next()? {
+            return Ok(Some(change_set));
         }
-        let (engine, next) = (&self.handle.inner, self.next);
-        let is_idle = || next > engine.current.visible() && engine.health.check_open().is_ok();
-        self.log.wait(timeout, is_idle);
+        let (db, next_sequence) = (&self.handle.inner, self.next);
+        let is_idle = || next_sequence > db.current.visible_sequence() && db.health.check_open().is_ok();
+        self.change_log.wait(timeout, is_idle);
         self.next()
     }
 
@@ -119,25 +119,25 @@ impl ChangeFeed {
     /// Returns the commit that contains `self.next`, or `None` if the feed has caught up.
     /// Advances `self.next` past sequence numbers that belong to no commit.
     fn find_next_commit(&mut self) -> Result<Option<ChangeSet>> {
-        while self.next <= self.handle.inner.current.visible() {
+        while self.next <= self.handle.inner.current.visible_sequence() {
             let target = self.next;
-            let (found, mut gap, mut oldest) = self.lookup(target)?;
-            if found.is_some() {
-                return Ok(found);
+            let (commit, mut gap, mut oldest_available) = self.lookup(target)?;
+            if commit.is_some() {
+                return Ok(commit);
             }
-            if let Some(head) = gap.take() {
-                if head.sequence == target {
-                    self.next = head.last() + 1;
+            if let Some(header) = gap.take() {
+                if header.sequence == target {
+                    self.next = header.last_sequence() + 1;
                     continue;
                 }
                 // The position is inside the gap, so the consumer has seen a lost commit.
-                oldest = Some(head.last() + 1);
+                oldest_available = Some(header.last_sequence() + 1);
             }
-            let visible = self.handle.inner.current.visible();
-            let oldest = oldest.into_iter().chain(self.log.first_after(target)).min();
+            let visible_sequence = self.handle.inner.current.visible_sequence();
+            let oldest_available = oldest_available.into_iter().chain(self.change_log.first_after(target)).min();
             return Err(Error::ChangesGone {
                 wanted: target,
-                oldest: oldest.unwrap_or(visible + 1),
+                oldest: oldest_available.unwrap_or(visible_sequence + 1),
             });
         }
         Ok(None)
@@ -145,55 +145,55 @@ impl ChangeFeed {
 
     /// Looks up `target` in the open change file, then in the buffers and the other files.
     fn lookup(&mut self, target: SequenceNumber) -> Result<LookupResult> {
-        let (mut gap, mut oldest) = (None, None);
+        let (mut gap, mut oldest_available) = (None, None);
         let mut scan_file = |reader: &mut ChangeReader| -> Result<Option<ChangeSet>> {
             match scan(reader, target)? {
-                ScanResult::Commit(set) => return Ok(Some(set)),
-                ScanResult::Gap(head) => gap = Some(head),
-                ScanResult::Beyond(first) => {
-                    oldest = Some(oldest.map_or(first, |o: u64| o.min(first)))
+                ScanResult::Commit(change_set) => return Ok(Some(change_set)),
+                ScanResult::Gap(header) => gap = Some(header),
+                ScanResult::SkipsTo(first_sequence) => {
+                    oldest_available = Some(oldest_available.map_or(first_sequence, |oldest_so_far: u64| oldest_so_far.min(first_sequence)))
                 }
                 ScanResult::NotFound => {}
             }
             Ok(None)
         };
         if let Some(mut reader) = self.reader.take()
-            && let Some(set) = scan_file(&mut reader)?
+            && let Some(change_set) = scan_file(&mut reader)?
         {
             self.reader = Some(reader);
-            return Ok((Some(set), None, None));
+            return Ok((Some(change_set), None, None));
         }
-        let engine = &self.handle.inner;
-        let mut tried: Vec<SequenceNumber> = Vec::new();
+        let db = &self.handle.inner;
+        let mut scanned_files: Vec<SequenceNumber> = Vec::new();
         loop {
-            let file_starts = match self.log.find(target) {
-                ChangeLookup::Change(head, _) if !head.kind.is_commit() => {
-                    return Ok((None, Some(head), None));
+            let file_starts = match self.change_log.find(target) {
+                ChangeLookup::Change(header, _) if !header.kind.is_commit() => {
+                    return Ok((None, Some(header), None));
                 }
-                ChangeLookup::Change(head, payload) => {
-                    return Ok((Some(ChangeSet { head, payload }), None, None));
+                ChangeLookup::Change(header, payload) => {
+                    return Ok((Some(ChangeSet { header, payload }), None, None));
                 }
                 ChangeLookup::ChangeFiles(file_starts) => file_starts,
             };
             // Between two lookups, a flush can replace a buffer with a file and an old file can be
             // deleted. Therefore fetch the list of files again on each iteration.
-            let Some(first) = file_starts.into_iter().find(|first| !tried.contains(first)) else {
+            let Some(first_sequence) = file_starts.into_iter().find(|first_sequence| !scanned_files.contains(first_sequence)) else {
                 break;
             };
-            tried.push(first);
-            let (disk, directory) = (&engine.environment.disk, &engine.directory);
-            let mut reader = match ChangeReader::open(disk, directory, first) {
+            scanned_files.push(first_sequence);
+            let (disk, directory) = (&db.environment.disk, &db.directory);
+            let mut reader = match ChangeReader::open(disk, directory, first_sequence) {
                 Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                     continue;
                 }
                 other => other?,
             };
-            if let Some(set) = scan_file(&mut reader)? {
+            if let Some(change_set) = scan_file(&mut reader)? {
                 self.reader = Some(reader);
-                return Ok((Some(set), None, None));
+                return Ok((Some(change_set), None, None));
             }
         }
-        Ok((None, gap, oldest))
+        Ok((None, gap, oldest_available))
     }
 }
 
@@ -208,23 +208,23 @@ enum ScanResult {
     /// A gap marker covers the sequence number.
     Gap(FrameHeader),
     /// The file skips the sequence number and continues at this later one.
-    Beyond(SequenceNumber),
+    SkipsTo(SequenceNumber),
     NotFound,
 }
 
 /// Advances `reader` to the frame that contains `target`.
 fn scan(reader: &mut ChangeReader, target: SequenceNumber) -> Result<ScanResult> {
-    if reader.last() < target {
+    if reader.last_sequence() < target {
         return Ok(ScanResult::NotFound);
     }
-    while let Some((head, payload)) = reader.next_frame()? {
-        if head.last() >= target {
-            return Ok(match head.kind {
-                _ if head.sequence > target => ScanResult::Beyond(head.sequence),
+    while let Some((header, payload)) = reader.next_frame()? {
+        if header.last_sequence() >= target {
+            return Ok(match header.kind {
+                _ if header.sequence > target => ScanResult::SkipsTo(header.sequence),
                 kind if kind.is_commit() => {
-                    ScanResult::Commit(ChangeSet { head, payload: payload.to_vec() })
+                    ScanResult::Commit(ChangeSet { header, payload: payload.to_vec() })
                 }
-                _ => ScanResult::Gap(head),
+                _ => ScanResult::Gap(header),
             });
         }
     }

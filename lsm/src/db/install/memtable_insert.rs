@@ -13,7 +13,7 @@ pub(crate) fn batch_cost(bytes: &[u8], count: u32) -> usize {
     let cost = |operation: Operation<'_>| match operation.kind {
         // Range tombstones are stored on the heap, not in the arena.
         Kind::DeleteRange => 0,
-        _ => Memtable::cost(operation.key.len(), operation.value.len()),
+        _ => Memtable::insert_cost(operation.key.len(), operation.value.len()),
     };
     BatchReader::new(bytes, count).map(|item| item.map_or(0, cost)).sum()
 }
@@ -27,19 +27,19 @@ pub(crate) fn apply_batch(
     generation: &Generation,
     bytes: &[u8],
     count: u32,
-    first: SequenceNumber,
-    unseen_from: SequenceNumber,
+    first_sequence: SequenceNumber,
+    supersede_from: SequenceNumber,
 ) -> Result<()> {
     for (index, item) in BatchReader::new(bytes, count).enumerate() {
         let operation = item.expect("batch was validated when it was built or replayed");
         let Operation { kind, keyspace, key, value } = operation;
-        let sequence = first + index as u64;
+        let sequence = first_sequence + index as u64;
         match kind {
             Kind::DeleteRange => {
-                let unseen_from = first.min(unseen_from);
-                apply_range_delete(generation, keyspace, (key, value), sequence, unseen_from)?;
+                let supersede_from = first_sequence.min(supersede_from);
+                apply_range_delete(generation, keyspace, (key, value), sequence, supersede_from)?;
             }
-            _ => apply(generation, keyspace, key, Tag::new(sequence, kind), value)?,
+            _ => apply_entry(generation, keyspace, key, Tag::new(sequence, kind), value)?,
         }
     }
     Ok(())
@@ -50,14 +50,14 @@ pub(crate) fn apply_range_delete(
     keyspace: KeyspaceId,
     (start, end): (&[u8], &[u8]),
     sequence: SequenceNumber,
-    unseen_from: SequenceNumber,
+    supersede_from: SequenceNumber,
 ) -> Result<()> {
-    let deleted = generation.delete_range(keyspace, start, end, sequence, unseen_from);
-    deleted.ok_or_else(|| keyspace_not_found(keyspace))
+    let result = generation.delete_range(keyspace, start, end, sequence, supersede_from);
+    result.ok_or_else(|| keyspace_not_found(keyspace))
 }
 
 #[inline]
-pub(crate) fn apply(
+pub(crate) fn apply_entry(
     generation: &Generation,
     keyspace: KeyspaceId,
     key: &[u8],

@@ -16,26 +16,26 @@ impl DbInner {
         &self,
         commit: &mut MutexGuard<'_, CommitState>,
         cost: usize,
-        keyspaces: usize,
+        memtable_count_min: usize,
     ) -> Result<()> {
-        let next = self.new_generation(commit, cost, keyspaces)?;
+        let next_generation = self.new_generation(commit, cost, memtable_count_min)?;
         let lsn = self.wal.rotate().map_err(|error| self.record_failure(error))?;
-        self.change_log.iter().for_each(|changes| changes.freeze(next.number()));
-        let old = std::mem::replace(&mut commit.active, Arc::clone(&next));
-        let (since, sequence) = (commit.active_since, commit.sequence);
-        commit.active_since = sequence;
+        self.change_log.iter().for_each(|change_log| change_log.freeze(next_generation.number()));
+        let old_generation = std::mem::replace(&mut commit.active, Arc::clone(&next_generation));
+        let (base_sequence, sequence) = (commit.active_base_sequence, commit.last_sequence);
+        commit.active_base_sequence = sequence;
         self.current.update(|read_state| {
             let mut frozen = read_state.frozen.clone();
-            frozen.insert(0, Arc::clone(&old));
+            frozen.insert(0, Arc::clone(&old_generation));
             crate::version::read_state::ReadState {
-                active: next,
+                active: next_generation,
                 frozen,
                 versions: read_state.versions.clone(),
             }
         });
         self.events.raise(|| LogSegmentStarted { lsn }.into());
         self.schedule
-            .add_frozen(FrozenGeneration { generation: old, lsn, since }, &self.write_controller);
+            .add_frozen(FrozenGeneration { generation: old_generation, lsn, base_sequence }, &self.write_controller);
         self.notify_write_throttle();
         Ok(())
     }
@@ -46,15 +46,15 @@ impl DbInner {
         &self,
         commit: &mut MutexGuard<'_, CommitState>,
         cost: usize,
-        keyspaces: usize,
+        memtable_count_min: usize,
     ) -> Result<()> {
         debug_assert!(commit.active.is_empty());
-        let next = self.new_generation(commit, cost, keyspaces)?;
-        self.change_log.iter().for_each(|changes| changes.replace(next.number()));
-        commit.active = Arc::clone(&next);
-        commit.active_since = commit.sequence;
+        let next_generation = self.new_generation(commit, cost, memtable_count_min)?;
+        self.change_log.iter().for_each(|change_log| change_log.reassign_active_buffer(next_generation.number()));
+        commit.active = Arc::clone(&next_generation);
+        commit.active_base_sequence = commit.last_sequence;
         self.current.update(|read_state| crate::version::read_state::ReadState {
-            active: next,
+            active: next_generation,
             ..read_state.clone()
         });
         Ok(())
@@ -65,12 +65,12 @@ impl DbInner {
         &self,
         commit: &CommitState,
         cost: usize,
-        keyspaces: usize,
+        memtable_count_min: usize,
     ) -> Result<Arc<Generation>> {
-        let bytes = (self.options.write_buffer_bytes() as usize).max(cost + Memtable::cost(0, 0));
-        let arena = self.arenas.take(bytes)?;
+        let arena_bytes = (self.options.write_buffer_bytes() as usize).max(cost + Memtable::insert_cost(0, 0));
+        let arena = self.arenas.take(arena_bytes)?;
         let mut prefixes = commit.active.prefixes();
-        prefixes.resize(prefixes.len().max(keyspaces), Vec::new());
+        prefixes.resize(prefixes.len().max(memtable_count_min), Vec::new());
         Ok(Arc::new(Generation::new(commit.active.number() + 1, arena, &prefixes)))
     }
 }

@@ -8,7 +8,7 @@ use crate::db::state::{CommitState, DbInner};
 use crate::file::name;
 use crate::format::change::FrameKind;
 use crate::format::edit::VersionEdit;
-use crate::job::output::remove_all;
+use crate::job::output::remove_files;
 use crate::version::read_state::{ReadState, Versions};
 use crate::version::set::VersionSet;
 
@@ -18,9 +18,9 @@ impl DbInner {
     pub(crate) fn install(
         &self,
         edit: &VersionEdit,
-        change: impl FnOnce(&ReadState, Versions) -> ReadState,
+        build_read_state: impl FnOnce(&ReadState, Versions) -> ReadState,
     ) -> Result<()> {
-        self.install_locked(&mut self.versions.lock(), edit, change)
+        self.install_locked(&mut self.versions.lock(), edit, build_read_state)
     }
 
     /// Like `install`, for a caller that already holds the `versions` lock.
@@ -28,24 +28,24 @@ impl DbInner {
         &self,
         versions: &mut VersionSet,
         edit: &VersionEdit,
-        change: impl FnOnce(&ReadState, Versions) -> ReadState,
+        build_read_state: impl FnOnce(&ReadState, Versions) -> ReadState,
     ) -> Result<()> {
         // A keyspace may have been dropped while the job ran. Remove it from the edit and delete
         // the tables that were written for it.
         let filtered = versions.without_dropped(edit);
-        let (edit, discarded) = match &filtered {
-            Some((edit, discarded)) => (edit, &discarded[..]),
+        let (edit, discarded_tables) = match &filtered {
+            Some((edit, discarded_tables)) => (edit, &discarded_tables[..]),
             None => (edit, &[][..]),
         };
-        let discarded = discarded.iter().map(|number| name::table(&self.directory, *number));
-        remove_all(&*self.environment.disk, &discarded.collect::<Vec<_>>());
-        let mut applied = versions.apply(edit);
-        if let Err(Error::NoSpace { .. }) = applied {
+        let discarded_tables = discarded_tables.iter().map(|number| name::table(&self.directory, *number));
+        remove_files(&*self.environment.disk, &discarded_tables.collect::<Vec<_>>());
+        let mut apply_result = versions.apply(edit);
+        if let Err(Error::NoSpace { .. }) = apply_result {
             // Delete the ballast (a reserve file) to free space, then retry once.
             self.release_ballast();
-            applied = versions.apply(edit);
+            apply_result = versions.apply(edit);
         }
-        if let Err(error) = applied {
+        if let Err(error) = apply_result {
             // After any other failure, the manifest may or may not list the new tables. Keep them,
             // and let the next open delete them if they are orphans.
             if matches!(error, Error::NoSpace { .. }) {
@@ -56,11 +56,11 @@ impl DbInner {
         // Treat the current sequence number as a snapshot too. The edit may add range tombstones
         // that are not visible yet, and they must not replace visible ones.
         let mut read_sequences = self.snapshots.list();
-        read_sequences.push(self.current.visible());
+        read_sequences.push(self.current.visible_sequence());
         read_sequences.dedup();
-        versions.prune_ranges(&read_sequences);
+        versions.prune_range_tombstones(&read_sequences);
         let keyspace_versions = versions.versions();
-        self.current.update(|read_state| change(read_state, keyspace_versions));
+        self.current.update(|read_state| build_read_state(read_state, keyspace_versions));
         self.update_write_throttle(versions);
         if versions.needs_rewrite() {
             self.rewrite_manifest(versions)?;
@@ -69,12 +69,12 @@ impl DbInner {
     }
 
     fn rewrite_manifest(&self, versions: &mut VersionSet) -> Result<()> {
-        let old = versions.manifest_number();
-        let number = self.jobs.new_file();
-        let next_file = Some(self.jobs.next_file.load(Ordering::Relaxed));
-        let edit = VersionEdit { next_file, ..VersionEdit::default() };
-        let obsolete = match versions.rewrite(number, &edit) {
-            Ok(()) => old,
+        let old_number = versions.manifest_number();
+        let number = self.jobs.new_file_number();
+        let next_file_number = Some(self.jobs.next_file_number.load(Ordering::Relaxed));
+        let edit = VersionEdit { next_file_number, ..VersionEdit::default() };
+        let obsolete_manifest = match versions.rewrite(number, &edit) {
+            Ok(()) => old_number,
             // The old manifest is still current and stays in use. The edit that triggered the
             // rewrite is already durable, so its job has succeeded.
             Err(error @ Error::NoSpace { .. }) => {
@@ -83,19 +83,19 @@ impl DbInner {
             }
             Err(error) => return Err(self.record_failure(error)),
         };
-        let obsolete = obsolete.map(|number| name::manifest(&self.directory, number));
-        remove_all(&*self.environment.disk, obsolete.as_slice());
+        let obsolete_manifest = obsolete_manifest.map(|number| name::manifest(&self.directory, number));
+        remove_files(&*self.environment.disk, obsolete_manifest.as_slice());
         Ok(())
     }
 
     /// Deletes the files of the tables that a failed `edit` created. Keeps trivially moved tables.
     pub(crate) fn remove_new_tables(&self, edit: &VersionEdit) {
-        let moved = |number: u64| edit.removed.iter().any(|(_, _, removed)| removed.0 == number);
-        let new = edit.added.iter().filter(|(_, _, info)| !moved(info.table_id));
-        let paths: Vec<_> = new
+        let is_moved = |number: u64| edit.removed_tables.iter().any(|(_, _, removed)| removed.0 == number);
+        let new_tables = edit.added_tables.iter().filter(|(_, _, info)| !is_moved(info.table_id));
+        let paths: Vec<_> = new_tables
             .map(|(_, _, info)| name::table(&self.directory, FileNumber(info.table_id)))
             .collect();
-        remove_all(&*self.environment.disk, &paths);
+        remove_files(&*self.environment.disk, &paths);
     }
 
     /// Returns the sequence number to record in `VersionEdit::changes` if the change log was
@@ -108,7 +108,7 @@ impl DbInner {
         versions: &VersionSet,
     ) -> Option<SequenceNumber> {
         let was_enabled = self.change_log.is_none() && versions.change_log_sequence() > 0;
-        was_enabled.then(|| self.current.visible())
+        was_enabled.then(|| self.current.visible_sequence())
     }
 
     /// Installs an edit that consumes `sequence`, the number after the last commit. If the change
@@ -123,34 +123,34 @@ impl DbInner {
         mut versions: MutexGuard<'_, VersionSet>,
         mut edit: VersionEdit,
     ) -> Result<()> {
-        commit.sequence = sequence;
+        commit.last_sequence = sequence;
         edit.last_sequence = edit.last_sequence.max(Some(sequence));
         let mark_void =
-            |_: &Error| self.change_log.iter().for_each(|changes| changes.append_void(sequence));
-        let written = self.change_log.as_ref();
-        let written =
-            written.map(|changes| changes.write_standalone(FrameKind::Void, sequence, &[]));
-        let written = written.transpose().inspect_err(mark_void);
-        let written = written.inspect_err(|error| self.record_job_error(error))?;
-        edit.changes = written.map(|(_, info)| info.last);
-        let publish = |read_state: &ReadState, keyspace_versions| ReadState {
+            |_: &Error| self.change_log.iter().for_each(|change_log| change_log.append_void(sequence));
+        let change_file = self.change_log.as_ref();
+        let change_file =
+            change_file.map(|change_log| change_log.write_standalone(FrameKind::Void, sequence, &[]));
+        let change_file = change_file.transpose().inspect_err(mark_void);
+        let change_file = change_file.inspect_err(|error| self.record_job_error(error))?;
+        edit.valid_changes_sequence = change_file.map(|(_, info)| info.last_sequence);
+        let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
             versions: keyspace_versions,
             ..read_state.clone()
         };
-        let installed = self.install_locked(&mut versions, &edit, publish);
-        if let (Err(Error::NoSpace { .. }), Some((first, _))) = (&installed, written) {
+        let install_result = self.install_locked(&mut versions, &edit, build_read_state);
+        if let (Err(Error::NoSpace { .. }), Some((first_sequence, _))) = (&install_result, change_file) {
             // The manifest was not updated, so the change file is not live.
-            remove_all(&*self.environment.disk, &[name::changes(&self.directory, first)]);
+            remove_files(&*self.environment.disk, &[name::changes(&self.directory, first_sequence)]);
         }
-        installed.inspect_err(mark_void)?;
+        install_result.inspect_err(mark_void)?;
         self.change_log
             .iter()
-            .zip(written)
-            .for_each(|(changes, file)| changes.finish_standalone(file));
+            .zip(change_file)
+            .for_each(|(change_log, file)| change_log.finish_standalone(file));
         self.current.publish(sequence);
         drop(versions);
         drop(commit);
-        self.change_log.iter().for_each(|changes| changes.notify_waiters());
+        self.change_log.iter().for_each(|change_log| change_log.notify_waiters());
         Ok(())
     }
 }

@@ -21,10 +21,10 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub(crate) struct MergeContext {
     /// The highest sequence number that remains to be searched.
-    bound: SequenceNumber,
+    sequence_max: SequenceNumber,
     /// The sequence number of the newest range tombstone that covers the key. Older versions are
     /// deleted.
-    deleted_below: SequenceNumber,
+    covering_tombstone_sequence: SequenceNumber,
     /// The merge operands found so far, newest first.
     operands: Vec<PinnedSlice>,
 }
@@ -36,8 +36,8 @@ pub(crate) type BaseValue = Option<PinnedSlice>;
 impl MergeContext {
     /// Creates the context for a read at `snapshot`.
     #[inline]
-    pub(crate) fn new(snapshot: SequenceNumber, deleted_below: SequenceNumber) -> MergeContext {
-        MergeContext { bound: snapshot, deleted_below, operands: Vec::new() }
+    pub(crate) fn new(snapshot: SequenceNumber, covering_tombstone_sequence: SequenceNumber) -> MergeContext {
+        MergeContext { sequence_max: snapshot, covering_tombstone_sequence, operands: Vec::new() }
     }
 
     /// Consumes the versions in one source. `find` must return the newest version at or below the
@@ -48,7 +48,7 @@ impl MergeContext {
         mut find: impl FnMut(SequenceNumber) -> Result<Option<(Tag, PinnedSlice)>>,
     ) -> Result<Option<BaseValue>> {
         loop {
-            let Some((tag, value)) = find(self.bound)? else { return Ok(None) };
+            let Some((tag, value)) = find(self.sequence_max)? else { return Ok(None) };
             if let Some(base) = self.add_version(tag, || value) {
                 return Ok(Some(base));
             }
@@ -58,7 +58,7 @@ impl MergeContext {
     /// Consumes the next older version. Returns the base value if that version ends the search.
     #[inline]
     fn add_version(&mut self, tag: Tag, value: impl FnOnce() -> PinnedSlice) -> Option<BaseValue> {
-        if tag.sequence() < self.deleted_below {
+        if tag.sequence() < self.covering_tombstone_sequence {
             return Some(None);
         }
         match tag.kind() {
@@ -67,7 +67,7 @@ impl MergeContext {
                 // Compaction zeroes only the sequence numbers of values, so an operand's is
                 // never 0. Check anyway, so that termination does not depend on it.
                 match tag.sequence().checked_sub(1) {
-                    Some(older) => self.bound = older,
+                    Some(older_sequence) => self.sequence_max = older_sequence,
                     None => return Some(None),
                 }
                 None
@@ -79,8 +79,8 @@ impl MergeContext {
 
     /// Returns the highest sequence number that remains to be searched.
     #[inline]
-    pub(crate) fn bound(&self) -> SequenceNumber {
-        self.bound
+    pub(crate) fn sequence_max(&self) -> SequenceNumber {
+        self.sequence_max
     }
 
     /// Like `search_source`, for a memtable. `newest` is the memtable's newest version at or below
@@ -93,9 +93,9 @@ impl MergeContext {
         &mut self,
         memtable: &Arc<Memtable>,
         key: &[u8],
-        found: Option<(Tag, &[u8])>,
+        newest: Option<(Tag, &[u8])>,
     ) -> Result<Option<BaseValue>> {
-        let Some((tag, value)) = found else { return Ok(None) };
+        let Some((tag, value)) = newest else { return Ok(None) };
         // SAFETY: the bytes are in the memtable's arena, whose entries are immutable and stay
         // allocated until the last `Arc` is dropped.
         let pin = || unsafe { PinnedSlice::new(memtable.clone(), value) };
@@ -110,7 +110,7 @@ impl MergeContext {
     #[cold]
     fn scan_memtable(&mut self, memtable: &Arc<Memtable>, key: &[u8]) -> Result<Option<BaseValue>> {
         let mut cursor = memtable.cursor();
-        cursor.seek(key, Tag::seek(self.bound))?;
+        cursor.seek(key, Tag::seek(self.sequence_max))?;
         while cursor.valid() && cursor.key() == key {
             if let Some(base) = self.add_version(cursor.tag(), || cursor.pin_value()) {
                 return Ok(Some(base));
@@ -153,7 +153,7 @@ impl MergeContext {
 
     /// Returns the sequence number of the newest range tombstone that covers the key, or 0.
     #[inline]
-    pub(crate) fn deleted_below(&self) -> SequenceNumber {
-        self.deleted_below
+    pub(crate) fn covering_tombstone_sequence(&self) -> SequenceNumber {
+        self.covering_tombstone_sequence
     }
 }

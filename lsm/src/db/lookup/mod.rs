@@ -5,4 +5,4 @@ mod merge_context;
 mod search;
 
 pub(crate) use merge_context::{BaseValue, MergeContext};
-pub(crate) use search::{Candidates, GetResult, KeySearch, SearchOutcome, search_memtables};
+pub(crate) use search::{CandidateTables, GetResult, KeySearch, SearchOutcome, search_memtables};

@@ -38,10 +38,10 @@ pub(crate) fn search_memtables(
         }
         perf::count(|counts| counts.memtables_searched += 1);
         let Some(memtable) = generation.memtable(keyspace) else { continue };
-        let found = generation.get_indexed(keyspace, key, hash, merge_context.bound());
-        let found = found.or_else(|| memtable.get(key, merge_context.bound()));
+        let newest = generation.get_indexed(keyspace, key, hash, merge_context.sequence_max());
+        let newest = newest.or_else(|| memtable.get(key, merge_context.sequence_max()));
         // SAFETY: both lookups above return a value that points into this memtable.
-        if let Some(base) = unsafe { merge_context.search_memtable(memtable, key, found) }? {
+        if let Some(base) = unsafe { merge_context.search_memtable(memtable, key, newest) }? {
             return Ok(Some(base));
         }
     }
@@ -88,25 +88,25 @@ impl KeySearch {
         };
         let merge_context = match &mut self.merge_context {
             Some(merge_context) => merge_context,
-            none => {
-                let deleted_below = read_state.covering_sequence(keyspace, key, self.sequence);
-                let merge_context = none.insert(MergeContext::new(self.sequence, deleted_below));
+            empty_context => {
+                let covering_tombstone_sequence = read_state.covering_tombstone_sequence(keyspace, key, self.sequence);
+                let merge_context = empty_context.insert(MergeContext::new(self.sequence, covering_tombstone_sequence));
                 if let Some(base) =
                     search_memtables(read_state, keyspace, key, hash, merge_context)?
                 {
                     return merge_context
-                        .finish(version.operator(), key, base)
+                        .finish(version.merge_operator(), key, base)
                         .map(SearchOutcome::Done);
                 }
                 merge_context
             }
         };
-        let (level, index, deleted_below) = (self.level, self.index, merge_context.deleted_below());
-        let mut candidates = Candidates { version, key, level, index, deleted_below };
+        let (level, index, covering_tombstone_sequence) = (self.level, self.index, merge_context.covering_tombstone_sequence());
+        let mut candidates = CandidateTables { version, key, level, index, covering_tombstone_sequence };
         loop {
             let Some(reader) = candidates.next()? else {
                 return merge_context
-                    .finish(version.operator(), key, None)
+                    .finish(version.merge_operator(), key, None)
                     .map(SearchOutcome::Done);
             };
             (self.level, self.index) = (candidates.level, candidates.index);
@@ -114,14 +114,14 @@ impl KeySearch {
                 continue;
             }
             let Some(handle) = reader.locate(key)? else { continue };
-            let Some(block) = reader.cached(handle) else {
+            let Some(block) = reader.cached_block(handle) else {
                 return Ok(SearchOutcome::NeedsBlock(Arc::clone(reader), handle));
             };
             if let Some(base) =
-                merge_context.search_source(|bound| TableReader::find(&block, key, hash, bound))?
+                merge_context.search_source(|sequence_max| TableReader::find(&block, key, hash, sequence_max))?
             {
                 return merge_context
-                    .finish(version.operator(), key, base)
+                    .finish(version.merge_operator(), key, base)
                     .map(SearchOutcome::Done);
             }
         }
@@ -139,9 +139,9 @@ impl KeySearch {
     ) -> Result<SearchOutcome> {
         if let Some(merge_context) = &mut self.merge_context
             && let Some(base) = merge_context
-                .search_source(|bound| TableReader::find(block, key, self.hash, bound))?
+                .search_source(|sequence_max| TableReader::find(block, key, self.hash, sequence_max))?
         {
-            let operator = read_state.version(self.keyspace).and_then(|version| version.operator());
+            let operator = read_state.version(self.keyspace).and_then(|version| version.merge_operator());
             return merge_context.finish(operator, key, base).map(SearchOutcome::Done);
         }
         self.advance(read_state, key)
@@ -150,36 +150,36 @@ impl KeySearch {
 
 /// Iterates over the tables of a `Version` that may contain a key, newest first.
 #[derive(Debug)]
-pub(crate) struct Candidates<'a> {
+pub(crate) struct CandidateTables<'a> {
     pub(crate) version: &'a Arc<Version>,
     key: &'a [u8],
     pub(crate) level: usize,
     index: usize,
     /// The sequence number of the newest range tombstone that covers the key. Tables that contain
     /// only older entries are skipped.
-    deleted_below: SequenceNumber,
+    covering_tombstone_sequence: SequenceNumber,
 }
 
 /// The readers of up to [`CANDIDATES_MAX`] candidate tables.
 pub(crate) struct CandidateGroup<'a> {
-    list: [Option<&'a Arc<TableReader>>; CANDIDATES_MAX],
+    readers: [Option<&'a Arc<TableReader>>; CANDIDATES_MAX],
     count: usize,
 }
 
 impl<'a> CandidateGroup<'a> {
     #[inline]
     pub(crate) fn iter(&self) -> impl Iterator<Item = &'a Arc<TableReader>> {
-        self.list[..self.count].iter().flatten().copied()
+        self.readers[..self.count].iter().flatten().copied()
     }
 }
 
-impl<'a> Candidates<'a> {
+impl<'a> CandidateTables<'a> {
     pub(crate) fn new(
         version: &'a Arc<Version>,
         key: &'a [u8],
-        deleted_below: SequenceNumber,
-    ) -> Candidates<'a> {
-        Candidates { version, key, level: 0, index: 0, deleted_below }
+        covering_tombstone_sequence: SequenceNumber,
+    ) -> CandidateTables<'a> {
+        CandidateTables { version, key, level: 0, index: 0, covering_tombstone_sequence }
     }
 
     #[inline]
@@ -194,7 +194,7 @@ impl<'a> Candidates<'a> {
             match self.version.level(0).tables().get(self.index) {
                 Some(table) => {
                     self.index += 1;
-                    if table.covers(self.key) && table.info().sequence_max >= self.deleted_below {
+                    if table.covers(self.key) && table.info().sequence_max >= self.covering_tombstone_sequence {
                         return table.reader().map(Some);
                     }
                 }
@@ -206,7 +206,7 @@ impl<'a> Candidates<'a> {
             self.level += 1;
             if !level.is_empty()
                 && let Some(table) = level.find(self.key)
-                && table.info().sequence_max >= self.deleted_below
+                && table.info().sequence_max >= self.covering_tombstone_sequence
             {
                 return table.reader().map(Some);
             }
@@ -217,13 +217,13 @@ impl<'a> Candidates<'a> {
     /// Returns the next group of candidate tables, and prefetches their filters into the CPU cache.
     #[inline]
     pub(crate) fn next_group(&mut self, hash: u64) -> Result<CandidateGroup<'a>> {
-        let mut readers = CandidateGroup { list: [None; CANDIDATES_MAX], count: 0 };
-        while readers.count < CANDIDATES_MAX {
+        let mut group = CandidateGroup { readers: [None; CANDIDATES_MAX], count: 0 };
+        while group.count < CANDIDATES_MAX {
             let Some(reader) = self.next()? else { break };
             reader.prefetch_filter(hash);
-            readers.list[readers.count] = Some(reader);
-            readers.count += 1;
+            group.readers[group.count] = Some(reader);
+            group.count += 1;
         }
-        Ok(readers)
+        Ok(group)
     }
 }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 struct QueueState {
     pending: VecDeque<Event>,
-    missed: u64,
+    missed_count: u64,
     /// Whether a thread is dispatching events. Other threads leave their events for that thread.
     dispatching: bool,
     closing: bool,
@@ -41,7 +41,7 @@ pub(crate) struct ReportedState {
 #[derive(Debug)]
 struct Shared {
     queue: Mutex<QueueState>,
-    arrived: Condvar,
+    event_queued: Condvar,
 }
 
 /// A database's bounded event queue, together with its listener and dispatch thread.
@@ -60,7 +60,7 @@ impl EventQueue {
         EventQueue {
             listener: listener.map(|listener| Mutex::new(Some(listener))),
             is_manual,
-            shared: Arc::new(Shared { queue: Mutex::default(), arrived: Condvar::default() }),
+            shared: Arc::new(Shared { queue: Mutex::default(), event_queued: Condvar::default() }),
             thread: Pool::default(),
         }
     }
@@ -80,7 +80,7 @@ impl EventQueue {
     pub(crate) fn start(&self) -> Result<()> {
         let Some(listener) = self.listener() else { return Ok(()) };
         let shared = Arc::clone(&self.shared);
-        self.thread.start("treering-events", Priority::Low, move || shared.run(&*listener))
+        self.thread.spawn("treering-events", Priority::Low, move || shared.run(&*listener))
     }
 
     /// Queues an event for the listener. May be called from any thread, with any lock held.
@@ -100,7 +100,7 @@ impl EventQueue {
             queue.push(event);
         }
         if !self.is_manual {
-            self.shared.arrived.notify_one();
+            self.shared.event_queued.notify_one();
         }
     }
 
@@ -119,12 +119,12 @@ impl EventQueue {
     pub(crate) fn close(&self) {
         self.dispatch_pending();
         self.shared.queue.lock().closing = true;
-        self.shared.arrived.notify_all();
+        self.shared.event_queued.notify_all();
         self.thread.join();
         if let Some(listener) = &self.listener {
-            let released = listener.lock().take();
+            let listener = listener.lock().take();
             // Drop the listener outside the lock, because it may own a handle to this database.
-            drop(released);
+            drop(listener);
         }
     }
 }
@@ -132,20 +132,20 @@ impl EventQueue {
 impl QueueState {
     fn push(&mut self, event: Event) {
         if self.pending.len() >= PENDING_EVENTS_MAX {
-            self.missed += 1;
+            self.missed_count += 1;
             return;
         }
-        if self.missed > 0 {
-            let count = std::mem::take(&mut self.missed);
+        if self.missed_count > 0 {
+            let count = std::mem::take(&mut self.missed_count);
             self.pending.push_back(EventsMissed { count }.into());
         }
         self.pending.push_back(event);
     }
 
     fn pop(&mut self) -> Option<Event> {
-        let missed = |count| EventsMissed { count }.into();
-        let unreported = (self.missed > 0).then_some(&mut self.missed);
-        self.pending.pop_front().or_else(|| unreported.map(std::mem::take).map(missed))
+        let missed_event = |count| EventsMissed { count }.into();
+        let unreported_count = (self.missed_count > 0).then_some(&mut self.missed_count);
+        self.pending.pop_front().or_else(|| unreported_count.map(std::mem::take).map(missed_event))
     }
 }
 
@@ -158,16 +158,16 @@ impl Shared {
             }
         }
         loop {
-            let next = {
+            let next_event = {
                 let mut queue = self.queue.lock();
-                let next = queue.pop();
-                queue.dispatching = next.is_some();
-                next
+                let next_event = queue.pop();
+                queue.dispatching = next_event.is_some();
+                next_event
             };
-            let Some(event) = next else { return };
+            let Some(event) = next_event else { return };
             // The panic can be ignored: the panic hook has reported it, and no database operation
             // is in progress on this stack that it could have left incomplete.
-            let _panicked = catch_unwind(AssertUnwindSafe(|| event.deliver(listener)));
+            let _panic_result = catch_unwind(AssertUnwindSafe(|| event.deliver(listener)));
         }
     }
 
@@ -176,11 +176,11 @@ impl Shared {
         loop {
             {
                 let mut queue = self.queue.lock();
-                while queue.pending.is_empty() && queue.missed == 0 {
+                while queue.pending.is_empty() && queue.missed_count == 0 {
                     if queue.closing {
                         return;
                     }
-                    self.arrived.wait(&mut queue);
+                    self.event_queued.wait(&mut queue);
                 }
             }
             self.dispatch_pending(listener);

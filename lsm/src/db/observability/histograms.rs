@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 /// The operation types that have a histogram.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Timed {
+pub(crate) enum TimedOperation {
     Get,
     MultiGet,
     Write,
@@ -21,27 +21,27 @@ pub(crate) enum Timed {
     WalSync,
 }
 
-const HISTOGRAM_COUNT: usize = Timed::WalSync as usize + 1;
+const HISTOGRAM_COUNT: usize = TimedOperation::WalSync as usize + 1;
 
 /// The latency histograms of a database, indexed by [`TimedOperation`].
 #[derive(Debug)]
 pub(crate) struct Histograms {
     clock: Arc<dyn Clock>,
-    list: [Arc<Histogram>; HISTOGRAM_COUNT],
+    histograms: [Arc<Histogram>; HISTOGRAM_COUNT],
 }
 
 impl Histograms {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Histograms {
-        Histograms { clock, list: std::array::from_fn(|_| Arc::default()) }
+        Histograms { clock, histograms: std::array::from_fn(|_| Arc::default()) }
     }
 
-    pub(crate) fn get(&self, operation: Timed) -> &Arc<Histogram> {
-        &self.list[operation as usize]
+    pub(crate) fn get(&self, operation: TimedOperation) -> &Arc<Histogram> {
+        &self.histograms[operation as usize]
     }
 
     /// Runs `work` and records its duration, whether or not it succeeds.
     #[cold]
-    pub(crate) fn timed<T>(&self, operation: Timed, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn timed<T>(&self, operation: TimedOperation, work: impl FnOnce() -> T) -> T {
         let start = self.clock.now();
         let result = work();
         self.get(operation).record(self.clock.now().saturating_sub(start));
@@ -49,6 +49,6 @@ impl Histograms {
     }
 
     pub(crate) fn reset(&self) {
-        self.list.iter().for_each(|histogram| histogram.reset());
+        self.histograms.iter().for_each(|histogram| histogram.reset());
     }
 }

@@ -16,6 +16,6 @@ pub use listener::{
 };
 
 pub(crate) use event_queue::EventQueue;
-pub(crate) use histograms::{Histograms, Timed};
+pub(crate) use histograms::{Histograms, TimedOperation};
 pub(crate) use spans::span;
 pub(crate) use write_counters::WriteCounters;

@@ -20,7 +20,7 @@ impl Drop for DbHandle {
         if self.inner.is_forked() {
             // In a forked child, closing the lock file's descriptor leaves the parent's lock in
             // place. It also keeps the child from holding the lock after the parent has exited.
-            drop(self.inner.directory_lock.try_lock().and_then(|mut lock| lock.take()));
+            drop(self.inner.directory_lock.try_lock().and_then(|mut directory_lock| directory_lock.take()));
             // Leak the state, because its destructors would wait for threads that the child lacks.
             return std::mem::forget(Arc::clone(&self.inner));
         }
@@ -37,7 +37,7 @@ impl DbInner {
     /// any caller can reopen the database as soon as this returns.
     pub(crate) fn close(&self) -> Result<()> {
         self.check_process()?;
-        let mut lock = self.directory_lock.lock();
+        let mut directory_lock = self.directory_lock.lock();
         if let Some(result) = self.close_result.get() {
             return result.clone();
         }
@@ -45,16 +45,16 @@ impl DbInner {
         let is_read_only = {
             // Take the commit lock, so that no commit or deferred recovery is in progress when the
             // health state changes.
-            let _commit = self.commit.lock();
+            let _commit_guard = self.commit.lock();
             let is_read_only = self.health.is_read_only();
             self.health.close();
             is_read_only
         };
         self.jobs.closing.store(true, Ordering::Relaxed);
         self.schedule.close();
-        self.change_log.iter().for_each(|changes| changes.close());
+        self.change_log.iter().for_each(|change_log| change_log.close());
         self.reactor.close();
-        self.pool.join();
+        self.thread_pool.join();
         self.wait_for_file_operations();
         self.delete_obsolete_tables();
         // Check for a failure last, because a thread may have panicked while exiting. A poisoned
@@ -71,9 +71,9 @@ impl DbInner {
         };
         // Whatever the result, a concurrent keyspace creation must no longer write to the manifest.
         self.versions.lock().abandon();
-        let _set_once = self.close_result.set(result.clone());
-        drop(lock.take());
-        drop(lock);
+        let _set_result = self.close_result.set(result.clone());
+        drop(directory_lock.take());
+        drop(directory_lock);
         self.events.raise(|| Closed { error: result.as_ref().err().cloned() }.into());
         self.events.close();
         result
@@ -83,8 +83,8 @@ impl DbInner {
     /// written or removed after the directory lock is released.
     fn wait_for_file_operations(&self) {
         let mut state = self.schedule.state.lock();
-        while state.exclusive > 0 || state.file_operations > 0 {
-            self.schedule.done.wait(&mut state);
+        while state.manual_compactions > 0 || state.file_operations > 0 {
+            self.schedule.job_finished.wait(&mut state);
         }
     }
 
@@ -98,12 +98,12 @@ impl DbInner {
         // Record the durable LSN in the manifest. Recovery then reports a WAL that ends before it
         // as corruption, whatever happened to the WAL files.
         let mut versions = self.versions.lock();
-        let time_mark = self.time_mark_edit(&versions);
+        let time_mark_edit = self.time_mark_edit(&versions);
         let durable_lsn = Some(self.wal.durable_lsn());
         let edit = VersionEdit {
             durable_lsn,
-            changes: self.disabled_change_log_sequence(&versions),
-            ..time_mark
+            valid_changes_sequence: self.disabled_change_log_sequence(&versions),
+            ..time_mark_edit
         };
         if let Err(error) = versions.apply(&edit) {
             let Error::NoSpace { .. } = error else { return Err(error) };

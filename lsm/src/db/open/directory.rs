@@ -1,7 +1,7 @@
 //! Operations on the database directory: checking its contents, locking it and destroying it.
 
 use crate::base::error::{Error, Result};
-use crate::base::options::{IoChoice, Options};
+use crate::base::options::{IoBackend, Options};
 use crate::db::state::Environment;
 use crate::file::name::{self, FileKind};
 use crate::io::{Disk, Lock};
@@ -124,9 +124,9 @@ pub(super) fn lock_shared(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Opti
 /// Deletes the files of a database. Fails without deleting anything if the database is open or the
 /// directory contains unrelated files.
 pub(crate) fn destroy(directory: &Path) -> Result<()> {
-    let environment = Environment::system(IoChoice::Posix)?;
+    let environment = Environment::system(IoBackend::Posix)?;
     let disk = environment.disk;
-    let directory = &disk.resolve(directory).map_err(|e| Error::io("resolve", directory, e))?;
+    let directory = &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
     let require_database = || match inspect(&disk, directory)? {
         DirectoryContents::Database => Ok(()),
         DirectoryContents::Empty => {
@@ -142,22 +142,22 @@ pub(crate) fn destroy(directory: &Path) -> Result<()> {
     require_database()?;
     let lock = lock(&disk, directory)?;
     require_database()?;
-    let mut names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+    let mut names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
     names.retain(|name| !name::is_ignored(name));
-    if let Some(foreign) = names.iter().find(|name| name::parse(name).is_none()) {
+    if let Some(foreign_name) = names.iter().find(|name| name::parse(name).is_none()) {
         let detail = format!(
-            "it also contains {foreign:?}, which is not a Treering file; nothing was removed"
+            "it also contains {foreign_name:?}, which is not a Treering file; nothing was removed"
         );
         return Err(Error::NotADatabase { path: directory.to_owned(), detail });
     }
     // Remove CURRENT and then the lock file last. A crash partway through leaves a database that
     // reports missing tables when it is opened.
-    let order = |name: &&String| (name.as_str() == name::LOCK, name.as_str() == name::CURRENT);
+    let removal_order = |name: &&String| (name.as_str() == name::LOCK, name.as_str() == name::CURRENT);
     let mut names: Vec<&String> = names.iter().collect();
-    names.sort_by_key(order);
+    names.sort_by_key(removal_order);
     for file in names {
         let path = directory.join(file);
-        disk.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+        disk.remove(&path).map_err(|error| Error::io("remove", &path, error))?;
     }
     drop(lock);
     Ok(())

@@ -29,7 +29,7 @@ use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64};
 use crate::db::async_read::Reactor;
 use crate::db::background::{core_count, job_count};
-use crate::db::observability::{EventQueue, Histograms, Timed, WriteCounters, span};
+use crate::db::observability::{EventQueue, Histograms, TimedOperation, WriteCounters, span};
 use crate::db::open::directory::{AccessMode, database_exists, lock, lock_shared};
 use crate::db::recovery::{
     RecoveredState, check_tables, deferred, highest_file_number, intact_change_files, recover,
@@ -81,10 +81,10 @@ pub(crate) fn open(
     let is_manual = environment.background == Background::Manual;
     let events = EventQueue::new(environment.listener.take(), is_manual);
     let disk = Arc::clone(&environment.disk);
-    let directory = &disk.resolve(directory).map_err(|e| Error::io("resolve", directory, e))?;
+    let directory = &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
     if !database_exists(&disk, directory, &options, mode)? {
         operators.find(options.default_keyspace.merge_operator.as_deref())?;
-        disk.create_directory(directory).map_err(|e| Error::io("create", directory, e))?;
+        disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
     }
     let lock = match mode {
         AccessMode::ReadWrite => Some(lock(&disk, directory)?),
@@ -92,19 +92,19 @@ pub(crate) fn open(
     };
     // Check again, because the previous lock holder may have created or destroyed the database.
     database_exists(&disk, directory, &options, mode)?;
-    let budget = MemoryBudget::new(options.memory_limit);
+    let memory_budget = MemoryBudget::new(options.memory_limit);
     let is_table = |path: &Path| path.extension().is_some_and(|extension| extension == "sst");
     let caching_disk: Arc<dyn Disk> =
         Arc::new(CachingDisk::new(Arc::clone(&disk), options.max_open_files, is_table));
-    let tables = Arc::new(TableContext {
+    let table_context = Arc::new(TableContext {
         disk: Arc::clone(&caching_disk),
         directory: directory.to_owned(),
         direct: options.direct_io,
-        cache: BlockCache::new(Arc::clone(&budget)),
-        budget: Arc::clone(&budget),
+        cache: BlockCache::new(Arc::clone(&memory_budget)),
+        budget: Arc::clone(&memory_budget),
         pending_deletions: Mutex::default(),
     });
-    let (mut versions, is_new) = match VersionSet::recover(Arc::clone(&tables))? {
+    let (mut versions, is_new) = match VersionSet::recover(Arc::clone(&table_context))? {
         Some(versions) => (versions, false),
         None => {
             let options = options.default_keyspace.clone();
@@ -114,25 +114,25 @@ pub(crate) fn open(
                 options,
                 expires_from: 0,
             };
-            (VersionSet::new(Arc::clone(&tables), record), true)
+            (VersionSet::new(Arc::clone(&table_context), record), true)
         }
     };
     versions.set_callbacks(operators, filters)?;
     check_tables(&disk, directory, &versions)?;
     let arenas =
         ArenaPool::new(options.write_buffer_bytes() as usize, MEMTABLE_COUNT_MAX as usize - 1);
-    let highest = highest_file_number(&disk, directory)?;
+    let highest_existing_number = highest_file_number(&disk, directory)?;
     let jobs = JobContext {
         disk: caching_disk,
         directory: directory.to_owned(),
         direct: options.direct_io,
-        cache: Arc::clone(&tables.cache),
+        cache: Arc::clone(&table_context.cache),
         read_activity: ReadActivity::default(),
         cpu_throttle: CpuThrottle::new(Arc::clone(&environment.clock), core_count()),
-        next_file: AtomicU64::new(versions.next_file().max(highest + 1)),
+        next_file_number: AtomicU64::new(versions.next_file_number().max(highest_existing_number + 1)),
         closing: AtomicBool::new(false),
     };
-    let write_buffer = options.write_buffer_bytes() as usize;
+    let write_buffer_bytes = options.write_buffer_bytes() as usize;
     let clock = &environment.clock;
     let (started, health) = match mode {
         AccessMode::ReadOnly => {
@@ -151,22 +151,22 @@ pub(crate) fn open(
             }
         }
     };
-    let RecoveredState { wal, ring_bytes, epoch, sequence, records, frozen } = started;
+    let RecoveredState { wal, ring_bytes, epoch, last_sequence, replayed_records, frozen } = started;
 
     // Simplify the range tombstones that WAL replay added.
-    versions.prune_ranges(&[]);
+    versions.prune_range_tombstones(&[]);
     let histograms_enabled = options.histograms;
     let histograms =
         histograms_enabled.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
-    histograms.iter().for_each(|histograms| wal.time_syncs(histograms.get(Timed::WalSync)));
+    histograms.iter().for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
 
-    let dropped = versions.keyspaces().iter().filter(|keyspace| keyspace.is_dropped);
-    let dropped_keyspaces = dropped.map(|keyspace| keyspace.record.id).collect();
+    let dropped_states = versions.keyspaces().iter().filter(|keyspace| keyspace.is_dropped);
+    let dropped_keyspaces = dropped_states.map(|keyspace| keyspace.record.id).collect();
     let prefixes = vec![Vec::new(); versions.keyspaces().len()];
     let active = Arc::new(Generation::new(
         frozen.len() as u64 + 1,
         arenas.take(match health.is_read_only() {
-            false => write_buffer,
+            false => write_buffer_bytes,
             true => WRITE_BUFFER_BYTES_MIN as usize,
         })?,
         &prefixes,
@@ -189,9 +189,9 @@ pub(crate) fn open(
         directory: directory.to_owned(),
         opened_at: environment.clock.now(),
         memtable_charge: Mutex::new(
-            budget.charge(MemoryCategory::Memtables, options.memtable_bytes_max()),
+            memory_budget.charge(MemoryCategory::Memtables, options.memtable_bytes_max()),
         ),
-        _job_charge: budget.charge(
+        _job_charge: memory_budget.charge(
             MemoryCategory::Jobs,
             ring_bytes
                 + options.job_bytes_max(job_count(&options))
@@ -199,36 +199,36 @@ pub(crate) fn open(
         ),
         environment,
         options,
-        tables,
+        table_context,
         jobs,
-        budget,
+        memory_budget,
         arenas,
         epoch,
         wal: WalHandle::new(wal),
         change_log,
         commit: Mutex::new(CommitState {
-            sequence,
+            last_sequence,
             active,
-            active_since: sequence,
+            active_base_sequence: last_sequence,
             dropped_keyspaces,
         }),
-        current: CurrentReadState::new(read_state, sequence),
+        current: CurrentReadState::new(read_state, last_sequence),
         versions: Mutex::new(versions),
         snapshots: Arc::default(),
         expiry: ExpiryState::default(),
         schedule: Schedule::default(),
         write_controller: WriteController::default(),
-        counters: JobCounters::default(),
+        job_counters: JobCounters::default(),
         write_counters: WriteCounters::default(),
         health,
         events,
         histograms,
-        pool: Pool::default(),
+        thread_pool: Pool::default(),
         reactor: Reactor::new(),
         directory_lock: Mutex::new(lock),
         close_result: OnceLock::new(),
     });
-    db.notify_opened(is_new, records, open_started_at);
+    db.notify_opened(is_new, replayed_records, open_started_at);
     if db.health.is_recovery_deferred() {
         db.notify_health_error();
     } else if mode == AccessMode::ReadWrite {
@@ -243,7 +243,7 @@ pub(crate) fn open(
     if let Err(error) = started {
         // Threads that did start hold a reference to the database, and with it the directory lock.
         // Close it to stop them.
-        let _superseded_by_first_error = db.close();
+        let _close_result = db.close();
         return Err(error);
     }
     db.events.dispatch_pending();

@@ -16,7 +16,7 @@ const QUEUE_DEPTH: usize = 64;
 pub(super) struct BlockReads {
     queue: Box<dyn Queue>,
     /// The number of requests queued since the last submit.
-    unsubmitted: usize,
+    unsubmitted_count: usize,
     /// The token of each outstanding read.
     tokens: HashMap<(*const TableReader, BlockHandle), usize>,
     /// The searches that wait for each read, indexed by token. Cleared when the read completes.
@@ -43,12 +43,12 @@ pub(super) struct CompletedRead {
 
 impl BlockReads {
     /// Creates an empty set of reads, sized for `search_count` searches.
-    pub(super) fn new(disk: &dyn Disk, searches: usize) -> BlockReads {
+    pub(super) fn new(disk: &dyn Disk, search_count: usize) -> BlockReads {
         BlockReads {
-            queue: disk.queue(QUEUE_DEPTH.min(searches)),
-            unsubmitted: 0,
-            tokens: HashMap::with_capacity(searches),
-            waiters: Vec::with_capacity(searches),
+            queue: disk.queue(QUEUE_DEPTH.min(search_count)),
+            unsubmitted_count: 0,
+            tokens: HashMap::with_capacity(search_count),
+            waiters: Vec::with_capacity(search_count),
             large_tokens: Vec::new(),
         }
     }
@@ -59,18 +59,18 @@ impl BlockReads {
         &mut self,
         reader: &Arc<TableReader>,
         handle: BlockHandle,
-        search: usize,
+        search_index: usize,
     ) {
         match self.tokens.entry((Arc::as_ptr(reader), handle)) {
-            Entry::Occupied(token) => self.waiters[*token.get()].others.push(search),
+            Entry::Occupied(token) => self.waiters[*token.get()].others.push(search_index),
             Entry::Vacant(entry) => {
                 let token = *entry.insert(self.waiters.len());
-                self.waiters.push(Waiters { first: search, others: Vec::new() });
+                self.waiters.push(Waiters { first: search_index, others: Vec::new() });
                 if reader.properties().is_large_block(handle.bytes as usize) {
                     return self.large_tokens.push(token);
                 }
                 self.queue.push(reader.read_request(handle, token as u64));
-                self.unsubmitted += 1;
+                self.unsubmitted_count += 1;
             }
         }
     }
@@ -78,9 +78,9 @@ impl BlockReads {
     /// Submits the queued reads, so that the disk works while other searches advance. A single read
     /// is not submitted yet: it may remain the only one, and is then faster as a plain `pread`.
     pub(super) fn submit(&mut self) {
-        if self.unsubmitted > 0 && self.in_flight() > 1 {
+        if self.unsubmitted_count > 0 && self.in_flight() > 1 {
             self.queue.submit();
-            self.unsubmitted = 0;
+            self.unsubmitted_count = 0;
         }
     }
 

@@ -4,7 +4,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::process::ProcessLocal;
 use crate::base::slice::PinnedSlice;
-use crate::db::observability::{Histograms, Timed};
+use crate::db::observability::{Histograms, TimedOperation};
 use crate::db::read::options::ReadOptions;
 use crate::db::read::tombstone_runs::TombstoneRun;
 use crate::db::state::DbInner;
@@ -12,7 +12,7 @@ use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
 use crate::version::level_cursor::LevelCursor;
 use crate::version::merge::MergeCursor;
-use crate::version::range_delete_lookup::RangeDeleteLookup;
+use crate::version::range_tombstone_lookup::RangeTombstoneLookup;
 use crate::version::read_state::ReadState;
 use crate::version::source::Source;
 use crate::version::tables::Version;
@@ -36,19 +36,19 @@ impl DbInner {
         self.health.check_open()?;
         // The read state loaded next contains every commit up to this sequence number. A later
         // commit may go to a new memtable that the read state lacks.
-        let complete_through = self.current.visible();
+        let complete_through = self.current.visible_sequence();
         let read_state = self.current.state_full();
-        let visible = self.current.visible();
+        let visible_sequence = self.current.visible_sequence();
         let sequence = match &options.snapshot {
             Some(snapshot) => snapshot.sequence_in(&self.snapshots)?,
-            None => visible,
+            None => visible_sequence,
         };
         let Some(version) = read_state.version(keyspace) else {
             return Err(self.keyspace_dropped_error(keyspace));
         };
         let sources = sources(&read_state, keyspace, options)?;
-        let deleted = RangeDeleteLookup::new(&read_state, keyspace, sequence);
-        let operator = version.operator().cloned();
+        let range_tombstones = RangeTombstoneLookup::new(&read_state, keyspace, sequence);
+        let operator = version.merge_operator().cloned();
         let (db, histograms) = (Arc::downgrade(self), self.histograms.clone());
         let (options, owns_snapshot) = (options.clone(), false);
         let origin =
@@ -57,7 +57,7 @@ impl DbInner {
             (origin.options.lower_bound.clone(), origin.options.upper_bound.clone());
         let inner = VisibleCursor::new(MergeCursor::new(sources), sequence, lower, upper);
         let inner =
-            ProcessLocal::new(inner.with_range_deletes(deleted).with_merge_operator(operator));
+            ProcessLocal::new(inner.with_range_tombstones(range_tombstones).with_merge_operator(operator));
         Ok(Cursor { inner, _tables: ProcessLocal::new(Arc::clone(version)), origin })
     }
 }
@@ -85,10 +85,10 @@ fn sources(
         }
     }
     let Some(version) = read_state.version(keyspace) else { return Ok(sources) };
-    let below = |key: &[u8]| options.lower_bound.as_deref().is_some_and(|bound| key < bound);
-    let above = |key: &[u8]| options.upper_bound.as_deref().is_some_and(|bound| key >= bound);
+    let is_below_lower_bound = |key: &[u8]| options.lower_bound.as_deref().is_some_and(|bound| key < bound);
+    let is_above_upper_bound = |key: &[u8]| options.upper_bound.as_deref().is_some_and(|bound| key >= bound);
     for table in version.level(0).tables() {
-        if !below(&table.info().largest) && !above(&table.info().smallest) {
+        if !is_below_lower_bound(&table.info().largest) && !is_above_upper_bound(&table.info().smallest) {
             let mut cursor = table.reader()?.cursor(table_options);
             bounds.iter().for_each(|bounds| cursor.set_bounds(Arc::clone(bounds)));
             if !cursor.is_filtered_out() {
@@ -126,13 +126,13 @@ fn sources(
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Cursor {
-    inner: ProcessLocal<Merged>,
+    inner: ProcessLocal<MergedCursor>,
     /// Prevents deletion of the table files, which the file cache may have to reopen.
     _tables: ProcessLocal<Arc<Version>>,
     pub(crate) origin: CursorOrigin,
 }
 
-type Merged = VisibleCursor<MergeCursor<Source>>;
+type MergedCursor = VisibleCursor<MergeCursor<Source>>;
 
 /// The parameters that a cursor was created with, kept for `refresh` and for tombstone cleanup.
 pub(crate) struct CursorOrigin {
@@ -176,9 +176,9 @@ impl Cursor {
     /// ```
     pub fn refresh(&mut self) -> Result<bool> {
         let db = self.origin.db.upgrade().ok_or(Error::Closed)?;
-        let fresh = db.cursor(self.origin.keyspace, &self.origin.options)?;
-        let previous = std::mem::replace(self, fresh);
-        if previous.valid() { self.seek(previous.key()) } else { Ok(false) }
+        let new_cursor = db.cursor(self.origin.keyspace, &self.origin.options)?;
+        let old_cursor = std::mem::replace(self, new_cursor);
+        if old_cursor.valid() { self.seek(old_cursor.key()) } else { Ok(false) }
     }
 
     /// Returns true if the cursor is positioned on an entry.
@@ -210,21 +210,21 @@ impl Cursor {
     /// Triggers tombstone cleanup if the last move skipped many deleted entries. Returns
     /// `move_result` unchanged.
     #[inline]
-    fn check_skipped(&self, moved: Result<bool>) -> Result<bool> {
-        if self.inner.skipped() >= SKIPPED_CLEANUP_THRESHOLD
-            && let Ok(is_found) = moved
+    fn clean_up_if_skipped(&self, move_result: Result<bool>) -> Result<bool> {
+        if self.inner.skipped_count() >= SKIPPED_CLEANUP_THRESHOLD
+            && let Ok(is_positioned) = move_result
         {
-            self.clean_up_tombstones(is_found);
+            self.clean_up_tombstones(is_positioned);
         }
-        moved
+        move_result
     }
 
     #[cold]
-    fn clean_up_tombstones(&self, is_found: bool) {
+    fn clean_up_tombstones(&self, is_positioned: bool) {
         let Some(db) = self.origin.db.upgrade() else { return };
-        let (count, start) = self.inner.tombstones();
+        let (count, start) = self.inner.tombstone_run();
         let CursorOrigin { keyspace, options, owns_snapshot, complete_through, .. } = &self.origin;
-        let end = match is_found {
+        let end = match is_positioned {
             true => self.inner.key(),
             false => options.upper_bound.as_deref().unwrap_or_default(),
         };
@@ -234,44 +234,44 @@ impl Cursor {
                 start,
                 end,
                 count,
-                since: self.inner.snapshot().min(*complete_through),
-                own_snapshots: usize::from(*owns_snapshot),
+                scan_sequence: self.inner.snapshot().min(*complete_through),
+                scan_snapshot_count: usize::from(*owns_snapshot),
             });
         }
-        if self.inner.skipped() >= SKIPPED_COMPACTION_THRESHOLD {
+        if self.inner.skipped_count() >= SKIPPED_COMPACTION_THRESHOLD {
             db.request_tombstone_compaction(*keyspace);
         }
     }
 
     /// Runs a seek, and records its latency if histograms are enabled.
     #[inline]
-    fn timed(&mut self, seek: impl FnOnce(&mut Merged) -> Result<bool>) -> Result<bool> {
+    fn timed_seek(&mut self, seek: impl FnOnce(&mut MergedCursor) -> Result<bool>) -> Result<bool> {
         self.inner.process().check()?;
-        let moved = match &self.origin.histograms {
+        let move_result = match &self.origin.histograms {
             None => seek(&mut self.inner),
-            Some(histograms) => histograms.timed(Timed::Seek, || seek(&mut self.inner)),
+            Some(histograms) => histograms.timed(TimedOperation::Seek, || seek(&mut self.inner)),
         };
-        self.check_skipped(moved)
+        self.clean_up_if_skipped(move_result)
     }
 
     /// Moves to the first key at or after `key`.
     pub fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        self.timed(|inner| inner.seek(key))
+        self.timed_seek(|inner| inner.seek(key))
     }
 
     /// Moves to the last key at or before `key`.
     pub fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
-        self.timed(|inner| inner.seek_for_prev(key))
+        self.timed_seek(|inner| inner.seek_for_prev(key))
     }
 
     /// Moves to the first key.
     pub fn seek_to_first(&mut self) -> Result<bool> {
-        self.timed(|inner| inner.seek_to_first())
+        self.timed_seek(|inner| inner.seek_to_first())
     }
 
     /// Moves to the last key.
     pub fn seek_to_last(&mut self) -> Result<bool> {
-        self.timed(|inner| inner.seek_to_last())
+        self.timed_seek(|inner| inner.seek_to_last())
     }
 
     /// Moves to the next key. Does nothing if the cursor is not valid.
@@ -285,8 +285,8 @@ impl Cursor {
         if !self.inner.valid() {
             return Ok(false);
         }
-        let moved = self.inner.next();
-        self.check_skipped(moved)
+        let move_result = self.inner.next();
+        self.clean_up_if_skipped(move_result)
     }
 
     /// Moves to the previous key. Does nothing if the cursor is not valid.
@@ -296,8 +296,8 @@ impl Cursor {
         if !self.inner.valid() {
             return Ok(false);
         }
-        let moved = self.inner.prev();
-        self.check_skipped(moved)
+        let move_result = self.inner.prev();
+        self.clean_up_if_skipped(move_result)
     }
 }
 

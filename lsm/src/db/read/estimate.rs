@@ -26,20 +26,20 @@ impl DbInner {
     ) -> Result<Estimate> {
         self.health.check_open()?;
         let read_state = self.current.state_full();
-        let mut sum = Estimate::default();
+        let mut estimate = Estimate::default();
         let Some(version) = read_state.version(keyspace) else {
             return Err(self.keyspace_dropped_error(keyspace));
         };
         for table in version.levels().iter().flat_map(|level| level.tables()) {
-            let from = lower.map_or(Ok(0), |key| bytes_below(table, key))?;
+            let start_offset = lower.map_or(Ok(0), |key| bytes_below(table, key))?;
             // The data blocks end where the table's tail (its metadata) starts.
             let data_bytes = table.info().tail_offset;
-            let to = upper.map_or(Ok(data_bytes), |key| bytes_below(table, key))?;
-            let fraction = to.saturating_sub(from) as f64 / data_bytes.max(1) as f64;
-            sum.file_bytes += (table.info().file_bytes as f64 * fraction) as u64;
-            sum.entries += (table.info().entry_count as f64 * fraction) as u64;
+            let end_offset = upper.map_or(Ok(data_bytes), |key| bytes_below(table, key))?;
+            let fraction = end_offset.saturating_sub(start_offset) as f64 / data_bytes.max(1) as f64;
+            estimate.file_bytes += (table.info().file_bytes as f64 * fraction) as u64;
+            estimate.entries += (table.info().entry_count as f64 * fraction) as u64;
         }
-        Ok(sum)
+        Ok(estimate)
     }
 }
 

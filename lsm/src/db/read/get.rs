@@ -10,7 +10,7 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::lookup::{Candidates, MergeContext, search_memtables};
+use crate::db::lookup::{CandidateTables, MergeContext, search_memtables};
 use crate::db::state::DbInner;
 
 /// The location of the newest visible version of a key, which may be a tombstone. Returned by
@@ -51,12 +51,12 @@ impl DbInner {
             return Err(self.keyspace_dropped_error(keyspace));
         };
         let mut merge_context =
-            MergeContext::new(sequence, read_state.covering_sequence(keyspace, key, sequence));
+            MergeContext::new(sequence, read_state.covering_tombstone_sequence(keyspace, key, sequence));
         if let Some(base) = search_memtables(&read_state, keyspace, key, hash, &mut merge_context)?
         {
-            return merge_context.finish(version.operator(), key, base);
+            return merge_context.finish(version.merge_operator(), key, base);
         }
-        let mut candidates = Candidates::new(version, key, merge_context.deleted_below());
+        let mut candidates = CandidateTables::new(version, key, merge_context.covering_tombstone_sequence());
         loop {
             let readers = candidates.next_group(hash)?;
             for reader in readers.iter() {
@@ -66,14 +66,14 @@ impl DbInner {
                     continue;
                 }
                 if let Some(base) =
-                    merge_context.search_source(|bound| reader.get(key, hash, bound, fill_cache))?
+                    merge_context.search_source(|sequence_max| reader.get(key, hash, sequence_max, fill_cache))?
                 {
-                    return merge_context.finish(version.operator(), key, base);
+                    return merge_context.finish(version.merge_operator(), key, base);
                 }
                 perf::count(|counts| counts.filter_false_positives += 1);
             }
             if candidates.is_exhausted() {
-                return merge_context.finish(version.operator(), key, None);
+                return merge_context.finish(version.merge_operator(), key, None);
             }
         }
     }
@@ -91,11 +91,11 @@ impl DbInner {
         let Some(version) = read_state.version(keyspace) else {
             return Err(self.keyspace_dropped_error(keyspace));
         };
-        let deleted_below = read_state.covering_sequence(keyspace, key, sequence);
-        for (age, generation) in read_state.generations().enumerate() {
-            let found = generation.memtable(keyspace).and_then(|m| m.get(key, sequence));
-            if found.is_some_and(|(tag, _)| tag.sequence() >= deleted_below) {
-                return Ok(Some(if age == 0 {
+        let covering_tombstone_sequence = read_state.covering_tombstone_sequence(keyspace, key, sequence);
+        for (generation_index, generation) in read_state.generations().enumerate() {
+            let newest = generation.memtable(keyspace).and_then(|memtable| memtable.get(key, sequence));
+            if newest.is_some_and(|(tag, _)| tag.sequence() >= covering_tombstone_sequence) {
+                return Ok(Some(if generation_index == 0 {
                     KeyLocation::Memtable
                 } else {
                     KeyLocation::Frozen
@@ -103,12 +103,12 @@ impl DbInner {
             }
         }
         let hash = key_hash(key);
-        let mut candidates = Candidates::new(version, key, deleted_below);
+        let mut candidates = CandidateTables::new(version, key, covering_tombstone_sequence);
         // The `false` below is `fill_cache`: a diagnostic should not fill the block cache.
         while let Some(reader) = candidates.next()? {
             if reader.may_contain(hash)
                 && let Some((tag, _)) = reader.get(key, hash, sequence, false)?
-                && tag.sequence() >= deleted_below
+                && tag.sequence() >= covering_tombstone_sequence
             {
                 // For L1 and deeper, `candidates` has already advanced to the next level.
                 return Ok(Some(KeyLocation::Level(candidates.level.saturating_sub(1))));

@@ -71,7 +71,7 @@ impl DbInner {
     ) -> Result<GetFuture> {
         let (read_state, search, outcome) = self.search_cached(keyspace, key, snapshot)?;
         let (reader, handle) = match outcome {
-            SearchOutcome::Done(found) => return Ok(GetFuture::ready(Ok(found))),
+            SearchOutcome::Done(value) => return Ok(GetFuture::ready(Ok(value))),
             SearchOutcome::NeedsBlock(reader, handle) => (reader, handle),
         };
         let (future, promise) = GetFuture::pending();
@@ -86,7 +86,7 @@ impl DbInner {
             reservation: None,
             _snapshot: options.snapshot.clone(),
         };
-        self.reactor.submit(&self.environment.disk, &self.pool, self.options.memory_limit, get);
+        self.reactor.submit(&self.environment.disk, &self.thread_pool, self.options.memory_limit, get);
         Ok(future)
     }
 }

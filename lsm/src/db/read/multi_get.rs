@@ -10,7 +10,7 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber};
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::lookup::{BaseValue, Candidates, MergeContext};
+use crate::db::lookup::{BaseValue, CandidateTables, MergeContext};
 use crate::db::read::block_reads::{BlockReads, CompletedRead, Waiters};
 use crate::db::read::get::Cached;
 use crate::db::state::DbInner;
@@ -23,15 +23,15 @@ use std::sync::Arc;
 
 /// The number of table searches that advance together. It is enough to keep the CPU's limit of
 /// outstanding cache misses in use.
-const STRIDE: usize = 32;
+const LOCKSTEP_SEARCHES: usize = 32;
 
 /// The number of table searches that advance together when blocks come from disk. A smaller group
 /// submits the first reads sooner and keeps the disk busy. When 42 of 64 keys need a read, 8 is
 /// about 17% faster than 32.
-const COLD_STRIDE: usize = 8;
+const LOCKSTEP_SEARCHES_COLD: usize = 8;
 
 /// The number of memtable searches that advance together. Each prefetches a whole leaf.
-const MEMTABLE_STRIDE: usize = 16;
+const LOCKSTEP_SEARCHES_MEMTABLE: usize = 16;
 
 /// The number of keys whose memtable entries are prefetched together, while the previous group is
 /// processed. Prefetching one key at a time would stall on each TLB miss. Prefetching all keys at
@@ -67,10 +67,10 @@ impl DbInner {
     ) -> Result<Vec<GetResult>> {
         let (read_state, sequence) = self.current.read(snapshot);
         let mut results: Vec<GetResult> = keys.iter().map(|_| Ok(None)).collect();
-        let on_hit = |index, value: IndexHit<'_>| results[index] = Ok(Some(value.pin()));
+        let on_hit = |index, hit: IndexHit<'_>| results[index] = Ok(Some(hit.pin()));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
         self.search_tables(&mut searches, fill_cache);
-        take_results(&mut searches).for_each(|(index, found)| results[index] = found);
+        take_results(&mut searches).for_each(|(index, result)| results[index] = result);
         Ok(results)
     }
 
@@ -84,9 +84,9 @@ impl DbInner {
         let mut results: Vec<Result<Cached>> = keys.iter().map(|_| Ok(Cached::Unknown)).collect();
         let on_hit = |index, value: IndexHit<'_>| results[index] = Ok(Cached::Value(value.pin()));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
-        searches.chunks_mut(STRIDE).for_each(advance_together);
-        for (index, found) in take_results(&mut searches) {
-            results[index] = found.map(|value| value.map_or(Cached::Nothing, Cached::Value));
+        searches.chunks_mut(LOCKSTEP_SEARCHES).for_each(advance_together);
+        for (index, result) in take_results(&mut searches) {
+            results[index] = result.map(|value| value.map_or(Cached::Nothing, Cached::Value));
         }
         Ok(results)
     }
@@ -99,12 +99,12 @@ impl DbInner {
         visit: &mut dyn FnMut(usize, Option<&[u8]>),
     ) -> Result<()> {
         let (read_state, sequence) = self.current.read(snapshot);
-        let on_hit = |index, indexed: IndexHit<'_>| visit(index, Some(indexed.value));
+        let on_hit = |index, hit: IndexHit<'_>| visit(index, Some(hit.value));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
-        for stride in searches.chunks_mut(STRIDE) {
-            advance_together(stride);
-            for (index, found) in take_results(stride) {
-                visit(index, found?.as_deref());
+        for group in searches.chunks_mut(LOCKSTEP_SEARCHES) {
+            advance_together(group);
+            for (index, result) in take_results(group) {
+                visit(index, result?.as_deref());
             }
         }
         Ok(())
@@ -124,31 +124,31 @@ impl DbInner {
         let version =
             read_state.version(keyspace).ok_or_else(|| self.keyspace_dropped_error(keyspace))?;
         let probes = hash_and_filter(read_state, keyspace, keys);
-        let group = |first: usize| {
-            let group = probes.iter().skip(first).take(PREFETCH_GROUP);
+        let group = |first_index: usize| {
+            let group = probes.iter().skip(first_index).take(PREFETCH_GROUP);
             group.filter_map(|&(hash, generation)| Some((hash, generation?)))
         };
-        let prefetch_slots = |first| {
-            group(first).for_each(|(hash, generation)| generation.prefetch_slot(keyspace, hash))
+        let prefetch_slots = |first_index| {
+            group(first_index).for_each(|(hash, generation)| generation.prefetch_bucket(keyspace, hash))
         };
-        let prefetch = |first| {
-            prefetch_slots(first + PREFETCH_GROUP);
-            group(first).for_each(|(hash, generation)| generation.prefetch_entry(keyspace, hash));
+        let prefetch = |first_index| {
+            prefetch_slots(first_index + PREFETCH_GROUP);
+            group(first_index).for_each(|(hash, generation)| generation.prefetch_entry(keyspace, hash));
         };
         prefetch_slots(0);
         prefetch(0);
-        let has_ranges = read_state.may_have_ranges(keyspace);
+        let has_range_tombstones = read_state.may_have_range_tombstones(keyspace);
         let mut searches = Vec::new();
         for (index, (&key, &(hash, generation))) in keys.iter().zip(&probes).enumerate() {
             if index.is_multiple_of(PREFETCH_GROUP) {
                 prefetch(index + PREFETCH_GROUP);
             }
-            let deleted_below =
-                if has_ranges { read_state.covering_sequence(keyspace, key, sequence) } else { 0 };
+            let covering_tombstone_sequence =
+                if has_range_tombstones { read_state.covering_tombstone_sequence(keyspace, key, sequence) } else { 0 };
             if let Some(generation) = generation
                 && let Some((tag, value)) = generation.get_indexed(keyspace, key, hash, sequence)
                 && tag.kind() == Kind::Put
-                && tag.sequence() >= deleted_below
+                && tag.sequence() >= covering_tombstone_sequence
                 && let Some(memtable) = generation.memtable(keyspace)
             {
                 perf::count(|counts| counts.memtables_searched += 1);
@@ -156,8 +156,8 @@ impl DbInner {
                 continue;
             }
             let (merge_context, candidates) = (
-                MergeContext::new(sequence, deleted_below),
-                Candidates::new(version, key, deleted_below),
+                MergeContext::new(sequence, covering_tombstone_sequence),
+                CandidateTables::new(version, key, covering_tombstone_sequence),
             );
             let (step, result) = (Step::NextTable, None);
             searches.reserve_exact(keys.len() - index);
@@ -174,17 +174,17 @@ impl DbInner {
     /// another block requests it immediately.
     fn search_tables(&self, searches: &mut [Search<'_>], fill_cache: bool) {
         let mut reads: Option<BlockReads> = None;
-        let mut next = 0;
-        while next < searches.len() {
-            let count = match &reads {
-                Some(_) => COLD_STRIDE,
-                None if next == 0 && self.options.direct_io => COLD_STRIDE / 2,
-                None => STRIDE,
+        let mut next_index = 0;
+        while next_index < searches.len() {
+            let group_size = match &reads {
+                Some(_) => LOCKSTEP_SEARCHES_COLD,
+                None if next_index == 0 && self.options.direct_io => LOCKSTEP_SEARCHES_COLD / 2,
+                None => LOCKSTEP_SEARCHES,
             };
-            let stride = next..searches.len().min(next + count);
-            next = stride.end;
-            advance_together(&mut searches[stride.clone()]);
-            for search_index in stride {
+            let group = next_index..searches.len().min(next_index + group_size);
+            next_index = group.end;
+            advance_together(&mut searches[group.clone()]);
+            for search_index in group {
                 let Some((reader, handle)) = searches[search_index].needed_block() else {
                     continue;
                 };
@@ -193,7 +193,7 @@ impl DbInner {
                     .request(reader, handle, search_index);
             }
             let Some(reads) = &mut reads else { continue };
-            if next < searches.len() {
+            if next_index < searches.len() {
                 reads.submit();
             }
             // Process completed reads now, so that a large batch does not hold all of its read
@@ -207,7 +207,7 @@ impl DbInner {
         // because reads from the page cache complete without waiting.
         if fill_cache && self.options.direct_io && reads.in_flight() > 1 {
             reads.submit();
-            self.tables.cache.make_room(reads.in_flight());
+            self.table_context.cache.make_room(reads.in_flight());
         }
         while let Some(read) = reads.wait() {
             process_read(read, searches, &mut reads, fill_cache);
@@ -231,7 +231,7 @@ fn process_read(
     let Some((reader, handle)) = searches[first].needed_block() else { return };
     let block = match completion {
         Some(completion) => reader.complete_read(handle, completion, fill_cache),
-        None => reader.fetch(handle, fill_cache),
+        None => reader.fetch_block(handle, fill_cache),
     };
     reads.finish(reader, handle);
     for search_index in std::iter::once(first).chain(others) {
@@ -256,8 +256,8 @@ fn hash_and_filter<'a>(
         (hash, None)
     });
     let mut probes: Vec<_> = hashed.collect();
-    for (hash, newest) in &mut probes {
-        *newest =
+    for (hash, newest_generation) in &mut probes {
+        *newest_generation =
             read_state.generations().find(|generation| generation.may_contain(keyspace, *hash));
     }
     probes
@@ -273,18 +273,18 @@ fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut
             return None;
         }
         perf::count(|counts| counts.memtables_searched += 1);
-        Some((memtable.lookup(search.key, search.merge_context.bound())?, search))
+        Some((memtable.lookup(search.key, search.merge_context.sequence_max())?, search))
     });
-    let (mut lookups, mut stride) = (lookups.peekable(), Vec::new());
+    let (mut lookups, mut group) = (lookups.peekable(), Vec::new());
     while lookups.peek().is_some() {
-        stride.extend(lookups.by_ref().take(MEMTABLE_STRIDE));
-        stride.iter_mut().for_each(|(lookup, _)| lookup.scan_leaf());
-        for (lookup, search) in stride.drain(..) {
+        group.extend(lookups.by_ref().take(LOCKSTEP_SEARCHES_MEMTABLE));
+        group.iter_mut().for_each(|(lookup, _)| lookup.scan_leaf());
+        for (lookup, search) in group.drain(..) {
             // SAFETY: the lookup was created from this memtable.
-            let found = unsafe {
+            let result = unsafe {
                 search.merge_context.search_memtable(memtable, search.key, lookup.finish())
             };
-            search.handle_result(found);
+            search.handle_result(result);
         }
     }
 }
@@ -294,11 +294,11 @@ fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut
 /// overlap. A single search would wait for them one after another.
 fn advance_together(searches: &mut [Search<'_>]) {
     loop {
-        let mut moved = false;
+        let mut made_progress = false;
         for search in searches.iter_mut() {
-            moved |= search.advance();
+            made_progress |= search.advance();
         }
-        if !moved {
+        if !made_progress {
             return;
         }
     }
@@ -311,7 +311,7 @@ struct Search<'a> {
     index: usize,
     key: &'a [u8],
     hash: u64,
-    candidates: Candidates<'a>,
+    candidates: CandidateTables<'a>,
     merge_context: MergeContext,
     step: Step<'a>,
     /// Set when the search finishes.
@@ -352,7 +352,7 @@ impl<'a> Search<'a> {
     /// Runs one step. Returns false if the search is finished or waiting for a block.
     #[inline]
     fn advance(&mut self) -> bool {
-        let next = match &self.step {
+        let next_step = match &self.step {
             Step::WaitForRead(..) | Step::Done => return false,
             Step::SearchBlock(block) => {
                 let block = Arc::clone(block);
@@ -381,7 +381,7 @@ impl<'a> Search<'a> {
                 reader.prefetch_cached(*handle);
                 Ok(Step::ProbeCache(reader, *handle))
             }
-            Step::ProbeCache(reader, handle) => match reader.cached(*handle) {
+            Step::ProbeCache(reader, handle) => match reader.cached_block(*handle) {
                 Some(block) => {
                     block.prefetch_columns();
                     Ok(Step::SearchBlock(block))
@@ -389,7 +389,7 @@ impl<'a> Search<'a> {
                 None => Ok(Step::WaitForRead(reader, *handle)),
             },
         };
-        self.step = next.unwrap_or_else(|error| {
+        self.step = next_step.unwrap_or_else(|error| {
             self.result = Some(Err(error));
             Step::Done
         });
@@ -406,18 +406,18 @@ impl<'a> Search<'a> {
     /// Searches a block for the key, or fails the search if the block could not be read.
     fn search_block(&mut self, block: Result<&Arc<Block>>) {
         let (key, hash, merge_context) = (self.key, self.hash, &mut self.merge_context);
-        let found = block.and_then(|block| {
-            merge_context.search_source(|bound| TableReader::find(block, key, hash, bound))
+        let result = block.and_then(|block| {
+            merge_context.search_source(|sequence_max| TableReader::find(block, key, hash, sequence_max))
         });
-        self.handle_result(found);
+        self.handle_result(result);
     }
 
     /// Finishes the search if a source produced a result or an error, and otherwise moves on to the
     /// next table.
     #[inline]
-    fn handle_result(&mut self, found: Result<Option<BaseValue>>) {
+    fn handle_result(&mut self, result: Result<Option<BaseValue>>) {
         self.step = Step::Done;
-        match found {
+        match result {
             Ok(None) => self.step = Step::NextTable,
             Ok(Some(base)) => self.result = Some(self.finish(base)),
             Err(error) => self.result = Some(Err(error)),
@@ -425,6 +425,6 @@ impl<'a> Search<'a> {
     }
 
     fn finish(&mut self, base: BaseValue) -> GetResult {
-        self.merge_context.finish(self.candidates.version.operator(), self.key, base)
+        self.merge_context.finish(self.candidates.version.merge_operator(), self.key, base)
     }
 }

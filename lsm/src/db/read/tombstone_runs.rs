@@ -36,9 +36,9 @@ pub(crate) struct TombstoneRun<'a> {
     /// The number of tombstones in the run.
     pub(crate) count: usize,
     /// The scan saw every write up to this sequence number.
-    pub(crate) since: SequenceNumber,
+    pub(crate) scan_sequence: SequenceNumber,
     /// The number of live snapshots that belong to the scan itself.
-    pub(crate) own_snapshots: usize,
+    pub(crate) scan_snapshot_count: usize,
 }
 
 impl DbInner {
@@ -50,31 +50,31 @@ impl DbInner {
     /// the tombstone, the next scan writes another.
     #[cold]
     pub(crate) fn cover_tombstone_run(&self, run: &TombstoneRun<'_>) {
-        let threshold =
+        let run_length_min =
             (self.options.write_buffer_bytes() / 1024).clamp(RUN_THRESHOLD_MIN, RUN_THRESHOLD_MAX);
-        if (run.count as u64) < threshold || self.change_log.is_some() {
+        if (run.count as u64) < run_length_min || self.change_log.is_some() {
             return;
         }
         let Some(mut commit) = self.commit.try_lock() else { return };
         // Block new snapshots from the check below until the tombstone is published.
         let Some(_snapshot_guard) = self.snapshots.try_block_creation() else { return };
-        let (keyspace, since) = (run.keyspace, run.since);
+        let (keyspace, scan_sequence) = (run.keyspace, run.scan_sequence);
         let Some(memtable) = commit.active.memtable(keyspace) else { return };
         let end = (!run.end.is_empty()).then_some(run.end);
-        let is_covered = memtable.first_range_newer(Some(run.start), end, since).is_some();
-        let is_unchanged = commit.active_since <= since && memtable.newest_sequence() <= since;
+        let is_covered = memtable.first_covered_key(Some(run.start), end, scan_sequence).is_some();
+        let is_unchanged = commit.active_base_sequence <= scan_sequence && memtable.newest_sequence() <= scan_sequence;
         let can_write = self.check_writable().is_ok()
             && commit.active.has_room(0)
             && !commit.dropped_keyspaces.contains(&keyspace)
-            && commit.sequence < SEQUENCE_MAX
+            && commit.last_sequence < SEQUENCE_MAX
             && OperationHeader::delete_range(keyspace, run.start, run.end).is_ok();
-        if is_covered || !is_unchanged || !can_write || self.snapshots.count() > run.own_snapshots {
+        if is_covered || !is_unchanged || !can_write || self.snapshots.count() > run.scan_snapshot_count {
             return;
         }
-        let sequence = commit.sequence + 1;
+        let sequence = commit.last_sequence + 1;
         // This cannot fail, because the memtable was found above.
-        let _deleted = commit.active.delete_range(keyspace, run.start, run.end, sequence, sequence);
-        commit.sequence = sequence;
+        let _result = commit.active.delete_range(keyspace, run.start, run.end, sequence, sequence);
+        commit.last_sequence = sequence;
         self.current.publish(sequence);
     }
 
@@ -88,10 +88,10 @@ impl DbInner {
         }
         let newly_marked =
             self.versions.try_lock().map(|mut versions| versions.record_slow_scan(keyspace));
-        let frozen = self.commit.try_lock().is_some_and(|mut commit| {
+        let did_freeze = self.commit.try_lock().is_some_and(|mut commit| {
             let memtable = commit.active.memtable(keyspace);
             let slows_scans = memtable.is_some_and(|memtable| {
-                memtable.tombstones() * 2 > memtable.len() || memtable.range_bytes() > 0
+                memtable.tombstone_count() * 2 > memtable.len() || memtable.range_tombstone_bytes() > 0
             });
             // A failure here can be ignored: the next writer gets it from the health state or by
             // retrying the switch.
@@ -99,7 +99,7 @@ impl DbInner {
                 && (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1
                 && self.freeze(&mut commit, 0, 0).is_ok()
         });
-        if newly_marked == Some(true) || frozen {
+        if newly_marked == Some(true) || did_freeze {
             self.schedule.wake();
         }
     }

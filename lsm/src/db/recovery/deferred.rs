@@ -9,7 +9,7 @@
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;
-use crate::db::observability::Timed;
+use crate::db::observability::TimedOperation;
 use crate::db::recovery::recover::{
     RecoveredState, intact_change_files, recover, replay_into_memory,
 };
@@ -31,19 +31,19 @@ pub(crate) fn start(
     options: &Options,
     versions: &VersionSet,
     clock: &Arc<dyn Clock>,
-    full_path: &Path,
+    no_space_path: &Path,
 ) -> Result<RecoveredState> {
     sync_existing_files(&*jobs.disk, &jobs.directory)?;
-    let mut started = match replay_into_memory(jobs, arenas, options, versions, clock) {
+    let mut state = match replay_into_memory(jobs, arenas, options, versions, clock) {
         // The WAL does not fit in memory either.
-        Err(Error::InvalidOption { .. }) => return Err(Error::NoSpace { path: full_path.into() }),
-        started => started?,
+        Err(Error::InvalidOption { .. }) => return Err(Error::NoSpace { path: no_space_path.into() }),
+        state => state?,
     };
     // Report the ring buffer size and the epoch of the WAL that recovery will create later.
     let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
-    started.ring_bytes = wal_options.ring_bytes;
-    started.epoch += 1;
-    Ok(started)
+    state.ring_bytes = wal_options.ring_bytes;
+    state.epoch += 1;
+    Ok(state)
 }
 
 /// Syncs data that a killed process left in the page cache. As after an ordinary recovery, a power
@@ -71,10 +71,10 @@ fn sync_existing_files(disk: &dyn Disk, directory: &Path) -> Result<()> {
 impl DbInner {
     /// Returns the free space, in bytes, that is required before a deferred recovery is attempted.
     fn deferred_recovery_bytes(&self) -> u64 {
-        let replayed: u64 =
+        let replayed_bytes: u64 =
             self.current.state().generations().map(|generation| generation.data_bytes()).sum();
-        let copies = if self.change_log.is_some() { 2 } else { 1 };
-        replayed * copies + self.options.write_buffer_bytes()
+        let copy_count = if self.change_log.is_some() { 2 } else { 1 };
+        replayed_bytes * copy_count + self.options.write_buffer_bytes()
     }
 
     /// Runs the deferred recovery, unless another thread already has. Gets and cursors keep working
@@ -93,20 +93,20 @@ impl DbInner {
         }
         let mut versions = self.versions.lock();
         let clock = &self.environment.clock;
-        let recovered = self.replace_active(&mut commit, 0, 0).and_then(|()| {
-            let started =
+        let recovery_result = self.replace_active(&mut commit, 0, 0).and_then(|()| {
+            let state =
                 recover(&self.jobs, &self.arenas, &self.options, &mut versions, false, clock)?;
-            if let Some(changes) = &self.change_log {
-                changes.set_files(intact_change_files(
+            if let Some(change_log) = &self.change_log {
+                change_log.set_files(intact_change_files(
                     &self.jobs.disk,
                     &self.directory,
                     &versions,
                 )?);
             }
-            Ok(started)
+            Ok(state)
         });
-        let RecoveredState { wal, epoch, sequence, .. } =
-            recovered.map_err(|error| match error {
+        let RecoveredState { wal, epoch, last_sequence, .. } =
+            recovery_result.map_err(|error| match error {
                 // The new manifest is already current, so the recovery cannot be repeated.
                 Error::NoSpace { path } if versions.manifest_number().is_some() => {
                     let source = Arc::new(std::io::ErrorKind::StorageFull.into());
@@ -117,7 +117,7 @@ impl DbInner {
         assert_eq!(epoch, self.epoch, "recovery must increase the WAL epoch by exactly 1");
         self.histograms
             .iter()
-            .for_each(|histograms| wal.time_syncs(histograms.get(Timed::WalSync)));
+            .for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
         self.wal.recovered.get_or_init(|| wal);
         // Every existing snapshot sees exactly the recovered state, so none needs an older version.
         let keyspace_versions = versions.versions();
@@ -126,8 +126,8 @@ impl DbInner {
             versions: keyspace_versions,
             ..read_state.clone()
         });
-        (commit.sequence, commit.active_since) = (sequence, sequence);
-        self.current.publish(sequence);
+        (commit.last_sequence, commit.active_base_sequence) = (last_sequence, last_sequence);
+        self.current.publish(last_sequence);
         self.update_write_throttle(&versions);
         self.health.end_deferred_recovery();
         Ok(())
@@ -137,13 +137,13 @@ impl DbInner {
     /// file), first completing any deferred recovery. Returns true if the database accepts writes
     /// again.
     pub(crate) fn try_resume(&self) -> bool {
-        let needed = self.options.write_buffer_bytes() * 2;
-        let free = self.environment.disk.free_bytes(&self.directory).unwrap_or(0);
-        if free < needed {
+        let required_bytes = self.options.write_buffer_bytes() * 2;
+        let free_bytes = self.environment.disk.free_bytes(&self.directory).unwrap_or(0);
+        if free_bytes < required_bytes {
             return false;
         }
         if self.health.is_recovery_deferred() {
-            if free < self.deferred_recovery_bytes() {
+            if free_bytes < self.deferred_recovery_bytes() {
                 return false;
             }
             // The error is recorded in the health state, which reports it to writers.
@@ -154,7 +154,7 @@ impl DbInner {
         }
         self.create_ballast();
         self.health.clear_no_space();
-        self.notify_disk_has_space(free);
+        self.notify_disk_has_space(free_bytes);
         true
     }
 }

@@ -7,7 +7,7 @@ use crate::base::limits::{NUMBER_MAX, NUMBER_SHARE_MAX};
 use crate::file::manifest;
 use crate::file::name::{self, FileKind};
 use crate::io::Disk;
-use crate::job::output::remove_all;
+use crate::job::output::remove_files;
 use crate::version::set::VersionSet;
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -18,12 +18,12 @@ pub(super) fn list_change_files(
     disk: &Arc<dyn Disk>,
     directory: &Path,
 ) -> Result<Vec<SequenceNumber>> {
-    let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
-    let first = |name: &String| match name::parse(name) {
-        Some(FileKind::Changes(first)) => Some(first),
+    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+    let first_sequence = |name: &String| match name::parse(name) {
+        Some(FileKind::Changes(first_sequence)) => Some(first_sequence),
         _ => None,
     };
-    let mut first_sequences: Vec<SequenceNumber> = names.iter().filter_map(first).collect();
+    let mut first_sequences: Vec<SequenceNumber> = names.iter().filter_map(first_sequence).collect();
     first_sequences.sort_unstable();
     Ok(first_sequences)
 }
@@ -35,19 +35,19 @@ pub(super) fn remove_change_files_after(
     live_through: SequenceNumber,
 ) -> Result<()> {
     let obsolete =
-        list_change_files(disk, directory)?.into_iter().filter(|first| *first > live_through);
-    let paths: Vec<PathBuf> = obsolete.map(|first| name::changes(directory, first)).collect();
-    remove_all(&**disk, &paths);
+        list_change_files(disk, directory)?.into_iter().filter(|first_sequence| *first_sequence > live_through);
+    let paths: Vec<PathBuf> = obsolete.map(|first_sequence| name::changes(directory, first_sequence)).collect();
+    remove_files(&**disk, &paths);
     Ok(())
 }
 
 /// Returns the highest table or manifest number in the directory. New files are numbered above it,
 /// so they never overwrite an orphan from a crash.
 pub(crate) fn highest_file_number(disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
-    let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
     let mut highest = 0;
     for name in names {
-        let (number, is_slot) = match name::parse(&name) {
+        let (number, is_wal_segment) = match name::parse(&name) {
             Some(FileKind::Table(number) | FileKind::Manifest(number)) => (number.0, false),
             Some(FileKind::Wal(slot)) => (slot, true),
             _ => continue,
@@ -58,7 +58,7 @@ pub(crate) fn highest_file_number(disk: &Arc<dyn Disk>, directory: &Path) -> Res
                 "the file number is implausibly large; move the file out of the database directory";
             return Err(Error::corruption(&directory.join(name), 0, detail));
         }
-        if !is_slot {
+        if !is_wal_segment {
             highest = highest.max(number);
         }
     }
@@ -75,15 +75,15 @@ pub(crate) fn check_tables(
     directory: &Path,
     versions: &VersionSet,
 ) -> Result<()> {
-    let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
-    let present: HashSet<FileNumber> = names
+    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+    let existing_tables: HashSet<FileNumber> = names
         .iter()
         .filter_map(|name| match name::parse(name) {
             Some(FileKind::Table(number)) => Some(number),
             _ => None,
         })
         .collect();
-    match live_tables(versions).difference(&present).min() {
+    match live_tables(versions).difference(&existing_tables).min() {
         Some(number) => {
             let detail = "the manifest lists this table, but the file is missing";
             Err(Error::corruption(&name::table(directory, *number), 0, detail))
@@ -110,7 +110,7 @@ pub(super) fn remove_orphaned_files(
     manifest: FileNumber,
 ) -> Result<()> {
     let live = live_tables(versions);
-    let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
     let is_orphan = |name: &&String| match name::parse(name) {
         Some(FileKind::Table(number)) => !live.contains(&number),
         Some(FileKind::Manifest(number)) => number != manifest,
@@ -119,7 +119,7 @@ pub(super) fn remove_orphaned_files(
     };
     let paths: Vec<PathBuf> =
         names.iter().filter(is_orphan).map(|name| directory.join(name)).collect();
-    remove_all(&**disk, &paths);
+    remove_files(&**disk, &paths);
     Ok(())
 }
 
@@ -131,15 +131,15 @@ pub(super) fn remove_orphaned_files(
 /// durable yet.
 pub(super) fn remove_unfinished_tables(disk: &Arc<dyn Disk>, directory: &Path) -> Result<bool> {
     let Some(contents) = manifest::read(disk, directory)? else { return Ok(false) };
-    let added = contents.edits.iter().flat_map(|edit| &edit.added);
-    let referenced: HashSet<u64> = added.map(|(_, _, info)| info.table_id).collect();
-    let names = disk.list(directory).map_err(|e| Error::io("list", directory, e))?;
+    let added = contents.edits.iter().flat_map(|edit| &edit.added_tables);
+    let referenced_tables: HashSet<u64> = added.map(|(_, _, info)| info.table_id).collect();
+    let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
     let is_unfinished = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number)) => !referenced.contains(&number.0),
+        Some(FileKind::Table(number)) => !referenced_tables.contains(&number.0),
         _ => false,
     };
     let paths: Vec<_> =
         names.iter().filter(is_unfinished).map(|entry| directory.join(entry)).collect();
-    remove_all(&**disk, &paths);
+    remove_files(&**disk, &paths);
     Ok(!paths.is_empty())
 }

@@ -22,7 +22,7 @@ use crate::format::edit::WalPosition;
 use crate::format::log::LSN_MAX;
 use crate::io::Disk;
 use crate::io::empty::EmptyDisk;
-use crate::job::output::{JobContext, remove_all};
+use crate::job::output::{JobContext, remove_files};
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
 use crate::version::set::VersionSet;
@@ -35,9 +35,9 @@ pub(crate) struct RecoveredState {
     pub(crate) wal: Wal,
     pub(crate) ring_bytes: u64,
     pub(crate) epoch: u64,
-    pub(crate) sequence: SequenceNumber,
+    pub(crate) last_sequence: SequenceNumber,
     /// The number of commits replayed from the WAL.
-    pub(crate) records: u64,
+    pub(crate) replayed_records: u64,
     /// Replayed generations (sets of memtables) that were not flushed to tables, newest first.
     pub(crate) frozen: Vec<Arc<Generation>>,
 }
@@ -53,7 +53,7 @@ pub(crate) fn recover(
 ) -> Result<RecoveredState> {
     let (disk, directory) = (&jobs.disk, &jobs.directory);
     // Every file that existed before this attempt has a number up to this one.
-    let highest_file_number = jobs.next_file.load(Ordering::Relaxed) - 1;
+    let highest_file_number = jobs.next_file_number.load(Ordering::Relaxed) - 1;
     // Remove the change files of interrupted flushes before this recovery writes its own.
     let live_through = versions.change_log_sequence();
     remove_change_files_after(disk, directory, live_through)?;
@@ -62,7 +62,7 @@ pub(crate) fn recover(
             clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through)
         })
     };
-    let ReplayOutcome { manifest, start, sequence, slots, records } = match attempt(versions) {
+    let ReplayResult { manifest_number, wal_start, last_sequence, wal_slots, replayed_records } = match attempt(versions) {
         Err(error @ Error::NoSpace { .. }) => {
             // Delete the ballast (a reserve file) and any unfinished tables, then retry once.
             let had_ballast = disk.remove(&directory.join(name::BALLAST)).is_ok();
@@ -77,18 +77,18 @@ pub(crate) fn recover(
     let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
     let ring_bytes = wal_options.ring_bytes;
     // Do this before creating the WAL, so that repeated failed opens do not accumulate files.
-    remove_orphaned_files(disk, directory, versions, manifest)?;
+    remove_orphaned_files(disk, directory, versions, manifest_number)?;
     if options.change_log_bytes == 0 {
         // The change log is disabled, so existing change files would lack the commits of this run.
         remove_change_files_after(disk, directory, 0)?;
     }
-    let wal = Wal::create(disk, directory, wal_options, start, &slots)?;
+    let wal = Wal::create(disk, directory, wal_options, wal_start, &wal_slots)?;
     Ok(RecoveredState {
         wal,
         ring_bytes,
-        epoch: start.epoch,
-        sequence,
-        records,
+        epoch: wal_start.epoch,
+        last_sequence,
+        replayed_records,
         frozen: Vec::new(),
     })
 }
@@ -102,8 +102,8 @@ pub(crate) fn intact_change_files(
     let first_sequences = list_change_files(disk, directory)?;
     let files =
         scan_change_files(disk, directory, &first_sequences, versions.change_log_sequence())?;
-    let corrupt = files.corrupt.iter().map(|first| name::changes(directory, *first));
-    remove_all(&**disk, &corrupt.collect::<Vec<_>>());
+    let corrupt_paths = files.corrupt.iter().map(|first_sequence| name::changes(directory, *first_sequence));
+    remove_files(&**disk, &corrupt_paths.collect::<Vec<_>>());
     Ok(files.live)
 }
 
@@ -122,26 +122,26 @@ pub(crate) fn replay_into_memory(
     let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
     let start = WalStart { epoch, lsn };
     wal::recover(&jobs.disk, &jobs.directory, start, versions.durable_lsn(), apply)?;
-    let (records, last) = (replay.records, replay.last_sequence);
-    let frozen = replay.in_memory()?;
-    let scratch: Arc<dyn Disk> = Arc::new(EmptyDisk);
+    let (replayed_records, last_replayed) = (replay.replayed_records, replay.last_sequence);
+    let frozen = replay.in_memory_generations()?;
+    let empty_disk: Arc<dyn Disk> = Arc::new(EmptyDisk);
     let wal_options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES_MIN, Arc::clone(clock));
     let (ring_bytes, root) = (wal_options.ring_bytes, Path::new("/"));
-    let wal = Wal::create(&scratch, root, wal_options, WalStart { epoch: 1, lsn: 0 }, &[])?;
-    let sequence = last.max(versions.last_sequence());
-    Ok(RecoveredState { wal, ring_bytes, epoch, sequence, records, frozen })
+    let wal = Wal::create(&empty_disk, root, wal_options, WalStart { epoch: 1, lsn: 0 }, &[])?;
+    let last_sequence = last_replayed.max(versions.last_sequence());
+    Ok(RecoveredState { wal, ring_bytes, epoch, last_sequence, replayed_records, frozen })
 }
 
 /// The state of the database after recovery has switched to the new manifest.
-struct ReplayOutcome {
-    manifest: FileNumber,
+struct ReplayResult {
+    manifest_number: FileNumber,
     /// The start position of the new WAL.
-    start: WalStart,
-    sequence: SequenceNumber,
+    wal_start: WalStart,
+    last_sequence: SequenceNumber,
     /// The segment slots of the old WAL, which the new WAL reuses.
-    slots: Vec<u64>,
+    wal_slots: Vec<u64>,
     /// The number of commits replayed from the old WAL.
-    records: u64,
+    replayed_records: u64,
 }
 
 /// Flushes the contents of the WAL to tables, and switches to a new manifest that lists them.
@@ -151,15 +151,15 @@ fn replay_into_tables(
     options: &Options,
     versions: &mut VersionSet,
     is_new: bool,
-) -> Result<ReplayOutcome> {
+) -> Result<ReplayResult> {
     let _span = span!("recovery");
     let (disk, directory) = (&jobs.disk, &jobs.directory);
     let mut replay = Replay::new(jobs, arenas, options.write_buffer_bytes() as usize, versions);
-    replay.changes = (options.change_log_bytes > 0).then(ChangeBuffer::default);
-    if replay.changes.is_some() {
+    replay.change_buffer = (options.change_log_bytes > 0).then(ChangeBuffer::default);
+    if replay.change_buffer.is_some() {
         replay.logged_through = logged_through(disk, directory, versions, is_new)?;
     }
-    replay.sequence_skip = match replay.changes.is_some() || versions.change_log_sequence() > 0 {
+    replay.sequence_skip = match replay.change_buffer.is_some() || versions.change_log_sequence() > 0 {
         // A new database has not published any changes. Skipping 1 number writes a change file, so
         // the manifest records from its first edit that the change log is in use.
         true if is_new => 1,
@@ -168,11 +168,11 @@ fn replay_into_tables(
         true => SEQUENCE_SKIP,
         false => 0,
     };
-    let log = versions.wal_start();
+    let old_start = versions.wal_start();
     let recovered = if is_new {
         Recovered::default()
     } else {
-        let start = WalStart { epoch: log.epoch, lsn: log.lsn };
+        let start = WalStart { epoch: old_start.epoch, lsn: old_start.lsn };
         let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
         wal::recover(disk, directory, start, versions.durable_lsn(), apply)?
     };
@@ -181,27 +181,27 @@ fn replay_into_tables(
             format!("the WAL ends at LSN {}, which is implausibly large", recovered.max_lsn);
         return Err(Error::corruption(directory, 0, detail));
     }
-    let records = replay.records;
+    let replayed_records = replay.replayed_records;
     let mut edit = replay.finish(versions.last_sequence())?;
     if planted(Bug::ObsoleteFilesRemovedEarly) {
         remove_orphaned_files(disk, directory, versions, FileNumber(0))?;
     }
-    let sequence = edit.last_sequence.unwrap_or(0).max(versions.last_sequence());
-    let start = WalStart { epoch: log.epoch + 1, lsn: recovered.max_lsn.max(log.lsn) };
+    let last_sequence = edit.last_sequence.unwrap_or(0).max(versions.last_sequence());
+    let start = WalStart { epoch: old_start.epoch + 1, lsn: recovered.max_lsn.max(old_start.lsn) };
     let reuse_epoch = planted(Bug::WalEpochReused) && !is_new;
-    let start = if reuse_epoch { WalStart { epoch: log.epoch, lsn: log.lsn } } else { start };
-    edit.wal_start = Some(WalPosition { epoch: start.epoch, lsn: start.lsn });
-    edit.last_sequence = Some(sequence);
+    let wal_start = if reuse_epoch { WalStart { epoch: old_start.epoch, lsn: old_start.lsn } } else { start };
+    edit.wal_start = Some(WalPosition { epoch: wal_start.epoch, lsn: wal_start.lsn });
+    edit.last_sequence = Some(last_sequence);
     if options.change_log_bytes == 0 && versions.change_log_sequence() > 0 {
         // The change log ends here. Advance the manifest's change log position, so that no leftover
         // change file appears to extend to the latest commit.
-        edit.changes = Some(sequence);
+        edit.valid_changes_sequence = Some(last_sequence);
     }
-    versions.prune_ranges(&[]);
-    let manifest = jobs.new_file();
-    edit.next_file = Some(jobs.next_file.load(Ordering::Relaxed));
-    versions.rewrite(manifest, &edit)?;
-    Ok(ReplayOutcome { manifest, start, sequence, slots: recovered.slots, records })
+    versions.prune_range_tombstones(&[]);
+    let manifest_number = jobs.new_file_number();
+    edit.next_file_number = Some(jobs.next_file_number.load(Ordering::Relaxed));
+    versions.rewrite(manifest_number, &edit)?;
+    Ok(ReplayResult { manifest_number, wal_start, last_sequence, wal_slots: recovered.slots, replayed_records })
 }
 
 /// Removes the files that a recovery attempt created before the disk filled up, to free their
@@ -219,7 +219,7 @@ fn clean_up_failed_attempt(
         Some(FileKind::Table(number) | FileKind::Manifest(number)) => {
             number.0 > highest_file_number
         }
-        Some(FileKind::Changes(first)) => first > live_through,
+        Some(FileKind::Changes(first_sequence)) => first_sequence > live_through,
         Some(FileKind::Temporary) => true,
         _ => false,
     };
@@ -227,5 +227,5 @@ fn clean_up_failed_attempt(
     let names = disk.list(directory).unwrap_or_default();
     let paths: Vec<PathBuf> =
         names.iter().filter(is_new_file).map(|name| directory.join(name)).collect();
-    remove_all(&**disk, &paths);
+    remove_files(&**disk, &paths);
 }

@@ -19,7 +19,7 @@ use crate::format::change::FrameKind;
 use crate::format::edit::VersionEdit;
 use crate::io::Disk;
 use crate::job::flush::{FlushResult, flush};
-use crate::job::output::{JobContext, remove_all};
+use crate::job::output::{JobContext, remove_files};
 use crate::mem::arena::ArenaPool;
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
@@ -43,10 +43,10 @@ pub(super) struct Replay<'a> {
     /// If set, full generations (sets of memtables) are kept in memory, up to this many bytes,
     /// instead of being flushed.
     pub(super) in_memory_bytes_max: Option<u64>,
-    in_memory: Vec<Arc<Generation>>,
+    in_memory_generations: Vec<Arc<Generation>>,
     /// The replayed commits that are not in a change file yet. `None` if the change log is
     /// disabled.
-    pub(super) changes: Option<ChangeBuffer>,
+    pub(super) change_buffer: Option<ChangeBuffer>,
     /// The sequence number up to which the change log is complete, or `None` if that is unknown.
     pub(super) logged_through: Option<SequenceNumber>,
     /// True once a gap of lost commits has been recorded in `change_buffer`.
@@ -58,7 +58,7 @@ pub(super) struct Replay<'a> {
     edit: VersionEdit,
     pub(super) last_sequence: SequenceNumber,
     order: RecordOrder,
-    pub(super) records: u64,
+    pub(super) replayed_records: u64,
 }
 
 impl<'a> Replay<'a> {
@@ -77,8 +77,8 @@ impl<'a> Replay<'a> {
             keyspaces,
             generation: None,
             in_memory_bytes_max: None,
-            in_memory: Vec::new(),
-            changes: None,
+            in_memory_generations: Vec::new(),
+            change_buffer: None,
             logged_through: None,
             has_gaps: false,
             live_through: versions.change_log_sequence(),
@@ -86,7 +86,7 @@ impl<'a> Replay<'a> {
             edit,
             last_sequence: 0,
             order: RecordOrder::default(),
-            records: 0,
+            replayed_records: 0,
         }
     }
 
@@ -97,7 +97,7 @@ impl<'a> Replay<'a> {
         batch: &[u8],
     ) -> Result<()> {
         self.validate(sequence, count, batch)?;
-        if self.records == 0 && self.changes.is_some() && sequence <= self.live_through {
+        if self.replayed_records == 0 && self.change_buffer.is_some() && sequence <= self.live_through {
             self.remove_suspect_change_files(sequence)?;
         }
         let count =
@@ -110,9 +110,9 @@ impl<'a> Replay<'a> {
             Some(generation) => generation,
             None => {
                 let arena =
-                    self.arenas.take(self.memtable_bytes.max(cost + Memtable::cost(0, 0)))?;
+                    self.arenas.take(self.memtable_bytes.max(cost + Memtable::insert_cost(0, 0)))?;
                 let prefixes = vec![Vec::new(); self.keyspaces.len()];
-                let number = self.in_memory.len() as u64 + 1;
+                let number = self.in_memory_generations.len() as u64 + 1;
                 self.generation.insert(Generation::new(number, arena, &prefixes))
             }
         };
@@ -120,16 +120,16 @@ impl<'a> Replay<'a> {
         // covers.
         apply_batch(generation, batch, count, sequence, 0)?;
         self.record_gap(sequence);
-        let last = sequence + u64::from(count) - 1;
-        if let Some(changes) = &mut self.changes {
-            changes.push(FrameKind::Batch, sequence, count, &[batch]);
+        let last_sequence = sequence + u64::from(count) - 1;
+        if let Some(change_buffer) = &mut self.change_buffer {
+            change_buffer.push(FrameKind::Batch, sequence, count, &[batch]);
             // This stays `None` if the earlier history is unknown, because a gap then cannot be
             // attributed to a crash.
             self.logged_through =
-                self.logged_through.map(|logged_through| logged_through.max(last));
+                self.logged_through.map(|logged_through| logged_through.max(last_sequence));
         }
         self.last_sequence = self.last_sequence.max(sequence + u64::from(count) - 1);
-        self.records += 1;
+        self.replayed_records += 1;
         Ok(())
     }
 
@@ -137,12 +137,12 @@ impl<'a> Replay<'a> {
     /// show that this release can decode it, or that the manifest is recent enough to know its
     /// keyspaces.
     fn validate(&mut self, sequence: SequenceNumber, count: u32, batch: &[u8]) -> Result<()> {
-        let order = self.order.next(sequence, count);
+        let order_result = self.order.check_next(sequence, count);
         let corruption = |detail: String| {
             let detail = format!("WAL record with sequence number {sequence}: {detail}");
             Error::corruption(&self.jobs.directory, 0, detail)
         };
-        order.map_err(corruption)?;
+        order_result.map_err(corruption)?;
         for item in BatchReader::new(batch, count) {
             let operation = item.map_err(|error| {
                 corruption(format!("invalid batch at byte {}: {}", error.offset, error.detail))
@@ -161,7 +161,7 @@ impl<'a> Replay<'a> {
     /// A completed flush would have moved the start of the WAL past its commits. Such a file
     /// therefore comes from an interrupted flush, and may contain commits that are in neither a
     /// table nor the WAL.
-    fn remove_suspect_change_files(&mut self, first: SequenceNumber) -> Result<()> {
+    fn remove_suspect_change_files(&mut self, first_sequence: SequenceNumber) -> Result<()> {
         let (disk, directory) = (&self.jobs.disk, &self.jobs.directory);
         let files = scan_change_files(
             disk,
@@ -169,10 +169,10 @@ impl<'a> Replay<'a> {
             &list_change_files(disk, directory)?,
             self.live_through,
         )?;
-        let suspect = files.live.iter().filter(|(_, info)| info.last >= first);
+        let suspect_files = files.live.iter().filter(|(_, info)| info.last_sequence >= first_sequence);
         let paths: Vec<PathBuf> =
-            suspect.map(|(first, _)| name::changes(directory, *first)).collect();
-        remove_all(&**disk, &paths);
+            suspect_files.map(|(first_sequence, _)| name::changes(directory, *first_sequence)).collect();
+        remove_files(&**disk, &paths);
         self.logged_through = None;
         Ok(())
     }
@@ -186,8 +186,8 @@ impl<'a> Replay<'a> {
         }
         let Some(generation) = generation else { return Ok(()) };
         if let Some(bytes_max) = self.in_memory_bytes_max {
-            self.in_memory.push(Arc::new(generation));
-            let bytes: u64 = self.in_memory.iter().map(|kept| kept.used() as u64).sum();
+            self.in_memory_generations.push(Arc::new(generation));
+            let bytes: u64 = self.in_memory_generations.iter().map(|kept| kept.used_bytes() as u64).sum();
             if bytes > bytes_max {
                 let detail = format!(
                     "{bytes_max} bytes is too small to hold the unflushed contents of the WAL; \
@@ -203,22 +203,22 @@ impl<'a> Replay<'a> {
                 continue;
             }
             let (options, version) = (&keyspace.record.options, &keyspace.version);
-            let FlushResult { tables, range_deletes, .. } =
+            let FlushResult { tables, range_tombstones, .. } =
                 flush(self.jobs, id, options, version, memtable, Vec::new())?;
-            self.edit.range_deletes.extend(range_deletes.into_iter().map(|range| (id, range)));
-            self.edit.added.extend(tables.into_iter().map(|info| (id, 0, info)));
+            self.edit.range_deletes.extend(range_tombstones.into_iter().map(|range| (id, range)));
+            self.edit.added_tables.extend(tables.into_iter().map(|info| (id, 0, info)));
         }
         Ok(())
     }
 
     /// Records any sequence numbers between the end of the change log and `next_sequence` as lost
     /// in a crash.
-    fn record_gap(&mut self, next: SequenceNumber) {
-        if let (Some(changes), Some(logged_through)) = (&mut self.changes, self.logged_through)
-            && next > logged_through + 1
+    fn record_gap(&mut self, next_sequence: SequenceNumber) {
+        if let (Some(change_buffer), Some(logged_through)) = (&mut self.change_buffer, self.logged_through)
+            && next_sequence > logged_through + 1
         {
-            changes.push_lost(logged_through + 1, next - 1);
-            self.logged_through = Some(next - 1);
+            change_buffer.push_lost(logged_through + 1, next_sequence - 1);
+            self.logged_through = Some(next_sequence - 1);
             self.has_gaps = true;
         }
     }
@@ -226,19 +226,19 @@ impl<'a> Replay<'a> {
     /// Writes the buffered commits to a change file. As in a flush, the file must be durable before
     /// the manifest releases the WAL.
     fn write_changes(&mut self) -> Result<()> {
-        if let Some(changes) = self.changes.as_mut().filter(|changes| !changes.is_empty()) {
-            let changes = std::mem::take(changes);
-            changes.write(&self.jobs.disk, &self.jobs.directory)?;
-            self.edit.changes = self.edit.changes.max(changes.last());
+        if let Some(change_buffer) = self.change_buffer.as_mut().filter(|change_buffer| !change_buffer.is_empty()) {
+            let change_buffer = std::mem::take(change_buffer);
+            change_buffer.write_file(&self.jobs.disk, &self.jobs.directory)?;
+            self.edit.valid_changes_sequence = self.edit.valid_changes_sequence.max(change_buffer.last_sequence());
         }
         Ok(())
     }
 
     /// Finishes an in-memory replay and returns its generations, newest first.
-    pub(super) fn in_memory(mut self) -> Result<Vec<Arc<Generation>>> {
+    pub(super) fn in_memory_generations(mut self) -> Result<Vec<Arc<Generation>>> {
         self.flush()?;
-        self.in_memory.reverse();
-        Ok(self.in_memory)
+        self.in_memory_generations.reverse();
+        Ok(self.in_memory_generations)
     }
 
     /// Flushes the remaining records and returns an edit that adds all tables created. If the
@@ -251,7 +251,7 @@ impl<'a> Replay<'a> {
             last += self.sequence_skip;
             self.record_gap(last);
             // Write this marker even if the change log is restarting. It is complete from here on.
-            self.changes.iter_mut().for_each(|changes| changes.push_void(last));
+            self.change_buffer.iter_mut().for_each(|change_buffer| change_buffer.push_void(last));
         }
         self.write_changes()?;
         self.flush()?;
@@ -275,5 +275,5 @@ pub(super) fn logged_through(
     let live_through = versions.change_log_sequence();
     let files =
         scan_change_files(disk, directory, &list_change_files(disk, directory)?, live_through)?;
-    Ok(files.live.values().any(|info| info.last == live_through).then_some(live_through))
+    Ok(files.live.values().any(|info| info.last_sequence == live_through).then_some(live_through))
 }

@@ -25,7 +25,7 @@ use crate::base::sync::{Condvar, Mutex};
 use crate::file::{change_file, name};
 use crate::format::change::{FrameHeader, FrameKind};
 use crate::io::Disk;
-use crate::job::output::remove_all;
+use crate::job::output::remove_files;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,12 +40,12 @@ const FILES_MAX: usize = 4096;
 pub(crate) struct ChangeBuffer {
     /// The number of the generation.
     generation: u64,
-    frames: Vec<(FrameHeader, Range)>,
+    frames: Vec<(FrameHeader, PayloadRange)>,
     bytes: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Range {
+struct PayloadRange {
     start: usize,
     end: usize,
 }
@@ -60,7 +60,7 @@ impl ChangeBuffer {
         parts.iter().for_each(|part| self.bytes.extend_from_slice(part));
         let end = self.bytes.len();
         let header = FrameHeader { kind, sequence, count, length: (end - start) as u32 };
-        self.frames.push((header, Range { start, end }));
+        self.frames.push((header, PayloadRange { start, end }));
     }
 
     /// Marks a sequence number as void: it was consumed, but not by a commit.
@@ -82,19 +82,19 @@ impl ChangeBuffer {
         self.frames.is_empty()
     }
 
-    fn first(&self) -> Option<SequenceNumber> {
+    fn first_sequence(&self) -> Option<SequenceNumber> {
         self.frames.first().map(|(header, _)| header.sequence)
     }
 
-    pub(crate) fn last(&self) -> Option<SequenceNumber> {
-        self.frames.last().map(|(header, _)| header.last())
+    pub(crate) fn last_sequence(&self) -> Option<SequenceNumber> {
+        self.frames.last().map(|(header, _)| header.last_sequence())
     }
 
     /// Returns the sequence numbers that are marked as void.
-    fn voids(&self) -> Vec<SequenceNumber> {
+    fn void_sequences(&self) -> Vec<SequenceNumber> {
         let frames = self.frames.iter();
-        let voids = frames.filter(|(header, _)| header.kind == FrameKind::Void);
-        voids.map(|(header, _)| header.sequence).collect()
+        let void_sequences = frames.filter(|(header, _)| header.kind == FrameKind::Void);
+        void_sequences.map(|(header, _)| header.sequence).collect()
     }
 
     fn frame(&self, index: usize) -> Option<(FrameHeader, &[u8])> {
@@ -103,7 +103,7 @@ impl ChangeBuffer {
     }
 
     /// Writes the buffer to a change file and returns the file's size.
-    pub(crate) fn write(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
+    pub(crate) fn write_file(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
         let frames = self.frames.iter();
         let frames = frames.map(|(header, range)| (*header, &self.bytes[range.start..range.end]));
         change_file::write(disk, directory, frames)
@@ -113,7 +113,7 @@ impl ChangeBuffer {
 /// The last sequence number and the size of a live change file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChangeFileInfo {
-    pub(crate) last: SequenceNumber,
+    pub(crate) last_sequence: SequenceNumber,
     pub(crate) bytes: u64,
 }
 
@@ -132,7 +132,7 @@ pub(crate) struct ChangeLog {
     directory: PathBuf,
     bytes_max: u64,
     state: Mutex<State>,
-    arrived: Condvar,
+    commit_published: Condvar,
     waiter_count: AtomicU64,
 }
 
@@ -157,10 +157,10 @@ impl ChangeLog {
     ) -> ChangeLog {
         let buffers = VecDeque::from([Arc::new(ChangeBuffer::for_generation(generation))]);
         let state = Mutex::new(State { files, buffers });
-        let (arrived, waiter_count) = (Condvar::default(), AtomicU64::new(0));
+        let (commit_published, waiter_count) = (Condvar::default(), AtomicU64::new(0));
         let directory = directory.to_owned();
-        let log = ChangeLog { disk, directory, bytes_max, state, arrived, waiter_count };
-        log.trim();
+        let log = ChangeLog { disk, directory, bytes_max, state, commit_published, waiter_count };
+        log.enforce_retention();
         log
     }
 
@@ -168,16 +168,16 @@ impl ChangeLog {
     pub(crate) fn append(&self, sequence: SequenceNumber, count: u32, parts: &[&[u8]]) {
         let mut state = self.state.lock();
         // The active generation's buffer is never shared, so `Arc::get_mut` succeeds.
-        if let Some(active) = state.buffers.back_mut().and_then(Arc::get_mut) {
-            active.push(FrameKind::Batch, sequence, count, parts);
+        if let Some(active_buffer) = state.buffers.back_mut().and_then(Arc::get_mut) {
+            active_buffer.push(FrameKind::Batch, sequence, count, parts);
         }
     }
 
     /// Marks a sequence number as void. Must be called under the commit lock.
     pub(crate) fn append_void(&self, sequence: SequenceNumber) {
         let mut state = self.state.lock();
-        if let Some(active) = state.buffers.back_mut().and_then(Arc::get_mut) {
-            active.push_void(sequence);
+        if let Some(active_buffer) = state.buffers.back_mut().and_then(Arc::get_mut) {
+            active_buffer.push_void(sequence);
         }
     }
 
@@ -186,40 +186,40 @@ impl ChangeLog {
     pub(crate) fn notify_waiters(&self) {
         if self.waiter_count.load(Ordering::SeqCst) > 0 {
             let _guard = self.state.lock();
-            self.arrived.notify_all();
+            self.commit_published.notify_all();
         }
     }
 
     /// Starts a buffer for the new active generation. The previous buffer is kept until its
     /// generation is flushed.
-    pub(crate) fn freeze(&self, next: u64) {
-        self.state.lock().buffers.push_back(Arc::new(ChangeBuffer::for_generation(next)));
+    pub(crate) fn freeze(&self, next_generation: u64) {
+        self.state.lock().buffers.push_back(Arc::new(ChangeBuffer::for_generation(next_generation)));
     }
 
     /// Reassigns the active buffer to `next_generation`, which replaces an empty generation that is
     /// never flushed.
-    pub(crate) fn replace(&self, next: u64) {
-        if let Some(active) = self.state.lock().buffers.back_mut().and_then(Arc::get_mut) {
-            active.generation = next;
+    pub(crate) fn reassign_active_buffer(&self, next_generation: u64) {
+        if let Some(active_buffer) = self.state.lock().buffers.back_mut().and_then(Arc::get_mut) {
+            active_buffer.generation = next_generation;
         }
     }
 
     /// Writes the buffer of a generation to a change file. Must be called before the edit that
     /// releases that generation's part of the WAL. Returns the file's first sequence number and its
     /// metadata, or `None` if the buffer is empty.
-    pub(crate) fn write(
+    pub(crate) fn write_file(
         &self,
         generation: u64,
     ) -> Result<Option<(SequenceNumber, ChangeFileInfo)>> {
         // Leave the buffer in the list, so that feeds can still read it during the write.
-        let frozen = {
+        let frozen_buffer = {
             let state = self.state.lock();
             state.buffers.iter().find(|buffer| buffer.generation == generation).map(Arc::clone)
         };
-        let Some(frozen) = frozen.filter(|buffer| !buffer.is_empty()) else { return Ok(None) };
-        let (Some(first), Some(last)) = (frozen.first(), frozen.last()) else { return Ok(None) };
-        let bytes = frozen.write(&self.disk, &self.directory)?;
-        Ok(Some((first, ChangeFileInfo { last, bytes })))
+        let Some(frozen_buffer) = frozen_buffer.filter(|buffer| !buffer.is_empty()) else { return Ok(None) };
+        let (Some(first), Some(last_sequence)) = (frozen_buffer.first_sequence(), frozen_buffer.last_sequence()) else { return Ok(None) };
+        let bytes = frozen_buffer.write_file(&self.disk, &self.directory)?;
+        Ok(Some((first, ChangeFileInfo { last_sequence, bytes })))
     }
 
     /// Replaces the buffer of a generation with its file, once the flush's edit is durable.
@@ -233,7 +233,7 @@ impl ChangeLog {
             state.files.extend(file);
             state.buffers.retain(|buffer| buffer.generation != generation);
         }
-        self.trim();
+        self.enforce_retention();
     }
 
     /// Writes a separate change file for a sequence number that has no WAL record, such as that of
@@ -248,12 +248,12 @@ impl ChangeLog {
         let mut buffer = ChangeBuffer::default();
         // Include the pending void markers. Once this file is live, earlier sequence numbers are
         // never written to a file.
-        let voids = self.state.lock().buffers.back().map_or(Vec::new(), |active| active.voids());
-        voids.into_iter().for_each(|void| buffer.push_void(void));
+        let void_sequences = self.state.lock().buffers.back().map_or(Vec::new(), |active_buffer| active_buffer.void_sequences());
+        void_sequences.into_iter().for_each(|void| buffer.push_void(void));
         buffer.push(kind, sequence, 1, &[payload]);
-        let first = buffer.first().unwrap_or(sequence);
-        let bytes = buffer.write(&self.disk, &self.directory)?;
-        Ok((first, ChangeFileInfo { last: sequence, bytes }))
+        let first = buffer.first_sequence().unwrap_or(sequence);
+        let bytes = buffer.write_file(&self.disk, &self.directory)?;
+        Ok((first, ChangeFileInfo { last_sequence: sequence, bytes }))
     }
 
     /// Adds a file from `write_standalone` to the live files, once its edit is durable.
@@ -262,15 +262,15 @@ impl ChangeLog {
             let mut state = self.state.lock();
             // `file` is (first sequence number, metadata).
             state.files.insert(file.0, file.1);
-            if let Some(active) = state.buffers.back_mut().and_then(Arc::get_mut) {
-                active.frames.retain(|(header, _)| header.kind != FrameKind::Void);
+            if let Some(active_buffer) = state.buffers.back_mut().and_then(Arc::get_mut) {
+                active_buffer.frames.retain(|(header, _)| header.kind != FrameKind::Void);
             }
         }
-        self.trim();
+        self.enforce_retention();
     }
 
     /// Deletes the oldest files until the size and count limits are met.
-    fn trim(&self) {
+    fn enforce_retention(&self) {
         let mut expired_paths = Vec::new();
         {
             let mut state = self.state.lock();
@@ -284,13 +284,13 @@ impl ChangeLog {
         }
         // A file that cannot be removed is harmless, because a feed starts reading at the sequence
         // number that it requests.
-        remove_all(&*self.disk, &expired_paths);
+        remove_files(&*self.disk, &expired_paths);
     }
 
     /// Wakes all waiting feeds, because the database is closing.
     pub(crate) fn close(&self) {
         let _guard = self.state.lock();
-        self.arrived.notify_all();
+        self.commit_published.notify_all();
     }
 
     /// Returns the total size of the retained files.
@@ -301,35 +301,35 @@ impl ChangeLog {
     /// Replaces the set of live files after a deferred recovery.
     pub(crate) fn set_files(&self, files: BTreeMap<SequenceNumber, ChangeFileInfo>) {
         self.state.lock().files = files;
-        self.trim();
+        self.enforce_retention();
     }
 
     /// Looks up the change that contains `sequence`.
     pub(crate) fn find(&self, sequence: SequenceNumber) -> ChangeLookup {
         let state = self.state.lock();
         for buffer in &state.buffers {
-            let index = buffer.frames.partition_point(|(header, _)| header.last() < sequence);
+            let index = buffer.frames.partition_point(|(header, _)| header.last_sequence() < sequence);
             if let Some((header, payload)) = buffer.frame(index)
                 && header.sequence <= sequence
             {
                 return ChangeLookup::Change(header, payload.to_vec());
             }
         }
-        let before = state.files.range(..=sequence).rev();
-        let holding = before.filter(|(_, info)| info.last >= sequence);
-        ChangeLookup::ChangeFiles(holding.map(|(first, _)| *first).collect())
+        let earlier_files = state.files.range(..=sequence).rev();
+        let containing_files = earlier_files.filter(|(_, info)| info.last_sequence >= sequence);
+        ChangeLookup::ChangeFiles(containing_files.map(|(first, _)| *first).collect())
     }
 
     /// Returns the first sequence number after `sequence` that starts a buffered change or a file.
     /// Does not read any file.
     pub(crate) fn first_after(&self, sequence: SequenceNumber) -> Option<SequenceNumber> {
         let state = self.state.lock();
-        let in_memory = state.buffers.iter().filter_map(|buffer| {
+        let next_in_buffers = state.buffers.iter().filter_map(|buffer| {
             let index = buffer.frames.partition_point(|(header, _)| header.sequence <= sequence);
             buffer.frame(index).map(|(header, _)| header.sequence)
         });
-        let in_files = state.files.range(sequence + 1..).next().map(|(first, _)| *first);
-        in_memory.chain(in_files).min()
+        let next_in_files = state.files.range(sequence + 1..).next().map(|(first, _)| *first);
+        next_in_buffers.chain(next_in_files).min()
     }
 
     /// Waits for a commit, for at most `timeout`. Returns immediately if `is_idle` returns false.
@@ -338,7 +338,7 @@ impl ChangeLog {
         {
             let mut state = self.state.lock();
             if is_idle() {
-                self.arrived.wait_for(&mut state, timeout);
+                self.commit_published.wait_for(&mut state, timeout);
             }
         }
         self.waiter_count.fetch_sub(1, Ordering::SeqCst);
@@ -369,7 +369,7 @@ pub(crate) fn scan_change_files(
     for &first in first_sequences.iter().filter(|first| **first <= live_through) {
         match change_file::ChangeReader::open(disk, directory, first) {
             Ok(reader) => {
-                let info = ChangeFileInfo { last: reader.last(), bytes: reader.bytes() };
+                let info = ChangeFileInfo { last_sequence: reader.last_sequence(), bytes: reader.file_bytes() };
                 files.live.insert(first, info);
             }
             // This does not affect the database's data. A feed that requests the file's changes

@@ -3,7 +3,7 @@
 
 use crate::base::clock::{Clock, ManualClock, SystemClock};
 use crate::base::error::Result;
-use crate::base::options::IoChoice;
+use crate::base::options::IoBackend;
 use crate::db::observability::EventListener;
 use crate::io::{self, Disk};
 use std::sync::Arc;
@@ -42,8 +42,8 @@ impl Environment {
     /// Returns [`Error::InvalidOption`](crate::Error::InvalidOption) if the environment variable
     /// `TREERING_IO` has an unknown value, and [`Error::Io`](crate::Error::Io) if io_uring is
     /// required but unavailable.
-    pub fn system(choice: IoChoice) -> Result<Environment> {
-        let (disk, disk_reason) = io::choose(choice)?;
+    pub fn system(backend: IoBackend) -> Result<Environment> {
+        let (disk, disk_reason) = io::choose(backend)?;
         Ok(Environment {
             disk,
             disk_reason,

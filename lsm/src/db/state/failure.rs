@@ -10,18 +10,18 @@ impl DbInner {
     /// Creates the ballast file. Errors are ignored, because the database works without it, for
     /// example when the disk is already full.
     pub(crate) fn create_ballast(&self) {
-        let bytes = (self.options.write_buffer_bytes() / 4).clamp(4096, 16 << 20);
+        let ballast_bytes = (self.options.write_buffer_bytes() / 4).clamp(4096, 16 << 20);
         let path = self.directory.join(name::BALLAST);
         let disk = &self.environment.disk;
         let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
         let Ok(file) = disk.open(&path, mode) else { return };
-        if file.size().is_ok_and(|size| size == bytes) {
+        if file.size().is_ok_and(|size| size == ballast_bytes) {
             return;
         }
         let zeros = vec![0; 64 << 10];
         let mut offset = 0;
-        while offset < bytes {
-            let chunk = &zeros[..zeros.len().min((bytes - offset) as usize)];
+        while offset < ballast_bytes {
+            let chunk = &zeros[..zeros.len().min((ballast_bytes - offset) as usize)];
             if crate::io::write_full(&*file, offset, chunk, false).is_err() {
                 let _ = disk.remove(&path);
                 return;
@@ -55,7 +55,7 @@ impl DbInner {
 
     /// Like `release_ballast`, for a caller that holds the `directory_lock` mutex.
     pub(crate) fn release_ballast_locked(&self) {
-        let _may_not_exist = self.environment.disk.remove(&self.directory.join(name::BALLAST));
+        let _best_effort = self.environment.disk.remove(&self.directory.join(name::BALLAST));
     }
 
     /// Records the failure of a flush or compaction. A full disk suspends writes until space is

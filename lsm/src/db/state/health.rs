@@ -37,7 +37,7 @@ pub(crate) struct Health {
     pub(crate) process: Process,
     is_recovery_deferred: AtomicBool,
     cause: Mutex<Option<Arc<Error>>>,
-    full_path: Mutex<PathBuf>,
+    no_space_path: Mutex<PathBuf>,
 }
 
 impl Health {
@@ -47,9 +47,9 @@ impl Health {
     }
 
     /// Returns the health of a database that was opened on a disk too full for recovery.
-    pub(crate) fn recovery_deferred(full_path: &Path) -> Health {
+    pub(crate) fn recovery_deferred(no_space_path: &Path) -> Health {
         let health = Health { is_recovery_deferred: AtomicBool::new(true), ..Health::default() };
-        health.set_no_space(full_path);
+        health.set_no_space(no_space_path);
         health
     }
 
@@ -68,7 +68,7 @@ impl Health {
 
     /// Returns `Ok` if writes are accepted. Takes no lock in that case.
     #[inline]
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_writable(&self) -> Result<()> {
         self.process.check()?;
         match self.state.load(Ordering::Relaxed) {
             HEALTHY => Ok(()),
@@ -83,7 +83,7 @@ impl Health {
         match state {
             CLOSED => Error::Closed,
             READ_ONLY => Error::ReadOnly,
-            NO_SPACE => Error::NoSpace { path: self.full_path.lock().clone() },
+            NO_SPACE => Error::NoSpace { path: self.no_space_path.lock().clone() },
             _ => match &*self.cause.lock() {
                 Some(cause) => Error::Poisoned { cause: Arc::clone(cause) },
                 None => Error::Closed,
@@ -118,8 +118,8 @@ impl Health {
 
     /// Records that the disk is full.
     pub(crate) fn set_no_space(&self, path: &Path) {
-        let mut full_path = self.full_path.lock();
-        *full_path = path.to_owned();
+        let mut no_space_path = self.no_space_path.lock();
+        *no_space_path = path.to_owned();
         self.state.fetch_max(NO_SPACE, Ordering::AcqRel);
     }
 
@@ -161,10 +161,10 @@ mod tests {
     fn write_racing_with_cleared_no_space_gets_no_space_error() {
         let health = Health::default();
         health.set_no_space(Path::new("/db"));
-        let observed = health.state.load(Ordering::Relaxed);
+        let observed_state = health.state.load(Ordering::Relaxed);
         health.clear_no_space();
-        let error = health.write_error(observed);
+        let error = health.write_error(observed_state);
         assert!(matches!(error, Error::NoSpace { path } if path == Path::new("/db")));
-        assert!(health.check().is_ok());
+        assert!(health.check_writable().is_ok());
     }
 }

@@ -9,7 +9,7 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::options::Options;
 use crate::base::sync::Mutex;
 use crate::db::async_read::Reactor;
-use crate::db::observability::{EventQueue, Histograms, Timed, WriteCounters};
+use crate::db::observability::{EventQueue, Histograms, TimedOperation, WriteCounters};
 use crate::db::snapshot::Snapshots;
 use crate::db::state::change_log::ChangeLog;
 use crate::db::state::environment::{Background, Environment};
@@ -37,12 +37,12 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(crate) struct CommitState {
     /// The last sequence number assigned.
-    pub(crate) sequence: SequenceNumber,
+    pub(crate) last_sequence: SequenceNumber,
     /// The generation (one memtable per keyspace) that receives writes. The current read state
     /// references the same one.
     pub(crate) active: Arc<Generation>,
     /// All entries in `active` have sequence numbers above this one.
-    pub(crate) active_since: SequenceNumber,
+    pub(crate) active_base_sequence: SequenceNumber,
     /// Keyspaces that have been dropped. Writes to them are rejected.
     pub(crate) dropped_keyspaces: BTreeSet<KeyspaceId>,
 }
@@ -56,9 +56,9 @@ pub(crate) struct DbInner {
     pub(crate) environment: Environment,
     pub(crate) options: Options,
     pub(crate) opened_at: Duration,
-    pub(crate) tables: Arc<TableContext>,
+    pub(crate) table_context: Arc<TableContext>,
     pub(crate) jobs: JobContext,
-    pub(crate) budget: Arc<MemoryBudget>,
+    pub(crate) memory_budget: Arc<MemoryBudget>,
     pub(crate) arenas: Arc<ArenaPool>,
     pub(crate) memtable_charge: Mutex<Charge>,
     /// Reserves memory for background jobs and the WAL for as long as the database is open, so that
@@ -78,12 +78,12 @@ pub(crate) struct DbInner {
     pub(crate) expiry: ExpiryState,
     pub(crate) schedule: Schedule,
     pub(crate) write_controller: WriteController,
-    pub(crate) counters: JobCounters,
+    pub(crate) job_counters: JobCounters,
     pub(crate) write_counters: WriteCounters,
     pub(crate) health: Health,
     pub(crate) events: EventQueue,
     pub(crate) histograms: Option<Arc<Histograms>>,
-    pub(crate) pool: Pool,
+    pub(crate) thread_pool: Pool,
     /// Reads blocks for asynchronous gets.
     pub(crate) reactor: Reactor,
     /// The file lock on the directory, held until the database is closed. `close` holds the mutex
@@ -107,7 +107,7 @@ impl DbInner {
     }
 
     /// Resolves a path given by the caller, so that a `chdir` during the call has no effect.
-    pub(crate) fn absolute(&self, path: &Path) -> Result<PathBuf> {
+    pub(crate) fn absolute_path(&self, path: &Path) -> Result<PathBuf> {
         self.check_process()?;
         let resolved = crate::io::absolute(&*self.environment.disk, path);
         resolved.map_err(|error| Error::io("resolve", path, error))
@@ -120,12 +120,12 @@ impl DbInner {
 
     /// Returns an error if the database does not accept writes.
     pub(crate) fn check_writable(&self) -> Result<()> {
-        self.health.check()
+        self.health.check_writable()
     }
 
     /// Runs `work`, and records its latency if histograms are enabled.
     #[inline]
-    pub(crate) fn timed<T>(&self, operation: Timed, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn timed<T>(&self, operation: TimedOperation, work: impl FnOnce() -> T) -> T {
         match &self.histograms {
             None => work(),
             Some(histograms) => histograms.timed(operation, work),
@@ -133,7 +133,7 @@ impl DbInner {
     }
 
     /// Records a duration that the caller has already measured, if histograms are enabled.
-    pub(crate) fn record_duration(&self, operation: Timed, duration: Duration) {
+    pub(crate) fn record_duration(&self, operation: TimedOperation, duration: Duration) {
         if let Some(histograms) = &self.histograms {
             histograms.get(operation).record(duration);
         }
@@ -163,6 +163,6 @@ impl DbInner {
             return String::new();
         }
         let versions = self.versions.lock();
-        versions.keyspaces().get(id.0 as usize).map_or_else(String::new, |k| k.record.name.clone())
+        versions.keyspaces().get(id.0 as usize).map_or_else(String::new, |keyspace| keyspace.record.name.clone())
     }
 }

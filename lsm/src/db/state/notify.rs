@@ -10,19 +10,19 @@ use crate::db::observability::{
 use crate::db::state::inner::DbInner;
 use crate::db::state::schedule::FrozenGeneration;
 use crate::format::edit::VersionEdit;
-use crate::job::pick::{Action, Plan};
+use crate::job::pick::{CompactionAction, CompactionPlan};
 use std::time::Duration;
 
 /// A write stall in progress: a writer is waiting for a free memtable. Dropping it records the
 /// duration and emits `StallEnded`.
 pub(crate) struct Stall<'a> {
     db: &'a DbInner,
-    since: Duration,
+    start: Duration,
 }
 
 impl Drop for Stall<'_> {
     fn drop(&mut self) {
-        let duration = self.db.environment.clock.now() - self.since;
+        let duration = self.db.environment.clock.now() - self.start;
         self.db.write_counters.record_stall(duration);
         perf::count(|counts| counts.memtable_time += duration);
         self.db.events.raise(|| StallEnded { duration }.into());
@@ -83,10 +83,10 @@ impl DbInner {
     }
 
     /// Emits `CompactionBegun`.
-    pub(crate) fn notify_compaction_begun(&self, plan: &Plan, reason: CompactionReason) {
+    pub(crate) fn notify_compaction_begun(&self, plan: &CompactionPlan, reason: CompactionReason) {
         let (keyspace, output_level) = (plan.keyspace, plan.output_level);
         self.events.raise(|| {
-            let (inputs, is_move) = (inputs(plan), plan.action == Action::Move);
+            let (inputs, is_move) = (inputs(plan), plan.action == CompactionAction::TrivialMove);
             CompactionBegun { keyspace, reason, inputs, output_level, is_move }.into()
         });
     }
@@ -94,7 +94,7 @@ impl DbInner {
     /// Emits the events for a compaction that has succeeded or failed.
     pub(crate) fn notify_compaction_ended(
         &self,
-        plan: &Plan,
+        plan: &CompactionPlan,
         reason: CompactionReason,
         result: &Result<VersionEdit>,
         duration: Duration,
@@ -103,12 +103,12 @@ impl DbInner {
             return;
         }
         let outputs = result.as_ref().map_or_else(|_| Vec::new(), added_tables);
-        if plan.action != Action::Move {
+        if plan.action != CompactionAction::TrivialMove {
             self.notify_tables_created(&outputs);
         }
         let inputs = inputs(plan);
         let io_bytes = |tables: &[EventTable]| {
-            if plan.action == Action::Merge { total_bytes(tables) } else { 0 }
+            if plan.action == CompactionAction::Merge { total_bytes(tables) } else { 0 }
         };
         self.events.raise(|| {
             CompactionEnded {
@@ -119,7 +119,7 @@ impl DbInner {
                 inputs,
                 outputs,
                 output_level: plan.output_level,
-                is_move: plan.action == Action::Move,
+                is_move: plan.action == CompactionAction::TrivialMove,
                 duration,
                 error: result.as_ref().err().cloned(),
             }
@@ -159,8 +159,8 @@ impl DbInner {
         let nanos_per_byte = self.write_controller.delay_nanos_per_byte();
         let throttle = WriteThrottle::from_delay(nanos_per_byte);
         self.events.raise_if(|reported| {
-            let before = std::mem::replace(&mut reported.throttle, throttle);
-            (before != throttle)
+            let previous_throttle = std::mem::replace(&mut reported.throttle, throttle);
+            (previous_throttle != throttle)
                 .then(|| WriteThrottleChanged { pace: throttle, nanos_per_byte }.into())
         });
     }
@@ -170,7 +170,7 @@ impl DbInner {
         if !self.events.has_listener() {
             return;
         }
-        match self.health.check() {
+        match self.health.check_writable() {
             Err(Error::NoSpace { path }) => self.events.raise_if(|reported| {
                 (!std::mem::replace(&mut reported.disk_is_full, true))
                     .then(|| DiskFull { path }.into())
@@ -196,13 +196,13 @@ impl DbInner {
     pub(crate) fn begin_stall(&self) -> Stall<'_> {
         let memtables_waiting = self.schedule.frozen_count() as u64;
         self.events.raise(|| StallBegun { memtables_waiting }.into());
-        Stall { db: self, since: self.environment.clock.now() }
+        Stall { db: self, start: self.environment.clock.now() }
     }
 
     /// Deletes the obsolete tables that are no longer referenced. Returns true if it deleted any.
     pub(crate) fn delete_obsolete_tables(&self) -> bool {
         let mut deleted_any = false;
-        while let Some(number) = self.tables.delete_next_obsolete() {
+        while let Some(number) = self.table_context.delete_next_obsolete() {
             self.events.raise(|| TableDeleted { number: number.0 }.into());
             deleted_any = true;
         }
@@ -212,11 +212,11 @@ impl DbInner {
 
 /// Returns the tables that an edit adds.
 fn added_tables(edit: &VersionEdit) -> Vec<EventTable> {
-    let tables = edit.added.iter();
+    let tables = edit.added_tables.iter();
     tables.map(|(id, level, info)| EventTable::new(*id, usize::from(*level), info)).collect()
 }
 
-fn inputs(plan: &Plan) -> Vec<EventTable> {
+fn inputs(plan: &CompactionPlan) -> Vec<EventTable> {
     let tables = plan.inputs.iter();
     tables.map(|(level, table)| EventTable::new(plan.keyspace, *level, table.info())).collect()
 }

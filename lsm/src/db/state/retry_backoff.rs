@@ -17,7 +17,7 @@ struct KeyspaceBackoff {
     /// The number of compactions to yield to, as set after the last failure.
     skips: u32,
     /// How many of those compactions have not been picked yet.
-    skips_left: u32,
+    remaining_skips: u32,
 }
 
 /// The backoff state of each keyspace whose last compaction failed. Usually empty.
@@ -32,9 +32,9 @@ impl RetryBackoff {
             (Some(index), false) => drop(self.0.swap_remove(index)),
             (Some(index), true) => {
                 let skips = (self.0[index].skips * 2).min(SKIPS_MAX);
-                (self.0[index].skips, self.0[index].skips_left) = (skips, skips);
+                (self.0[index].skips, self.0[index].remaining_skips) = (skips, skips);
             }
-            (None, true) => self.0.push(KeyspaceBackoff { keyspace, skips: 1, skips_left: 1 }),
+            (None, true) => self.0.push(KeyspaceBackoff { keyspace, skips: 1, remaining_skips: 1 }),
             (None, false) => {}
         }
     }
@@ -46,17 +46,17 @@ impl RetryBackoff {
         candidates: impl Iterator<Item = (f64, KeyspaceId, P)>,
     ) -> Option<P> {
         let is_backing_off = |keyspace| {
-            self.0.iter().any(|entry| entry.keyspace == keyspace && entry.skips_left > 0)
+            self.0.iter().any(|entry| entry.keyspace == keyspace && entry.remaining_skips > 0)
         };
         let candidates = candidates
             .map(|(urgency, keyspace, plan)| ((!is_backing_off(keyspace), urgency), plan));
         // Compare by (not backing off, urgency).
         let ((is_eligible, _), plan) =
-            candidates.max_by(|((a, x), _), ((b, y), _)| a.cmp(b).then(x.total_cmp(y)))?;
+            candidates.max_by(|((left_is_eligible, left_urgency), _), ((right_is_eligible, right_urgency), _)| left_is_eligible.cmp(right_is_eligible).then(left_urgency.total_cmp(right_urgency)))?;
         if is_eligible {
             self.0
                 .iter_mut()
-                .for_each(|entry| entry.skips_left = entry.skips_left.saturating_sub(1));
+                .for_each(|entry| entry.remaining_skips = entry.remaining_skips.saturating_sub(1));
         }
         Some(plan)
     }
@@ -70,20 +70,20 @@ mod tests {
     fn failing_compaction_does_not_starve_other_keyspaces() {
         let [corrupt, healthy] = [KeyspaceId(1), KeyspaceId(2)];
         let mut backoff = RetryBackoff::default();
-        let both = || [(9.0, corrupt, corrupt), (1.5, healthy, healthy)].into_iter();
-        let mut tries = 0;
+        let candidates = || [(9.0, corrupt, corrupt), (1.5, healthy, healthy)].into_iter();
+        let mut attempts = 0;
         for _ in 0..200 {
-            let chosen = backoff.choose(both()).unwrap();
+            let chosen = backoff.choose(candidates()).unwrap();
             backoff.record_outcome(chosen, chosen == corrupt);
-            tries += usize::from(chosen == corrupt);
+            attempts += usize::from(chosen == corrupt);
         }
         assert!(
-            (5..=10).contains(&tries),
-            "the failing compaction was picked {tries} times out of 200"
+            (5..=10).contains(&attempts),
+            "the failing compaction was picked {attempts} times out of 200"
         );
         // It is retried when nothing else is pending, and a success restores its priority.
-        assert_eq!(backoff.choose(both().take(1)), Some(corrupt));
+        assert_eq!(backoff.choose(candidates().take(1)), Some(corrupt));
         backoff.record_outcome(corrupt, false);
-        assert_eq!(backoff.choose(both()), Some(corrupt));
+        assert_eq!(backoff.choose(candidates()), Some(corrupt));
     }
 }

@@ -25,23 +25,23 @@ pub(crate) struct FrozenGeneration {
     pub(crate) lsn: u64,
     /// All entries in this generation have sequence numbers above this one. All entries up to it
     /// are in older generations or in tables.
-    pub(crate) since: SequenceNumber,
+    pub(crate) base_sequence: SequenceNumber,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ScheduleState {
     pub(crate) frozen: VecDeque<FrozenGeneration>,
-    pub(crate) flushing: bool,
-    pub(crate) compacting: usize,
+    pub(crate) is_flushing: bool,
+    pub(crate) running_compactions: usize,
     /// The number of manual compactions that are running or waiting to start. While it is above 0,
     /// no automatic compaction starts and `close` waits.
-    pub(crate) exclusive: usize,
+    pub(crate) manual_compactions: usize,
     /// The number of callers that are creating or removing files on their own threads. `close`
     /// waits for them.
     pub(crate) file_operations: usize,
     /// Incremented by every event that may create work. A background thread sleeps only if it has
     /// not changed since the thread last looked for work.
-    pub(crate) events: u64,
+    pub(crate) wake_count: u64,
     pub(crate) closing: bool,
     pub(crate) flush_error: Option<Error>,
     /// The number of consecutive failed flushes.
@@ -54,7 +54,7 @@ pub(crate) struct ScheduleState {
     pub(crate) compaction_waiters: usize,
     /// The latest sequence number that the compaction picker has observed, and the time at which it
     /// first observed it. Used to detect an idle database.
-    pub(crate) last_commit: (SequenceNumber, Duration),
+    pub(crate) last_observed_commit: (SequenceNumber, Duration),
     /// The backoff of idle compactions after a failure: the current delay, and the time at which it
     /// ends.
     pub(crate) idle_backoff: (Duration, Duration),
@@ -73,13 +73,13 @@ impl ScheduleState {
 pub(crate) struct Schedule {
     pub(crate) state: Mutex<ScheduleState>,
     /// Wakes the flush and compaction threads when there may be new work.
-    pub(crate) work: Condvar,
+    pub(crate) work_available: Condvar,
     /// Wakes waiting callers when a job finishes or fails.
-    pub(crate) done: Condvar,
+    pub(crate) job_finished: Condvar,
     /// The mutex for `drain_wakeup`. Its value is true once the WAL thread must exit.
-    pub(crate) drain: Mutex<bool>,
+    pub(crate) drain_shutdown: Mutex<bool>,
     /// Wakes the WAL thread to drain the WAL ring buffer.
-    pub(crate) drain_work: Condvar,
+    pub(crate) drain_wakeup: Condvar,
     pub(crate) drain_requested: AtomicBool,
 }
 
@@ -96,31 +96,31 @@ impl Schedule {
             state.frozen.push_back(frozen);
             // Update the count under the lock, as a flush does, so that a stale value cannot
             // overwrite a newer one.
-            write_controller.set_waiting_memtables(state.frozen.len() as u64);
+            write_controller.set_immutable_memtables(state.frozen.len() as u64);
         }
         self.wake();
     }
 
     /// Wakes the background threads to check for work.
     pub(crate) fn wake(&self) {
-        self.state.lock().events += 1;
-        self.work.notify_all();
+        self.state.lock().wake_count += 1;
+        self.work_available.notify_all();
     }
 
     /// Wakes the background threads and all waiting callers, because the work that the callers wait
     /// for may never finish.
     pub(crate) fn wake_all(&self) {
         self.wake();
-        self.done.notify_all();
+        self.job_finished.notify_all();
     }
 
     /// Signals the background threads to exit.
     pub(crate) fn close(&self) {
         self.state.lock().closing = true;
-        self.work.notify_all();
-        self.done.notify_all();
-        *self.drain.lock() = true;
-        self.drain_work.notify_all();
+        self.work_available.notify_all();
+        self.job_finished.notify_all();
+        *self.drain_shutdown.lock() = true;
+        self.drain_wakeup.notify_all();
     }
 
     /// Registers a caller that waits for compactions, until the returned guard is dropped. Clears
@@ -148,7 +148,7 @@ pub(crate) struct ExclusiveCompactionGuard<'a> {
 
 impl Drop for ExclusiveCompactionGuard<'_> {
     fn drop(&mut self) {
-        self.schedule.state.lock().exclusive -= 1;
+        self.schedule.state.lock().manual_compactions -= 1;
         self.schedule.wake_all();
     }
 }
@@ -173,6 +173,6 @@ pub(crate) struct FileOperationGuard<'a> {
 impl Drop for FileOperationGuard<'_> {
     fn drop(&mut self) {
         self.schedule.state.lock().file_operations -= 1;
-        self.schedule.done.notify_all();
+        self.schedule.job_finished.notify_all();
     }
 }

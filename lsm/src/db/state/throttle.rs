@@ -11,18 +11,18 @@ impl DbInner {
     /// Applies write throttling: sleeps for the delay that `bytes` incurs at the current rate.
     #[inline]
     pub(crate) fn throttle_write(&self, bytes: usize) {
-        let room = || {
+        let free_and_total_bytes = || {
             let read_state = self.current.state();
             let capacity = read_state.active.capacity();
             // With `Background::Manual`, no flush progresses while a writer sleeps, so slowing down
             // as the memtable fills would gain nothing.
-            let used = if self.is_manual() { 0 } else { read_state.active.used() };
-            (capacity.saturating_sub(used), capacity)
+            let used_bytes = if self.is_manual() { 0 } else { read_state.active.used_bytes() };
+            (capacity.saturating_sub(used_bytes), capacity)
         };
-        if let Some(sleep) = self.write_controller.charge(bytes as u64, room) {
-            self.environment.clock.sleep(sleep);
+        if let Some(delay) = self.write_controller.charge(bytes as u64, free_and_total_bytes) {
+            self.environment.clock.sleep(delay);
             // `pace_time` is the time spent throttled.
-            perf::count(|counts| counts.pace_time += sleep);
+            perf::count(|counts| counts.pace_time += delay);
         }
     }
 
@@ -36,30 +36,30 @@ impl DbInner {
     /// charge. Call it after the set of tables changes.
     pub(crate) fn update_write_throttle(&self, versions: &VersionSet) {
         let mut backlog = Backlog::default();
-        let mut fill_max = 0.0;
+        let mut level0_ratio_max = 0.0;
         for keyspace in versions.keyspaces() {
             let options = &keyspace.record.options;
             // Exclude tables that are already being compacted. When reads start, that compaction
             // includes everything that accumulated in L0 during the write-only period.
             let level0 = keyspace.version.level(0).tables();
-            let count = level0.iter().filter(|table| !table.is_busy()).count() as u64;
-            let fill = count as f64 / f64::from(options.level0_tables);
-            if fill > fill_max {
-                fill_max = fill;
-                backlog.level0_tables = count;
+            let waiting_tables = level0.iter().filter(|table| !table.is_busy()).count() as u64;
+            let level0_ratio = waiting_tables as f64 / f64::from(options.level0_tables);
+            if level0_ratio > level0_ratio_max {
+                level0_ratio_max = level0_ratio;
+                backlog.level0_tables = waiting_tables;
                 backlog.level0_trigger = u64::from(options.level0_tables);
                 let is_unfiltered = options.filter == FilterPolicy::None;
-                backlog.unfiltered_compacting = is_unfiltered.then(|| level0.len() as u64 - count);
+                backlog.unfiltered_compacting = is_unfiltered.then(|| level0.len() as u64 - waiting_tables);
             }
-            backlog.debt_bytes += pick::debt(&keyspace.version, options);
+            backlog.debt_bytes += pick::compaction_debt(&keyspace.version, options);
             backlog.debt_soft_bytes =
                 backlog.debt_soft_bytes.saturating_add(options.level_base_bytes.saturating_mul(8));
         }
         backlog.reads_active = self.reads_active();
         self.write_controller.update(&backlog);
         self.notify_write_throttle();
-        let resident = self.arenas.resident_bytes() as u64 + self.memtable_index_bytes();
-        self.memtable_charge.lock().set(resident.max(self.options.memtable_bytes_max()));
+        let resident_bytes = self.arenas.resident_bytes() as u64 + self.memtable_index_bytes();
+        self.memtable_charge.lock().set(resident_bytes.max(self.options.memtable_bytes_max()));
     }
 
     /// Returns the heap bytes that the memtables use outside their arenas.

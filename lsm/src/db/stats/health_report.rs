@@ -112,7 +112,7 @@ impl DbInner {
         let debt_bytes = {
             let versions = self.versions.lock();
             let keyspaces = versions.keyspaces().iter();
-            keyspaces.map(|k| pick::debt(&k.version, &k.record.options)).sum()
+            keyspaces.map(|keyspace| pick::compaction_debt(&keyspace.version, &keyspace.record.options)).sum()
         };
         let memtables_free =
             (MEMTABLE_COUNT_MAX - 1).saturating_sub(self.schedule.frozen_count() as u64);
@@ -132,11 +132,11 @@ impl DbInner {
         }
         // A full disk also fails flushes and compactions. Report it only once, as `DiskFull`.
         let is_not_disk_full = |error: &Error| !matches!(error, Error::NoSpace { .. });
-        let (flush, compaction) = self.schedule.errors();
-        let flush = flush.filter(is_not_disk_full).map(|error| Degradation::FlushFailing { error });
-        let compaction = compaction.filter(is_not_disk_full);
-        let compaction = compaction.map(|error| Degradation::CompactionFailing { error });
-        reasons.extend(flush.into_iter().chain(compaction));
+        let (flush_failure, compaction_failure) = self.schedule.errors();
+        let flush_failure = flush_failure.filter(is_not_disk_full).map(|error| Degradation::FlushFailing { error });
+        let compaction_failure = compaction_failure.filter(is_not_disk_full);
+        let compaction_failure = compaction_failure.map(|error| Degradation::CompactionFailing { error });
+        reasons.extend(flush_failure.into_iter().chain(compaction_failure));
         if memtables_free == 0 {
             reasons.push(Degradation::LastMemtable);
         }
@@ -155,8 +155,8 @@ impl fmt::Display for HealthReport {
             HealthState::Poisoned { error } => write!(f, "poisoned: {error}")?,
             HealthState::Closed => write!(f, "closed")?,
             HealthState::Degraded { reasons } => {
-                for (number, reason) in reasons.iter().enumerate() {
-                    write!(f, "{}{reason}", if number == 0 { "degraded: " } else { "; " })?;
+                for (index, reason) in reasons.iter().enumerate() {
+                    write!(f, "{}{reason}", if index == 0 { "degraded: " } else { "; " })?;
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! A snapshot of the latency histograms, with one row per operation type.
 
 use crate::base::histogram::Latency;
-use crate::db::observability::Timed;
+use crate::db::observability::TimedOperation;
 use crate::db::state::DbInner;
 use std::fmt;
 
@@ -53,10 +53,10 @@ impl fmt::Display for Latencies {
         for title in ["min", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"] {
             write!(f, " {title:>9}")?;
         }
-        for (name, row) in self.rows().into_iter().filter(|(_, row)| row.count > 0) {
-            write!(f, "\n{name:<10} {:>10}", row.count)?;
-            let percentiles = [row.p50, row.p90, row.p99, row.p99_9, row.p99_99];
-            for time in [row.min, row.mean].into_iter().chain(percentiles).chain([row.max]) {
+        for (name, latency) in self.rows().into_iter().filter(|(_, latency)| latency.count > 0) {
+            write!(f, "\n{name:<10} {:>10}", latency.count)?;
+            let percentiles = [latency.p50, latency.p90, latency.p99, latency.p99_9, latency.p99_99];
+            for time in [latency.min, latency.mean].into_iter().chain(percentiles).chain([latency.max]) {
                 write!(f, " {:>9.1}", time.as_nanos() as f64 / 1000.0)?;
             }
         }
@@ -70,14 +70,14 @@ impl DbInner {
         let histograms = self.histograms.as_ref()?;
         let snapshot_of = |operation| histograms.get(operation).snapshot();
         Some(Latencies {
-            get: snapshot_of(Timed::Get),
-            multi_get: snapshot_of(Timed::MultiGet),
-            write: snapshot_of(Timed::Write),
-            sync_wait: snapshot_of(Timed::SyncWait),
-            seek: snapshot_of(Timed::Seek),
-            flush: snapshot_of(Timed::Flush),
-            compaction: snapshot_of(Timed::Compaction),
-            wal_sync: snapshot_of(Timed::WalSync),
+            get: snapshot_of(TimedOperation::Get),
+            multi_get: snapshot_of(TimedOperation::MultiGet),
+            write: snapshot_of(TimedOperation::Write),
+            sync_wait: snapshot_of(TimedOperation::SyncWait),
+            seek: snapshot_of(TimedOperation::Seek),
+            flush: snapshot_of(TimedOperation::Flush),
+            compaction: snapshot_of(TimedOperation::Compaction),
+            wal_sync: snapshot_of(TimedOperation::WalSync),
         })
     }
 }

@@ -71,23 +71,23 @@ impl DbInner {
         if self.is_forked() {
             return LevelSummary::default();
         }
-        let (record, shape) = {
+        let (record, version) = {
             let versions = self.versions.lock();
             let keyspace = &versions.keyspaces()[id.0 as usize];
             (keyspace.record.clone(), keyspace.version.clone())
         };
-        let targets = pick::targets(&pick::level_bytes(&shape), &record.options);
-        let scores = pick::scores(&shape, &record.options);
+        let targets = pick::targets(&pick::level_bytes(&version), &record.options);
+        let scores = pick::scores(&version, &record.options);
         let level = |level: usize| {
-            let tables = shape.level(level).tables();
-            let sum = |part: fn(&crate::format::table_info::TableInfo) -> u64| {
-                tables.iter().map(|table| part(table.info())).sum()
+            let tables = version.level(level).tables();
+            let sum = |field: fn(&crate::format::table_info::TableInfo) -> u64| {
+                tables.iter().map(|table| field(table.info())).sum()
             };
             LevelInfo {
                 level,
                 tables: tables.len() as u64,
                 busy_tables: tables.iter().filter(|table| table.is_busy()).count() as u64,
-                bytes: shape.level(level).bytes(),
+                bytes: version.level(level).bytes(),
                 target_bytes: Some(targets.bytes[level]).filter(|&bytes| bytes < u64::MAX),
                 score: scores[level],
                 entries: sum(|info| info.entry_count),
@@ -108,10 +108,10 @@ impl fmt::Display for LevelSummary {
             format_size(self.bytes())
         )?;
         writeln!(f, "level  tables  compacting       size     target  score  tombstones")?;
-        let largest = self.levels.iter().map(|level| level.bytes).max().unwrap_or(0).max(1);
+        let largest_bytes = self.levels.iter().map(|level| level.bytes).max().unwrap_or(0).max(1);
         for level in self.levels.iter().filter(|level| level.tables > 0) {
             let target = level.target_bytes.map_or("-".to_owned(), format_size);
-            let width = (level.bytes.saturating_mul(BAR_WIDTH) / largest).max(1) as usize;
+            let width = (level.bytes.saturating_mul(BAR_WIDTH) / largest_bytes).max(1) as usize;
             writeln!(
                 f,
                 "L{:<4} {:>7} {:>11} {:>10} {target:>10} {:>6.2} {:>10.1}%  {}",

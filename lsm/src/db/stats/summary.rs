@@ -155,44 +155,44 @@ impl DbInner {
             .iter()
             .filter(|keyspace| !keyspace.is_dropped)
             .map(|keyspace| {
-                let work = self.counters.for_keyspace(keyspace.record.id);
+                let job_stats = self.job_counters.for_keyspace(keyspace.record.id);
                 let scores = pick::scores(&keyspace.version, &keyspace.record.options);
                 let level = |level: usize| {
-                    let contents = keyspace.version.level(level);
+                    let level_tables = keyspace.version.level(level);
                     level_stats(
                         level,
-                        contents.tables().len() as u64,
-                        contents.bytes(),
+                        level_tables.tables().len() as u64,
+                        level_tables.bytes(),
                         scores[level],
-                        &work[level],
+                        &job_stats[level],
                     )
                 };
                 KeyspaceStats {
                     name: keyspace.record.name.clone(),
                     levels: (0..LEVEL_COUNT).map(level).collect(),
-                    range_deletes: keyspace.version.ranges().fragments().count(),
+                    range_deletes: keyspace.version.range_tombstones().fragments().count(),
                 }
             })
             .collect();
-        let work =
-            versions.keyspaces().iter().flat_map(|k| self.counters.for_keyspace(k.record.id));
-        let (filter_failures, filter_redone) = work.fold((0, 0), |sum, level| {
-            (sum.0 + level.filter_failures, sum.1 + level.filter_redone)
+        let job_stats =
+            versions.keyspaces().iter().flat_map(|keyspace| self.job_counters.for_keyspace(keyspace.record.id));
+        let (filter_failures, filter_redone) = job_stats.fold((0, 0), |totals, level| {
+            (totals.0 + level.filter_failures, totals.1 + level.filter_reruns)
         });
         let debt_bytes =
-            versions.keyspaces().iter().map(|k| pick::debt(&k.version, &k.record.options)).sum();
+            versions.keyspaces().iter().map(|keyspace| pick::compaction_debt(&keyspace.version, &keyspace.record.options)).sum();
         drop(versions);
         let flushes = keyspaces.iter().map(|keyspace| &keyspace.levels[0]);
         let (flush_bytes, flush_count) = flushes
-            .fold((0, 0), |sum, level| (sum.0 + level.write_bytes, sum.1 + level.compactions));
+            .fold((0, 0), |totals, level| (totals.0 + level.write_bytes, totals.1 + level.compactions));
         let compacted_levels = || keyspaces.iter().flat_map(|keyspace| &keyspace.levels[1..]);
         let wal = self.wal.stats();
-        let (throttled, throttle_count) = self.write_controller.sleep_stats();
-        let stalled =
+        let (throttle_time, throttle_count) = self.write_controller.sleep_stats();
+        let stall_time =
             Duration::from_nanos(self.write_counters.stalled_nanos.load(Ordering::Relaxed));
         let memtable_bytes = self.arenas.resident_bytes() as u64;
         let (flush_error, compaction_error) = self.schedule.errors();
-        let cache = &self.tables.cache;
+        let cache = &self.table_context.cache;
         Stats {
             io_backend: self.environment.disk_reason.clone(),
             uptime: self.environment.clock.now().saturating_sub(self.opened_at),
@@ -205,14 +205,14 @@ impl DbInner {
             flush_bytes,
             flush_count,
             compaction_read_bytes: compacted_levels()
-                .map(|l| l.read_bytes_upper + l.read_bytes_lower)
+                .map(|level| level.read_bytes_upper + level.read_bytes_lower)
                 .sum(),
             compaction_write_bytes: compacted_levels().map(|level| level.write_bytes).sum(),
             compaction_count: compacted_levels().map(|level| level.compactions).sum(),
             change_log_bytes: self.change_log.as_ref().map_or(0, |changes| changes.file_bytes()),
             filter_failures,
             filter_redone,
-            stall: throttled + stalled,
+            stall: throttle_time + stall_time,
             stall_count: throttle_count + self.write_counters.stalls.load(Ordering::Relaxed),
             pace_nanos_per_byte: self.write_controller.delay_nanos_per_byte(),
             debt_bytes,
@@ -220,14 +220,14 @@ impl DbInner {
             block_cache_misses: cache.misses(),
             block_cache_bytes: cache.used_bytes(),
             memtable_bytes,
-            table_metadata_bytes: self.budget.used(MemoryCategory::TableMetadata),
-            memory_limit: self.budget.limit(),
+            table_metadata_bytes: self.memory_budget.used_bytes(MemoryCategory::TableMetadata),
+            memory_limit: self.memory_budget.limit(),
             memory_used: cache.used_bytes()
                 + cache.shared_pool_bytes()
                 + memtable_bytes
                 + self.memtable_index_bytes()
-                + self.budget.used(MemoryCategory::TableMetadata)
-                + self.budget.used(MemoryCategory::Jobs),
+                + self.memory_budget.used_bytes(MemoryCategory::TableMetadata)
+                + self.memory_budget.used_bytes(MemoryCategory::Jobs),
             snapshot_count: self.snapshots.count(),
             background_error: flush_error.or(compaction_error),
             keyspaces,
@@ -236,33 +236,33 @@ impl DbInner {
 
     pub(crate) fn reset_stats(&self) {
         self.write_counters.reset();
-        self.counters.reset();
+        self.job_counters.reset();
         self.write_controller.reset();
         self.histograms.iter().for_each(|histograms| histograms.reset());
     }
 }
 
-fn level_stats(level: usize, files: u64, bytes: u64, score: f64, work: &JobStats) -> LevelStats {
+fn level_stats(level: usize, files: u64, bytes: u64, score: f64, job_stats: &JobStats) -> LevelStats {
     LevelStats {
         level,
         files,
         bytes,
         score,
-        compactions: work.jobs,
-        read_bytes_upper: work.read_upper_bytes,
-        read_bytes_lower: work.read_lower_bytes,
-        write_bytes: work.write_bytes,
-        moves: work.moves,
-        moved_bytes: work.moved_bytes,
-        time: work.time,
-        cpu: work.cpu,
-        keys_in: work.keys_in,
-        keys_dropped: work.keys_dropped,
-        tombstones_dropped: work.tombstones_dropped,
-        tombstones_kept: work.tombstones_kept,
-        versions_kept: work.versions_kept,
-        filter_removed: work.filter_removed,
-        filter_replaced: work.filter_replaced,
+        compactions: job_stats.jobs,
+        read_bytes_upper: job_stats.read_upper_bytes,
+        read_bytes_lower: job_stats.read_lower_bytes,
+        write_bytes: job_stats.write_bytes,
+        moves: job_stats.trivial_moves,
+        moved_bytes: job_stats.moved_bytes,
+        time: job_stats.elapsed,
+        cpu: job_stats.cpu_time,
+        keys_in: job_stats.keys_in,
+        keys_dropped: job_stats.keys_dropped,
+        tombstones_dropped: job_stats.tombstones_dropped,
+        tombstones_kept: job_stats.tombstones_kept,
+        versions_kept: job_stats.versions_kept,
+        filter_removed: job_stats.filter_removed,
+        filter_replaced: job_stats.filter_replaced,
     }
 }
 
@@ -329,14 +329,14 @@ mod tests {
     fn stats_count_versions_kept_for_snapshots_and_dropped_entries() {
         let environment = Environment::manual(Arc::new(SimDisk::new(1)));
         let db = Db::open_in(environment, "/db", Options::default()).unwrap();
-        let last = |db: &Db| db.stats().keyspaces[0].levels[LEVEL_COUNT - 1].clone();
+        let last_level = |db: &Db| db.stats().keyspaces[0].levels[LEVEL_COUNT - 1].clone();
         db.put(b"kept", b"1").unwrap();
         db.put(b"gone", b"1").unwrap();
         let snapshot = db.snapshot();
         db.put(b"kept", b"2").unwrap();
         db.delete(b"gone").unwrap();
         db.compact().unwrap();
-        let with_snapshot = last(&db);
+        let with_snapshot = last_level(&db);
         assert_eq!(
             (
                 with_snapshot.versions_kept,
@@ -347,12 +347,12 @@ mod tests {
         );
         drop(snapshot);
         db.compact().unwrap();
-        let after_release = last(&db);
+        let after_release = last_level(&db);
         assert_eq!((after_release.versions_kept, after_release.tombstones_kept), (2, 1));
         // The dropped entries are the old value of each key and the tombstone.
         assert_eq!((after_release.keys_dropped, after_release.tombstones_dropped), (3, 1));
         db.put(b"other", b"1").unwrap();
         db.flush().unwrap();
-        assert_eq!((last(&db).moves, last(&db).compactions), (0, 2));
+        assert_eq!((last_level(&db).moves, last_level(&db).compactions), (0, 2));
     }
 }

@@ -24,16 +24,16 @@ use std::sync::Arc;
 /// Finds writes newer than `snapshot_sequence` in one read state. Every key of a dropped keyspace
 /// counts as modified.
 pub(crate) struct ConflictChecker {
-    view: Arc<ReadState>,
-    since: SequenceNumber,
+    read_state: Arc<ReadState>,
+    snapshot_sequence: SequenceNumber,
     /// The tables with entries newer than the snapshot, computed lazily for each keyspace.
-    newer: BTreeMap<KeyspaceId, Vec<Arc<Table>>>,
+    newer_tables: BTreeMap<KeyspaceId, Vec<Arc<Table>>>,
 }
 
 impl ConflictChecker {
     /// Creates a checker over the current read state.
-    pub(crate) fn new(since: SequenceNumber, engine: &DbInner) -> ConflictChecker {
-        ConflictChecker { view: engine.current.state_full(), since, newer: BTreeMap::new() }
+    pub(crate) fn new(snapshot_sequence: SequenceNumber, db: &DbInner) -> ConflictChecker {
+        ConflictChecker { read_state: db.current.state_full(), snapshot_sequence, newer_tables: BTreeMap::new() }
     }
 
     /// Returns `true` if a commit after the snapshot wrote or deleted `key`.
@@ -41,25 +41,25 @@ impl ConflictChecker {
     /// # Errors
     /// Fails if a table cannot be read.
     pub(crate) fn is_modified(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
-        let is_dropped = self.view.version(keyspace).is_none();
-        if is_dropped || self.view.covering_sequence(keyspace, key, SEQUENCE_MAX) > self.since {
+        let is_dropped = self.read_state.version(keyspace).is_none();
+        if is_dropped || self.read_state.covering_tombstone_sequence(keyspace, key, SEQUENCE_MAX) > self.snapshot_sequence {
             return Ok(true);
         }
         let hash = key_hash(key);
-        for generation in self.view.generations() {
+        for generation in self.read_state.generations() {
             let memtable = generation.memtable(keyspace);
             let memtable = memtable.filter(|_| generation.may_contain(keyspace, hash));
             if let Some((tag, _)) = memtable.and_then(|memtable| memtable.get(key, SEQUENCE_MAX)) {
-                return Ok(tag.sequence() > self.since);
+                return Ok(tag.sequence() > self.snapshot_sequence);
             }
         }
-        let since = self.since;
+        let snapshot_sequence = self.snapshot_sequence;
         for table in self.newer_tables(keyspace).iter().filter(|table| table.covers(key)) {
             let reader = table.reader()?;
             // The `true` is `fill_cache`.
             if reader.may_contain(hash)
                 && let Some((tag, _)) = reader.get(key, hash, SEQUENCE_MAX, true)?
-                && tag.sequence() > since
+                && tag.sequence() > snapshot_sequence
             {
                 return Ok(true);
             }
@@ -79,20 +79,20 @@ impl ConflictChecker {
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
     ) -> Result<Option<Vec<u8>>> {
-        let since = self.since;
-        if self.view.version(keyspace).is_none() {
+        let snapshot_sequence = self.snapshot_sequence;
+        if self.read_state.version(keyspace).is_none() {
             return Ok(Some(lower.unwrap_or_default().to_vec()));
         }
-        let deleted = self.view.find_range_deleted_key(keyspace, lower, upper, since);
-        if deleted.is_some() {
-            return Ok(deleted);
+        let deleted_key = self.read_state.find_range_deleted_key(keyspace, lower, upper, snapshot_sequence);
+        if deleted_key.is_some() {
+            return Ok(deleted_key);
         }
-        for generation in self.view.generations() {
+        for generation in self.read_state.generations() {
             let memtable = generation.memtable(keyspace);
             let Some(memtable) = memtable.filter(|memtable| !memtable.is_empty()) else { continue };
-            let found = first_newer(&mut memtable.cursor(), lower, upper, since)?;
-            if found.is_some() {
-                return Ok(found);
+            let modified_key = first_modified_key(&mut memtable.cursor(), lower, upper, snapshot_sequence)?;
+            if modified_key.is_some() {
+                return Ok(modified_key);
             }
         }
         let options = TableCursorOptions { fill_cache: false, read_ahead: ReadAhead::Auto };
@@ -102,37 +102,37 @@ impl ConflictChecker {
             if is_below || upper.is_some_and(|upper| &info.smallest[..] >= upper) {
                 continue;
             }
-            let found = first_newer(&mut table.reader()?.cursor(options), lower, upper, since)?;
-            if found.is_some() {
-                return Ok(found);
+            let modified_key = first_modified_key(&mut table.reader()?.cursor(options), lower, upper, snapshot_sequence)?;
+            if modified_key.is_some() {
+                return Ok(modified_key);
             }
         }
         Ok(None)
     }
 
     fn newer_tables(&mut self, keyspace: KeyspaceId) -> &[Arc<Table>] {
-        let (view, since) = (&self.view, self.since);
-        self.newer.entry(keyspace).or_insert_with(|| {
-            let levels = view.version(keyspace).into_iter().flat_map(|shape| shape.levels());
+        let (read_state, snapshot_sequence) = (&self.read_state, self.snapshot_sequence);
+        self.newer_tables.entry(keyspace).or_insert_with(|| {
+            let levels = read_state.version(keyspace).into_iter().flat_map(|version| version.levels());
             let tables = levels.flat_map(|level| level.tables());
-            tables.filter(|table| table.info().sequence_max > since).cloned().collect()
+            tables.filter(|table| table.info().sequence_max > snapshot_sequence).cloned().collect()
         })
     }
 }
 
 /// Returns the first key in `lower..upper` that has an entry newer than `snapshot_sequence`.
-fn first_newer(
+fn first_modified_key(
     cursor: &mut impl EntryCursor,
     lower: Option<&[u8]>,
     upper: Option<&[u8]>,
-    since: SequenceNumber,
+    snapshot_sequence: SequenceNumber,
 ) -> Result<Option<Vec<u8>>> {
     match lower {
         Some(lower) => cursor.seek(lower, Tag::MAX)?,
         None => cursor.seek_to_first()?,
     }
     while cursor.valid() && upper.is_none_or(|upper| cursor.key() < upper) {
-        if cursor.tag().sequence() > since {
+        if cursor.tag().sequence() > snapshot_sequence {
             return Ok(Some(cursor.key().to_vec()));
         }
         cursor.next()?;

@@ -7,7 +7,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key_range::KeyRange;
 use crate::base::slice::PinnedSlice;
 use crate::db::api::{Db, Keyspace, wrong_database_error};
-use crate::db::observability::Timed;
+use crate::db::observability::TimedOperation;
 use crate::db::open::DbHandle;
 use crate::db::read::ReadOptions;
 use crate::db::transaction::overlay::{Overlay, OverlayRange};
@@ -66,8 +66,8 @@ impl IndexedBatch {
     pub fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<PinnedSlice>> {
         self.check_owner(keyspace)?;
         let is_shadowed = self.overlay.shadows(keyspace.id(), key);
-        let stored = if is_shadowed { None } else { keyspace.get(key)? };
-        self.overlay.value(keyspace, key, stored)
+        let db_value = if is_shadowed { None } else { keyspace.get(key)? };
+        self.overlay.value(keyspace, key, db_value)
     }
 
     /// Returns an iterator over the entries that `range` would contain if the batch were written
@@ -148,16 +148,16 @@ impl IndexedBatch {
     /// [`Error::BatchTooLarge`] if the encoded batch exceeds the size limit, in which case nothing
     /// is written. Otherwise the same as [`Keyspace::put_with`].
     pub fn write(&self, options: &WriteOptions) -> Result<()> {
-        let engine = &self.handle.inner;
+        let db = &self.handle.inner;
         let operations = self.overlay.operations()?;
-        let durability = options.durability.unwrap_or(engine.options.durability);
-        engine.timed(Timed::Write, || engine.write_batch(&operations, durability))
+        let durability = options.durability.unwrap_or(db.options.durability);
+        db.timed(TimedOperation::Write, || db.write_batch(&operations, durability))
     }
 
     fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {
         self.handle.inner.check_process()?;
-        let same = Arc::ptr_eq(&keyspace.handle.inner, &self.handle.inner);
-        if same { Ok::<(), Error>(()) } else { Err(wrong_database_error("batch")) }
+        let is_same_db = Arc::ptr_eq(&keyspace.handle.inner, &self.handle.inner);
+        if is_same_db { Ok::<(), Error>(()) } else { Err(wrong_database_error("batch")) }
     }
 }
 

@@ -23,7 +23,7 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
-use crate::base::key_range::{KeyRange, bounds_of};
+use crate::base::key_range::{KeyRange, half_open_bounds};
 use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
 use crate::db::api::{Db, Keyspace, wrong_database_error};
@@ -139,11 +139,11 @@ impl Transaction {
             return self.writes.value(keyspace, key, None);
         }
         // Read first, so that a failed read does not add the key to the read set.
-        let stored = keyspace.get_with(key, &self.read_options())?;
+        let db_value = keyspace.get_with(key, &self.read_options())?;
         if self.isolation == Isolation::Serializable {
             self.keys_read.insert((keyspace.id(), key.to_vec()));
         }
-        self.writes.value(keyspace, key, stored)
+        self.writes.value(keyspace, key, db_value)
     }
 
     /// Like [`get`](Transaction::get), but a concurrent modification of `key` is a conflict at
@@ -160,9 +160,9 @@ impl Transaction {
         if self.writes.shadows(keyspace.id(), key) {
             return self.writes.value(keyspace, key, None);
         }
-        let stored = keyspace.get_with(key, &self.read_options())?;
+        let db_value = keyspace.get_with(key, &self.read_options())?;
         self.keys_for_update.insert((keyspace.id(), key.to_vec()));
-        self.writes.value(keyspace, key, stored)
+        self.writes.value(keyspace, key, db_value)
     }
 
     /// Returns an iterator over the entries in `range`, as seen through the transaction's own
@@ -179,7 +179,7 @@ impl Transaction {
         let options = self.read_options();
         let entries = self.writes.range(keyspace, &range, options)?;
         if self.isolation == Isolation::Serializable {
-            self.ranges_read.insert((keyspace.id(), bounds_of(&range)));
+            self.ranges_read.insert((keyspace.id(), half_open_bounds(&range)));
         }
         Ok(entries)
     }
@@ -259,42 +259,42 @@ impl Transaction {
     /// by entry. The checks hold the commit lock and block other writers, so keep ranges small.
     /// Tables are read only if they contain entries newer than the transaction's snapshot.
     pub fn commit(self, options: &WriteOptions) -> Result<()> {
-        let engine = &self.handle.inner;
+        let db = &self.handle.inner;
         if self.is_empty() {
-            engine.health.check_open()?;
-            return self.validate_read_only(engine).map_err(|error| error.into_error(engine));
+            db.health.check_open()?;
+            return self.validate_read_only(db).map_err(|error| error.into_error(db));
         }
         let operations = self.writes.operations()?;
-        let durability = options.durability.unwrap_or(engine.options.durability);
-        let written = engine.write_batch_if(&operations, durability, || self.validate(engine));
-        written.map_err(|error| error.into_error(engine))
+        let durability = options.durability.unwrap_or(db.options.durability);
+        let write_result = db.write_batch_if(&operations, durability, || self.validate(db));
+        write_result.map_err(|error| error.into_error(db))
     }
 
     /// Discards the transaction's writes. This is equivalent to dropping it.
     pub fn rollback(self) {}
 
     /// Validates a transaction without writes, for which only the `get_for_update` keys matter.
-    fn validate_read_only(&self, engine: &DbInner) -> std::result::Result<(), CommitError> {
+    fn validate_read_only(&self, db: &DbInner) -> std::result::Result<(), CommitError> {
         if self.keys_for_update.is_empty() {
             return Ok(());
         }
-        let _commit = engine.commit.lock();
+        let _commit_guard = db.commit.lock();
         check_keys(
-            &mut ConflictChecker::new(self.snapshot.sequence(), engine),
+            &mut ConflictChecker::new(self.snapshot.sequence(), db),
             &self.keys_for_update,
         )
     }
 
     /// Validates the read and write sets. The caller must hold the commit lock.
-    fn validate(&self, engine: &DbInner) -> std::result::Result<(), CommitError> {
-        let since = self.snapshot.sequence();
+    fn validate(&self, db: &DbInner) -> std::result::Result<(), CommitError> {
+        let snapshot_sequence = self.snapshot.sequence();
         // Fast path: nothing was committed since the snapshot. Dropping a keyspace consumes no
         // sequence number, so check for that separately.
-        let no_drops = engine.current.state().versions.iter().all(Option::is_some);
-        if no_drops && engine.current.visible() == since {
+        let has_no_dropped_keyspaces = db.current.state().versions.iter().all(Option::is_some);
+        if has_no_dropped_keyspaces && db.current.visible_sequence() == snapshot_sequence {
             return Ok(());
         }
-        let mut checker = ConflictChecker::new(since, engine);
+        let mut checker = ConflictChecker::new(snapshot_sequence, db);
         for (keyspace, key) in self.writes.keys() {
             check_key(&mut checker, keyspace, key)?;
         }
@@ -316,8 +316,8 @@ impl Transaction {
 
     fn check_owner(&self, keyspace: &Keyspace) -> Result<()> {
         self.handle.inner.check_process()?;
-        let same = Arc::ptr_eq(&keyspace.handle.inner, &self.handle.inner);
-        if same { Ok(()) } else { Err(wrong_database_error("transaction")) }
+        let is_same_db = Arc::ptr_eq(&keyspace.handle.inner, &self.handle.inner);
+        if is_same_db { Ok(()) } else { Err(wrong_database_error("transaction")) }
     }
 }
 
@@ -380,10 +380,10 @@ impl CommitError {
     /// Converts this to a public error. Looking up the keyspace name can wait for a manifest write,
     /// so the caller must not hold the commit lock.
     #[cold]
-    fn into_error(self, engine: &DbInner) -> Error {
+    fn into_error(self, db: &DbInner) -> Error {
         match self {
             CommitError::Conflict(id, key) => {
-                Error::Conflict { keyspace: engine.keyspace_name(id), key }
+                Error::Conflict { keyspace: db.keyspace_name(id), key }
             }
             CommitError::Other(error) => error,
         }

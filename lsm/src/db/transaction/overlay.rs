@@ -17,7 +17,7 @@
 
 use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
-use crate::base::key_range::{KeyRange, bounds_of, range_to_delete};
+use crate::base::key_range::{KeyRange, half_open_bounds, range_delete_bounds};
 use crate::base::merge::{MergeOperator, full_merge};
 use crate::base::slice::PinnedSlice;
 use crate::db::api::{Keyspace, Range};
@@ -44,11 +44,11 @@ impl KeyWrites {
         &self,
         key: &[u8],
         operator: Option<&Arc<dyn MergeOperator>>,
-        stored: Option<PinnedSlice>,
+        db_value: Option<PinnedSlice>,
     ) -> Result<Option<PinnedSlice>> {
         let base = match &self.base {
             Some(buffered) => buffered.clone().map(PinnedSlice::from),
-            None => stored,
+            None => db_value,
         };
         if self.operands.is_empty() {
             return Ok(base);
@@ -71,15 +71,15 @@ struct KeyspaceWrites {
 
 impl KeyspaceWrites {
     /// Returns `true` if a buffered range delete covers `key`.
-    fn hides(&self, key: &[u8]) -> bool {
-        let mut before = self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
-        before.next_back().is_some_and(|(_, end)| end.is_empty() || key < &end[..])
+    fn is_range_deleted(&self, key: &[u8]) -> bool {
+        let mut earlier_ranges = self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        earlier_ranges.next_back().is_some_and(|(_, end)| end.is_empty() || key < &end[..])
     }
 
     /// Returns the buffered writes for `key`, inserting an entry if necessary. A new entry inside a
     /// deleted range starts as a delete.
     fn entry(&mut self, key: &[u8]) -> &mut KeyWrites {
-        let base = if self.hides(key) { Some(None) } else { None };
+        let base = if self.is_range_deleted(key) { Some(None) } else { None };
         self.keys.entry(key.to_vec()).or_insert_with(|| KeyWrites { base, operands: Vec::new() })
     }
 
@@ -88,17 +88,17 @@ impl KeyspaceWrites {
             |key: &[u8], start: &[u8], end: &[u8]| key >= start && (end.is_empty() || key < end);
         self.keys.retain(|key, _| !is_inside(key, &start, &end));
         // Absorb all ranges that overlap or are adjacent to the new one.
-        let touches = |from: &[u8], to: &[u8], start: &[u8], end: &[u8]| {
-            (end.is_empty() || from <= end) && (to.is_empty() || start <= to)
+        let touches = |other_start: &[u8], other_end: &[u8], start: &[u8], end: &[u8]| {
+            (end.is_empty() || other_start <= end) && (other_end.is_empty() || start <= other_end)
         };
-        self.ranges.retain(|from, to| {
-            let absorbed = touches(from, to, &start, &end);
+        self.ranges.retain(|other_start, other_end| {
+            let absorbed = touches(other_start, other_end, &start, &end);
             if absorbed {
-                if *from < start {
-                    start.clone_from(from);
+                if *other_start < start {
+                    start.clone_from(other_start);
                 }
-                if !end.is_empty() && (to.is_empty() || *to > end) {
-                    end.clone_from(to);
+                if !end.is_empty() && (other_end.is_empty() || *other_end > end) {
+                    end.clone_from(other_end);
                 }
             }
             !absorbed
@@ -116,14 +116,14 @@ pub(crate) struct Overlay {
 impl Overlay {
     /// Validates and buffers a put.
     pub(crate) fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
-        let _checked = OperationHeader::put(keyspace.id(), key, value)?;
+        let _header = OperationHeader::put(keyspace.id(), key, value)?;
         self.set(keyspace, key, Some(value.to_vec()));
         Ok(())
     }
 
     /// Validates and buffers a delete.
     pub(crate) fn delete(&mut self, keyspace: &Keyspace, key: &[u8]) -> Result<()> {
-        let _checked = OperationHeader::delete(keyspace.id(), key)?;
+        let _header = OperationHeader::delete(keyspace.id(), key)?;
         self.set(keyspace, key, None);
         Ok(())
     }
@@ -136,7 +136,7 @@ impl Overlay {
     /// Validates and buffers a merge operand.
     pub(crate) fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         keyspace.handle.inner.check_mergeable(keyspace.id())?;
-        let _checked = OperationHeader::merge(keyspace.id(), key, operand)?;
+        let _header = OperationHeader::merge(keyspace.id(), key, operand)?;
         let buffered = self.keyspaces.entry(keyspace.id()).or_default();
         buffered.entry(key).operands.push(operand.to_vec());
         Ok(())
@@ -148,8 +148,8 @@ impl Overlay {
         keyspace: &Keyspace,
         range: &impl KeyRange,
     ) -> Result<()> {
-        let Some((start, end)) = range_to_delete(range)? else { return Ok(()) };
-        let _checked = OperationHeader::delete_range(keyspace.id(), &start, &end)?;
+        let Some((start, end)) = range_delete_bounds(range)? else { return Ok(()) };
+        let _header = OperationHeader::delete_range(keyspace.id(), &start, &end)?;
         self.keyspaces.entry(keyspace.id()).or_default().delete_range(start, end);
         Ok(())
     }
@@ -158,7 +158,7 @@ impl Overlay {
     /// database need not be read.
     pub(crate) fn shadows(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
         let Some(buffered) = self.keyspaces.get(&keyspace) else { return false };
-        buffered.keys.get(key).map_or_else(|| buffered.hides(key), |key| key.base.is_some())
+        buffered.keys.get(key).map_or_else(|| buffered.is_range_deleted(key), |key| key.base.is_some())
     }
 
     /// Returns the result of applying the buffered writes to `db_value`, the key's value in the
@@ -167,13 +167,13 @@ impl Overlay {
         &self,
         keyspace: &Keyspace,
         key: &[u8],
-        stored: Option<PinnedSlice>,
+        db_value: Option<PinnedSlice>,
     ) -> Result<Option<PinnedSlice>> {
-        let Some(buffered) = self.keyspaces.get(&keyspace.id()) else { return Ok(stored) };
+        let Some(buffered) = self.keyspaces.get(&keyspace.id()) else { return Ok(db_value) };
         match buffered.keys.get(key) {
-            Some(buffered) => buffered.value(key, merge_operator(keyspace)?.as_ref(), stored),
-            None if buffered.hides(key) => Ok(None),
-            None => Ok(stored),
+            Some(buffered) => buffered.value(key, merge_operator(keyspace)?.as_ref(), db_value),
+            None if buffered.is_range_deleted(key) => Ok(None),
+            None => Ok(db_value),
         }
     }
 
@@ -185,18 +185,18 @@ impl Overlay {
         range: &impl KeyRange,
         options: ReadOptions,
     ) -> Result<OverlayRange<'_>> {
-        let options = options.within(bounds_of(range));
+        let options = options.with_narrowed_bounds(half_open_bounds(range));
         let (lower, upper) = (options.lower_bound.clone(), options.upper_bound.clone());
-        let stored = PeekableEnds::new(Range::new(keyspace, options)?);
+        let db_entries = PeekableEnds::new(Range::new(keyspace, options)?);
         // `BTreeMap::range` panics if the start is greater than the end.
         let is_empty = lower.as_ref().zip(upper.as_ref()).is_some_and(|(low, high)| low >= high);
         let writes = self.keyspaces.get(&keyspace.id()).filter(|_| !is_empty);
-        let from = lower.as_deref().map_or(Bound::Unbounded, Bound::Included);
-        let to = upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let start_bound = lower.as_deref().map_or(Bound::Unbounded, Bound::Included);
+        let end_bound = upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let buffered = writes
-            .map(|writes| (writes, PeekableEnds::new(writes.keys.range::<[u8], _>((from, to)))));
+            .map(|writes| (writes, PeekableEnds::new(writes.keys.range::<[u8], _>((start_bound, end_bound)))));
         let operator = merge_operator(keyspace)?;
-        Ok(OverlayRange { stored, buffered, operator, done: false })
+        Ok(OverlayRange { db_entries, buffered, operator, is_finished: false })
     }
 
     /// Returns the number of buffered keys and deleted ranges.
@@ -253,11 +253,11 @@ impl Overlay {
 }
 
 fn merge_operator(keyspace: &Keyspace) -> Result<Option<Arc<dyn MergeOperator>>> {
-    let engine = &keyspace.handle.inner;
-    let view = engine.current.state();
-    let shape =
-        view.version(keyspace.id()).ok_or_else(|| engine.keyspace_dropped_error(keyspace.id()))?;
-    Ok(shape.operator().cloned())
+    let db = &keyspace.handle.inner;
+    let read_state = db.current.state();
+    let version =
+        read_state.version(keyspace.id()).ok_or_else(|| db.keyspace_dropped_error(keyspace.id()))?;
+    Ok(version.merge_operator().cloned())
 }
 
 /// A double-ended iterator adapter that can peek at both ends.
@@ -310,10 +310,10 @@ type KeyWritesRange<'o> = btree_map::Range<'o, Vec<u8>, KeyWrites>;
 /// Returned by [`Transaction::range`](crate::Transaction::range) and
 /// [`IndexedBatch::range`](crate::IndexedBatch::range).
 pub struct OverlayRange<'o> {
-    stored: PeekableEnds<Range>,
+    db_entries: PeekableEnds<Range>,
     buffered: Option<(&'o KeyspaceWrites, PeekableEnds<KeyWritesRange<'o>>)>,
     operator: Option<Arc<dyn MergeOperator>>,
-    done: bool,
+    is_finished: bool,
 }
 
 impl fmt::Debug for OverlayRange<'_> {
@@ -325,27 +325,27 @@ impl fmt::Debug for OverlayRange<'_> {
 impl OverlayRange<'_> {
     fn step(&mut self, end: End) -> Option<Result<(Vec<u8>, PinnedSlice)>> {
         loop {
-            let Some((writes, buffered)) = &mut self.buffered else { return self.stored.take(end) };
-            let stored = match self.stored.peek(end) {
-                Some(Err(_)) => return self.stored.take(end),
+            let Some((writes, buffered)) = &mut self.buffered else { return self.db_entries.take(end) };
+            let db_key = match self.db_entries.peek(end) {
+                Some(Err(_)) => return self.db_entries.take(end),
                 Some(Ok((key, _))) => Some(key),
                 None => None,
             };
-            let order = match (stored, buffered.peek(end)) {
+            let order = match (db_key, buffered.peek(end)) {
                 (None, None) => return None,
                 (Some(_), None) => std::cmp::Ordering::Less,
                 (None, Some(_)) => std::cmp::Ordering::Greater,
-                (Some(stored), Some((key, _))) if end == End::Front => stored.cmp(key),
-                (Some(stored), Some((key, _))) => stored.cmp(key).reverse(),
+                (Some(db_key), Some((key, _))) if end == End::Front => db_key.cmp(key),
+                (Some(db_key), Some((key, _))) => db_key.cmp(key).reverse(),
             };
             // The database's entry comes first, so its key has no buffered put, delete or merge.
             if order.is_lt() {
-                match self.stored.take(end) {
-                    Some(Ok((key, _))) if writes.hides(&key) => continue,
+                match self.db_entries.take(end) {
+                    Some(Ok((key, _))) if writes.is_range_deleted(&key) => continue,
                     other => return other,
                 }
             }
-            let base = if order.is_eq() { self.stored.take(end) } else { None };
+            let base = if order.is_eq() { self.db_entries.take(end) } else { None };
             let (key, buffered) = buffered.take(end)?;
             let base = base.and_then(|entry| entry.ok()).map(|(_, value)| value);
             match buffered.value(key, self.operator.as_ref(), base) {
@@ -357,11 +357,11 @@ impl OverlayRange<'_> {
     }
 
     fn next_at(&mut self, end: End) -> Option<Result<(Vec<u8>, PinnedSlice)>> {
-        if self.done {
+        if self.is_finished {
             return None;
         }
         let step = self.step(end);
-        self.done = !matches!(step, Some(Ok(_)));
+        self.is_finished = !matches!(step, Some(Ok(_)));
         step
     }
 }

@@ -22,10 +22,10 @@ use crate::base::options::{Durability, MEMTABLE_COUNT_MAX};
 use crate::base::perf;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
-use crate::db::install::{apply, apply_batch, apply_range_delete, batch_cost};
-use crate::db::observability::Timed;
+use crate::db::install::{apply_entry, apply_batch, apply_range_delete, batch_cost};
+use crate::db::observability::TimedOperation;
 use crate::db::state::{CommitState, DbInner};
-use crate::db::write::large_batch::is_large;
+use crate::db::write::large_batch::is_large_batch;
 use crate::format::batch::{BatchBuilder, BatchReader, OperationHeader};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
@@ -50,7 +50,7 @@ impl DbInner {
             _ => OperationHeader::put(keyspace, key, value)?,
         };
         let parts = [header.bytes(), key, value];
-        let cost = Memtable::cost(key.len(), value.len());
+        let cost = Memtable::insert_cost(key.len(), value.len());
         self.commit(
             &parts,
             1,
@@ -58,7 +58,7 @@ impl DbInner {
             durability,
             |commit| self.check_not_dropped(commit, |id| *id == keyspace),
             |generation, sequence| {
-                apply(generation, keyspace, key, Tag::new(sequence, kind), value)
+                apply_entry(generation, keyspace, key, Tag::new(sequence, kind), value)
             },
         )
     }
@@ -68,7 +68,7 @@ impl DbInner {
         let read_state = self.current.state();
         match read_state.version(keyspace) {
             None => return Err(self.keyspace_dropped_error(keyspace)),
-            Some(version) if version.operator().is_some() => return Ok(()),
+            Some(version) if version.merge_operator().is_some() => return Ok(()),
             Some(_) => {}
         }
         let detail = format!(
@@ -89,8 +89,8 @@ impl DbInner {
     ) -> Result<()> {
         let header = OperationHeader::delete_range(keyspace, start, end)?;
         let parts = [header.bytes(), start, end];
-        let live = |commit: &CommitState| self.check_not_dropped(commit, |id| *id == keyspace);
-        self.commit(&parts, 1, 0, durability, live, |generation, sequence| {
+        let check_keyspace = |commit: &CommitState| self.check_not_dropped(commit, |id| *id == keyspace);
+        self.commit(&parts, 1, 0, durability, check_keyspace, |generation, sequence| {
             apply_range_delete(generation, keyspace, (start, end), sequence, sequence)
         })
     }
@@ -119,18 +119,18 @@ impl DbInner {
         let cost = batch_cost(bytes, count);
         // The change log records only batches that go through the memtables.
         let has_change_log = self.change_log.is_some();
-        if !has_change_log && is_large(operations, cost, self.options.write_buffer_bytes()) {
+        if !has_change_log && is_large_batch(operations, cost, self.options.write_buffer_bytes()) {
             return self.write_large_batch(operations, check);
         }
         let writes_to = |id: &KeyspaceId| {
-            BatchReader::new(bytes, count).any(|item| item.is_ok_and(|op| op.keyspace == *id))
+            BatchReader::new(bytes, count).any(|item| item.is_ok_and(|operation| operation.keyspace == *id))
         };
-        let checked = |commit: &CommitState| {
+        let check_all = |commit: &CommitState| {
             self.check_not_dropped(commit, writes_to)?;
             check()
         };
-        self.commit(&[bytes], count, cost, durability, checked, |generation, first| {
-            apply_batch(generation, bytes, count, first, first)
+        self.commit(&[bytes], count, cost, durability, check_all, |generation, first_sequence| {
+            apply_batch(generation, bytes, count, first_sequence, first_sequence)
         })
     }
 
@@ -139,10 +139,10 @@ impl DbInner {
     fn check_not_dropped(
         &self,
         commit: &CommitState,
-        is_written: impl Fn(&KeyspaceId) -> bool,
+        writes_to: impl Fn(&KeyspaceId) -> bool,
     ) -> Result<()> {
-        let found = commit.dropped_keyspaces.iter().find(|id| is_written(id));
-        found.map_or(Ok(()), |id| Err(self.keyspace_dropped_error(*id)))
+        let dropped_id = commit.dropped_keyspaces.iter().find(|id| writes_to(id));
+        dropped_id.map_or(Ok(()), |id| Err(self.keyspace_dropped_error(*id)))
     }
 
     /// Commits `count` operations whose WAL record is the concatenation of `parts` and which need
@@ -169,40 +169,40 @@ impl DbInner {
         }
         // Run the check after `make_room`, which may release the lock temporarily.
         check(&commit)?;
-        let reused = u64::from(planted(Bug::SequenceReused) && commit.sequence > 0);
-        let first = commit.sequence + 1 - reused;
-        let last = commit.sequence + u64::from(count) - reused;
-        assert!(last <= SEQUENCE_MAX, "the 56-bit sequence number space is exhausted");
+        let reused_count = u64::from(planted(Bug::SequenceReused) && commit.last_sequence > 0);
+        let first_sequence = commit.last_sequence + 1 - reused_count;
+        let last_sequence = commit.last_sequence + u64::from(count) - reused_count;
+        assert!(last_sequence <= SEQUENCE_MAX, "the 56-bit sequence number space is exhausted");
         let lsn = match durability {
             Durability::None => None,
             Durability::Sync | Durability::Buffered => {
-                let appended = self.wal.append(first, count, parts);
-                Some(appended.map_err(|error| self.record_failure(error))?)
+                let append_result = self.wal.append(first_sequence, count, parts);
+                Some(append_result.map_err(|error| self.record_failure(error))?)
             }
         };
-        commit.sequence = last;
-        if let Some(changes) = &self.change_log {
-            changes.append(first, count, parts);
+        commit.last_sequence = last_sequence;
+        if let Some(change_log) = &self.change_log {
+            change_log.append(first_sequence, count, parts);
         }
         if planted(Bug::BatchPublishedEarly) {
-            self.current.publish(last);
+            self.current.publish(last_sequence);
         }
-        let applied = apply(&commit.active, first);
-        self.current.publish(last);
+        let apply_result = apply(&commit.active, first_sequence);
+        self.current.publish(last_sequence);
         drop(commit);
-        if let Some(changes) = &self.change_log {
-            changes.notify_waiters();
+        if let Some(change_log) = &self.change_log {
+            change_log.notify_waiters();
         }
-        applied?;
+        apply_result?;
         self.write_counters.record_write(u64::from(count), bytes as u64);
         if self.wal.needs_drain() {
             self.request_drain()?;
         }
         match (durability, lsn) {
             (Durability::Sync, Some(lsn)) => {
-                let wait = || self.timed(Timed::SyncWait, || self.wal.sync(lsn));
-                let synced = perf::timed(|counts, time| counts.sync_time += time, wait);
-                Ok(synced.map_err(|error| self.record_failure(error))?)
+                let wait = || self.timed(TimedOperation::SyncWait, || self.wal.sync(lsn));
+                let sync_result = perf::timed(|counts, time| counts.sync_time += time, wait);
+                Ok(sync_result.map_err(|error| self.record_failure(error))?)
             }
             _ => Ok(()),
         }
@@ -237,17 +237,17 @@ impl DbInner {
 
     /// Ensures that the active generation, and therefore every later one, has at least
     /// `memtable_count_min` memtables.
-    pub(crate) fn add_memtables(&self, keyspaces: usize) -> Result<()> {
+    pub(crate) fn add_memtables(&self, memtable_count_min: usize) -> Result<()> {
         let mut commit = self.commit.lock();
         loop {
             self.check_writable()?;
-            if commit.active.memtables().count() >= keyspaces {
+            if commit.active.memtables().count() >= memtable_count_min {
                 return Ok(());
             }
             if commit.active.is_empty() {
-                self.replace_active(&mut commit, 0, keyspaces)?;
+                self.replace_active(&mut commit, 0, memtable_count_min)?;
             } else if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
-                self.freeze(&mut commit, 0, keyspaces)?;
+                self.freeze(&mut commit, 0, memtable_count_min)?;
             } else {
                 commit = self.wait_for_flush(commit)?;
             }

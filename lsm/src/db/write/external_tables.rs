@@ -11,7 +11,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, Tag};
 use crate::base::options::MEMTABLE_COUNT_MAX;
 use crate::base::planted::{Bug, planted};
-use crate::base::range_deletes::RangeDelete;
+use crate::base::range_tombstones::RangeTombstone;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner, FrozenGeneration, RECHECK_INTERVAL};
@@ -19,8 +19,8 @@ use crate::file::name;
 use crate::format::change::{FrameKind, put_ingested};
 use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
-use crate::job::ingest_level::level_for;
-use crate::job::output::remove_all;
+use crate::job::ingest_level::choose_level;
+use crate::job::output::remove_files;
 use crate::mem::generation::Generation;
 use crate::version::keyspace::KeyspaceState;
 use crate::version::read_state::ReadState;
@@ -35,7 +35,7 @@ pub(crate) struct ExternalTables {
     /// The new tables. Their key ranges are disjoint within each keyspace.
     pub(crate) tables: Vec<(KeyspaceId, TableInfo)>,
     /// Range tombstones, which are ordered before the tables' entries.
-    pub(crate) ranges: Vec<(KeyspaceId, RangeDelete)>,
+    pub(crate) range_tombstones: Vec<(KeyspaceId, RangeTombstone)>,
     /// The files to remove if the commit fails.
     pub(crate) created_paths: Vec<PathBuf>,
 }
@@ -49,7 +49,7 @@ impl ExternalTables {
     fn overlaps(&self, generation: &Generation) -> Result<bool> {
         let tables = self.tables.iter();
         let tables = tables.map(|(id, info)| (*id, &info.smallest, Bound::Included(&info.largest)));
-        let ranges = self.ranges.iter().map(|(id, range)| {
+        let ranges = self.range_tombstones.iter().map(|(id, range)| {
             let is_unbounded = range.end.is_empty();
             (
                 *id,
@@ -60,18 +60,18 @@ impl ExternalTables {
         if planted(Bug::IngestSkipsFlush) {
             return Ok(false);
         }
-        for (id, from, to) in tables.chain(ranges) {
+        for (id, start, end_bound) in tables.chain(ranges) {
             let Some(memtable) = generation.memtable(id) else { continue };
-            if memtable.range_bytes() > 0 {
+            if memtable.range_tombstone_bytes() > 0 {
                 return Ok(true);
             }
             if memtable.is_empty() {
                 continue;
             }
             let mut cursor = memtable.cursor();
-            cursor.seek(from, Tag::MAX)?;
-            let is_inside = |key: &[u8]| match to {
-                Bound::Included(last) => key <= &last[..],
+            cursor.seek(start, Tag::MAX)?;
+            let is_inside = |key: &[u8]| match end_bound {
+                Bound::Included(last_key) => key <= &last_key[..],
                 Bound::Excluded(end) => key < &end[..],
                 Bound::Unbounded => true,
             };
@@ -94,15 +94,15 @@ impl DbInner {
         external: ExternalTables,
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<VersionEdit, E> {
-        let ExternalTables { tables, ranges, created_paths } = &external;
-        let remove = || remove_all(&*self.environment.disk, created_paths);
-        let ready = self.flush_overlapping(&external).and_then(|commit| {
-            let next = self.new_generation(&commit, 0, 0)?;
+        let ExternalTables { tables, range_tombstones, created_paths } = &external;
+        let remove = || remove_files(&*self.environment.disk, created_paths);
+        let prepare_result = self.flush_overlapping(&external).and_then(|commit| {
+            let next_generation = self.new_generation(&commit, 0, 0)?;
             self.wal.sync(self.wal.appended_lsn()).map_err(|error| self.record_failure(error))?;
-            Ok((commit, next))
+            Ok((commit, next_generation))
         });
-        let (mut commit, next) = ready.inspect_err(|_| remove())?;
-        let mut written = tables.iter().map(|(id, _)| id).chain(ranges.iter().map(|(id, _)| id));
+        let (mut commit, next_generation) = prepare_result.inspect_err(|_| remove())?;
+        let mut written = tables.iter().map(|(id, _)| id).chain(range_tombstones.iter().map(|(id, _)| id));
         if let Some(id) = written.find(|id| commit.dropped_keyspaces.contains(id)) {
             remove();
             return Err(self.keyspace_dropped_error(*id).into());
@@ -110,69 +110,69 @@ impl DbInner {
         check().inspect_err(|_| remove())?;
         // Range tombstones get the sequence number before that of the entries. The numbers are
         // consumed even if the manifest write fails: gaps are allowed, but reuse is not.
-        let range_sequence = commit.sequence + u64::from(!ranges.is_empty());
-        let sequence = range_sequence + 1;
+        let tombstone_sequence = commit.last_sequence + u64::from(!range_tombstones.is_empty());
+        let sequence = tombstone_sequence + 1;
         assert!(sequence <= SEQUENCE_MAX, "the 56-bit sequence number space is exhausted");
-        commit.sequence = sequence;
+        commit.last_sequence = sequence;
         let mut versions = self.versions.lock();
         let mut edit = VersionEdit {
             last_sequence: Some(sequence),
             durable_lsn: Some(self.wal.durable_lsn()),
-            next_file: Some(self.jobs.next_file.load(Ordering::Relaxed)),
+            next_file_number: Some(self.jobs.next_file_number.load(Ordering::Relaxed)),
             ..VersionEdit::default()
         };
         for (id, info) in tables {
-            let state = versions.live(*id);
-            let level = state.map_or(0, |KeyspaceState { version, record, .. }| {
-                level_for(version, &record.options, &info.smallest, &info.largest)
+            let keyspace_state = versions.live_keyspace(*id);
+            let level = keyspace_state.map_or(0, |KeyspaceState { version, record, .. }| {
+                choose_level(version, &record.options, &info.smallest, &info.largest)
             });
-            edit.added.push((*id, level as u8, info.clone().with_global_sequence(sequence)));
+            edit.added_tables.push((*id, level as u8, info.clone().with_global_sequence(sequence)));
         }
         let with_sequence =
-            |range: &RangeDelete| RangeDelete { sequence: range_sequence, ..range.clone() };
-        edit.range_deletes.extend(ranges.iter().map(|(id, range)| (*id, with_sequence(range))));
-        versions.record_ingest(next.number());
+            |range: &RangeTombstone| RangeTombstone { sequence: tombstone_sequence, ..range.clone() };
+        edit.range_deletes.extend(range_tombstones.iter().map(|(id, range)| (*id, with_sequence(range))));
+        versions.record_ingest(next_generation.number());
         let change_file = match &self.change_log {
-            Some(changes) => {
+            Some(change_log) => {
                 let mut payload = Vec::new();
                 for (id, info) in tables {
                     put_ingested(&mut payload, *id, &info.smallest, &info.largest);
                 }
-                let written = changes.write_standalone(FrameKind::Ingest, sequence, &payload);
-                let mark_void = || changes.append_void(sequence);
+                let written = change_log.write_standalone(FrameKind::Ingest, sequence, &payload);
+                let mark_void = || change_log.append_void(sequence);
                 Some(written.inspect_err(|_| remove()).inspect_err(|_| mark_void())?)
             }
             None => None,
         };
         let disabled_sequence = || self.disabled_change_log_sequence(&versions).map(|_| sequence);
-        edit.changes =
-            change_file.map(|(_, change_file)| change_file.last).or_else(disabled_sequence);
-        let installed =
+        edit.valid_changes_sequence =
+            change_file.map(|(_, change_file)| change_file.last_sequence).or_else(disabled_sequence);
+        let install_result =
             self.install_locked(&mut versions, &edit, |read_state, keyspace_versions| ReadState {
-                active: Arc::clone(&next),
+                active: Arc::clone(&next_generation),
                 frozen: read_state.frozen.clone(),
                 versions: keyspace_versions,
             });
-        if let Err(error @ Error::NoSpace { .. }) = installed {
+        if let Err(error @ Error::NoSpace { .. }) = install_result {
             // The manifest does not record this commit, so the change log must not either.
-            let path = change_file.map(|(first, _)| name::changes(&self.directory, first));
-            remove_all(&*self.environment.disk, path.as_slice());
-            self.change_log.iter().for_each(|changes| changes.append_void(sequence));
+            let path = change_file.map(|(first_sequence, _)| name::changes(&self.directory, first_sequence));
+            remove_files(&*self.environment.disk, path.as_slice());
+            self.change_log.iter().for_each(|change_log| change_log.append_void(sequence));
             return Err(error.into());
         }
-        installed?;
-        if let (Some(changes), Some(change_file)) = (&self.change_log, change_file) {
-            changes.finish_standalone(change_file);
+        install_result?;
+        if let (Some(change_log), Some(change_file)) = (&self.change_log, change_file) {
+            change_log.finish_standalone(change_file);
         }
-        self.change_log.iter().for_each(|changes| changes.replace(next.number()));
-        commit.active = next;
-        commit.active_since = sequence;
+        self.change_log.iter().for_each(|change_log| change_log.reassign_active_buffer(next_generation.number()));
+        commit.active = next_generation;
+        commit.active_base_sequence = sequence;
         self.current.publish(sequence);
         // Release `versions` only after publishing. A compaction that picked the tables while they
         // were still invisible would drop the older versions that current readers need.
         drop(versions);
         drop(commit);
-        self.change_log.iter().for_each(|changes| changes.notify_waiters());
+        self.change_log.iter().for_each(|change_log| change_log.notify_waiters());
         // The new tables may require a compaction.
         self.schedule.wake();
         Ok(edit)
@@ -181,7 +181,7 @@ impl DbInner {
     fn overlaps_memtables(&self, external: &ExternalTables) -> Result<bool> {
         let read_state = self.current.state_full();
         let mut generations = read_state.generations();
-        generations.try_fold(false, |found, generation| Ok(found || external.overlaps(generation)?))
+        generations.try_fold(false, |has_overlap, generation| Ok(has_overlap || external.overlaps(generation)?))
     }
 
     /// Freezes the active generation and waits until no memtable overlaps `external`. Returns with
@@ -213,8 +213,8 @@ impl DbInner {
             let overlaps_memtables = |frozen_generation: &FrozenGeneration| {
                 Ok(flushes_all || external.overlaps(&frozen_generation.generation)?)
             };
-            if !frozen.try_fold(false, |found, frozen_generation| {
-                Ok::<_, Error>(found || overlaps_memtables(frozen_generation)?)
+            if !frozen.try_fold(false, |has_overlap, frozen_generation| {
+                Ok::<_, Error>(has_overlap || overlaps_memtables(frozen_generation)?)
             })? {
                 drop(state);
                 return Ok(commit);
@@ -235,7 +235,7 @@ impl DbInner {
                 return Err(error.clone());
             }
             let _bypass = self.jobs.cpu_throttle.bypass();
-            self.schedule.done.wait_for(&mut state, RECHECK_INTERVAL);
+            self.schedule.job_finished.wait_for(&mut state, RECHECK_INTERVAL);
         }
     }
 }

@@ -20,21 +20,21 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::base::planted::{Bug, planted};
-use crate::base::range_deletes::{RangeDelete, RangeDeletes};
+use crate::base::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::db::observability::span;
 use crate::db::state::DbInner;
 use crate::db::write::external_tables::ExternalTables;
 use crate::file::name;
 use crate::format::batch::{BatchBuilder, BatchReader, Operation};
 use crate::format::table_info::TableInfo;
-use crate::job::output::{Output, remove_all};
+use crate::job::output::{Output, remove_files};
 use crate::version::keyspace::KeyspaceState;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// The range deletes of a batch, by keyspace. The sequence number of each is its 1-based position
 /// in the batch.
-type Ranges = BTreeMap<KeyspaceId, RangeDeletes>;
+type BatchRangeDeletes = BTreeMap<KeyspaceId, RangeTombstones>;
 
 /// An operation and its 1-based position in the batch.
 struct NumberedOperation<'b> {
@@ -47,7 +47,7 @@ struct NumberedOperation<'b> {
 
 /// Returns true if a batch should bypass the memtables. `cost` is the memtable space that it would
 /// need.
-pub(crate) fn is_large(operations: &BatchBuilder, cost: usize, write_buffer_bytes: u64) -> bool {
+pub(crate) fn is_large_batch(operations: &BatchBuilder, cost: usize, write_buffer_bytes: u64) -> bool {
     cost as u64 > write_buffer_bytes
         && !read_operations(operations).any(|operation| operation.kind == Kind::Merge)
 }
@@ -67,19 +67,19 @@ impl DbInner {
     ) -> std::result::Result<(), E> {
         let _span = span!("large batch", bytes = operations.bytes().len());
         self.check_writable()?;
-        let _caller = self.begin_file_operation()?;
+        let _file_operation = self.begin_file_operation()?;
         self.throttle_write(operations.bytes().len());
-        let (last, ranges) = last_operations(operations);
-        let written =
-            self.write_batch_tables(&last).inspect_err(|error| self.record_job_error(error))?;
-        drop(last);
-        let created_paths = self.table_paths(&written);
-        let tables = written.into_iter().map(|(id, info)| (id, mark_as_ingested(info))).collect();
+        let (last_writes, ranges) = last_operations(operations);
+        let new_tables =
+            self.write_batch_tables(&last_writes).inspect_err(|error| self.record_job_error(error))?;
+        drop(last_writes);
+        let created_paths = self.table_paths(&new_tables);
+        let tables = new_tables.into_iter().map(|(id, info)| (id, mark_as_ingested(info))).collect();
         let ranges =
-            ranges.iter().flat_map(|(id, ranges)| ranges.ranges().map(|range| (*id, range)));
-        let ranges: Vec<(KeyspaceId, RangeDelete)> = ranges.collect();
+            ranges.iter().flat_map(|(id, ranges)| ranges.iter_tombstones().map(|range| (*id, range)));
+        let range_tombstones: Vec<(KeyspaceId, RangeTombstone)> = ranges.collect();
         let edit =
-            self.install_external_tables(ExternalTables { tables, ranges, created_paths }, check)?;
+            self.install_external_tables(ExternalTables { tables, range_tombstones, created_paths }, check)?;
         self.write_counters
             .record_write(u64::from(operations.len()), operations.bytes().len() as u64);
         self.notify_large_batch_written(&edit);
@@ -90,16 +90,16 @@ impl DbInner {
     /// Writes the entries to tables. On error, removes the tables already written.
     fn write_batch_tables(
         &self,
-        last: &[NumberedOperation<'_>],
+        last_writes: &[NumberedOperation<'_>],
     ) -> Result<Vec<(KeyspaceId, TableInfo)>> {
         let keyspaces = self.versions.lock().keyspaces().to_vec();
         let mut tables: Vec<(KeyspaceId, TableInfo)> = Vec::new();
-        for entries in last.chunk_by(|a, b| a.keyspace == b.keyspace) {
+        for entries in last_writes.chunk_by(|a, b| a.keyspace == b.keyspace) {
             let id = entries[0].keyspace;
             match self.write_keyspace_tables(&keyspaces[id.0 as usize], entries) {
                 Ok(infos) => tables.extend(infos.into_iter().map(|info| (id, info))),
                 Err(error) => {
-                    remove_all(&*self.environment.disk, &self.table_paths(&tables));
+                    remove_files(&*self.environment.disk, &self.table_paths(&tables));
                     return Err(error);
                 }
             }
@@ -114,9 +114,9 @@ impl DbInner {
     ) -> Result<Vec<TableInfo>> {
         let options = &keyspace.record.options;
         let mut output = Output::new(&self.jobs, keyspace.record.id, 0, options);
-        let mut guards = keyspace.version.guards().tracker();
+        let mut guard_tracker = keyspace.version.guard_keys().tracker();
         for entry in entries {
-            if guards.crosses_guard(entry.key) || output.table_bytes() >= options.table_bytes {
+            if guard_tracker.crosses_guard(entry.key) || output.table_bytes() >= options.table_bytes {
                 output.finish_table()?;
                 self.jobs.check_open()?;
             }
@@ -140,9 +140,9 @@ fn mark_as_ingested(info: TableInfo) -> TableInfo {
 
 /// Returns the last operation on each key, sorted by keyspace and key, and the batch's range
 /// deletes. Omits operations that a later range delete in the batch covers.
-fn last_operations(operations: &BatchBuilder) -> (Vec<NumberedOperation<'_>>, Ranges) {
-    let mut ranges = Ranges::new();
-    let mut last: Vec<NumberedOperation<'_>> = Vec::with_capacity(operations.len() as usize);
+fn last_operations(operations: &BatchBuilder) -> (Vec<NumberedOperation<'_>>, BatchRangeDeletes) {
+    let mut ranges = BatchRangeDeletes::new();
+    let mut last_writes: Vec<NumberedOperation<'_>> = Vec::with_capacity(operations.len() as usize);
     for (index, Operation { kind, keyspace, key, value }) in read_operations(operations).enumerate()
     {
         let position = index as SequenceNumber + 1;
@@ -151,22 +151,22 @@ fn last_operations(operations: &BatchBuilder) -> (Vec<NumberedOperation<'_>>, Ra
             Kind::DeleteRange => {
                 ranges.entry(keyspace).or_default().add_superseding(key, value, position, 0);
             }
-            _ => last.push(NumberedOperation { keyspace, key, position, kind, value }),
+            _ => last_writes.push(NumberedOperation { keyspace, key, position, kind, value }),
         }
     }
-    last.sort_unstable_by(|a, b| {
+    last_writes.sort_unstable_by(|a, b| {
         let (older, newer) = match planted(Bug::LargeBatchKeepsFirstWrite) {
             false => (a.position, b.position),
             true => (b.position, a.position),
         };
         (a.keyspace, a.key, newer).cmp(&(b.keyspace, b.key, older))
     });
-    last.dedup_by(|later, first| (later.keyspace, later.key) == (first.keyspace, first.key));
-    last.retain(|entry| {
+    last_writes.dedup_by(|later, first| (later.keyspace, later.key) == (first.keyspace, first.key));
+    last_writes.retain(|entry| {
         let covering = ranges.get(&entry.keyspace).map(|ranges| ranges.fragment_at(entry.key));
-        covering.is_none_or(|step| step.newest(SequenceNumber::MAX) < entry.position)
+        covering.is_none_or(|fragment| fragment.newest_visible(SequenceNumber::MAX) < entry.position)
     });
-    (last, ranges)
+    (last_writes, ranges)
 }
 
 #[cfg(test)]
@@ -184,6 +184,6 @@ mod tests {
                 .expect("the range should be valid");
         }
         let (_, ranges) = last_operations(&batch);
-        assert!(ranges[&KeyspaceId(0)].ranges().count() <= 2000);
+        assert!(ranges[&KeyspaceId(0)].iter_tombstones().count() <= 2000);
     }
 }

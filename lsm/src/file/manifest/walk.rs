@@ -79,7 +79,7 @@ pub fn walk(
     }
     let end = offset as u64;
     let later_records =
-        (offset + 1..bytes.len()).filter_map(|at| decode_record(number, at, &bytes));
+        (offset + 1..bytes.len()).filter_map(|candidate| decode_record(number, candidate, &bytes));
     let durable_end = later_records.map(|record| record.durable).max().unwrap_or(0).max(durable);
     if corruption.is_none() && durable_end > end {
         let detail = format!(
@@ -99,6 +99,6 @@ pub fn walk(
 /// # Errors
 /// [`Error::Corruption`] if `CURRENT` is corrupt, [`Error::Io`].
 pub fn read_current(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<(FileNumber, u64)>> {
-    let found = current(disk, directory)?;
-    Ok(found.map(|Current { number, durable }| (number, durable)))
+    let contents = current(disk, directory)?;
+    Ok(contents.map(|Current { number, durable_length }| (number, durable_length)))
 }

@@ -8,8 +8,8 @@ use std::ops::Range;
 
 /// Number of consecutive moves to an adjacent block after which read-ahead starts.
 const SEQUENTIAL_MOVES_MIN: u32 = 1;
-const BYTES_MIN: u64 = 32 << 10;
-const BYTES_MAX: u64 = 256 << 10;
+const READ_AHEAD_BYTES_MIN: u64 = 32 << 10;
+const READ_AHEAD_BYTES_MAX: u64 = 256 << 10;
 
 /// The bytes that were read ahead, and the state that sizes the next read.
 #[derive(Debug, Default)]
@@ -18,9 +18,9 @@ pub(super) struct ReadAheadBuffer {
     /// File offset of the start of `buffer`.
     start: u64,
     /// Number of consecutive moves to an adjacent block.
-    sequential: u32,
+    sequential_moves: u32,
     /// Target size of the last read, which the next one doubles. 0 after a reset.
-    next_bytes: u64,
+    read_ahead_bytes: u64,
 }
 
 impl ReadAheadBuffer {
@@ -28,15 +28,15 @@ impl ReadAheadBuffer {
     #[inline]
     pub(super) fn record_move(&mut self, is_adjacent: bool) {
         if is_adjacent {
-            self.sequential = self.sequential.saturating_add(1);
+            self.sequential_moves = self.sequential_moves.saturating_add(1);
         } else {
-            self.sequential = 0;
-            self.next_bytes = 0;
+            self.sequential_moves = 0;
+            self.read_ahead_bytes = 0;
         }
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.sequential >= SEQUENTIAL_MOVES_MIN
+        self.sequential_moves >= SEQUENTIAL_MOVES_MIN
     }
 
     /// Returns true if the whole block is in the buffer.
@@ -45,9 +45,9 @@ impl ReadAheadBuffer {
     }
 
     /// Returns the stored bytes of a block that is in the buffer.
-    pub(super) fn stored(&self, table: &TableReader, handle: BlockHandle) -> Result<&[u8]> {
+    pub(super) fn stored_block(&self, table: &TableReader, handle: BlockHandle) -> Result<&[u8]> {
         match (&self.buffer, self.offset_of(handle)) {
-            (Some(buffer), Some(at)) => Ok(&buffer[at..at + handle.bytes as usize]),
+            (Some(buffer), Some(offset)) => Ok(&buffer[offset..offset + handle.bytes as usize]),
             _ => Err(table.truncation_error(handle)),
         }
     }
@@ -55,8 +55,8 @@ impl ReadAheadBuffer {
     /// Returns the block's offset in the buffer, if the whole block is there.
     fn offset_of(&self, handle: BlockHandle) -> Option<usize> {
         let buffer = self.buffer.as_ref()?;
-        let at = u64::from(handle.offset).checked_sub(self.start)?;
-        (handle.end() <= self.start + buffer.len() as u64).then_some(at as usize)
+        let offset = u64::from(handle.offset).checked_sub(self.start)?;
+        (handle.end() <= self.start + buffer.len() as u64).then_some(offset as usize)
     }
 
     /// Returns true if the block overlaps or is adjacent to the buffer, meaning that the scan has
@@ -77,25 +77,25 @@ impl ReadAheadBuffer {
     ) -> Result<()> {
         // If the scan got here through cached blocks, a longer read would mostly be wasted, so
         // restart at the minimum size.
-        let before = if self.adjoins(handle) { self.next_bytes } else { 0 };
-        self.next_bytes = (before * 2).clamp(BYTES_MIN, BYTES_MAX);
+        let previous_bytes = if self.adjoins(handle) { self.read_ahead_bytes } else { 0 };
+        self.read_ahead_bytes = (previous_bytes * 2).clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES_MAX);
         let (mut start, mut end) = (u64::from(handle.offset), handle.end());
         if backward {
-            start = start.min(end.saturating_sub(self.next_bytes).max(limits.start));
+            start = start.min(end.saturating_sub(self.read_ahead_bytes).max(limits.start));
         } else {
-            end = end.max((start + self.next_bytes).min(limits.end));
+            end = end.max((start + self.read_ahead_bytes).min(limits.end));
         }
-        let unit = table.read_unit();
-        (start, end) = (start / unit * unit, end.next_multiple_of(unit));
+        let alignment = table.read_unit();
+        (start, end) = (start / alignment * alignment, end.next_multiple_of(alignment));
         let length = (end - start) as usize;
         let mut buffer = match self.buffer.take() {
             Some(buffer) if buffer.capacity() >= length => buffer,
             _ => AlignedBuffer::with_capacity(length),
         };
         buffer.set_length(length);
-        let read = read_full(&**table.file(), start, &mut buffer)
+        let bytes_read = read_full(&**table.file(), start, &mut buffer)
             .map_err(|error| table.io_error("read", error))?;
-        buffer.set_length(read);
+        buffer.set_length(bytes_read);
         self.buffer = Some(buffer);
         self.start = start;
         Ok(())

@@ -8,7 +8,7 @@
 //! key. A table that holds a single large value is thus read once, and only if it is reached.
 
 use super::{ReadAhead, ReadAheadBuffer, TableCursor};
-use crate::base::cursor::{EntryCursor, Target};
+use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::Result;
 use crate::base::key::{Kind, SEQUENCE_MAX, Tag};
 use crate::format::block::{Block, BlockBuilder};
@@ -33,12 +33,12 @@ impl TableCursor {
     /// Replaces [`finish_seek`](Self::finish_seek) if the target is at either end of a table with
     /// large blocks. Returns true if it did; the cursor is then valid and released.
     #[inline]
-    pub(crate) fn finish_seek_released(&mut self, target: Target<'_>) -> bool {
+    pub(crate) fn finish_seek_released(&mut self, target: SeekTarget<'_>) -> bool {
         self.has_large_blocks && self.seek_pending && self.seek_to_table_edge(target)
     }
 
     #[cold]
-    fn seek_to_table_edge(&mut self, target: Target<'_>) -> bool {
+    fn seek_to_table_edge(&mut self, target: SeekTarget<'_>) -> bool {
         let handle = self.index().handle(self.block_index);
         let table = Arc::clone(&self.table);
         let info = &table.properties().info;
@@ -49,14 +49,14 @@ impl TableCursor {
         let first = (&info.smallest, Tag::new(info.sequence_max + 1, Kind::Put), Released::At(0));
         let last = (&info.largest, Tag::new(0, Kind::Delete), Released::Last);
         let (key, tag, entry) = match target {
-            Target::First => first,
-            Target::At(key, _) if key < &info.smallest[..] => first,
-            Target::At(key, tag) if key == info.smallest && tag >= Tag::seek(info.sequence_max) => {
+            SeekTarget::First => first,
+            SeekTarget::At(key, _) if key < &info.smallest[..] => first,
+            SeekTarget::At(key, tag) if key == info.smallest && tag >= Tag::seek(info.sequence_max) => {
                 first
             }
-            Target::Last => last,
-            Target::Before(key) if key > &info.largest[..] => last,
-            Target::At(..) | Target::Before(_) => return false,
+            SeekTarget::Last => last,
+            SeekTarget::Before(key) if key > &info.largest[..] => last,
+            SeekTarget::At(..) | SeekTarget::Before(_) => return false,
         };
         self.seek_pending = !self.set_placeholder(key, tag, entry);
         !self.seek_pending
@@ -93,7 +93,7 @@ impl TableCursor {
     }
 
     fn release_count(&self, handle: BlockHandle) -> u8 {
-        if self.releases.0 == handle.offset { self.releases.1 } else { 0 }
+        if self.last_release.0 == handle.offset { self.last_release.1 } else { 0 }
     }
 
     /// See [`EntryCursor::release_value`].
@@ -102,7 +102,7 @@ impl TableCursor {
             return;
         }
         let handle = self.index().handle(self.block_index);
-        self.releases = (handle.offset, self.release_count(handle) + 1);
+        self.last_release = (handle.offset, self.release_count(handle) + 1);
         self.read_ahead_buffer = ReadAheadBuffer::default();
         let key = self.key().to_vec();
         self.set_placeholder(&key, self.tag(), Released::At(self.position.index()));
@@ -113,7 +113,7 @@ impl TableCursor {
         let Some(entry) = self.released.take() else { return Ok(()) };
         let key = self.key().to_vec();
         (self.valid, self.block) = (false, None);
-        self.load()?;
+        self.load_block()?;
         let Some((handle, block)) = &self.block else { return Ok(()) };
         let last = block.count() as u32 - 1;
         let index = match entry {
@@ -135,7 +135,7 @@ impl TableCursor {
     pub(super) fn load_large(&mut self, handle: BlockHandle) -> Result<Arc<Block>> {
         if matches!(self.options.read_ahead, ReadAhead::Full { .. }) {
             self.table.drop_pages_before(u64::from(handle.offset));
-            return self.table.fetch(handle, false);
+            return self.table.fetch_block(handle, false);
         }
         self.read_ahead_buffer.record_move(false);
         self.table.block(handle, self.options.fill_cache)

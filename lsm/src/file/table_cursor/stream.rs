@@ -40,14 +40,14 @@ pub(in crate::file) struct Stream {
     file: Arc<dyn File>,
     queue: Box<dyn Queue>,
     chunks: VecDeque<Chunk>,
-    spare: Vec<AlignedBuffer>,
+    spare_buffers: Vec<AlignedBuffer>,
     chunk_bytes: u64,
     /// File offset of the next request.
-    next: u64,
+    next_offset: u64,
     /// File offset at which the stream ends.
-    end: u64,
+    end_offset: u64,
     /// Holds the copy of a block that spans chunks.
-    joined: Vec<u8>,
+    spanning_block: Vec<u8>,
 }
 
 impl Stream {
@@ -55,16 +55,16 @@ impl Stream {
     pub(in crate::file) fn open(table: &TableReader, chunk_bytes: u64) -> Result<Stream> {
         debug_assert!(chunk_bytes > 0 && chunk_bytes.is_multiple_of(IO_ALIGN as u64));
         let file = Arc::clone(table.file());
-        let end = table.data_end().next_multiple_of(IO_ALIGN as u64);
+        let end_offset = table.data_end().next_multiple_of(IO_ALIGN as u64);
         Ok(Stream {
             file,
             queue: table.disk().queue(DEPTH),
             chunks: VecDeque::new(),
-            spare: Vec::new(),
+            spare_buffers: Vec::new(),
             chunk_bytes,
-            next: 0,
-            end,
-            joined: Vec::new(),
+            next_offset: 0,
+            end_offset,
+            spanning_block: Vec::new(),
         })
     }
 
@@ -78,7 +78,7 @@ impl Stream {
         table.drop_pages_before(start);
         while self.chunks.front().is_some_and(|chunk| chunk.end() <= start) {
             match self.chunks.pop_front() {
-                Some(Chunk { buffer: Some(buffer), .. }) => self.spare.push(buffer),
+                Some(Chunk { buffer: Some(buffer), .. }) => self.spare_buffers.push(buffer),
                 Some(chunk) => {
                     // Still in flight: put it back and wait for a completion.
                     self.chunks.push_front(chunk);
@@ -89,31 +89,31 @@ impl Stream {
         }
         let is_sequential = match self.chunks.front() {
             Some(chunk) => chunk.offset <= start,
-            None => start == self.next && start < self.end,
+            None => start == self.next_offset && start < self.end_offset,
         };
         if !is_sequential {
             while self.queue.in_flight() > 0 {
                 self.wait(table)?;
             }
             let buffers = self.chunks.drain(..).filter_map(|chunk| chunk.buffer);
-            self.spare.extend(buffers);
-            self.next = start / IO_ALIGN as u64 * IO_ALIGN as u64;
+            self.spare_buffers.extend(buffers);
+            self.next_offset = start / IO_ALIGN as u64 * IO_ALIGN as u64;
         }
         self.request_more(handle.end());
         // Wait for all chunks that overlap the block.
         loop {
-            let missing = self
+            let is_waiting = self
                 .chunks
                 .iter()
                 .any(|chunk| chunk.offset < handle.end() && chunk.buffer.is_none());
-            let covered = self.chunks.back().is_some_and(|chunk| chunk.end() >= handle.end());
-            if !missing && covered {
+            let is_covered = self.chunks.back().is_some_and(|chunk| chunk.end() >= handle.end());
+            if !is_waiting && is_covered {
                 break;
             }
             if self.queue.in_flight() == 0 {
                 // The whole range was requested and is still not covered, so the file was
                 // truncated.
-                if self.next >= self.end.min(handle.end()) {
+                if self.next_offset >= self.end_offset.min(handle.end()) {
                     return Err(table.truncation_error(handle));
                 }
                 self.request_more(handle.end());
@@ -122,58 +122,58 @@ impl Stream {
             self.wait(table)?;
             self.request_more(handle.end());
         }
-        self.slice(table, handle)
+        self.block_bytes(table, handle)
     }
 
-    fn slice(&mut self, table: &TableReader, handle: BlockHandle) -> Result<&[u8]> {
+    fn block_bytes(&mut self, table: &TableReader, handle: BlockHandle) -> Result<&[u8]> {
         let start = u64::from(handle.offset);
-        self.joined.clear();
-        let crosses = self.chunks.front().is_some_and(|chunk| chunk.end() < handle.end());
-        if crosses {
+        self.spanning_block.clear();
+        let spans_chunks = self.chunks.front().is_some_and(|chunk| chunk.end() < handle.end());
+        if spans_chunks {
             for chunk in &self.chunks {
                 let (from, to) = (start.max(chunk.offset), handle.end().min(chunk.end()));
                 if let (Some(buffer), true) = (&chunk.buffer, from < to) {
                     let range = (from - chunk.offset) as usize..(to - chunk.offset) as usize;
-                    self.joined.extend_from_slice(&buffer[range]);
+                    self.spanning_block.extend_from_slice(&buffer[range]);
                 }
             }
-            if self.joined.len() != handle.bytes as usize {
+            if self.spanning_block.len() != handle.bytes as usize {
                 return Err(table.truncation_error(handle));
             }
-            return Ok(&self.joined);
+            return Ok(&self.spanning_block);
         }
         let chunk =
             self.chunks.front().and_then(|chunk| Some((chunk.offset, chunk.buffer.as_ref()?)));
         let Some((offset, buffer)) = chunk else { return Err(table.truncation_error(handle)) };
-        let at = (start - offset) as usize;
-        buffer.get(at..at + handle.bytes as usize).ok_or_else(|| table.truncation_error(handle))
+        let offset_in_chunk = (start - offset) as usize;
+        buffer.get(offset_in_chunk..offset_in_chunk + handle.bytes as usize).ok_or_else(|| table.truncation_error(handle))
     }
 
     /// Submits requests up to offset `needed_end`, plus read-ahead.
-    fn request_more(&mut self, needed: u64) {
-        let mut pushed = false;
+    fn request_more(&mut self, needed_end: u64) {
+        let mut has_pushed = false;
         while self.queue.in_flight() < DEPTH
-            && self.next < self.end
-            && (self.chunks.len() <= DEPTH || self.next < needed)
+            && self.next_offset < self.end_offset
+            && (self.chunks.len() <= DEPTH || self.next_offset < needed_end)
         {
-            let length = self.chunk_bytes.min(self.end - self.next);
-            let mut buffer = match self.spare.pop() {
+            let length = self.chunk_bytes.min(self.end_offset - self.next_offset);
+            let mut buffer = match self.spare_buffers.pop() {
                 Some(buffer) if buffer.capacity() as u64 >= length => buffer,
                 _ => AlignedBuffer::with_capacity(length as usize),
             };
             buffer.set_length(length as usize);
             self.queue.push(Request {
-                token: self.next,
+                token: self.next_offset,
                 file: Arc::clone(&self.file),
                 operation: Operation::Read,
-                offset: self.next,
+                offset: self.next_offset,
                 buffer,
             });
-            self.chunks.push_back(Chunk { offset: self.next, length, buffer: None });
-            self.next += length;
-            pushed = true;
+            self.chunks.push_back(Chunk { offset: self.next_offset, length, buffer: None });
+            self.next_offset += length;
+            has_pushed = true;
         }
-        if pushed {
+        if has_pushed {
             self.queue.submit();
         }
     }
@@ -185,8 +185,8 @@ impl Stream {
         let chunk = self.chunks.iter_mut().find(|chunk| chunk.offset == completion.token);
         let Some(chunk) = chunk else { return Ok(()) };
         match completion.result {
-            Ok(read) => {
-                buffer.set_length(read.min(buffer.len()));
+            Ok(bytes_read) => {
+                buffer.set_length(bytes_read.min(buffer.len()));
                 chunk.length = buffer.len() as u64;
                 chunk.buffer = Some(buffer);
                 Ok(())
@@ -196,7 +196,7 @@ impl Stream {
                 // stream.
                 while self.queue.wait().is_some() {}
                 self.chunks.clear();
-                self.next = self.end;
+                self.next_offset = self.end_offset;
                 Err(table.io_error("read", error))
             }
         }
@@ -245,8 +245,8 @@ mod tests {
             for block in 0..table.top_index().count() {
                 let handle = table.top_index().handle(block);
                 assert_eq!(stream.read(&table, handle).expect("read").len(), handle.bytes as usize);
-                let held = stream.chunks.len() + stream.spare.len();
-                assert!(held <= DEPTH + 2, "{held} buffers at block {block}");
+                let buffer_count = stream.chunks.len() + stream.spare_buffers.len();
+                assert!(buffer_count <= DEPTH + 2, "{buffer_count} buffers at block {block}");
             }
         }
     }
@@ -264,12 +264,12 @@ mod tests {
             .disk
             .open(table.file().path(), OpenMode { exclusive: false, ..OpenMode::CREATE })
             .expect("opens");
-        for cut in [4 << 10, 50_000, 150_000] {
-            file.set_size(last.end() - cut).expect("cut");
+        for missing_bytes in [4 << 10, 50_000, 150_000] {
+            file.set_size(last.end() - missing_bytes).expect("cut");
             let mut stream = Stream::open(&table, 4 << 10).expect("opens");
             assert!(
                 stream.read(&table, last).is_err(),
-                "the read should fail with {cut} bytes missing"
+                "the read should fail with {missing_bytes} bytes missing"
             );
         }
     }

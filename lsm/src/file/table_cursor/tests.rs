@@ -21,16 +21,16 @@ fn current_entry(cursor: &TableCursor) -> Option<Entry> {
 
 /// Returns test tables as (expected contents, table, whether to use direct I/O).
 fn fixtures() -> Vec<(Model, Fixture, bool)> {
-    let mut all = Vec::new();
+    let mut cases = Vec::new();
     for seed in 0..6u64 {
         let model = random_model(&mut Random::new(seed), 1500);
         let compression =
             [Compression::None, Compression::Lz4, STRONGEST_COMPRESSION][seed as usize % 3];
         let flat_index_max = if seed % 2 == 0 { usize::MAX } else { 400 };
         let fixture = Fixture::new(&model, spec(compression, FilterPolicy::None), flat_index_max);
-        all.push((model, fixture, seed % 4 < 2));
+        cases.push((model, fixture, seed % 4 < 2));
     }
-    all
+    cases
 }
 
 const READ_AHEADS: [ReadAhead; 4] = [
@@ -91,7 +91,7 @@ fn seeks_match_the_model() {
                     1 => Tag::seek(SEQUENCE_MAX),
                     _ => Tag::seek(random.below(1 << 20)),
                 };
-                let mut at = if random.one_in(2) {
+                let mut position = if random.one_in(2) {
                     cursor.seek(&key, tag).expect("intact");
                     expected
                         .iter()
@@ -104,21 +104,21 @@ fn seeks_match_the_model() {
                 for _ in 0..random.below(30) {
                     assert_eq!(
                         current_entry(&cursor).as_ref(),
-                        at.map(|at| &expected[at]),
+                        position.map(|position| &expected[position]),
                         "seed {seed}"
                     );
-                    let Some(now) = at else { break };
+                    let Some(index) = position else { break };
                     if random.below(3) > 0 {
                         cursor.next().expect("intact");
-                        at = (now + 1 < expected.len()).then_some(now + 1);
+                        position = (index + 1 < expected.len()).then_some(index + 1);
                     } else {
                         cursor.prev().expect("intact");
-                        at = now.checked_sub(1);
+                        position = index.checked_sub(1);
                     }
                 }
                 assert_eq!(
                     current_entry(&cursor).as_ref(),
-                    at.map(|at| &expected[at]),
+                    position.map(|position| &expected[position]),
                     "seed {seed}"
                 );
             }

@@ -8,10 +8,10 @@ use super::{BlockHandle, TableReader};
 use crate::base::error::Result;
 use crate::base::options::Compression;
 use crate::format::block::{Block, frame};
-use crate::format::compression::{decompress, stated_bytes};
+use crate::format::compression::{decompress, declared_bytes};
 use crate::io::{AlignedBuffer, read_full};
 use crate::mem::budget::{Charge, MemoryCategory};
-use crate::mem::large::{Lease, free};
+use crate::mem::large::{LargeBlockLease, free};
 
 /// Direct reads pass through an aligned buffer of this size, a multiple of any read unit.
 const DIRECT_READ_BYTES: usize = 512 << 10;
@@ -21,7 +21,7 @@ impl TableReader {
     #[cold]
     pub(super) fn read_large(&self, handle: BlockHandle) -> Result<Block> {
         let charge = self.charge_block(handle.bytes as usize);
-        let mut stored = self.read_stored(handle)?;
+        let mut stored = self.read_stored_block(handle)?;
         let (kind, payload) = self.open_frame(handle, &stored)?;
         if kind == Compression::None {
             stored.truncate(payload.len());
@@ -39,7 +39,7 @@ impl TableReader {
         self.copy_out(handle, kind, payload)
     }
 
-    fn read_stored(&self, handle: BlockHandle) -> Result<Vec<u8>> {
+    fn read_stored_block(&self, handle: BlockHandle) -> Result<Vec<u8>> {
         let read = |offset, buffer: &mut [u8]| {
             read_full(&**self.file(), offset, buffer).map_err(|error| self.io_error("read", error))
         };
@@ -47,18 +47,18 @@ impl TableReader {
         let mut stored;
         if self.read_unit() == 1 {
             stored = vec![0; length];
-            let count = read(u64::from(handle.offset), &mut stored)?;
-            stored.truncate(count);
+            let bytes_read = read(u64::from(handle.offset), &mut stored)?;
+            stored.truncate(bytes_read);
         } else {
             stored = Vec::with_capacity(length);
             let (start, span_bytes) = self.aligned_range(handle);
             let mut buffer = AlignedBuffer::zeroed(DIRECT_READ_BYTES.min(span_bytes));
-            for at in (0..span_bytes).step_by(DIRECT_READ_BYTES) {
-                let wanted = DIRECT_READ_BYTES.min(span_bytes - at);
-                let count = read(start + at as u64, &mut buffer[..wanted])?;
-                let skew = if at == 0 { self.offset_in_read(handle).min(count) } else { 0 };
-                stored.extend_from_slice(&buffer[skew..count.min(skew + length - stored.len())]);
-                if count < wanted {
+            for span_offset in (0..span_bytes).step_by(DIRECT_READ_BYTES) {
+                let read_length = DIRECT_READ_BYTES.min(span_bytes - span_offset);
+                let bytes_read = read(start + span_offset as u64, &mut buffer[..read_length])?;
+                let block_start = if span_offset == 0 { self.offset_in_read(handle).min(bytes_read) } else { 0 };
+                stored.extend_from_slice(&buffer[block_start..bytes_read.min(block_start + length - stored.len())]);
+                if bytes_read < read_length {
                     break;
                 }
             }
@@ -78,7 +78,7 @@ impl TableReader {
     /// Decompresses or copies a verified payload into a block of its own.
     fn copy_out(&self, handle: BlockHandle, kind: Compression, payload: &[u8]) -> Result<Block> {
         let bytes_max = self.properties.largest_block as usize;
-        let charge = self.charge_block(stated_bytes(kind, payload).min(bytes_max));
+        let charge = self.charge_block(declared_bytes(kind, payload).min(bytes_max));
         let mut bytes = Vec::new();
         match kind {
             Compression::None => bytes.extend_from_slice(payload),
@@ -94,12 +94,12 @@ impl TableReader {
         bytes: Vec<u8>,
         mut charge: Charge,
     ) -> Result<Block> {
-        let block = self.parse(bytes).map_err(|detail| self.corruption(handle, detail))?;
+        let block = self.parse_block(bytes).map_err(|detail| self.corruption(handle, detail))?;
         if self.cache.budget().is_cacheable(block.byte_length()) {
             // The charge was estimated from the stored size, which can be slightly larger.
             charge.set(0);
         }
-        Ok(block.with_reclaim(Lease::new(charge)))
+        Ok(block.with_reclaim(LargeBlockLease::new(charge)))
     }
 
     /// Charges a block that is about to be allocated, unless the cache can account for it.

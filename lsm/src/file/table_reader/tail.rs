@@ -14,54 +14,54 @@ use std::sync::Arc;
 pub(super) struct Tail {
     pub(super) bytes: Arc<AlignedBuffer>,
     /// File offset of `bytes[0]`.
-    origin: u64,
-    size: u64,
+    buffer_offset: u64,
+    file_bytes: u64,
 }
 
 impl Tail {
-    pub(super) fn read(file: &dyn File, start: u64, size: u64) -> Result<Tail> {
+    pub(super) fn read(file: &dyn File, start: u64, file_bytes: u64) -> Result<Tail> {
         let align = file.read_unit() as u64;
-        let origin = start / align * align;
-        let wanted = (size - origin) as usize;
-        let mut bytes = AlignedBuffer::zeroed(wanted.next_multiple_of(align as usize));
-        let read = read_full(file, origin, &mut bytes)
+        let buffer_offset = start / align * align;
+        let length = (file_bytes - buffer_offset) as usize;
+        let mut bytes = AlignedBuffer::zeroed(length.next_multiple_of(align as usize));
+        let bytes_read = read_full(file, buffer_offset, &mut bytes)
             .map_err(|error| Error::io("read", file.path(), error))?;
-        if read < wanted {
+        if bytes_read < length {
             let detail =
-                format!("the file ends at offset {}, expected {size}", origin + read as u64);
-            return Err(Error::corruption(file.path(), origin + read as u64, detail));
+                format!("the file ends at offset {}, expected {file_bytes}", buffer_offset + bytes_read as u64);
+            return Err(Error::corruption(file.path(), buffer_offset + bytes_read as u64, detail));
         }
-        bytes.set_length(wanted);
-        Ok(Tail { bytes: Arc::new(bytes), origin, size })
+        bytes.set_length(length);
+        Ok(Tail { bytes: Arc::new(bytes), buffer_offset, file_bytes })
     }
 
     pub(super) fn footer(&self, path: &Path) -> Result<Footer> {
-        let offset = self.size - FOOTER_BYTES as u64;
-        let bytes = &self.bytes[(offset - self.origin) as usize..];
+        let offset = self.file_bytes - FOOTER_BYTES as u64;
+        let bytes = &self.bytes[(offset - self.buffer_offset) as usize..];
         Footer::decode(bytes, offset).map_err(|error| match error {
             FooterError::Corrupt(detail) => Error::corruption(path, offset, detail),
-            FooterError::NewerFormat(found) => {
-                Error::NewerFormat { path: path.to_owned(), found, supported: FORMAT_VERSION }
+            FooterError::NewerFormat(version) => {
+                Error::NewerFormat { path: path.to_owned(), found: version, supported: FORMAT_VERSION }
             }
         })
     }
 
     /// Verifies the frame of the filter, index or properties block, and returns the range of its
     /// payload in `bytes`.
-    pub(super) fn part(
+    pub(super) fn metadata_block(
         &self,
         footer: &Footer,
-        part: &Range<u64>,
+        block_range: &Range<u64>,
         path: &Path,
     ) -> Result<Range<usize>> {
-        let corrupt = |detail: String| Error::corruption(path, part.start, detail);
-        let start = part.start.checked_sub(self.origin).map(|start| start as usize);
-        let range = start.map(|start| start..start + (part.end - part.start) as usize);
+        let corrupt = |detail: String| Error::corruption(path, block_range.start, detail);
+        let start = block_range.start.checked_sub(self.buffer_offset).map(|start| start as usize);
+        let range = start.map(|start| start..start + (block_range.end - block_range.start) as usize);
         let stored = range.clone().and_then(|range| self.bytes.get(range));
         let (Some(range), Some(stored)) = (range, stored) else {
             return Err(corrupt("a metadata block is outside the table's tail".into()));
         };
-        match frame::open(footer.table_id, part.start, stored).map_err(corrupt)? {
+        match frame::open(footer.table_id, block_range.start, stored).map_err(corrupt)? {
             (Compression::None, payload) => Ok(range.start..range.start + payload.len()),
             (kind, _) => {
                 Err(corrupt(format!("a metadata block is unexpectedly compressed with {kind:?}")))

@@ -102,15 +102,15 @@ pub(crate) fn random_model(random: &mut Random, keys: usize) -> Model {
 
 fn model_get(model: &Model, key: &[u8], sequence: u64) -> Option<(Tag, Vec<u8>)> {
     let from = (key.to_vec(), std::cmp::Reverse(Tag::seek(sequence)));
-    let ((found, tag), value) = model.range(from..).next()?;
-    (found == key).then(|| (tag.0, value.clone()))
+    let ((found_key, tag), value) = model.range(from..).next()?;
+    (found_key == key).then(|| (tag.0, value.clone()))
 }
 
 /// The strongest compression codec in this build.
 pub(crate) const STRONGEST_COMPRESSION: Compression =
     if cfg!(feature = "zstd") { Compression::Zstd } else { Compression::Lz4 };
 
-const ALL: [(Compression, FilterPolicy); 4] = [
+const CONFIGURATIONS: [(Compression, FilterPolicy); 4] = [
     (Compression::None, FilterPolicy::None),
     (Compression::None, FilterPolicy::Blocked { bits: 10 }),
     (Compression::Lz4, FilterPolicy::Blocked { bits: 10 }),
@@ -119,13 +119,13 @@ const ALL: [(Compression, FilterPolicy); 4] = [
 
 #[test]
 fn point_reads_match_the_model() {
-    for (seed, (compression, filter)) in ALL.into_iter().enumerate() {
+    for (seed, (compression, filter)) in CONFIGURATIONS.into_iter().enumerate() {
         let mut random = Random::new(seed as u64);
         let model = random_model(&mut random, 3000);
         for flat_index_max in [usize::MAX, 300] {
             let fixture = Fixture::new(&model, spec(compression, filter), flat_index_max);
             let table = fixture.open(seed % 2 == 0).expect("opens");
-            assert_eq!(table.partitioned(), flat_index_max == 300);
+            assert_eq!(table.is_partitioned(), flat_index_max == 300);
             assert_eq!(
                 TableReader::info_from_file(&fixture.disk, path()).ok().as_ref(),
                 Some(&fixture.info)
@@ -134,7 +134,7 @@ fn point_reads_match_the_model() {
             assert_eq!(fixture.info.entry_count, model.len() as u64);
             let check = table.verify().expect("intact");
             assert_eq!(check.entries, model.len() as u64);
-            let mut found = 0;
+            let mut hit_count = 0;
             for _ in 0..5000 {
                 let mut key = b"user/".to_vec();
                 key.extend((0..1 + random.below(5)).map(|_| b'a' + random.below(5) as u8));
@@ -144,16 +144,16 @@ fn point_reads_match_the_model() {
                 let sequence = if random.one_in(2) { SEQUENCE_MAX } else { random.below(1 << 20) };
                 let hash = key_hash(&key);
                 let expected = model_get(&model, &key, sequence);
-                let answer = table.get(&key, hash, sequence, random.one_in(2)).expect("intact");
-                assert_eq!(answer.map(|(tag, value)| (tag, value.to_vec())), expected);
+                let result = table.get(&key, hash, sequence, random.one_in(2)).expect("intact");
+                assert_eq!(result.map(|(tag, value)| (tag, value.to_vec())), expected);
                 if expected.is_some() {
                     assert!(table.may_contain(hash));
-                    found += 1;
+                    hit_count += 1;
                 }
 
                 // Repeat the read in two phases, as `multi_get` does.
-                let answer = table.locate(&key).expect("intact").and_then(|handle| {
-                    let block = table.cached(handle).unwrap_or_else(|| {
+                let result = table.locate(&key).expect("intact").and_then(|handle| {
+                    let block = table.cached_block(handle).unwrap_or_else(|| {
                         let mut queue = fixture.disk.queue(1);
                         queue.push(table.read_request(handle, 3));
                         let completion = queue.wait().expect("one request is in flight");
@@ -161,27 +161,27 @@ fn point_reads_match_the_model() {
                     });
                     TableReader::find(&block, &key, hash, sequence).expect("intact")
                 });
-                assert_eq!(answer.map(|(tag, value)| (tag, value.to_vec())), expected);
+                assert_eq!(result.map(|(tag, value)| (tag, value.to_vec())), expected);
             }
-            assert!(found > 200, "only {found} keys were found");
+            assert!(hit_count > 200, "only {hit_count} keys were found");
             assert!(fixture.cache.hits() > 0 && fixture.cache.misses() > 0);
             drop(table);
-            assert_eq!(fixture.budget.used(MemoryCategory::TableMetadata), 0);
+            assert_eq!(fixture.budget.used_bytes(MemoryCategory::TableMetadata), 0);
         }
     }
 }
 
 /// Reads the table by point reads, a scan and `verify`. Returns any error, and panics on a wrong
 /// result.
-fn read_all(fixture: &Fixture, model: &Model, sample: usize) -> Result<()> {
+fn read_all(fixture: &Fixture, model: &Model, key_step: usize) -> Result<()> {
     let table = fixture.open(false)?;
     let mut result = Ok(());
-    for ((key, _), _) in model.iter().step_by(sample) {
+    for ((key, _), _) in model.iter().step_by(key_step) {
         let hash = key_hash(key);
         match table.get(key, hash, SEQUENCE_MAX, true) {
-            Ok(answer) => {
-                let answer = answer.map(|(tag, value)| (tag, value.to_vec()));
-                assert_eq!(answer, model_get(model, key, SEQUENCE_MAX));
+            Ok(entry) => {
+                let entry = entry.map(|(tag, value)| (tag, value.to_vec()));
+                assert_eq!(entry, model_get(model, key, SEQUENCE_MAX));
                 assert!(table.may_contain(hash));
             }
             Err(error) => result = Err(error),
@@ -204,21 +204,21 @@ fn read_all(fixture: &Fixture, model: &Model, sample: usize) -> Result<()> {
 #[test]
 fn bit_flips_are_detected_or_harmless() {
     let mut detected = 0;
-    for (seed, (compression, filter)) in ALL.into_iter().enumerate() {
+    for (seed, (compression, filter)) in CONFIGURATIONS.into_iter().enumerate() {
         let mut random = Random::new(seed as u64);
         let model = random_model(&mut random, 30);
         let flat_index_max = if seed % 2 == 0 { usize::MAX } else { 100 };
         let fixture = Fixture::new(&model, spec(compression, filter), flat_index_max);
-        let good = fixture.bytes();
+        let intact_bytes = fixture.bytes();
         assert!(read_all(&fixture, &model, 1).is_ok());
         let mut harmless = 0;
-        for byte in 0..good.len() {
-            let mut bytes = good.clone();
+        for byte in 0..intact_bytes.len() {
+            let mut bytes = intact_bytes.clone();
             bytes[byte] ^= 1 << random.below(8);
             match read_all(&fixture.with_bytes(&bytes), &model, 7) {
                 Err(Error::Corruption { path: file, offset, .. }) => {
                     assert_eq!(file, path());
-                    assert!(offset <= good.len() as u64);
+                    assert!(offset <= intact_bytes.len() as u64);
                     detected += 1;
                 }
                 Err(error) => panic!("byte {byte}: {error}"),
@@ -236,16 +236,16 @@ fn table_truncated_at_any_offset_is_rejected() {
     let model = random_model(&mut Random::new(9), 20);
     let blocked = FilterPolicy::Blocked { bits: 10 };
     let fixture = Fixture::new(&model, spec(Compression::Lz4, blocked), usize::MAX);
-    let good = fixture.bytes();
-    for cut in 0..good.len() {
-        let short = fixture.with_bytes(&good[..cut]);
-        assert!(matches!(short.open(false), Err(Error::Corruption { .. })), "truncated at {cut}");
-        assert!(TableReader::info_from_file(&short.disk, path()).is_err());
+    let intact_bytes = fixture.bytes();
+    for length in 0..intact_bytes.len() {
+        let truncated = fixture.with_bytes(&intact_bytes[..length]);
+        assert!(matches!(truncated.open(false), Err(Error::Corruption { .. })), "truncated at {length}");
+        assert!(TableReader::info_from_file(&truncated.disk, path()).is_err());
         // Opening must also fail if the manifest has the truncated size.
-        let mut agreed = fixture.with_bytes(&good[..cut]);
-        agreed.info.file_bytes = cut as u64;
-        agreed.info.tail_offset = agreed.info.tail_offset.min(cut as u64);
-        assert!(agreed.open(true).is_err(), "truncated at {cut}");
+        let mut matching_manifest = fixture.with_bytes(&intact_bytes[..length]);
+        matching_manifest.info.file_bytes = length as u64;
+        matching_manifest.info.tail_offset = matching_manifest.info.tail_offset.min(length as u64);
+        assert!(matching_manifest.open(true).is_err(), "truncated at {length}");
     }
 }
 
@@ -298,9 +298,9 @@ fn key_versions_stay_in_one_block_and_huge_entries_round_trip() {
             let table = fixture.open(direct).expect("opens");
             table.verify().expect("the table is intact and no key spans two blocks");
             for ((key, tag), value) in &model {
-                let answer = table.get(key, key_hash(key), tag.0.sequence(), true);
-                let (found, pinned) = answer.expect("intact").expect("the key exists");
-                assert_eq!((found, &pinned[..]), (tag.0, &value[..]));
+                let result = table.get(key, key_hash(key), tag.0.sequence(), true);
+                let (found_tag, pinned) = result.expect("intact").expect("the key exists");
+                assert_eq!((found_tag, &pinned[..]), (tag.0, &value[..]));
             }
             for read_ahead in [ReadAhead::Full { chunk_bytes: 256 << 10 }, ReadAhead::Auto] {
                 let options = TableCursorOptions { fill_cache: true, read_ahead };
@@ -340,7 +340,7 @@ fn empty_table_and_failed_write_are_errors() {
     }
     let result = result.and_then(|()| writer.finish().map(drop));
     assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
-    assert!(sim.fired() > 0);
+    assert!(sim.fault_count() > 0);
 }
 
 #[test]
@@ -376,8 +376,8 @@ fn finished_table_survives_power_loss() {
     for (seed, loss) in
         [LossModel::DropAll, LossModel::Tear512, LossModel::NamesOnly].into_iter().enumerate()
     {
-        let after = sim.after_power_cut(seed as u64, loss);
-        let fixture = Fixture::from_disk(Arc::new(after), info.clone());
+        let image = sim.after_power_cut(seed as u64, loss);
+        let fixture = Fixture::from_disk(Arc::new(image), info.clone());
         read_all(&fixture, &model, 50).expect("the whole table is durable");
     }
 }

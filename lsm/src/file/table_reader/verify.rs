@@ -30,39 +30,39 @@ struct Verifier<'a> {
     table: &'a TableReader,
     stream: Stream,
     /// The previous block's buffer, kept for reuse.
-    spare: Vec<u8>,
+    spare_buffer: Vec<u8>,
     /// Key hashes of the current block.
     hashes: Vec<u64>,
-    check: TableCheck,
+    totals: TableCheck,
     last_key: Vec<u8>,
     last_tag: Tag,
     /// Smallest and largest sequence number so far.
-    sequences: (SequenceNumber, SequenceNumber),
+    sequence_range: (SequenceNumber, SequenceNumber),
     /// Total size of the keys so far.
     key_bytes: u64,
     value_bytes: u64,
     /// Separator of the previous block.
     last_separator: Option<Vec<u8>>,
     /// End offset of the previous block.
-    end: u64,
+    last_block_end: u64,
 }
 
 pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
     let mut verifier = Verifier {
         table,
         stream: Stream::open(table, CHUNK_BYTES)?,
-        spare: Vec::new(),
+        spare_buffer: Vec::new(),
         hashes: Vec::new(),
-        check: TableCheck::default(),
+        totals: TableCheck::default(),
         last_key: Vec::new(),
         last_tag: Tag(0),
-        sequences: (SEQUENCE_MAX, 0),
+        sequence_range: (SEQUENCE_MAX, 0),
         key_bytes: 0,
         value_bytes: 0,
         last_separator: None,
-        end: 0,
+        last_block_end: 0,
     };
-    if table.partitioned {
+    if table.is_partitioned {
         for number in 0..table.top_index.count() {
             let partition = table.partition(number)?;
             verifier.verify_index(&partition)?;
@@ -78,21 +78,21 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
         verifier.verify_index(&table.top_index)?;
     }
     let info = &table.properties.info;
-    let found = &verifier.check;
-    if found.entries != info.entry_count
-        || found.tombstones != info.tombstone_count
-        || found.blocks != table.properties.block_count
+    let totals = &verifier.totals;
+    if totals.entries != info.entry_count
+        || totals.tombstones != info.tombstone_count
+        || totals.blocks != table.properties.block_count
         || verifier.last_key != info.largest
-        || verifier.sequences != (info.sequence_min, info.sequence_max)
+        || verifier.sequence_range != (info.sequence_min, info.sequence_max)
         || verifier.key_bytes != info.raw_key_bytes
         || verifier.value_bytes != info.raw_value_bytes
-        || verifier.end != table.data_end
+        || verifier.last_block_end != table.data_end
     {
-        let detail = format!("the blocks contain {found:?}, but the properties record {info:?}");
+        let detail = format!("the blocks contain {totals:?}, but the properties record {info:?}");
         return Err(table.corruption(BlockHandle { offset: 0, bytes: 0 }, detail));
     }
     verify_padding(table)?;
-    Ok(verifier.check)
+    Ok(verifier.totals)
 }
 
 /// Checks that the padding before the tail is all zeros. No checksum covers it. Other bytes there
@@ -106,7 +106,7 @@ fn verify_padding(table: &TableReader) -> Result<()> {
     if bytes == 0 {
         return Ok(());
     }
-    table.with_stored(padding, |stored| match stored.iter().all(|&byte| byte == 0) {
+    table.with_stored_block(padding, |stored| match stored.iter().all(|&byte| byte == 0) {
         true => Ok(()),
         false => Err(table
             .corruption(padding, "the padding before the tail contains nonzero bytes".to_owned())),
@@ -117,46 +117,46 @@ impl Verifier<'_> {
     fn verify_index(&mut self, index: &Index) -> Result<()> {
         for i in 0..index.count() {
             let handle = index.handle(i);
-            if u64::from(handle.offset) != self.end {
+            if u64::from(handle.offset) != self.last_block_end {
                 let detail = format!(
                     "block is not contiguous with the previous block, which ends at offset {}",
-                    self.end
+                    self.last_block_end
                 );
                 return Err(self.table.corruption(handle, detail));
             }
             let separator = index.separator_key(i);
             self.verify_block(handle, &separator)?;
             self.last_separator = Some(separator);
-            self.end = handle.end();
+            self.last_block_end = handle.end();
         }
         Ok(())
     }
 
     fn verify_block(&mut self, handle: BlockHandle, separator: &[u8]) -> Result<()> {
         let table = self.table;
-        let memory = std::mem::take(&mut self.spare);
-        let block = table.decode(handle, self.stream.read(table, handle)?, memory)?;
-        let mut walk = BlockPosition::default();
-        walk.set(&block, 0);
+        let buffer = std::mem::take(&mut self.spare_buffer);
+        let block = table.decode_block(handle, self.stream.read(table, handle)?, buffer)?;
+        let mut position = BlockPosition::default();
+        position.set(&block, 0);
         loop {
-            let (key, tag) = (walk.key(&block), walk.tag());
-            let corrupt = |what: &str| {
+            let (key, tag) = (position.key(&block), position.tag());
+            let corrupt = |problem: &str| {
                 let detail =
-                    format!("entry {} (key {:?}): {what}", walk.index(), key.escape_ascii());
+                    format!("entry {} (key {:?}): {problem}", position.index(), key.escape_ascii());
                 Err(table.corruption(handle, detail))
             };
-            let first = self.check.entries == 0;
-            let same = !first && key == self.last_key;
-            if first && key != table.properties.info.smallest {
+            let is_first_entry = self.totals.entries == 0;
+            let is_same_key = !is_first_entry && key == self.last_key;
+            if is_first_entry && key != table.properties.info.smallest {
                 return corrupt("first key differs from the smallest key in the properties");
             }
-            if !first && (key < &self.last_key[..] || same && tag >= self.last_tag) {
+            if !is_first_entry && (key < &self.last_key[..] || is_same_key && tag >= self.last_tag) {
                 return corrupt("out of order");
             }
-            if same && walk.index() == 0 {
+            if is_same_key && position.index() == 0 {
                 return corrupt("versions of the key span two blocks");
             }
-            if key > separator || self.last_separator.as_ref().is_some_and(|above| key <= above) {
+            if key > separator || self.last_separator.as_ref().is_some_and(|previous_separator| key <= previous_separator) {
                 return corrupt("key is outside the block's range in the index");
             }
             let prefix = table.properties.prefix_bytes.and_then(|n| key.get(..usize::from(n)));
@@ -169,24 +169,24 @@ impl Verifier<'_> {
             let hash = key_hash(key);
             table.prefetch_filter(hash);
             self.hashes.push(hash);
-            self.check.entries += 1;
-            let (min, max) = self.sequences;
-            self.sequences = (min.min(tag.sequence()), max.max(tag.sequence()));
+            self.totals.entries += 1;
+            let (min, max) = self.sequence_range;
+            self.sequence_range = (min.min(tag.sequence()), max.max(tag.sequence()));
             self.key_bytes += key.len() as u64;
-            self.value_bytes += walk.value(&block).len() as u64;
-            self.check.tombstones += u64::from(tag.kind() == Kind::Delete);
+            self.value_bytes += position.value(&block).len() as u64;
+            self.totals.tombstones += u64::from(tag.kind() == Kind::Delete);
             self.last_tag = tag;
             self.last_key.clear();
             self.last_key.extend_from_slice(key);
-            if !walk.next(&block) {
+            if !position.next(&block) {
                 break;
             }
         }
-        self.check.blocks += 1;
+        self.totals.blocks += 1;
         // Query the filter last, so that the prefetches above have had time to complete.
         for (index, hash) in self.hashes.drain(..).enumerate() {
             let corrupt =
-                |what: &str| Err(table.corruption(handle, format!("entry {index}: {what}")));
+                |problem: &str| Err(table.corruption(handle, format!("entry {index}: {problem}")));
             if !table.may_contain(hash) {
                 return corrupt("key is missing from the filter");
             }
@@ -196,8 +196,8 @@ impl Verifier<'_> {
                 return corrupt("fingerprint does not match the key");
             }
         }
-        self.check.bytes += u64::from(handle.bytes);
-        self.spare = block.into_bytes();
+        self.totals.bytes += u64::from(handle.bytes);
+        self.spare_buffer = block.into_bytes();
         Ok(())
     }
 }

@@ -48,7 +48,7 @@ impl TableWriter {
     /// Adds an entry with a huge value to the open block.
     #[cold]
     pub(super) fn add_huge(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
-        let is_buffered = self.streamed.is_none()
+        let is_buffered = self.streamed_block.is_none()
             && self.block.bytes() < BUFFERED_BYTES_MAX
             && self.compressor.is_compressible(value);
         if is_buffered {
@@ -63,7 +63,7 @@ impl TableWriter {
         }
         let offset = self.output.offset();
         let crc = context_seed(self.spec.table_id, offset);
-        let streamed = self.streamed.get_or_insert(StreamedBlock { offset, crc, written_bytes: 0 });
+        let streamed = self.streamed_block.get_or_insert(StreamedBlock { offset, crc, written_bytes: 0 });
         let buffer = self.block.add_without_value(key, self.last_hash, tag, value.len());
         streamed.write(&mut self.output, buffer, value)
     }
@@ -71,7 +71,7 @@ impl TableWriter {
     /// Writes the rest of a streamed block. Returns the block's offset and uncompressed size.
     #[cold]
     pub(super) fn finish_streamed(&mut self, mut block: StreamedBlock) -> Result<(u64, usize)> {
-        let buffer = self.block.finish(&self.block_first, &self.last_key);
+        let buffer = self.block.finish(&self.block_first_key, &self.last_key);
         block.write(&mut self.output, buffer, &[])?;
         let bytes = (self.output.offset() - block.offset) as usize;
         self.output.append(&frame::trailer_from(block.crc, Compression::None))?;

@@ -29,9 +29,9 @@ pub(in crate::file) struct Output {
     /// Created lazily by the thread that fills the first buffer, because a queue is bound to its
     /// thread.
     queue: Option<Box<dyn Queue>>,
-    current: AlignedBuffer,
-    current_offset: u64,
-    failed: Option<Error>,
+    buffer: AlignedBuffer,
+    buffer_offset: u64,
+    first_error: Option<Error>,
 }
 
 impl Output {
@@ -47,9 +47,9 @@ impl Output {
             disk: Arc::clone(disk),
             file,
             queue: None,
-            current: AlignedBuffer::with_capacity(BUFFER_BYTES),
-            current_offset: 0,
-            failed: None,
+            buffer: AlignedBuffer::with_capacity(BUFFER_BYTES),
+            buffer_offset: 0,
+            first_error: None,
         })
     }
 
@@ -66,46 +66,46 @@ impl Output {
     /// Returns the number of bytes appended so far.
     #[inline]
     pub(in crate::file) fn offset(&self) -> u64 {
-        self.current_offset + self.current.len() as u64
+        self.buffer_offset + self.buffer.len() as u64
     }
 
     /// Appends `bytes`, submitting each buffer as it fills.
     pub(in crate::file) fn append(&mut self, mut bytes: &[u8]) -> Result<()> {
         loop {
-            let room = BUFFER_BYTES - self.current.len();
+            let room = BUFFER_BYTES - self.buffer.len();
             if bytes.len() < room {
-                self.current.extend(bytes);
+                self.buffer.extend(bytes);
                 return Ok(());
             }
-            let (now, later) = bytes.split_at(room);
-            self.current.extend(now);
+            let (fitting, rest) = bytes.split_at(room);
+            self.buffer.extend(fitting);
             self.submit_buffer()?;
-            bytes = later;
+            bytes = rest;
         }
     }
 
     /// Appends zeros up to a multiple of `align`, which is at most [`IO_ALIGN`].
     pub(in crate::file) fn pad(&mut self, align: usize) -> Result<()> {
-        let past = (self.offset() % align as u64) as usize;
-        if past == 0 {
+        let misalignment = (self.offset() % align as u64) as usize;
+        if misalignment == 0 {
             return Ok(());
         }
-        self.append(&[0; IO_ALIGN][..align - past])
+        self.append(&[0; IO_ALIGN][..align - misalignment])
     }
 
     /// Submits the current buffer and replaces it with an empty one.
     fn submit_buffer(&mut self) -> Result<()> {
-        if let Some(error) = &self.failed {
+        if let Some(error) = &self.first_error {
             return Err(error.clone());
         }
         // Allocate only while fewer than `depth` writes are in flight; otherwise reuse a buffer.
         // Buffered writes complete immediately, so two buffers are enough for them.
         let depth = if self.file.direct() { DEPTH } else { 1 };
-        let returned = if self.in_flight() < depth { None } else { self.wait()? };
-        let next = returned.unwrap_or_else(|| AlignedBuffer::with_capacity(BUFFER_BYTES));
-        let offset = self.current_offset;
-        let buffer = std::mem::replace(&mut self.current, next);
-        self.current_offset += buffer.len() as u64;
+        let recycled_buffer = if self.in_flight() < depth { None } else { self.wait()? };
+        let next_buffer = recycled_buffer.unwrap_or_else(|| AlignedBuffer::with_capacity(BUFFER_BYTES));
+        let offset = self.buffer_offset;
+        let buffer = std::mem::replace(&mut self.buffer, next_buffer);
+        self.buffer_offset += buffer.len() as u64;
         let file = Arc::clone(&self.file);
         let queue = self.queue.get_or_insert_with(|| self.disk.queue(DEPTH));
         queue.push(Request { token: offset, file, operation: Operation::Write, offset, buffer });
@@ -125,7 +125,7 @@ impl Output {
         else {
             return Ok(None);
         };
-        let written = match result {
+        let write_result = match result {
             Ok(bytes) if bytes == buffer.len() && !self.file.direct() => {
                 self.file.start_writeback(token, bytes as u64)
             }
@@ -136,11 +136,11 @@ impl Output {
             )),
             Err(error) => Err(error),
         };
-        if let Err(error) = written
+        if let Err(error) = write_result
             && !planted(Bug::TableWriteErrorSwallowed)
         {
             let error = Error::io("write", self.file.path(), error);
-            self.failed = Some(error.clone());
+            self.first_error = Some(error.clone());
             return Err(error);
         }
         buffer.set_length(0);
@@ -153,7 +153,7 @@ impl Output {
         // Pad in every mode: direct I/O requires it, and a backend that fell back to buffered I/O
         // accepts it.
         self.pad(IO_ALIGN)?;
-        if !self.current.is_empty() {
+        if !self.buffer.is_empty() {
             self.submit_buffer()?;
         }
         while self.wait()?.is_some() {}

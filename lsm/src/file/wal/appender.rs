@@ -20,9 +20,9 @@ pub(super) struct Appender {
     /// End LSN of the newest segment.
     segment_end: Lsn,
     /// The durable LSN recorded by the last sync mark.
-    marked: Lsn,
+    marked_lsn: Lsn,
     /// If the ring buffer is not mapped: everything below this LSN has been written to a file.
-    written: Lsn,
+    written_lsn: Lsn,
 }
 
 /// Reads the slices of a record as one contiguous byte sequence.
@@ -36,10 +36,10 @@ impl RecordParts<'_> {
     fn copy_to(&mut self, mut out: &mut [u8]) {
         while !out.is_empty() {
             let count = self.part.len().min(out.len());
-            let (now, later) = out.split_at_mut(count);
-            now.copy_from_slice(&self.part[..count]);
+            let (destination, remainder) = out.split_at_mut(count);
+            destination.copy_from_slice(&self.part[..count]);
             self.part = &self.part[count..];
-            out = later;
+            out = remainder;
             if self.part.is_empty() {
                 match self.rest.next() {
                     Some(part) => self.part = part,
@@ -56,8 +56,8 @@ impl Appender {
             lsn,
             limit: lsn + options.ring_bytes,
             segment_end: lsn + options.segment_bytes,
-            marked: lsn,
-            written: lsn,
+            marked_lsn: lsn,
+            written_lsn: lsn,
         }
     }
 }
@@ -74,23 +74,23 @@ impl Wal {
     /// # Durability
     /// The record survives a process crash. It survives power loss only after a sync.
     pub fn append(&self, sequence: u64, count: u32, parts: &[&[u8]]) -> Result<Lsn> {
-        let head = encode_record_header(sequence, count);
-        let length = head.len() + parts.iter().map(|part| part.len()).sum::<usize>();
+        let header = encode_record_header(sequence, count);
+        let length = header.len() + parts.iter().map(|part| part.len()).sum::<usize>();
         if length > RECORD_BYTES_MAX {
-            let (length, max) = (length - head.len(), RECORD_BYTES_MAX - head.len());
+            let (length, max) = (length - header.len(), RECORD_BYTES_MAX - header.len());
             return Err(Error::BatchTooLarge { length, max });
         }
         let mut appender = self.appender.lock();
         let appender = &mut *appender;
         self.check_usable()?;
-        let room = framed_bytes_max(length) as u64;
-        let fits = room <= self.ring.capacity() / 2;
-        if fits {
-            self.make_room(appender, room)?;
+        let needed_bytes = framed_bytes_max(length) as u64;
+        let is_reserved = needed_bytes <= self.ring.capacity() / 2;
+        if is_reserved {
+            self.make_room(appender, needed_bytes)?;
         }
-        self.append_sync_mark(appender, fits)?;
-        let record_parts = RecordParts { part: &head, rest: parts.iter() };
-        let result = self.put_record(appender, length, record_parts, fits);
+        self.append_sync_mark(appender, is_reserved)?;
+        let record_parts = RecordParts { part: &header, rest: parts.iter() };
+        let result = self.put_record(appender, length, record_parts, is_reserved);
         self.publish(appender);
         result?;
         if !self.ring.is_mapped()
@@ -108,13 +108,13 @@ impl Wal {
     /// Writes the appended bytes to a file, so that they survive a process crash although the ring
     /// buffer is not mapped.
     fn write_unmapped(&self, appender: &mut Appender) -> Result<()> {
-        let from = appender.written.max(self.drained.0.load(Ordering::Acquire));
+        let from = appender.written_lsn.max(self.drained.0.load(Ordering::Acquire));
         // SAFETY: we hold the appender lock, and never append beyond `drained + capacity`.
         let mirrored = unsafe { self.ring.write_mirror(from..appender.lsn) };
         if !mirrored.map_err(|error| self.handle_write_error(error))? {
             self.write_through(appender.lsn)?;
         }
-        appender.written = appender.lsn;
+        appender.written_lsn = appender.lsn;
         Ok(())
     }
 
@@ -132,8 +132,8 @@ impl Wal {
             return Ok(appender.lsn);
         }
         self.make_room(appender, super::FRAME_BYTES as u64)?;
-        let left = frame_remaining(appender.lsn);
-        if (FRAGMENT_HEADER_BYTES..super::FRAME_BYTES).contains(&left) {
+        let remaining_bytes = frame_remaining(appender.lsn);
+        if (FRAGMENT_HEADER_BYTES..super::FRAME_BYTES).contains(&remaining_bytes) {
             self.put_fragment(appender, FragmentKind::Seal, 0, |_| {});
         }
         self.pad_frame(appender);
@@ -145,23 +145,23 @@ impl Wal {
     /// Appends a sync mark if the durable LSN has advanced. If the frame has no room for it, the
     /// next append tries again.
     fn append_sync_mark(&self, appender: &mut Appender, has_room: bool) -> Result<()> {
-        const BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
+        const MARK_BYTES: usize = FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
         let durable = self.durable.load(Ordering::Relaxed);
-        if durable <= appender.marked {
+        if durable <= appender.marked_lsn {
             return Ok(());
         }
         if !has_room {
-            self.make_room(appender, (BYTES + FRAGMENT_HEADER_BYTES) as u64)?;
+            self.make_room(appender, (MARK_BYTES + FRAGMENT_HEADER_BYTES) as u64)?;
         }
         if frame_remaining(appender.lsn) < FRAGMENT_HEADER_BYTES {
             self.pad_frame(appender);
         }
-        if frame_remaining(appender.lsn) >= BYTES {
+        if frame_remaining(appender.lsn) >= MARK_BYTES {
             let encoded_lsn = durable.to_le_bytes();
             self.put_fragment(appender, FragmentKind::SyncMark, SYNC_MARK_BYTES, |payload| {
                 payload.copy_from_slice(&encoded_lsn);
             });
-            appender.marked = durable;
+            appender.marked_lsn = durable;
         }
         Ok(())
     }
@@ -175,29 +175,29 @@ impl Wal {
         appender: &mut Appender,
         length: usize,
         mut record_parts: RecordParts<'_>,
-        fits: bool,
+        is_reserved: bool,
     ) -> Result<()> {
-        let mut left = length;
+        let mut remaining_bytes = length;
         loop {
-            if !fits {
+            if !is_reserved {
                 // Allow for frame padding and a header twice: for this fragment, and for a Cancel
                 // after it.
-                let room = left.min(super::FRAME_BYTES) + 4 * FRAGMENT_HEADER_BYTES;
-                self.make_room(appender, room as u64)?;
+                let needed_bytes = remaining_bytes.min(super::FRAME_BYTES) + 4 * FRAGMENT_HEADER_BYTES;
+                self.make_room(appender, needed_bytes as u64)?;
             }
             if frame_remaining(appender.lsn) < FRAGMENT_HEADER_BYTES {
                 self.pad_frame(appender);
             }
-            let count = left.min(frame_remaining(appender.lsn) - FRAGMENT_HEADER_BYTES);
-            let kind = match (left == length, left == count) {
+            let payload_bytes = remaining_bytes.min(frame_remaining(appender.lsn) - FRAGMENT_HEADER_BYTES);
+            let kind = match (remaining_bytes == length, remaining_bytes == payload_bytes) {
                 (true, true) => FragmentKind::Full,
                 (true, false) => FragmentKind::First,
                 (false, false) => FragmentKind::Middle,
                 (false, true) => FragmentKind::Last,
             };
-            self.put_fragment(appender, kind, count, |payload| record_parts.copy_to(payload));
-            left -= count;
-            if left == 0 {
+            self.put_fragment(appender, kind, payload_bytes, |payload| record_parts.copy_to(payload));
+            remaining_bytes -= payload_bytes;
+            if remaining_bytes == 0 {
                 return Ok(());
             }
         }
@@ -216,32 +216,32 @@ impl Wal {
         if frame_remaining(appender.lsn) < FRAGMENT_HEADER_BYTES {
             self.pad_frame(appender);
         }
-        let total = FRAGMENT_HEADER_BYTES + length;
+        let fragment_bytes = FRAGMENT_HEADER_BYTES + length;
         self.enter_segment(appender);
         assert!(
-            appender.lsn + total as u64 <= appender.limit,
+            appender.lsn + fragment_bytes as u64 <= appender.limit,
             "the caller reserved room in the ring buffer"
         );
         // SAFETY: we hold the appender lock and stay below `limit`, which is at most
         // `drained + capacity`. Test: `random_workloads_survive_power_loss_and_kills`.
-        let bytes = unsafe { self.ring.bytes_mut(appender.lsn, total) };
+        let bytes = unsafe { self.ring.bytes_mut(appender.lsn, fragment_bytes) };
         fill(&mut bytes[FRAGMENT_HEADER_BYTES..]);
         write_fragment_header(self.start.epoch, appender.lsn, kind, bytes);
-        appender.lsn += total as u64;
+        appender.lsn += fragment_bytes as u64;
     }
 
     /// Fills the rest of the frame with zeros. Does nothing at a frame boundary.
     #[cold]
     fn pad_frame(&self, appender: &mut Appender) {
-        let left = frame_remaining(appender.lsn);
-        if left < super::FRAME_BYTES {
+        let remaining_bytes = frame_remaining(appender.lsn);
+        if remaining_bytes < super::FRAME_BYTES {
             assert!(
-                appender.lsn + left as u64 <= appender.limit,
+                appender.lsn + remaining_bytes as u64 <= appender.limit,
                 "the caller reserved room in the ring buffer"
             );
             // SAFETY: as in `put_fragment`.
-            unsafe { self.ring.bytes_mut(appender.lsn, left) }.fill(0);
-            appender.lsn += left as u64;
+            unsafe { self.ring.bytes_mut(appender.lsn, remaining_bytes) }.fill(0);
+            appender.lsn += remaining_bytes as u64;
         }
     }
 
@@ -273,13 +273,13 @@ impl Wal {
     fn make_room_slow(&self, appender: &mut Appender, bytes: u64) -> Result<()> {
         debug_assert!(bytes + IO_ALIGN as u64 <= self.ring.capacity());
         self.publish(appender);
-        let needed = appender.lsn + bytes;
+        let needed_lsn = appender.lsn + bytes;
         loop {
             appender.limit = self.drained.0.load(Ordering::Acquire) + self.ring.capacity();
-            if needed <= appender.limit {
+            if needed_lsn <= appender.limit {
                 return Ok(());
             }
-            self.drain_chunk(needed - self.ring.capacity())?;
+            self.drain_chunk(needed_lsn - self.ring.capacity())?;
         }
     }
 }

@@ -59,7 +59,7 @@ fn as_dyn_disk(disk: &SimDisk) -> Arc<dyn Disk> {
 }
 
 /// Returns the batch of a record, derived deterministically from its sequence number and length.
-fn content(sequence: u64, length: usize) -> Vec<u8> {
+fn batch_contents(sequence: u64, length: usize) -> Vec<u8> {
     let mut word = Random::new(sequence ^ (length as u64) << 32).next_u64();
     let mut bytes = vec![0; length];
     for chunk in bytes.chunks_mut(8) {
@@ -70,7 +70,7 @@ fn content(sequence: u64, length: usize) -> Vec<u8> {
 }
 
 /// Returns a random batch length, from 0 to several times the ring buffer size.
-fn length(random: &mut Random) -> usize {
+fn random_length(random: &mut Random) -> usize {
     match random.below(40) {
         0 => (130 + random.below(300)) as usize * 1000,
         1..6 => (20 + random.below(50)) as usize * 1000,
@@ -81,8 +81,8 @@ fn length(random: &mut Random) -> usize {
 }
 
 /// Runs up to `steps` random WAL operations. Stops at the first error other than a full disk.
-fn run(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> Result<()> {
-    let mut rotated = (oracle.start.lsn, oracle.first);
+fn run_workload(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> Result<()> {
+    let mut last_rotation = (oracle.start.lsn, oracle.first);
     let wal = Wal::create(&as_dyn_disk(disk), directory(), options(), oracle.start, &oracle.slots)?;
     let mut end = oracle.start.lsn;
     let ignore_no_space = |result: Result<()>| match result {
@@ -93,7 +93,7 @@ fn run(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> 
         match random.below(100) {
             0..70 => {
                 let sequence = oracle.appended;
-                let bytes = content(sequence, length(random));
+                let bytes = batch_contents(sequence, random_length(random));
                 let middle = random.below(bytes.len() as u64 + 1) as usize;
                 oracle.attempted = sequence + 1;
                 let parts = [&bytes[..middle], &bytes[middle..]];
@@ -115,15 +115,15 @@ fn run(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> 
             }
             80..92 => ignore_no_space(wal.drain())?,
             92..96 => match wal.rotate() {
-                Ok(lsn) => rotated = (lsn, oracle.appended),
+                Ok(lsn) => last_rotation = (lsn, oracle.appended),
                 Err(error) => ignore_no_space(Err(error))?,
             },
             _ => {
                 // Simulate a durable manifest edit: everything before the last rotation is now in
                 // tables.
-                (oracle.start.lsn, oracle.first) = rotated;
-                oracle.synced = oracle.synced.max(rotated.1);
-                wal.release(rotated.0);
+                (oracle.start.lsn, oracle.first) = last_rotation;
+                oracle.synced = oracle.synced.max(last_rotation.1);
+                wal.release(last_rotation.0);
             }
         }
     }
@@ -133,37 +133,37 @@ fn run(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> 
 /// Recovers the WAL and compares it with the oracle. The records must have the expected contents
 /// and be consecutive from `first`, including all those below `required_end`. Also returns the
 /// sequence number after the last recovered record.
-fn check(disk: &SimDisk, oracle: &Oracle, least: u64) -> Result<(u64, Recovered)> {
-    let mut next = oracle.first;
-    let found = recover(
+fn check_recovery(disk: &SimDisk, oracle: &Oracle, required_end: u64) -> Result<(u64, Recovered)> {
+    let mut next_sequence = oracle.first;
+    let recovered = recover(
         &as_dyn_disk(disk),
         directory(),
         oracle.start,
         0,
         &mut |sequence, count, batch| {
-            assert_eq!(sequence, next, "a record is missing or duplicated");
+            assert_eq!(sequence, next_sequence, "a record is missing or duplicated");
             assert_eq!(count as usize, batch.len());
-            assert!(batch == content(sequence, batch.len()), "wrong contents in record {sequence}");
-            next += 1;
+            assert!(batch == batch_contents(sequence, batch.len()), "wrong contents in record {sequence}");
+            next_sequence += 1;
             Ok(())
         },
     )?;
-    assert!(next >= least, "acknowledged records {next}..{least} were lost: {oracle:?}");
-    assert!(next <= oracle.attempted.max(oracle.first), "record {next} was never written");
-    assert!(found.end_lsn <= found.max_lsn);
-    Ok((next, found))
+    assert!(next_sequence >= required_end, "acknowledged records {next_sequence}..{required_end} were lost: {oracle:?}");
+    assert!(next_sequence <= oracle.attempted.max(oracle.first), "record {next_sequence} was never written");
+    assert!(recovered.end_lsn <= recovered.max_lsn);
+    Ok((next_sequence, recovered))
 }
 
 /// Returns the oracle after a recovery: the recovered records are in tables, and a new epoch
 /// starts.
-fn after_recovery(oracle: &Oracle, next: u64, found: &Recovered) -> Oracle {
+fn after_recovery(oracle: &Oracle, next_sequence: u64, recovered: &Recovered) -> Oracle {
     Oracle {
-        start: WalStart { epoch: oracle.start.epoch + 1, lsn: found.max_lsn },
-        first: next,
-        appended: next,
-        attempted: next,
-        synced: next,
-        slots: found.slots.clone(),
+        start: WalStart { epoch: oracle.start.epoch + 1, lsn: recovered.max_lsn },
+        first: next_sequence,
+        appended: next_sequence,
+        attempted: next_sequence,
+        synced: next_sequence,
+        slots: recovered.slots.clone(),
         rejected: 0,
     }
 }
@@ -172,65 +172,65 @@ fn after_recovery(oracle: &Oracle, next: u64, found: &Recovered) -> Oracle {
 fn random_workloads_survive_power_loss_and_kills() {
     // A synced record survives power loss, an appended record survives kill -9, and the survivors
     // are a prefix of the appends.
-    let (mut images, mut lost, mut torn, mut cuts) = (0, 0, 0, 0);
+    let (mut images, mut lost, mut torn, mut power_cuts) = (0, 0, 0, 0);
     for seed in 0..140 {
         let mut random = Random::new(seed);
         let mut disk = new_disk(seed);
         let mut oracle = Oracle::new();
-        for generation in 0..3 {
+        for restart in 0..3 {
             if random.one_in(4) {
                 forbid_maps(&disk, seed % 2 == 0);
             }
-            let power = random.one_in(2);
-            if power {
+            let cuts_power = random.one_in(2);
+            if cuts_power {
                 disk.cut_power_at(disk.io_count() + random.below(60));
             }
             let steps = 20 + random.below(60) as u32;
-            let result = run(&disk, &mut oracle, &mut random, steps);
+            let result = run_workload(&disk, &mut oracle, &mut random, steps);
             // `run` can succeed despite power loss, if that hits a final call whose result is
             // ignored (an unlink).
             assert!(result.is_ok() || disk.power_is_cut(), "seed {seed}: {result:?}");
-            cuts += u32::from(disk.power_is_cut());
+            power_cuts += u32::from(disk.power_is_cut());
             let mut survivor = None;
             for model in LossModel::ALL {
                 for _ in 0..2 {
                     let image = disk.after_power_cut(random.next_u64(), model);
-                    let checked = check(&image, &oracle, oracle.synced.max(oracle.first));
-                    let (next, found) = checked.unwrap_or_else(|error| {
-                        panic!("seed {seed} restart {generation} {model:?}: {error}")
+                    let checked = check_recovery(&image, &oracle, oracle.synced.max(oracle.first));
+                    let (next_sequence, recovered) = checked.unwrap_or_else(|error| {
+                        panic!("seed {seed} restart {restart} {model:?}: {error}")
                     });
-                    let again = check(&image, &oracle, next).unwrap();
+                    let second_recovery = check_recovery(&image, &oracle, next_sequence).unwrap();
                     assert_eq!(
-                        again,
-                        (next, found.clone()),
+                        second_recovery,
+                        (next_sequence, recovered.clone()),
                         "a second recovery gave a different result"
                     );
                     images += 1;
-                    lost += u32::from(next < oracle.appended);
-                    torn += u32::from(found.torn_tail);
+                    lost += u32::from(next_sequence < oracle.appended);
+                    torn += u32::from(recovered.torn_tail);
                     if survivor.is_none() || random.one_in(4) {
-                        survivor = Some((image, next, found));
+                        survivor = Some((image, next_sequence, recovered));
                     }
                 }
             }
-            if !power {
+            if !cuts_power {
                 let image = disk.after_kill();
-                let (next, found) = check(&image, &oracle, oracle.appended).unwrap();
+                let (next_sequence, recovered) = check_recovery(&image, &oracle, oracle.appended).unwrap();
                 images += 1;
                 if random.one_in(2) {
-                    survivor = Some((image, next, found));
+                    survivor = Some((image, next_sequence, recovered));
                 }
             }
-            let (image, next, found) = survivor.unwrap();
-            oracle = after_recovery(&oracle, next, &found);
+            let (image, next_sequence, recovered) = survivor.unwrap();
+            oracle = after_recovery(&oracle, next_sequence, &recovered);
             disk = image;
         }
     }
     println!(
-        "{images} images, {lost} lost unsynced records, {torn} torn tails, {cuts} power losses"
+        "{images} images, {lost} lost unsynced records, {torn} torn tails, {power_cuts} power losses"
     );
     assert!(
-        images > 5000 && lost > 500 && torn > 100 && cuts > 50,
+        images > 5000 && lost > 500 && torn > 100 && power_cuts > 50,
         "too few faults were exercised"
     );
 }
@@ -239,7 +239,7 @@ fn random_workloads_survive_power_loss_and_kills() {
 fn full_disk_neither_poisons_nor_loses_records() {
     // `NoSpace` never poisons the WAL, never loses an acknowledged record, and leaves no trace of a
     // rejected one.
-    let (mut refused, mut fired) = (0, 0);
+    let (mut rejected, mut fault_count) = (0, 0);
     for seed in 0..150 {
         let mut random = Random::new(seed);
         let disk = new_disk(seed);
@@ -248,17 +248,17 @@ fn full_disk_neither_poisons_nor_loses_records() {
             forbid_maps(&disk, seed % 2 == 0);
         }
         disk.set_free_bytes(Some(RING_BYTES + random.below(900_000)));
-        let wal_run = run(&disk, &mut oracle, &mut random, 120);
-        wal_run.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        refused += oracle.rejected;
-        fired += disk.fired();
-        check(&disk.after_kill(), &oracle, oracle.appended).unwrap();
+        let result = run_workload(&disk, &mut oracle, &mut random, 120);
+        result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        rejected += oracle.rejected;
+        fault_count += disk.fault_count();
+        check_recovery(&disk.after_kill(), &oracle, oracle.appended).unwrap();
         for model in LossModel::ALL {
             let image = disk.after_power_cut(random.next_u64(), model);
-            check(&image, &oracle, oracle.synced).unwrap();
+            check_recovery(&image, &oracle, oracle.synced).unwrap();
         }
     }
-    assert!(refused > 100 && fired > 100, "{refused} appends rejected, {fired} faults fired");
+    assert!(rejected > 100 && fault_count > 100, "{rejected} appends rejected, {fault_count} faults fired");
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn writing_resumes_when_space_returns() {
     let wal = Wal::create(&as_dyn_disk(&disk), directory(), options(), oracle.start, &[]).unwrap();
     disk.set_free_bytes(Some(10_000));
     let put = |oracle: &mut Oracle, length| {
-        let bytes = content(oracle.appended, length);
+        let bytes = batch_contents(oracle.appended, length);
         oracle.attempted = oracle.appended + 1;
         let end = wal.append(oracle.appended, bytes.len() as u32, &[&bytes])?;
         oracle.appended += 1;
@@ -283,7 +283,7 @@ fn writing_resumes_when_space_returns() {
     let end = put(&mut oracle, 300_000).unwrap();
     wal.sync(end).unwrap();
     let image = disk.after_power_cut(1, LossModel::DropAll);
-    check(&image, &oracle, oracle.appended).unwrap();
+    check_recovery(&image, &oracle, oracle.appended).unwrap();
 }
 
 #[test]
@@ -295,11 +295,11 @@ fn io_errors_never_lose_acknowledged_records() {
         Fault::Error(libc::EINTR),
         Fault::Short,
     ];
-    let (mut runs, mut fired, mut reported) = (0, 0, 0);
+    let (mut runs, mut faulted_runs, mut failed_runs) = (0, 0, 0);
     for seed in 0..3 {
         let calls = {
             let disk = new_disk(seed);
-            run(&disk, &mut Oracle::new(), &mut Random::new(seed), 100).unwrap();
+            run_workload(&disk, &mut Oracle::new(), &mut Random::new(seed), 100).unwrap();
             disk.io_count()
         };
         for index in (1..calls).step_by(4) {
@@ -307,23 +307,23 @@ fn io_errors_never_lose_acknowledged_records() {
                 let disk = new_disk(seed);
                 disk.fail_at(index, fault, once);
                 let mut oracle = Oracle::new();
-                let result = run(&disk, &mut oracle, &mut Random::new(seed), 100);
+                let result = run_workload(&disk, &mut oracle, &mut Random::new(seed), 100);
                 runs += 1;
-                fired += u32::from(disk.fired() > 0);
-                reported += u32::from(result.is_err());
-                check(&disk.after_kill(), &oracle, oracle.appended)
+                faulted_runs += u32::from(disk.fault_count() > 0);
+                failed_runs += u32::from(result.is_err());
+                check_recovery(&disk.after_kill(), &oracle, oracle.appended)
                     .unwrap_or_else(|error| panic!("seed {seed} call {index} {fault:?}: {error}"));
                 for model in [LossModel::DropAll, LossModel::Random] {
                     let image = disk.after_power_cut(index, model);
-                    check(&image, &oracle, oracle.synced).unwrap_or_else(|error| {
+                    check_recovery(&image, &oracle, oracle.synced).unwrap_or_else(|error| {
                         panic!("seed {seed} call {index} {fault:?} {model:?}: {error}")
                     });
                 }
             }
         }
     }
-    println!("{runs} runs, {fired} fired, {reported} reported");
-    assert!(runs > 400 && fired > runs * 9 / 10 && reported > runs / 8);
+    println!("{runs} runs, {faulted_runs} fired, {failed_runs} reported");
+    assert!(runs > 400 && faulted_runs > runs * 9 / 10 && failed_runs > runs / 8);
 }
 
 #[test]
@@ -334,21 +334,21 @@ fn poisoned_wal_repeats_its_error_and_never_syncs_again() {
     // ENOSPC from a sync is not retryable, because the kernel may have dropped the dirty pages.
     disk.fail_matching(|call, _| call == Call::Sync, libc::ENOSPC, true);
     let end = wal.append(1, 1, &[b"x"]).unwrap();
-    let first = wal.sync(end).unwrap_err();
-    assert!(!first.is_retry_safe());
+    let first_error = wal.sync(end).unwrap_err();
+    assert!(!first_error.is_retry_safe());
     let calls = disk.io_count();
-    let later = [
+    let later_errors = [
         wal.sync(end).unwrap_err(),
         wal.append(2, 1, &[b"y"]).unwrap_err(),
         wal.rotate().unwrap_err(),
         wal.drain().unwrap_err(),
         wal.close().unwrap_err(),
     ];
-    for error in later {
-        assert_eq!(error.to_string(), first.to_string());
+    for error in later_errors {
+        assert_eq!(error.to_string(), first_error.to_string());
     }
     assert_eq!(disk.io_count(), calls, "no I/O should follow a failure");
-    assert_eq!(disk.fired(), 1);
+    assert_eq!(disk.fault_count(), 1);
 }
 
 /// Builds a disk with records of about 2 KB and no ring buffer file. Records below `synced` are
@@ -358,7 +358,7 @@ fn disk_without_ring_buffer(seed: u64) -> (SimDisk, Oracle, Lsn, Lsn) {
     let mut oracle = Oracle::new();
     let wal = Wal::create(&as_dyn_disk(&disk), directory(), options(), oracle.start, &[]).unwrap();
     let put = |oracle: &mut Oracle| {
-        let bytes = content(oracle.appended, 2000 + oracle.appended as usize % 2000);
+        let bytes = batch_contents(oracle.appended, 2000 + oracle.appended as usize % 2000);
         oracle.appended += 1;
         oracle.attempted = oracle.appended;
         wal.append(oracle.appended - 1, bytes.len() as u32, &[&bytes]).unwrap()
@@ -392,7 +392,7 @@ fn file_position(lsn: Lsn) -> (PathBuf, u64) {
 fn bit_flip_is_corruption_below_durable_lsn_and_torn_tail_above() {
     let (disk, oracle, durable, end) = disk_without_ring_buffer(11);
     let mut random = Random::new(12);
-    let (mut errors, mut tails, mut padding) = (0, 0, 0);
+    let (mut errors, mut torn_tails, mut padding_flips) = (0, 0, 0);
     for round in 0..1500 {
         let image = disk.after_kill();
         let lsn = if round % 3 == 0 {
@@ -402,33 +402,33 @@ fn bit_flip_is_corruption_below_durable_lsn_and_torn_tail_above() {
         };
         let (path, offset) = file_position(lsn);
         image.flip_bit(&path, offset * 8 + random.below(8)).unwrap();
-        match check(&image, &oracle, oracle.synced) {
-            Ok(_) if lsn >= durable => tails += 1,
+        match check_recovery(&image, &oracle, oracle.synced) {
+            Ok(_) if lsn >= durable => torn_tails += 1,
             // The flipped bit was in the padding at the end of a frame.
-            Ok((next, _)) => {
+            Ok((next_sequence, _)) => {
                 assert!(
-                    next >= oracle.appended - 2,
+                    next_sequence >= oracle.appended - 2,
                     "corruption at {lsn} was treated as a torn tail"
                 );
-                padding += 1;
+                padding_flips += 1;
             }
-            Err(Error::Corruption { path: named, offset: place, .. }) => {
+            Err(Error::Corruption { path: reported_path, offset: reported_offset, .. }) => {
                 assert!(
                     lsn < durable,
                     "a torn tail at {lsn} (durable LSN {durable}) was reported as corruption"
                 );
-                assert_eq!(named, path);
+                assert_eq!(reported_path, path);
                 assert!(
-                    place <= offset && offset - place < 8192,
-                    "reported offset {place}, actual offset {offset}"
+                    reported_offset <= offset && offset - reported_offset < 8192,
+                    "reported offset {reported_offset}, actual offset {offset}"
                 );
                 errors += 1;
             }
             Err(error) => panic!("{error}"),
         }
     }
-    println!("{errors} errors, {tails} tails, {padding} in padding");
-    assert!(errors > 900 && tails > 300 && padding < 10);
+    println!("{errors} errors, {torn_tails} tails, {padding_flips} in padding");
+    assert!(errors > 900 && torn_tails > 300 && padding_flips < 10);
 }
 
 #[test]
@@ -439,7 +439,7 @@ fn lost_header_or_segment_below_durable_lsn_is_an_error() {
         for bit in (0..72 * 8).step_by(5) {
             let image = disk.after_kill();
             image.flip_bit(&path, bit).unwrap();
-            let found = recover(
+            let recovered = recover(
                 &as_dyn_disk(&image),
                 directory(),
                 oracle.start,
@@ -447,20 +447,20 @@ fn lost_header_or_segment_below_durable_lsn_is_an_error() {
                 &mut |_, _, _| Ok(()),
             );
             assert!(
-                matches!(found, Err(Error::Corruption { .. } | Error::NewerFormat { .. })),
-                "slot {slot} bit {bit}: {found:?}"
+                matches!(recovered, Err(Error::Corruption { .. } | Error::NewerFormat { .. })),
+                "slot {slot} bit {bit}: {recovered:?}"
             );
         }
         let image = disk.after_kill();
         image.remove(&path).unwrap();
-        let found = recover(
+        let recovered = recover(
             &as_dyn_disk(&image),
             directory(),
             oracle.start,
             durable,
             &mut |_, _, _| Ok(()),
         );
-        assert!(matches!(found, Err(Error::Corruption { .. })), "slot {slot}: {found:?}");
+        assert!(matches!(recovered, Err(Error::Corruption { .. })), "slot {slot}: {recovered:?}");
     }
 }
 
@@ -470,7 +470,7 @@ fn recovery_uses_intact_copy_from_ring_buffer_or_segment() {
     let mut oracle = Oracle::new();
     let wal = Wal::create(&as_dyn_disk(&disk), directory(), options(), oracle.start, &[]).unwrap();
     for sequence in 1..=40 {
-        let bytes = content(sequence, 2000);
+        let bytes = batch_contents(sequence, 2000);
         wal.append(sequence, 2000, &[&bytes]).unwrap();
     }
     (oracle.appended, oracle.attempted) = (41, 41);
@@ -482,11 +482,11 @@ fn recovery_uses_intact_copy_from_ring_buffer_or_segment() {
         let lsn = random.below(end);
         let (path, offset) = file_position(lsn);
         image.flip_bit(&path, offset * 8).unwrap();
-        check(&image, &oracle, 41).unwrap();
+        check_recovery(&image, &oracle, 41).unwrap();
         let image = disk.after_kill();
         let ring = directory().join(name::RING);
         image.flip_bit(&ring, (WAL_HEADER_BYTES as u64 + lsn) * 8).unwrap();
-        check(&image, &oracle, 41).unwrap();
+        check_recovery(&image, &oracle, 41).unwrap();
     }
 }
 

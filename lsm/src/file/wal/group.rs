@@ -28,22 +28,22 @@ use std::time::Duration;
 const REGROUP_WAIT: Duration = Duration::from_micros(30);
 
 #[derive(Debug)]
-struct Queue {
+struct GroupState {
     /// Id of the group that new callers join.
-    open: u32,
+    open_group: u32,
     /// Size of the open group.
-    members: u32,
+    member_count: u32,
     /// A leader is active, or the next leader has been woken.
     has_leader: bool,
     /// Size of the last finished group.
-    last_size: u32,
+    last_group_size: u32,
 }
 
 #[derive(Debug)]
 pub(super) struct SyncGroup {
-    queue: Mutex<Queue>,
+    state: Mutex<GroupState>,
     /// Copy of `state.member_count` that a waiting leader polls without the lock.
-    members: AtomicU32,
+    member_count: AtomicU32,
     /// Futex words, indexed by the parity of the group id. Each holds the last finished group of
     /// that parity. At most two groups exist (one being written, one open), so a wakeup reaches
     /// only one group.
@@ -61,8 +61,8 @@ enum Role {
 impl SyncGroup {
     pub(super) fn new() -> SyncGroup {
         SyncGroup {
-            queue: Mutex::new(Queue { open: 2, members: 0, has_leader: false, last_size: 0 }),
-            members: AtomicU32::new(0),
+            state: Mutex::new(GroupState { open_group: 2, member_count: 0, has_leader: false, last_group_size: 0 }),
+            member_count: AtomicU32::new(0),
             finished: [Futex::new(0), Futex::new(1)],
             next_to_lead: Futex::new(0),
         }
@@ -75,10 +75,10 @@ impl SyncGroup {
         match role {
             Role::Follower => {
                 let word = &self.finished[(group & 1) as usize];
-                wait_until(word, |seen| seen.wrapping_sub(group) as i32 >= 0);
+                wait_until(word, |value| value.wrapping_sub(group) as i32 >= 0);
             }
             Role::NextLeader => {
-                wait_until(&self.next_to_lead, |seen| seen == group);
+                wait_until(&self.next_to_lead, |value| value == group);
                 self.lead(group, clock, write);
             }
             Role::Leader => self.lead(group, clock, write),
@@ -86,38 +86,38 @@ impl SyncGroup {
     }
 
     fn join(&self) -> (u32, Role) {
-        let mut queue = self.queue.lock();
-        queue.members += 1;
-        self.members.store(queue.members, Ordering::Relaxed);
-        let role = match (queue.has_leader, queue.members) {
+        let mut state = self.state.lock();
+        state.member_count += 1;
+        self.member_count.store(state.member_count, Ordering::Relaxed);
+        let role = match (state.has_leader, state.member_count) {
             (false, _) => Role::Leader,
             (true, 1) => Role::NextLeader,
             (true, _) => Role::Follower,
         };
-        queue.has_leader = true;
-        (queue.open, role)
+        state.has_leader = true;
+        (state.open_group, role)
     }
 
     fn lead(&self, group: u32, clock: &dyn Clock, write: impl FnOnce()) {
-        let last = self.queue.lock().last_size;
-        if last > 1 {
+        let target_size = self.state.lock().last_group_size;
+        if target_size > 1 {
             let deadline = clock.now() + REGROUP_WAIT;
-            while self.members.load(Ordering::Relaxed) < last && clock.now() < deadline {
+            while self.member_count.load(Ordering::Relaxed) < target_size && clock.now() < deadline {
                 thread::yield_now();
             }
         }
         let size = {
-            let mut queue = self.queue.lock();
-            queue.open = group.wrapping_add(1);
-            self.members.store(0, Ordering::Relaxed);
-            std::mem::take(&mut queue.members)
+            let mut state = self.state.lock();
+            state.open_group = group.wrapping_add(1);
+            self.member_count.store(0, Ordering::Relaxed);
+            std::mem::take(&mut state.member_count)
         };
         write();
         let has_next_leader = {
-            let mut queue = self.queue.lock();
-            queue.last_size = size;
-            queue.has_leader = queue.members > 0;
-            queue.has_leader
+            let mut state = self.state.lock();
+            state.last_group_size = size;
+            state.has_leader = state.member_count > 0;
+            state.has_leader
         };
         if has_next_leader {
             self.next_to_lead.store(group.wrapping_add(1), Ordering::Release);
@@ -132,11 +132,11 @@ impl SyncGroup {
 
 fn wait_until(word: &Futex, condition: impl Fn(u32) -> bool) {
     loop {
-        let seen = word.load(Ordering::Acquire);
-        if condition(seen) {
+        let value = word.load(Ordering::Acquire);
+        if condition(value) {
             return;
         }
-        word.sleep_while(seen);
+        word.sleep_while(value);
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
             for _ in 0..THREADS {
                 scope.spawn(|| {
                     for _ in 0..ROUNDS {
-                        let mine = appended.fetch_add(1, Ordering::SeqCst) + 1;
+                        let position = appended.fetch_add(1, Ordering::SeqCst) + 1;
                         group.run(&clock, || {
                             assert!(
                                 !busy.swap(true, Ordering::SeqCst),
@@ -169,7 +169,7 @@ mod tests {
                             writes.fetch_add(1, Ordering::SeqCst);
                             busy.store(false, Ordering::SeqCst);
                         });
-                        assert!(durable.load(Ordering::SeqCst) >= mine);
+                        assert!(durable.load(Ordering::SeqCst) >= position);
                     }
                 });
             }

@@ -204,7 +204,7 @@ impl Wal {
         start: WalStart,
         reusable: &[u64],
     ) -> Result<Wal> {
-        let check = |bytes: u64, min: u64, name: &'static str| {
+        let check_size = |bytes: u64, min: u64, name: &'static str| {
             if bytes < min || !bytes.is_multiple_of(FRAME_BYTES as u64) || bytes > 1 << 31 {
                 let detail =
                     format!("{bytes} bytes is out of range or not a multiple of {FRAME_BYTES}");
@@ -212,8 +212,8 @@ impl Wal {
             }
             Ok(())
         };
-        check(options.ring_bytes, RING_BYTES_MIN, "ring_bytes")?;
-        check(options.segment_bytes, FRAME_BYTES as u64, "segment_bytes")?;
+        check_size(options.ring_bytes, RING_BYTES_MIN, "ring_bytes")?;
+        check_size(options.segment_bytes, FRAME_BYTES as u64, "segment_bytes")?;
         let start = WalStart { lsn: frame_ceil(start.lsn), ..start };
         let writer = Writer::open(&**disk, directory, &options, reusable)?;
         let ring = RingBuffer::new(&**disk, directory, start.epoch, options.ring_bytes as usize);
@@ -250,13 +250,13 @@ impl Wal {
             return Ok(());
         }
         self.sync_requested.store(true, Ordering::Relaxed);
-        let mut outcome = Ok(());
-        self.group.run(&*self.options.clock, || outcome = self.make_durable_timed());
+        let mut result = Ok(());
+        self.group.run(&*self.options.clock, || result = self.make_durable_timed());
         if self.durable_lsn() >= upto {
             return Ok(());
         }
         self.check_usable()?;
-        outcome?;
+        result?;
         // This thread was a follower, and its leader hit a full disk.
         Err(Error::NoSpace { path: self.directory.clone() })
     }
@@ -267,10 +267,10 @@ impl Wal {
     }
 
     fn make_durable_timed(&self) -> Result<()> {
-        let Some(times) = self.sync_times.get() else { return self.make_durable() };
-        let began = self.options.clock.now();
+        let Some(histogram) = self.sync_times.get() else { return self.make_durable() };
+        let start = self.options.clock.now();
         let result = self.make_durable();
-        times.record(self.options.clock.now().saturating_sub(began));
+        histogram.record(self.options.clock.now().saturating_sub(start));
         result
     }
 

@@ -87,35 +87,35 @@ pub fn recover(
     durable_lsn: Lsn,
     apply: &mut Apply<'_>,
 ) -> Result<Recovered> {
-    let mut source = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
+    let mut reader = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
     let mut lsn = frame_ceil(start.lsn);
-    let mut found = Recovered { end_lsn: lsn, slots: source.slots.clone(), ..Default::default() };
-    let mut durable_lsn = durable_lsn.max(source.durable_lsn);
+    let mut recovered = Recovered { end_lsn: lsn, slots: reader.slots.clone(), ..Default::default() };
+    let mut durable_lsn = durable_lsn.max(reader.durable_lsn);
     let mut assembler = Assembler::default();
     // A segment starts at the start of the WAL and after each Seal.
     let mut starts_segment = true;
-    let mut read_again_at = None;
+    let mut reread_lsn = None;
     loop {
         if frame_remaining(lsn) < FRAGMENT_HEADER_BYTES {
             lsn = frame_ceil(lsn);
         }
-        let hit = match source.find(lsn)? {
-            Some(hit) => hit,
-            None if read_again_at == Some(lsn) => break,
+        let location = match reader.find(lsn)? {
+            Some(location) => location,
+            None if reread_lsn == Some(lsn) => break,
             None => {
-                read_again_at = Some(lsn);
-                drop(source);
+                reread_lsn = Some(lsn);
+                drop(reader);
                 // Reread through the page cache, which may still hold pages whose writeback failed.
-                source = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ)?;
-                durable_lsn = durable_lsn.max(source.durable_lsn);
+                reader = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ)?;
+                durable_lsn = durable_lsn.max(reader.durable_lsn);
                 continue;
             }
         };
-        let fragment = source.fragment(&hit);
+        let fragment = reader.fragment(&location);
         durable_lsn = durable_lsn.max(fragment.durable_lsn().unwrap_or(0));
-        let next = Some(fragment.kind);
-        let corrupt = |detail| source.file_position(lsn, false).corruption(detail);
-        apply_record(assembler.take_record(next).map_err(corrupt)?, &mut found, apply)?;
+        let next_kind = Some(fragment.kind);
+        let corrupt = |detail| reader.file_position(lsn, false).corruption(detail);
+        apply_record(assembler.take_record(next_kind).map_err(corrupt)?, &mut recovered, apply)?;
         assembler.push(fragment).map_err(corrupt)?;
         lsn += fragment.total_bytes() as u64;
         starts_segment = fragment.kind == FragmentKind::Seal;
@@ -123,15 +123,15 @@ pub fn recover(
             lsn = frame_ceil(lsn);
         }
         if !assembler.has_partial_record() {
-            found.end_lsn = lsn;
+            recovered.end_lsn = lsn;
         }
     }
-    let position = source.file_position(lsn, starts_segment);
-    let last = assembler.take_record(None).map_err(|detail| position.corruption(detail))?;
-    apply_record(last, &mut found, apply)?;
+    let position = reader.file_position(lsn, starts_segment);
+    let last_record = assembler.take_record(None).map_err(|detail| position.corruption(detail))?;
+    apply_record(last_record, &mut recovered, apply)?;
 
-    found.max_lsn = source.lsn_upper_bound(lsn.max(durable_lsn));
-    let tail = source.search_past_end(lsn, found.max_lsn)?;
+    recovered.max_lsn = reader.lsn_upper_bound(lsn.max(durable_lsn));
+    let tail = reader.search_past_end(lsn, recovered.max_lsn)?;
     durable_lsn = durable_lsn.max(tail.durable_lsn);
     if durable_lsn > lsn && !planted(Bug::DurableLsnIgnored) {
         let detail = format!(
@@ -140,18 +140,18 @@ pub fn recover(
         );
         return Err(position.corruption(detail));
     }
-    found.torn_tail = assembler.has_partial_record() || tail.has_fragments;
-    Ok(found)
+    recovered.torn_tail = assembler.has_partial_record() || tail.has_fragments;
+    Ok(recovered)
 }
 
 fn apply_record(
     record: Option<Record<'_>>,
-    found: &mut Recovered,
+    recovered: &mut Recovered,
     apply: &mut Apply<'_>,
 ) -> Result<()> {
     if let Some(Record { sequence, count, batch }) = record {
-        found.records += 1;
-        found.bytes += batch.len() as u64;
+        recovered.records += 1;
+        recovered.bytes += batch.len() as u64;
         apply(sequence, count, batch)?;
     }
     Ok(())
@@ -213,7 +213,7 @@ struct FragmentReader {
     /// Segments of this epoch, sorted by base LSN.
     segments: Vec<Segment>,
     /// A non-empty segment file with an invalid header.
-    unreadable: Option<PathBuf>,
+    unreadable_path: Option<PathBuf>,
     /// Contents of the ring buffer. Empty if it is missing or belongs to another epoch.
     ring: Vec<u8>,
     /// Durable LSN from the ring buffer's header, or 0.
@@ -221,9 +221,9 @@ struct FragmentReader {
     /// Read buffer for segments. `window_start` holds the segment's index and the LSN of the first
     /// byte.
     window: AlignedBuffer,
-    window_at: Option<(usize, Lsn)>,
+    window_start: Option<(usize, Lsn)>,
     /// A frame assembled from the segment and the ring buffer.
-    mixed: Vec<u8>,
+    mixed_frame: Vec<u8>,
 }
 
 impl FragmentReader {
@@ -234,30 +234,30 @@ impl FragmentReader {
         mode: OpenMode,
     ) -> Result<FragmentReader> {
         let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
-        let mut source = FragmentReader {
+        let mut reader = FragmentReader {
             epoch,
             directory: directory.to_owned(),
             slots: Vec::new(),
             segments: Vec::new(),
-            unreadable: None,
+            unreadable_path: None,
             ring: Vec::new(),
             durable_lsn: 0,
             window: AlignedBuffer::zeroed(0),
-            window_at: None,
-            mixed: Vec::new(),
+            window_start: None,
+            mixed_frame: Vec::new(),
         };
         for kind in names.iter().filter_map(|text| name::parse(text)) {
             match kind {
-                FileKind::Wal(slot) => source.open_segment(disk, slot, mode)?,
-                FileKind::Ring => source.open_ring(disk)?,
+                FileKind::Wal(slot) => reader.open_segment(disk, slot, mode)?,
+                FileKind::Ring => reader.open_ring(disk)?,
                 _ => {}
             }
         }
-        source.segments.sort_by_key(|segment| segment.header.base);
-        if let Some(longest) = source.segments.iter().map(|segment| segment.header.capacity).max() {
-            source.window = AlignedBuffer::zeroed(longest.min(WINDOW_BYTES as u64) as usize);
+        reader.segments.sort_by_key(|segment| segment.header.base);
+        if let Some(capacity_max) = reader.segments.iter().map(|segment| segment.header.capacity).max() {
+            reader.window = AlignedBuffer::zeroed(capacity_max.min(WINDOW_BYTES as u64) as usize);
         }
-        Ok(source)
+        Ok(reader)
     }
 
     fn open_segment(&mut self, disk: &dyn Disk, slot: u64, mode: OpenMode) -> Result<()> {
@@ -266,9 +266,9 @@ impl FragmentReader {
         let file = disk.open(&path, mode);
         let file = file.map_err(|error| Error::io("open", &path, error))?;
         let mut block = AlignedBuffer::zeroed(WAL_HEADER_BYTES);
-        let count = read_full(&*file, 0, &mut block);
-        let count = count.map_err(|error| Error::io("read", &path, error))?;
-        match SegmentHeader::decode(slot, &block[..count]) {
+        let bytes_read = read_full(&*file, 0, &mut block);
+        let bytes_read = bytes_read.map_err(|error| Error::io("read", &path, error))?;
+        match SegmentHeader::decode(slot, &block[..bytes_read]) {
             Ok(header) if header.epoch > self.epoch => {
                 return Err(self.future_epoch_error(&path, header.epoch));
             }
@@ -278,7 +278,7 @@ impl FragmentReader {
             Err(HeaderError::NewerFormat(version)) => {
                 return Err(newer_format_error(path, version));
             }
-            Err(HeaderError::Invalid) if !is_zero(&block) => self.unreadable = Some(path),
+            Err(HeaderError::Invalid) if !is_zero(&block) => self.unreadable_path = Some(path),
             Ok(_) | Err(HeaderError::Invalid) => {}
         }
         Ok(())
@@ -286,12 +286,12 @@ impl FragmentReader {
 
     fn open_ring(&mut self, disk: &dyn Disk) -> Result<()> {
         let path = self.directory.join(name::RING);
-        let failed = |error| Error::io("read", &path, error);
+        let read_error = |error| Error::io("read", &path, error);
         // Read through the page cache, which holds the mapped writes of a killed process.
-        let file = disk.open(&path, OpenMode::READ).map_err(failed)?;
+        let file = disk.open(&path, OpenMode::READ).map_err(read_error)?;
         let mut block = vec![0; WAL_HEADER_BYTES];
-        let count = read_full(&*file, 0, &mut block).map_err(failed)?;
-        let header = match RingHeader::decode(&block[..count]) {
+        let bytes_read = read_full(&*file, 0, &mut block).map_err(read_error)?;
+        let header = match RingHeader::decode(&block[..bytes_read]) {
             Ok(header) => header,
             Err(HeaderError::NewerFormat(version)) => {
                 return Err(newer_format_error(path, version));
@@ -301,14 +301,14 @@ impl FragmentReader {
         if header.epoch > self.epoch {
             return Err(self.future_epoch_error(&path, header.epoch));
         }
-        let size = file.size().map_err(failed)?.saturating_sub(WAL_HEADER_BYTES as u64);
+        let size = file.size().map_err(read_error)?.saturating_sub(WAL_HEADER_BYTES as u64);
         if planted(Bug::WalRingNotReplayed) {
             return Ok(());
         }
         if header.epoch == self.epoch && header.capacity <= size.min(RING_BYTES_MAX) {
             self.ring = vec![0; header.capacity as usize];
-            let count = read_full(&*file, WAL_HEADER_BYTES as u64, &mut self.ring);
-            count.map_err(failed)?;
+            let bytes_read = read_full(&*file, WAL_HEADER_BYTES as u64, &mut self.ring);
+            bytes_read.map_err(read_error)?;
             self.durable_lsn = decode_durable_lsn(self.epoch, &block).unwrap_or(0);
         }
         Ok(())
@@ -327,7 +327,7 @@ impl FragmentReader {
 
     /// Returns the index of the segment that covers `lsn`. Only the last segment that starts at or
     /// below `lsn` can.
-    fn covering(&self, lsn: Lsn) -> Option<usize> {
+    fn covering_segment(&self, lsn: Lsn) -> Option<usize> {
         let index = self.segments.partition_point(|segment| segment.header.base <= lsn);
         index.checked_sub(1).filter(|&index| lsn < self.segments[index].end())
     }
@@ -335,17 +335,17 @@ impl FragmentReader {
     /// Returns the file and offset at which `lsn` is expected. If `starts_segment`, only a segment
     /// whose base is `lsn` qualifies.
     fn file_position(&self, lsn: Lsn, starts_segment: bool) -> FilePosition {
-        let covering = self.covering(lsn);
+        let covering_segment = self.covering_segment(lsn);
         let qualifies = |index: &usize| !starts_segment || self.segments[*index].header.base == lsn;
-        if let Some(index) = covering.filter(qualifies) {
+        if let Some(index) = covering_segment.filter(qualifies) {
             let Segment { header, file } = &self.segments[index];
             let offset = WAL_HEADER_BYTES as u64 + (lsn - header.base);
             FilePosition { path: file.path().to_owned(), offset }
-        } else if let Some(path) = &self.unreadable {
+        } else if let Some(path) = &self.unreadable_path {
             // A guess: this is the only file that is known to be corrupt.
             FilePosition { path: path.clone(), offset: 0 }
-        } else if let Some(lap) = lsn.checked_rem(self.ring.len() as u64) {
-            let offset = WAL_HEADER_BYTES as u64 + lap;
+        } else if let Some(ring_offset) = lsn.checked_rem(self.ring.len() as u64) {
+            let offset = WAL_HEADER_BYTES as u64 + ring_offset;
             FilePosition { path: self.directory.join(name::RING), offset }
         } else {
             FilePosition { path: self.directory.clone(), offset: 0 }
@@ -354,31 +354,31 @@ impl FragmentReader {
 
     /// Returns an upper bound on the LSNs of this epoch. The WAL can extend at most one ring buffer
     /// lap past `known_end` and the last segment.
-    fn lsn_upper_bound(&self, seen: Lsn) -> Lsn {
-        let end = self.segments.iter().map(Segment::end).fold(seen, Lsn::max);
+    fn lsn_upper_bound(&self, known_end: Lsn) -> Lsn {
+        let end = self.segments.iter().map(Segment::end).fold(known_end, Lsn::max);
         frame_ceil(end + self.ring.len() as u64)
     }
 
     /// Returns the valid fragment at `lsn`, if any copy has one.
     fn find(&mut self, lsn: Lsn) -> Result<Option<FragmentLocation>> {
         let frame = lsn - lsn % FRAME;
-        self.load(frame)?;
-        let whole = self
+        self.load_frame(frame)?;
+        let unmixed = self
             .decode_from(FrameCopy::Segment, lsn)
             .or_else(|| self.decode_from(FrameCopy::Ring, lsn));
-        if whole.is_some() || self.ring.is_empty() {
-            return Ok(whole);
+        if unmixed.is_some() || self.ring.is_empty() {
+            return Ok(unmixed);
         }
         // Try every split point: leading blocks from the segment, the rest from the ring buffer.
-        self.mixed = self.ring_frame(frame).to_vec();
+        self.mixed_frame = self.ring_frame(frame).to_vec();
         for block in (0..FRAME_BYTES).step_by(IO_ALIGN) {
-            let mut mixed = std::mem::take(&mut self.mixed);
-            let taken = self.loaded(frame).get(block..block + IO_ALIGN);
-            let taken = taken.map(|bytes| mixed[block..block + IO_ALIGN].copy_from_slice(bytes));
-            self.mixed = mixed;
-            let hit = taken.and_then(|()| self.decode_from(FrameCopy::Mixed, lsn));
-            if taken.is_none() || hit.is_some() {
-                return Ok(hit);
+            let mut mixed = std::mem::take(&mut self.mixed_frame);
+            let copied = self.segment_frame(frame).get(block..block + IO_ALIGN);
+            let copied = copied.map(|bytes| mixed[block..block + IO_ALIGN].copy_from_slice(bytes));
+            self.mixed_frame = mixed;
+            let location = copied.and_then(|()| self.decode_from(FrameCopy::Mixed, lsn));
+            if copied.is_none() || location.is_some() {
+                return Ok(location);
             }
         }
         Ok(None)
@@ -387,7 +387,7 @@ impl FragmentReader {
     fn decode_from(&self, copy: FrameCopy, lsn: Lsn) -> Option<FragmentLocation> {
         let start = (lsn % FRAME) as usize;
         let frame = lsn - lsn % FRAME;
-        let bytes = self.bytes(copy, frame).get(start..)?;
+        let bytes = self.frame_bytes(copy, frame).get(start..)?;
         let fragment = decode_fragment(self.epoch, lsn, bytes)?;
         let start = start + FRAGMENT_HEADER_BYTES;
         let payload = start..start + fragment.payload.len();
@@ -395,48 +395,48 @@ impl FragmentReader {
     }
 
     /// Returns the available bytes of one copy of a frame.
-    fn bytes(&self, copy: FrameCopy, frame: Lsn) -> &[u8] {
+    fn frame_bytes(&self, copy: FrameCopy, frame: Lsn) -> &[u8] {
         match copy {
-            FrameCopy::Segment => self.loaded(frame),
+            FrameCopy::Segment => self.segment_frame(frame),
             FrameCopy::Ring => self.ring_frame(frame),
-            FrameCopy::Mixed => &self.mixed,
+            FrameCopy::Mixed => &self.mixed_frame,
         }
     }
 
     /// Returns the fragment that [`find`](FragmentReader::find) located. `location` is valid until
     /// the next `find`.
-    fn fragment(&self, hit: &FragmentLocation) -> Fragment<'_> {
-        let bytes = self.bytes(hit.copy, hit.frame);
-        Fragment { kind: hit.kind, payload: &bytes[hit.payload.clone()] }
+    fn fragment(&self, location: &FragmentLocation) -> Fragment<'_> {
+        let bytes = self.frame_bytes(location.copy, location.frame);
+        Fragment { kind: location.kind, payload: &bytes[location.payload.clone()] }
     }
 
     /// Loads the frame at LSN `frame` into the window, if a segment covers it.
-    fn load(&mut self, frame: Lsn) -> Result<()> {
-        let Some(index) = self.covering(frame) else {
-            self.window_at = None;
+    fn load_frame(&mut self, frame: Lsn) -> Result<()> {
+        let Some(index) = self.covering_segment(frame) else {
+            self.window_start = None;
             return Ok(());
         };
-        if let Some((at, from)) = self.window_at
-            && at == index
-            && (from..from + WINDOW_BYTES as u64).contains(&frame)
+        if let Some((window_index, window_lsn)) = self.window_start
+            && window_index == index
+            && (window_lsn..window_lsn + WINDOW_BYTES as u64).contains(&frame)
         {
             return Ok(());
         }
         let Segment { header, file } = &self.segments[index];
         self.window.set_length(WINDOW_BYTES.min((header.base + header.capacity - frame) as usize));
         let offset = WAL_HEADER_BYTES as u64 + (frame - header.base);
-        let count = read_full(&**file, offset, &mut self.window);
-        let count = count.map_err(|error| Error::io("read", file.path(), error))?;
-        self.window.set_length(count);
-        self.window_at = Some((index, frame));
+        let bytes_read = read_full(&**file, offset, &mut self.window);
+        let bytes_read = bytes_read.map_err(|error| Error::io("read", file.path(), error))?;
+        self.window.set_length(bytes_read);
+        self.window_start = Some((index, frame));
         Ok(())
     }
 
     /// Returns the segment's copy of a loaded frame. It is shorter than a frame at the end of the
     /// file.
-    fn loaded(&self, frame: Lsn) -> &[u8] {
-        let Some((_, from)) = self.window_at else { return &[] };
-        let start = ((frame - from) as usize).min(self.window.len());
+    fn segment_frame(&self, frame: Lsn) -> &[u8] {
+        let Some((_, window_lsn)) = self.window_start else { return &[] };
+        let start = ((frame - window_lsn) as usize).min(self.window.len());
         &self.window[start..self.window.len().min(start + FRAME_BYTES)]
     }
 
@@ -454,19 +454,19 @@ impl FragmentReader {
         for index in 0..self.segments.len() {
             let mut frame = first.max(self.segments[index].header.base);
             // Stop at the base of the next segment.
-            while self.covering(frame) == Some(index) {
-                self.load(frame)?;
-                if self.loaded(frame).is_empty() {
+            while self.covering_segment(frame) == Some(index) {
+                self.load_frame(frame)?;
+                if self.segment_frame(frame).is_empty() {
                     break;
                 }
-                self.search_frame(self.loaded(frame), &[frame], end, &mut tail);
+                self.search_frame(self.segment_frame(frame), &[frame], end, &mut tail);
                 frame += FRAME;
             }
         }
         for offset in (0..self.ring.len() as u64).step_by(FRAME_BYTES) {
-            let lap = self.ring.len() as u64;
-            let start = first + (offset + lap - first % lap) % lap;
-            let frames = (0..LAPS_MAX).map(|n| start + n * lap).take_while(|&at| at < bound);
+            let lap_bytes = self.ring.len() as u64;
+            let start = first + (offset + lap_bytes - first % lap_bytes) % lap_bytes;
+            let frames = (0..LAPS_MAX).map(|n| start + n * lap_bytes).take_while(|&lsn| lsn < bound);
             let frames: Vec<Lsn> = frames.collect();
             self.search_frame(self.ring_frame(offset), &frames, end, &mut tail);
         }
@@ -478,13 +478,13 @@ impl FragmentReader {
         if is_zero(bytes) {
             return;
         }
-        let fragment = |frame: Lsn, at: usize| {
-            let lsn = frame + at as u64;
-            let bytes = if lsn >= end { &bytes[at..] } else { &[] };
+        let fragment = |frame: Lsn, offset: usize| {
+            let lsn = frame + offset as u64;
+            let bytes = if lsn >= end { &bytes[offset..] } else { &[] };
             decode_fragment(self.epoch, lsn, bytes)
         };
         tail.has_fragments |= frames.iter().any(|&frame| fragment(frame, 0).is_some());
-        let mark = |at| frames.iter().find_map(|&frame| fragment(frame, at)?.durable_lsn());
+        let mark = |offset| frames.iter().find_map(|&frame| fragment(frame, offset)?.durable_lsn());
         let mark = find_durable_lsn(bytes, mark);
         tail.has_fragments |= mark.is_some();
         tail.durable_lsn = tail.durable_lsn.max(mark.unwrap_or(0));
@@ -496,6 +496,6 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(64).all(|line| line.iter().fold(0, |any, byte| any | byte) == 0)
 }
 
-fn newer_format_error(path: PathBuf, found: u32) -> Error {
-    Error::NewerFormat { path, found, supported: FORMAT_VERSION }
+fn newer_format_error(path: PathBuf, version: u32) -> Error {
+    Error::NewerFormat { path, found: version, supported: FORMAT_VERSION }
 }

@@ -150,8 +150,8 @@ impl RingBuffer {
     /// that `drained` cannot advance.
     pub(super) unsafe fn copy_out(&self, lsn: Lsn, out: &mut [u8]) {
         let offset = (lsn % self.capacity) as usize;
-        let first = out.len().min(self.capacity as usize - offset);
-        let (head, tail) = out.split_at_mut(first);
+        let head_bytes = out.len().min(self.capacity as usize - offset);
+        let (head, tail) = out.split_at_mut(head_bytes);
         assert!(tail.len() <= offset, "the range exceeds the capacity of the ring buffer");
         self.access.read(offset as u64, head.len());
         self.access.read(0, tail.len());

@@ -100,21 +100,21 @@ impl SegmentFile {
     pub(super) fn create(
         disk: &dyn Disk,
         directory: &Path,
-        next: &mut u64,
+        next_slot: &mut u64,
         direct: bool,
     ) -> Result<SegmentFile> {
         let mode = OpenMode { direct, ..OpenMode::CREATE_DIRECT };
-        let last = *next + SLOT_TRIES_MAX;
+        let slot_max = *next_slot + SLOT_TRIES_MAX;
         loop {
-            let number = *next;
+            let number = *next_slot;
             let path = name::wal(directory, number);
             match disk.open(&path, mode) {
                 Ok(file) => {
-                    *next += 1;
+                    *next_slot += 1;
                     return Ok(SegmentFile { number, file, size: 0, direct });
                 }
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && number < last => {
-                    *next += 1;
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && number < slot_max => {
+                    *next_slot += 1;
                 }
                 Err(error) => return Err(Error::io("create", &path, error)),
             }
@@ -166,7 +166,7 @@ impl SegmentFile {
 pub(super) struct Segment {
     pub(super) ordinal: u64,
     pub(super) base: Lsn,
-    pub(super) slot: SegmentFile,
+    pub(super) segment_file: SegmentFile,
     /// The file has writes that have not been synced.
     pub(super) unsynced: bool,
 }
@@ -176,18 +176,18 @@ impl Segment {
     /// to the caller.
     pub(super) fn begin(
         span: SegmentSpan,
-        mut slot: SegmentFile,
+        mut segment_file: SegmentFile,
         epoch: u64,
         capacity: u64,
         buffer: &mut AlignedBuffer,
     ) -> std::result::Result<Segment, (SegmentFile, Error)> {
         let SegmentSpan { ordinal, base, .. } = span;
-        let header = SegmentHeader { epoch, slot: slot.number, ordinal, base, capacity };
+        let header = SegmentHeader { epoch, slot: segment_file.number, ordinal, base, capacity };
         buffer.set_length(WAL_HEADER_BYTES);
         buffer.copy_from_slice(&header.encode());
-        match slot.write(0, buffer, false) {
-            Ok(()) => Ok(Segment { ordinal, base, slot, unsynced: true }),
-            Err(error) => Err((slot, error)),
+        match segment_file.write(0, buffer, false) {
+            Ok(()) => Ok(Segment { ordinal, base, segment_file, unsynced: true }),
+            Err(error) => Err((segment_file, error)),
         }
     }
 

@@ -18,14 +18,14 @@ fn options(segment_bytes: u64) -> WalOptions {
 
 fn records(disk: &Arc<dyn Disk>, directory: &Path) -> (BTreeMap<u64, Vec<u8>>, Recovered) {
     let mut records = BTreeMap::new();
-    let found = recover(disk, directory, START, 0, &mut |sequence, _, batch| {
+    let result = recover(disk, directory, START, 0, &mut |sequence, _, batch| {
         assert!(
             records.insert(sequence, batch.to_vec()).is_none(),
             "record {sequence} was recovered twice"
         );
         Ok(())
     });
-    (records, found.unwrap())
+    (records, result.unwrap())
 }
 
 #[test]
@@ -38,16 +38,16 @@ fn concurrent_appends_are_all_recovered() {
     let disk: Arc<dyn Disk> = Arc::new(PosixDisk::new());
     let wal = Wal::create(&disk, directory.path(), options(256 << 10), START, &[]).unwrap();
     assert!(wal.stats().shared_ring);
-    let commit = Mutex::new(0u64);
+    let commit_lock = Mutex::new(0u64);
     let running = AtomicU64::new(THREADS);
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
-            let (wal, commit, running) = (&wal, &commit, &running);
+            let (wal, commit_lock, running) = (&wal, &commit_lock, &running);
             scope.spawn(move || {
                 for number in 0..RECORDS {
                     let batch = vec![thread as u8; (number * 37 % 3000) as usize];
                     let end = {
-                        let mut sequence = commit.lock();
+                        let mut sequence = commit_lock.lock();
                         *sequence += 1;
                         if number % 50 == thread {
                             wal.rotate().unwrap();
@@ -69,11 +69,11 @@ fn concurrent_appends_are_all_recovered() {
             }
         });
     });
-    let (found, recovered) = records(&disk, directory.path());
+    let (batches, recovered) = records(&disk, directory.path());
     assert_eq!(recovered.end_lsn, wal.appended_lsn());
-    assert_eq!(found.len() as u64, THREADS * RECORDS);
+    assert_eq!(batches.len() as u64, THREADS * RECORDS);
     let mut next = [0; THREADS as usize];
-    for batch in found.values() {
+    for batch in batches.values() {
         let (number, rest) = batch.split_first_chunk::<8>().unwrap();
         let number = u64::from_le_bytes(*number);
         assert_eq!(rest.len() as u64, number * 37 % 3000);
@@ -100,10 +100,10 @@ fn record_spanning_many_segments_is_recovered() {
     wal.append(2, 1, &[b"head", &value]).unwrap();
     let end = wal.append(3, 1, &[b"after"]).unwrap();
     wal.sync(end).unwrap();
-    let (found, recovered) = records(&disk, directory);
+    let (batches, recovered) = records(&disk, directory);
     assert_eq!(recovered.records, 3);
-    assert!(found[&2][4..] == value && found[&2][..4] == *b"head");
-    assert_eq!((&found[&1][..], &found[&3][..]), (&b"before"[..], &b"after"[..]));
+    assert!(batches[&2][4..] == value && batches[&2][..4] == *b"head");
+    assert_eq!((&batches[&1][..], &batches[&3][..]), (&b"before"[..], &b"after"[..]));
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn few_released_segments_are_kept_and_only_after_a_sync() {
     let disk: Arc<dyn Disk> = Arc::new(sim);
     let directory = Path::new("db");
     disk.create_directory(directory).unwrap();
-    let files = || {
+    let file_count = || {
         let names = disk.list(directory).unwrap();
         names.iter().filter(|text| text.ends_with(".wal")).count()
     };
@@ -128,8 +128,8 @@ fn few_released_segments_are_kept_and_only_after_a_sync() {
         }
         wal.drain().unwrap();
         wal.release(start);
-        let kept = if is_synced { 1..=3 } else { 0..=0 };
-        assert!(kept.contains(&files()), "{} files in round {round}", files());
+        let expected_files = if is_synced { 1..=3 } else { 0..=0 };
+        assert!(expected_files.contains(&file_count()), "{} files in round {round}", file_count());
     }
     assert_eq!(wal.rotate().unwrap(), wal.rotate().unwrap(), "an empty segment is not rotated");
     assert_eq!(wal.stats().segments, 1);
@@ -138,9 +138,9 @@ fn few_released_segments_are_kept_and_only_after_a_sync() {
         wal.append(round, 1, &[&[7; 10_000]]).unwrap();
     }
     wal.close().unwrap();
-    let found = recover(&disk, directory, START, 0, &mut |_, _, _| Ok(()));
+    let recovered = recover(&disk, directory, START, 0, &mut |_, _, _| Ok(()));
     // The start of the WAL was released, so recovery may fail. Only the slot numbers matter here.
-    let slots = found.map(|found| found.slots).unwrap_or_else(|_| (1..100).collect());
+    let slots = recovered.map(|recovered| recovered.slots).unwrap_or_else(|_| (1..100).collect());
     let slots: Vec<u64> = slots
         .into_iter()
         .filter(|&slot| disk.open(&name::wal(directory, slot), OpenMode::READ).is_ok())
@@ -149,7 +149,7 @@ fn few_released_segments_are_kept_and_only_after_a_sync() {
     let start = WalStart { epoch: 2, lsn: wal.appended_lsn() };
     drop(wal);
     let _next = Wal::create(&disk, directory, options(256 << 10), start, &slots).unwrap();
-    assert_eq!(files(), 2);
+    assert_eq!(file_count(), 2);
 }
 
 #[test]
@@ -165,8 +165,8 @@ fn newer_format_version_is_rejected() {
     block[12..16].copy_from_slice(&crc.to_le_bytes());
     let file = disk.open(&name::wal(directory, 1), OpenMode::CREATE).unwrap();
     write_full(&*file, 0, &block, false).unwrap();
-    let found = recover(&disk, directory, START, 0, &mut |_, _, _| Ok(()));
-    assert!(matches!(found, Err(Error::NewerFormat { found: 99, .. })), "{found:?}");
+    let result = recover(&disk, directory, START, 0, &mut |_, _, _| Ok(()));
+    assert!(matches!(result, Err(Error::NewerFormat { found: 99, .. })), "{result:?}");
 }
 
 #[test]
@@ -178,24 +178,24 @@ fn space_is_preallocated_after_the_first_sync() {
         let file = disk.open(&name::wal(directory, slot), OpenMode::READ);
         file.and_then(|file| file.size()).unwrap_or(0)
     };
-    let full = WAL_HEADER_BYTES as u64 + (256 << 10);
+    let full_size = WAL_HEADER_BYTES as u64 + (256 << 10);
     let wal = Wal::create(&disk, directory, options(256 << 10), START, &[]).unwrap();
     wal.append(1, 1, &[&[7; 100_000]]).unwrap();
     wal.drain().unwrap();
-    assert!(size(1) < full, "no preallocation before the first sync");
+    assert!(size(1) < full_size, "no preallocation before the first sync");
     wal.sync(wal.appended_lsn()).unwrap();
     assert!(wal.needs_drain());
     wal.drain().unwrap();
-    assert_eq!((size(1), size(2)), (full, 0));
+    assert_eq!((size(1), size(2)), (full_size, 0));
     wal.sync(wal.append(2, 1, &[&[7; 100_000]]).unwrap()).unwrap();
     wal.drain().unwrap();
-    assert_eq!((size(1), size(2)), (full, full), "a spare is ready before the segment is full");
+    assert_eq!((size(1), size(2)), (full_size, full_size), "a spare is ready before the segment is full");
     assert!(!wal.needs_drain());
 
     // Closing keeps only the blocks that hold records, and frees the preallocated space.
     wal.close().unwrap();
-    let used = WAL_HEADER_BYTES as u64 + wal.appended_lsn().next_multiple_of(4096);
-    assert_eq!((size(1), size(2)), (used, 0));
+    let used_size = WAL_HEADER_BYTES as u64 + wal.appended_lsn().next_multiple_of(4096);
+    assert_eq!((size(1), size(2)), (used_size, 0));
     assert_eq!(records(&disk, directory).0.len(), 2);
 }
 
@@ -228,15 +228,15 @@ fn unsynced_wal_uses_buffered_io_and_detects_writeback_errors() {
 fn invalid_options_are_rejected() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     disk.create_directory(Path::new("db")).unwrap();
-    let good = WalOptions::for_write_buffer(16 << 10, Arc::new(ManualClock::default()));
+    let valid_options = WalOptions::for_write_buffer(16 << 10, Arc::new(ManualClock::default()));
     for (ring_bytes, segment_bytes) in
         [(64 << 10, 1 << 20), (130 << 10, 1 << 20), (128 << 10, 0), (128 << 10, 40_000)]
     {
-        let options = WalOptions { ring_bytes, segment_bytes, ..good.clone() };
+        let options = WalOptions { ring_bytes, segment_bytes, ..valid_options.clone() };
         let created = Wal::create(&disk, Path::new("db"), options, START, &[]);
         assert!(matches!(created, Err(Error::InvalidOption { .. })));
     }
-    Wal::create(&disk, Path::new("db"), good, START, &[]).unwrap();
+    Wal::create(&disk, Path::new("db"), valid_options, START, &[]).unwrap();
 }
 
 #[test]
@@ -249,8 +249,8 @@ fn abandoned_wal_does_no_more_io() {
     let wal = Wal::create(&shared, directory, options(256 << 10), START, &[]).unwrap();
     let end = wal.append(1, 1, &[b"late"]).unwrap();
     wal.abandon();
-    let before = (disk.io_count(), disk.fingerprint());
+    let state_before = (disk.io_count(), disk.fingerprint());
     assert!(matches!(wal.sync(end), Err(Error::Closed)));
     assert!(wal.drain().is_err() && wal.append(2, 1, &[b"later"]).is_err());
-    assert_eq!((disk.io_count(), disk.fingerprint()), before);
+    assert_eq!((disk.io_count(), disk.fingerprint()), state_before);
 }

@@ -23,7 +23,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// Bytes of zeros to keep preallocated ahead of the write position.
 const PREALLOCATE_BYTES: u64 = 4 << 20;
 /// Bytes of zeros written per acquisition of the writer lock. Takes about 0.5 ms.
-const FILL_BYTES: u64 = 1 << 20;
+const ZERO_FILL_BYTES: u64 = 1 << 20;
 
 /// State of the write path, protected by the writer lock.
 #[derive(Debug)]
@@ -53,8 +53,8 @@ impl Writer {
             _ => None,
         });
         let next_slot = slots.max().map_or(1, |slot| slot + 1);
-        let (kept, surplus) = reusable.split_at(reusable.len().min(options.spare_slots));
-        let spares = kept
+        let (reused_slots, surplus) = reusable.split_at(reusable.len().min(options.spare_slots));
+        let spares = reused_slots
             .iter()
             .map(|&slot| SegmentFile::reuse(disk, directory, slot, false))
             .collect::<Result<Vec<SegmentFile>>>()?;
@@ -92,7 +92,7 @@ impl Wal {
     /// [`Error::NoSpace`], which loses nothing and can be retried, or the error that poisoned the
     /// WAL.
     pub fn drain(&self) -> Result<()> {
-        let target = block_floor(self.appended_lsn());
+        let target = round_down_to_block(self.appended_lsn());
         while self.drained.0.load(Ordering::Acquire) < target {
             self.drain_chunk(target)?;
         }
@@ -120,7 +120,7 @@ impl Wal {
         self.check_usable()?;
         let drained = self.drained.0.load(Ordering::Relaxed);
         if drained < target {
-            let available = block_floor(self.appended_lsn());
+            let available = round_down_to_block(self.appended_lsn());
             let result = self.write_out(&mut writer, available.min(drained + CHUNK_BYTES), false);
             result.map_err(|error| self.handle_write_error(error))?;
         }
@@ -152,15 +152,15 @@ impl Wal {
         }
         self.write_out(writer, target, true).map_err(|error| self.handle_write_error(error))?;
         for segment in writer.segments.iter_mut().filter(|segment| segment.unsynced) {
-            let file = &segment.slot.file;
+            let file = &segment.segment_file.file;
             if planted(Bug::WalSyncSkipped) {
                 continue;
             }
-            let mut synced = file.sync_data();
-            if synced.is_err() && planted(Bug::FailedSyncRetried) {
-                synced = file.sync_data();
+            let mut sync_result = file.sync_data();
+            if sync_result.is_err() && planted(Bug::FailedSyncRetried) {
+                sync_result = file.sync_data();
             }
-            synced.map_err(|error| self.poison_sync(file.path(), error))?;
+            sync_result.map_err(|error| self.poison_sync(file.path(), error))?;
             segment.unsynced = false;
         }
         if writer.directory_dirty && !planted(Bug::WalDirectorySyncSkipped) {
@@ -172,12 +172,12 @@ impl Wal {
         // SAFETY: we hold the writer lock.
         unsafe { self.ring.store_durable_lsn(target) };
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        if writer.segments.back().is_some_and(|segment| !segment.slot.direct)
-            && let Some(Segment { ordinal, base, slot, unsynced }) = writer.segments.pop_back()
+        if writer.segments.back().is_some_and(|segment| !segment.segment_file.direct)
+            && let Some(Segment { ordinal, base, segment_file, unsynced }) = writer.segments.pop_back()
         {
             // The segment has no dirty pages now, so it can switch to direct I/O.
-            let slot = self.reopen_with_mode(slot, true);
-            writer.segments.push_back(Segment { ordinal, base, slot, unsynced });
+            let segment_file = self.reopen_with_mode(segment_file, true);
+            writer.segments.push_back(Segment { ordinal, base, segment_file, unsynced });
         }
         if self.should_preallocate(writer) {
             self.needs_preallocation.store(true, Ordering::Relaxed);
@@ -212,11 +212,11 @@ impl Wal {
             let offset = segment.offset(from);
             segment.unsynced |= !sync_write;
             if planted(Bug::DrainedBeforeWritten) {
-                self.drained.0.store(block_floor(end), Ordering::Release);
+                self.drained.0.store(round_down_to_block(end), Ordering::Release);
             }
-            let durably = sync_write && !planted(Bug::WalWriteNotDurable);
-            segment.slot.write(offset, &writer.buffer, durably)?;
-            self.drained.0.store(block_floor(end), Ordering::Release);
+            let write_durably = sync_write && !planted(Bug::WalWriteNotDurable);
+            segment.segment_file.write(offset, &writer.buffer, write_durably)?;
+            self.drained.0.store(round_down_to_block(end), Ordering::Release);
             if end == upto {
                 return Ok(());
             }
@@ -226,8 +226,8 @@ impl Wal {
     /// Checks unsynced buffered segments for writeback errors. Must run before the next write,
     /// which could otherwise receive the error instead.
     fn check_writeback_errors(&self, writer: &Writer) -> Result<()> {
-        let written = writer.segments.iter().filter(|segment| segment.unsynced);
-        for file in written.map(|segment| &segment.slot.file).filter(|file| !file.direct()) {
+        let unsynced_segments = writer.segments.iter().filter(|segment| segment.unsynced);
+        for file in unsynced_segments.map(|segment| &segment.segment_file.file).filter(|file| !file.direct()) {
             file.check_writeback().map_err(|error| self.poison_sync(file.path(), error))?;
         }
         Ok(())
@@ -239,21 +239,21 @@ impl Wal {
             return Ok(());
         }
         let direct = self.sync_requested.load(Ordering::Relaxed);
-        let slot = match writer.spares.pop() {
-            Some(slot) => self.reopen_with_mode(slot, direct),
+        let segment_file = match writer.spares.pop() {
+            Some(segment_file) => self.reopen_with_mode(segment_file, direct),
             None => {
                 writer.directory_dirty = true;
                 SegmentFile::create(&*self.disk, &self.directory, &mut writer.next_slot, direct)?
             }
         };
         let (epoch, capacity) = (self.start.epoch, self.options.segment_bytes);
-        match Segment::begin(span, slot, epoch, capacity, &mut writer.buffer) {
+        match Segment::begin(span, segment_file, epoch, capacity, &mut writer.buffer) {
             Ok(segment) => {
                 writer.segments.push_back(segment);
                 Ok(())
             }
-            Err((slot, error)) => {
-                writer.spares.push(slot);
+            Err((segment_file, error)) => {
+                writer.spares.push(segment_file);
                 Err(error)
             }
         }
@@ -261,11 +261,11 @@ impl Wal {
 
     /// Reopens the file for direct or buffered I/O. If that fails, keeps the current mode, since
     /// both are correct.
-    fn reopen_with_mode(&self, slot: SegmentFile, direct: bool) -> SegmentFile {
-        if slot.direct == direct {
-            return slot;
+    fn reopen_with_mode(&self, segment_file: SegmentFile, direct: bool) -> SegmentFile {
+        if segment_file.direct == direct {
+            return segment_file;
         }
-        SegmentFile::reuse(&*self.disk, &self.directory, slot.number, direct).unwrap_or(slot)
+        SegmentFile::reuse(&*self.disk, &self.directory, segment_file.number, direct).unwrap_or(segment_file)
     }
 
     /// Frees the drained segments below the largest `before` passed so far.
@@ -280,17 +280,17 @@ impl Wal {
             let writer = &mut *writer;
             writer.release_before = writer.release_before.max(before);
             let drained = self.drained.0.load(Ordering::Relaxed);
-            let first = self.layout.release(writer.release_before.min(drained));
+            let oldest_ordinal = self.layout.release(writer.release_before.min(drained));
             let is_synced = self.sync_requested.load(Ordering::Relaxed);
-            let freed = if is_synced { &mut writer.spares } else { &mut surplus };
-            while writer.segments.front().is_some_and(|segment| segment.ordinal < first) {
-                freed.extend(writer.segments.pop_front().map(|segment| segment.slot));
+            let destination = if is_synced { &mut writer.spares } else { &mut surplus };
+            while writer.segments.front().is_some_and(|segment| segment.ordinal < oldest_ordinal) {
+                destination.extend(writer.segments.pop_front().map(|segment| segment.segment_file));
             }
             while writer.spares.len() > self.options.spare_slots {
                 surplus.extend(writer.spares.pop());
             }
         }
-        unlink(&*self.disk, surplus.iter().map(|slot| slot.file.path().to_owned()));
+        unlink(&*self.disk, surplus.iter().map(|segment_file| segment_file.file.path().to_owned()));
     }
 
     /// Frees preallocated space at close: deletes the spares, and truncates each segment after its
@@ -299,22 +299,22 @@ impl Wal {
         let mut writer = self.writer.lock();
         let mut end = self.appended_lsn();
         for segment in writer.segments.iter_mut().rev() {
-            let used = segment.offset(end).next_multiple_of(IO_ALIGN as u64);
-            if segment.slot.size > used && segment.slot.file.set_size(used).is_ok() {
-                segment.slot.size = used;
+            let used_bytes = segment.offset(end).next_multiple_of(IO_ALIGN as u64);
+            if segment.segment_file.size > used_bytes && segment.segment_file.file.set_size(used_bytes).is_ok() {
+                segment.segment_file.size = used_bytes;
             }
             end = segment.base;
         }
         let spares = std::mem::take(&mut writer.spares);
         drop(writer);
-        unlink(&*self.disk, spares.iter().map(|slot| slot.file.path().to_owned()));
+        unlink(&*self.disk, spares.iter().map(|spare| spare.file.path().to_owned()));
     }
 
     /// Returns the file size at which the newest segment has `ahead` bytes preallocated, capped at
     /// the segment's capacity.
     fn preallocated_size(&self, segment: &Segment, ahead: u64) -> u64 {
-        let used = self.drained.0.load(Ordering::Relaxed).saturating_sub(segment.base);
-        WAL_HEADER_BYTES as u64 + self.options.segment_bytes.min(used + ahead)
+        let used_bytes = self.drained.0.load(Ordering::Relaxed).saturating_sub(segment.base);
+        WAL_HEADER_BYTES as u64 + self.options.segment_bytes.min(used_bytes + ahead)
     }
 
     fn needs_spare(&self, writer: &Writer) -> bool {
@@ -326,17 +326,17 @@ impl Wal {
 
     fn should_preallocate(&self, writer: &Writer) -> bool {
         // Preallocate again once half of the preallocated space is used.
-        let low = |segment: &Segment| {
-            segment.slot.size < self.preallocated_size(segment, PREALLOCATE_BYTES / 2)
+        let is_low = |segment: &Segment| {
+            segment.segment_file.size < self.preallocated_size(segment, PREALLOCATE_BYTES / 2)
         };
-        writer.segments.back().is_some_and(low) || self.needs_spare(writer)
+        writer.segments.back().is_some_and(is_low) || self.needs_spare(writer)
     }
 
     /// Writes zeros ahead of the write position in the newest segment, and prepares a spare once
     /// that segment is half full.
     fn preallocate(&self) -> Result<()> {
-        let mut zeros = AlignedBuffer::with_capacity(FILL_BYTES as usize);
-        let steps_max = PREALLOCATE_BYTES / FILL_BYTES;
+        let mut zeros = AlignedBuffer::with_capacity(ZERO_FILL_BYTES as usize);
+        let steps_max = PREALLOCATE_BYTES / ZERO_FILL_BYTES;
         for _ in 0..steps_max {
             let mut writer = self.writer.lock();
             self.check_usable()?;
@@ -344,46 +344,46 @@ impl Wal {
             // The zeros cannot overwrite WAL data: they extend the file, and we hold the writer
             // lock.
             let size = self.preallocated_size(segment, PREALLOCATE_BYTES);
-            segment.unsynced |= segment.slot.size < size;
-            let done = segment
-                .slot
+            segment.unsynced |= segment.segment_file.size < size;
+            let is_preallocated = segment
+                .segment_file
                 .extend_with_zeros(size, &mut zeros)
                 .map_err(|error| self.handle_write_error(error))?;
             MutexGuard::unlock_fair(writer);
-            if done {
+            if is_preallocated {
                 break;
             }
         }
-        let slot = {
+        let spare = {
             let mut writer = self.writer.lock();
             if !self.needs_spare(&writer) {
                 return Ok(());
             }
             writer.directory_dirty = true;
-            let slot =
+            let spare =
                 SegmentFile::create(&*self.disk, &self.directory, &mut writer.next_slot, true);
-            slot.map_err(|error| self.handle_write_error(error))?
+            spare.map_err(|error| self.handle_write_error(error))?
         };
-        let slot = self.fill_spare(slot, &mut zeros)?;
-        self.writer.lock().spares.push(slot);
+        let spare = self.fill_spare(spare, &mut zeros)?;
+        self.writer.lock().spares.push(spare);
         Ok(())
     }
 
     /// Zero-fills the start of a new spare and syncs it. No other thread can see the file yet. A
     /// full disk leaves a shorter spare, which is still usable.
-    fn fill_spare(&self, mut slot: SegmentFile, zeros: &mut AlignedBuffer) -> Result<SegmentFile> {
+    fn fill_spare(&self, mut spare: SegmentFile, zeros: &mut AlignedBuffer) -> Result<SegmentFile> {
         let size = WAL_HEADER_BYTES as u64 + self.options.segment_bytes.min(PREALLOCATE_BYTES);
         loop {
-            match slot.extend_with_zeros(size, zeros) {
+            match spare.extend_with_zeros(size, zeros) {
                 Ok(false) => {}
                 Ok(true) => break,
                 Err(error) if error.is_retry_safe() => break,
                 Err(error) => return Err(self.poison(error)),
             }
         }
-        let synced = slot.file.sync_data();
-        synced.map_err(|error| self.poison_sync(slot.file.path(), error))?;
-        Ok(slot)
+        let sync_result = spare.file.sync_data();
+        sync_result.map_err(|error| self.poison_sync(spare.file.path(), error))?;
+        Ok(spare)
     }
 
     /// Poisons the WAL after a failed sync. Always uses `Error::Io`, because a sync is never
@@ -396,6 +396,6 @@ impl Wal {
 
 const _: () = assert!(CHUNK_BYTES.is_multiple_of(FRAME_BYTES as u64));
 
-fn block_floor(lsn: Lsn) -> Lsn {
+fn round_down_to_block(lsn: Lsn) -> Lsn {
     lsn - lsn % IO_ALIGN as u64
 }

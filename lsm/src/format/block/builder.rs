@@ -2,7 +2,7 @@
 
 use super::{FOOTER_BYTES, KIND_BITS, RESTART_INTERVAL, RESTART_SHIFT, fingerprint};
 use crate::base::coding::{VARINT32_BYTES_MAX, write_varint};
-use crate::base::key::{Tag, common_prefix, head};
+use crate::base::key::{Tag, common_prefix_len, abbreviated_key};
 use crate::format::compression::BLOCK_BYTES_MAX;
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use std::ops::Range;
 #[derive(Debug, Default)]
 pub struct BlockBuilder {
     block: Vec<u8>,
-    suffixes: Vec<u32>,
+    suffix_lengths: Vec<u32>,
     tags: Vec<u64>,
     fingerprints: Vec<u8>,
     /// Range of each restart key within `block`.
@@ -30,7 +30,7 @@ impl BlockBuilder {
 
     /// Returns the number of entries added.
     pub fn count(&self) -> usize {
-        self.suffixes.len()
+        self.suffix_lengths.len()
     }
 
     /// Returns the approximate uncompressed size so far.
@@ -41,23 +41,23 @@ impl BlockBuilder {
 
     /// Returns true if no entry has been added.
     pub fn is_empty(&self) -> bool {
-        self.suffixes.is_empty()
+        self.suffix_lengths.is_empty()
     }
 
     /// Estimates the block size after adding an entry with these lengths. The estimate can be low
     /// by 1 or 2 bytes per entry.
     #[inline]
     pub fn bytes_with(&self, key_length: usize, value_length: usize) -> usize {
-        let entries = self.block.len()
+        let entries_bytes = self.block.len()
             + self.omitted_bytes
             + 3 * VARINT32_BYTES_MAX
             + key_length
             + value_length;
         let count = self.count() + 1;
-        let width = if entries <= 1 << 16 { 2 } else { 4 };
+        let offset_width = if entries_bytes <= 1 << 16 { 2 } else { 4 };
         let tag_width = byte_width(self.tag_max.wrapping_sub(self.tag_min));
-        entries
-            + count * (width + tag_width + 1)
+        entries_bytes
+            + count * (offset_width + tag_width + 1)
             + (count / RESTART_INTERVAL + 1) * 8
             + FOOTER_BYTES
     }
@@ -104,7 +104,7 @@ impl BlockBuilder {
     #[inline(always)]
     fn add_key(&mut self, key: &[u8], hash: u64, tag: Tag, value_length: usize) {
         let packed = tag.sequence() << KIND_BITS | u64::from(tag.kind_byte());
-        let index = self.suffixes.len();
+        let index = self.suffix_lengths.len();
         if index == 0 {
             (self.tag_min, self.tag_max) = (packed, packed);
         } else {
@@ -113,14 +113,14 @@ impl BlockBuilder {
         }
         let shared = match self.restarts.last() {
             Some(restart) if !index.is_multiple_of(RESTART_INTERVAL) => {
-                common_prefix(&self.block[restart.clone()], key)
+                common_prefix_len(&self.block[restart.clone()], key)
             }
             _ => {
                 self.restarts.push(self.block.len()..self.block.len() + key.len());
                 0
             }
         };
-        self.suffixes.push((key.len() - shared) as u32);
+        self.suffix_lengths.push((key.len() - shared) as u32);
         self.tags.push(packed);
         self.fingerprints.push(fingerprint(hash));
 
@@ -137,8 +137,8 @@ impl BlockBuilder {
     fn add_long_header(&mut self, shared: usize, suffix: usize, value: usize) {
         let mut bytes = [0; 10];
         for length in [shared, suffix, value] {
-            let used = write_varint(&mut bytes, length as u64);
-            self.block.extend_from_slice(&bytes[..used]);
+            let varint_bytes = write_varint(&mut bytes, length as u64);
+            self.block.extend_from_slice(&bytes[..varint_bytes]);
         }
     }
 
@@ -146,12 +146,12 @@ impl BlockBuilder {
     /// keys. Call [`reset`](Self::reset) before the next block.
     pub fn finish(&mut self, first: &[u8], last: &[u8]) -> &[u8] {
         debug_assert!(!self.is_empty());
-        let prefix = common_prefix(first, last);
+        let prefix = common_prefix_len(first, last);
         let entries_bytes = self.block.len() + self.omitted_bytes;
         let offset_width = if entries_bytes <= 1 << 16 { 2 } else { 4 };
         let tag_width = byte_width(self.tag_max - self.tag_min);
 
-        for &suffix in &self.suffixes {
+        for &suffix in &self.suffix_lengths {
             self.block.extend_from_slice(&suffix.to_le_bytes()[..offset_width]);
         }
         for &tag in &self.tags {
@@ -159,14 +159,14 @@ impl BlockBuilder {
             self.block.extend_from_slice(&bytes[..tag_width]);
         }
         for restart in &self.restarts {
-            let head = head(&self.block[restart.clone()], prefix);
+            let head = abbreviated_key(&self.block[restart.clone()], prefix);
             self.block.extend_from_slice(&head.to_le_bytes());
         }
         self.block.extend_from_slice(&self.fingerprints);
 
         self.block.extend_from_slice(&self.tag_min.to_le_bytes());
         self.block.extend_from_slice(&(entries_bytes as u32).to_le_bytes());
-        self.block.extend_from_slice(&(self.suffixes.len() as u32).to_le_bytes());
+        self.block.extend_from_slice(&(self.suffix_lengths.len() as u32).to_le_bytes());
         self.block.extend_from_slice(&(prefix as u32).to_le_bytes());
         self.block.extend_from_slice(&[offset_width as u8, tag_width as u8, RESTART_SHIFT, 0]);
         self.block.extend_from_slice(&[0; 8]);
@@ -176,7 +176,7 @@ impl BlockBuilder {
     /// Empties the builder, but keeps its buffers.
     pub fn reset(&mut self) {
         self.block.clear();
-        self.suffixes.clear();
+        self.suffix_lengths.clear();
         self.restarts.clear();
         self.tags.clear();
         self.fingerprints.clear();

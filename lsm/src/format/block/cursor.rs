@@ -10,12 +10,12 @@ pub struct BlockPosition {
     index: u32,
     entry: Entry,
     tag: u64,
-    restart_at: u32,
+    restart_offset: u32,
     /// The assembled key. Used only if the entry shares a prefix with its restart point; otherwise
     /// the key is read from the block.
     key: Vec<u8>,
     /// Number of leading bytes of `key` that equal the restart key at `restart_offset`.
-    kept: u32,
+    copied_prefix_bytes: u32,
 }
 
 impl BlockPosition {
@@ -27,8 +27,8 @@ impl BlockPosition {
             block.count
         );
         let restart = block.entry(index >> block.restart_shift << block.restart_shift);
-        self.restart_at = restart.suffix_at;
-        self.kept = 0;
+        self.restart_offset = restart.suffix_offset;
+        self.copied_prefix_bytes = 0;
         self.load_entry(block, index, block.entry(index));
     }
 
@@ -43,8 +43,8 @@ impl BlockPosition {
         // overlap the loads of several entries.
         let entry = block.entry(index);
         if index & ((1 << block.restart_shift) - 1) == 0 {
-            self.restart_at = entry.suffix_at;
-            self.kept = 0;
+            self.restart_offset = entry.suffix_offset;
+            self.copied_prefix_bytes = 0;
         }
         self.load_entry(block, index, entry);
         true
@@ -73,14 +73,14 @@ impl BlockPosition {
         if entry.shared != 0 {
             // Keys are sorted, so `shared` never grows when moving forward within a restart group.
             // Usually only the suffix is copied.
-            let kept = self.kept.min(entry.shared);
-            self.key.truncate(kept as usize);
-            if kept < entry.shared {
+            let copied_prefix_bytes = self.copied_prefix_bytes.min(entry.shared);
+            self.key.truncate(copied_prefix_bytes as usize);
+            if copied_prefix_bytes < entry.shared {
                 self.key
-                    .extend_from_slice(block.slice(self.restart_at + kept, entry.shared - kept));
+                    .extend_from_slice(block.slice(self.restart_offset + copied_prefix_bytes, entry.shared - copied_prefix_bytes));
             }
-            self.key.extend_from_slice(block.slice(entry.suffix_at, entry.suffix_length));
-            self.kept = entry.shared;
+            self.key.extend_from_slice(block.slice(entry.suffix_offset, entry.suffix_length));
+            self.copied_prefix_bytes = entry.shared;
         }
     }
 
@@ -93,7 +93,7 @@ impl BlockPosition {
     #[inline]
     pub(crate) fn key<'a>(&'a self, block: &'a Block) -> &'a [u8] {
         if self.entry.shared == 0 {
-            block.slice(self.entry.suffix_at, self.entry.suffix_length)
+            block.slice(self.entry.suffix_offset, self.entry.suffix_length)
         } else {
             &self.key
         }
@@ -108,7 +108,7 @@ impl BlockPosition {
     /// Returns the value.
     #[inline]
     pub(crate) fn value<'a>(&self, block: &'a Block) -> &'a [u8] {
-        block.slice(self.entry.value_at, self.entry.value_length)
+        block.slice(self.entry.value_offset, self.entry.value_length)
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn trailer_from(crc: u32, kind: Compression) -> [u8; TRAILER_BYTES] {
 /// Returns 0 if the trailer is invalid.
 pub(crate) fn declared_bytes(stored: &[u8]) -> usize {
     let Some((payload, trailer)) = stored.split_last_chunk::<TRAILER_BYTES>() else { return 0 };
-    compression::from_u8(trailer[0]).map_or(0, |kind| compression::stated_bytes(kind, payload))
+    compression::from_u8(trailer[0]).map_or(0, |kind| compression::declared_bytes(kind, payload))
 }
 
 /// Verifies a stored block, and returns its compression type and payload.
@@ -51,17 +51,17 @@ pub(crate) fn declared_bytes(stored: &[u8]) -> usize {
 /// # Errors
 /// Returns a description of the problem if the checksum or the trailer is invalid.
 pub fn open(table_id: u64, offset: u64, stored: &[u8]) -> Result<(Compression, &[u8]), String> {
-    let Some((covered, crc)) = stored.split_last_chunk::<4>() else {
+    let Some((checksummed, crc)) = stored.split_last_chunk::<4>() else {
         return Err(format!("block of {} bytes is too short for its trailer", stored.len()));
     };
-    let Some((payload, kind)) = covered.split_last_chunk::<4>() else {
+    let Some((payload, kind)) = checksummed.split_last_chunk::<4>() else {
         return Err(format!("block of {} bytes is too short for its trailer", stored.len()));
     };
-    let expected = u32::from_le_bytes(*crc);
-    let found = extend(context_seed(table_id, offset), covered);
-    if expected != found && !planted(Bug::BlockChecksumSkipped) {
+    let stored_crc = u32::from_le_bytes(*crc);
+    let computed_crc = extend(context_seed(table_id, offset), checksummed);
+    if stored_crc != computed_crc && !planted(Bug::BlockChecksumSkipped) {
         return Err(format!(
-            "block checksum mismatch: computed {found:08x}, stored {expected:08x}"
+            "block checksum mismatch: computed {computed_crc:08x}, stored {stored_crc:08x}"
         ));
     }
     match (compression::from_u8(kind[0]), &kind[1..]) {
@@ -87,8 +87,8 @@ mod tests {
             corrupt[bit / 8] ^= 1 << (bit % 8);
             assert!(open(7, 4096, &corrupt).is_err(), "bit {bit}");
         }
-        for cut in 0..stored.len() {
-            assert!(open(7, 4096, &stored[..cut]).is_err());
+        for length in 0..stored.len() {
+            assert!(open(7, 4096, &stored[..length]).is_err());
         }
     }
 }

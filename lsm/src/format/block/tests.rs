@@ -20,24 +20,24 @@ fn random_entries(random: &mut Random, count: usize, versions: u64) -> Entries {
     let mut keys: Vec<Vec<u8>> = (0..count)
         .map(|_| {
             let mut key = prefix.clone();
-            let longest = if random.one_in(20) { 300 } else { 18 };
-            let length = 1 + random.below(longest);
+            let length_max = if random.one_in(20) { 300 } else { 18 };
+            let length = 1 + random.below(length_max);
             key.extend((0..length).map(|_| b"\0ab\xff"[random.below(4) as usize]));
             key
         })
         .collect();
     keys.sort();
     keys.dedup();
-    let wide = random.one_in(2);
+    let has_wide_sequences = random.one_in(2);
     let mut entries = Entries::new();
     for key in keys {
-        let mut sequence = if wide { random.below(SEQUENCE_MAX - 100) + 100 } else { 50 };
+        let mut sequence = if has_wide_sequences { random.below(SEQUENCE_MAX - 100) + 100 } else { 50 };
         for _ in 0..1 + random.below(versions) {
             let kind = if random.one_in(4) { Kind::Delete } else { Kind::Put };
-            let longest = if random.one_in(30) { 5000 } else { 40 };
+            let length_max = if random.one_in(30) { 5000 } else { 40 };
             let length = match kind {
                 Kind::Delete => 0,
-                _ => random.below(longest),
+                _ => random.below(length_max),
             };
             let value = (0..length).map(|_| random.next_u64() as u8).collect();
             entries.push((key.clone(), Tag::new(sequence, kind), value));
@@ -48,9 +48,9 @@ fn random_entries(random: &mut Random, count: usize, versions: u64) -> Entries {
 }
 
 fn model_find<'a>(entries: &'a Entries, key: &[u8], sequence: u64) -> Option<(Tag, &'a [u8])> {
-    let visible =
+    let is_visible =
         |entry: &&(Vec<u8>, Tag, Vec<u8>)| entry.0 == key && entry.1.sequence() <= sequence;
-    entries.iter().find(visible).map(|(_, tag, value)| (*tag, &value[..]))
+    entries.iter().find(is_visible).map(|(_, tag, value)| (*tag, &value[..]))
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn block_reads_match_a_sorted_list() {
                 0 => key.push(0),
                 1 => drop(key.pop()),
                 2 => {
-                    let at = random.below(key.len() as u64) as usize;
-                    key[at] = key[at].wrapping_add(1);
+                    let offset = random.below(key.len() as u64) as usize;
+                    key[offset] = key[offset].wrapping_add(1);
                 }
                 _ => {}
             }
@@ -93,14 +93,14 @@ fn block_reads_match_a_sorted_list() {
                 1 => random.below(60),
                 _ => entries[random.below(entries.len() as u64) as usize].1.sequence(),
             };
-            let found = block.find(&key, key_hash(&key), sequence);
-            assert_eq!(found, model_find(&entries, &key, sequence), "seed {seed}");
+            let result = block.find(&key, key_hash(&key), sequence);
+            assert_eq!(result, model_find(&entries, &key, sequence), "seed {seed}");
             let bound = entries.iter().position(|entry| entry.0 >= key).unwrap_or(entries.len());
             assert_eq!(block.lower_bound(&key) as usize, bound, "seed {seed}");
             let tag = Tag::seek(sequence);
-            let after =
+            let is_at_or_after =
                 |entry: &(Vec<u8>, Tag, Vec<u8>)| entry.0 > key || entry.0 == key && entry.1 <= tag;
-            let bound = entries.iter().position(after).unwrap_or(entries.len());
+            let bound = entries.iter().position(is_at_or_after).unwrap_or(entries.len());
             assert_eq!(block.lower_bound_version(&key, tag) as usize, bound, "seed {seed}");
         }
     }
@@ -114,14 +114,14 @@ fn malformed_block_is_rejected_or_read_in_bounds() {
         let mut random = Random::new(seed);
         let count = 1 + random.below(60) as usize;
         let entries = random_entries(&mut random, count, 3);
-        let good = build(&entries);
+        let intact_bytes = build(&entries);
         for round in 0..400 {
-            let mut bytes = good.clone();
+            let mut bytes = intact_bytes.clone();
             for _ in 0..1 + random.below(3) {
                 // Mostly corrupt the footer and the columns, which hold the lengths.
                 let span = if round % 2 == 0 { bytes.len().min(64) } else { bytes.len() };
-                let at = bytes.len() - 1 - random.below(span as u64) as usize;
-                bytes[at] = random.next_u64() as u8;
+                let offset = bytes.len() - 1 - random.below(span as u64) as usize;
+                bytes[offset] = random.next_u64() as u8;
             }
             if random.one_in(8) {
                 bytes.truncate(random.below(bytes.len() as u64 + 1) as usize);
@@ -150,9 +150,9 @@ fn malformed_block_is_rejected_or_read_in_bounds() {
 #[test]
 fn block_truncated_at_any_length_is_rejected() {
     let entries = random_entries(&mut Random::new(5), 30, 2);
-    let good = build(&entries);
-    for cut in 0..good.len() {
-        assert!(Block::parse(good[..cut].to_vec()).is_err(), "truncated at {cut}");
+    let intact_bytes = build(&entries);
+    for length in 0..intact_bytes.len() {
+        assert!(Block::parse(intact_bytes[..length].to_vec()).is_err(), "truncated at {length}");
     }
 }
 
@@ -206,18 +206,18 @@ fn out_of_order_entries_are_rejected() {
             1 => entries[left].0 = entries[right].0.clone(),
             2 => {
                 let key = &mut entries[left].0;
-                let at = random.below(key.len() as u64) as usize;
-                key[at] ^= 1 << random.below(8);
+                let offset = random.below(key.len() as u64) as usize;
+                key[offset] ^= 1 << random.below(8);
             }
             _ => entries[left].1 = entries[right].1,
         }
         let is_after = |pair: &[(Vec<u8>, Tag, Vec<u8>)]| {
             (&pair[0].0, std::cmp::Reverse(pair[0].1)) < (&pair[1].0, std::cmp::Reverse(pair[1].1))
         };
-        let ascends = entries.windows(2).all(is_after);
+        let is_sorted = entries.windows(2).all(is_after);
         let parsed = Block::parse(build(&entries));
-        assert_eq!(parsed.is_ok(), ascends, "seed {seed}: {parsed:?}");
-        *(if ascends { &mut accepted } else { &mut rejected }) += 1;
+        assert_eq!(parsed.is_ok(), is_sorted, "seed {seed}: {parsed:?}");
+        *(if is_sorted { &mut accepted } else { &mut rejected }) += 1;
     }
     assert!(rejected > 1000 && accepted > 500, "{rejected} rejected, {accepted} accepted");
 }

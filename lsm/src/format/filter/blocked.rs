@@ -54,11 +54,11 @@ pub(super) fn build(
     let lines = u32::try_from(bits.div_ceil(LINE_BYTES as u64 * 8)).unwrap_or(u32::MAX).max(1);
     let mut out = vec![0u8; lines as usize * LINE_BYTES];
     // Lines are accessed at random, so prefetch several keys ahead.
-    const AHEAD: usize = 8;
-    let mut ahead = hashes.clone().skip(AHEAD);
+    const PREFETCH_DISTANCE: usize = 8;
+    let mut lookahead = hashes.clone().skip(PREFETCH_DISTANCE);
     for hash in hashes {
-        if let Some(later) = ahead.next() {
-            prefetch(out.as_ptr().wrapping_add(line_of(later, lines) * LINE_BYTES));
+        if let Some(upcoming_hash) = lookahead.next() {
+            prefetch(out.as_ptr().wrapping_add(line_of(upcoming_hash, lines) * LINE_BYTES));
         }
         let start = line_of(hash, lines) * LINE_BYTES;
         let line = &mut out[start..start + LINE_BYTES];
@@ -167,7 +167,7 @@ unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
         power(7),
         power(8),
     );
-    let mut left = i32::from(probes);
+    let mut remaining_probes = i32::from(probes);
     loop {
         let hashes = _mm256_mullo_epi32(_mm256_set1_epi32(mixed as i32), powers);
         // The top bit of each hash selects a half of the line, and the next 3 bits a word in that
@@ -179,16 +179,16 @@ unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
         let words = _mm256_blendv_epi8(from_low, from_high, upper_half);
         let bit = _mm256_srli_epi32(_mm256_slli_epi32(hashes, 4), 27);
         let mut mask = _mm256_sllv_epi32(_mm256_set1_epi32(1), bit);
-        if left < 8 {
+        if remaining_probes < 8 {
             let lanes = _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7);
-            mask = _mm256_and_si256(mask, _mm256_cmpgt_epi32(_mm256_set1_epi32(left), lanes));
+            mask = _mm256_and_si256(mask, _mm256_cmpgt_epi32(_mm256_set1_epi32(remaining_probes), lanes));
         }
         // `testc` returns 1 if every bit of `mask` is set in `words`.
         if _mm256_testc_si256(words, mask) == 0 {
             return false;
         }
-        left -= 8;
-        if left <= 0 {
+        remaining_probes -= 8;
+        if remaining_probes <= 0 {
             return true;
         }
         mixed = mixed.wrapping_mul(power(8) as u32);

@@ -50,9 +50,9 @@ impl Hashes {
 
 impl FromIterator<u64> for Hashes {
     fn from_iter<I: IntoIterator<Item = u64>>(hashes: I) -> Hashes {
-        let mut all = Hashes::default();
-        hashes.into_iter().for_each(|hash| all.push(hash));
-        all
+        let mut collected = Hashes::default();
+        hashes.into_iter().for_each(|hash| collected.push(hash));
+        collected
     }
 }
 

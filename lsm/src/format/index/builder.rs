@@ -1,7 +1,7 @@
 //! Collects separators and block offsets while a table is written, and encodes them.
 
 use super::{FOOTER_BYTES, PARTITION_BYTES};
-use crate::base::key::{common_prefix, head};
+use crate::base::key::{common_prefix_len, abbreviated_key};
 
 /// Encoded size of an index entry, excluding its separator.
 const ENTRY_BYTES: usize = 16;
@@ -10,8 +10,8 @@ const ENTRY_BYTES: usize = 16;
 #[derive(Debug, Default)]
 pub struct IndexBuilder {
     separators: Vec<u8>,
-    ends: Vec<usize>,
-    offsets: Vec<u32>,
+    separator_ends: Vec<usize>,
+    block_offsets: Vec<u32>,
 }
 
 /// An encoded index.
@@ -27,7 +27,7 @@ pub enum BuiltIndex {
 /// Sets `out` to a short key such that `last <= out < next`. Requires `last < next`.
 pub fn separator(last: &[u8], next: &[u8], out: &mut Vec<u8>) {
     debug_assert!(last < next);
-    let shared = common_prefix(last, next);
+    let shared = common_prefix_len(last, next);
     out.clear();
     if shared + 1 < next.len() {
         // The prefix of `next` through the first differing byte is greater than `last` and less
@@ -50,62 +50,62 @@ impl IndexBuilder {
     /// Adds the next block, which starts at `offset` and has no key greater than `separator`.
     pub fn add(&mut self, separator: &[u8], offset: u32) {
         self.separators.extend_from_slice(separator);
-        self.ends.push(self.separators.len());
-        self.offsets.push(offset);
+        self.separator_ends.push(self.separators.len());
+        self.block_offsets.push(offset);
     }
 
     /// Returns the approximate encoded size in bytes.
     pub fn byte_length(&self) -> usize {
-        self.ends.len() * ENTRY_BYTES + self.separators.len() + 2 * FOOTER_BYTES
+        self.separator_ends.len() * ENTRY_BYTES + self.separators.len() + 2 * FOOTER_BYTES
     }
 
     /// Encodes the index, partitioning it if it exceeds `flat_bytes_max`. The last block ends at
     /// `blocks_end`. At least one block must have been added.
     pub fn finish(&self, blocks_end: u32, flat_bytes_max: usize) -> BuiltIndex {
         if self.byte_length() <= flat_bytes_max {
-            return BuiltIndex::Flat(self.encode(0, self.ends.len(), blocks_end));
+            return BuiltIndex::Flat(self.encode(0, self.separator_ends.len(), blocks_end));
         }
         let partition_bytes = PARTITION_BYTES.min(flat_bytes_max);
         let mut partitions = Vec::new();
         let mut first = 0;
-        while first < self.ends.len() {
+        while first < self.separator_ends.len() {
             let mut next = first + 1;
             let bytes = |next: usize| {
-                (next - first) * ENTRY_BYTES + self.ends[next - 1] - self.start(first)
+                (next - first) * ENTRY_BYTES + self.separator_ends[next - 1] - self.separator_start(first)
             };
-            while next < self.ends.len() && bytes(next + 1) <= partition_bytes {
+            while next < self.separator_ends.len() && bytes(next + 1) <= partition_bytes {
                 next += 1;
             }
-            let end = self.offsets.get(next).copied().unwrap_or(blocks_end);
+            let end = self.block_offsets.get(next).copied().unwrap_or(blocks_end);
             partitions.push((self.separator(next - 1).to_vec(), self.encode(first, next, end)));
             first = next;
         }
         BuiltIndex::Partitioned(partitions)
     }
 
-    fn start(&self, i: usize) -> usize {
-        if i == 0 { 0 } else { self.ends[i - 1] }
+    fn separator_start(&self, i: usize) -> usize {
+        if i == 0 { 0 } else { self.separator_ends[i - 1] }
     }
 
     fn separator(&self, i: usize) -> &[u8] {
-        &self.separators[self.start(i)..self.ends[i]]
+        &self.separators[self.separator_start(i)..self.separator_ends[i]]
     }
 
     fn encode(&self, first: usize, next: usize, end: u32) -> Vec<u8> {
         let count = next - first;
-        let prefix = common_prefix(self.separator(first), self.separator(next - 1));
-        let length = self.ends[next - 1] - self.start(first);
+        let prefix = common_prefix_len(self.separator(first), self.separator(next - 1));
+        let length = self.separator_ends[next - 1] - self.separator_start(first);
         let mut out = Vec::with_capacity(count * ENTRY_BYTES + length + 2 * FOOTER_BYTES);
         for i in first..next {
-            out.extend_from_slice(&head(self.separator(i), prefix).to_le_bytes());
+            out.extend_from_slice(&abbreviated_key(self.separator(i), prefix).to_le_bytes());
         }
-        let mut at = 0u32;
-        out.extend_from_slice(&at.to_le_bytes());
+        let mut key_offset = 0u32;
+        out.extend_from_slice(&key_offset.to_le_bytes());
         for i in first..next {
-            at += (self.separator(i).len() - prefix) as u32;
-            out.extend_from_slice(&at.to_le_bytes());
+            key_offset += (self.separator(i).len() - prefix) as u32;
+            out.extend_from_slice(&key_offset.to_le_bytes());
         }
-        for offset in &self.offsets[first..next] {
+        for offset in &self.block_offsets[first..next] {
             out.extend_from_slice(&offset.to_le_bytes());
         }
         out.extend_from_slice(&end.to_le_bytes());

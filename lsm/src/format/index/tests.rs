@@ -5,7 +5,7 @@ fn parse(bytes: &[u8], blocks_end: u64) -> Result<Index, String> {
     Index::parse(Arc::new(AlignedBuffer::copy_of(bytes)), 0..bytes.len(), 0..blocks_end)
 }
 
-fn flat(separators: &[Vec<u8>]) -> Vec<u8> {
+fn encode_flat(separators: &[Vec<u8>]) -> Vec<u8> {
     let mut builder = IndexBuilder::new();
     for (i, separator) in separators.iter().enumerate() {
         builder.add(separator, i as u32 * 100);
@@ -19,11 +19,11 @@ fn flat(separators: &[Vec<u8>]) -> Vec<u8> {
 fn random_separators(random: &mut Random) -> Vec<Vec<u8>> {
     let count = 1 + random.below(600);
     let prefix = vec![b'x'; random.below(10) as usize];
-    let shape = random.below(3);
+    let distribution = random.below(3);
     let mut keys: Vec<Vec<u8>> = (0..count)
         .map(|i| {
             let mut key = prefix.clone();
-            match shape {
+            match distribution {
                 0 => key.extend_from_slice(&random.next_u64().to_be_bytes()),
                 1 => key.extend_from_slice(format!("{:020}", i * 1000).as_bytes()),
                 _ => {
@@ -44,7 +44,7 @@ fn search_matches_a_sorted_list() {
     for seed in 0..300 {
         let mut random = Random::new(seed);
         let keys = random_separators(&mut random);
-        let index = parse(&flat(&keys), keys.len() as u64 * 100).expect("a built index parses");
+        let index = parse(&encode_flat(&keys), keys.len() as u64 * 100).expect("a built index parses");
         with_model += usize::from(index.model.is_some());
         for _ in 0..300 {
             let mut key = keys[random.below(keys.len() as u64) as usize].clone();
@@ -93,15 +93,15 @@ fn malformed_index_is_rejected_or_searched_in_bounds() {
     for seed in 0..60 {
         let mut random = Random::new(seed);
         let keys = random_separators(&mut random);
-        let good = flat(&keys);
+        let intact_bytes = encode_flat(&keys);
         for _ in 0..100 {
-            let mut bytes = good.clone();
-            let at = if random.one_in(2) {
+            let mut bytes = intact_bytes.clone();
+            let offset = if random.one_in(2) {
                 bytes.len() - 1 - random.below(8) as usize
             } else {
                 random.below(bytes.len() as u64) as usize
             };
-            bytes[at] ^= 1 << random.below(8);
+            bytes[offset] ^= 1 << random.below(8);
             if random.one_in(4) {
                 bytes.truncate(random.below(bytes.len() as u64) as usize);
             }

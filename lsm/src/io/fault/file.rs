@@ -1,6 +1,6 @@
 //! A [`File`] wrapper that applies the fault rules of its `FaultDisk` to each call.
 
-use super::rule::{Call, Fault, Target, flip};
+use super::rule::{Call, Fault, CallTarget, flip_bit};
 use super::{Shared, State};
 use crate::base::limits::IO_ALIGN;
 use crate::io::{Advice, AlignedBuffer, File, transfer_unit};
@@ -27,9 +27,9 @@ impl FaultFile {
     }
 
     /// Describes a transfer of `length` bytes for matching against the fault rules.
-    pub(super) fn transfer_target(&self, call: Call, length: usize) -> Target<'_> {
+    pub(super) fn transfer_target(&self, call: Call, length: usize) -> CallTarget<'_> {
         let unit = transfer_unit(&*self.inner, call.operation());
-        Target { length, unit, ..Target::new(call, self.inner.path()) }
+        CallTarget { length, unit, ..CallTarget::new(call, self.inner.path()) }
     }
 
     /// Returns the error for a failed write. For EIO, first writes a random number of leading
@@ -39,7 +39,7 @@ impl FaultFile {
         let length = self.shared.random_below(bytes.len() as u64 + 1) as usize / unit * unit;
         if code == libc::EIO && length > 0 {
             // The injected error is returned regardless of the result of this partial write.
-            let _injected_error_wins = self.inner.write_at(offset, &bytes[..length], false);
+            let _ignored = self.inner.write_at(offset, &bytes[..length], false);
         }
         io::Error::from_raw_os_error(code)
     }
@@ -52,11 +52,11 @@ impl FaultFile {
             let State { syncs_after_failure, .. } = &mut *self.shared.state.lock();
             *syncs_after_failure += 1;
         }
-        let failed = match fault {
+        let is_failed_sync = match fault {
             Some(Fault::Error(code)) => call == Call::Sync || code != libc::ENOSPC,
             _ => false,
         };
-        if failed {
+        if is_failed_sync {
             self.sync_failed.store(true, Ordering::Relaxed);
         }
     }
@@ -78,7 +78,7 @@ impl File for FaultFile {
             Some(Fault::Flip) => {
                 let count = self.inner.read_at(offset, buffer)?;
                 if count > 0 {
-                    flip(buffer, self.shared.random_below(count as u64 * 8));
+                    flip_bit(buffer, self.shared.random_below(count as u64 * 8));
                 }
                 Ok(count)
             }
@@ -102,7 +102,7 @@ impl File for FaultFile {
             Some(Fault::Flip) => {
                 // The copy is aligned because the file may use direct I/O.
                 let mut corrupted = AlignedBuffer::copy_of(bytes);
-                flip(&mut corrupted, self.shared.random_below(bytes.len() as u64 * 8));
+                flip_bit(&mut corrupted, self.shared.random_below(bytes.len() as u64 * 8));
                 self.inner.write_at(offset, &corrupted, durable)
             }
             Some(Fault::SyncIgnored) => self.inner.write_at(offset, bytes, false),
@@ -111,7 +111,7 @@ impl File for FaultFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let fault = self.shared.next_fault(Target::new(Call::Sync, self.path()));
+        let fault = self.shared.next_fault(CallTarget::new(Call::Sync, self.path()));
         self.record_sync(Call::Sync, fault);
         match fault {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
@@ -121,21 +121,21 @@ impl File for FaultFile {
     }
 
     fn check_writeback(&self) -> io::Result<()> {
-        match self.shared.next_fault(Target::new(Call::CheckWriteback, self.path())) {
+        match self.shared.next_fault(CallTarget::new(Call::CheckWriteback, self.path())) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             _ => self.inner.check_writeback(),
         }
     }
 
     fn size(&self) -> io::Result<u64> {
-        match self.shared.next_fault(Target::new(Call::Size, self.path())) {
+        match self.shared.next_fault(CallTarget::new(Call::Size, self.path())) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             _ => self.inner.size(),
         }
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {
-        match self.shared.next_fault(Target::new(Call::SetSize, self.path())) {
+        match self.shared.next_fault(CallTarget::new(Call::SetSize, self.path())) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             _ => self.inner.set_size(size),
         }

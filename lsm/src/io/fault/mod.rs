@@ -38,8 +38,8 @@ mod rule;
 #[cfg(test)]
 mod tests;
 
-pub use rule::{Call, Fault, FaultKind, FiredFaults};
-pub(in crate::io) use rule::{FaultRules, Target, flip};
+pub use rule::{Call, Fault, FaultKind, FaultCounts};
+pub(in crate::io) use rule::{FaultRules, CallTarget, flip_bit};
 
 use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use crate::base::clock::{Clock, SystemClock};
@@ -74,11 +74,11 @@ struct State {
 
 impl Shared {
     /// Counts a call and returns the fault to inject, if any. The caller must apply a delay itself.
-    fn next_fault_without_delay(&self, target: Target<'_>) -> Option<Fault> {
+    fn next_fault_without_delay(&self, target: CallTarget<'_>) -> Option<Fault> {
         let mut state = self.state.lock();
         let index = state.io_count;
         state.io_count += 1;
-        match state.faults.take(index, &Target { supports_delay: true, ..target }) {
+        match state.faults.next_fault(index, &CallTarget { supports_delay: true, ..target }) {
             // The real backends retry on EINTR, so the call proceeds.
             Some(Fault::Error(libc::EINTR)) => None,
             fault => fault,
@@ -86,7 +86,7 @@ impl Shared {
     }
 
     /// Counts a call and sleeps if a delay is injected. Returns any other injected fault.
-    fn next_fault(&self, target: Target<'_>) -> Option<Fault> {
+    fn next_fault(&self, target: CallTarget<'_>) -> Option<Fault> {
         match self.next_fault_without_delay(target) {
             Some(Fault::Delay(delay)) => {
                 self.clock.sleep(delay);
@@ -134,7 +134,7 @@ impl FaultDisk {
     /// A fault that does not apply to the call (such as a short transfer on a sync) has no effect
     /// and does not count as fired.
     pub fn fail_at(&self, index: u64, fault: impl Into<Fault>, once: bool) {
-        self.shared.state.lock().faults.at(index, fault.into(), once);
+        self.shared.state.lock().faults.add_at_index(index, fault.into(), once);
     }
 
     /// Injects a fault into the first call whose kind and path `matches` accepts or, if `once` is
@@ -145,7 +145,7 @@ impl FaultDisk {
         fault: impl Into<Fault>,
         once: bool,
     ) {
-        self.shared.state.lock().faults.matching(Arc::new(matches), fault.into(), once);
+        self.shared.state.lock().faults.add_matching(Arc::new(matches), fault.into(), once);
     }
 
     /// Removes all faults that are still armed.
@@ -154,13 +154,13 @@ impl FaultDisk {
     }
 
     /// Returns the number of faults that have fired. A fault test should check that it is not 0.
-    pub fn fired(&self) -> u64 {
-        self.shared.state.lock().faults.fired.total()
+    pub fn fault_count(&self) -> u64 {
+        self.shared.state.lock().faults.counts.total()
     }
 
     /// Returns the counts of fired faults by call and kind.
-    pub fn fired_by(&self) -> FiredFaults {
-        self.shared.state.lock().faults.fired.clone()
+    pub fn fault_counts(&self) -> FaultCounts {
+        self.shared.state.lock().faults.counts.clone()
     }
 
     /// Returns the number of syncs and durable writes issued on an open file after an injected
@@ -177,7 +177,7 @@ impl FaultDisk {
         path: &Path,
         operation: impl FnOnce(&dyn Disk) -> io::Result<T>,
     ) -> io::Result<T> {
-        match self.shared.next_fault(Target::new(call, path)) {
+        match self.shared.next_fault(CallTarget::new(call, path)) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             _ => operation(&*self.inner),
         }
@@ -225,7 +225,7 @@ impl Disk for FaultDisk {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        match self.shared.next_fault(Target::new(Call::SyncDirectory, path)) {
+        match self.shared.next_fault(CallTarget::new(Call::SyncDirectory, path)) {
             Some(Fault::Error(code)) => Err(io::Error::from_raw_os_error(code)),
             Some(Fault::SyncIgnored) => Ok(()),
             _ => self.inner.sync_directory(path),

@@ -9,7 +9,7 @@
 
 use super::Shared;
 use super::file::FaultFile;
-use super::rule::{Call, Fault, flip};
+use super::rule::{Call, Fault, flip_bit};
 use crate::io::{
     Completion, Operation, Progress, Queue, Request, execute_blocking, progress, transfer_unit,
 };
@@ -98,9 +98,9 @@ impl FaultQueue {
         completion.token = token;
         match (action, &completion.result) {
             (CompletionAction::Sleep(delay), _) => self.shared.clock.sleep(delay),
-            (CompletionAction::FlipBack(bit), _) => flip(&mut completion.buffer, bit),
+            (CompletionAction::FlipBack(bit), _) => flip_bit(&mut completion.buffer, bit),
             (CompletionAction::Flip, Ok(count)) if *count > 0 => {
-                flip(&mut completion.buffer, self.shared.random_below(*count as u64 * 8));
+                flip_bit(&mut completion.buffer, self.shared.random_below(*count as u64 * 8));
             }
             (CompletionAction::Flip | CompletionAction::Nothing, _) => {}
         }
@@ -118,7 +118,7 @@ fn execute_with_short_transfer(request: &mut Request) -> io::Result<usize> {
         Operation::Write => request.file.write_at(offset, &request.buffer[..half], false)?,
     };
     match progress(&*request.file, operation, offset, length, 0, count)? {
-        Progress::More(done) => execute_blocking(request, done),
+        Progress::More(transferred) => execute_blocking(request, transferred),
         Progress::Stalled => execute_blocking(request, 0),
         Progress::Done(total) => Ok(total),
     }
@@ -137,7 +137,7 @@ impl Queue for FaultQueue {
             }
             Some(Fault::Flip) if request.operation == Operation::Write => {
                 let bit = self.shared.random_below(request.buffer.len() as u64 * 8);
-                flip(&mut request.buffer, bit);
+                flip_bit(&mut request.buffer, bit);
                 self.forward(request, CompletionAction::FlipBack(bit));
             }
             Some(Fault::Flip) => self.forward(request, CompletionAction::Flip),

@@ -119,16 +119,16 @@ pub enum FaultKind {
     /// [`Fault::SyncIgnored`].
     SyncIgnored,
     /// The simulated disk was full.
-    Full,
+    DiskFull,
 }
 
 /// Counts of fired faults, by call and kind.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct FiredFaults {
+pub struct FaultCounts {
     counts: BTreeMap<(Call, FaultKind), u64>,
 }
 
-impl FiredFaults {
+impl FaultCounts {
     /// Returns the total number of fired faults.
     pub fn total(&self) -> u64 {
         self.counts.values().sum()
@@ -136,12 +136,12 @@ impl FiredFaults {
 
     /// Returns the number of fired faults of one kind.
     pub fn of_kind(&self, kind: FaultKind) -> u64 {
-        self.iter().filter(|(_, of, _)| *of == kind).map(|(_, _, count)| count).sum()
+        self.iter().filter(|(_, fault_kind, _)| *fault_kind == kind).map(|(_, _, count)| count).sum()
     }
 
     /// Returns the number of faults that fired on one kind of call.
     pub fn of_call(&self, call: Call) -> u64 {
-        self.iter().filter(|(of, _, _)| *of == call).map(|(_, _, count)| count).sum()
+        self.iter().filter(|(fault_call, _, _)| *fault_call == call).map(|(_, _, count)| count).sum()
     }
 
     /// Iterates over each fired (call, kind) pair and its count, in a fixed order.
@@ -154,7 +154,7 @@ impl FiredFaults {
     }
 }
 
-impl fmt::Display for FiredFaults {
+impl fmt::Display for FaultCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (call, kind, count)) in self.iter().enumerate() {
             let comma = if index == 0 { "" } else { ", " };
@@ -166,7 +166,7 @@ impl fmt::Display for FiredFaults {
 
 /// The properties of a call that fault rules are matched against.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::io) struct Target<'a> {
+pub(in crate::io) struct CallTarget<'a> {
     pub(in crate::io) call: Call,
     pub(in crate::io) path: &'a Path,
     /// The number of bytes requested, or 0 if the call transfers no data.
@@ -177,10 +177,10 @@ pub(in crate::io) struct Target<'a> {
     pub(in crate::io) supports_delay: bool,
 }
 
-impl<'a> Target<'a> {
+impl<'a> CallTarget<'a> {
     /// Describes a call that transfers no data.
-    pub(in crate::io) fn new(call: Call, path: &'a Path) -> Target<'a> {
-        Target { call, path, length: 0, unit: 1, supports_delay: false }
+    pub(in crate::io) fn new(call: Call, path: &'a Path) -> CallTarget<'a> {
+        CallTarget { call, path, length: 0, unit: 1, supports_delay: false }
     }
 
     /// Returns the length of a short transfer, or `None` if the call cannot be shortened.
@@ -218,15 +218,15 @@ struct Rule {
 #[derive(Default)]
 pub(in crate::io) struct FaultRules {
     rules: Vec<Rule>,
-    pub(in crate::io) fired: FiredFaults,
+    pub(in crate::io) counts: FaultCounts,
 }
 
 impl FaultRules {
-    pub(in crate::io) fn at(&mut self, index: u64, fault: Fault, once: bool) {
+    pub(in crate::io) fn add_at_index(&mut self, index: u64, fault: Fault, once: bool) {
         self.rules.push(Rule { trigger: Trigger::At(index), fault, once });
     }
 
-    pub(in crate::io) fn matching(&mut self, matcher: Matcher, fault: Fault, once: bool) {
+    pub(in crate::io) fn add_matching(&mut self, matcher: Matcher, fault: Fault, once: bool) {
         self.rules.push(Rule { trigger: Trigger::Matching(matcher), fault, once });
     }
 
@@ -236,25 +236,25 @@ impl FaultRules {
 
     /// Returns the fault for the call with this index, if any, and counts it as fired. A one-shot
     /// rule is removed when it fires.
-    pub(in crate::io) fn take(&mut self, index: u64, target: &Target<'_>) -> Option<Fault> {
+    pub(in crate::io) fn next_fault(&mut self, index: u64, target: &CallTarget<'_>) -> Option<Fault> {
         let position = self.rules.iter().position(|rule| {
-            let hit = match &rule.trigger {
-                Trigger::At(at) if rule.once => *at == index,
-                Trigger::At(at) => *at <= index,
+            let is_match = match &rule.trigger {
+                Trigger::At(rule_index) if rule.once => *rule_index == index,
+                Trigger::At(rule_index) => *rule_index <= index,
                 Trigger::Matching(matcher) => matcher(target.call, target.path),
             };
-            hit && target.is_applicable(rule.fault)
+            is_match && target.is_applicable(rule.fault)
         })?;
         let fault = self.rules[position].fault;
         if self.rules[position].once {
             self.rules.remove(position);
         }
-        self.fired.add(target.call, fault.kind());
+        self.counts.add(target.call, fault.kind());
         Some(fault)
     }
 }
 
 /// Flips bit number `bit` of `bytes`.
-pub(in crate::io) fn flip(bytes: &mut [u8], bit: u64) {
+pub(in crate::io) fn flip_bit(bytes: &mut [u8], bit: u64) {
     bytes[(bit / 8) as usize] ^= 1 << (bit % 8);
 }

@@ -19,9 +19,9 @@ fn path() -> &'static Path {
     Path::new("/f")
 }
 
-fn request(file: &Arc<dyn File>, operation: Operation, unit: u64, bytes: &[u8]) -> Request {
+fn request(file: &Arc<dyn File>, operation: Operation, page: u64, bytes: &[u8]) -> Request {
     let (file, buffer) = (file.clone(), AlignedBuffer::copy_of(bytes));
-    Request { token: 7, file, operation, offset: unit * IO_ALIGN as u64, buffer }
+    Request { token: 7, file, operation, offset: page * IO_ALIGN as u64, buffer }
 }
 
 fn drain(queue: &mut dyn Queue) -> Vec<Completion> {
@@ -39,12 +39,12 @@ fn injected_error_fires_once_or_repeatedly_without_side_effects() {
         file.sync_data().unwrap();
         disk.fail_matching(|call, path| call == Call::Size && path == self::path(), code, false);
         (0..3).for_each(|_| assert_eq!(file.size().unwrap_err().raw_os_error(), Some(code)));
-        assert_eq!(disk.fired_by().of_kind(FaultKind::Error(code)), 4);
+        assert_eq!(disk.fault_counts().of_kind(FaultKind::Error(code)), 4);
         disk.clear_faults();
         file.size().unwrap();
     }
-    assert_eq!((disk.fired(), sim.fired()), (16, 0));
-    assert_eq!(disk.fired_by().of_call(Call::Size), 12);
+    assert_eq!((disk.fault_count(), sim.fault_count()), (16, 0));
+    assert_eq!(disk.fault_counts().of_call(Call::Size), 12);
     assert_eq!(disk.syncs_after_failure(), 7, "every sync but the first follows a failed one");
 }
 
@@ -64,9 +64,9 @@ fn every_disk_call_can_fail() {
         (Call::FreeBytes, &|| disk.free_bytes(Path::new("/")).map(drop)),
     ];
     for (call, run) in calls {
-        disk.fail_matching(move |of, _| of == call, libc::EIO, true);
+        disk.fail_matching(move |actual_call, _| actual_call == call, libc::EIO, true);
         assert_eq!(run().unwrap_err().raw_os_error(), Some(libc::EIO), "{call:?}");
-        assert_eq!(disk.fired_by().of_call(call), 1);
+        assert_eq!(disk.fault_counts().of_call(call), 1);
         run().unwrap_or_else(|error| {
             panic!("{call:?} took effect despite the injected error: {error}")
         });
@@ -84,8 +84,8 @@ fn eintr_is_never_returned_to_the_caller() {
     let mut queue = disk.queue(4);
     queue.push(request(&file, Operation::Read, 0, &[0; IO_ALIGN]));
     assert_eq!(drain(&mut *queue)[0].result.as_ref().unwrap(), &IO_ALIGN);
-    assert_eq!(disk.fired(), disk.io_count() - 1);
-    assert_eq!(disk.fired_by().of_kind(FaultKind::Error(libc::EINTR)), disk.fired());
+    assert_eq!(disk.fault_count(), disk.io_count() - 1);
+    assert_eq!(disk.fault_counts().of_kind(FaultKind::Error(libc::EINTR)), disk.fault_count());
     assert_eq!(disk.syncs_after_failure(), 0);
 }
 
@@ -105,7 +105,7 @@ fn short_transfer_is_returned_by_blocking_call_and_resumed_by_queue() {
         let read = drain(&mut *queue).remove(0);
         assert_eq!(read.result.unwrap(), 2 * IO_ALIGN, "the read must stop at the end of the file");
         assert_eq!(read.buffer[..2 * IO_ALIGN], [3; 2 * IO_ALIGN]);
-        assert_eq!(disk.fired_by().of_kind(FaultKind::Short), 3);
+        assert_eq!(disk.fault_counts().of_kind(FaultKind::Short), 3);
         assert_eq!(Arc::strong_count(&file), 1);
     }
 }
@@ -116,17 +116,17 @@ fn bit_flip_corrupts_one_bit_and_preserves_the_write_buffer() {
     for mode in MODES {
         let (sim, disk) = disks();
         let file = disk.open(path(), mode).unwrap();
-        let good = AlignedBuffer::copy_of(&[5; IO_ALIGN]);
+        let intact_data = AlignedBuffer::copy_of(&[5; IO_ALIGN]);
         disk.fail_matching(|call, _| call == Call::Write, Fault::Flip, false);
-        assert_eq!(file.write_at(0, &good, false).unwrap(), IO_ALIGN);
+        assert_eq!(file.write_at(0, &intact_data, false).unwrap(), IO_ALIGN);
         let mut queue = disk.queue(4);
-        queue.push(request(&file, Operation::Write, 1, &good));
+        queue.push(request(&file, Operation::Write, 1, &intact_data));
         assert_eq!(wrong_bits(&drain(&mut *queue)[0].buffer), 0);
         let written = read_whole(&sim, path(), 1 << 20).unwrap();
         assert_eq!(wrong_bits(&written[..IO_ALIGN]), 1);
         assert_eq!(wrong_bits(&written[IO_ALIGN..]), 1);
         disk.clear_faults();
-        write_full(&*file, 0, &good, false).unwrap();
+        write_full(&*file, 0, &intact_data, false).unwrap();
         disk.fail_matching(|call, _| call == Call::Read, Fault::Flip, false);
         let mut buffer = AlignedBuffer::zeroed(IO_ALIGN);
         file.read_at(0, &mut buffer).unwrap();
@@ -135,7 +135,7 @@ fn bit_flip_corrupts_one_bit_and_preserves_the_write_buffer() {
         assert_eq!(wrong_bits(&drain(&mut *queue)[0].buffer), 1);
         queue.push(request(&file, Operation::Read, 9, &buffer));
         assert_eq!(drain(&mut *queue)[0].result.as_ref().unwrap(), &0);
-        assert_eq!(disk.fired_by().of_kind(FaultKind::Flip), 5);
+        assert_eq!(disk.fault_counts().of_kind(FaultKind::Flip), 5);
     }
 }
 
@@ -195,7 +195,7 @@ fn delays_use_the_supplied_clock() {
     queue.push(request(&file, Operation::Write, 0, &[1; IO_ALIGN]));
     assert_eq!(drain(&mut *queue).len(), 1);
     assert!(clock.now() >= Duration::from_secs(120));
-    assert_eq!(disk.fired_by().of_kind(FaultKind::Delay), 2);
+    assert_eq!(disk.fault_counts().of_kind(FaultKind::Delay), 2);
 }
 
 #[test]
@@ -203,16 +203,16 @@ fn ignored_sync_is_not_counted_as_failed_sync() {
     let (sim, disk) = disks();
     let file = disk.open(path(), OpenMode::CREATE).unwrap();
     disk.sync_directory(Path::new("/")).unwrap();
-    let survives = || read_whole(&sim.after_power_cut(1, LossModel::DropAll), path(), 99).unwrap();
+    let durable_contents = || read_whole(&sim.after_power_cut(1, LossModel::DropAll), path(), 99).unwrap();
     disk.fail_matching(|_, _| true, Fault::SyncIgnored, false);
     write_full(&*file, 0, b"one", true).unwrap();
     file.sync_data().unwrap();
-    assert_eq!((survives(), disk.fired()), (vec![], 2));
+    assert_eq!((durable_contents(), disk.fault_count()), (vec![], 2));
     assert_eq!(disk.syncs_after_failure(), 0, "an ignored sync is not a failed sync");
     disk.clear_faults();
     disk.fail_at(disk.io_count(), libc::EIO, true);
     file.sync_data().unwrap_err();
-    assert!(survives().is_empty());
+    assert!(durable_contents().is_empty());
     file.sync_data().unwrap();
     assert_eq!(disk.syncs_after_failure(), 1);
 }

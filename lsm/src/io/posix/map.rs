@@ -68,7 +68,7 @@ impl PosixMap {
                 the disk is full";
             return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
         }
-        fill(&file, length as u64)?;
+        allocate_and_extend(&file, length as u64)?;
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: a new mapping at an address chosen by the kernel affects no existing memory, and
         // the kernel validates the other arguments.
@@ -102,14 +102,14 @@ impl PosixMap {
 }
 
 /// Allocates blocks for any holes in the file, and extends it to `length` by writing zeros.
-fn fill(file: &std::fs::File, length: u64) -> io::Result<()> {
+fn allocate_and_extend(file: &std::fs::File, length: u64) -> io::Result<()> {
     let metadata = file.metadata()?;
     let mut offset = metadata.len();
     // A sparse copy has holes, and so may a file that was last used without a mapping.
     if metadata.blocks() * 512 < offset {
-        let existing = offset.min(length) as libc::off_t;
+        let existing_bytes = offset.min(length) as libc::off_t;
         // SAFETY: the descriptor is open, and the call takes no pointers.
-        retry(|| match unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, existing) } {
+        retry(|| match unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, existing_bytes) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
         })?;

@@ -218,9 +218,9 @@ impl PosixLock {
     /// lock file before releasing the lock, and a lock on an unlinked file excludes no other
     /// process.
     fn is_linked_at(&self, path: &Path) -> io::Result<bool> {
-        let held = self.file.metadata()?;
+        let locked = self.file.metadata()?;
         match retry(|| std::fs::metadata(path)) {
-            Ok(linked) => Ok((linked.dev(), linked.ino()) == (held.dev(), held.ino())),
+            Ok(linked) => Ok((linked.dev(), linked.ino()) == (locked.dev(), locked.ino())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
         }

@@ -16,16 +16,16 @@ const THREAD_COUNT_MAX: usize = 16;
 #[derive(Debug)]
 struct Shared {
     state: Mutex<PoolState>,
-    work: Condvar,
+    work_available: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct PoolState {
     /// Queues that need workers, with one entry per requested worker.
     assignments: VecDeque<Arc<SharedQueue>>,
-    idle: usize,
+    idle_count: usize,
     threads: Vec<JoinHandle<()>>,
-    stop: bool,
+    is_stopping: bool,
 }
 
 /// The worker threads of one disk. They are joined on drop.
@@ -37,7 +37,7 @@ pub(super) struct Pool {
 impl Pool {
     pub(super) fn new() -> Pool {
         let state = Mutex::new(PoolState::default());
-        Pool { shared: Arc::new(Shared { state, work: Condvar::new() }) }
+        Pool { shared: Arc::new(Shared { state, work_available: Condvar::new() }) }
     }
 
     /// Assigns `count` workers to a queue, starting new threads if needed.
@@ -46,8 +46,8 @@ impl Pool {
         for _ in 0..count {
             state.assignments.push_back(queue.clone());
         }
-        let missing = state.assignments.len().saturating_sub(state.idle);
-        for _ in 0..missing.min(THREAD_COUNT_MAX - state.threads.len()) {
+        let threads_needed = state.assignments.len().saturating_sub(state.idle_count);
+        for _ in 0..threads_needed.min(THREAD_COUNT_MAX - state.threads.len()) {
             let shared = self.shared.clone();
             let thread = std::thread::Builder::new()
                 .name("treering-io".to_owned())
@@ -59,7 +59,7 @@ impl Pool {
         }
         drop(state);
         for _ in 0..count {
-            self.shared.work.notify_one();
+            self.shared.work_available.notify_one();
         }
     }
 }
@@ -67,7 +67,7 @@ impl Pool {
 impl Shared {
     fn run(&self) {
         let mut state = self.state.lock();
-        while !state.stop {
+        while !state.is_stopping {
             match state.assignments.pop_front() {
                 Some(queue) => {
                     drop(state);
@@ -76,9 +76,9 @@ impl Shared {
                     state = self.state.lock();
                 }
                 None => {
-                    state.idle += 1;
-                    self.work.wait(&mut state);
-                    state.idle -= 1;
+                    state.idle_count += 1;
+                    self.work_available.wait(&mut state);
+                    state.idle_count -= 1;
                 }
             }
         }
@@ -89,10 +89,10 @@ impl Drop for Pool {
     fn drop(&mut self) {
         let threads = {
             let mut state = self.shared.state.lock();
-            state.stop = true;
+            state.is_stopping = true;
             std::mem::take(&mut state.threads)
         };
-        self.shared.work.notify_all();
+        self.shared.work_available.notify_all();
         for thread in threads {
             // A worker's panic has already been reported, and there is nothing to recover.
             let _panicked = thread.join();

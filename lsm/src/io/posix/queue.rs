@@ -19,39 +19,39 @@ const WORKER_COUNT_MAX: usize = 8;
 #[derive(Debug, Default)]
 struct QueueState {
     pending: VecDeque<Request>,
-    running: usize,
-    done: VecDeque<Completion>,
+    running_count: usize,
+    completed: VecDeque<Completion>,
     /// Workers that were requested and have not finished.
-    workers: usize,
+    worker_count: usize,
 }
 
 /// The part of a queue that its owner shares with the workers.
 #[derive(Debug, Default)]
 pub(super) struct SharedQueue {
     state: Mutex<QueueState>,
-    finished: Condvar,
+    request_finished: Condvar,
 }
 
 impl SharedQueue {
     /// Executes requests on a worker thread until none are pending.
     pub(super) fn run_worker(&self) {
         while self.execute_one() {}
-        self.state.lock().workers -= 1;
+        self.state.lock().worker_count -= 1;
     }
 
     /// Executes the oldest pending request. Returns false if there is none.
     fn execute_one(&self) -> bool {
         let mut state = self.state.lock();
         let Some(mut request) = state.pending.pop_front() else { return false };
-        state.running += 1;
+        state.running_count += 1;
         drop(state);
         let result = execute_blocking(&mut request, 0);
         let completion = Completion::from_request(request, result);
         let mut state = self.state.lock();
-        state.running -= 1;
-        state.done.push_back(completion);
+        state.running_count -= 1;
+        state.completed.push_back(completion);
         drop(state);
-        self.finished.notify_one();
+        self.request_finished.notify_one();
         true
     }
 }
@@ -70,11 +70,11 @@ impl PosixQueue {
 
     /// Requests workers for the pending requests, except for `owner_share` of them, which the
     /// caller will execute itself.
-    fn request_workers(&self, kept_by_owner: usize) {
+    fn request_workers(&self, owner_share: usize) {
         let mut state = self.shared.state.lock();
-        let useful = state.pending.len().saturating_sub(kept_by_owner);
-        let count = useful.min(WORKER_COUNT_MAX.min(self.depth).saturating_sub(state.workers));
-        state.workers += count;
+        let unassigned = state.pending.len().saturating_sub(owner_share);
+        let count = unassigned.min(WORKER_COUNT_MAX.min(self.depth).saturating_sub(state.worker_count));
+        state.worker_count += count;
         drop(state);
         if count > 0 {
             self.pool.request_workers(&self.shared, count);
@@ -88,8 +88,8 @@ impl PosixQueue {
             return;
         }
         let mut state = self.shared.state.lock();
-        while state.done.is_empty() && state.running > 0 {
-            self.shared.finished.wait(&mut state);
+        while state.completed.is_empty() && state.running_count > 0 {
+            self.shared.request_finished.wait(&mut state);
         }
     }
 }
@@ -99,19 +99,19 @@ impl Queue for PosixQueue {
         if request.operation == Operation::Read && !request.file.direct() {
             // Pin the file for this attempt only, so that a pending request holds no descriptor.
             let pinned = request.file.pinned();
-            let cached =
+            let is_cache_hit =
                 pinned.as_ref().unwrap_or(&request.file).descriptor().is_some_and(|descriptor| {
                     read_cached(descriptor, request.offset, &mut request.buffer)
                 });
-            if cached {
+            if is_cache_hit {
                 let count = request.buffer.len();
                 let completion = Completion::from_request(request, Ok(count));
-                return self.shared.state.lock().done.push_back(completion);
+                return self.shared.state.lock().completed.push_back(completion);
             }
         }
         loop {
             let mut state = self.shared.state.lock();
-            if state.pending.len() + state.running < self.depth {
+            if state.pending.len() + state.running_count < self.depth {
                 state.pending.push_back(request);
                 return;
             }
@@ -119,8 +119,8 @@ impl Queue for PosixQueue {
             self.request_workers(1);
             if !self.shared.execute_one() {
                 let mut state = self.shared.state.lock();
-                if state.pending.len() + state.running >= self.depth {
-                    self.shared.finished.wait(&mut state);
+                if state.pending.len() + state.running_count >= self.depth {
+                    self.shared.request_finished.wait(&mut state);
                 }
             }
         }
@@ -131,16 +131,16 @@ impl Queue for PosixQueue {
     }
 
     fn wait(&mut self) -> Option<Completion> {
-        if let Some(completion) = self.shared.state.lock().done.pop_front() {
+        if let Some(completion) = self.shared.state.lock().completed.pop_front() {
             return Some(completion);
         }
         self.finish_one();
-        self.shared.state.lock().done.pop_front()
+        self.shared.state.lock().completed.pop_front()
     }
 
     fn in_flight(&self) -> usize {
         let state = self.shared.state.lock();
-        state.pending.len() + state.running + state.done.len()
+        state.pending.len() + state.running_count + state.completed.len()
     }
 }
 
@@ -148,8 +148,8 @@ impl Drop for PosixQueue {
     fn drop(&mut self) {
         while self.shared.execute_one() {}
         let mut state = self.shared.state.lock();
-        while state.running > 0 {
-            self.shared.finished.wait(&mut state);
+        while state.running_count > 0 {
+            self.shared.request_finished.wait(&mut state);
         }
     }
 }

@@ -34,13 +34,13 @@ fn lock_applies_to_the_file_currently_at_the_path() {
     // exclude a process that creates a new database at the same path.
     let directory = tempfile::tempdir().unwrap();
     let (path, disk) = (directory.path().join("LOCK"), PosixDisk::new());
-    let stale = std::cell::RefCell::new(Some(file::open_for_update(&path).unwrap()));
+    let stale_file = std::cell::RefCell::new(Some(file::open_for_update(&path).unwrap()));
     disk.remove(&path).unwrap();
-    let open = || stale.take().map_or_else(|| file::open_for_update(&path), Ok);
-    let held = PosixLock::acquire(&path, libc::LOCK_EX, open).unwrap();
-    let refused = disk.lock(&path).unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
-    drop(held);
+    let open = || stale_file.take().map_or_else(|| file::open_for_update(&path), Ok);
+    let lock = PosixLock::acquire(&path, libc::LOCK_EX, open).unwrap();
+    let error = disk.lock(&path).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+    drop(lock);
     disk.lock(&path).unwrap();
     // Locking fails if another process keeps unlinking the file.
     let open_and_unlink = || {
@@ -48,8 +48,8 @@ fn lock_applies_to_the_file_currently_at_the_path() {
         disk.remove(&path)?;
         file
     };
-    let refused = PosixLock::acquire(&path, libc::LOCK_EX, open_and_unlink).unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
+    let error = PosixLock::acquire(&path, libc::LOCK_EX, open_and_unlink).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn queue_accepts_more_requests_than_its_depth() {
             }
         }
         assert_eq!(queue.in_flight(), 200);
-        let mut seen: Vec<u64> = std::iter::from_fn(|| queue.wait()).map(|c| c.token).collect();
-        seen.sort_unstable();
-        assert_eq!(seen, (0..200).collect::<Vec<_>>());
+        let mut tokens: Vec<u64> = std::iter::from_fn(|| queue.wait()).map(|c| c.token).collect();
+        tokens.sort_unstable();
+        assert_eq!(tokens, (0..200).collect::<Vec<_>>());
     }
 }

@@ -2,10 +2,10 @@
 
 use super::inode::SyncState;
 use super::names::FileId;
-use super::state::{CallOutcome, Request, State, errno};
+use super::state::{CallOutcome, CallInfo, State, errno};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::DeviceMutex;
-use crate::io::fault::{Call, Target, flip};
+use crate::io::fault::{Call, CallTarget, flip_bit};
 use crate::io::{File, OpenMode, Operation, transfer_unit};
 use std::fmt;
 use std::io;
@@ -21,7 +21,7 @@ pub(super) struct SimFile {
     id: FileId,
     path: PathBuf,
     /// The path without `.` components, for the trace and the fault rules.
-    normal_path: PathBuf,
+    normalized_path: PathBuf,
     mode: OpenMode,
 }
 
@@ -30,20 +30,20 @@ impl SimFile {
         state: Arc<DeviceMutex<State>>,
         id: FileId,
         path: PathBuf,
-        normal_path: PathBuf,
+        normalized_path: PathBuf,
         mode: OpenMode,
     ) -> SimFile {
-        SimFile { state, id, path, normal_path, mode }
+        SimFile { state, id, path, normalized_path, mode }
     }
 
-    fn request(&self, call: Call) -> Request<'_> {
-        Request::new(Target::new(call, &self.normal_path))
+    fn call_info(&self, call: Call) -> CallInfo<'_> {
+        CallInfo::new(CallTarget::new(call, &self.normalized_path))
     }
 
-    fn transfer(&self, call: Call, offset: u64, bytes: &[u8], checksum: u32) -> Request<'_> {
+    fn transfer_info(&self, call: Call, offset: u64, bytes: &[u8], checksum: u32) -> CallInfo<'_> {
         let unit = transfer_unit(self, call.operation());
-        let target = Target { length: bytes.len(), unit, ..Target::new(call, &self.normal_path) };
-        Request { target, offset, checksum }
+        let target = CallTarget { length: bytes.len(), unit, ..CallTarget::new(call, &self.normalized_path) };
+        CallInfo { target, offset, checksum }
     }
 
     /// Rejects unaligned direct I/O with EINVAL, as a real device would.
@@ -61,15 +61,15 @@ impl SimFile {
     /// Applies the partial effect of a failed write: a random number of leading sectors. A write
     /// interrupted by a power cut may also be applied in full, and the crash image then decides
     /// which sectors survive. The data is marked abandoned, as after a failed sync.
-    fn write_partially(&self, state: &mut State, offset: u64, bytes: &[u8], cut: bool) {
-        let length = if cut && state.random.one_in(2) {
+    fn write_partially(&self, state: &mut State, offset: u64, bytes: &[u8], is_power_cut: bool) {
+        let length = if is_power_cut && state.random.one_in(2) {
             bytes.len()
         } else {
             state.random.below(bytes.len() as u64 + 1) as usize / SECTOR_BYTES * SECTOR_BYTES
         };
         let size = state.inode(self.id).size();
         let growth = (offset + length as u64).saturating_sub(size);
-        if state.free.is_none_or(|free| free >= growth) && state.reserve_space(growth) {
+        if state.free_bytes.is_none_or(|free| free >= growth) && state.reserve_space(growth) {
             let sequence = state.allocate_sequence();
             state.inode(self.id).write(sequence, offset, &bytes[..length], SyncState::Abandoned);
         }
@@ -88,9 +88,9 @@ impl SimFile {
         if state.reserve_space(growth) {
             return Ok(length);
         }
-        let room = size.saturating_add(state.free.unwrap_or(0)).saturating_sub(offset);
+        let available_bytes = size.saturating_add(state.free_bytes.unwrap_or(0)).saturating_sub(offset);
         let unit = if self.mode.direct { IO_ALIGN as u64 } else { 1 };
-        let length = room / unit * unit;
+        let length = available_bytes / unit * unit;
         if length == 0 {
             return Err(errno(libc::ENOSPC));
         }
@@ -108,16 +108,16 @@ impl File for SimFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         self.check_alignment(Operation::Read, offset, buffer)?;
         let mut state = self.state.lock();
-        let verdict = state.begin(&self.transfer(Call::Read, offset, buffer, 0))?;
-        let length = match verdict {
-            CallOutcome::Cut => return Err(errno(libc::EIO)),
+        let outcome = state.begin_call(&self.transfer_info(Call::Read, offset, buffer, 0))?;
+        let length = match outcome {
+            CallOutcome::PowerCut => return Err(errno(libc::EIO)),
             CallOutcome::Fail(code) => return Err(errno(code)),
             CallOutcome::Short(length) => length,
-            CallOutcome::Proceed | CallOutcome::Flip | CallOutcome::Ignore => buffer.len(),
+            CallOutcome::Proceed | CallOutcome::Flip | CallOutcome::IgnoreSync => buffer.len(),
         };
         let count = state.inode(self.id).read(offset, &mut buffer[..length]);
-        if matches!(verdict, CallOutcome::Flip) && count > 0 {
-            flip(buffer, state.random.below(count as u64 * 8));
+        if matches!(outcome, CallOutcome::Flip) && count > 0 {
+            flip_bit(buffer, state.random.below(count as u64 * 8));
         }
         Ok(count)
     }
@@ -127,24 +127,24 @@ impl File for SimFile {
         self.check_alignment(Operation::Write, offset, bytes)?;
         let call = if durable { Call::WriteDurable } else { Call::Write };
         let mut state = self.state.lock();
-        let verdict = state.begin(&self.transfer(call, offset, bytes, crc32c::crc32c(bytes)))?;
-        let length = match verdict {
-            CallOutcome::Cut | CallOutcome::Fail(libc::EIO) => {
-                let cut = matches!(verdict, CallOutcome::Cut);
-                self.write_partially(&mut state, offset, bytes, cut);
+        let outcome = state.begin_call(&self.transfer_info(call, offset, bytes, crc32c::crc32c(bytes)))?;
+        let length = match outcome {
+            CallOutcome::PowerCut | CallOutcome::Fail(libc::EIO) => {
+                let is_power_cut = matches!(outcome, CallOutcome::PowerCut);
+                self.write_partially(&mut state, offset, bytes, is_power_cut);
                 return Err(errno(libc::EIO));
             }
             CallOutcome::Fail(code) => return Err(errno(code)),
             CallOutcome::Short(length) => length,
-            CallOutcome::Proceed | CallOutcome::Flip | CallOutcome::Ignore => bytes.len(),
+            CallOutcome::Proceed | CallOutcome::Flip | CallOutcome::IgnoreSync => bytes.len(),
         };
         let length = self.reserve_for_write(&mut state, offset, length)?;
-        let durable = durable && !matches!(verdict, CallOutcome::Ignore);
+        let durable = durable && !matches!(outcome, CallOutcome::IgnoreSync);
         let sync_state = if durable { SyncState::Durable } else { SyncState::Pending };
         let sequence = state.allocate_sequence();
-        if matches!(verdict, CallOutcome::Flip) {
+        if matches!(outcome, CallOutcome::Flip) {
             let mut corrupted = bytes[..length].to_vec();
-            flip(&mut corrupted, state.random.below(length as u64 * 8));
+            flip_bit(&mut corrupted, state.random.below(length as u64 * 8));
             state.inode(self.id).write(sequence, offset, &corrupted, sync_state);
         } else {
             state.inode(self.id).write(sequence, offset, &bytes[..length], sync_state);
@@ -154,13 +154,13 @@ impl File for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        match state.begin(&self.request(Call::Sync))? {
-            CallOutcome::Cut => Err(errno(libc::EIO)),
+        match state.begin_call(&self.call_info(Call::Sync))? {
+            CallOutcome::PowerCut => Err(errno(libc::EIO)),
             CallOutcome::Fail(code) => {
-                state.inode(self.id).abandon();
+                state.inode(self.id).abandon_pending();
                 Err(errno(code))
             }
-            CallOutcome::Ignore => Ok(()),
+            CallOutcome::IgnoreSync => Ok(()),
             _ => {
                 let sequence = state.allocate_sequence();
                 state.inode(self.id).sync(sequence);
@@ -171,10 +171,10 @@ impl File for SimFile {
 
     fn check_writeback(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        match state.begin(&self.request(Call::CheckWriteback))? {
-            CallOutcome::Cut => Err(errno(libc::EIO)),
+        match state.begin_call(&self.call_info(Call::CheckWriteback))? {
+            CallOutcome::PowerCut => Err(errno(libc::EIO)),
             CallOutcome::Fail(code) => {
-                state.inode(self.id).abandon();
+                state.inode(self.id).abandon_pending();
                 Err(errno(code))
             }
             _ => Ok(()),
@@ -183,8 +183,8 @@ impl File for SimFile {
 
     fn size(&self) -> io::Result<u64> {
         let mut state = self.state.lock();
-        match state.begin(&self.request(Call::Size))? {
-            CallOutcome::Cut => Err(errno(libc::EIO)),
+        match state.begin_call(&self.call_info(Call::Size))? {
+            CallOutcome::PowerCut => Err(errno(libc::EIO)),
             CallOutcome::Fail(code) => Err(errno(code)),
             _ => Ok(state.inode(self.id).size()),
         }
@@ -193,18 +193,18 @@ impl File for SimFile {
     fn set_size(&self, size: u64) -> io::Result<()> {
         self.check_writable()?;
         let mut state = self.state.lock();
-        let verdict = state.begin(&Request { offset: size, ..self.request(Call::SetSize) })?;
-        let result = match verdict {
+        let outcome = state.begin_call(&CallInfo { offset: size, ..self.call_info(Call::SetSize) })?;
+        let result = match outcome {
             CallOutcome::Fail(code) => return Err(errno(code)),
-            CallOutcome::Cut if state.random.one_in(2) => return Err(errno(libc::EIO)),
-            CallOutcome::Cut => Err(errno(libc::EIO)),
+            CallOutcome::PowerCut if state.random.one_in(2) => return Err(errno(libc::EIO)),
+            CallOutcome::PowerCut => Err(errno(libc::EIO)),
             _ => Ok(()),
         };
-        let old = state.inode(self.id).size();
-        if !state.reserve_space(size.saturating_sub(old)) {
+        let old_size = state.inode(self.id).size();
+        if !state.reserve_space(size.saturating_sub(old_size)) {
             return Err(errno(libc::ENOSPC));
         }
-        state.release_space(old.saturating_sub(size));
+        state.release_space(old_size.saturating_sub(size));
         let sequence = state.allocate_sequence();
         state.inode(self.id).set_size(sequence, size);
         result
@@ -232,7 +232,7 @@ impl File for SimFile {
 impl Drop for SimFile {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        state.inode(self.id).handles -= 1;
+        state.inode(self.id).handle_count -= 1;
         state.release_file(self.id);
     }
 }

@@ -42,7 +42,7 @@ impl LossModel {
         LossModel::Random,
     ];
 
-    fn pick(self, random: &mut Random) -> LossModel {
+    fn resolve(self, random: &mut Random) -> LossModel {
         match self {
             LossModel::Random => LossModel::ALL[random.below(6) as usize],
             model => model,
@@ -77,21 +77,21 @@ impl PowerCut {
     }
 
     fn change_survival(&self, model: LossModel, change: &Change, random: &mut Random) -> Survival {
-        let kept = self.keeps(model, change.sequence, random);
+        let survives = self.keeps(model, change.sequence, random);
         let data = match model {
-            LossModel::DropAll | LossModel::KeepPrefix => return Survival::whole(kept),
+            LossModel::DropAll | LossModel::KeepPrefix => return Survival::whole(survives),
             LossModel::NamesOnly => DataSurvival::Lost,
-            LossModel::Tear512 if kept => DataSurvival::Torn { sector: 512, odds: self.odds },
-            LossModel::Tear4096 if kept => DataSurvival::Torn { sector: 4096, odds: self.odds },
-            _ if kept => DataSurvival::Kept,
+            LossModel::Tear512 if survives => DataSurvival::Torn { sector: 512, odds: self.odds },
+            LossModel::Tear4096 if survives => DataSurvival::Torn { sector: 4096, odds: self.odds },
+            _ if survives => DataSurvival::Kept,
             _ => DataSurvival::Lost,
         };
-        let grown = matches!(change.edit, Edit::Write { grows: true, .. });
+        let extends_file = matches!(change.edit, Edit::Write { grows: true, .. });
         let size = match model {
             _ if random.below(8) >= self.odds => SizeSurvival::Lost,
             // The size of a growing file can advance one sector at a time.
-            LossModel::Tear512 if grown && random.one_in(2) => SizeSurvival::Torn { sector: 512 },
-            LossModel::Tear4096 if grown && random.one_in(2) => SizeSurvival::Torn { sector: 4096 },
+            LossModel::Tear512 if extends_file && random.one_in(2) => SizeSurvival::Torn { sector: 512 },
+            LossModel::Tear4096 if extends_file && random.one_in(2) => SizeSurvival::Torn { sector: 4096 },
             _ => SizeSurvival::Kept,
         };
         Survival { data, size }
@@ -110,17 +110,17 @@ impl PowerCut {
 
 impl State {
     pub(super) fn after_kill(&self) -> State {
-        let mut next = self.successor(self.random.clone().next_u64());
-        next.names = self.names.clone();
-        next.durable_names = self.durable_names.clone();
-        next.name_changes = self.name_changes.clone();
-        next.inodes = self.inodes.iter().map(|(id, inode)| (*id, inode.after_kill())).collect();
-        let files: Vec<FileId> = next.inodes.keys().copied().collect();
+        let mut new_state = self.successor(self.random.clone().next_u64());
+        new_state.names = self.names.clone();
+        new_state.durable_names = self.durable_names.clone();
+        new_state.name_changes = self.name_changes.clone();
+        new_state.inodes = self.inodes.iter().map(|(id, inode)| (*id, inode.after_kill())).collect();
+        let files: Vec<FileId> = new_state.inodes.keys().copied().collect();
         for file in files {
-            next.free_space(file);
-            next.remove_if_unreachable(file);
+            new_state.release_space_if_deleted(file);
+            new_state.remove_if_unreachable(file);
         }
-        next
+        new_state
     }
 
     pub(super) fn after_power_cut(&self, seed: u64, model: LossModel) -> State {
@@ -134,29 +134,29 @@ impl State {
             }
         };
         let cut = PowerCut { first_lost, odds: 1 + random.below(7) };
-        let names_model = model.pick(&mut random);
+        let names_model = model.resolve(&mut random);
         let mut names_random = random.clone();
-        self.image(
+        self.crash_image(
             &mut |sequence, _| cut.keeps(names_model, sequence, &mut names_random),
             &mut |inode| {
-                let model = model.pick(&mut random);
+                let model = model.resolve(&mut random);
                 let map_survival = cut.map_survival(model, &mut random);
                 let mut decide = |change: &Change, random: &mut Random| {
                     cut.change_survival(model, change, random)
                 };
-                inode.image(&mut decide, map_survival, &mut random)
+                inode.crash_image(&mut decide, map_survival, &mut random)
             },
         )
     }
 
     pub(super) fn after_power_cut_keeping(&self, keep: &dyn Fn(u64) -> bool) -> State {
         let mut unused_random = Random::new(0);
-        self.image(&mut |sequence, _| keep(sequence), &mut |inode| {
+        self.crash_image(&mut |sequence, _| keep(sequence), &mut |inode| {
             let kept_map = inode.map.as_ref().is_some_and(|map| keep(map.sequence));
             let map_survival = if kept_map { MapSurvival::Kept } else { MapSurvival::Lost };
             let mut decide =
                 |change: &Change, _: &mut Random| Survival::whole(keep(change.sequence));
-            inode.image(&mut decide, map_survival, &mut unused_random)
+            inode.crash_image(&mut decide, map_survival, &mut unused_random)
         })
     }
 
@@ -174,10 +174,10 @@ impl State {
         hash
     }
 
-    pub(super) fn pending(&self) -> Vec<PendingChange> {
+    pub(super) fn pending_changes(&self) -> Vec<PendingChange> {
         let paths = self.paths();
         let path = |file: &FileId| paths.get(file).cloned().unwrap_or_else(|| format!("#{file}"));
-        let mut all = Vec::new();
+        let mut changes = Vec::new();
         for (sequence, change) in &self.name_changes {
             let description = match change {
                 NameChange::Create { path, .. } => format!("create {}", path.display()),
@@ -186,7 +186,7 @@ impl State {
                     format!("rename {} to {}", from.display(), to.display())
                 }
             };
-            all.push(PendingChange { sequence: *sequence, description });
+            changes.push(PendingChange { sequence: *sequence, description });
         }
         for (id, inode) in &self.inodes {
             for change in inode.changes.iter().filter(|c| c.sync_state != SyncState::Durable) {
@@ -196,20 +196,20 @@ impl State {
                     }
                     Edit::SetSize(size) => format!("set size of {} to {size}", path(id)),
                 };
-                all.push(PendingChange { sequence: change.sequence, description });
+                changes.push(PendingChange { sequence: change.sequence, description });
             }
             if let Some(map) = &inode.map {
                 let description = format!("stores into the mapping of {}", path(id));
-                all.push(PendingChange { sequence: map.sequence, description });
+                changes.push(PendingChange { sequence: map.sequence, description });
             }
         }
-        all.sort_by_key(|change| change.sequence);
-        all
+        changes.sort_by_key(|change| change.sequence);
+        changes
     }
 
     /// Builds a disk from the directory entries and contents that survive. Unreachable files are
     /// dropped.
-    fn image(
+    fn crash_image(
         &self,
         keep_name: &mut dyn FnMut(u64, &NameChange) -> bool,
         contents: &mut dyn FnMut(&Inode) -> Vec<u8>,
@@ -220,19 +220,19 @@ impl State {
                 names.apply(change);
             }
         }
-        let mut next = self.successor(self.random.clone().next_u64());
+        let mut new_state = self.successor(self.random.clone().next_u64());
         for (_, file) in names.files() {
             if let Some(inode) = self.inodes.get(&file) {
-                next.inodes
+                new_state.inodes
                     .entry(file)
                     .or_insert_with(|| Inode::with_durable_contents(contents(inode)));
             }
         }
-        next.names = names.clone();
-        next.durable_names = names;
+        new_state.names = names.clone();
+        new_state.durable_names = names;
         // Files that reappear use space again, and lost data frees its space.
-        next.free = self.free.map(|free| (free + self.used()).saturating_sub(next.used()));
-        next
+        new_state.free_bytes = self.free_bytes.map(|free| (free + self.used_bytes()).saturating_sub(new_state.used_bytes()));
+        new_state
     }
 
     fn pending_sequences(&self) -> BTreeSet<u64> {

@@ -158,15 +158,15 @@ impl Image {
             DataSurvival::Lost => {}
             DataSurvival::Kept => self.put(offset, bytes),
             DataSurvival::Torn { sector, odds } => {
-                let mut at = offset;
-                let end = at + bytes.len() as u64;
-                while at < end {
-                    let next = (at / sector * sector + sector).min(end);
+                let mut position = offset;
+                let end = position + bytes.len() as u64;
+                while position < end {
+                    let sector_end = (position / sector * sector + sector).min(end);
                     if random.below(8) < odds {
-                        let range = (at - offset) as usize..(next - offset) as usize;
-                        self.put(at, &bytes[range]);
+                        let range = (position - offset) as usize..(sector_end - offset) as usize;
+                        self.put(position, &bytes[range]);
                     }
-                    at = next;
+                    position = sector_end;
                 }
             }
         }
@@ -192,7 +192,7 @@ pub(super) struct Inode {
     pub(super) changes: VecDeque<Change>,
     pub(super) map: Option<Map>,
     /// The number of open handles. The inode is kept while there are any.
-    pub(super) handles: usize,
+    pub(super) handle_count: usize,
     /// Set once the file has no name and no open handle, and its space has been released.
     pub(super) freed: bool,
 }
@@ -206,7 +206,7 @@ impl Inode {
     pub(super) fn with_durable_contents(bytes: Vec<u8>) -> Inode {
         let contents = Arc::new(bytes);
         let durable = contents.clone();
-        Inode { contents, durable, changes: VecDeque::new(), map: None, handles: 0, freed: false }
+        Inode { contents, durable, changes: VecDeque::new(), map: None, handle_count: 0, freed: false }
     }
 
     /// Returns the file as the next process sees it after a crash. The copy shares no mutable state
@@ -221,7 +221,7 @@ impl Inode {
             durable: self.durable.clone(),
             changes: self.changes.clone(),
             map,
-            handles: 0,
+            handle_count: 0,
             freed: self.freed,
         }
     }
@@ -262,12 +262,12 @@ impl Inode {
         }
         contents[start..end].copy_from_slice(bytes);
         if let Some(map) = &mut self.map {
-            let covered = end.min(map.memory.length()).saturating_sub(start);
-            if covered > 0 {
-                map.memory.store(start, &bytes[..covered]);
+            let mapped_bytes = end.min(map.memory.length()).saturating_sub(start);
+            if mapped_bytes > 0 {
+                map.memory.store(start, &bytes[..mapped_bytes]);
                 if sync_state == SyncState::Durable {
                     for snapshot in &mut map.snapshots {
-                        snapshot[start..start + covered].copy_from_slice(&bytes[..covered]);
+                        snapshot[start..start + mapped_bytes].copy_from_slice(&bytes[..mapped_bytes]);
                     }
                 }
             }
@@ -285,8 +285,8 @@ impl Inode {
         }
         Arc::make_mut(&mut self.contents).resize(size as usize, 0);
         if let Some(map) = &self.map {
-            let cut = map.memory.length().min(size as usize);
-            map.memory.store(cut, &vec![0; map.memory.length() - cut]);
+            let retained_bytes = map.memory.length().min(size as usize);
+            map.memory.store(retained_bytes, &vec![0; map.memory.length() - retained_bytes]);
         }
         self.record(Change { sequence, edit: Edit::SetSize(size), sync_state: SyncState::Pending });
     }
@@ -312,7 +312,7 @@ impl Inode {
     }
 
     /// Records a failed sync. No later sync covers the changes that are pending now.
-    pub(super) fn abandon(&mut self) {
+    pub(super) fn abandon_pending(&mut self) {
         for change in &mut self.changes {
             if change.sync_state == SyncState::Pending {
                 change.sync_state = SyncState::Abandoned;
@@ -356,7 +356,7 @@ impl Inode {
 
     /// Returns the contents after a power cut. `decide` chooses what survives of each change that
     /// is not durable.
-    pub(super) fn image(
+    pub(super) fn crash_image(
         &self,
         decide: &mut dyn FnMut(&Change, &mut Random) -> Survival,
         map_survival: MapSurvival,
@@ -375,7 +375,7 @@ impl Inode {
         }
         let mut bytes = image.finish();
         if let Some(map) = &self.map {
-            map.image(&mut bytes, map_survival, random);
+            map.apply_to_image(&mut bytes, map_survival, random);
         }
         bytes
     }
@@ -422,7 +422,7 @@ impl Inode {
 }
 
 impl Map {
-    fn image(&self, bytes: &mut [u8], survival: MapSurvival, random: &mut Random) {
+    fn apply_to_image(&self, bytes: &mut [u8], survival: MapSurvival, random: &mut Random) {
         let length = bytes.len().min(self.memory.length());
         match survival {
             MapSurvival::Lost => {}

@@ -36,21 +36,21 @@ impl MapMemory {
     /// Copies the bytes at `offset` into `target`.
     pub(super) fn load(&self, offset: usize, target: &mut [u8]) {
         assert!(offset + target.len() <= self.length);
-        let lead = (offset.next_multiple_of(8) - offset).min(target.len());
-        let (first, rest) = target.split_at_mut(lead);
+        let unaligned_bytes = (offset.next_multiple_of(8) - offset).min(target.len());
+        let (leading, rest) = target.split_at_mut(unaligned_bytes);
         let mut words = rest.chunks_exact_mut(8);
-        let mut at = offset + lead;
+        let mut position = offset + unaligned_bytes;
         for target in &mut words {
             // SAFETY: the word is in bounds (asserted above). It is aligned because the base is
             // 4096-aligned and `position` is a multiple of 8.
-            let word = unsafe { AtomicU64::from_ptr(self.pointer.add(at).cast()) };
+            let word = unsafe { AtomicU64::from_ptr(self.pointer.add(position).cast()) };
             target.copy_from_slice(&word.load(Ordering::Relaxed).to_ne_bytes());
-            at += 8;
+            position += 8;
         }
-        let last = words.into_remainder().iter_mut().zip(at..);
-        for (target, at) in first.iter_mut().zip(offset..).chain(last) {
+        let trailing = words.into_remainder().iter_mut().zip(position..);
+        for (target, position) in leading.iter_mut().zip(offset..).chain(trailing) {
             // SAFETY: the byte is in bounds (asserted above).
-            let byte = unsafe { AtomicU8::from_ptr(self.pointer.add(at)) };
+            let byte = unsafe { AtomicU8::from_ptr(self.pointer.add(position)) };
             *target = byte.load(Ordering::Relaxed);
         }
     }

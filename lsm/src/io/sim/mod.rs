@@ -44,17 +44,17 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use super::fault::{Call, Fault, FaultKind, FiredFaults};
+pub use super::fault::{Call, Fault, FaultKind, FaultCounts};
 pub use image::{LossModel, PendingChange};
 
-use super::fault::Target;
+use super::fault::CallTarget;
 use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use crate::base::sync::DeviceMutex;
 use file::SimFile;
 use map::SimMap;
 use names::{NameChange, normalize};
 use queue::SimQueue;
-use state::{CallOutcome, Request, State, errno};
+use state::{CallOutcome, CallInfo, State, errno};
 use std::fmt;
 use std::io;
 use std::path::Path;
@@ -89,7 +89,7 @@ impl SimDisk {
     /// Schedules a power cut at the call with this index. That call fails with EIO and may take
     /// partial effect. All later calls fail with no effect.
     pub fn cut_power_at(&self, index: u64) {
-        self.state.lock().cut_at = Some(index);
+        self.state.lock().power_cut_index = Some(index);
     }
 
     /// Returns true once the scheduled power cut has occurred.
@@ -101,7 +101,7 @@ impl SimDisk {
     /// A fault that does not apply to the call (such as a short transfer on a sync) has no effect
     /// and does not count as fired.
     pub fn fail_at(&self, index: u64, fault: impl Into<Fault>, once: bool) {
-        self.state.lock().faults.at(index, fault.into(), once);
+        self.state.lock().faults.add_at_index(index, fault.into(), once);
     }
 
     /// Injects a fault into the first call whose kind and path `matches` accepts or, if `once` is
@@ -112,7 +112,7 @@ impl SimDisk {
         fault: impl Into<Fault>,
         once: bool,
     ) {
-        self.state.lock().faults.matching(Arc::new(matches), fault.into(), once);
+        self.state.lock().faults.add_matching(Arc::new(matches), fault.into(), once);
     }
 
     /// Removes all armed faults, and cancels the power cut if it has not yet occurred.
@@ -120,24 +120,24 @@ impl SimDisk {
         let mut state = self.state.lock();
         state.faults.clear();
         if !state.power_is_cut {
-            state.cut_at = None;
+            state.power_cut_index = None;
         }
     }
 
     /// Returns the number of faults that have fired, including out-of-space failures. A fault test
     /// should check that it is not 0.
-    pub fn fired(&self) -> u64 {
-        self.state.lock().faults.fired.total()
+    pub fn fault_count(&self) -> u64 {
+        self.state.lock().faults.counts.total()
     }
 
     /// Returns the counts of fired faults by call and kind.
-    pub fn fired_by(&self) -> FiredFaults {
-        self.state.lock().faults.fired.clone()
+    pub fn fault_counts(&self) -> FaultCounts {
+        self.state.lock().faults.counts.clone()
     }
 
     /// Sets the remaining free space. `None` removes the limit.
     pub fn set_free_bytes(&self, free: Option<u64>) {
-        self.state.lock().free = free;
+        self.state.lock().free_bytes = free;
     }
 
     /// Returns a running hash of all calls so far: kind, path, offset, length and written data.
@@ -170,8 +170,8 @@ impl SimDisk {
 
     /// Returns all changes that are not yet durable, in issue order: directory changes, writes and
     /// size changes. Each mapped file counts as one change.
-    pub fn pending(&self) -> Vec<PendingChange> {
-        self.state.lock().pending()
+    pub fn pending_changes(&self) -> Vec<PendingChange> {
+        self.state.lock().pending_changes()
     }
 
     /// Returns the disk after a power cut that keeps exactly the pending changes whose sequence
@@ -201,10 +201,10 @@ impl SimDisk {
         operation: impl FnOnce(&mut State) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state.lock();
-        match state.begin(&Request::new(Target::new(call, path)))? {
-            CallOutcome::Cut => {
+        match state.begin_call(&CallInfo::new(CallTarget::new(call, path)))? {
+            CallOutcome::PowerCut => {
                 if state.random.one_in(2) {
-                    let _overridden_by_power_cut = operation(&mut state);
+                    let _ignored = operation(&mut state);
                 }
                 Err(errno(libc::EIO))
             }
@@ -239,18 +239,18 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        let normal_path = normalize(path);
-        let id = self.run_metadata_call(Call::Open, &normal_path, |state| {
-            let id = match state.names.lookup(&normal_path)? {
+        let normalized_path = normalize(path);
+        let id = self.run_metadata_call(Call::Open, &normalized_path, |state| {
+            let id = match state.names.lookup(&normalized_path)? {
                 Some(_) if mode.create && mode.exclusive => return Err(errno(libc::EEXIST)),
                 Some(id) => id,
-                None if mode.create => state.create_file(&normal_path),
+                None if mode.create => state.create_file(&normalized_path),
                 None => return Err(errno(libc::ENOENT)),
             };
-            state.inode(id).handles += 1;
+            state.inode(id).handle_count += 1;
             Ok(id)
         })?;
-        Ok(Arc::new(SimFile::new(self.state.clone(), id, path.to_owned(), normal_path, mode)))
+        Ok(Arc::new(SimFile::new(self.state.clone(), id, path.to_owned(), normalized_path, mode)))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -291,10 +291,10 @@ impl Disk for SimDisk {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let path = normalize(path);
         let mut state = self.state.lock();
-        match state.begin(&Request::new(Target::new(Call::SyncDirectory, &path)))? {
-            CallOutcome::Cut => Err(errno(libc::EIO)),
+        match state.begin_call(&CallInfo::new(CallTarget::new(Call::SyncDirectory, &path)))? {
+            CallOutcome::PowerCut => Err(errno(libc::EIO)),
             CallOutcome::Fail(code) => Err(errno(code)),
-            CallOutcome::Ignore => Ok(()),
+            CallOutcome::IgnoreSync => Ok(()),
             _ => state.sync_directory(&path),
         }
     }
@@ -319,10 +319,10 @@ impl Disk for SimDisk {
         let path = normalize(path);
         let file = self.run_metadata_call(Call::Lock, &path, |state| {
             let file = state.find(&path)?;
-            let held = state.locks.entry(file).or_insert(1);
-            match *held {
+            let lock_count = state.locks.entry(file).or_insert(1);
+            match *lock_count {
                 0 => return Err(errno(libc::EWOULDBLOCK)),
-                _ => *held += 1,
+                _ => *lock_count += 1,
             }
             Ok(file)
         })?;
@@ -349,7 +349,7 @@ impl Disk for SimDisk {
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let path = normalize(path);
         self.run_metadata_call(Call::FreeBytes, &path, |state| {
-            Ok(state.free.unwrap_or(FREE_BYTES_UNLIMITED))
+            Ok(state.free_bytes.unwrap_or(FREE_BYTES_UNLIMITED))
         })
     }
 }
@@ -367,7 +367,7 @@ impl Drop for SimLock {
         let mut state = self.state.lock();
         // The count is 1 plus the number of shared holders, so the last holder sees 2.
         match state.locks.get_mut(&self.file) {
-            Some(held) if *held > 2 => *held -= 1,
+            Some(lock_count) if *lock_count > 2 => *lock_count -= 1,
             _ => {
                 state.locks.remove(&self.file);
                 state.release_file(self.file);

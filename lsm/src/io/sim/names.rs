@@ -51,7 +51,7 @@ impl NameChange {
 
     /// Returns true if `sync_directory(directory)` makes this change durable. A rename across
     /// directories is a single journal entry, so syncing either directory covers it.
-    pub(super) fn touches(&self, directory: &Path) -> bool {
+    pub(super) fn is_synced_by(&self, directory: &Path) -> bool {
         match self {
             NameChange::Create { path, .. } | NameChange::Unlink { path, .. } => {
                 parent(path) == directory

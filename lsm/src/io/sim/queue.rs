@@ -11,35 +11,35 @@ use treering_random::Random;
 pub(super) struct SimQueue {
     depth: usize,
     random: Random,
-    waiting: Vec<Request>,
-    done: Vec<Completion>,
+    pending: Vec<Request>,
+    completed: Vec<Completion>,
 }
 
 impl SimQueue {
     pub(super) fn new(depth: usize, seed: u64) -> SimQueue {
         let random = Random::new(seed);
-        SimQueue { depth: depth.max(1), random, waiting: Vec::new(), done: Vec::new() }
+        SimQueue { depth: depth.max(1), random, pending: Vec::new(), completed: Vec::new() }
     }
 
     /// Executes one randomly chosen pending request.
     fn execute_one(&mut self) {
-        let index = self.random.below(self.waiting.len() as u64) as usize;
-        let mut request = self.waiting.swap_remove(index);
+        let index = self.random.below(self.pending.len() as u64) as usize;
+        let mut request = self.pending.swap_remove(index);
         let result = execute_blocking(&mut request, 0);
-        self.done.push(Completion::from_request(request, result));
+        self.completed.push(Completion::from_request(request, result));
     }
 }
 
 impl Queue for SimQueue {
     fn push(&mut self, request: Request) {
-        if self.waiting.len() >= self.depth {
+        if self.pending.len() >= self.depth {
             self.execute_one();
         }
-        self.waiting.push(request);
+        self.pending.push(request);
     }
 
     fn submit(&mut self) {
-        for _ in 0..self.waiting.len() {
+        for _ in 0..self.pending.len() {
             if self.random.one_in(2) {
                 self.execute_one();
             }
@@ -47,24 +47,24 @@ impl Queue for SimQueue {
     }
 
     fn wait(&mut self) -> Option<Completion> {
-        if !self.waiting.is_empty() && (self.done.is_empty() || self.random.one_in(2)) {
+        if !self.pending.is_empty() && (self.completed.is_empty() || self.random.one_in(2)) {
             self.execute_one();
         }
-        if self.done.is_empty() {
+        if self.completed.is_empty() {
             return None;
         }
-        let index = self.random.below(self.done.len() as u64) as usize;
-        Some(self.done.swap_remove(index))
+        let index = self.random.below(self.completed.len() as u64) as usize;
+        Some(self.completed.swap_remove(index))
     }
 
     fn in_flight(&self) -> usize {
-        self.waiting.len() + self.done.len()
+        self.pending.len() + self.completed.len()
     }
 }
 
 impl Drop for SimQueue {
     fn drop(&mut self) {
-        while !self.waiting.is_empty() {
+        while !self.pending.is_empty() {
             self.execute_one();
         }
     }

@@ -4,7 +4,7 @@
 use super::inode::{Inode, SyncState};
 use super::map::MapMemory;
 use super::names::{FileId, NameChange, Namespace};
-use crate::io::fault::{Call, Fault, FaultKind, FaultRules, Target};
+use crate::io::fault::{Call, Fault, FaultKind, FaultRules, CallTarget};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -19,16 +19,16 @@ pub(super) fn errno(code: i32) -> io::Error {
 }
 
 /// The description of a call that is used for counting, tracing and fault injection.
-pub(super) struct Request<'a> {
-    pub(super) target: Target<'a>,
+pub(super) struct CallInfo<'a> {
+    pub(super) target: CallTarget<'a>,
     pub(super) offset: u64,
     /// The CRC of the data of a write.
     pub(super) checksum: u32,
 }
 
-impl<'a> Request<'a> {
-    pub(super) fn new(target: Target<'a>) -> Request<'a> {
-        Request { target, offset: 0, checksum: 0 }
+impl<'a> CallInfo<'a> {
+    pub(super) fn new(target: CallTarget<'a>) -> CallInfo<'a> {
+        CallInfo { target, offset: 0, checksum: 0 }
     }
 }
 
@@ -36,12 +36,12 @@ impl<'a> Request<'a> {
 pub(super) enum CallOutcome {
     Proceed,
     /// The power cut occurs during this call.
-    Cut,
+    PowerCut,
     Fail(i32),
     Short(usize),
     Flip,
     /// The call returns `Ok` but makes nothing durable.
-    Ignore,
+    IgnoreSync,
 }
 
 pub(super) struct State {
@@ -53,14 +53,14 @@ pub(super) struct State {
     /// Locked files. The value is 0 for an exclusive lock, otherwise 1 plus the number of shared
     /// holders.
     pub(super) locks: BTreeMap<FileId, u64>,
-    pub(super) free: Option<u64>,
+    pub(super) free_bytes: Option<u64>,
     pub(super) random: Random,
     pub(super) io_count: u64,
-    pub(super) cut_at: Option<u64>,
+    pub(super) power_cut_index: Option<u64>,
     pub(super) power_is_cut: bool,
     pub(super) faults: FaultRules,
     /// The call in progress, to which out-of-space failures are attributed.
-    call: Call,
+    current_call: Call,
     pub(super) trace: u64,
     next_file: FileId,
     next_sequence: u64,
@@ -74,13 +74,13 @@ impl State {
             name_changes: Vec::new(),
             inodes: BTreeMap::new(),
             locks: BTreeMap::new(),
-            free: None,
+            free_bytes: None,
             random: Random::new(seed),
             io_count: 0,
-            cut_at: None,
+            power_cut_index: None,
             power_is_cut: false,
             faults: FaultRules::default(),
-            call: Call::List,
+            current_call: Call::List,
             trace: 0,
             next_file: 1,
             next_sequence: 1,
@@ -91,7 +91,7 @@ impl State {
     /// numbers. Faults and call counters are reset.
     pub(super) fn successor(&self, seed: u64) -> State {
         State {
-            free: self.free,
+            free_bytes: self.free_bytes,
             next_file: self.next_file,
             next_sequence: self.next_sequence,
             ..State::new(seed)
@@ -102,11 +102,11 @@ impl State {
     ///
     /// # Errors
     /// EIO after the power has been cut.
-    pub(super) fn begin(&mut self, request: &Request<'_>) -> io::Result<CallOutcome> {
+    pub(super) fn begin_call(&mut self, call_info: &CallInfo<'_>) -> io::Result<CallOutcome> {
         let index = self.io_count;
         self.io_count += 1;
-        self.call = request.target.call;
-        self.add_to_trace(request);
+        self.current_call = call_info.target.call;
+        self.add_to_trace(call_info);
         if self.power_is_cut {
             return Err(errno(libc::EIO));
         }
@@ -115,29 +115,29 @@ impl State {
                 inode.snapshot_map(&mut self.random);
             }
         }
-        if self.cut_at.is_some_and(|cut| index >= cut) {
+        if self.power_cut_index.is_some_and(|cut_index| index >= cut_index) {
             self.power_is_cut = true;
-            return Ok(CallOutcome::Cut);
+            return Ok(CallOutcome::PowerCut);
         }
-        Ok(match self.faults.take(index, &request.target) {
+        Ok(match self.faults.next_fault(index, &call_info.target) {
             // The real backends retry on EINTR, so the call proceeds. Delays are not simulated.
             None | Some(Fault::Error(libc::EINTR) | Fault::Delay(_)) => CallOutcome::Proceed,
             Some(Fault::Error(code)) => CallOutcome::Fail(code),
             Some(Fault::Short) => {
-                CallOutcome::Short(request.target.short_length().unwrap_or(request.target.length))
+                CallOutcome::Short(call_info.target.short_length().unwrap_or(call_info.target.length))
             }
             Some(Fault::Flip) => CallOutcome::Flip,
-            Some(Fault::SyncIgnored) => CallOutcome::Ignore,
+            Some(Fault::SyncIgnored) => CallOutcome::IgnoreSync,
         })
     }
 
-    fn add_to_trace(&mut self, request: &Request<'_>) {
+    fn add_to_trace(&mut self, call_info: &CallInfo<'_>) {
         let mut bytes = Vec::with_capacity(64);
-        bytes.push(request.target.call as u8);
-        bytes.extend_from_slice(request.target.path.as_os_str().as_encoded_bytes());
-        bytes.extend_from_slice(&request.offset.to_le_bytes());
-        bytes.extend_from_slice(&(request.target.length as u64).to_le_bytes());
-        bytes.extend_from_slice(&request.checksum.to_le_bytes());
+        bytes.push(call_info.target.call as u8);
+        bytes.extend_from_slice(call_info.target.path.as_os_str().as_encoded_bytes());
+        bytes.extend_from_slice(&call_info.offset.to_le_bytes());
+        bytes.extend_from_slice(&(call_info.target.length as u64).to_le_bytes());
+        bytes.extend_from_slice(&call_info.checksum.to_le_bytes());
         self.trace = xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, self.trace);
     }
 
@@ -180,7 +180,7 @@ impl State {
         }
         let (durable, pending) = std::mem::take(&mut self.name_changes)
             .into_iter()
-            .partition::<Vec<_>, _>(|(_, change)| change.touches(path));
+            .partition::<Vec<_>, _>(|(_, change)| change.is_synced_by(path));
         self.name_changes = pending;
         let mut replaced = Vec::new();
         for (_, change) in &durable {
@@ -196,31 +196,31 @@ impl State {
 
     /// Removes the inode if no handle, lock or name (visible, pending or durable) refers to it.
     pub(super) fn remove_if_unreachable(&mut self, file: FileId) {
-        let linked = self.names.contains(file);
-        let idle = self.inodes.get(&file).is_some_and(|inode| inode.handles == 0);
-        if linked || !idle || self.locks.contains_key(&file) {
+        let is_linked = self.names.contains(file);
+        let is_closed = self.inodes.get(&file).is_some_and(|inode| inode.handle_count == 0);
+        if is_linked || !is_closed || self.locks.contains_key(&file) {
             return;
         }
-        let reachable = self.durable_names.contains(file)
+        let is_reachable = self.durable_names.contains(file)
             || self.name_changes.iter().any(|(_, change)| change.file() == file);
-        if !reachable {
+        if !is_reachable {
             self.inodes.remove(&file);
         }
     }
 
     /// Cleans up after a name, handle or lock of `file` was removed.
     pub(super) fn release_file(&mut self, file: FileId) {
-        self.free_space(file);
+        self.release_space_if_deleted(file);
         self.remove_if_unreachable(file);
     }
 
     /// Releases the space of a file that has no name and is not open. Its data is kept as long as a
     /// power cut could restore a name.
-    pub(super) fn free_space(&mut self, file: FileId) {
+    pub(super) fn release_space_if_deleted(&mut self, file: FileId) {
         if self.names.contains(file) || self.locks.contains_key(&file) {
             return;
         }
-        if let Some(inode) = self.inodes.get_mut(&file).filter(|i| i.handles == 0 && !i.freed) {
+        if let Some(inode) = self.inodes.get_mut(&file).filter(|i| i.handle_count == 0 && !i.freed) {
             inode.freed = true;
             let bytes = inode.size();
             self.release_space(bytes);
@@ -228,19 +228,19 @@ impl State {
     }
 
     /// Returns the number of bytes in use.
-    pub(super) fn used(&self) -> u64 {
+    pub(super) fn used_bytes(&self) -> u64 {
         self.inodes.values().filter(|inode| !inode.freed).map(Inode::size).sum()
     }
 
     pub(super) fn release_space(&mut self, bytes: u64) {
-        self.free = self.free.map(|free| free + bytes);
+        self.free_bytes = self.free_bytes.map(|free| free + bytes);
     }
 
     /// Reserves space for a file to grow. Returns false if there is not enough.
     pub(super) fn reserve_space(&mut self, bytes: u64) -> bool {
-        match &mut self.free {
+        match &mut self.free_bytes {
             Some(free) if *free < bytes => {
-                self.faults.fired.add(self.call, FaultKind::Full);
+                self.faults.counts.add(self.current_call, FaultKind::DiskFull);
                 false
             }
             Some(free) => {
@@ -256,13 +256,13 @@ impl State {
             return Err(errno(libc::EINVAL));
         }
         let size = self.inode(id).size();
-        let missing = (length as u64).saturating_sub(size);
-        if !self.reserve_space(missing) {
+        let growth = (length as u64).saturating_sub(size);
+        if !self.reserve_space(growth) {
             return Err(errno(libc::ENOSPC));
         }
-        if missing > 0 {
+        if growth > 0 {
             let sequence = self.allocate_sequence();
-            self.inode(id).write(sequence, size, &vec![0; missing as usize], SyncState::Pending);
+            self.inode(id).write(sequence, size, &vec![0; growth as usize], SyncState::Pending);
         }
         let sequence = self.allocate_sequence();
         self.inode(id).map(sequence, length).ok_or_else(|| errno(libc::EBUSY))

@@ -51,8 +51,8 @@ fn synced_data_and_name_survive_every_power_cut() {
 fn unsynced_name_can_be_lost_even_if_data_is_synced() {
     let disk = SimDisk::new(1);
     write(&disk, "/f", b"data").sync_data().unwrap();
-    let seen = possible_contents(&disk, "/f");
-    assert_eq!(seen, BTreeSet::from([None, Some(b"data".to_vec())]));
+    let observed = possible_contents(&disk, "/f");
+    assert_eq!(observed, BTreeSet::from([None, Some(b"data".to_vec())]));
 }
 
 #[test]
@@ -60,9 +60,9 @@ fn unsynced_data_can_be_missing_zeroed_or_intact() {
     let disk = SimDisk::new(1);
     write(&disk, "/f", b"data");
     disk.sync_directory(Path::new("/")).unwrap();
-    let seen = possible_contents(&disk, "/f");
+    let observed = possible_contents(&disk, "/f");
     let expected = [b"".to_vec(), vec![0; 4], b"data".to_vec()].map(Some);
-    assert_eq!(seen, BTreeSet::from(expected));
+    assert_eq!(observed, BTreeSet::from(expected));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn renames_and_unlinks_are_lost_independently() {
     durable_file(&disk, "/x", b"x");
     disk.rename(Path::new("/tmp"), Path::new("/old")).unwrap();
     disk.remove(Path::new("/x")).unwrap();
-    let mut seen = BTreeSet::new();
+    let mut observed = BTreeSet::new();
     for (_, image) in images(&disk) {
         let (old, tmp) = (read(&image, "/old").unwrap(), read(&image, "/tmp"));
         match &old[..] {
@@ -81,9 +81,9 @@ fn renames_and_unlinks_are_lost_independently() {
             b"new" => assert!(tmp.is_none(), "a rename is atomic"),
             other => panic!("{other:?}"),
         }
-        seen.insert((old, read(&image, "/x").is_some()));
+        observed.insert((old, read(&image, "/x").is_some()));
     }
-    assert_eq!(seen.len(), 4, "{seen:?}");
+    assert_eq!(observed.len(), 4, "{observed:?}");
     disk.sync_directory(Path::new("/")).unwrap();
     assert_eq!(possible_contents(&disk, "/old"), BTreeSet::from([Some(b"new".to_vec())]));
     assert_eq!(possible_contents(&disk, "/x"), BTreeSet::from([None]));
@@ -96,9 +96,9 @@ fn durable_write_syncs_only_its_own_bytes() {
     write_full(&*file, 0, b"bb", false).unwrap();
     write_full(&*file, 4, b"cc", true).unwrap();
     write_full(&*file, 10, b"dd", true).unwrap();
-    let seen = possible_contents(&disk, "/f");
+    let observed = possible_contents(&disk, "/f");
     let expected = [b"aaaaccaa\0\0dd".to_vec(), b"bbaaccaa\0\0dd".to_vec()].map(Some);
-    assert_eq!(seen, BTreeSet::from(expected));
+    assert_eq!(observed, BTreeSet::from(expected));
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn writes_tear_at_sectors_and_show_old_bytes_or_zeros() {
         let disk = SimDisk::new(1);
         let file = durable_file(&disk, "/f", &[1; 8192]);
         write_full(&*file, 0, &[2; 16384], false).unwrap();
-        let (mut torn, mut holes, mut halves, mut partial) = (0, 0, 0, 0);
+        let (mut torn, mut holes, mut mixed_pairs, mut partial) = (0, 0, 0, 0);
         for seed in 0..SEEDS {
             let bytes = read(&disk.after_power_cut(seed, model), "/f").unwrap();
             assert!(bytes.len() >= 8192 && bytes.len() <= 16384);
@@ -133,10 +133,10 @@ fn writes_tear_at_sectors_and_show_old_bytes_or_zeros() {
                     sector[0]
                 })
                 .collect();
-            let inner = &sectors[..8192 / sector];
-            assert!(inner.iter().all(|byte| *byte == 1 || *byte == 2));
-            halves += u32::from(sectors.chunks(2).any(|pair| pair[0] != pair[pair.len() - 1]));
-            torn += u32::from(inner.contains(&1) && inner.contains(&2));
+            let overwritten = &sectors[..8192 / sector];
+            assert!(overwritten.iter().all(|byte| *byte == 1 || *byte == 2));
+            mixed_pairs += u32::from(sectors.chunks(2).any(|pair| pair[0] != pair[pair.len() - 1]));
+            torn += u32::from(overwritten.contains(&1) && overwritten.contains(&2));
             holes += u32::from(sectors[8192 / sector..].contains(&0));
         }
         assert!(
@@ -144,7 +144,7 @@ fn writes_tear_at_sectors_and_show_old_bytes_or_zeros() {
             "{model:?}: too few torn writes ({torn}) or holes ({holes})"
         );
         assert!(partial > 20, "{model:?}: too few images with a partially extended size");
-        assert!(halves > 20, "{model:?}: too few images in which adjacent sectors differ");
+        assert!(mixed_pairs > 20, "{model:?}: too few images in which adjacent sectors differ");
     }
 }
 
@@ -154,15 +154,15 @@ fn later_writes_can_survive_without_earlier_ones_except_in_a_prefix() {
     let file = durable_file(&disk, "/f", &[0; 2]);
     write_full(&*file, 0, b"1", false).unwrap();
     write_full(&*file, 1, b"2", false).unwrap();
-    let seen = |model| -> BTreeSet<Vec<u8>> {
+    let observed = |model| -> BTreeSet<Vec<u8>> {
         (0..SEEDS).map(|s| read(&disk.after_power_cut(s, model), "/f").unwrap()).collect()
     };
-    assert_eq!(seen(LossModel::AnySubset).len(), 4);
+    assert_eq!(observed(LossModel::AnySubset).len(), 4);
     assert_eq!(
-        seen(LossModel::KeepPrefix),
+        observed(LossModel::KeepPrefix),
         BTreeSet::from([b"\0\0".to_vec(), b"1\0".to_vec(), b"12".to_vec()])
     );
-    assert_eq!(seen(LossModel::DropAll), BTreeSet::from([b"\0\0".to_vec()]));
+    assert_eq!(observed(LossModel::DropAll), BTreeSet::from([b"\0\0".to_vec()]));
 }
 
 #[test]
@@ -173,15 +173,15 @@ fn process_kill_keeps_data_but_does_not_sync_it() {
     let lock = disk.lock(Path::new("/LOCK")).unwrap();
     // SAFETY: the offset is within the mapping.
     unsafe { *map.pointer().add(7) = 7 };
-    let next = disk.after_kill();
+    let restarted = disk.after_kill();
     // SAFETY: the offset is within the mapping. The next process has its own copy of the memory.
     unsafe { *map.pointer().add(7) = 9 };
-    assert_eq!(read(&next, "/f").unwrap(), b"data");
-    assert_eq!(read(&next, "/m").unwrap()[7], 7);
+    assert_eq!(read(&restarted, "/f").unwrap(), b"data");
+    assert_eq!(read(&restarted, "/m").unwrap()[7], 7);
     assert!(disk.lock(Path::new("/LOCK")).is_err());
-    drop(next.lock(Path::new("/LOCK")).unwrap());
+    drop(restarted.lock(Path::new("/LOCK")).unwrap());
     drop(lock);
-    assert!(possible_contents(&next, "/f").contains(&None));
+    assert!(possible_contents(&restarted, "/f").contains(&None));
 }
 
 #[test]
@@ -205,13 +205,13 @@ fn mapped_page_shows_new_old_or_durable_bytes_after_power_cut() {
     }
     store(3);
     assert_eq!(read(&disk, "/m").unwrap()[4096], 3, "a read must see stores into the mapping");
-    let mut seen = BTreeSet::new();
+    let mut observed = BTreeSet::new();
     for (_, image) in images(&disk) {
         let bytes = read(&image, "/m").unwrap();
-        seen.insert((bytes[0], bytes[4096]));
+        observed.insert((bytes[0], bytes[4096]));
     }
-    let all: BTreeSet<(u8, u8)> = (1..=3).flat_map(|a| (1..=3).map(move |b| (a, b))).collect();
-    assert_eq!(seen, all);
+    let expected: BTreeSet<(u8, u8)> = (1..=3).flat_map(|a| (1..=3).map(move |b| (a, b))).collect();
+    assert_eq!(observed, expected);
     file.sync_data().unwrap();
     assert!(images(&disk).all(|(_, image)| read(&image, "/m").unwrap()[0] == 3));
     write_full(&*file, 0, &[4], true).unwrap();
@@ -222,9 +222,9 @@ fn mapped_page_shows_new_old_or_durable_bytes_after_power_cut() {
 
 #[test]
 fn power_cut_occurs_at_the_scheduled_call() {
-    let run = |cut: u64| {
+    let run = |cut_index: u64| {
         let disk = SimDisk::new(5);
-        disk.cut_power_at(cut);
+        disk.cut_power_at(cut_index);
         let result = (|| -> io::Result<()> {
             let file = disk.open(Path::new("/f"), OpenMode::CREATE)?;
             file.write_at(0, b"one", false)?;
@@ -235,17 +235,17 @@ fn power_cut_occurs_at_the_scheduled_call() {
         })();
         (disk, result)
     };
-    for cut in 0..6 {
-        let (disk, result) = run(cut);
+    for cut_index in 0..6 {
+        let (disk, result) = run(cut_index);
         assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::EIO));
         assert!(disk.power_is_cut());
-        assert_eq!(disk.io_count(), cut + 1);
+        assert_eq!(disk.io_count(), cut_index + 1);
         assert!(disk.list(Path::new("/")).is_err(), "all calls must fail after the power cut");
-        let seen = possible_contents(&disk, "/f");
-        let is = |bytes: &[u8]| seen.contains(&Some(bytes.to_vec()));
-        match cut {
-            0..=3 => assert!(!is(b"two") && seen.contains(&None)),
-            4..=5 => assert!(is(b"one") && !seen.contains(&None)),
+        let observed = possible_contents(&disk, "/f");
+        let is_possible = |bytes: &[u8]| observed.contains(&Some(bytes.to_vec()));
+        match cut_index {
+            0..=3 => assert!(!is_possible(b"two") && observed.contains(&None)),
+            4..=5 => assert!(is_possible(b"one") && !observed.contains(&None)),
             _ => unreachable!(),
         }
     }
@@ -264,9 +264,9 @@ fn calls_after_power_cut_have_no_effect() {
         disk.open(&Path::new("/").join(round.to_string()), OpenMode::CREATE).unwrap_err();
         disk.remove(Path::new("/f")).unwrap_err();
     }
-    let after = disk.after_kill();
-    assert_eq!(after.list(Path::new("/")).unwrap(), ["f"]);
-    assert_eq!(read(&after, "/f").unwrap(), [1; 4096]);
+    let image = disk.after_kill();
+    assert_eq!(image.list(Path::new("/")).unwrap(), ["f"]);
+    assert_eq!(read(&image, "/f").unwrap(), [1; 4096]);
 }
 
 #[test]
@@ -290,7 +290,7 @@ fn later_sync_does_not_cover_data_of_failed_sync() {
     disk.fail_matching(|call, _| call == Call::Sync, libc::EIO, true);
     assert!(file.sync_data().is_err());
     file.sync_data().unwrap();
-    assert_eq!(disk.fired(), 1);
+    assert_eq!(disk.fault_count(), 1);
     assert!(possible_contents(&disk, "/f").contains(&Some(b"old".to_vec())));
     write_full(&*file, 0, b"NEW", false).unwrap();
     file.sync_data().unwrap();
@@ -303,10 +303,10 @@ fn durable_write_survives_loss_of_earlier_size_change() {
     let file = durable_file(&disk, "/f", b"");
     file.set_size(100).unwrap();
     write_full(&*file, 10, b"here", true).unwrap();
-    let mut whole = vec![0; 100];
-    whole[10..14].copy_from_slice(b"here");
-    let seen = possible_contents(&disk, "/f");
-    assert_eq!(seen, BTreeSet::from([Some(whole[..14].to_vec()), Some(whole)]));
+    let mut full_contents = vec![0; 100];
+    full_contents[10..14].copy_from_slice(b"here");
+    let observed = possible_contents(&disk, "/f");
+    assert_eq!(observed, BTreeSet::from([Some(full_contents[..14].to_vec()), Some(full_contents)]));
 }
 
 #[test]
@@ -331,14 +331,14 @@ fn two_renames_to_one_name_leave_any_of_three_files() {
     }
     disk.rename(Path::new("/a"), Path::new("/x")).unwrap();
     disk.rename(Path::new("/b"), Path::new("/x")).unwrap();
-    let seen: BTreeSet<_> = images(&disk)
+    let observed: BTreeSet<_> = images(&disk)
         .map(|(_, image)| {
             let names = image.list(Path::new("/")).unwrap().join("");
             (names, read(&image, "/x").unwrap()[0])
         })
         .collect();
     let expected = [("abx", b'x'), ("bx", b'a'), ("ax", b'b'), ("x", b'b')];
-    assert_eq!(seen, expected.map(|(names, byte)| (names.to_owned(), byte)).into());
+    assert_eq!(observed, expected.map(|(names, byte)| (names.to_owned(), byte)).into());
 }
 
 #[test]
@@ -347,10 +347,10 @@ fn file_renamed_twice_has_one_name_after_power_cut() {
     durable_file(&disk, "/a", b"1");
     disk.rename(Path::new("/a"), Path::new("/b")).unwrap();
     disk.rename(Path::new("/b"), Path::new("/c")).unwrap();
-    let seen: BTreeSet<_> =
+    let observed: BTreeSet<_> =
         images(&disk).map(|(_, image)| image.list(Path::new("/")).unwrap()).collect();
     let expected = ["a", "b", "c"].map(|name| vec![name.to_owned()]);
-    assert_eq!(seen, expected.into(), "a rename is atomic");
+    assert_eq!(observed, expected.into(), "a rename is atomic");
 }
 
 #[test]
@@ -361,7 +361,7 @@ fn unlink_removes_only_its_own_file() {
     write(&disk, "/f", b"2").sync_data().unwrap();
     disk.remove(Path::new("/f")).unwrap();
     write(&disk, "/f", b"3").sync_data().unwrap();
-    let seen: BTreeSet<_> =
+    let observed: BTreeSet<_> =
         images(&disk).map(|(_, image)| (read(&image, "/f"), read(&image, "/g"))).collect();
     let file = |byte: &[u8]| Some(byte.to_vec());
     let expected = [
@@ -375,7 +375,7 @@ fn unlink_removes_only_its_own_file() {
         // As above, and the unlink also survives.
         (None, None),
     ];
-    assert_eq!(seen, expected.into());
+    assert_eq!(observed, expected.into());
 }
 
 #[test]
@@ -385,10 +385,10 @@ fn a_sync_covers_the_data_of_a_file_whose_rename_is_lost() {
     disk.rename(Path::new("/a"), Path::new("/b")).unwrap();
     write_full(&*file, 0, b"new", false).unwrap();
     file.sync_data().unwrap();
-    let seen: BTreeSet<_> =
+    let observed: BTreeSet<_> =
         images(&disk).map(|(_, image)| (read(&image, "/a"), read(&image, "/b"))).collect();
     let new = || Some(b"new".to_vec());
-    assert_eq!(seen, BTreeSet::from([(new(), None), (None, new())]));
+    assert_eq!(observed, BTreeSet::from([(new(), None), (None, new())]));
 }
 
 #[test]
@@ -398,15 +398,15 @@ fn truncated_bytes_can_reappear_only_until_synced() {
     file.set_size(2).unwrap();
     file.set_size(4).unwrap();
     assert_eq!(read(&disk, "/f").unwrap(), b"ab\0\0");
-    let seen = possible_contents(&disk, "/f");
-    assert_eq!(seen, [&b"abcd"[..], b"ab", b"ab\0\0"].map(|b| Some(b.to_vec())).into());
+    let observed = possible_contents(&disk, "/f");
+    assert_eq!(observed, [&b"abcd"[..], b"ab", b"ab\0\0"].map(|b| Some(b.to_vec())).into());
     let file = durable_file(&disk, "/g", b"abcd");
     file.set_size(2).unwrap();
     file.sync_data().unwrap();
     file.set_size(4).unwrap();
     write_full(&*file, 3, b"!", false).unwrap();
-    let seen = possible_contents(&disk, "/g");
-    assert_eq!(seen, [&b"ab"[..], b"ab\0\0", b"ab\0!"].map(|b| Some(b.to_vec())).into());
+    let observed = possible_contents(&disk, "/g");
+    assert_eq!(observed, [&b"ab"[..], b"ab\0\0", b"ab\0!"].map(|b| Some(b.to_vec())).into());
 }
 
 #[test]
@@ -443,38 +443,38 @@ fn direct_write_needs_a_sync() {
     let mode = OpenMode { write: true, ..OpenMode::READ_DIRECT };
     let file = disk.open(Path::new("/f"), mode).unwrap();
     write_full(&*file, 0, &AlignedBuffer::copy_of(&[2; 4096]), false).unwrap();
-    let seen = possible_contents(&disk, "/f");
-    assert!(seen.contains(&Some(vec![1; 4096])) && seen.contains(&Some(vec![2; 4096])));
-    assert!(seen.len() > 2, "a direct write can be torn");
+    let observed = possible_contents(&disk, "/f");
+    assert!(observed.contains(&Some(vec![1; 4096])) && observed.contains(&Some(vec![2; 4096])));
+    assert!(observed.len() > 2, "a direct write can be torn");
     file.sync_data().unwrap();
     assert_eq!(possible_contents(&disk, "/f"), BTreeSet::from([Some(vec![2; 4096])]));
 }
 
 #[test]
 fn write_interrupted_by_power_cut_can_tear_anywhere() {
-    let mut seen = BTreeSet::new();
+    let mut observed = BTreeSet::new();
     for seed in 0..4 * SEEDS {
         let disk = SimDisk::new(seed);
         let file = durable_file(&disk, "/f", &[1; 1536]);
         disk.cut_power_at(disk.io_count());
         file.write_at(0, &[2; 1536], seed % 2 == 0).unwrap_err();
         let bytes = read(&disk.after_power_cut(seed, LossModel::Tear512), "/f").unwrap();
-        seen.insert([bytes[0], bytes[512], bytes[1024]]);
+        observed.insert([bytes[0], bytes[512], bytes[1024]]);
     }
-    assert_eq!(seen.len(), 8, "{seen:?}");
+    assert_eq!(observed.len(), 8, "{observed:?}");
 }
 
 #[test]
 fn ignored_sync_loses_data() {
     for call in [Call::Sync, Call::WriteDurable, Call::SyncDirectory] {
         let disk = SimDisk::new(1);
-        disk.fail_matching(move |of, _| of == call, Fault::SyncIgnored, false);
+        disk.fail_matching(move |actual_call, _| actual_call == call, Fault::SyncIgnored, false);
         let file = durable_file(&disk, "/f", b"data");
         write_full(&*file, 4, b"!", true).unwrap();
-        let whole = Some(b"data!".to_vec());
-        assert!(images(&disk).any(|(_, image)| read(&image, "/f") != whole), "{call:?}");
-        let fired = disk.fired_by();
-        assert!(fired.of_kind(FaultKind::SyncIgnored) > 0 && fired.of_call(call) == fired.total());
+        let full_contents = Some(b"data!".to_vec());
+        assert!(images(&disk).any(|(_, image)| read(&image, "/f") != full_contents), "{call:?}");
+        let counts = disk.fault_counts();
+        assert!(counts.of_kind(FaultKind::SyncIgnored) > 0 && counts.of_call(call) == counts.total());
     }
 }
 
@@ -494,26 +494,26 @@ fn faults_fire_where_they_are_armed_and_are_counted() {
     assert_eq!(buffer.iter().map(|byte| (byte ^ 7).count_ones()).sum::<u32>(), 1);
     disk.fail_matching(|call, path| call == Call::Write && path.ends_with("other"), 5, false);
     assert_eq!(file.write_at(0, &[1; 10], false).unwrap(), 10);
-    assert_eq!(disk.fired(), 3);
+    assert_eq!(disk.fault_count(), 3);
     disk.fail_at(disk.io_count(), libc::ENOSPC, false);
     for _ in 0..3 {
         let error = file.write_at(0, &[1; 10], false).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
     }
-    assert_eq!(disk.fired(), 6);
-    let by: Vec<_> = disk.fired_by().iter().collect();
+    assert_eq!(disk.fault_count(), 6);
+    let counts: Vec<_> = disk.fault_counts().iter().collect();
     let expected = [
         (Call::Read, FaultKind::Error(libc::EINTR), 1),
         (Call::Read, FaultKind::Short, 1),
         (Call::Read, FaultKind::Flip, 1),
         (Call::Write, FaultKind::Error(libc::ENOSPC), 3),
     ];
-    assert_eq!(by, expected);
+    assert_eq!(counts, expected);
     disk.clear_faults();
     // The simulated disk ignores delays.
     disk.fail_at(0, Fault::Delay(std::time::Duration::from_secs(1)), false);
     file.size().unwrap();
-    assert_eq!(disk.fired(), 6);
+    assert_eq!(disk.fault_count(), 6);
     assert_eq!(file.write_at(0, &[1; 10], false).unwrap(), 10);
     assert!(disk.flip_bit(Path::new("/dir.log"), 0).is_ok());
     assert!(disk.flip_bit(Path::new("/dir.log"), 800).is_err());
@@ -531,8 +531,8 @@ fn full_disk_writes_what_fits_then_fails_until_space_is_freed() {
     disk.remove(Path::new("/ballast")).unwrap();
     assert_eq!(disk.free_bytes(Path::new("/")).unwrap(), 64);
     assert_eq!(file.write_at(10, &[1; 6], false).unwrap(), 6);
-    assert_eq!(disk.fired_by().of_kind(FaultKind::Full), disk.fired());
-    assert!(disk.fired() > 0);
+    assert_eq!(disk.fault_counts().of_kind(FaultKind::DiskFull), disk.fault_count());
+    assert!(disk.fault_count() > 0);
 }
 
 #[test]
@@ -541,23 +541,23 @@ fn every_subset_of_pending_changes_can_be_kept() {
     let file = write(&disk, "/f", b"1");
     write_full(&*file, 1, b"2", false).unwrap();
     disk.rename(Path::new("/f"), Path::new("/g")).unwrap();
-    let pending = disk.pending();
+    let pending = disk.pending_changes();
     assert_eq!(pending.len(), 4, "{pending:?}");
-    let mut seen = BTreeSet::new();
+    let mut observed = BTreeSet::new();
     for subset in 0..1u32 << pending.len() {
-        let kept: BTreeSet<u64> = (0..pending.len())
+        let surviving: BTreeSet<u64> = (0..pending.len())
             .filter(|index| subset >> index & 1 == 1)
             .map(|index| pending[index].sequence)
             .collect();
-        let image = disk.after_power_cut_keeping(|sequence| kept.contains(&sequence));
-        assert!(image.pending().is_empty());
-        seen.insert((read(&image, "/f"), read(&image, "/g")));
+        let image = disk.after_power_cut_keeping(|sequence| surviving.contains(&sequence));
+        assert!(image.pending_changes().is_empty());
+        observed.insert((read(&image, "/f"), read(&image, "/g")));
     }
     let contents = [&b""[..], b"1", b"\x002", b"12"].map(|bytes| Some(bytes.to_vec()));
     let mut expected: BTreeSet<_> = BTreeSet::from([(None, None)]);
     expected.extend(contents.iter().map(|bytes| (bytes.clone(), None)));
     expected.extend(contents.iter().map(|bytes| (None, bytes.clone())));
-    assert_eq!(seen, expected);
+    assert_eq!(observed, expected);
 }
 
 #[test]

@@ -33,7 +33,7 @@ use std::io;
 struct InFlight {
     request: Request,
     /// The number of bytes already transferred.
-    done: usize,
+    transferred: usize,
 }
 
 pub(super) struct UringQueue<K: Kernel> {
@@ -63,17 +63,17 @@ impl<K: Kernel> UringQueue<K> {
     }
 
     /// Executes a request immediately with blocking calls.
-    fn block_on(&mut self, mut request: Request) {
+    fn execute_now(&mut self, mut request: Request) {
         let result = execute_blocking(&mut request, 0);
         self.ready.push_back(Completion::from_request(request, result));
     }
 
     /// Moves all staged requests into the submission queue. Staged requests and those in the ring
     /// together never exceed `depth`.
-    fn move_staged(&mut self) {
+    fn push_staged(&mut self) {
         while let Some(request) = self.staged.pop_front() {
             if self.ring.is_none() {
-                self.block_on(request);
+                self.execute_now(request);
                 continue;
             }
             let slot = self.free_slots.pop().unwrap_or(self.slots.len());
@@ -81,12 +81,12 @@ impl<K: Kernel> UringQueue<K> {
                 self.slots.push(None);
             }
             self.in_ring += 1;
-            self.put(slot, InFlight { request, done: 0 });
+            self.push_remainder(slot, InFlight { request, transferred: 0 });
         }
     }
 
     /// Adds the remainder of a request to the submission queue, tagged with its slot.
-    fn put(&mut self, slot: usize, mut in_flight: InFlight) {
+    fn push_remainder(&mut self, slot: usize, mut in_flight: InFlight) {
         let Some(ring) = &mut self.ring else { return };
         let transfer = transfer::<K>(slot, &mut in_flight);
         self.slots[slot] = Some(in_flight);
@@ -116,11 +116,11 @@ impl<K: Kernel> UringQueue<K> {
 
     /// Handles the result of one transfer by completing the request or resubmitting the rest.
     fn advance(&mut self, slot: usize, mut in_flight: InFlight, result: i32) {
-        let InFlight { request, done } = &mut in_flight;
+        let InFlight { request, transferred } = &mut in_flight;
         let (length, operation, offset) = (request.buffer.len(), request.operation, request.offset);
         let step = match usize::try_from(result) {
             Ok(0) => Ok(Progress::Stalled),
-            Ok(count) => progress(&*request.file, operation, offset, length, *done, count),
+            Ok(count) => progress(&*request.file, operation, offset, length, *transferred, count),
             Err(_) if -result == libc::ECANCELED && planted(Bug::CancelledIoSucceeds) => {
                 Ok(Progress::Done(length))
             }
@@ -131,11 +131,11 @@ impl<K: Kernel> UringQueue<K> {
         };
         let result = match step {
             Ok(Progress::More(total)) => {
-                *done = total;
-                self.put(slot, in_flight);
+                *transferred = total;
+                self.push_remainder(slot, in_flight);
                 return;
             }
-            Ok(Progress::Stalled) => execute_blocking(request, *done),
+            Ok(Progress::Stalled) => execute_blocking(request, *transferred),
             Ok(Progress::Done(total)) => Ok(total),
             Err(error) => Err(error),
         };
@@ -151,11 +151,11 @@ impl<K: Kernel> UringQueue<K> {
         for slot in &mut self.slots {
             let Some(InFlight { request, .. }) = slot.take() else { continue };
             let Request { token, file, buffer, .. } = request;
-            let blank = AlignedBuffer::zeroed(buffer.len());
+            let replacement = AlignedBuffer::zeroed(buffer.len());
             std::mem::forget((file, buffer));
             let code = error.raw_os_error().unwrap_or(libc::EIO);
             let result = Err(io::Error::from_raw_os_error(code));
-            self.ready.push_back(Completion { token, buffer: blank, result });
+            self.ready.push_back(Completion { token, buffer: replacement, result });
         }
         self.in_ring = 0;
         self.slots.clear();
@@ -172,11 +172,11 @@ impl<K: Kernel> UringQueue<K> {
         if self.in_ring == 0 && self.staged.len() == 1 {
             // A blocking call is faster for a single request.
             if let Some(request) = self.staged.pop_front() {
-                self.block_on(request);
+                self.execute_now(request);
             }
             return;
         }
-        self.move_staged();
+        self.push_staged();
         self.reap();
         while self.ready.is_empty() && self.in_ring > 0 {
             self.enter(1);
@@ -187,11 +187,11 @@ impl<K: Kernel> UringQueue<K> {
 
 /// Builds the transfer for the remainder of a request.
 fn transfer<K: Kernel>(slot: usize, in_flight: &mut InFlight) -> Transfer {
-    let InFlight { request, done } = in_flight;
+    let InFlight { request, transferred } = in_flight;
     let descriptor =
         request.file.descriptor().expect("push stages only files that have a descriptor");
-    let offset = request.offset + *done as u64;
-    let rest = &mut request.buffer[*done..];
+    let offset = request.offset + *transferred as u64;
+    let rest = &mut request.buffer[*transferred..];
     let length = rest.len().min(K::TRANSFER_BYTES_MAX) as u32;
     let (operation, pointer) = (request.operation, rest.as_mut_ptr());
     Transfer { slot: slot as u64, operation, descriptor, offset, pointer, length }
@@ -202,10 +202,10 @@ impl<K: Kernel> Queue for UringQueue<K> {
         request.pin_file();
         let buffered_write = request.operation == Operation::Write && !request.file.direct();
         if buffered_write || request.file.descriptor().is_none() || request.buffer.is_empty() {
-            return self.block_on(request);
+            return self.execute_now(request);
         }
         if self.staged.len() + self.in_ring >= self.depth {
-            self.move_staged();
+            self.push_staged();
             while self.in_ring >= self.depth {
                 self.enter(1);
                 self.reap();
@@ -215,7 +215,7 @@ impl<K: Kernel> Queue for UringQueue<K> {
     }
 
     fn submit(&mut self) {
-        self.move_staged();
+        self.push_staged();
         if self.in_ring > 0 {
             self.enter(0);
         }
@@ -241,7 +241,7 @@ impl<K: Kernel> Queue for UringQueue<K> {
 
 impl<K: Kernel> Drop for UringQueue<K> {
     fn drop(&mut self) {
-        self.move_staged();
+        self.push_staged();
         while self.in_ring > 0 {
             self.enter(1);
             self.reap();

@@ -112,7 +112,7 @@ static SETUP_MODE_INDEX: AtomicUsize = AtomicUsize::new(0);
 
 /// Rings may use at most the soft `RLIMIT_NOFILE` divided by this. Each thread and each compaction
 /// input may have its own ring.
-const LIMIT_DIVISOR: usize = 8;
+const DESCRIPTOR_LIMIT_DIVISOR: usize = 8;
 
 /// The number of rings in this process, idle or in use.
 static RING_COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -149,7 +149,7 @@ impl Ring {
     /// one. Fails with EMFILE if rings have used up their share of the descriptor limit.
     pub(super) fn take(depth: usize) -> io::Result<Ring> {
         Ring::take_if(depth, || {
-            RING_COUNT.load(Ordering::Relaxed) < descriptor_limit() / LIMIT_DIVISOR
+            RING_COUNT.load(Ordering::Relaxed) < descriptor_limit() / DESCRIPTOR_LIMIT_DIVISOR
         })
     }
 

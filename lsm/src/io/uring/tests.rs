@@ -64,16 +64,16 @@ fn failed_ring_fails_its_requests_and_queue_falls_back_to_blocking() {
     queue.submit();
     queue.fail_for_test(&io::Error::from_raw_os_error(libc::ENXIO));
     (4..8).for_each(|token| queue.push(read(&file, token)));
-    let mut good = 0;
+    let mut succeeded = 0;
     while let Some(completion) = queue.wait() {
         assert_eq!(completion.buffer.len(), 4096);
         match completion.result {
-            Ok(4096) => good += 1,
+            Ok(4096) => succeeded += 1,
             Ok(count) => panic!("unexpected short read of {count} bytes"),
             Err(error) => assert_eq!(error.raw_os_error(), Some(libc::ENXIO)),
         }
     }
-    assert!(good >= 4);
+    assert!(succeeded >= 4);
     assert_eq!(queue.in_flight(), 0);
 }
 

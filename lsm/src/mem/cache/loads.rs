@@ -4,18 +4,18 @@
 use crate::base::sync::{Condvar, Mutex};
 
 /// The number of lock stripes.
-const STRIPES: usize = 16;
+const STRIPE_COUNT: usize = 16;
 
 #[derive(Default)]
 struct Stripe {
-    running: Mutex<Vec<u64>>,
-    finished: Condvar,
+    in_flight_keys: Mutex<Vec<u64>>,
+    load_finished: Condvar,
 }
 
 /// The keys of the blocks that are being loaded.
 #[derive(Default)]
 pub(super) struct InFlightLoads {
-    stripes: [Stripe; STRIPES],
+    stripes: [Stripe; STRIPE_COUNT],
 }
 
 /// The exclusive right to load one block. Dropping it wakes the waiting threads.
@@ -28,14 +28,14 @@ impl InFlightLoads {
     /// Starts a load of `key`. If another thread is already loading it, waits for that load to
     /// finish and returns `None`.
     pub(super) fn begin(&self, key: u64) -> Option<LoadGuard<'_>> {
-        let stripe = &self.stripes[(key ^ key >> 12) as usize % STRIPES];
-        let mut running = stripe.running.lock();
-        if !running.contains(&key) {
-            running.push(key);
+        let stripe = &self.stripes[(key ^ key >> 12) as usize % STRIPE_COUNT];
+        let mut in_flight_keys = stripe.in_flight_keys.lock();
+        if !in_flight_keys.contains(&key) {
+            in_flight_keys.push(key);
             return Some(LoadGuard { stripe, key });
         }
-        while running.contains(&key) {
-            stripe.finished.wait(&mut running);
+        while in_flight_keys.contains(&key) {
+            stripe.load_finished.wait(&mut in_flight_keys);
         }
         None
     }
@@ -43,7 +43,7 @@ impl InFlightLoads {
 
 impl Drop for LoadGuard<'_> {
     fn drop(&mut self) {
-        self.stripe.running.lock().retain(|&key| key != self.key);
-        self.stripe.finished.notify_all();
+        self.stripe.in_flight_keys.lock().retain(|&key| key != self.key);
+        self.stripe.load_finished.notify_all();
     }
 }

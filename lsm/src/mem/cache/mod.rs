@@ -31,7 +31,7 @@ use super::budget::{CapacityListener, MemoryBudget};
 use crate::format::block::Block;
 use crate::format::index::Index;
 use loads::InFlightLoads;
-use oversized::Oversized;
+use oversized::OversizedBlocks;
 use sets::{CacheSets, SLOT_BYTES, Value};
 use shared_pool::SharedBufferPool;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -62,7 +62,7 @@ pub struct BlockCache {
     sets: CacheSets,
     loads: InFlightLoads,
     shared_pool: SharedBufferPool,
-    oversized: Oversized,
+    oversized: OversizedBlocks,
     budget: Arc<MemoryBudget>,
     capacity: AtomicU64,
     stripes: [CounterStripe; COUNTER_STRIPES],
@@ -81,7 +81,7 @@ impl BlockCache {
             sets: CacheSets::new(budget.limit() / BLOCK_BYTES_TYPICAL, weigh),
             loads: InFlightLoads::default(),
             shared_pool: SharedBufferPool::default(),
-            oversized: Oversized::default(),
+            oversized: OversizedBlocks::default(),
             budget: Arc::clone(&budget),
             capacity: AtomicU64::new(budget.cache_capacity()),
             stripes: Default::default(),
@@ -110,12 +110,12 @@ impl BlockCache {
     /// Returns the cached block at `offset` of a table, and counts a hit or a miss.
     #[inline]
     pub fn get(&self, table_id: u64, offset: u32) -> Option<Arc<Block>> {
-        let found = self.peek(table_id, offset);
-        match found {
+        let block = self.peek(table_id, offset);
+        match block {
             Some(_) => self.stripe().hits.fetch_add(1, Ordering::Relaxed),
             None => self.stripe().misses.fetch_add(1, Ordering::Relaxed),
         };
-        found
+        block
     }
 
     #[inline]
@@ -228,17 +228,17 @@ impl BlockCache {
         offset: u32,
         lookup: impl Fn() -> Option<Arc<T>>,
         load: impl FnOnce() -> Result<Arc<T>, E>,
-        value: fn(Arc<T>) -> Value,
+        into_value: fn(Arc<T>) -> Value,
     ) -> Result<Arc<T>, E> {
         let Some(key) = cache_key(table_id, offset) else { return load() };
         for _ in 0..WAITS_MAX {
             let guard = self.loads.begin(key);
-            if let Some(found) = lookup() {
-                return Ok(found);
+            if let Some(cached_value) = lookup() {
+                return Ok(cached_value);
             }
             if guard.is_some() {
                 let loaded = load()?;
-                self.insert_value(table_id, offset, value(Arc::clone(&loaded)));
+                self.insert_value(table_id, offset, into_value(Arc::clone(&loaded)));
                 return Ok(loaded);
             }
         }
@@ -285,10 +285,10 @@ impl BlockCache {
 
     #[inline]
     fn stripe(&self) -> &CounterStripe {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
+        static NEXT_STRIPE: AtomicU64 = AtomicU64::new(0);
         thread_local! {
             static THREAD_STRIPE: usize =
-                NEXT.fetch_add(1, Ordering::Relaxed) as usize % COUNTER_STRIPES;
+                NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) as usize % COUNTER_STRIPES;
         }
         &self.stripes[THREAD_STRIPE.with(|index| *index)]
     }
@@ -327,8 +327,8 @@ fn weigh(value: &Value) -> u64 {
 /// of a power of two), and 1/8 is added for the fragmentation caused by replacing blocks of
 /// different sizes. With mimalloc and a full 1 GiB cache, the measured overhead is 10 to 13%.
 fn allocation_cost(bytes: usize) -> usize {
-    let grain = (bytes.next_power_of_two() / 16).clamp(16, 4096);
-    let rounded = (bytes + 8).next_multiple_of(grain);
+    let size_class_bytes = (bytes.next_power_of_two() / 16).clamp(16, 4096);
+    let rounded = (bytes + 8).next_multiple_of(size_class_bytes);
     rounded + rounded / 8
 }
 
@@ -373,17 +373,17 @@ mod tests {
         };
         let remove_table = |table| (0..200).for_each(|offset| cache.remove(table, offset));
         fill(1, 4000, 200);
-        let (read, length) = (cache.get(1, 199).expect("fits"), block(4000).byte_length());
+        let (block_in_use, length) = (cache.get(1, 199).expect("fits"), block(4000).byte_length());
         remove_table(1);
         assert_eq!(
             cache.shared_pool.bytes(),
             199 * allocation_cost(length) as u64,
             "all buffers except the one in use must be pooled"
         );
-        let taken = std::thread::scope(|scope| scope.spawn(|| cache.take_buffer(length)).join());
+        let buffer = std::thread::scope(|scope| scope.spawn(|| cache.take_buffer(length)).join());
         assert_eq!(
-            taken.expect("ends").len(),
-            read.byte_length(),
+            buffer.expect("ends").len(),
+            block_in_use.byte_length(),
             "the buffer must come from the pool"
         );
         // Blocks that are too large to reuse the pooled buffers displace them.
@@ -403,7 +403,7 @@ mod tests {
         let (used, large) = (cache.used_bytes(), block(2 << 20));
         cache.insert(2, 0, Arc::clone(&large));
         assert_eq!(cache.used_bytes(), used);
-        assert!(cache.get(2, 0).is_some_and(|found| Arc::ptr_eq(&found, &large)));
+        assert!(cache.get(2, 0).is_some_and(|block| Arc::ptr_eq(&block, &large)));
         drop(large);
         assert!(cache.get(2, 0).is_none());
     }

@@ -11,13 +11,13 @@ use std::sync::{Arc, Weak};
 const COUNT_MAX: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Oversized {
+pub(super) struct OversizedBlocks {
     blocks: Mutex<Vec<(u64, Weak<Block>)>>,
     /// Modified under the lock. Cache misses skip the lock while the list is empty.
     has_blocks: AtomicBool,
 }
 
-impl Oversized {
+impl OversizedBlocks {
     pub(super) fn insert(&self, key: u64, block: &Arc<Block>) {
         let mut blocks = self.blocks.lock();
         if blocks.len() == COUNT_MAX {
@@ -36,6 +36,6 @@ impl Oversized {
         let mut blocks = self.blocks.lock();
         blocks.retain(|(_, block)| block.strong_count() > 0);
         self.has_blocks.store(!blocks.is_empty(), Ordering::Relaxed);
-        blocks.iter().find(|(listed, _)| *listed == key).and_then(|(_, block)| block.upgrade())
+        blocks.iter().find(|(block_key, _)| *block_key == key).and_then(|(_, block)| block.upgrade())
     }
 }

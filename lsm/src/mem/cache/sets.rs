@@ -135,12 +135,12 @@ impl Set {
             return None;
         }
         let observed = word.fetch_add(ONE_PIN, Ordering::Acquire);
-        let mut found = None;
+        let mut value = None;
         if observed & ADDRESS_MASK != 0 && self.keys[way].load(Ordering::Relaxed) == key {
             // SAFETY: the pin prevents the word from being cleared, so it keeps its reference.
-            found = Some(unsafe { Value::clone_from_word(observed) });
+            value = Some(unsafe { Value::clone_from_word(observed) });
             // Unpin and count the use in one step. If the word changed concurrently, only unpin.
-            let counted = observed & USES_MASK != USES_MASK
+            let is_counted = observed & USES_MASK != USES_MASK
                 && word
                     .compare_exchange(
                         observed + ONE_PIN,
@@ -149,12 +149,12 @@ impl Set {
                         Ordering::Relaxed,
                     )
                     .is_ok();
-            if counted {
-                return found;
+            if is_counted {
+                return value;
             }
         }
         word.fetch_sub(ONE_PIN, Ordering::Release);
-        found
+        value
     }
 
     /// Stores a value in an empty slot. The caller must hold the set's lock.
@@ -221,8 +221,8 @@ pub(super) struct CacheSets {
 impl CacheSets {
     /// Creates a table for about `value_count` values. It has twice as many slots, so that sets are
     /// rarely full.
-    pub(super) fn new(values: u64, weigh: fn(&Value) -> u64) -> CacheSets {
-        let count = (values / (WAYS as u64 / 2)).clamp(1, SETS_MAX).next_power_of_two();
+    pub(super) fn new(value_count: u64, weigh: fn(&Value) -> u64) -> CacheSets {
+        let count = (value_count / (WAYS as u64 / 2)).clamp(1, SETS_MAX).next_power_of_two();
         CacheSets {
             sets: SetArray::new(count as usize),
             locks: std::array::from_fn(|_| Mutex::new(())),
@@ -285,25 +285,25 @@ impl CacheSets {
             return;
         }
         let (first, second) = self.candidate_sets(key);
-        let mut freed = 0;
+        let mut freed_weight = 0;
         {
             let _locks = self.lock_both(first, second);
             let (first, second) = (&self.sets[first], &self.sets[second]);
             if first.slot_of(key).or_else(|| second.slot_of(key)).is_some() {
-                freed = weight;
+                freed_weight = weight;
             } else if let Some(way) = first.empty_slot() {
                 first.fill(way, key, value);
             } else if let Some(way) = second.empty_slot() {
                 second.fill(way, key, value);
             } else if let Some((set, way, old)) = self.evict_least_used(first, second) {
-                freed = (self.weigh)(&old);
+                freed_weight = (self.weigh)(&old);
                 set.fill(way, key, value);
             } else {
                 // Concurrent readers prevented an eviction, so skip the insert.
-                freed = weight;
+                freed_weight = weight;
             }
         }
-        self.used.fetch_sub(freed, Ordering::Relaxed);
+        self.used.fetch_sub(freed_weight, Ordering::Relaxed);
     }
 
     /// Removes `key` and returns its value.
@@ -330,10 +330,10 @@ impl CacheSets {
     /// Evicts values until the total weight is at most `capacity` or `steps_max` sets have been
     /// swept.
     pub(super) fn shrink(&self, capacity: u64, steps_max: usize) {
-        let mut steps = steps_max.min(self.sets.len() * CLOCK_PASSES_MAX);
-        while self.used() > capacity && steps > 0 {
+        let mut steps_remaining = steps_max.min(self.sets.len() * CLOCK_PASSES_MAX);
+        while self.used() > capacity && steps_remaining > 0 {
             self.sweep();
-            steps -= 1;
+            steps_remaining -= 1;
         }
     }
 
@@ -342,35 +342,35 @@ impl CacheSets {
         if weight > capacity {
             return false;
         }
-        let mut steps = self.sets.len() * CLOCK_PASSES_MAX;
+        let mut steps_remaining = self.sets.len() * CLOCK_PASSES_MAX;
         loop {
             let used = self.used();
             if used + weight <= capacity {
-                let added = self.used.compare_exchange(
+                let result = self.used.compare_exchange(
                     used,
                     used + weight,
                     Ordering::Relaxed,
                     Ordering::Relaxed,
                 );
-                if added.is_ok() {
+                if result.is_ok() {
                     return true;
                 }
-            } else if steps == 0 {
+            } else if steps_remaining == 0 {
                 return false;
             } else {
                 self.sweep();
-                steps -= 1;
+                steps_remaining -= 1;
             }
         }
     }
 
     /// Advances the clock hand over one set.
     fn sweep(&self) {
-        let at = self.hand.fetch_add(1, Ordering::Relaxed) & (self.sets.len() - 1);
-        let set = &self.sets[at];
+        let set_index = self.hand.fetch_add(1, Ordering::Relaxed) & (self.sets.len() - 1);
+        let set = &self.sets[set_index];
         let mut evicted: [Option<Value>; WAYS] = Default::default();
         {
-            let _lock = self.locks[at % STRIPES].lock();
+            let _lock = self.locks[set_index % STRIPES].lock();
             for (way, evicted) in evicted.iter_mut().enumerate() {
                 let observed = set.words[way].load(Ordering::Relaxed);
                 if observed & ADDRESS_MASK != 0 && observed & USES_MASK != 0 {
@@ -386,8 +386,8 @@ impl CacheSets {
                 }
             }
         }
-        let freed = evicted.iter().flatten().map(|value| (self.weigh)(value)).sum();
-        self.used.fetch_sub(freed, Ordering::Relaxed);
+        let freed_weight = evicted.iter().flatten().map(|value| (self.weigh)(value)).sum();
+        self.used.fetch_sub(freed_weight, Ordering::Relaxed);
         for value in evicted.into_iter().flatten() {
             if let Value::Block(block) = value {
                 local_pool::recycle(block);
@@ -396,7 +396,7 @@ impl CacheSets {
         // Prefetch the next set's values, which the next sweep will weigh. Skip this under loom,
         // where every atomic load multiplies the interleavings.
         if !cfg!(loom) {
-            let next = &self.sets[(at + 1) & (self.sets.len() - 1)];
+            let next = &self.sets[(set_index + 1) & (self.sets.len() - 1)];
             (0..WAYS).for_each(|way| next.prefetch_value(way));
         }
     }
@@ -408,26 +408,26 @@ impl CacheSets {
         first: &'a Set,
         second: &'a Set,
     ) -> Option<(&'a Set, usize, Value)> {
-        let mut best: Option<(u64, &Set, usize, u64)> = None;
+        let mut victim: Option<(u64, &Set, usize, u64)> = None;
         for set in [first, second] {
             for way in 0..WAYS {
                 let observed = set.words[way].load(Ordering::Relaxed);
                 let uses = observed & USES_MASK;
-                if observed < ONE_PIN && best.is_none_or(|(least, ..)| uses < least) {
-                    best = Some((uses, set, way, observed));
+                if observed < ONE_PIN && victim.is_none_or(|(fewest_uses, ..)| uses < fewest_uses) {
+                    victim = Some((uses, set, way, observed));
                 }
             }
         }
-        let (_, set, way, observed) = best?;
+        let (_, set, way, observed) = victim?;
         set.clear(way, observed).map(|value| (set, way, value))
     }
 
     /// Locks the stripes of two sets, in ascending order to avoid deadlock.
-    fn lock_both(&self, first: usize, second: usize) -> Locks<'_> {
+    fn lock_both(&self, first: usize, second: usize) -> StripeLocks<'_> {
         let (first, second) = (first % STRIPES, second % STRIPES);
         let low = self.locks[first.min(second)].lock();
         let high = (first != second).then(|| self.locks[first.max(second)].lock());
-        Locks { _low: low, _high: high }
+        StripeLocks { _low: low, _high: high }
     }
 }
 
@@ -479,7 +479,7 @@ impl std::ops::Deref for SetArray {
     }
 }
 
-struct Locks<'a> {
+struct StripeLocks<'a> {
     _low: crate::base::sync::MutexGuard<'a, ()>,
     _high: Option<crate::base::sync::MutexGuard<'a, ()>>,
 }

@@ -31,14 +31,14 @@ pub(super) enum Admission {
 }
 
 pub(super) fn admit(
-    scope: &EngineContext<'_>,
+    cx: &EngineContext<'_>,
     tablets: &TabletStates,
     full_disks: &mut FullDisks,
     origin: Origin,
     write: &Write,
 ) -> Admission {
-    let tablet = scope.keyspace().tablet_of(write.entries[0].key.token());
-    let replicas = scope.members(tablet);
+    let tablet = cx.keyspace().tablet_of(write.entries[0].key.token());
+    let replicas = cx.members(tablet);
     if let Some(error) = replicas.write_sets().find_map(|set| level::check(write.level, set).err())
     {
         return Admission::Fail(error);
@@ -46,20 +46,20 @@ pub(super) fn admit(
     // The coordinator assigns each write a dot (a unique version). A replica that is still copying
     // the tablet must not, because it may lack writes that it coordinated in the past.
     let can_assign_dots = match planted(Bug::IncarnationNotRenewed) {
-        true => replicas.contains(scope.node),
-        false => replicas.read.contains(&scope.node) && !tablets.is_rebuilding(tablet),
+        true => replicas.contains(cx.node),
+        false => replicas.read.contains(&cx.node) && !tablets.is_rebuilding(tablet),
     };
     if !can_assign_dots {
         return Admission::Forward(None);
     }
-    let local_error = if full_disks.is_local_full(scope) {
+    let local_error = if full_disks.is_local_full(cx) {
         Some(RequestError::NoSpace)
-    } else if scope.identity.incarnation().is_none() {
+    } else if cx.identity.incarnation().is_none() {
         // The node is between incarnations, and stays there as long as its disk is full.
         full_disks.suspect_local();
         Some(OVERLOADED)
     } else {
-        clock_error(scope)
+        clock_error(cx)
     };
     if let Some(error) = local_error {
         return match origin {
@@ -68,25 +68,25 @@ pub(super) fn admit(
         };
     }
     for set in replicas.write_sets() {
-        if !is_satisfied(scope, write.level, set, |node| scope.is_reachable(node)) {
-            let reachable = set.iter().filter(|node| scope.is_reachable(**node)).count() as u8;
+        if !is_satisfied(cx, write.level, set, |node| cx.is_reachable(node)) {
+            let reachable = set.iter().filter(|node| cx.is_reachable(**node)).count() as u8;
             let error = RequestError::Unavailable { reachable, members: set.len() as u8 };
             return Admission::RejectAttempt(error);
         }
-        let has_space = |node| scope.is_reachable(node) && !full_disks.contains(node);
-        if !is_satisfied(scope, write.level, set, has_space) {
+        let has_space = |node| cx.is_reachable(node) && !full_disks.contains(node);
+        if !is_satisfied(cx, write.level, set, has_space) {
             return Admission::RejectAttempt(RequestError::NoSpace);
         }
     }
-    match scope.budgets.writes.try_charge(memory_bytes(write)) {
+    match cx.budgets.writes.try_charge(estimate_memory_bytes(write)) {
         Some(charge) => Admission::Coordinate(tablet, charge),
         None => Admission::RejectAttempt(OVERLOADED),
     }
 }
 
 /// Estimates the memory of a write in flight: its entries, and their encoded records.
-pub(super) fn memory_bytes(write: &Write) -> usize {
+pub(super) fn estimate_memory_bytes(write: &Write) -> usize {
     let entries = write.entries.iter();
-    let bytes = entries.map(|it| it.key.stored().len() + it.value.as_ref().map_or(0, Bytes::len));
+    let bytes = entries.map(|entry| entry.key.stored().len() + entry.value.as_ref().map_or(0, Bytes::len));
     WRITE_OVERHEAD_BYTES + 2 * bytes.sum::<usize>()
 }

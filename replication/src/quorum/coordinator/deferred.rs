@@ -3,11 +3,11 @@
 //! The receipt marks the write as deferred. The write gets its dots (unique versions) when a
 //! replica accepts it, which may be hours later. Until then no read finds it.
 
-use crate::engine::{EngineContext, Level, Receipt, RequestError, RequestId, Response, Write};
+use crate::engine::{EngineContext, Level, WriteReceipt, RequestError, RequestId, Response, Write};
 use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::system_keys;
 use crate::quorum::timing::{age_ms, clock_error};
-use crate::store::{Call, Change, Reply, Span, Table};
+use crate::store::{StoreRequest, Change, StoreResponse, Span, ColumnFamily};
 use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ pub(crate) enum DeferredCall {
 
 #[derive(Debug)]
 struct Attempts {
-    first_us: u64,
+    first_attempt_us: u64,
     is_in_flight: bool,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct DeferredWrites {
     next_scan_us: u64,
     /// Where the next scan resumes, or `None` for the start. Resuming keeps writes that no replica
     /// accepts from blocking the others.
-    rest: Option<Span>,
+    remaining_span: Option<Span>,
     /// A write was stored after the latest scan was issued.
     has_grown: bool,
 }
@@ -52,25 +52,25 @@ impl DeferredWrites {
     /// Stores a write, and responds to the client when that is done.
     pub(super) fn defer(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         client: RequestId,
         mut write: Write,
     ) {
-        if let Some(error) = clock_error(scope) {
-            return scope.respond_error(client, error);
+        if let Some(error) = clock_error(cx) {
+            return cx.respond_error(client, error);
         }
         // Fix the timestamp (`taken`) and the causal context (`seen`) now, so that the write cannot
         // overwrite later ones.
-        write.taken = Some(scope.time_after(write.after));
+        write.taken = Some(cx.time_after(write.after));
         for entry in &mut write.entries {
             entry.seen.get_or_insert(CausalContext::EMPTY);
         }
-        let key = system_keys::deferred_write(scope.id, write.operation);
+        let key = system_keys::deferred_write(cx.id, write.operation);
         let value = postcard::to_allocvec(&write).expect("every write can be encoded");
-        let changes = vec![Change::Put(Table::System, key, Bytes::from(value))];
-        let call = Call::Write { changes, is_synced: write.is_synced };
-        self.calls.issue(scope, io, DeferredCall::Put(client, write.operation), call);
+        let changes = vec![Change::Put(ColumnFamily::System, key, Bytes::from(value))];
+        let call = StoreRequest::Write { changes, is_synced: write.is_synced };
+        self.calls.issue(cx, io, DeferredCall::Put(client, write.operation), call);
     }
 
     /// Returns the clients whose writes are being stored.
@@ -81,40 +81,40 @@ impl DeferredWrites {
         })
     }
 
-    pub(super) fn tick(&mut self, scope: &mut EngineContext<'_>, io: &mut Io) {
-        let now_us = scope.now.steady_us;
+    pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
+        let now_us = cx.now.steady_us;
         if !self.is_known_empty && self.next_scan_us <= now_us {
             self.next_scan_us = now_us + SCAN_INTERVAL_US;
             self.has_grown = false;
-            let span = self.rest.clone().unwrap_or_else(|| system_keys::deferred_writes(scope.id));
-            let call = Call::Scan(Table::System, span, PAGE_BYTES);
-            self.calls.issue(scope, io, DeferredCall::Scan, call);
+            let span = self.remaining_span.clone().unwrap_or_else(|| system_keys::deferred_writes(cx.id));
+            let call = StoreRequest::Scan(ColumnFamily::System, span, PAGE_BYTES);
+            self.calls.issue(cx, io, DeferredCall::Scan, call);
         }
     }
 
     /// Handles a store reply and returns the writes to resubmit.
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         call: DeferredCall,
         reply: StoreResult,
     ) -> Vec<Write> {
         match (call, reply) {
             (DeferredCall::Put(client, _), Ok(_)) => {
                 (self.is_known_empty, self.has_grown) = (false, true);
-                let receipt = Receipt { is_deferred: true, ..Receipt::default() };
-                scope.respond(client, Response::Written(receipt));
+                let receipt = WriteReceipt { is_deferred: true, ..WriteReceipt::default() };
+                cx.respond(client, Response::Written(receipt));
             }
             (DeferredCall::Put(client, operation), Err(_)) => {
-                scope.respond_error(client, RequestError::Unknown { operation, acknowledged: 0 });
+                cx.respond_error(client, RequestError::Unknown { operation, acknowledged: 0 });
             }
-            (DeferredCall::Scan, Ok(Reply::Page { entries, is_last })) => {
-                if self.rest.is_none() {
+            (DeferredCall::Scan, Ok(StoreResponse::Page { entries, is_last })) => {
+                if self.remaining_span.is_none() {
                     self.is_known_empty = entries.is_empty() && !self.has_grown;
                 }
-                let last = entries.last().filter(|_| !is_last);
-                self.rest = last.map(|(key, _)| system_keys::deferred_writes(scope.id).after(key));
-                let attempt = |(_, value): &(Bytes, Bytes)| self.start_attempt(scope, value);
+                let last_entry = entries.last().filter(|_| !is_last);
+                self.remaining_span = last_entry.map(|(key, _)| system_keys::deferred_writes(cx.id).after(key));
+                let attempt = |(_, value): &(Bytes, Bytes)| self.start_attempt(cx, value);
                 return entries.iter().filter_map(attempt).collect();
             }
             // A later tick repeats a failed scan.
@@ -124,19 +124,19 @@ impl DeferredWrites {
     }
 
     /// Prepares a stored write for resubmission, unless an attempt is in flight.
-    fn start_attempt(&mut self, scope: &EngineContext<'_>, stored: &[u8]) -> Option<Write> {
-        let mut write: Write = postcard::from_bytes(stored).ok()?;
-        let now_us = scope.now.steady_us;
-        let first = Attempts { first_us: now_us, is_in_flight: false };
-        let attempts = self.attempts.entry(write.operation).or_insert(first);
+    fn start_attempt(&mut self, cx: &EngineContext<'_>, encoded: &[u8]) -> Option<Write> {
+        let mut write: Write = postcard::from_bytes(encoded).ok()?;
+        let now_us = cx.now.steady_us;
+        let initial = Attempts { first_attempt_us: now_us, is_in_flight: false };
+        let attempts = self.attempts.entry(write.operation).or_insert(initial);
         if std::mem::replace(&mut attempts.is_in_flight, true) {
             return None;
         }
         // The write was acknowledged. Once the deduplication window has expired it is sent as a new
         // write, because applying it twice is better than losing it.
-        let age_ms = age_ms(None, attempts.first_us, now_us);
-        let is_in_window = age_ms <= scope.keyspace().settings().retry_ms;
-        write.age_ms = (attempts.first_us < now_us && is_in_window).then_some(age_ms);
+        let age_ms = age_ms(None, attempts.first_attempt_us, now_us);
+        let is_in_window = age_ms <= cx.keyspace().settings().retry_ms;
+        write.age_ms = (attempts.first_attempt_us < now_us && is_in_window).then_some(age_ms);
         write.level = Level::ONE;
         write.timeout_ms = ATTEMPT_TIMEOUT_MS;
         Some(write)
@@ -145,7 +145,7 @@ impl DeferredWrites {
     /// Deletes the write if the attempt succeeded or no attempt ever can.
     pub(super) fn on_attempt_finished(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         operation: OperationId,
         response: &Response,
@@ -155,8 +155,8 @@ impl DeferredWrites {
             Response::Written(_) | Response::Refused(RequestError::Invalid { .. })
         ) {
             self.attempts.remove(&operation);
-            let key = system_keys::deferred_write(scope.id, operation);
-            io.write_detached(scope, vec![Change::Delete(Table::System, key)]);
+            let key = system_keys::deferred_write(cx.id, operation);
+            io.write_detached(cx, vec![Change::Delete(ColumnFamily::System, key)]);
         } else if let Some(attempts) = self.attempts.get_mut(&operation) {
             attempts.is_in_flight = false;
         }

@@ -3,7 +3,7 @@
 //! The sender tries one replica at a time and moves on after a rejection or a timeout. All attempts
 //! carry the same operation id, so the write is applied once.
 
-use super::admission::memory_bytes;
+use super::admission::estimate_memory_bytes;
 use super::origin::{Origin, Responder, is_final};
 use super::replay_window::ReplayWindow;
 use crate::base::budget::Charge;
@@ -13,13 +13,13 @@ use crate::engine::{EngineContext, Level, RequestError, RequestId, Response, Wri
 use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::Message;
-use crate::quorum::timing::{RESEND_US, age_ms, within_timeout};
+use crate::quorum::timing::{RESEND_US, age_ms, cap_queueing_delay_us};
 use std::collections::BTreeMap;
 
 /// How long to wait for a replica before trying the next one.
-const ATTEMPT_US: u64 = 2 * RESEND_US;
+const ATTEMPT_TIMEOUT_US: u64 = 2 * RESEND_US;
 /// A message that is delayed this much more than usual counts as a retry.
-const LATE_US: u64 = ATTEMPT_US / 2;
+const LATE_THRESHOLD_US: u64 = ATTEMPT_TIMEOUT_US / 2;
 
 /// A write that another replica has to coordinate.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl Forwards {
 
     pub(super) fn start(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         responder: &mut Responder,
         request: ForwardRequest,
@@ -72,12 +72,12 @@ impl Forwards {
         let ForwardRequest { origin, write, local_error } = request;
         if let Origin::Peer(..) = origin {
             // Writes are forwarded only once. The sender can try other replicas itself.
-            return responder.fail(scope, io, origin, OVERLOADED);
+            return responder.fail(cx, io, origin, OVERLOADED);
         }
-        let Some(charge) = scope.budgets.forwards.try_charge(memory_bytes(&write)) else {
-            return responder.reject_attempt(scope, io, origin, &write, OVERLOADED);
+        let Some(charge) = cx.budgets.forwards.try_charge(estimate_memory_bytes(&write)) else {
+            return responder.reject_attempt(cx, io, origin, &write, OVERLOADED);
         };
-        let (id, now_us) = (io.next_id(), scope.now.steady_us);
+        let (id, now_us) = (io.next_id(), cx.now.steady_us);
         let forward = PendingForward {
             origin,
             tried: Vec::new(),
@@ -90,13 +90,13 @@ impl Forwards {
             _charge: charge,
         };
         self.pending.insert(id, forward);
-        self.try_next(scope, io, responder, id, local_error);
+        self.try_next(cx, io, responder, id, local_error);
     }
 
     /// Sends the write to the next replica. If none is left, fails it with `last_error`.
     fn try_next(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         responder: &mut Responder,
         id: u64,
@@ -104,26 +104,26 @@ impl Forwards {
     ) {
         let message_id = io.next_id();
         let Some(forward) = self.pending.get_mut(&id) else { return };
-        let tablet = scope.keyspace().tablet_of(forward.write.entries[0].key.token());
-        let replicas = scope.members(tablet).read;
+        let tablet = cx.keyspace().tablet_of(forward.write.entries[0].key.token());
+        let replicas = cx.members(tablet).read;
         // `LOCAL_QUORUM` refers to the coordinator's datacenter, which must be the client's.
-        let is_local = forward.write.level == Level::LocalQuorum;
+        let is_local_quorum = forward.write.level == Level::LocalQuorum;
         let is_candidate = |node: &NodeId| {
-            *node != scope.node
+            *node != cx.node
                 && !forward.tried.contains(node)
-                && scope.is_reachable(*node)
-                && (!is_local || scope.is_in_same_datacenter(*node))
+                && cx.is_reachable(*node)
+                && (!is_local_quorum || cx.is_in_same_datacenter(*node))
         };
         let candidates = replicas.iter().copied().filter(is_candidate);
-        if let Some(node) = candidates.min_by_key(|node| !scope.is_in_same_datacenter(*node)) {
+        if let Some(node) = candidates.min_by_key(|node| !cx.is_in_same_datacenter(*node)) {
             self.by_message.insert(message_id, id);
-            return forward.send(scope, node, message_id);
+            return forward.send(cx, node, message_id);
         }
         let was_sent = !forward.tried.is_empty();
         if was_sent && last_error.is_none() {
             // A replica may still respond. If not, start over; the operation id makes that safe.
             forward.tried.clear();
-            forward.next_attempt_us = scope.now.steady_us + ATTEMPT_US;
+            forward.next_attempt_us = cx.now.steady_us + ATTEMPT_TIMEOUT_US;
             return;
         }
         let Some(PendingForward { origin, write, may_be_applied, .. }) = self.remove(id) else {
@@ -133,21 +133,21 @@ impl Forwards {
             && !was_sent
             && write.level == Level::Any
         {
-            return responder.deferred.defer(scope, io, client, write);
+            return responder.deferred.defer(cx, io, client, write);
         }
         let error = if may_be_applied {
             let is_disk_full = matches!(last_error, Some(RequestError::NoSpace));
-            responder.unknown(origin, write.operation, 0, is_disk_full)
+            responder.unknown_outcome(origin, write.operation, 0, is_disk_full)
         } else {
-            let members = replicas.len() as u8;
-            last_error.unwrap_or(RequestError::Unavailable { reachable: 0, members })
+            let replica_count = replicas.len() as u8;
+            last_error.unwrap_or(RequestError::Unavailable { reachable: 0, members: replica_count })
         };
-        responder.fail(scope, io, origin, error);
+        responder.fail(cx, io, origin, error);
     }
 
     pub(super) fn on_response(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         responder: &mut Responder,
         from: NodeId,
@@ -159,7 +159,7 @@ impl Forwards {
         let response = match response {
             // A later attempt may still learn the outcome.
             Response::Refused(RequestError::Unknown { .. })
-                if forward.deadline_us > scope.now.steady_us =>
+                if forward.deadline_us > cx.now.steady_us =>
             {
                 forward.may_be_applied = true;
                 return;
@@ -180,38 +180,38 @@ impl Forwards {
                 | RequestError::NoSpace),
             ) => {
                 if forward.tried.last() == Some(&from) {
-                    self.try_next(scope, io, responder, id, Some(error));
+                    self.try_next(cx, io, responder, id, Some(error));
                 }
                 return;
             }
             // This replica did not apply the write, but an earlier one may have.
             Response::Refused(error) if forward.may_be_applied && !is_final(&error) => {
-                Response::Refused(unknown(&forward.write))
+                Response::Refused(unknown_outcome(&forward.write))
             }
             response => response,
         };
         if let Some(forward) = self.remove(id) {
-            responder.respond(scope, io, forward.origin, response);
+            responder.respond(cx, io, forward.origin, response);
         }
     }
 
     /// Retries or fails the writes whose current attempt has timed out.
     pub(super) fn tick(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         responder: &mut Responder,
     ) {
-        let now_us = scope.now.steady_us;
+        let now_us = cx.now.steady_us;
         let due =
-            self.pending.iter().filter(|(_, it)| it.next_attempt_us.min(it.deadline_us) <= now_us);
+            self.pending.iter().filter(|(_, forward)| forward.next_attempt_us.min(forward.deadline_us) <= now_us);
         for id in due.map(|(id, _)| *id).collect::<Vec<u64>>() {
             let Some(forward) = self.pending.get_mut(&id) else { continue };
             forward.may_be_applied = true;
             if forward.deadline_us > now_us {
-                self.try_next(scope, io, responder, id, None);
+                self.try_next(cx, io, responder, id, None);
             } else if let Some(forward) = self.remove(id) {
-                responder.fail(scope, io, forward.origin, unknown(&forward.write));
+                responder.fail(cx, io, forward.origin, unknown_outcome(&forward.write));
             }
         }
     }
@@ -226,8 +226,8 @@ impl Forwards {
 }
 
 impl PendingForward {
-    fn send(&mut self, scope: &mut EngineContext<'_>, node: NodeId, id: u64) {
-        let now_us = scope.now.steady_us;
+    fn send(&mut self, cx: &mut EngineContext<'_>, node: NodeId, id: u64) {
+        let now_us = cx.now.steady_us;
         let mut write = self.write.clone();
         if self.may_be_applied || !self.tried.is_empty() {
             write.age_ms = Some(age_ms(write.age_ms, self.arrived_us, now_us));
@@ -236,11 +236,11 @@ impl PendingForward {
         write.timeout_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
         self.tried.push(node);
         self.message_ids.push(id);
-        let delay_us = within_timeout(scope.budgets.write_delay_us(), self.write.timeout_ms);
-        self.next_attempt_us = now_us + ATTEMPT_US + delay_us;
-        let (incarnation, to) = (scope.identity.process(), scope.peers.process(node));
-        let message = Message::Forward { id, incarnation, sent_us: now_us, write, to };
-        scope.send_all([node], |bytes| message.encode_to(bytes));
+        let delay_us = cap_queueing_delay_us(cx.budgets.write_delay_us(), self.write.timeout_ms);
+        self.next_attempt_us = now_us + ATTEMPT_TIMEOUT_US + delay_us;
+        let (incarnation, receiver_incarnation) = (cx.identity.process(), cx.peers.process(node));
+        let message = Message::Forward { id, incarnation, sent_us: now_us, write, receiver_incarnation };
+        cx.send_all([node], |bytes| message.encode_to(bytes));
     }
 }
 
@@ -252,7 +252,7 @@ pub(crate) struct ForwardedWrite {
     pub(crate) incarnation: u64,
     pub(crate) sent_us: u64,
     pub(crate) write: Write,
-    pub(crate) to: u64,
+    pub(crate) receiver_incarnation: u64,
 }
 
 /// Filters duplicate and stale messages out of the writes that peers forward to this node.
@@ -265,21 +265,21 @@ impl ForwardFilter {
     /// Returns the write to coordinate, an error for the sender, or `None` to drop the message.
     pub(super) fn screen(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         forwarded: ForwardedWrite,
     ) -> Option<Result<Write, RequestError>> {
-        let ForwardedWrite { from, id, incarnation, sent_us, mut write, to } = forwarded;
+        let ForwardedWrite { from, id, incarnation, sent_us, mut write, receiver_incarnation } = forwarded;
         let window = self.windows.entry(from).or_insert_with(ReplayWindow::new);
         if !window.accept(incarnation, id) && !planted(Bug::DuplicateCoordinated) {
             return None;
         }
-        if to != scope.identity.process() && !planted(Bug::DuplicateCoordinated) {
+        if receiver_incarnation != cx.identity.process() && !planted(Bug::DuplicateCoordinated) {
             // An earlier process may have received this message and rejected it, which is final.
-            return Some(Err(unknown(&write)));
+            return Some(Err(unknown_outcome(&write)));
         }
         // The sender may have given up on a late message and tried another replica.
-        let delay_us = scope.peers.delay_us(from, incarnation, scope.now.steady_us, sent_us)?;
-        if delay_us > LATE_US {
+        let delay_us = cx.peers.delay_us(from, incarnation, cx.now.steady_us, sent_us)?;
+        if delay_us > LATE_THRESHOLD_US {
             let delay_ms = u32::try_from(delay_us / 1000).unwrap_or(u32::MAX);
             write.age_ms = Some(write.age_ms.unwrap_or(0).saturating_add(delay_ms));
         }
@@ -287,6 +287,6 @@ impl ForwardFilter {
     }
 }
 
-fn unknown(write: &Write) -> RequestError {
+fn unknown_outcome(write: &Write) -> RequestError {
     RequestError::Unknown { operation: write.operation, acknowledged: 0 }
 }

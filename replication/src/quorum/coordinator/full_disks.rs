@@ -35,16 +35,16 @@ impl FullDisks {
         self.next_probe_us.contains_key(&node)
     }
 
-    pub(super) fn is_local_full(&self, scope: &EngineContext<'_>) -> bool {
-        self.local_backoff_until_us > scope.now.steady_us || self.contains(scope.node)
+    pub(super) fn is_local_full(&self, cx: &EngineContext<'_>) -> bool {
+        self.local_backoff_until_us > cx.now.steady_us || self.contains(cx.node)
     }
 
-    pub(super) fn insert(&mut self, scope: &EngineContext<'_>, node: NodeId) {
-        self.next_probe_us.entry(node).or_insert(Some(scope.now.steady_us + PROBE_INTERVAL_US));
+    pub(super) fn insert(&mut self, cx: &EngineContext<'_>, node: NodeId) {
+        self.next_probe_us.entry(node).or_insert(Some(cx.now.steady_us + PROBE_INTERVAL_US));
     }
 
-    pub(super) fn start_local_backoff(&mut self, scope: &EngineContext<'_>) {
-        self.local_backoff_until_us = scope.now.steady_us + LOCAL_BACKOFF_US;
+    pub(super) fn start_local_backoff(&mut self, cx: &EngineContext<'_>) {
+        self.local_backoff_until_us = cx.now.steady_us + LOCAL_BACKOFF_US;
     }
 
     pub(super) fn suspect_local(&mut self) {
@@ -54,50 +54,50 @@ impl FullDisks {
     /// Sends the probes that are due.
     pub(super) fn tick(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
     ) {
-        self.next_probe_us.retain(|node, _| scope.cluster.node(*node).is_some());
+        self.next_probe_us.retain(|node, _| cx.cluster.node(*node).is_some());
         let mut due = Vec::new();
         for (node, next_us) in &mut self.next_probe_us {
-            if next_us.take_if(|next_us| *next_us <= scope.now.steady_us).is_some() {
+            if next_us.take_if(|next_us| *next_us <= cx.now.steady_us).is_some() {
                 due.push(*node);
             }
         }
-        let is_local_due = std::mem::take(&mut self.is_local_suspect) || due.contains(&scope.node);
+        let is_local_due = std::mem::take(&mut self.is_local_suspect) || due.contains(&cx.node);
         if is_local_due && self.local_probe.is_none() {
             let id = io.next_id();
             self.local_probe = Some(id);
-            replica.sync(scope, io, JobOwner::DiskProbe(id));
+            replica.sync(cx, io, JobOwner::DiskProbe(id));
         }
-        due.retain(|node| *node != scope.node);
+        due.retain(|node| *node != cx.node);
         for node in due {
             let message = |id| Message::replicate_synced(id, Records::new());
-            io.request(scope, node, Requester::DiskProbe, message);
+            io.request(cx, node, Requester::DiskProbe, message);
         }
     }
 
     pub(crate) fn on_local_probe(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         id: u64,
         status: StoreStatus,
     ) {
         if self.local_probe.take_if(|probe| *probe == id).is_some() {
-            self.on_probe(scope, scope.node, Some(status));
+            self.on_probe(cx, cx.node, Some(status));
         }
     }
 
     /// Handles the result of a probe. `None` means that the replica did not respond.
     pub(crate) fn on_probe(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         node: NodeId,
         status: Option<StoreStatus>,
     ) {
         if status == Some(StoreStatus::NoSpace) {
-            self.next_probe_us.insert(node, Some(scope.now.steady_us + PROBE_INTERVAL_US));
+            self.next_probe_us.insert(node, Some(cx.now.steady_us + PROBE_INTERVAL_US));
         } else {
             self.next_probe_us.remove(&node);
         }

@@ -36,7 +36,7 @@ use deferred::DeferredCall;
 use forward::{ForwardFilter, ForwardRequest, Forwards};
 use full_disks::FullDisks;
 use origin::Responder;
-use pending_read::Reader;
+use pending_read::ReadOwner;
 use pending_write::PendingWrite;
 use read::{ReadCall, ReadOutcome, Reads};
 use write::Writes;
@@ -61,7 +61,7 @@ pub(super) struct Coordinator {
 
 impl Coordinator {
     /// Reports full disks to clients as the cause of unknown outcomes, and probes the local disk.
-    pub(super) fn report_full_disks(&mut self) {
+    pub(super) fn enable_full_disk_errors(&mut self) {
         self.responder.reports_full_disks = true;
         self.writes.full_disks.suspect_local();
     }
@@ -72,7 +72,7 @@ impl Coordinator {
 
     pub(super) fn read(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         client: RequestId,
@@ -80,50 +80,50 @@ impl Coordinator {
     ) {
         if read.level == Level::Any {
             let detail = "level ANY is valid only for writes; read at level ONE or higher";
-            return scope.respond_error(client, RequestError::invalid(detail));
+            return cx.respond_error(client, RequestError::invalid(detail));
         }
-        let outcome = self.reads.start(scope, io, replica, Reader::Client(client), read);
-        self.on_read_outcome(scope, io, replica, outcome);
+        let outcome = self.reads.start(cx, io, replica, ReadOwner::Client(client), read);
+        self.on_read_outcome(cx, io, replica, outcome);
     }
 
     pub(super) fn write(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         origin: Origin,
         mut write: Write,
     ) {
         if write.operation == OperationId::NONE {
-            write.operation = new_operation_id(scope, io);
+            write.operation = new_operation_id(cx, io);
         }
         let full_disks = &mut self.writes.full_disks;
-        let admission = admission::admit(scope, &replica.tablets, full_disks, origin, &write);
+        let admission = admission::admit(cx, &replica.tablets, full_disks, origin, &write);
         let (tablet, charge) = match admission {
             Admission::Coordinate(tablet, charge) => (tablet, charge),
             Admission::Forward(local_error) => {
                 let request = ForwardRequest { origin, write, local_error };
-                return self.forward(scope, io, Some(request));
+                return self.forward(cx, io, Some(request));
             }
-            Admission::Fail(error) => return self.responder.fail(scope, io, origin, error),
+            Admission::Fail(error) => return self.responder.fail(cx, io, origin, error),
             Admission::RejectAttempt(error) => {
-                return self.responder.reject_attempt(scope, io, origin, &write, error);
+                return self.responder.reject_attempt(cx, io, origin, &write, error);
             }
         };
         let id = io.next_id();
-        let pre_read = plan_pre_read(id, &write, scope.members(tablet).read.len());
-        self.writes.insert(id, PendingWrite::new(scope, origin, write, tablet, charge));
+        let pre_read = plan_pre_read(id, &write, cx.members(tablet).read.len());
+        self.writes.insert(id, PendingWrite::new(cx, origin, write, tablet, charge));
         let outcome = match pre_read {
-            Some((reader, read)) => self.reads.start(scope, io, replica, reader, read),
+            Some((reader, read)) => self.reads.start(cx, io, replica, reader, read),
             None => Some(ReadOutcome::PreRead { write_id: id, records: Vec::new() }),
         };
-        self.on_read_outcome(scope, io, replica, outcome);
+        self.on_read_outcome(cx, io, replica, outcome);
     }
 
     /// Continues the write that was waiting for a read.
     fn on_read_outcome(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         outcome: Option<ReadOutcome>,
@@ -131,14 +131,14 @@ impl Coordinator {
         let (writes, responder) = (&mut self.writes, &mut self.responder);
         match outcome {
             Some(ReadOutcome::PreRead { write_id, records }) => {
-                let request = writes.assign_dots(scope, io, replica, responder, write_id, records);
-                self.forward(scope, io, request);
+                let request = writes.assign_dots(cx, io, replica, responder, write_id, records);
+                self.forward(cx, io, request);
             }
             Some(ReadOutcome::Lookup { write_id, records, holders }) => {
-                writes.finish_lookup(scope, io, responder, write_id, &records, &holders);
+                writes.finish_lookup(cx, io, responder, write_id, &records, &holders);
             }
             Some(ReadOutcome::Failed { write_id, error }) => {
-                writes.reject(scope, io, responder, write_id, error);
+                writes.reject(cx, io, responder, write_id, error);
             }
             None => {}
         }
@@ -146,40 +146,40 @@ impl Coordinator {
 
     fn forward(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         request: Option<ForwardRequest>,
     ) {
         if let Some(request) = request {
-            self.forwards.start(scope, io, &mut self.responder, request);
+            self.forwards.start(cx, io, &mut self.responder, request);
         }
     }
 
     /// Coordinates a write that a peer forwarded.
     pub(super) fn on_forward(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         forwarded: ForwardedWrite,
     ) {
         let origin = Origin::Peer(forwarded.from, forwarded.id);
-        match self.forward_filter.screen(scope, forwarded) {
-            Some(Ok(write)) => self.write(scope, io, replica, origin, write),
-            Some(Err(error)) => self.responder.fail(scope, io, origin, error),
+        match self.forward_filter.screen(cx, forwarded) {
+            Some(Ok(write)) => self.write(cx, io, replica, origin, write),
+            Some(Err(error)) => self.responder.fail(cx, io, origin, error),
             None => {}
         }
     }
 
     pub(super) fn on_forward_response(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         from: NodeId,
         id: u64,
         response: Response,
     ) {
-        self.forwards.on_response(scope, io, &mut self.responder, from, id, response);
+        self.forwards.on_response(cx, io, &mut self.responder, from, id, response);
     }
 
     pub(super) fn has_write(&self, id: u64) -> bool {
@@ -192,18 +192,18 @@ impl Coordinator {
 
     pub(super) fn on_write_prepared(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         prepared: PreparedWrite,
     ) {
-        self.writes.on_prepared(scope, io, replica, &mut self.responder, prepared);
+        self.writes.on_prepared(cx, io, replica, &mut self.responder, prepared);
     }
 
     /// Handles the result of the local replica's job for a write.
     pub(super) fn on_write_job(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -211,21 +211,21 @@ impl Coordinator {
     ) -> Option<MissedWrite> {
         match result {
             JobResult::Executed { status, .. }
-                if !status.is_stored() && self.writes.get(id).is_some_and(|it| !it.has_dots()) =>
+                if !status.is_stored() && self.writes.get(id).is_some_and(|pending| !pending.has_dots()) =>
             {
                 // The old records could not be read. Nothing was sent, so another replica can try.
                 let detail = "the key's stored record could not be read".to_owned();
                 let error = RequestError::StoreFailed { detail };
-                let request = self.writes.take_for_forwarding(scope, id, Some(error));
-                self.forward(scope, io, request);
+                let request = self.writes.take_for_forwarding(cx, id, Some(error));
+                self.forward(cx, io, request);
                 None
             }
             JobResult::Executed { status, .. } => {
-                let ack = Ack::local(scope, status);
-                self.writes.on_ack(scope, io, replica, &mut self.responder, id, ack)
+                let ack = Ack::local(cx, status);
+                self.writes.on_ack(cx, io, replica, &mut self.responder, id, ack)
             }
             JobResult::Rejected(error) => {
-                self.writes.reject(scope, io, &mut self.responder, id, error);
+                self.writes.reject(cx, io, &mut self.responder, id, error);
                 None
             }
         }
@@ -234,7 +234,7 @@ impl Coordinator {
     /// Handles a peer's response to a write, sent in `epoch`.
     pub(super) fn on_write_ack(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -244,33 +244,33 @@ impl Coordinator {
         if !self.writes.accepts_epoch(id, epoch) {
             return None;
         }
-        self.writes.on_ack(scope, io, replica, &mut self.responder, id, ack)
+        self.writes.on_ack(cx, io, replica, &mut self.responder, id, ack)
     }
 
     pub(super) fn on_read_response(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
         node: NodeId,
         page: Option<RecordPage>,
     ) {
-        let outcome = self.reads.on_response(scope, io, replica, id, node, page);
-        self.on_read_outcome(scope, io, replica, outcome);
+        let outcome = self.reads.on_response(cx, io, replica, id, node, page);
+        self.on_read_outcome(cx, io, replica, outcome);
     }
 
     pub(super) fn on_read_repaired(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
         node: NodeId,
         status: StoreStatus,
     ) {
-        let outcome = self.reads.on_repaired(scope, id, node, status);
-        self.on_read_outcome(scope, io, replica, outcome);
+        let outcome = self.reads.on_repaired(cx, id, node, status);
+        self.on_read_outcome(cx, io, replica, outcome);
     }
 
     /// Returns the tablet whose records a store call reads.
@@ -285,7 +285,7 @@ impl Coordinator {
 
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         call: CoordinatorCall,
@@ -293,12 +293,12 @@ impl Coordinator {
     ) {
         match call {
             CoordinatorCall::Read(call) => {
-                let outcome = self.reads.on_store_reply(scope, io, replica, call, reply);
-                self.on_read_outcome(scope, io, replica, outcome);
+                let outcome = self.reads.on_store_reply(cx, io, replica, call, reply);
+                self.on_read_outcome(cx, io, replica, outcome);
             }
             CoordinatorCall::Deferred(call) => {
-                for write in self.responder.deferred.on_store_reply(scope, call, reply) {
-                    self.write(scope, io, replica, Origin::Deferred(write.operation), write);
+                for write in self.responder.deferred.on_store_reply(cx, call, reply) {
+                    self.write(cx, io, replica, Origin::Deferred(write.operation), write);
                 }
             }
         }
@@ -307,64 +307,64 @@ impl Coordinator {
     /// Runs the timers of all requests. Calls `on_missed` for each write that needs hints.
     pub(super) fn tick(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         mut on_missed: impl FnMut(&mut EngineContext<'_>, &mut Io, MissedWrite),
     ) {
-        let now_us = scope.now.steady_us;
-        self.writes.full_disks.tick(scope, io, replica);
-        for id in self.writes.due(now_us) {
-            if let Some(missed) = self.writes.on_timer(scope, io, replica, &mut self.responder, id)
+        let now_us = cx.now.steady_us;
+        self.writes.full_disks.tick(cx, io, replica);
+        for id in self.writes.due_ids(now_us) {
+            if let Some(missed) = self.writes.on_timer(cx, io, replica, &mut self.responder, id)
             {
-                on_missed(scope, io, missed);
+                on_missed(cx, io, missed);
             }
         }
-        self.forwards.tick(scope, io, &mut self.responder);
-        self.responder.deferred.tick(scope, io);
-        self.reads.finish_awaiting_time(scope);
-        for id in self.reads.due(now_us) {
-            let outcome = self.reads.on_timer(scope, io, replica, id);
-            self.on_read_outcome(scope, io, replica, outcome);
+        self.forwards.tick(cx, io, &mut self.responder);
+        self.responder.deferred.tick(cx, io);
+        self.reads.finish_awaiting_time(cx);
+        for id in self.reads.due_ids(now_us) {
+            let outcome = self.reads.on_timer(cx, io, replica, id);
+            self.on_read_outcome(cx, io, replica, outcome);
         }
     }
 
     pub(super) fn on_cluster_changed(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
     ) {
-        self.writes.on_cluster_changed(scope, io, replica, &mut self.responder);
-        self.reads.on_cluster_changed(scope, io, replica);
+        self.writes.on_cluster_changed(cx, io, replica, &mut self.responder);
+        self.reads.on_cluster_changed(cx, io, replica);
     }
 
     /// Stops counting the local replica for a tablet that is being dropped for a rebuild.
-    pub(super) fn on_tablet_dropping(&mut self, scope: &EngineContext<'_>, tablet: TabletId) {
-        self.writes.discard_local_acks(scope, tablet);
-        self.reads.discard_local_holder(scope, tablet);
+    pub(super) fn on_tablet_dropping(&mut self, cx: &EngineContext<'_>, tablet: TabletId) {
+        self.writes.discard_local_acks(cx, tablet);
+        self.reads.discard_local_holder(cx, tablet);
     }
 
     /// Stores the tablet's pending writes again, now that it is empty and accepts writes.
     pub(super) fn on_tablet_dropped(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         tablet: TabletId,
     ) {
-        self.writes.restore_local_acks(scope, io, replica, &mut self.responder, tablet);
+        self.writes.restore_local_acks(cx, io, replica, &mut self.responder, tablet);
     }
 
     /// Fails all waiting clients, because the keyspace is being dropped.
-    pub(super) fn on_keyspace_dropped(&self, scope: &mut EngineContext<'_>) {
+    pub(super) fn on_keyspace_dropped(&self, cx: &mut EngineContext<'_>) {
         let mut clients: Vec<RequestId> = (self.responder.deferred.waiting_clients())
             .chain(self.writes.waiting_clients())
             .chain(self.reads.waiting_clients())
             .chain(self.forwards.waiting_clients())
             .collect();
         clients.sort_unstable();
-        clients.into_iter().for_each(|client| scope.respond_error(client, RequestError::dropped()));
+        clients.into_iter().for_each(|client| cx.respond_error(client, RequestError::dropped()));
     }
 
     /// Returns the first dot (write version) assigned by this node that peers may receive although
@@ -387,27 +387,27 @@ impl Coordinator {
 }
 
 /// Creates an id for a write that has none, so that this node can retry it on another replica.
-fn new_operation_id(scope: &EngineContext<'_>, io: &mut Io) -> OperationId {
-    let words = [u64::from(scope.id.0), scope.node.0, io.next_id()];
+fn new_operation_id(cx: &EngineContext<'_>, io: &mut Io) -> OperationId {
+    let words = [u64::from(cx.id.0), cx.node.0, io.next_id()];
     OperationId(xxh3_64(words.map(u64::to_le_bytes).as_flattened()).max(1))
 }
 
 /// Returns the read that must precede the write `id`, if any.
-fn plan_pre_read(id: u64, write: &Write, replica_count: usize) -> Option<(Reader, Read)> {
+fn plan_pre_read(id: u64, write: &Write, replica_count: usize) -> Option<(ReadOwner, Read)> {
     let is_retry = write.age_ms.is_some() && !planted(Bug::RetryNotDeduplicated);
     let (reader, level) = match write.level {
         Level::Linearizable if planted(Bug::ReadPhaseSkipped) => return None,
         // A linearizable retry is only looked up. If two coordinators applied it, another write
         // could fall between them, and its value would appear twice.
-        Level::Linearizable if is_retry => (Reader::Lookup(id), write.level),
+        Level::Linearizable if is_retry => (ReadOwner::Lookup(id), write.level),
         // The write must be ordered after every completed write, whichever node coordinated it.
-        Level::Linearizable => (Reader::PreRead(id), write.level),
+        Level::Linearizable => (ReadOwner::PreRead(id), write.level),
         _ if !is_retry => return None,
         // The first attempt may have been applied and overwritten so often that its id was evicted.
         // Only the replicas that saw those writes can detect that.
-        Level::LocalQuorum | Level::EachQuorum => (Reader::PreRead(id), write.level),
+        Level::LocalQuorum | Level::EachQuorum => (ReadOwner::PreRead(id), write.level),
         level if required_count(level, replica_count) > replica_count / 2 => {
-            (Reader::PreRead(id), Level::Quorum)
+            (ReadOwner::PreRead(id), Level::Quorum)
         }
         _ => return None,
     };

@@ -35,37 +35,37 @@ pub(super) struct Responder {
 impl Responder {
     pub(super) fn respond(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         origin: Origin,
         response: Response,
     ) {
         match origin {
-            Origin::Client(client) => scope.respond(client, response),
+            Origin::Client(client) => cx.respond(client, response),
             Origin::Peer(node, id) => {
-                scope.send(node, &Message::Forwarded { id, response }.encode())
+                cx.send(node, &Message::Forwarded { id, response }.encode())
             }
             Origin::Deferred(operation) => {
-                self.deferred.on_attempt_finished(scope, io, operation, &response)
+                self.deferred.on_attempt_finished(cx, io, operation, &response)
             }
         }
     }
 
     pub(super) fn fail(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         origin: Origin,
         error: RequestError,
     ) {
-        self.respond(scope, io, origin, Response::Refused(error));
+        self.respond(cx, io, origin, Response::Refused(error));
     }
 
     /// Rejects one attempt of a write. A client's retry gets an unknown outcome instead, because an
     /// earlier attempt may have succeeded.
     pub(super) fn reject_attempt(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         origin: Origin,
         write: &Write,
@@ -73,17 +73,17 @@ impl Responder {
     ) {
         let error = match origin {
             Origin::Client(_) if write.age_ms.is_some() && !is_final(&error) => {
-                self.unknown(origin, write.operation, 0, matches!(error, RequestError::NoSpace))
+                self.unknown_outcome(origin, write.operation, 0, matches!(error, RequestError::NoSpace))
             }
             // A forwarding node needs the real error to decide whether to try another replica.
             _ => error,
         };
-        self.fail(scope, io, origin, error);
+        self.fail(cx, io, origin, error);
     }
 
     /// Returns the error for an unknown outcome. The error names full disks as the cause if
     /// `is_disk_full` is set and `origin` understands that variant.
-    pub(super) fn unknown(
+    pub(super) fn unknown_outcome(
         &self,
         origin: Origin,
         operation: OperationId,

@@ -6,22 +6,22 @@
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, Found, Level, Page, Read, ReadTarget, RequestId, Value};
+use crate::engine::{EngineContext, ReadEntry, Level, Page, Read, ReadTarget, RequestId, Value};
 use crate::quorum::level::is_satisfied;
 use crate::quorum::message::{RecordPage, Records};
-use crate::quorum::records::{DecodedRecords, position, size_bytes};
-use crate::quorum::timing::within_timeout;
+use crate::quorum::records::{DecodedRecords, index_of_key, size_bytes};
+use crate::quorum::timing::cap_queueing_delay_us;
 use crate::store::Key;
 use crate::version::{Conflict, Record, Sibling, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// After this long without enough responses, the remaining replicas are asked too.
-const HEDGE_US: u64 = 40_000;
+const HEDGE_DELAY_US: u64 = 40_000;
 
 /// The requester of a read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Reader {
+pub(super) enum ReadOwner {
     Client(RequestId),
     /// The write with this id merges the result before it gets its dots, so no repair is needed.
     PreRead(u64),
@@ -49,22 +49,22 @@ struct ReplicaResponse {
 
 /// The merged responses, which cover the keys below `until`.
 #[derive(Debug)]
-pub(super) struct Merged {
+pub(super) struct MergedResponses {
     pub(super) records: DecodedRecords,
     until: Option<Bytes>,
 }
 
 #[derive(Debug)]
 pub(super) struct PendingRead {
-    pub(super) reader: Reader,
+    pub(super) owner: ReadOwner,
     pub(super) read: Read,
     pub(super) tablet: TabletId,
     /// The epoch of the replica set that the responses refer to.
-    pub(super) since: Epoch,
+    pub(super) replica_set_epoch: Epoch,
     pub(super) asked: Vec<NodeId>,
     responses: Vec<ReplicaResponse>,
     /// Set once enough replicas have responded.
-    pub(super) merged: Option<Merged>,
+    pub(super) merged: Option<MergedResponses>,
     /// The replicas that are known to store the merged records.
     pub(super) holders: Vec<NodeId>,
     /// The result is complete, but has a value with a TTL and the cluster time is not known yet.
@@ -77,66 +77,66 @@ pub(super) struct PendingRead {
 
 impl PendingRead {
     pub(super) fn new(
-        scope: &EngineContext<'_>,
-        reader: Reader,
+        cx: &EngineContext<'_>,
+        owner: ReadOwner,
         read: Read,
         tablet: TabletId,
     ) -> Self {
         let mut pending = PendingRead {
-            reader,
+            owner,
             tablet,
-            since: scope.members(tablet).since,
+            replica_set_epoch: cx.members(tablet).since,
             asked: Vec::new(),
             responses: Vec::new(),
             merged: None,
             holders: Vec::new(),
             awaits_time: false,
             resend_us: 0,
-            deadline_us: scope.now.steady_us + u64::from(read.timeout_ms) * 1000,
-            charge: scope.budgets.records.empty_charge(),
+            deadline_us: cx.now.steady_us + u64::from(read.timeout_ms) * 1000,
+            charge: cx.budgets.records.empty_charge(),
             read,
         };
-        pending.resend_after(scope, HEDGE_US);
+        pending.schedule_resend(cx, HEDGE_DELAY_US);
         pending
     }
 
     /// Discards all progress, for a new replica set.
-    pub(super) fn reset(&mut self, scope: &EngineContext<'_>) {
-        self.since = scope.members(self.tablet).since;
+    pub(super) fn reset(&mut self, cx: &EngineContext<'_>) {
+        self.replica_set_epoch = cx.members(self.tablet).since;
         (self.asked, self.responses, self.holders) = Default::default();
         (self.merged, self.awaits_time) = (None, false);
     }
 
     /// Schedules the next retransmission, allowing for the current queueing delay.
-    pub(super) fn resend_after(&mut self, scope: &EngineContext<'_>, after_us: u64) {
-        let delay_us = within_timeout(scope.budgets.read_delay_us(), self.read.timeout_ms);
-        self.resend_us = scope.now.steady_us + after_us + delay_us;
+    pub(super) fn schedule_resend(&mut self, cx: &EngineContext<'_>, after_us: u64) {
+        let delay_us = cap_queueing_delay_us(cx.budgets.read_delay_us(), self.read.timeout_ms);
+        self.resend_us = cx.now.steady_us + after_us + delay_us;
     }
 
     /// Returns the replicas to ask, nearest first. `id` spreads the load over equally near ones.
-    pub(super) fn targets(
+    pub(super) fn select_targets(
         &self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         id: u64,
         fanout: Fanout,
         skips_local: bool,
     ) -> Vec<NodeId> {
-        let mut order = scope.members(self.tablet).read.to_vec();
+        let mut candidates = cx.members(self.tablet).read.to_vec();
         if skips_local {
-            order.retain(|node| *node != scope.node);
+            candidates.retain(|node| *node != cx.node);
         }
         if self.read.level == Level::LocalQuorum {
-            order.retain(|node| scope.is_in_same_datacenter(*node));
+            candidates.retain(|node| cx.is_in_same_datacenter(*node));
         }
-        let first = id as usize % order.len().max(1);
-        order.rotate_left(first);
-        order.sort_by_key(|node| {
-            (*node != scope.node, !scope.is_reachable(*node), !scope.is_in_same_datacenter(*node))
+        let start_index = id as usize % candidates.len().max(1);
+        candidates.rotate_left(start_index);
+        candidates.sort_by_key(|node| {
+            (*node != cx.node, !cx.is_reachable(*node), !cx.is_in_same_datacenter(*node))
         });
         let mut targets: Vec<NodeId> = Vec::new();
-        for node in &order {
+        for node in &candidates {
             if fanout == Fanout::Minimal
-                && is_satisfied(scope, self.read.level, &order, |node| targets.contains(&node))
+                && is_satisfied(cx, self.read.level, &candidates, |node| targets.contains(&node))
             {
                 break;
             }
@@ -160,12 +160,12 @@ impl PendingRead {
     /// Adds a response. Returns false if it exceeds the memory budget.
     pub(super) fn add_response(&mut self, node: NodeId, (records, until): RecordPage) -> bool {
         self.responses.push(ReplicaResponse { node, records, until });
-        self.charge.try_grow_to(self.responses.iter().map(|it| size_bytes(&it.records)).sum())
+        self.charge.try_grow_to(self.responses.iter().map(|response| size_bytes(&response.records)).sum())
     }
 
-    pub(super) fn has_enough_responses(&self, scope: &EngineContext<'_>) -> bool {
-        let replicas = scope.members(self.tablet).read;
-        is_satisfied(scope, self.read.level, replicas, |node| self.has_responded(node))
+    pub(super) fn has_enough_responses(&self, cx: &EngineContext<'_>) -> bool {
+        let replicas = cx.members(self.tablet).read;
+        is_satisfied(cx, self.read.level, replicas, |node| self.has_responded(node))
             || planted(Bug::ReadQuorumOfOne)
     }
 
@@ -173,11 +173,11 @@ impl PendingRead {
     /// if a record cannot be decoded.
     pub(super) fn merge(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
     ) -> Option<Vec<(NodeId, DecodedRecords)>> {
-        let merged = merge_responses(&self.responses, scope.keyspace().settings().conflict)?;
+        let merged = merge_responses(&self.responses, cx.keyspace().settings().conflict)?;
         let mut stale = Vec::new();
-        if !matches!(self.reader, Reader::PreRead(_))
+        if !matches!(self.owner, ReadOwner::PreRead(_))
             && self.responses.len() > 1
             && !planted(Bug::ReadRepairSkipped)
         {
@@ -189,21 +189,21 @@ impl PendingRead {
             }
         }
         let is_current = |node: &NodeId| stale.iter().all(|(stale, _)| stale != node);
-        self.holders = self.responses.iter().map(|it| it.node).filter(is_current).collect();
+        self.holders = self.responses.iter().map(|response| response.node).filter(is_current).collect();
         self.merged = Some(merged);
         Some(stale)
     }
 
     /// Returns true if enough replicas store the result for later reads at this level to see it.
-    pub(super) fn is_replicated(&self, scope: &EngineContext<'_>) -> bool {
+    pub(super) fn is_replicated(&self, cx: &EngineContext<'_>) -> bool {
         let holds = |node| self.holders.contains(&node);
-        let (level, replicas) = (self.read.level, scope.members(self.tablet));
+        let (level, replicas) = (self.read.level, cx.members(self.tablet));
         if planted(Bug::ReadRepairOneReplicaSet) {
-            return is_satisfied(scope, level, replicas.read, holds);
+            return is_satisfied(cx, level, replicas.read, holds);
         }
         replicas.write_sets().all(|set| {
             // A set without replicas in this datacenter is never read at `LOCAL_QUORUM`.
-            is_satisfied(scope, level, set, holds) || !is_satisfied(scope, level, set, |_| true)
+            is_satisfied(cx, level, set, holds) || !is_satisfied(cx, level, set, |_| true)
         })
     }
 
@@ -211,28 +211,28 @@ impl PendingRead {
     pub(super) fn depends_on_time(&self) -> bool {
         let records = self.merged.iter().flat_map(|merged| &merged.records);
         let mut siblings = records.flat_map(|(_, record)| record.siblings());
-        matches!(self.reader, Reader::Client(_)) && siblings.any(|it| it.expires.is_some())
+        matches!(self.owner, ReadOwner::Client(_)) && siblings.any(|sibling| sibling.expires.is_some())
     }
 
     /// Builds the client's view of `merged`, without the values that have expired by `wall_ms`.
-    pub(super) fn page(&self, scope: &EngineContext<'_>, merged: Merged, wall_ms: u64) -> Page {
-        let Merged { records, until } = merged;
+    pub(super) fn build_page(&self, cx: &EngineContext<'_>, merged: MergedResponses, wall_ms: u64) -> Page {
+        let MergedResponses { records, until } = merged;
         let latest_only = self.read.level == Level::Linearizable
-            || scope.keyspace().settings().conflict == Conflict::LastWriterWins;
+            || cx.keyspace().settings().conflict == Conflict::LastWriterWins;
         let view = |key: Key, record: &Record| client_view(key, record, latest_only, wall_ms);
         let entries = match &self.read.what {
             ReadTarget::Keys(keys) => keys
                 .iter()
-                .map(|key| match position(&records, key.stored()) {
-                    Some(at) => view(key.clone(), &records[at].1),
+                .map(|key| match index_of_key(&records, key.stored()) {
+                    Some(index) => view(key.clone(), &records[index].1),
                     None => view(key.clone(), &Record::default()),
                 })
                 .collect(),
             ReadTarget::Span { .. } => records
                 .iter()
                 .filter_map(|(key, record)| {
-                    let found = view(Key::from_stored(key.clone()).ok()?, record);
-                    (!found.values.is_empty()).then_some(found)
+                    let entry = view(Key::from_stored(key.clone()).ok()?, record);
+                    (!entry.values.is_empty()).then_some(entry)
                 })
                 .collect(),
         };
@@ -241,7 +241,7 @@ impl PendingRead {
 }
 
 /// Merges the records in the key range that all responses cover.
-fn merge_responses(responses: &[ReplicaResponse], conflict: Conflict) -> Option<Merged> {
+fn merge_responses(responses: &[ReplicaResponse], conflict: Conflict) -> Option<MergedResponses> {
     let until = responses.iter().filter_map(|response| response.until.clone()).min();
     let mut merged: BTreeMap<Bytes, (Bytes, Record)> = BTreeMap::new();
     for (key, bytes) in responses.iter().flat_map(|response| &response.records) {
@@ -249,7 +249,7 @@ fn merge_responses(responses: &[ReplicaResponse], conflict: Conflict) -> Option<
             continue;
         }
         match merged.get_mut(key) {
-            Some((first, _)) if first == bytes => {}
+            Some((first_encoding, _)) if first_encoding == bytes => {}
             Some((_, record)) => {
                 record.merge(
                     &Record::decode(bytes).ok()?,
@@ -264,21 +264,21 @@ fn merge_responses(responses: &[ReplicaResponse], conflict: Conflict) -> Option<
         }
     }
     let records = merged.into_iter().map(|(key, (_, record))| (key, record)).collect();
-    Some(Merged { records, until })
+    Some(MergedResponses { records, until })
 }
 
 /// Returns the merged records that a replica lacks or has in another version.
 fn missing_from(response: &ReplicaResponse, merged: &[(Bytes, Record)]) -> DecodedRecords {
     let is_missing = |(key, record): &&(Bytes, Record)| {
-        let at = position(&response.records, key);
-        let stored = at.and_then(|at| Record::decode(&response.records[at].1).ok());
+        let index = index_of_key(&response.records, key);
+        let stored = index.and_then(|index| Record::decode(&response.records[index].1).ok());
         stored.is_none_or(|stored| !stored.is_same_version(record))
     };
     merged.iter().filter(is_missing).cloned().collect()
 }
 
 /// Returns the live values of a record, or only the latest one.
-fn client_view(key: Key, record: &Record, latest_only: bool, wall_ms: u64) -> Found {
+fn client_view(key: Key, record: &Record, latest_only: bool, wall_ms: u64) -> ReadEntry {
     let value = |sibling: &Sibling| {
         let value = sibling.value.clone()?;
         Some(Value { value, time: sibling.time, expires: sibling.expires })
@@ -290,5 +290,5 @@ fn client_view(key: Key, record: &Record, latest_only: bool, wall_ms: u64) -> Fo
         record.live(wall_ms).into_iter().filter_map(value).collect()
     };
     let time = record.latest().map(|sibling| sibling.time).unwrap_or_default();
-    Found { key, values, seen: record.causal_context(), time }
+    ReadEntry { key, values, seen: record.causal_context(), time }
 }

@@ -15,12 +15,12 @@ use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
-use crate::engine::{EngineContext, Level, Receipt, RequestError, Write};
+use crate::engine::{EngineContext, Level, WriteReceipt, RequestError, Write};
 use crate::quorum::level::{intersects_quorums, is_satisfied};
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
-use crate::quorum::records::{position, size_bytes};
+use crate::quorum::records::{index_of_key, size_bytes};
 use crate::quorum::replica::PreparedWrite;
-use crate::quorum::timing::{RESEND_US, within_timeout};
+use crate::quorum::timing::{RESEND_US, cap_queueing_delay_us};
 use crate::version::{CausalContext, Conflict, Dot, Record};
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -36,14 +36,14 @@ pub(crate) struct Ack {
 }
 
 impl Ack {
-    pub(super) fn local(scope: &EngineContext<'_>, status: StoreStatus) -> Ack {
-        Ack { node: scope.node, status, siblings: Some(Records::new()) }
+    pub(super) fn local(cx: &EngineContext<'_>, status: StoreStatus) -> Ack {
+        Ack { node: cx.node, status, siblings: Some(Records::new()) }
     }
 }
 
 /// Whether a write has reached its consistency level.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Verdict {
+pub(super) enum LevelStatus {
     Undecided,
     Reached,
     /// Too many replicas have failed.
@@ -57,7 +57,7 @@ pub(super) struct PendingWrite {
     pub(super) write: Arc<Write>,
     pub(super) tablet: TabletId,
     /// The epoch of the replica set that the acknowledgements refer to.
-    pub(super) since: Epoch,
+    pub(super) replica_set_epoch: Epoch,
     /// Empty until the write has its dots.
     pub(super) records: Records,
     /// One per record, or none.
@@ -70,7 +70,7 @@ pub(super) struct PendingWrite {
     /// Replicas that acknowledged the write, and whether each has synced it.
     acks: SmallVec<[(NodeId, bool); 3]>,
     /// Replicas that could not store the write.
-    pub(super) failed: Vec<NodeId>,
+    pub(super) failed_replicas: Vec<NodeId>,
     is_superseded: bool,
     /// The write is blind and was not yet resent to cover siblings.
     is_blind: bool,
@@ -89,30 +89,30 @@ pub(super) struct PendingWrite {
 
 impl PendingWrite {
     pub(super) fn new(
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         origin: Origin,
         write: Write,
         tablet: TabletId,
         charge: Charge,
     ) -> PendingWrite {
         // Last-writer-wins has no siblings, and a linearizable write reads them beforehand.
-        let is_blind = scope.keyspace().settings().conflict == Conflict::Siblings
+        let is_blind = cx.keyspace().settings().conflict == Conflict::Siblings
             && write.level != Level::Linearizable
             && write.entries.iter().any(|entry| entry.seen.is_none())
             && !planted(Bug::BlindWriteKeepsSiblings);
-        let now_us = scope.now.steady_us;
-        let delay_us = within_timeout(scope.budgets.write_delay_us(), write.timeout_ms);
+        let now_us = cx.now.steady_us;
+        let delay_us = cap_queueing_delay_us(cx.budgets.write_delay_us(), write.timeout_ms);
         PendingWrite {
             origin: Some(origin),
             tablet,
-            since: scope.members(tablet).since,
+            replica_set_epoch: cx.members(tablet).since,
             records: Records::new(),
             transitions: Transitions::new(),
             contexts: Vec::new(),
             time: Timestamp(0),
             first_dot: None,
             acks: SmallVec::new(),
-            failed: Vec::new(),
+            failed_replicas: Vec::new(),
             is_superseded: false,
             is_blind,
             siblings: Records::new(),
@@ -139,7 +139,7 @@ impl PendingWrite {
     }
 
     /// Sends the records to the reachable replicas that have not acknowledged them.
-    pub(super) fn send(&mut self, scope: &mut EngineContext<'_>, id: u64) {
+    pub(super) fn send(&mut self, cx: &mut EngineContext<'_>, id: u64) {
         if !self.has_dots() {
             return;
         }
@@ -147,10 +147,10 @@ impl PendingWrite {
         let is_done = |node: NodeId| {
             self.is_acked_by(node) && !(self.is_blind && self.siblings_unknown.contains(&node))
         };
-        let targets: SmallVec<[NodeId; 4]> = scope
+        let targets: SmallVec<[NodeId; 4]> = cx
             .members(self.tablet)
             .all()
-            .filter(|node| *node != scope.node && !is_done(*node) && scope.is_reachable(*node))
+            .filter(|node| *node != cx.node && !is_done(*node) && cx.is_reachable(*node))
             .collect();
         // The records move into the message and back, which avoids a copy.
         let records = std::mem::take(&mut self.records);
@@ -160,7 +160,7 @@ impl PendingWrite {
             true => Message::Replicate { id, records, is_synced, watermark: None, is_blind },
             false => Message::ReplicateIf { id, records, transitions, is_synced, is_blind },
         };
-        scope.send_all(targets, |bytes| message.encode_to(bytes));
+        cx.send_all(targets, |bytes| message.encode_to(bytes));
         match message {
             Message::Replicate { records, .. } => self.records = records,
             Message::ReplicateIf { records, transitions, .. } => {
@@ -169,10 +169,10 @@ impl PendingWrite {
             _ => {}
         }
         let delay_us = match self.origin {
-            Some(_) => within_timeout(scope.budgets.write_delay_us(), self.write.timeout_ms),
-            None => scope.budgets.straggler_delay_us(),
+            Some(_) => cap_queueing_delay_us(cx.budgets.write_delay_us(), self.write.timeout_ms),
+            None => cx.budgets.straggler_delay_us(),
         };
-        self.resend_us = scope.now.steady_us + RESEND_US + delay_us;
+        self.resend_us = cx.now.steady_us + RESEND_US + delay_us;
     }
 
     pub(super) fn record_ack(&mut self, Ack { node, status, siblings }: Ack) {
@@ -191,7 +191,7 @@ impl PendingWrite {
                     self.acks.push((node, is_synced));
                 }
             }
-            StoreStatus::NoSpace | StoreStatus::Failed => self.failed.push(node),
+            StoreStatus::NoSpace | StoreStatus::Failed => self.failed_replicas.push(node),
         }
     }
 
@@ -209,36 +209,36 @@ impl PendingWrite {
 
     pub(super) fn discard_responses(&mut self) {
         self.acks.clear();
-        self.failed.clear();
+        self.failed_replicas.clear();
     }
 
     /// Returns true if `node` has stored the write as durably as the client requested.
-    fn counts(&self, scope: &EngineContext<'_>, node: NodeId) -> bool {
+    fn counts_toward_level(&self, cx: &EngineContext<'_>, node: NodeId) -> bool {
         self.acks.iter().any(|ack| ack.0 == node && (ack.1 || !self.write.is_synced))
-            || planted(Bug::HintCountsAsAck) && !scope.is_reachable(node)
+            || planted(Bug::HintCountsAsAck) && !cx.is_reachable(node)
     }
 
-    pub(super) fn verdict(&self, scope: &EngineContext<'_>) -> Verdict {
-        let (replicas, level) = (scope.members(self.tablet), self.write.level);
-        let is_reached = |holds: &dyn Fn(NodeId) -> bool| {
-            replicas.write_sets().all(|set| is_satisfied(scope, level, set, holds))
+    pub(super) fn level_status(&self, cx: &EngineContext<'_>) -> LevelStatus {
+        let (replicas, level) = (cx.members(self.tablet), self.write.level);
+        let is_reached = |predicate: &dyn Fn(NodeId) -> bool| {
+            replicas.write_sets().all(|set| is_satisfied(cx, level, set, predicate))
         };
         let has_reported =
-            |node| self.counts(scope, node) && !self.siblings_unknown.contains(&node);
+            |node| self.counts_toward_level(cx, node) && !self.siblings_unknown.contains(&node);
         let knows_siblings = || {
             !self.is_blind
                 || self.siblings_unknown.is_empty()
                 || is_reached(&has_reported)
                 || replicas.write_sets().all(|set| intersects_quorums(level, set, has_reported))
         };
-        if is_reached(&|node| self.counts(scope, node)) && knows_siblings()
+        if is_reached(&|node| self.counts_toward_level(cx, node)) && knows_siblings()
             || planted(Bug::WriteQuorumOfOne) && !self.acks.is_empty()
         {
-            Verdict::Reached
-        } else if !self.failed.is_empty() && !is_reached(&|node| !self.failed.contains(&node)) {
-            Verdict::Impossible
+            LevelStatus::Reached
+        } else if !self.failed_replicas.is_empty() && !is_reached(&|node| !self.failed_replicas.contains(&node)) {
+            LevelStatus::Impossible
         } else {
-            Verdict::Undecided
+            LevelStatus::Undecided
         }
     }
 
@@ -251,8 +251,8 @@ impl PendingWrite {
         }
         let (write, mut is_changed) = (&self.write, false);
         for (key, encoded) in &mut self.records {
-            let at = write.entries.iter().position(|entry| entry.key.stored() == key);
-            let Some(at) = at.filter(|at| write.entries[*at].seen.is_none()) else { continue };
+            let index = write.entries.iter().position(|entry| entry.key.stored() == key);
+            let Some(index) = index.filter(|index| write.entries[*index].seen.is_none()) else { continue };
             let mut record = Record::decode(encoded).expect("this node encoded the record");
             let reported = siblings.iter().filter(|reported| reported.0 == *key);
             let mut has_earlier = false;
@@ -262,7 +262,7 @@ impl PendingWrite {
             if has_earlier {
                 is_changed = true;
                 *encoded = Bytes::from(record.encode());
-                if let Some(context) = self.contexts.get_mut(at) {
+                if let Some(context) = self.contexts.get_mut(index) {
                     *context = record.causal_context_for_writer(write.operation, || None);
                 }
             }
@@ -276,22 +276,22 @@ impl PendingWrite {
 
     /// Returns true if the response was sent and no replica is worth waiting for. If the response
     /// was sent but slow replicas remain, a locally stored write moves to the straggler budget.
-    pub(super) fn try_finish(&mut self, scope: &EngineContext<'_>) -> bool {
+    pub(super) fn try_finish(&mut self, cx: &EngineContext<'_>) -> bool {
         if self.origin.is_some() {
             return false;
         }
         self.is_blind = false;
-        let replicas = scope.members(self.tablet);
-        let is_stored_here = self.is_acked_by(scope.node);
-        (is_stored_here || !replicas.contains(scope.node))
-            && (replicas.all().all(|node| self.counts(scope, node) || !scope.is_reachable(node))
-                || is_stored_here && !self.keep_for_stragglers(scope))
+        let replicas = cx.members(self.tablet);
+        let is_stored_here = self.is_acked_by(cx.node);
+        (is_stored_here || !replicas.contains(cx.node))
+            && (replicas.all().all(|node| self.counts_toward_level(cx, node) || !cx.is_reachable(node))
+                || is_stored_here && !self.keep_for_stragglers(cx))
     }
 
     /// Moves the write to the straggler budget after its response, so that a slow replica does not
     /// hold up new writes. Returns false if that budget is exhausted: the replica then gets a hint
     /// instead.
-    fn keep_for_stragglers(&mut self, scope: &EngineContext<'_>) -> bool {
+    fn keep_for_stragglers(&mut self, cx: &EngineContext<'_>) -> bool {
         if self.is_straggling {
             return true;
         }
@@ -300,7 +300,7 @@ impl PendingWrite {
             write.entries.clear();
         }
         let bytes = WRITE_OVERHEAD_BYTES + size_bytes(&self.records);
-        let Some(charge) = scope.budgets.stragglers.try_charge(bytes) else { return false };
+        let Some(charge) = cx.budgets.stragglers.try_charge(bytes) else { return false };
         (self.charge, self.is_straggling) = (charge, true);
         true
     }
@@ -308,15 +308,15 @@ impl PendingWrite {
     /// Looks for an earlier attempt of this write in `records`, which the replicas in `holders`
     /// store. Returns its receipt if found. Otherwise the outcome is unknown, because that attempt
     /// may still be in flight.
-    pub(super) fn look_up(
+    pub(super) fn find_earlier_attempt(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         records: &[(Bytes, Record)],
         holders: &[NodeId],
-    ) -> Result<Receipt, RequestError> {
+    ) -> Result<WriteReceipt, RequestError> {
         let operation = self.write.operation;
         let contexts = self.write.entries.iter().map(|entry| {
-            let record = &records[position(records, entry.key.stored())?].1;
+            let record = &records[index_of_key(records, entry.key.stored())?].1;
             record.find_operation(operation)?;
             Some(record.causal_context_for_writer(operation, || entry.seen.clone()))
         });
@@ -326,19 +326,19 @@ impl PendingWrite {
         self.time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
         // If the write is to be synced, the read has already waited for that.
         self.acks = holders.iter().map(|node| (*node, self.write.is_synced)).collect();
-        Ok(self.take_receipt(scope))
+        Ok(self.take_receipt(cx))
     }
 
     /// Builds the receipt, which takes the causal contexts.
-    pub(super) fn take_receipt(&mut self, scope: &EngineContext<'_>) -> Receipt {
+    pub(super) fn take_receipt(&mut self, cx: &EngineContext<'_>) -> WriteReceipt {
         let mut racks: SmallVec<[(&str, &str); 3]> = SmallVec::new();
-        for node in self.acks.iter().filter_map(|ack| scope.cluster.node(ack.0)) {
+        for node in self.acks.iter().filter_map(|ack| cx.cluster.node(ack.0)) {
             let rack = (node.datacenter.as_str(), node.rack.as_str());
             if !racks.contains(&rack) {
                 racks.push(rack);
             }
         }
-        Receipt {
+        WriteReceipt {
             seen: std::mem::take(&mut self.contexts),
             replica_count: self.ack_count(),
             rack_count: racks.len() as u8,

@@ -11,7 +11,7 @@
 //! result must reach the level in both sets, like a write. It usually has, because the sets mostly
 //! overlap.
 
-use super::pending_read::{Fanout, PendingRead, Reader};
+use super::pending_read::{Fanout, PendingRead, ReadOwner};
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{EngineContext, Level, Read, ReadTarget, RequestError, RequestId, Response};
@@ -61,38 +61,38 @@ impl Reads {
     }
 
     pub(super) fn waiting_clients(&self) -> impl Iterator<Item = RequestId> {
-        self.pending.values().filter_map(|pending| match pending.reader {
-            Reader::Client(client) => Some(client),
+        self.pending.values().filter_map(|pending| match pending.owner {
+            ReadOwner::Client(client) => Some(client),
             _ => None,
         })
     }
 
-    fn select(&self, matches: impl Fn(&PendingRead) -> bool) -> Vec<u64> {
+    fn matching_ids(&self, matches: impl Fn(&PendingRead) -> bool) -> Vec<u64> {
         self.pending.iter().filter(|(_, pending)| matches(pending)).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn start(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &Replica,
-        reader: Reader,
+        owner: ReadOwner,
         read: Read,
     ) -> Option<ReadOutcome> {
-        let tablet = match admit(scope, replica, &read) {
+        let tablet = match admit(cx, replica, &read) {
             Ok(tablet) => tablet,
-            Err(error) => return report_error(scope, reader, error),
+            Err(error) => return report_error(cx, owner, error),
         };
         let id = io.next_id();
-        self.pending.insert(id, PendingRead::new(scope, reader, read, tablet));
-        self.fetch(scope, io, replica, id, Fanout::Minimal);
+        self.pending.insert(id, PendingRead::new(cx, owner, read, tablet));
+        self.fetch(cx, io, replica, id, Fanout::Minimal);
         None
     }
 
     /// Requests the records from replicas.
     fn fetch(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &Replica,
         id: u64,
@@ -100,18 +100,18 @@ impl Reads {
     ) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
         let targets =
-            pending.targets(scope, id, fanout, replica.tablets.is_rebuilding(pending.tablet));
-        let message = match targets == [scope.node] {
+            pending.select_targets(cx, id, fanout, replica.tablets.is_rebuilding(pending.tablet));
+        let message = match targets == [cx.node] {
             true => Vec::new(),
             false => Message::Fetch { id, target: pending.read.what.clone() }.encode(),
         };
         for node in targets {
             let is_first = !pending.asked.contains(&node);
-            if node != scope.node {
-                scope.send(node, &message);
+            if node != cx.node {
+                cx.send(node, &message);
             } else if is_first {
-                let (keys, call) = read_call(scope, &pending.read.what);
-                self.calls.issue(scope, io, ReadCall::Read { id, keys }, call);
+                let (keys, call) = read_call(cx, &pending.read.what);
+                self.calls.issue(cx, io, ReadCall::Read { id, keys }, call);
             }
             if is_first {
                 pending.asked.push(node);
@@ -129,7 +129,7 @@ impl Reads {
 
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         call: ReadCall,
@@ -139,23 +139,23 @@ impl Reads {
             ReadCall::Read { id, keys } => match page_of(&keys, reply) {
                 // Above level `ONE`, a value that was read must survive a power failure.
                 Some(page)
-                    if self.pending.get(&id).is_none_or(|it| it.read.level != Level::ONE)
+                    if self.pending.get(&id).is_none_or(|pending| pending.read.level != Level::ONE)
                         && replica.has_unsynced(&page.0) =>
                 {
-                    self.calls.issue(scope, io, ReadCall::Sync { id, page }, sync_call());
+                    self.calls.issue(cx, io, ReadCall::Sync { id, page }, sync_call());
                     return None;
                 }
                 page => (id, page),
             },
             ReadCall::Sync { id, page } => (id, reply.is_ok().then_some(page)),
         };
-        self.on_response(scope, io, replica, id, scope.node, page)
+        self.on_response(cx, io, replica, id, cx.node, page)
     }
 
     /// Handles a replica's records. `None` means that it could not read them.
     pub(super) fn on_response(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -168,38 +168,38 @@ impl Reads {
         }
         let Some(page) = page else {
             // Skip replicas that were asked, or two failing ones would be retried in a tight loop.
-            self.fetch(scope, io, replica, id, Fanout::Unasked);
+            self.fetch(cx, io, replica, id, Fanout::Unasked);
             return None;
         };
         if !pending.add_response(node, page) {
-            return self.fail(scope, id, OVERLOADED);
+            return self.fail(cx, id, OVERLOADED);
         }
-        if !pending.has_enough_responses(scope) {
+        if !pending.has_enough_responses(cx) {
             return None;
         }
-        let Some(mut stale) = pending.merge(scope) else {
+        let Some(mut stale) = pending.merge(cx) else {
             // The record passed its replica's checksums, so the coordinator cannot repair it.
             let detail = "a stored record is corrupt and cannot be decoded".to_owned();
-            return self.fail(scope, id, RequestError::StoreFailed { detail });
+            return self.fail(cx, id, RequestError::StoreFailed { detail });
         };
-        pending.resend_after(scope, RESEND_US);
+        pending.schedule_resend(cx, RESEND_US);
         let records = &pending.merged.as_ref()?.records;
         let is_level_one = pending.read.level == Level::ONE;
         let needs_no_quorum =
-            is_level_one || records.is_empty() || matches!(pending.reader, Reader::PreRead(_));
-        if stale.is_empty() && (needs_no_quorum || pending.is_replicated(scope)) {
-            return self.finish(scope, id);
+            is_level_one || records.is_empty() || matches!(pending.owner, ReadOwner::PreRead(_));
+        if stale.is_empty() && (needs_no_quorum || pending.is_replicated(cx)) {
+            return self.finish(cx, id);
         }
-        let replicas = scope.members(pending.tablet);
+        let replicas = cx.members(pending.tablet);
         if !is_level_one && replicas.write_sets().nth(1).is_some() {
             // Only a migration requires writing to replicas that were not read.
             let unread = replicas.all().filter(|node| !pending.has_responded(*node));
             stale.extend(unread.map(|node| (node, records.clone())));
         }
         self.repair_count += 1;
-        let outcome = self.repair(scope, io, replica, id, stale);
+        let outcome = self.repair(cx, io, replica, id, stale);
         if planted(Bug::ReadRepairNotAwaited) {
-            return outcome.or_else(|| self.finish(scope, id));
+            return outcome.or_else(|| self.finish(cx, id));
         }
         outcome
     }
@@ -207,7 +207,7 @@ impl Reads {
     /// Writes records to stale replicas. They are synced, so that every later read finds them.
     fn repair(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -215,14 +215,14 @@ impl Reads {
     ) -> Option<ReadOutcome> {
         let mut outcome = None;
         for (node, records) in stale {
-            if node != scope.node {
+            if node != cx.node {
                 let message = Message::replicate_synced(id, encode(&records));
-                scope.send_all([node], |bytes| message.encode_to(bytes));
+                cx.send_all([node], |bytes| message.encode_to(bytes));
                 continue;
             }
             let job = Job::merge(records, true);
-            if replica.submit(scope, io, JobOwner::ReadRepair(id), job).is_err() {
-                outcome = self.on_repaired(scope, id, node, StoreStatus::Failed);
+            if replica.submit(cx, io, JobOwner::ReadRepair(id), job).is_err() {
+                outcome = self.on_repaired(cx, id, node, StoreStatus::Failed);
             }
         }
         outcome
@@ -230,7 +230,7 @@ impl Reads {
 
     pub(super) fn on_repaired(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         id: u64,
         node: NodeId,
         status: StoreStatus,
@@ -239,30 +239,30 @@ impl Reads {
         if status.is_stored() && !pending.holders.contains(&node) {
             pending.holders.push(node);
         }
-        let is_done = pending.merged.is_some() && pending.is_replicated(scope);
-        if is_done { self.finish(scope, id) } else { None }
+        let is_done = pending.merged.is_some() && pending.is_replicated(cx);
+        if is_done { self.finish(cx, id) } else { None }
     }
 
     /// Delivers the merged result, unless it has to wait for the cluster time.
-    fn finish(&mut self, scope: &mut EngineContext<'_>, id: u64) -> Option<ReadOutcome> {
+    fn finish(&mut self, cx: &mut EngineContext<'_>, id: u64) -> Option<ReadOutcome> {
         let mut pending = self.pending.remove(&id)?;
-        let now_ms = cluster_time_ms(scope);
+        let now_ms = cluster_time_ms(cx);
         if now_ms.is_none() && pending.depends_on_time() {
             pending.awaits_time = true;
             self.pending.insert(id, pending);
             return None;
         }
         let merged = pending.merged.take()?;
-        match pending.reader {
-            Reader::Client(client) => {
-                let page = pending.page(scope, merged, now_ms.unwrap_or(0));
-                scope.respond(client, Response::Read(page));
+        match pending.owner {
+            ReadOwner::Client(client) => {
+                let page = pending.build_page(cx, merged, now_ms.unwrap_or(0));
+                cx.respond(client, Response::Read(page));
                 None
             }
-            Reader::PreRead(write_id) => {
+            ReadOwner::PreRead(write_id) => {
                 Some(ReadOutcome::PreRead { write_id, records: merged.records })
             }
-            Reader::Lookup(write_id) => {
+            ReadOwner::Lookup(write_id) => {
                 let (records, holders) = (merged.records, pending.holders);
                 Some(ReadOutcome::Lookup { write_id, records, holders })
             }
@@ -271,96 +271,96 @@ impl Reads {
 
     fn fail(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         id: u64,
         error: RequestError,
     ) -> Option<ReadOutcome> {
-        let reader = self.pending.remove(&id)?.reader;
-        report_error(scope, reader, error)
+        let owner = self.pending.remove(&id)?.owner;
+        report_error(cx, owner, error)
     }
 
     /// Answers the reads that were waiting for the cluster time, if it is known by now.
-    pub(super) fn finish_awaiting_time(&mut self, scope: &mut EngineContext<'_>) {
-        if cluster_time_ms(scope).is_some() {
-            for id in self.select(|pending| pending.awaits_time) {
+    pub(super) fn finish_awaiting_time(&mut self, cx: &mut EngineContext<'_>) {
+        if cluster_time_ms(cx).is_some() {
+            for id in self.matching_ids(|pending| pending.awaits_time) {
                 // Only client reads wait for the time, and they have no outcome.
-                self.finish(scope, id);
+                self.finish(cx, id);
             }
         }
     }
 
     /// Returns the reads for which [`Self::on_timer`] has something to do.
-    pub(super) fn due(&self, now_us: u64) -> Vec<u64> {
-        self.select(|pending| pending.resend_us.min(pending.deadline_us) <= now_us)
+    pub(super) fn due_ids(&self, now_us: u64) -> Vec<u64> {
+        self.matching_ids(|pending| pending.resend_us.min(pending.deadline_us) <= now_us)
     }
 
     /// Times out a read, or retransmits its fetches or repairs.
     pub(super) fn on_timer(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
     ) -> Option<ReadOutcome> {
         let pending = self.pending.get_mut(&id)?;
-        if pending.deadline_us <= scope.now.steady_us {
+        if pending.deadline_us <= cx.now.steady_us {
             let error = RequestError::TimedOut { heard: pending.response_count() };
-            return self.fail(scope, id, error);
+            return self.fail(cx, id, error);
         }
-        pending.resend_after(scope, RESEND_US);
+        pending.schedule_resend(cx, RESEND_US);
         if pending.awaits_time {
             return None;
         }
         let Some(merged) = &pending.merged else {
-            self.fetch(scope, io, replica, id, Fanout::Unanswered);
+            self.fetch(cx, io, replica, id, Fanout::Unanswered);
             return None;
         };
         // Any replica can complete the quorum, including one that was not read.
-        let stale = scope.members(pending.tablet).all().filter(|it| !pending.holders.contains(it));
+        let stale = cx.members(pending.tablet).all().filter(|node| !pending.holders.contains(node));
         let stale = stale.map(|node| (node, merged.records.clone())).collect();
-        self.repair(scope, io, replica, id, stale)
+        self.repair(cx, io, replica, id, stale)
     }
 
     /// Restarts the reads whose replica set has changed.
     pub(super) fn on_cluster_changed(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &Replica,
     ) {
-        for old_id in self.select(|pending| scope.members(pending.tablet).since != pending.since) {
+        for old_id in self.matching_ids(|pending| cx.members(pending.tablet).since != pending.replica_set_epoch) {
             let Some(mut pending) = self.pending.remove(&old_id) else { continue };
-            pending.reset(scope);
+            pending.reset(cx);
             // A new id keeps late responses of the old replicas from counting.
             let id = io.next_id();
             self.pending.insert(id, pending);
-            self.fetch(scope, io, replica, id, Fanout::Minimal);
+            self.fetch(cx, io, replica, id, Fanout::Minimal);
         }
     }
 
     /// Stops counting the local replica for a tablet whose records are being dropped.
-    pub(super) fn discard_local_holder(&mut self, scope: &EngineContext<'_>, tablet: TabletId) {
+    pub(super) fn discard_local_holder(&mut self, cx: &EngineContext<'_>, tablet: TabletId) {
         for pending in self.pending.values_mut().filter(|pending| pending.tablet == tablet) {
-            pending.holders.retain(|holder| *holder != scope.node);
+            pending.holders.retain(|holder| *holder != cx.node);
         }
     }
 }
 
 /// Returns the tablet of a read, or an error if the read is invalid or cannot reach its level.
 fn admit(
-    scope: &EngineContext<'_>,
+    cx: &EngineContext<'_>,
     replica: &Replica,
     read: &Read,
 ) -> Result<TabletId, RequestError> {
-    let tablet = single_tablet(scope, &read.what).ok_or_else(|| {
+    let tablet = single_tablet(cx, &read.what).ok_or_else(|| {
         RequestError::invalid("a read must target keys or a span within one tablet")
     })?;
-    let replicas = scope.members(tablet).read;
+    let replicas = cx.members(tablet).read;
     level::check(read.level, replicas)?;
     let is_complete = !replica.tablets.is_rebuilding(tablet);
     let can_respond =
-        |node| if node == scope.node { is_complete } else { scope.is_reachable(node) };
-    if !is_satisfied(scope, read.level, replicas, can_respond) {
+        |node| if node == cx.node { is_complete } else { cx.is_reachable(node) };
+    if !is_satisfied(cx, read.level, replicas, can_respond) {
         let reachable = replicas.iter().filter(|node| can_respond(**node)).count() as u8;
         return Err(RequestError::Unavailable { reachable, members: replicas.len() as u8 });
     }
@@ -368,24 +368,24 @@ fn admit(
 }
 
 fn report_error(
-    scope: &mut EngineContext<'_>,
-    reader: Reader,
+    cx: &mut EngineContext<'_>,
+    owner: ReadOwner,
     error: RequestError,
 ) -> Option<ReadOutcome> {
-    match reader {
-        Reader::Client(client) => {
-            scope.respond_error(client, error);
+    match owner {
+        ReadOwner::Client(client) => {
+            cx.respond_error(client, error);
             None
         }
-        Reader::PreRead(write_id) | Reader::Lookup(write_id) => {
+        ReadOwner::PreRead(write_id) | ReadOwner::Lookup(write_id) => {
             Some(ReadOutcome::Failed { write_id, error })
         }
     }
 }
 
 /// Returns the tablet that contains all of `target`, if there is one.
-fn single_tablet(scope: &EngineContext<'_>, target: &ReadTarget) -> Option<TabletId> {
-    let tablet = |token| scope.keyspace().tablet_of(token);
+fn single_tablet(cx: &EngineContext<'_>, target: &ReadTarget) -> Option<TabletId> {
+    let tablet = |token| cx.keyspace().tablet_of(token);
     match target {
         ReadTarget::Keys(keys) => {
             let first = tablet(keys.first()?.token());
@@ -398,7 +398,7 @@ fn single_tablet(scope: &EngineContext<'_>, target: &ReadTarget) -> Option<Table
     }
 }
 
-fn cluster_time_ms(scope: &EngineContext<'_>) -> Option<u64> {
-    let wall_us = scope.peers.cluster_time().wall_us(scope.now.steady_us, scope.now.wall_us)?;
+fn cluster_time_ms(cx: &EngineContext<'_>) -> Option<u64> {
+    let wall_us = cx.peers.cluster_time().wall_us(cx.now.steady_us, cx.now.wall_us)?;
     Some(wall_us / 1000)
 }

@@ -13,15 +13,15 @@ const WINDOW: u64 = 4096;
 pub(super) struct ReplayWindow {
     /// The sender's process. Numbering restarts with each one.
     incarnation: u64,
-    last: u64,
+    highest_number: u64,
     /// A bitmap, indexed by message number modulo [`WINDOW`].
-    seen: Vec<u64>,
+    bitmap: Vec<u64>,
 }
 
 impl ReplayWindow {
     /// Creates an empty window.
     pub(super) fn new() -> ReplayWindow {
-        ReplayWindow { incarnation: 0, last: 0, seen: vec![0; WINDOW as usize / 64] }
+        ReplayWindow { incarnation: 0, highest_number: 0, bitmap: vec![0; WINDOW as usize / 64] }
     }
 
     /// Records a message number. Returns false if it was, or may have been, received before.
@@ -29,23 +29,23 @@ impl ReplayWindow {
         if incarnation > self.incarnation {
             *self = ReplayWindow { incarnation, ..ReplayWindow::new() };
         }
-        if incarnation < self.incarnation || number.saturating_add(WINDOW) <= self.last {
+        if incarnation < self.incarnation || number.saturating_add(WINDOW) <= self.highest_number {
             return false;
         }
         let bit = |number: u64| ((number % WINDOW / 64) as usize, 1u64 << (number % 64));
-        if number > self.last {
+        if number > self.highest_number {
             // The addition cannot overflow, because `highest_number` is less than `number`.
-            let first = (self.last + 1).max(number.saturating_sub(WINDOW - 1));
+            let first = (self.highest_number + 1).max(number.saturating_sub(WINDOW - 1));
             for skipped in first..=number {
                 let (word, mask) = bit(skipped);
-                self.seen[word] &= !mask;
+                self.bitmap[word] &= !mask;
             }
-            self.last = number;
+            self.highest_number = number;
         }
         let (word, mask) = bit(number);
-        let was_seen = self.seen[word] & mask != 0;
-        self.seen[word] |= mask;
-        !was_seen
+        let was_received = self.bitmap[word] & mask != 0;
+        self.bitmap[word] |= mask;
+        !was_received
     }
 }
 
@@ -57,15 +57,15 @@ mod tests {
     #[test]
     fn no_number_is_accepted_twice() {
         let mut window = ReplayWindow::new();
-        let (mut seen, mut state) = (BTreeSet::new(), 1u64);
+        let (mut accepted, mut random_state) = (BTreeSet::new(), 1u64);
         for step in 0..200_000u64 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let number = 1 + step / 2 + (state >> 33) % 6000;
+            random_state = random_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let number = 1 + step / 2 + (random_state >> 33) % 6000;
             if window.accept(1, number) {
-                assert!(seen.insert(number), "{number} was accepted twice");
+                assert!(accepted.insert(number), "{number} was accepted twice");
             }
         }
-        assert!(seen.len() > 50_000);
+        assert!(accepted.len() > 50_000);
         assert!(!window.accept(0, u64::MAX), "from an earlier incarnation");
         assert!(window.accept(2, 1), "from the next incarnation");
         assert!(!window.accept(2, 1));

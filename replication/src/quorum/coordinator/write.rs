@@ -13,7 +13,7 @@
 use super::forward::ForwardRequest;
 use super::full_disks::FullDisks;
 use super::origin::Responder;
-use super::pending_write::{Ack, PendingWrite, Verdict};
+use super::pending_write::{Ack, PendingWrite, LevelStatus};
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -64,7 +64,7 @@ impl Writes {
     }
 
     /// Returns the ids of the matching writes, oldest first.
-    fn select(&self, matches: impl Fn(&PendingWrite) -> bool) -> Vec<u64> {
+    fn matching_ids(&self, matches: impl Fn(&PendingWrite) -> bool) -> Vec<u64> {
         let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
         let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
         ids.sort_unstable();
@@ -75,7 +75,7 @@ impl Writes {
     /// for forwarding if the tablet has left this node in the meantime.
     pub(super) fn assign_dots(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
@@ -83,20 +83,20 @@ impl Writes {
         pre_read: DecodedRecords,
     ) -> Option<ForwardRequest> {
         let pending = self.pending.get(&id)?;
-        if !scope.members(pending.tablet).read.contains(&scope.node)
+        if !cx.members(pending.tablet).read.contains(&cx.node)
             && !planted(Bug::IncarnationNotRenewed)
         {
-            return self.take_for_forwarding(scope, id, None);
+            return self.take_for_forwarding(cx, id, None);
         }
         let deadline_us = match pending.write.age_ms {
             // After the pre-read, the first attempt may still be applied and then overwritten.
-            Some(_) => pending.deadline_us.min(scope.now.steady_us + PRE_READ_VALID_US),
+            Some(_) => pending.deadline_us.min(cx.now.steady_us + PRE_READ_VALID_US),
             None => pending.deadline_us,
         };
         let (write, arrived_us) = (Arc::clone(&pending.write), pending.arrived_us);
         let job = Job::Coordinate { write, pre_read, arrived_us, deadline_us };
-        if replica.submit(scope, io, JobOwner::Write(id), job).is_err() {
-            self.reject(scope, io, responder, id, OVERLOADED);
+        if replica.submit(cx, io, JobOwner::Write(id), job).is_err() {
+            self.reject(cx, io, responder, id, OVERLOADED);
         }
         None
     }
@@ -104,14 +104,14 @@ impl Writes {
     /// Removes a write that no replica has received, to forward it in the time that remains.
     pub(super) fn take_for_forwarding(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         id: u64,
         local_error: Option<RequestError>,
     ) -> Option<ForwardRequest> {
         let pending = self.pending.remove(&id)?;
         let origin = pending.origin?;
         let mut write = Arc::unwrap_or_clone(pending.write);
-        let remaining_ms = pending.deadline_us.saturating_sub(scope.now.steady_us) / 1000;
+        let remaining_ms = pending.deadline_us.saturating_sub(cx.now.steady_us) / 1000;
         let remaining_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX).max(1);
         write.timeout_ms = write.timeout_ms.min(remaining_ms);
         Some(ForwardRequest { origin, write, local_error })
@@ -120,21 +120,21 @@ impl Writes {
     /// Ends a write that no replica has received.
     pub(super) fn reject(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         responder: &mut Responder,
         id: u64,
         error: RequestError,
     ) {
         if let Some(PendingWrite { origin: Some(origin), write, .. }) = self.pending.remove(&id) {
-            responder.reject_attempt(scope, io, origin, &write, error);
+            responder.reject_attempt(cx, io, origin, &write, error);
         }
     }
 
     /// Ends a linearizable retry with the result of looking for its first attempt.
     pub(super) fn finish_lookup(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         responder: &mut Responder,
         id: u64,
@@ -143,9 +143,9 @@ impl Writes {
     ) {
         let Some(mut pending) = self.pending.remove(&id) else { return };
         let Some(origin) = pending.origin else { return };
-        let result = pending.look_up(scope, records, holders);
+        let result = pending.find_earlier_attempt(cx, records, holders);
         responder.respond(
-            scope,
+            cx,
             io,
             origin,
             result.map_or_else(Response::Refused, Response::Written),
@@ -155,7 +155,7 @@ impl Writes {
     /// Sends a write that now has its dots to the other replicas.
     pub(super) fn on_prepared(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
@@ -164,25 +164,25 @@ impl Writes {
         let id = prepared.write_id;
         let Some(pending) = self.pending.get_mut(&id) else { return };
         pending.set_prepared(prepared);
-        self.check_replica_set(scope, io, replica, responder, id);
-        self.send(scope, id);
+        self.check_replica_set(cx, io, replica, responder, id);
+        self.send(cx, id);
     }
 
-    fn send(&mut self, scope: &mut EngineContext<'_>, id: u64) {
+    fn send(&mut self, cx: &mut EngineContext<'_>, id: u64) {
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.send(scope, id);
+            pending.send(cx, id);
         }
     }
 
     /// Returns true if a response sent in `epoch` counts for the write. A node that knew an older
     /// replica set may since have left it, dropped the tablet and rejoined.
     pub(super) fn accepts_epoch(&self, id: u64, epoch: Epoch) -> bool {
-        self.pending.get(&id).is_some_and(|pending| pending.since <= epoch)
+        self.pending.get(&id).is_some_and(|pending| pending.replica_set_epoch <= epoch)
     }
 
     pub(super) fn on_ack(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
@@ -191,21 +191,21 @@ impl Writes {
     ) -> Option<MissedWrite> {
         let is_disk_full = ack.status == StoreStatus::NoSpace;
         if is_disk_full {
-            self.full_disks.insert(scope, ack.node);
+            self.full_disks.insert(cx, ack.node);
         }
         let pending = self.pending.get_mut(&id)?;
-        if is_disk_full && ack.node == scope.node {
-            self.full_disks.start_local_backoff(scope);
+        if is_disk_full && ack.node == cx.node {
+            self.full_disks.start_local_backoff(cx);
         }
         pending.record_ack(ack);
-        self.advance(scope, io, replica, responder, id)
+        self.advance(cx, io, replica, responder, id)
     }
 
     /// Responds once the level is reached or has become impossible, and ends the write when no
     /// replica is left to wait for.
     fn advance(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
@@ -213,63 +213,63 @@ impl Writes {
     ) -> Option<MissedWrite> {
         let pending = self.pending.get_mut(&id)?;
         if let Some(origin) = pending.origin {
-            let response = match pending.verdict(scope) {
-                Verdict::Undecided => return None,
-                Verdict::Reached if pending.cover_siblings() => {
-                    self.restart(scope, io, replica, responder, id);
+            let response = match pending.level_status(cx) {
+                LevelStatus::Undecided => return None,
+                LevelStatus::Reached if pending.cover_siblings() => {
+                    self.restart(cx, io, replica, responder, id);
                     return None;
                 }
-                Verdict::Reached => Response::Written(pending.take_receipt(scope)),
-                Verdict::Impossible => {
+                LevelStatus::Reached => Response::Written(pending.take_receipt(cx)),
+                LevelStatus::Impossible => {
                     let is_disk_full =
-                        pending.failed.iter().any(|it| self.full_disks.contains(*it));
-                    let (operation, count) = (pending.write.operation, pending.ack_count());
-                    Response::Refused(responder.unknown(origin, operation, count, is_disk_full))
+                        pending.failed_replicas.iter().any(|node| self.full_disks.contains(*node));
+                    let (operation, ack_count) = (pending.write.operation, pending.ack_count());
+                    Response::Refused(responder.unknown_outcome(origin, operation, ack_count, is_disk_full))
                 }
             };
             pending.origin = None;
-            responder.respond(scope, io, origin, response);
+            responder.respond(cx, io, origin, response);
         }
-        if pending.try_finish(scope) { self.finish(scope, id) } else { None }
+        if pending.try_finish(cx) { self.finish(cx, id) } else { None }
     }
 
     /// Replicates a write whose records have changed. It gets a new id, so that acknowledgements of
     /// the old records do not count.
     fn restart(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
         old_id: u64,
     ) {
         let Some(pending) = self.pending.remove(&old_id) else { return };
-        let is_replica = scope.members(pending.tablet).contains(scope.node);
+        let is_replica = cx.members(pending.tablet).contains(cx.node);
         let id = io.next_id();
         self.pending.insert(id, pending);
         if is_replica {
-            self.store_locally(scope, io, replica, responder, id);
+            self.store_locally(cx, io, replica, responder, id);
         }
-        self.send(scope, id);
+        self.send(cx, id);
     }
 
     /// Removes a write and returns the replicas that need hints for it, if any.
-    fn finish(&mut self, scope: &EngineContext<'_>, id: u64) -> Option<MissedWrite> {
+    fn finish(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<MissedWrite> {
         let pending = self.pending.remove(&id)?;
-        let replicas = scope.members(pending.tablet);
-        if !replicas.contains(scope.node) {
+        let replicas = cx.members(pending.tablet);
+        if !replicas.contains(cx.node) {
             // Hints need the local record. The replicas repair each other instead.
             return None;
         }
-        let missed = replicas.all().filter(|it| *it != scope.node && !pending.is_acked_by(*it));
+        let missed = replicas.all().filter(|node| *node != cx.node && !pending.is_acked_by(*node));
         let nodes: Vec<NodeId> = missed.collect();
         let PendingWrite { tablet, records, .. } = pending;
         (!nodes.is_empty()).then_some(MissedWrite { nodes, tablet, records })
     }
 
     /// Returns the writes for which [`Self::on_timer`] has something to do.
-    pub(super) fn due(&self, now_us: u64) -> Vec<u64> {
-        self.select(|pending| {
+    pub(super) fn due_ids(&self, now_us: u64) -> Vec<u64> {
+        self.matching_ids(|pending| {
             pending.resend_us <= now_us
                 || pending.arrived_us + HINT_AFTER_US <= now_us
                 || (pending.origin.is_some() && pending.deadline_us <= now_us)
@@ -279,26 +279,26 @@ impl Writes {
     /// Times out, ends or retransmits a write.
     pub(super) fn on_timer(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
     ) -> Option<MissedWrite> {
-        let now_us = scope.now.steady_us;
+        let now_us = cx.now.steady_us;
         let pending = self.pending.get_mut(&id)?;
         if pending.deadline_us <= now_us
             && let Some(origin) = pending.origin.take()
         {
             let (operation, acknowledged) = (pending.write.operation, pending.ack_count());
-            responder.fail(scope, io, origin, RequestError::Unknown { operation, acknowledged });
+            responder.fail(cx, io, origin, RequestError::Unknown { operation, acknowledged });
         }
         let is_overdue = pending.arrived_us + HINT_AFTER_US <= now_us;
         if is_overdue && pending.origin.is_none() && pending.has_dots() {
-            self.finish(scope, id)
+            self.finish(cx, id)
         } else if pending.resend_us <= now_us {
-            pending.send(scope, id);
-            self.advance(scope, io, replica, responder, id)
+            pending.send(cx, id);
+            self.advance(cx, io, replica, responder, id)
         } else {
             None
         }
@@ -306,13 +306,13 @@ impl Writes {
 
     pub(super) fn on_cluster_changed(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
     ) {
-        for id in self.select(PendingWrite::has_dots) {
-            self.check_replica_set(scope, io, replica, responder, id);
+        for id in self.matching_ids(PendingWrite::has_dots) {
+            self.check_replica_set(cx, io, replica, responder, id);
         }
     }
 
@@ -320,26 +320,26 @@ impl Writes {
     /// acknowledged it may have left and rejoined.
     fn check_replica_set(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
         id: u64,
     ) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        let replicas = scope.members(pending.tablet);
-        if replicas.since == pending.since {
+        let replicas = cx.members(pending.tablet);
+        if replicas.since == pending.replica_set_epoch {
             return;
         }
-        pending.since = replicas.since;
+        pending.replica_set_epoch = replicas.since;
         pending.discard_responses();
-        if replicas.contains(scope.node) {
-            self.store_locally(scope, io, replica, responder, id);
-            self.send(scope, id);
+        if replicas.contains(cx.node) {
+            self.store_locally(cx, io, replica, responder, id);
+            self.send(cx, id);
         } else if pending.origin.is_some() {
             // The write already has dots, so this node keeps coordinating it. Another coordinator
             // could only assign new ones, and might not know whether the write was applied.
-            pending.send(scope, id);
+            pending.send(cx, id);
         } else {
             // An acknowledged write is handed off with the tablet.
             self.pending.remove(&id);
@@ -349,7 +349,7 @@ impl Writes {
     /// Stores the records of a write on the local replica, which has not acknowledged them.
     fn store_locally(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
@@ -358,31 +358,31 @@ impl Writes {
         let Some(pending) = self.pending.get(&id) else { return };
         let records = records::decode(&pending.records).expect("this node encoded the records");
         let job = Job::merge(records, pending.write.is_synced);
-        if replica.submit(scope, io, JobOwner::Write(id), job).is_err() {
-            let ack = Ack::local(scope, StoreStatus::Failed);
-            let missed = self.on_ack(scope, io, replica, responder, id, ack);
+        if replica.submit(cx, io, JobOwner::Write(id), job).is_err() {
+            let ack = Ack::local(cx, StoreStatus::Failed);
+            let missed = self.on_ack(cx, io, replica, responder, id, ack);
             debug_assert!(missed.is_none(), "a write cannot finish without its local replica");
         }
     }
 
     /// Discards the local acknowledgements for a tablet whose records are being dropped.
-    pub(super) fn discard_local_acks(&mut self, scope: &EngineContext<'_>, tablet: TabletId) {
+    pub(super) fn discard_local_acks(&mut self, cx: &EngineContext<'_>, tablet: TabletId) {
         let affected = self.pending.values_mut().filter(|pending| pending.tablet == tablet);
-        affected.for_each(|pending| pending.discard_ack(scope.node));
+        affected.for_each(|pending| pending.discard_ack(cx.node));
     }
 
     /// Stores the tablet's pending writes locally again, after its records were dropped.
     pub(super) fn restore_local_acks(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         responder: &mut Responder,
         tablet: TabletId,
     ) {
-        let node = scope.node;
-        for id in self.select(|it| it.tablet == tablet && it.has_dots() && !it.is_acked_by(node)) {
-            self.store_locally(scope, io, replica, responder, id);
+        let node = cx.node;
+        for id in self.matching_ids(|pending| pending.tablet == tablet && pending.has_dots() && !pending.is_acked_by(node)) {
+            self.store_locally(cx, io, replica, responder, id);
         }
     }
 

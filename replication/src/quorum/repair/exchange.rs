@@ -17,10 +17,10 @@ use crate::engine::EngineContext;
 use crate::quorum::exchange_request::ExchangeRequest;
 use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::message::{Message, Records, StoreStatus};
-use crate::quorum::peer_requests::{Completed, Difference, PeerResponse, Requester};
+use crate::quorum::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester};
 use crate::quorum::records::{self, DecodedRecords, next_page_start};
 use crate::quorum::replica::{Job, JobOwner, Replica, version_hash};
-use crate::store::{Call, LEAVES_PER_TABLET, Leaf, Reply, Span, Table};
+use crate::store::{StoreRequest, LEAVES_PER_TABLET, Leaf, StoreResponse, Span, ColumnFamily};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -48,18 +48,18 @@ pub(crate) struct ExchangeCall {
 /// The response that an exchange is waiting for. `remaining_span` is the part of a leaf that has
 /// not been compared yet.
 #[derive(Debug)]
-enum Awaiting {
+enum ExpectedResponse {
     RootDigest,
     GroupDigests,
     LeafDigests(Vec<u16>),
     /// The records that differ, in a leaf that ends at `leaf_end`.
     Difference {
-        rest: Option<Span>,
+        remaining_span: Option<Span>,
         leaf_end: Option<Bytes>,
     },
     /// The acknowledgement of the records that the peer lacked.
     PushAck {
-        rest: Option<Span>,
+        remaining_span: Option<Span>,
     },
 }
 
@@ -69,7 +69,7 @@ struct PendingMerge {
     id: u64,
     /// The records as the peer holds them.
     received: BTreeMap<Bytes, Bytes>,
-    rest: Option<Span>,
+    remaining_span: Option<Span>,
     /// The local watermark from before the job read its records.
     watermark: Watermark,
 }
@@ -77,7 +77,7 @@ struct PendingMerge {
 #[derive(Debug)]
 struct Exchange {
     request: ExchangeRequest,
-    since: Epoch,
+    replica_set_epoch: Epoch,
     /// The local digest of each leaf.
     digests: Vec<u64>,
     /// The peer's watermark when the exchange began.
@@ -94,7 +94,7 @@ pub(crate) struct Exchanges {
     running: BTreeMap<u64, Exchange>,
     pub(super) calls: StoreCalls<ExchangeCall>,
     /// The exchange and its step, by the id of the peer request.
-    requests: IdMap<(u64, Awaiting)>,
+    requests: IdMap<(u64, ExpectedResponse)>,
     /// Keyed by the id of the replica job.
     merges: IdMap<PendingMerge>,
     pub(crate) started_count: u64,
@@ -105,14 +105,14 @@ impl Exchanges {
     /// Starts the exchange that another part returned as its outcome, if any.
     pub(crate) fn start(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         request: Option<ExchangeRequest>,
     ) {
         let Some(request) = request else { return };
-        let (id, call) = (io.next_id(), scan_digests(scope, request.tablet));
+        let (id, call) = (io.next_id(), scan_digests(cx, request.tablet));
         let exchange = Exchange {
-            since: scope.members(request.tablet).since,
+            replica_set_epoch: cx.members(request.tablet).since,
             request,
             digests: Vec::new(),
             peer_watermark: Watermark::NONE,
@@ -122,7 +122,7 @@ impl Exchanges {
         };
         self.running.insert(id, exchange);
         self.started_count += 1;
-        self.calls.issue(scope, io, ExchangeCall { id, span: None }, call);
+        self.calls.issue(cx, io, ExchangeCall { id, span: None }, call);
     }
 
     /// Returns the tablet whose data a store call reads.
@@ -132,20 +132,20 @@ impl Exchanges {
 
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         call: ExchangeCall,
         reply: StoreResult,
     ) -> Option<FinishedExchange> {
         let ExchangeCall { id, span } = call;
         let exchange = self.running.get_mut(&id)?;
-        let Ok(Reply::Page { entries, is_last }) = reply else {
+        let Ok(StoreResponse::Page { entries, is_last }) = reply else {
             return self.fail(id, span.is_some());
         };
         let Some(Span { start, end: leaf_end }) = span else {
             exchange.digests = leaf_digests(exchange.request.tablet, &entries);
             let width = LEAVES_PER_TABLET as u16;
-            return self.request_digests(scope, io, id, Awaiting::RootDigest, vec![0], width);
+            return self.request_digests(cx, io, id, ExpectedResponse::RootDigest, vec![0], width);
         };
         let version = |(key, record): &(Bytes, Bytes)| {
             Some((key.clone(), version_hash(key, &Record::decode(record).ok()?)))
@@ -153,110 +153,110 @@ impl Exchanges {
         let Some(versions) = entries.iter().map(version).collect() else {
             return self.fail(id, true);
         };
-        let next = next_page_start(&entries, is_last);
-        let rest = next.clone().map(|start| Span { start, end: leaf_end.clone() });
-        let span = Span { start, end: next.or(leaf_end.clone()) };
+        let next_start = next_page_start(&entries, is_last);
+        let remaining_span = next_start.clone().map(|start| Span { start, end: leaf_end.clone() });
+        let span = Span { start, end: next_start.or(leaf_end.clone()) };
         let message = |id| Message::Compare { id, span, versions };
-        self.request(scope, io, id, Awaiting::Difference { rest, leaf_end }, message)
+        self.send_request(cx, io, id, ExpectedResponse::Difference { remaining_span, leaf_end }, message)
     }
 
     /// Sends a request to the peer. Always returns `None`, because the exchange continues.
-    fn request(
+    fn send_request(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         id: u64,
-        awaiting: Awaiting,
+        expected: ExpectedResponse,
         message: impl FnOnce(u64) -> Message,
     ) -> Option<FinishedExchange> {
         let peer = self.running.get(&id)?.request.peer;
-        self.requests.insert(io.request(scope, peer, Requester::Exchange, message), (id, awaiting));
+        self.requests.insert(io.request(cx, peer, Requester::Exchange, message), (id, expected));
         None
     }
 
     fn request_digests(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         id: u64,
-        awaiting: Awaiting,
-        firsts: Vec<u16>,
+        expected: ExpectedResponse,
+        first_leaves: Vec<u16>,
         width: u16,
     ) -> Option<FinishedExchange> {
         let tablet = self.running.get(&id)?.request.tablet;
-        self.request(scope, io, id, awaiting, |id| Message::Digest { id, tablet, firsts, width })
+        self.send_request(cx, io, id, expected, |id| Message::Digest { id, tablet, first_leaves, width })
     }
 
     pub(super) fn on_response(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
-        completed: Completed,
+        completed: CompletedRequest,
     ) -> Option<FinishedExchange> {
-        let (id, awaiting) = self.requests.remove(&completed.id)?;
+        let (id, expected) = self.requests.remove(&completed.id)?;
         let exchange = self.running.get_mut(&id)?;
         let group_len = usize::from(LEAVES_PER_GROUP);
-        match (awaiting, completed.response) {
-            (Awaiting::RootDigest, Some(PeerResponse::Digests(remote, watermark))) => {
+        match (expected, completed.response) {
+            (ExpectedResponse::RootDigest, Some(PeerResponse::Digests(remote, watermark))) => {
                 exchange.peer_watermark = watermark;
                 if remote == [sum(&exchange.digests)] || exchange.has_failed {
                     return self.finish(id);
                 }
-                let firsts = (0..LEAVES_PER_TABLET as u16).step_by(group_len).collect();
+                let first_leaves = (0..LEAVES_PER_TABLET as u16).step_by(group_len).collect();
                 self.request_digests(
-                    scope,
+                    cx,
                     io,
                     id,
-                    Awaiting::GroupDigests,
-                    firsts,
+                    ExpectedResponse::GroupDigests,
+                    first_leaves,
                     LEAVES_PER_GROUP,
                 )
             }
-            (Awaiting::GroupDigests, Some(PeerResponse::Digests(remote, _)))
+            (ExpectedResponse::GroupDigests, Some(PeerResponse::Digests(remote, _)))
                 if remote.len() == exchange.digests.len() / group_len =>
             {
                 let groups = exchange.digests.chunks(group_len).zip(remote).enumerate();
                 let differing = groups.filter(|(_, (local, remote))| sum(*local) != *remote);
-                let firsts = differing.map(|(group, _)| group as u16 * LEAVES_PER_GROUP);
+                let first_leaves = differing.map(|(group, _)| group as u16 * LEAVES_PER_GROUP);
                 let leaves: Vec<u16> =
-                    firsts.flat_map(|first| first..first + LEAVES_PER_GROUP).collect();
+                    first_leaves.flat_map(|first_leaf| first_leaf..first_leaf + LEAVES_PER_GROUP).collect();
                 self.request_digests(
-                    scope,
+                    cx,
                     io,
                     id,
-                    Awaiting::LeafDigests(leaves.clone()),
+                    ExpectedResponse::LeafDigests(leaves.clone()),
                     leaves,
                     1,
                 )
             }
-            (Awaiting::LeafDigests(leaves), Some(PeerResponse::Digests(remote, _)))
+            (ExpectedResponse::LeafDigests(leaves), Some(PeerResponse::Digests(remote, _)))
                 if remote.len() == leaves.len() =>
             {
                 let pairs = leaves.into_iter().zip(remote);
                 let differing =
                     pairs.filter(|(leaf, remote)| exchange.digests[usize::from(*leaf)] != *remote);
-                let first = Leaf::first(exchange.request.tablet).0;
+                let first_leaf = Leaf::first(exchange.request.tablet).0;
                 exchange.queued_leaves =
-                    differing.map(|(leaf, _)| Leaf(first + u32::from(leaf))).collect();
-                self.start_leaves(scope, io, id)
+                    differing.map(|(leaf, _)| Leaf(first_leaf + u32::from(leaf))).collect();
+                self.start_leaves(cx, io, id)
             }
             (
-                Awaiting::Difference { rest, leaf_end },
+                ExpectedResponse::Difference { remaining_span, leaf_end },
                 Some(PeerResponse::Difference(mut difference)),
             ) => {
                 // The peer may have covered less than the request did.
-                let rest =
-                    difference.until.take().map(|start| Span { start, end: leaf_end }).or(rest);
-                self.merge(scope, io, replica, id, difference, rest)
+                let remaining_span =
+                    difference.until.take().map(|start| Span { start, end: leaf_end }).or(remaining_span);
+                self.merge(cx, io, replica, id, difference, remaining_span)
             }
             (
-                Awaiting::PushAck { rest },
+                ExpectedResponse::PushAck { remaining_span },
                 Some(PeerResponse::Status(StoreStatus::Stored { .. })),
-            ) => self.continue_leaf(scope, io, id, rest),
-            (awaiting, _) => {
+            ) => self.continue_leaf(cx, io, id, remaining_span),
+            (expected, _) => {
                 let is_leaf =
-                    matches!(awaiting, Awaiting::Difference { .. } | Awaiting::PushAck { .. });
+                    matches!(expected, ExpectedResponse::Difference { .. } | ExpectedResponse::PushAck { .. });
                 self.fail(id, is_leaf)
             }
         }
@@ -265,95 +265,95 @@ impl Exchanges {
     /// Merges the peer's records. The same job reads the records that the peer lacks.
     fn merge(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
         difference: Difference,
-        rest: Option<Span>,
+        remaining_span: Option<Span>,
     ) -> Option<FinishedExchange> {
-        let Difference { records: received, wanted, watermark, .. } = difference;
-        if received.is_empty() && wanted.is_empty() {
-            return self.continue_leaf(scope, io, id, rest);
+        let Difference { records: received, missing_keys, watermark, .. } = difference;
+        if received.is_empty() && missing_keys.is_empty() {
+            return self.continue_leaf(cx, io, id, remaining_span);
         }
-        self.entry_count += (received.len() + wanted.len()) as u64;
+        self.entry_count += (received.len() + missing_keys.len()) as u64;
         let Some(mut records) = records::decode(&received) else { return self.fail(id, true) };
         // Merging an empty record under the peer's watermark removes what the peer has purged.
-        records.extend(wanted.into_iter().map(|key| (key, Record::default())));
+        records.extend(missing_keys.into_iter().map(|key| (key, Record::default())));
         // Both sides sync, because tombstones may be purged once the replicas are reported equal.
         let job = Job::Merge { records, encoded: Records::new(), watermark, is_synced: true };
         // Taken before the job reads the records, for the reason given in the `merkle` module.
         let watermark = replica.tablets.watermark(self.running.get(&id)?.request.tablet);
-        let Ok(job_id) = replica.submit(scope, io, JobOwner::Exchange, job) else {
+        let Ok(job_id) = replica.submit(cx, io, JobOwner::Exchange, job) else {
             return self.fail(id, true);
         };
         let received = received.into_iter().collect();
-        self.merges.insert(job_id, PendingMerge { id, received, rest, watermark });
+        self.merges.insert(job_id, PendingMerge { id, received, remaining_span, watermark });
         None
     }
 
     /// Pushes the merged records that differ from the peer's.
     pub(super) fn on_merged(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         job_id: u64,
         status: StoreStatus,
         mut merged: DecodedRecords,
     ) -> Option<FinishedExchange> {
-        let PendingMerge { id, received, rest, watermark } = self.merges.remove(&job_id)?;
+        let PendingMerge { id, received, remaining_span, watermark } = self.merges.remove(&job_id)?;
         // The exchange may have been aborted during the merge.
         self.running.get(&id)?;
         if !status.is_stored() {
             return self.fail(id, true);
         }
         merged.retain(|(key, record)| {
-            match received.get(key).and_then(|it| Record::decode(it).ok()) {
+            match received.get(key).and_then(|encoded| Record::decode(encoded).ok()) {
                 Some(remote) => !remote.is_same_version(record),
                 None => !record.is_empty(),
             }
         });
         if merged.is_empty() || planted(Bug::AntiEntropyOneWay) {
-            return self.continue_leaf(scope, io, id, rest);
+            return self.continue_leaf(cx, io, id, remaining_span);
         }
         let (records, watermark) = (records::encode(&merged), Some(watermark));
         let message =
             |id| Message::Replicate { id, records, is_synced: true, watermark, is_blind: false };
-        self.request(scope, io, id, Awaiting::PushAck { rest }, message)
+        self.send_request(cx, io, id, ExpectedResponse::PushAck { remaining_span }, message)
     }
 
     /// Compares the rest of a leaf, or moves on to the next leaf.
     fn continue_leaf(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         id: u64,
-        rest: Option<Span>,
+        remaining_span: Option<Span>,
     ) -> Option<FinishedExchange> {
         let exchange = self.running.get_mut(&id)?;
-        if let Some(rest) = rest.filter(|_| !exchange.has_failed) {
-            read_records(&mut self.calls, scope, io, id, rest);
+        if let Some(remaining_span) = remaining_span.filter(|_| !exchange.has_failed) {
+            read_records(&mut self.calls, cx, io, id, remaining_span);
             return None;
         }
         exchange.active_leaf_count -= 1;
-        self.start_leaves(scope, io, id)
+        self.start_leaves(cx, io, id)
     }
 
     /// Starts comparing queued leaves, and ends the exchange if none is left.
     fn start_leaves(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         id: u64,
     ) -> Option<FinishedExchange> {
-        let tablets = scope.keyspace().settings().tablets;
+        let tablets = cx.keyspace().settings().tablets;
         let exchange = self.running.get_mut(&id)?;
         while exchange.active_leaf_count < ACTIVE_LEAF_COUNT_MAX
             && !exchange.has_failed
             && let Some(leaf) = exchange.queued_leaves.pop()
         {
             exchange.active_leaf_count += 1;
-            read_records(&mut self.calls, scope, io, id, leaf.span(tablets));
+            read_records(&mut self.calls, cx, io, id, leaf.span(tablets));
         }
         if exchange.active_leaf_count == 0 { self.finish(id) } else { None }
     }
@@ -374,29 +374,29 @@ impl Exchanges {
 
     /// Marks the exchanges of a tablet as failed, because its local records are being dropped.
     pub(super) fn invalidate(&mut self, tablet: TabletId) {
-        let affected = self.running.values_mut().filter(|it| it.request.tablet == tablet);
+        let affected = self.running.values_mut().filter(|exchange| exchange.request.tablet == tablet);
         affected.for_each(|exchange| exchange.has_failed = true);
     }
 
     /// Ends and returns the exchanges whose replica set has changed.
-    pub(super) fn abort_outdated(&mut self, scope: &EngineContext<'_>) -> Vec<FinishedExchange> {
+    pub(super) fn abort_outdated(&mut self, cx: &EngineContext<'_>) -> Vec<FinishedExchange> {
         let outdated = self
             .running
             .iter()
-            .filter(|(_, it)| scope.members(it.request.tablet).since != it.since);
+            .filter(|(_, exchange)| cx.members(exchange.request.tablet).since != exchange.replica_set_epoch);
         let ids: Vec<u64> = outdated.map(|(id, _)| *id).collect();
         let aborted = ids.iter().filter_map(|id| self.running.remove(id));
-        aborted.map(|it| FinishedExchange { request: it.request, watermark: None }).collect()
+        aborted.map(|exchange| FinishedExchange { request: exchange.request, watermark: None }).collect()
     }
 }
 
 fn read_records(
     calls: &mut StoreCalls<ExchangeCall>,
-    scope: &mut EngineContext<'_>,
+    cx: &mut EngineContext<'_>,
     io: &mut Io,
     id: u64,
     span: Span,
 ) {
-    let call = Call::Scan(Table::Records(scope.id), span.clone(), COMPARE_BYTES);
-    calls.issue(scope, io, ExchangeCall { id, span: Some(span) }, call);
+    let call = StoreRequest::Scan(ColumnFamily::Records(cx.id), span.clone(), COMPARE_BYTES);
+    calls.issue(cx, io, ExchangeCall { id, span: Some(span) }, call);
 }

@@ -11,9 +11,9 @@ use crate::engine::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::message::{Message, Records};
-use crate::quorum::peer_requests::{Completed, Requester};
+use crate::quorum::peer_requests::{CompletedRequest, Requester};
 use crate::quorum::system_keys::{self, HintTarget};
-use crate::store::{Call, Change, Reply, Table};
+use crate::store::{StoreRequest, Change, StoreResponse, ColumnFamily};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ impl Hints {
     /// Records that each of `nodes` has missed the keys of `records`.
     pub(crate) fn store(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         nodes: &[NodeId],
         tablet: TabletId,
@@ -79,15 +79,15 @@ impl Hints {
                     true => HintTarget::Key(key.clone()),
                     false => HintTarget::Tablet,
                 };
-                let hint = system_keys::hint(scope.id, node, tablet, &target);
+                let hint = system_keys::hint(cx.id, node, tablet, &target);
                 backlog.bytes += hint.len();
                 if backlog.is_delivering {
                     backlog.renewed.insert(hint.clone());
                 }
-                changes.push(Change::Put(Table::System, hint, Bytes::new()));
+                changes.push(Change::Put(ColumnFamily::System, hint, Bytes::new()));
                 self.stored_count += 1;
             }
-            io.write_detached(scope, changes);
+            io.write_detached(cx, changes);
         }
     }
 
@@ -97,18 +97,18 @@ impl Hints {
     }
 
     /// Starts the deliveries that are due.
-    pub(crate) fn tick(&mut self, scope: &mut EngineContext<'_>, io: &mut Io) {
+    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
         for (&node, backlog) in &mut self.backlogs {
             // The hints of a removed node are scanned too, in order to delete them.
-            let can_drain = || scope.is_reachable(node) || scope.cluster.node(node).is_none();
+            let can_drain = || cx.is_reachable(node) || cx.cluster.node(node).is_none();
             if !backlog.is_delivering
-                && backlog.next_attempt_us <= scope.now.steady_us
+                && backlog.next_attempt_us <= cx.now.steady_us
                 && can_drain()
             {
                 backlog.is_delivering = true;
-                let span = system_keys::hints_for(scope.id, node);
-                let call = Call::Scan(Table::System, span, PAGE_BYTES);
-                self.calls.issue(scope, io, HintCall::Scan(node), call);
+                let span = system_keys::hints_for(cx.id, node);
+                let call = StoreRequest::Scan(ColumnFamily::System, span, PAGE_BYTES);
+                self.calls.issue(cx, io, HintCall::Scan(node), call);
             }
         }
     }
@@ -116,20 +116,20 @@ impl Hints {
     /// Continues a delivery. Returns the exchange that a tablet hint requires.
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         call: HintCall,
         reply: StoreResult,
     ) -> Option<ExchangeRequest> {
         match (call, reply) {
-            (HintCall::Scan(node), Ok(Reply::Page { entries, .. })) => {
-                return self.on_page(scope, io, node, entries);
+            (HintCall::Scan(node), Ok(StoreResponse::Page { entries, .. })) => {
+                return self.on_page(cx, io, node, entries);
             }
-            (HintCall::Records { node, hints, keys }, Ok(Reply::Values(values))) => {
-                self.send(scope, io, node, hints, keys, values)
+            (HintCall::Records { node, hints, keys }, Ok(StoreResponse::Values(values))) => {
+                self.send(cx, io, node, hints, keys, values)
             }
             (HintCall::Scan(node) | HintCall::Records { node, .. }, _) => {
-                self.back_off(scope, node)
+                self.back_off(cx, node)
             }
         }
         None
@@ -137,21 +137,21 @@ impl Hints {
 
     fn on_page(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         node: NodeId,
         entries: Vec<(Bytes, Bytes)>,
     ) -> Option<ExchangeRequest> {
         // Hints that were stored after the scan was issued are still pending.
-        if entries.is_empty() && self.backlogs.get(&node).is_none_or(|it| it.renewed.is_empty()) {
+        if entries.is_empty() && self.backlogs.get(&node).is_none_or(|backlog| backlog.renewed.is_empty()) {
             self.backlogs.remove(&node);
             return None;
         }
         // A hint is obsolete once either node has left the replica set. The migration carried over
         // the missed writes.
         let is_shared = |tablet| {
-            let replicas = scope.members(tablet);
-            replicas.contains(node) && replicas.contains(scope.node)
+            let replicas = cx.members(tablet);
+            replicas.contains(node) && replicas.contains(cx.node)
         };
         let (mut hints, mut keys, mut obsolete) = (Vec::new(), Vec::new(), Vec::new());
         for (hint, _) in entries {
@@ -169,85 +169,85 @@ impl Hints {
             }
         }
         if !obsolete.is_empty() {
-            self.delete(scope, io, node, obsolete);
+            self.delete(cx, io, node, obsolete);
         }
         if keys.is_empty() {
             self.end_delivery(node);
             return None;
         }
         let key_count =
-            self.backlogs.get(&node).and_then(|it| it.key_count).unwrap_or(INITIAL_KEY_COUNT);
+            self.backlogs.get(&node).and_then(|backlog| backlog.key_count).unwrap_or(INITIAL_KEY_COUNT);
         keys.truncate(key_count);
         hints.truncate(key_count);
-        let call = Call::Read(Table::Records(scope.id), keys.clone().into());
-        self.calls.issue(scope, io, HintCall::Records { node, hints, keys }, call);
+        let call = StoreRequest::Read(ColumnFamily::Records(cx.id), keys.clone().into());
+        self.calls.issue(cx, io, HintCall::Records { node, hints, keys }, call);
         None
     }
 
     /// Sends as many of the hinted records as fit into one message.
     fn send(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         node: NodeId,
         mut hints: Vec<Bytes>,
         keys: Vec<Bytes>,
         values: Vec<Option<Bytes>>,
     ) {
-        let length = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
+        let value_bytes = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         if let Some(backlog) = self.backlogs.get_mut(&node) {
             // Grow gradually, because the next records may be larger.
-            let bytes: usize = values.iter().map(length).sum();
+            let bytes: usize = values.iter().map(value_bytes).sum();
             let fitting = values.len() * MESSAGE_BYTES / bytes.max(1);
             backlog.key_count = Some(fitting.clamp(1, 4 * values.len().max(1)));
         }
         let mut sent_bytes = 0;
         let fitting = values.iter().take_while(|value| {
             let has_room = sent_bytes < MESSAGE_BYTES;
-            sent_bytes += length(value);
+            sent_bytes += value_bytes(value);
             has_room
         });
         let count = fitting.count();
         hints.truncate(count);
-        let found = keys.into_iter().zip(values).take(count);
-        let records: Records = found.filter_map(|(key, value)| Some((key, value?))).collect();
+        let entries = keys.into_iter().zip(values).take(count);
+        let records: Records = entries.filter_map(|(key, value)| Some((key, value?))).collect();
         let message = |id| Message::replicate_synced(id, records);
-        self.in_flight.insert(io.request(scope, node, Requester::Hints, message), hints);
+        self.in_flight.insert(io.request(cx, node, Requester::Hints, message), hints);
     }
 
     pub(super) fn on_response(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
-        completed: &Completed,
+        completed: &CompletedRequest,
     ) {
         let Some(hints) = self.in_flight.remove(&completed.id) else { return };
         if completed.is_acknowledged() {
             self.delivered_count += hints.len() as u64;
         }
-        self.finish(scope, io, completed.peer, hints, completed.is_acknowledged());
+        self.finish(cx, io, completed.peer, hints, completed.is_acknowledged());
     }
 
     /// Ends the delivery of `hints`, and deletes them if it succeeded.
     pub(super) fn finish(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         node: NodeId,
         hints: Vec<Bytes>,
         is_delivered: bool,
     ) {
         if is_delivered {
-            self.delete(scope, io, node, hints);
+            self.delete(cx, io, node, hints);
             self.end_delivery(node);
         } else {
-            self.back_off(scope, node);
+            self.back_off(cx, node);
         }
     }
 
     fn delete(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         node: NodeId,
         mut hints: Vec<Bytes>,
@@ -256,8 +256,8 @@ impl Hints {
             hints.retain(|hint| !backlog.renewed.contains(hint));
             backlog.bytes = backlog.bytes.saturating_sub(hints.iter().map(Bytes::len).sum());
         }
-        let changes = hints.into_iter().map(|hint| Change::Delete(Table::System, hint)).collect();
-        io.write_detached(scope, changes);
+        let changes = hints.into_iter().map(|hint| Change::Delete(ColumnFamily::System, hint)).collect();
+        io.write_detached(cx, changes);
     }
 
     fn end_delivery(&mut self, node: NodeId) {
@@ -267,10 +267,10 @@ impl Hints {
         }
     }
 
-    fn back_off(&mut self, scope: &EngineContext<'_>, node: NodeId) {
+    fn back_off(&mut self, cx: &EngineContext<'_>, node: NodeId) {
         self.end_delivery(node);
         if let Some(backlog) = self.backlogs.get_mut(&node) {
-            backlog.next_attempt_us = scope.now.steady_us + RETRY_US;
+            backlog.next_attempt_us = cx.now.steady_us + RETRY_US;
         }
     }
 }

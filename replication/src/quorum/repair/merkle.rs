@@ -15,7 +15,7 @@ use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
 use crate::quorum::message::{Message, Records};
 use crate::quorum::records::{digest_span, next_page_start};
 use crate::quorum::replica::{TabletStates, version_hash};
-use crate::store::{Call, LEAVES_PER_TABLET, Leaf, Reply, Span, Table};
+use crate::store::{StoreRequest, LEAVES_PER_TABLET, Leaf, StoreResponse, Span, ColumnFamily};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ pub(crate) struct DigestRequest {
     pub(crate) epoch: Epoch,
     pub(crate) id: u64,
     pub(crate) tablet: TabletId,
-    pub(crate) firsts: Vec<u16>,
+    pub(crate) first_leaves: Vec<u16>,
     pub(crate) width: u16,
 }
 
@@ -64,52 +64,52 @@ impl MerkleServer {
     /// source that forgot the migration would accept later writes without sending them there.
     pub(crate) fn on_digest(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         tablets: &TabletStates,
         request: DigestRequest,
     ) {
-        if request.firsts.len() > LEAVES_PER_TABLET as usize
-            || !tablets.can_serve_repair(scope, request.tablet, request.epoch)
+        if request.first_leaves.len() > LEAVES_PER_TABLET as usize
+            || !tablets.can_serve_repair(cx, request.tablet, request.epoch)
         {
             return;
         }
-        if !scope.is_copy_epoch_unsynced(request.tablet, request.from) {
-            return self.read_digests(scope, io, tablets, request);
+        if !cx.is_copy_epoch_unsynced(request.tablet, request.from) {
+            return self.read_digests(cx, io, tablets, request);
         }
         // Retransmissions must not pile up syncs while the disk hangs.
-        let is_same = |it: &DigestRequest| (it.from, it.tablet) == (request.from, request.tablet);
-        if !self.calls.iter().any(|call| matches!(call, MerkleCall::Sync(it) if is_same(it))) {
-            self.calls.issue(scope, io, MerkleCall::Sync(request), sync_call());
+        let is_same = |pending: &DigestRequest| (pending.from, pending.tablet) == (request.from, request.tablet);
+        if !self.calls.iter().any(|call| matches!(call, MerkleCall::Sync(pending) if is_same(pending))) {
+            self.calls.issue(cx, io, MerkleCall::Sync(request), sync_call());
         }
     }
 
     fn read_digests(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         tablets: &TabletStates,
         request: DigestRequest,
     ) {
-        let call = scan_digests(scope, request.tablet);
+        let call = scan_digests(cx, request.tablet);
         let watermark = tablets.watermark(request.tablet);
-        self.calls.issue(scope, io, MerkleCall::Digests(request, watermark), call);
+        self.calls.issue(cx, io, MerkleCall::Digests(request, watermark), call);
     }
 
     pub(crate) fn on_compare(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         tablets: &TabletStates,
         request: CompareRequest,
     ) {
-        let tablet = scope.keyspace().tablet_of(request.span.first_token());
-        if tablets.can_serve_repair(scope, tablet, request.epoch) {
+        let tablet = cx.keyspace().tablet_of(request.span.first_token());
+        if tablets.can_serve_repair(cx, tablet, request.epoch) {
             // Read at least as far as the requester did, if both sides hold the same records.
             let call =
-                Call::Scan(Table::Records(scope.id), request.span.clone(), 2 * COMPARE_BYTES);
-            let then = MerkleCall::Compare(request, tablet, tablets.watermark(tablet));
-            self.calls.issue(scope, io, then, call);
+                StoreRequest::Scan(ColumnFamily::Records(cx.id), request.span.clone(), 2 * COMPARE_BYTES);
+            let continuation = MerkleCall::Compare(request, tablet, tablets.watermark(tablet));
+            self.calls.issue(cx, io, continuation, call);
         }
     }
 
@@ -124,7 +124,7 @@ impl MerkleServer {
 
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         tablets: &TabletStates,
         call: MerkleCall,
@@ -134,21 +134,21 @@ impl MerkleServer {
             // If the sync came too early, the request will be retransmitted. A failing disk is not
             // waited for, because its tablets must be able to migrate away.
             (MerkleCall::Sync(request), reply)
-                if tablets.can_serve_repair(scope, request.tablet, request.epoch)
+                if tablets.can_serve_repair(cx, request.tablet, request.epoch)
                     && !(reply.is_ok()
-                        && scope.is_copy_epoch_unsynced(request.tablet, request.from)) =>
+                        && cx.is_copy_epoch_unsynced(request.tablet, request.from)) =>
             {
-                self.read_digests(scope, io, tablets, request);
+                self.read_digests(cx, io, tablets, request);
             }
-            (MerkleCall::Digests(request, watermark), Ok(Reply::Page { entries, .. })) => {
-                let DigestRequest { from, id, tablet, firsts, width, .. } = request;
+            (MerkleCall::Digests(request, watermark), Ok(StoreResponse::Page { entries, .. })) => {
+                let DigestRequest { from, id, tablet, first_leaves, width, .. } = request;
                 let leaves = leaf_digests(tablet, &entries);
-                let digest = |first: u16| sum(leaves.iter().skip(first.into()).take(width.into()));
-                let digests = firsts.into_iter().map(digest).collect();
-                scope.send(from, &Message::Digests { id, digests, watermark }.encode());
+                let digest = |first_leaf: u16| sum(leaves.iter().skip(first_leaf.into()).take(width.into()));
+                let digests = first_leaves.into_iter().map(digest).collect();
+                cx.send(from, &Message::Digests { id, digests, watermark }.encode());
             }
-            (MerkleCall::Compare(request, _, watermark), Ok(Reply::Page { entries, is_last })) => {
-                scope.send(request.from, &compare(&request, entries, is_last, watermark).encode());
+            (MerkleCall::Compare(request, _, watermark), Ok(StoreResponse::Page { entries, is_last })) => {
+                cx.send(request.from, &compare(&request, entries, is_last, watermark).encode());
             }
             // Without a response, the requester retransmits or times out.
             _ => {}
@@ -174,14 +174,14 @@ fn compare(
     let records: Records = local.into_iter().filter(differs).collect();
     let is_covered = |key: &Bytes| until.as_ref().is_none_or(|until| key < until);
     let keys = request.versions.iter().map(|(key, _)| key);
-    let wanted =
+    let missing_keys =
         keys.filter(|key| is_covered(key) && !local_keys.contains(*key)).cloned().collect();
-    Message::Compared { id: request.id, records, wanted, until, watermark }
+    Message::Compared { id: request.id, records, missing_keys, until, watermark }
 }
 
 /// Returns the store call that reads all leaf digests of a tablet from the digest table (`Sums`).
-pub(super) fn scan_digests(scope: &EngineContext<'_>, tablet: TabletId) -> Call {
-    Call::Scan(Table::Sums(scope.id), digest_span(tablet), 1 << 20)
+pub(super) fn scan_digests(cx: &EngineContext<'_>, tablet: TabletId) -> StoreRequest {
+    StoreRequest::Scan(ColumnFamily::Sums(cx.id), digest_span(tablet), 1 << 20)
 }
 
 /// Returns one digest per leaf of the tablet. Leaves without a stored entry get 0.

@@ -30,7 +30,7 @@ use crate::engine::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::{Io, StoreResult};
 use crate::quorum::message::{Message, StoreStatus};
-use crate::quorum::peer_requests::{Completed, PeerResponse, Requester, RoundReport};
+use crate::quorum::peer_requests::{CompletedRequest, PeerResponse, Requester, RoundReport};
 use crate::quorum::records::DecodedRecords;
 use crate::quorum::replica::{JobOwner, Replica, TabletStates};
 use crate::version::Dot;
@@ -88,28 +88,28 @@ impl Repair {
     /// Handles a store reply. Ignores tokens that repair did not issue.
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         token: u64,
         reply: StoreResult,
     ) -> Option<RepairOutcome> {
         if let Some(call) = self.exchanges.calls.take(token) {
-            let finished = self.exchanges.on_store_reply(scope, io, call, reply)?;
-            return self.on_exchange_finished(scope, io, replica, finished);
+            let finished = self.exchanges.on_store_reply(cx, io, call, reply)?;
+            return self.on_exchange_finished(cx, io, replica, finished);
         } else if let Some(tablet) = self.purges.calls.take(token) {
             return self
                 .purges
-                .on_store_reply(scope, io, replica, tablet, reply)
+                .on_store_reply(cx, io, replica, tablet, reply)
                 .map(RepairOutcome::Purged);
         } else if let Some(tablet) = self.rebuilds.calls.take(token) {
-            self.rebuilds.on_dropped(scope, &mut replica.tablets, tablet, reply.is_ok());
+            self.rebuilds.on_dropped(cx, &mut replica.tablets, tablet, reply.is_ok());
             return Some(RepairOutcome::TabletDropped { tablet, has_succeeded: reply.is_ok() });
         } else if let Some(call) = self.hints.calls.take(token) {
-            let request = self.hints.on_store_reply(scope, io, call, reply);
-            self.exchanges.start(scope, io, request);
+            let request = self.hints.on_store_reply(cx, io, call, reply);
+            self.exchanges.start(cx, io, request);
         } else if let Some(call) = self.merkle.calls.take(token) {
-            self.merkle.on_store_reply(scope, io, &replica.tablets, call, reply);
+            self.merkle.on_store_reply(cx, io, &replica.tablets, call, reply);
         } else if self.scrubber.calls.take(token).is_some() {
             self.scrubber.on_store_reply(reply);
         }
@@ -119,32 +119,32 @@ impl Repair {
     /// Handles the response to a peer request that repair sent.
     pub(super) fn on_response(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
-        completed: Completed,
+        completed: CompletedRequest,
     ) -> Option<RepairOutcome> {
         let (peer, is_acknowledged) = (completed.peer, completed.is_acknowledged());
         match completed.requester {
             Requester::Exchange => {
-                let finished = self.exchanges.on_response(scope, io, replica, completed)?;
-                return self.on_exchange_finished(scope, io, replica, finished);
+                let finished = self.exchanges.on_response(cx, io, replica, completed)?;
+                return self.on_exchange_finished(cx, io, replica, finished);
             }
-            Requester::Hints => self.hints.on_response(scope, io, &completed),
+            Requester::Hints => self.hints.on_response(cx, io, &completed),
             Requester::RoundBegin(id) => {
                 let report = match completed.response {
                     Some(PeerResponse::RoundBegun(report)) => Some(report),
                     _ => None,
                 };
-                let request = self.rounds.on_report(scope, io, replica, id, report);
-                self.exchanges.start(scope, io, request);
+                let request = self.rounds.on_report(cx, io, replica, id, report);
+                self.exchanges.start(cx, io, request);
             }
             Requester::RoundHandoffCheck(id) => {
                 let request =
-                    self.rounds.on_handoff_checked(scope, io, replica, id, peer, is_acknowledged);
-                self.exchanges.start(scope, io, request);
+                    self.rounds.on_handoff_checked(cx, io, replica, id, peer, is_acknowledged);
+                self.exchanges.start(cx, io, request);
             }
-            Requester::RoundSync(id) => self.rounds.on_synced(scope, id, is_acknowledged),
+            Requester::RoundSync(id) => self.rounds.on_synced(cx, id, is_acknowledged),
             other => unreachable!("{other:?} is not a repair request"),
         }
         None
@@ -153,7 +153,7 @@ impl Repair {
     /// Handles the result of a replica job that repair submitted.
     pub(super) fn on_job_finished(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         (job_id, owner): (u64, JobOwner),
@@ -162,14 +162,14 @@ impl Repair {
     ) -> Option<RepairOutcome> {
         match owner {
             JobOwner::Exchange => {
-                let finished = self.exchanges.on_merged(scope, io, job_id, status, records)?;
-                self.on_exchange_finished(scope, io, replica, finished)
+                let finished = self.exchanges.on_merged(cx, io, job_id, status, records)?;
+                self.on_exchange_finished(cx, io, replica, finished)
             }
             JobOwner::Purge(tablet) => {
-                self.purges.on_purged(scope, io, tablet, &records).map(RepairOutcome::Purged)
+                self.purges.on_purged(cx, io, tablet, &records).map(RepairOutcome::Purged)
             }
             JobOwner::RoundSync(id) => {
-                self.rounds.on_synced(scope, id, status.is_stored());
+                self.rounds.on_synced(cx, id, status.is_stored());
                 None
             }
             other => unreachable!("{other:?} is not a repair job"),
@@ -179,7 +179,7 @@ impl Repair {
     /// Adopts the peer's watermark after a successful exchange, and notifies the exchange's owner.
     pub(super) fn on_exchange_finished(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         finished: FinishedExchange,
@@ -187,18 +187,18 @@ impl Repair {
         let ExchangeRequest { tablet, peer, owner } = finished.request;
         let is_equal = finished.watermark.is_some();
         if let Some(watermark) = finished.watermark
-            && scope.members(tablet).contains(scope.node)
+            && cx.members(tablet).contains(cx.node)
         {
-            self.purges.request(scope, io, replica, PurgeRequest::new(tablet, watermark));
+            self.purges.request(cx, io, replica, PurgeRequest::new(tablet, watermark));
         }
         match owner {
             ExchangeOwner::Round(id) => {
-                let request = self.rounds.on_exchanged(scope, io, replica, id, is_equal);
-                self.exchanges.start(scope, io, request);
+                let request = self.rounds.on_exchanged(cx, io, replica, id, is_equal);
+                self.exchanges.start(cx, io, request);
                 None
             }
             ExchangeOwner::Hint(hint) => {
-                self.hints.finish(scope, io, peer, vec![hint], is_equal);
+                self.hints.finish(cx, io, peer, vec![hint], is_equal);
                 None
             }
             ExchangeOwner::Copy(id) => {
@@ -212,22 +212,22 @@ impl Repair {
     /// (write version) assigned by this node that peers may receive although it is not stored here.
     pub(super) fn report_purge(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         purge: FinishedPurge,
         first_unstored: Option<Dot>,
     ) {
         let report =
-            (!purge.has_failed).then(|| round::report(scope, replica, &purge, first_unstored));
+            (!purge.has_failed).then(|| round::report(cx, replica, &purge, first_unstored));
         for (node, id) in purge.waiters {
             // After a failure, peers retransmit. The local round would wait forever, so it fails.
-            if node == scope.node {
-                let request = self.rounds.on_report(scope, io, replica, id, report.clone());
-                self.exchanges.start(scope, io, request);
+            if node == cx.node {
+                let request = self.rounds.on_report(cx, io, replica, id, report.clone());
+                self.exchanges.start(cx, io, request);
             } else if let Some(RoundReport { last_dots, wall_ms, has_tombstones }) = report.clone()
             {
-                scope.send(
+                cx.send(
                     node,
                     &Message::RoundBegun { id, last_dots, wall_ms, has_tombstones }.encode(),
                 );
@@ -237,31 +237,31 @@ impl Repair {
 
     pub(super) fn tick_rounds(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
     ) {
-        let request = self.rounds.tick(scope, io, replica, &mut self.purges);
-        self.exchanges.start(scope, io, request);
+        let request = self.rounds.tick(cx, io, replica, &mut self.purges);
+        self.exchanges.start(cx, io, request);
     }
 
     /// Ends the exchanges whose replica set has changed. The caller must pass each of them to
     /// [`Self::on_exchange_finished`].
     pub(super) fn abort_outdated_exchanges(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
     ) -> Vec<FinishedExchange> {
-        self.exchanges.abort_outdated(scope)
+        self.exchanges.abort_outdated(cx)
     }
 
     /// Starts rebuilding a corrupt tablet. Returns false if that is impossible or under way.
     pub(super) fn on_corruption(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         tablets: &mut TabletStates,
         tablet: TabletId,
     ) -> bool {
-        let has_started = self.rebuilds.start(scope, tablets, tablet);
+        let has_started = self.rebuilds.start(cx, tablets, tablet);
         if has_started {
             self.rounds.invalidate(tablet);
             self.exchanges.invalidate(tablet);

@@ -11,7 +11,7 @@ use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::system_keys;
-use crate::store::{Call, Reply, Span, Table};
+use crate::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -61,7 +61,7 @@ pub(crate) struct FinishedPurge {
 #[derive(Debug, Default)]
 struct Walk {
     /// The unread part of the index, or `None` at its end.
-    rest: Option<Span>,
+    remaining_span: Option<Span>,
     has_tombstones: bool,
     expired_before_ms: u64,
     is_handoff_complete: bool,
@@ -82,18 +82,18 @@ impl Purges {
     /// Raises the tablet's watermark, and starts a walk or extends the running one.
     pub(crate) fn request(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         request: PurgeRequest,
     ) {
         let PurgeRequest { tablet, expired_before_ms, is_handoff_complete, .. } = request;
         let watermark = replica.tablets.watermark_mut(tablet);
-        let old = watermark.clone();
+        let old_watermark = watermark.clone();
         watermark.merge(&request.watermark);
-        let is_raised = *watermark != old;
+        let is_raised = *watermark != old_watermark;
         if is_raised {
-            io.write_detached(scope, vec![system_keys::put_watermark(scope.id, tablet, watermark)]);
+            io.write_detached(cx, vec![system_keys::put_watermark(cx.id, tablet, watermark)]);
         }
         let is_running = self.walks.contains_key(&tablet);
         let walk = self.walks.entry(tablet).or_default();
@@ -104,25 +104,25 @@ impl Purges {
         walk.is_handoff_complete |= is_handoff_complete;
         walk.expired_before_ms = walk.expired_before_ms.max(expired_before_ms);
         if !is_running {
-            walk.rest = Some(tablet_span(scope, tablet));
+            walk.remaining_span = Some(tablet_span(cx, tablet));
             // With a span left to read, the walk cannot finish here.
-            self.advance(scope, io, tablet);
+            self.advance(cx, io, tablet);
         }
     }
 
     /// Reads the next page of the index, or ends the walk.
     fn advance(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         tablet: TabletId,
     ) -> Option<FinishedPurge> {
         let walk = self.walks.get_mut(&tablet)?;
-        if walk.rest.is_none() && std::mem::take(&mut walk.must_repeat) {
-            (walk.rest, walk.has_tombstones) = (Some(tablet_span(scope, tablet)), false);
+        if walk.remaining_span.is_none() && std::mem::take(&mut walk.must_repeat) {
+            (walk.remaining_span, walk.has_tombstones) = (Some(tablet_span(cx, tablet)), false);
         }
-        let Some(rest) = walk.rest.clone() else { return self.finish(tablet, false) };
-        self.calls.issue(scope, io, tablet, Call::Scan(Table::Graves(scope.id), rest, PAGE_BYTES));
+        let Some(remaining_span) = walk.remaining_span.clone() else { return self.finish(tablet, false) };
+        self.calls.issue(cx, io, tablet, StoreRequest::Scan(ColumnFamily::Graves(cx.id), remaining_span, PAGE_BYTES));
         None
     }
 
@@ -134,31 +134,31 @@ impl Purges {
     /// Submits a page of the index to the replica.
     pub(super) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         tablet: TabletId,
         reply: StoreResult,
     ) -> Option<FinishedPurge> {
-        let Ok(Reply::Page { entries, is_last }) = reply else { return self.finish(tablet, true) };
+        let Ok(StoreResponse::Page { entries, is_last }) = reply else { return self.finish(tablet, true) };
         let walk = self.walks.get_mut(&tablet)?;
-        let last = entries.last().filter(|_| !is_last);
-        walk.rest = last.and_then(|(key, _)| Some(walk.rest.as_ref()?.after(key)));
+        let last_entry = entries.last().filter(|_| !is_last);
+        walk.remaining_span = last_entry.and_then(|(key, _)| Some(walk.remaining_span.as_ref()?.after(key)));
         if !entries.is_empty() {
             let keys = entries.into_iter().map(|(key, _)| key).collect();
             let Walk { expired_before_ms, is_handoff_complete, .. } = *walk;
             let job = Job::Purge { keys, expired_before_ms, is_handoff_complete };
-            if replica.submit(scope, io, JobOwner::Purge(tablet), job).is_ok() {
+            if replica.submit(cx, io, JobOwner::Purge(tablet), job).is_ok() {
                 return None;
             }
         }
-        self.advance(scope, io, tablet)
+        self.advance(cx, io, tablet)
     }
 
     /// Continues after the replica has processed a page. Purged records are empty.
     pub(super) fn on_purged(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         tablet: TabletId,
         records: &[(Bytes, Record)],
@@ -166,6 +166,6 @@ impl Purges {
         let purged_count = records.iter().filter(|(_, record)| record.is_empty()).count();
         self.purged_count += purged_count as u64;
         self.walks.get_mut(&tablet)?.has_tombstones |= purged_count < records.len();
-        self.advance(scope, io, tablet)
+        self.advance(cx, io, tablet)
     }
 }

@@ -24,7 +24,7 @@ use crate::engine::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::replica::{RebuildStage, Replica, TabletStates};
 use crate::quorum::system_keys;
-use crate::store::{Call, Change, Table};
+use crate::store::{StoreRequest, Change, ColumnFamily};
 use bytes::Bytes;
 
 /// Pause after the store failed to drop a tablet.
@@ -43,15 +43,15 @@ impl Rebuilds {
     /// Closes a corrupt tablet. Returns false if it has no other replica or is already closed.
     pub(super) fn start(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         tablets: &mut TabletStates,
         tablet: TabletId,
     ) -> bool {
-        let has_source = scope.members(tablet).read.iter().any(|node| *node != scope.node);
+        let has_source = cx.members(tablet).read.iter().any(|node| *node != cx.node);
         if !has_source || tablets.is_closed(tablet) {
             return false;
         }
-        tablets.set_rebuild_stage(scope, tablet, RebuildStage::Closing);
+        tablets.set_rebuild_stage(cx, tablet, RebuildStage::Closing);
         self.started_count += 1;
         true
     }
@@ -59,57 +59,57 @@ impl Rebuilds {
     /// Starts dropping the closed tablets that have no running jobs, and returns them.
     pub(crate) fn drop_idle(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
     ) -> Vec<TabletId> {
-        if self.next_drop_us > scope.now.steady_us {
+        if self.next_drop_us > cx.now.steady_us {
             return Vec::new();
         }
         let closing = replica.tablets.in_stage(RebuildStage::Closing);
-        let idle: Vec<TabletId> = closing.filter(|it| !replica.is_busy(scope, *it)).collect();
+        let idle: Vec<TabletId> = closing.filter(|tablet| !replica.is_busy(cx, *tablet)).collect();
         for &tablet in &idle {
-            replica.tablets.set_rebuild_stage(scope, tablet, RebuildStage::Dropping);
+            replica.tablets.set_rebuild_stage(cx, tablet, RebuildStage::Dropping);
             if !planted(Bug::IncarnationNotRenewed) {
-                scope.identity.end();
+                cx.identity.end();
             }
-            let mut changes = replica.tablets.drop_tablet(scope, tablet);
-            let marker = system_keys::rebuild_marker(scope.id, tablet);
-            changes.push(Change::Put(Table::System, marker, Bytes::new()));
-            self.calls.issue(scope, io, tablet, Call::Write { changes, is_synced: true });
+            let mut changes = replica.tablets.drop_tablet(cx, tablet);
+            let marker = system_keys::rebuild_marker(cx.id, tablet);
+            changes.push(Change::Put(ColumnFamily::System, marker, Bytes::new()));
+            self.calls.issue(cx, io, tablet, StoreRequest::Write { changes, is_synced: true });
         }
         idle
     }
 
     pub(super) fn on_dropped(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         tablets: &mut TabletStates,
         tablet: TabletId,
         has_succeeded: bool,
     ) {
         if !has_succeeded {
-            self.next_drop_us = scope.now.steady_us + RETRY_US;
+            self.next_drop_us = cx.now.steady_us + RETRY_US;
         }
         let stage = if has_succeeded { RebuildStage::Copying } else { RebuildStage::Closing };
-        tablets.set_rebuild_stage(scope, tablet, stage);
+        tablets.set_rebuild_stage(cx, tablet, stage);
     }
 }
 
 /// Returns a tablet whose rebuild is pointless because this node no longer replicates it.
-pub(crate) fn find_obsolete(scope: &EngineContext<'_>, tablets: &TabletStates) -> Option<TabletId> {
-    tablets.in_stage(RebuildStage::Copying).find(|it| !scope.members(*it).contains(scope.node))
+pub(crate) fn find_obsolete(cx: &EngineContext<'_>, tablets: &TabletStates) -> Option<TabletId> {
+    tablets.in_stage(RebuildStage::Copying).find(|tablet| !cx.members(*tablet).contains(cx.node))
 }
 
 /// Ends a rebuild whose copy is complete and synced, or obsolete.
 pub(crate) fn finish(
-    scope: &mut EngineContext<'_>,
+    cx: &mut EngineContext<'_>,
     io: &mut Io,
     tablets: &mut TabletStates,
     tablet: TabletId,
 ) {
-    tablets.end_rebuild(scope, tablet);
+    tablets.end_rebuild(cx, tablet);
     // If a power failure loses this write, the tablet is copied once more.
-    let marker = system_keys::rebuild_marker(scope.id, tablet);
-    io.write_detached(scope, vec![Change::Delete(Table::System, marker)]);
+    let marker = system_keys::rebuild_marker(cx.id, tablet);
+    io.write_detached(cx, vec![Change::Delete(ColumnFamily::System, marker)]);
 }

@@ -42,32 +42,32 @@ struct Round {
     /// Distinguishes this round's responses from those of earlier rounds.
     id: u64,
     tablet: TabletId,
-    since: Epoch,
+    replica_set_epoch: Epoch,
     /// The peers of the remaining exchanges, last one first.
     peers: Vec<NodeId>,
     /// The responses that the current phase still waits for.
     pending_count: usize,
     has_tombstones: bool,
     /// All replicas take part.
-    is_full: bool,
+    has_all_replicas: bool,
     /// No node outside the replica set has data of the tablet.
     is_handoff_complete: bool,
     /// The watermark that the round establishes if it succeeds.
     watermark: Watermark,
     /// The lowest purge horizon of all replicas.
-    wall_ms: u64,
+    purge_horizon_ms: u64,
 }
 
 /// A watermark that a round established. It is announced once no client retries a write below it.
 #[derive(Debug)]
 struct PendingWatermark {
-    since: Epoch,
+    replica_set_epoch: Epoch,
     due_us: u64,
     request: PurgeRequest,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct History {
+struct TabletHistory {
     /// When the tablet's latest round ended, successfully or not.
     ended_us: u64,
     /// The expiry limit of the latest announced watermark.
@@ -79,12 +79,12 @@ struct History {
 pub(crate) struct Rounds {
     current: Option<Round>,
     next_round_us: u64,
-    history: BTreeMap<TabletId, History>,
+    history: BTreeMap<TabletId, TabletHistory>,
     /// When each tablet was last equal on all replicas, or when this node became its leader.
     verified_us: BTreeMap<TabletId, u64>,
     /// The replica set epochs for which handoff is known to be complete. It then stays complete.
     handed_off: BTreeMap<TabletId, Epoch>,
-    pending: BTreeMap<TabletId, PendingWatermark>,
+    pending_watermarks: BTreeMap<TabletId, PendingWatermark>,
     last_tick_us: u64,
     pub(crate) completed_count: u64,
 }
@@ -92,64 +92,64 @@ pub(crate) struct Rounds {
 impl Rounds {
     /// Discards what rounds have established for a tablet, because this replica has lost data.
     pub(super) fn invalidate(&mut self, tablet: TabletId) {
-        self.pending.remove(&tablet);
+        self.pending_watermarks.remove(&tablet);
         self.current.take_if(|round| round.tablet == tablet);
     }
 
     /// Returns the longest time since any tablet was verified to be equal on all replicas.
     pub(crate) fn oldest_unverified_ms(&self) -> u64 {
-        let ages = self.verified_us.values().map(|at| self.last_tick_us.saturating_sub(*at));
+        let ages = self.verified_us.values().map(|verified_us| self.last_tick_us.saturating_sub(*verified_us));
         ages.max().unwrap_or(0) / 1000
     }
 
     /// Announces due watermarks, and starts a round for the tablet that has waited longest.
     pub(super) fn tick(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         purges: &mut Purges,
     ) -> Option<ExchangeRequest> {
-        let now_us = scope.now.steady_us;
+        let now_us = cx.now.steady_us;
         self.last_tick_us = now_us;
-        self.announce_due(scope, io, replica, purges);
+        self.announce_due(cx, io, replica, purges);
         if self.current.is_some() {
-            self.current.take_if(|round| scope.members(round.tablet).since != round.since);
+            self.current.take_if(|round| cx.members(round.tablet).since != round.replica_set_epoch);
             return None;
         }
         if self.next_round_us > now_us {
             return None;
         }
-        let led = scope.keyspace().tablets().filter(|(id, tablet)| {
+        let led_tablets = cx.keyspace().tablets().filter(|(id, tablet)| {
             let replicas = tablet.members().read;
             tablet.phase() == Phase::Settled
                 && !replica.tablets.is_rebuilding(*id)
-                && replicas.iter().find(|node| scope.is_reachable(**node)) == Some(&scope.node)
+                && replicas.iter().find(|node| cx.is_reachable(**node)) == Some(&cx.node)
         });
         self.verified_us =
-            led.map(|(id, _)| (id, self.verified_us.get(&id).copied().unwrap_or(now_us))).collect();
-        let ended_us = |id: &&TabletId| self.history.get(id).map_or(0, |it| it.ended_us);
+            led_tablets.map(|(id, _)| (id, self.verified_us.get(&id).copied().unwrap_or(now_us))).collect();
+        let ended_us = |id: &&TabletId| self.history.get(id).map_or(0, |history| history.ended_us);
         let tablet = *self.verified_us.keys().min_by_key(ended_us)?;
-        self.start(scope, io, replica, purges, tablet)
+        self.start(cx, io, replica, purges, tablet)
     }
 
     fn start(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         purges: &mut Purges,
         tablet: TabletId,
     ) -> Option<ExchangeRequest> {
-        let replicas = scope.members(tablet);
+        let replicas = cx.members(tablet);
         let others: Vec<NodeId> =
-            replicas.read.iter().copied().filter(|node| *node != scope.node).collect();
+            replicas.read.iter().copied().filter(|node| *node != cx.node).collect();
         let mut peers: Vec<NodeId> =
-            others.iter().copied().filter(|node| scope.is_reachable(*node)).collect();
+            others.iter().copied().filter(|node| cx.is_reachable(*node)).collect();
         // A watermark needs all replicas. An absent one would treat the writes that it missed as
         // deleted. Hints usually hide that, but they can be lost.
-        let is_full = peers.len() == others.len();
-        if is_full {
+        let has_all_replicas = peers.len() == others.len();
+        if has_all_replicas {
             // Records from later peers must reach the earlier ones too.
             peers.extend_from_slice(&others[..others.len().saturating_sub(1)]);
         }
@@ -158,32 +158,32 @@ impl Rounds {
         self.current = Some(Round {
             id,
             tablet,
-            since: replicas.since,
+            replica_set_epoch: replicas.since,
             peers,
             pending_count: others.len() + 1,
             has_tombstones: false,
-            is_full,
+            has_all_replicas,
             is_handoff_complete: true,
             watermark: Watermark::NONE,
-            wall_ms: purge_horizon_ms(scope),
+            purge_horizon_ms: purge_horizon_ms(cx),
         });
-        if !is_full {
-            return self.next_exchange(scope, io, replica);
+        if !has_all_replicas {
+            return self.next_exchange(cx, io, replica);
         }
         // The leader purges and reports like any other replica.
         let watermark = replica.tablets.watermark(tablet);
-        let expired_before_ms = self.history.get(&tablet).map_or(0, |it| it.expired_before_ms);
-        let waiter = Some((scope.node, id));
+        let expired_before_ms = self.history.get(&tablet).map_or(0, |history| history.expired_before_ms);
+        let waiter = Some((cx.node, id));
         let request = PurgeRequest {
             expired_before_ms,
             waiter,
             ..PurgeRequest::new(tablet, watermark.clone())
         };
-        purges.request(scope, io, replica, request);
+        purges.request(cx, io, replica, request);
         for node in others {
             let watermark = watermark.clone();
             let message = |id| Message::BeginRound { id, tablet, watermark, expired_before_ms };
-            io.request(scope, node, Requester::RoundBegin(id), message);
+            io.request(cx, node, Requester::RoundBegin(id), message);
         }
         None
     }
@@ -191,7 +191,7 @@ impl Rounds {
     /// Handles a replica's response to `BeginRound`. `None` fails the round.
     pub(super) fn on_report(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -199,51 +199,51 @@ impl Rounds {
     ) -> Option<ExchangeRequest> {
         let round = self.current.as_mut().filter(|round| round.id == id)?;
         let Some(report) = report else {
-            self.finish(scope, false);
+            self.finish(cx, false);
             return None;
         };
         report.last_dots.into_iter().for_each(|dot| round.watermark.raise(dot));
-        round.wall_ms = round.wall_ms.min(report.wall_ms);
+        round.purge_horizon_ms = round.purge_horizon_ms.min(report.wall_ms);
         round.has_tombstones |= report.has_tombstones;
         round.pending_count -= 1;
-        if round.pending_count == 0 { self.check_handoffs(scope, io, replica) } else { None }
+        if round.pending_count == 0 { self.check_handoffs(cx, io, replica) } else { None }
     }
 
     /// Asks nodes outside the replica set whether they have handed off the tablet. A former replica
     /// may hold the only copy of its writes, so until then they do not count as seen by all.
     fn check_handoffs(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
     ) -> Option<ExchangeRequest> {
         let round = self.current.as_mut()?;
-        let (id, tablet, replicas) = (round.id, round.tablet, scope.members(round.tablet));
+        let (id, tablet, replicas) = (round.id, round.tablet, cx.members(round.tablet));
         let has_written = |node| round.watermark.dots().any(|dot| dot.incarnation.node == node);
         // Before a purge, any node may still hold the deleted values. Removed nodes are ignored.
         let asks_all = round.has_tombstones
-            && !self.pending.contains_key(&tablet)
-            && self.handed_off.get(&tablet) != Some(&round.since);
-        let nodes = scope.cluster.nodes().map(|node| node.id);
-        let nodes = nodes.filter(|it| !replicas.contains(*it) && (asks_all || has_written(*it)));
+            && !self.pending_watermarks.contains_key(&tablet)
+            && self.handed_off.get(&tablet) != Some(&round.replica_set_epoch);
+        let nodes = cx.cluster.nodes().map(|node| node.id);
+        let nodes = nodes.filter(|node| !replicas.contains(*node) && (asks_all || has_written(*node)));
         let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) =
-            nodes.partition(|node| scope.is_reachable(*node));
+            nodes.partition(|node| cx.is_reachable(*node));
         round.is_handoff_complete = unreachable.is_empty();
         unreachable.into_iter().for_each(|node| round.watermark.remove_node(node));
         round.pending_count = reachable.len();
         if reachable.is_empty() {
-            return self.next_exchange(scope, io, replica);
+            return self.next_exchange(cx, io, replica);
         }
         for node in reachable {
             let message = |id| Message::CheckHandoff { id, tablet };
-            io.request(scope, node, Requester::RoundHandoffCheck(id), message);
+            io.request(cx, node, Requester::RoundHandoffCheck(id), message);
         }
         None
     }
 
     pub(super) fn on_handoff_checked(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -256,13 +256,13 @@ impl Rounds {
             round.watermark.remove_node(node);
         }
         round.pending_count -= 1;
-        if round.pending_count == 0 { self.next_exchange(scope, io, replica) } else { None }
+        if round.pending_count == 0 { self.next_exchange(cx, io, replica) } else { None }
     }
 
     /// Returns the next exchange. After the last one, syncs the replicas or ends the round.
     fn next_exchange(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
     ) -> Option<ExchangeRequest> {
@@ -271,18 +271,18 @@ impl Rounds {
         if let Some(peer) = round.peers.pop() {
             return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Round(id) });
         }
-        if !round.is_full || !round.has_tombstones || self.pending.contains_key(&tablet) {
-            self.finish(scope, true);
+        if !round.has_all_replicas || !round.has_tombstones || self.pending_watermarks.contains_key(&tablet) {
+            self.finish(cx, true);
             return None;
         }
-        let replicas = scope.members(tablet);
+        let replicas = cx.members(tablet);
         round.pending_count = replicas.all().count();
         for node in replicas.all() {
-            if node == scope.node {
-                replica.sync(scope, io, JobOwner::RoundSync(id));
+            if node == cx.node {
+                replica.sync(cx, io, JobOwner::RoundSync(id));
             } else {
                 let message = |id| Message::replicate_synced(id, Records::new());
-                io.request(scope, node, Requester::RoundSync(id), message);
+                io.request(cx, node, Requester::RoundSync(id), message);
             }
         }
         None
@@ -290,7 +290,7 @@ impl Rounds {
 
     pub(super) fn on_exchanged(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -298,39 +298,39 @@ impl Rounds {
     ) -> Option<ExchangeRequest> {
         self.current.as_ref().filter(|round| round.id == id)?;
         if is_equal {
-            return self.next_exchange(scope, io, replica);
+            return self.next_exchange(cx, io, replica);
         }
-        self.finish(scope, false);
+        self.finish(cx, false);
         None
     }
 
-    pub(super) fn on_synced(&mut self, scope: &EngineContext<'_>, id: u64, is_synced: bool) {
+    pub(super) fn on_synced(&mut self, cx: &EngineContext<'_>, id: u64, is_synced: bool) {
         let Some(round) = self.current.as_mut().filter(|round| round.id == id) else { return };
         round.pending_count -= 1;
         if !is_synced || round.pending_count == 0 {
-            self.finish(scope, is_synced);
+            self.finish(cx, is_synced);
         }
     }
 
-    fn finish(&mut self, scope: &EngineContext<'_>, has_succeeded: bool) {
+    fn finish(&mut self, cx: &EngineContext<'_>, has_succeeded: bool) {
         let Some(round) = self.current.take() else { return };
-        let Round { tablet, since, watermark, is_handoff_complete, .. } = round;
-        let now_us = scope.now.steady_us;
+        let Round { tablet, replica_set_epoch, watermark, is_handoff_complete, .. } = round;
+        let now_us = cx.now.steady_us;
         self.next_round_us = now_us + PAUSE_US;
         // A failed tablet also moves to the back of the queue.
         self.history.entry(tablet).or_default().ended_us = now_us;
-        if !has_succeeded || !round.is_full {
+        if !has_succeeded || !round.has_all_replicas {
             return;
         }
         self.verified_us.insert(tablet, now_us);
         self.completed_count += 1;
-        if !round.has_tombstones || self.pending.contains_key(&tablet) {
+        if !round.has_tombstones || self.pending_watermarks.contains_key(&tablet) {
             return;
         }
         if is_handoff_complete {
-            self.handed_off.insert(tablet, since);
+            self.handed_off.insert(tablet, replica_set_epoch);
         }
-        let expired_before_ms = round.wall_ms.saturating_sub(SKEW_MAX_MS);
+        let expired_before_ms = round.purge_horizon_ms.saturating_sub(SKEW_MAX_MS);
         let request = PurgeRequest {
             tablet,
             watermark,
@@ -338,22 +338,22 @@ impl Rounds {
             is_handoff_complete,
             waiter: None,
         };
-        let due_us = now_us + u64::from(scope.keyspace().settings().retry_ms) * 1000;
-        self.pending.insert(tablet, PendingWatermark { since, due_us, request });
+        let due_us = now_us + u64::from(cx.keyspace().settings().retry_ms) * 1000;
+        self.pending_watermarks.insert(tablet, PendingWatermark { replica_set_epoch, due_us, request });
     }
 
     /// Sends the watermarks whose delay has passed to all replicas.
     fn announce_due(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         purges: &mut Purges,
     ) {
-        let due = self.pending.iter().filter(|(_, pending)| pending.due_us <= scope.now.steady_us);
+        let due = self.pending_watermarks.iter().filter(|(_, pending)| pending.due_us <= cx.now.steady_us);
         for tablet in due.map(|(tablet, _)| *tablet).collect::<Vec<TabletId>>() {
-            let replicas = scope.members(tablet);
-            let pending = self.pending.remove(&tablet).filter(|it| it.since == replicas.since);
+            let replicas = cx.members(tablet);
+            let pending = self.pending_watermarks.remove(&tablet).filter(|it| it.replica_set_epoch == replicas.since);
             let Some(PendingWatermark { request, .. }) = pending else { continue };
             let PurgeRequest { expired_before_ms, is_handoff_complete, .. } = request;
             self.history.entry(tablet).or_default().expired_before_ms = expired_before_ms;
@@ -366,11 +366,11 @@ impl Rounds {
             };
             let message = message.encode();
             for node in replicas.all() {
-                if node != scope.node {
-                    scope.send(node, &message);
+                if node != cx.node {
+                    cx.send(node, &message);
                 }
             }
-            purges.request(scope, io, replica, request);
+            purges.request(cx, io, replica, request);
         }
     }
 }
@@ -381,23 +381,23 @@ impl Rounds {
 /// `first_unstored` is the first dot assigned by this node that peers may receive although it is
 /// not stored here.
 pub(super) fn report(
-    scope: &EngineContext<'_>,
+    cx: &EngineContext<'_>,
     replica: &Replica,
     purge: &FinishedPurge,
     first_unstored: Option<Dot>,
 ) -> RoundReport {
     let previous = |dot: Dot| Dot { counter: dot.counter - 1, ..dot };
-    let own = replica.last_stored_dot(scope.identity);
-    let own = own.map(|own| first_unstored.map_or(own, |dot| own.min(previous(dot))));
-    let last_dots = own.into_iter().chain(replica.tablets.foreign_dots(purge.tablet)).collect();
+    let local_dot = replica.last_stored_dot(cx.identity);
+    let local_dot = local_dot.map(|local_dot| first_unstored.map_or(local_dot, |dot| local_dot.min(previous(dot))));
+    let last_dots = local_dot.into_iter().chain(replica.tablets.foreign_dots(purge.tablet)).collect();
     RoundReport {
         last_dots,
-        wall_ms: purge_horizon_ms(scope),
+        wall_ms: purge_horizon_ms(cx),
         has_tombstones: purge.has_tombstones,
     }
 }
 
 /// Returns this replica's limit for purging expired values. A round uses the lowest of all.
-fn purge_horizon_ms(scope: &EngineContext<'_>) -> u64 {
-    scope.peers.purge_horizon_ms(scope.now.steady_us, scope.now.wall_us)
+fn purge_horizon_ms(cx: &EngineContext<'_>) -> u64 {
+    cx.peers.purge_horizon_ms(cx.now.steady_us, cx.now.wall_us)
 }

@@ -6,17 +6,17 @@
 
 use super::fast_path;
 use super::job::{Job, PreparedWrite};
-use super::summary::{OldRecord, Summary, digest_change, tombstone_change};
+use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};
 use super::tablets::TabletStates;
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
 use crate::engine::{EngineContext, Entry, RequestError, VALUE_BYTES_MAX, Write};
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, Transitions};
-use crate::quorum::records::{DecodedRecords, position, tablet_of};
+use crate::quorum::records::{DecodedRecords, index_of_key, tablet_of};
 use crate::quorum::system_keys;
 use crate::quorum::timing::{age_ms, clock_error};
-use crate::store::{Change, Table};
+use crate::store::{Change, ColumnFamily};
 use crate::version::{
     CausalContext, Conflict, Dot, Put, Record, SIBLING_COUNT_MAX, Sibling, Watermark,
 };
@@ -38,33 +38,33 @@ impl Update {
     /// Applies the job to the records. Only a coordinated write can fail.
     pub(super) fn apply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         tablets: &mut TabletStates,
         job: &Job,
     ) -> Result<(), RequestError> {
-        let conflict = scope.keyspace().settings().conflict;
-        let none = Watermark::NONE;
+        let conflict = cx.keyspace().settings().conflict;
+        let no_watermark = Watermark::NONE;
         match job {
             Job::Coordinate { write, pre_read, arrived_us, deadline_us } => {
-                if *deadline_us < scope.now.steady_us && !planted(Bug::RetryNotDeduplicated) {
+                if *deadline_us < cx.now.steady_us && !planted(Bug::RetryNotDeduplicated) {
                     return Err(RequestError::TimedOut { heard: 0 });
                 }
                 // All keys of a write belong to one partition.
-                let tablet = self.records.first().map(|(key, _)| tablet_of(scope, key));
-                let watermark = tablet.and_then(|it| tablets.get_watermark(it)).unwrap_or(&none);
+                let tablet = self.records.first().map(|(key, _)| tablet_of(cx, key));
+                let watermark = tablet.and_then(|tablet| tablets.get_watermark(tablet)).unwrap_or(&no_watermark);
                 for (key, record) in pre_read {
-                    if let Some(at) = position(&self.records, key) {
-                        self.records[at].1.merge(record, conflict, watermark, &none);
+                    if let Some(index) = index_of_key(&self.records, key) {
+                        self.records[index].1.merge(record, conflict, watermark, &no_watermark);
                     }
                 }
-                self.assign_dots(scope, write, *arrived_us, watermark)?;
+                self.assign_dots(cx, write, *arrived_us, watermark)?;
             }
             Job::Merge { records, watermark, .. } => {
                 for (key, record) in records {
-                    let Some(at) = position(&self.records, key) else { continue };
-                    let local = &mut self.records[at].1;
-                    let local_watermark = tablets.get_watermark(tablet_of(scope, key));
-                    local.merge(record, conflict, local_watermark.unwrap_or(&none), watermark);
+                    let Some(index) = index_of_key(&self.records, key) else { continue };
+                    let local = &mut self.records[index].1;
+                    let local_watermark = tablets.get_watermark(tablet_of(cx, key));
+                    local.merge(record, conflict, local_watermark.unwrap_or(&no_watermark), watermark);
                     let latest = record.latest().map(|sibling| sibling.dot);
                     let is_kept = |dot| local.siblings().iter().any(|sibling| sibling.dot == dot);
                     self.is_superseded |= conflict == Conflict::LastWriterWins
@@ -74,7 +74,7 @@ impl Update {
             Job::StoreIf { .. } => unreachable!("a failed conditional write becomes a merge"),
             Job::Purge { expired_before_ms, is_handoff_complete, .. } => {
                 for (key, record) in &mut self.records {
-                    let tablet = tablet_of(scope, key);
+                    let tablet = tablet_of(cx, key);
                     let watermark = tablets.watermark_mut(tablet);
                     if *is_handoff_complete {
                         record.resolve_retries(watermark);
@@ -84,11 +84,11 @@ impl Update {
                         watermark.time = times.max().unwrap_or_default().max(watermark.time);
                         *record = Record::default();
                     } else {
-                        let foreign = tablets.foreign_dots.entry(tablet).or_default();
-                        let replicas = scope.members(tablet);
+                        let foreign_dots = tablets.foreign_dots.entry(tablet).or_default();
+                        let replicas = cx.members(tablet);
                         let dots = record.context().last_dots();
                         dots.filter(|dot| !replicas.contains(dot.incarnation.node))
-                            .for_each(|dot| foreign.raise(dot));
+                            .for_each(|dot| foreign_dots.raise(dot));
                     }
                 }
             }
@@ -99,12 +99,12 @@ impl Update {
     /// Adds each entry of a write to its record under a new dot, unless an earlier attempt did.
     fn assign_dots(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         write: &Write,
         arrived_us: u64,
         watermark: &Watermark,
     ) -> Result<(), RequestError> {
-        let conflict = scope.keyspace().settings().conflict;
+        let conflict = cx.keyspace().settings().conflict;
         let (operation, is_retry) = (write.operation, write.age_ms.is_some());
         let is_applied = |record: &Record| {
             record.find_operation(operation).is_some() && !planted(Bug::RetryNotDeduplicated)
@@ -116,26 +116,26 @@ impl Update {
             return Ok(());
         }
         if is_retry {
-            self.check_retry_window(scope, write, arrived_us, watermark)?;
+            self.check_retry_window(cx, write, arrived_us, watermark)?;
         }
         // The clock was checked on admission, but reading may have taken some time. A deferred
         // write already has its timestamp (`taken`).
-        if let Some(error) = clock_error(scope).filter(|_| write.taken.is_none()) {
+        if let Some(error) = clock_error(cx).filter(|_| write.taken.is_none()) {
             return Err(error);
         }
         for entry in &write.entries {
-            let Some(at) = position(&self.records, entry.key.stored()) else { continue };
-            let record = &mut self.records[at].1;
+            let Some(index) = index_of_key(&self.records, entry.key.stored()) else { continue };
+            let record = &mut self.records[index].1;
             if is_retry && is_applied(record) {
                 // Only some records of the earlier attempt have reached this replica.
                 record.mark_retried(operation);
                 continue;
             }
-            let Some(dot) = scope.identity.next_dot() else {
+            let Some(dot) = cx.identity.next_dot() else {
                 return Err(RequestError::Overloaded { retry_after_ms: 100 });
             };
             self.dots.push(dot);
-            if entry.seen.as_ref().is_some_and(|seen| seen.context.covers(dot)) {
+            if entry.seen.as_ref().is_some_and(|causal_context| causal_context.context.covers(dot)) {
                 return Err(RequestError::invalid(
                     "the causal context covers future writes; pass it back unchanged",
                 ));
@@ -143,12 +143,12 @@ impl Update {
             if record.context().covers(dot) {
                 // Another coordinator accepted such a context. With this dot the write would count
                 // as already overwritten, so start a new incarnation, which has different dots.
-                scope.identity.end();
+                cx.identity.end();
                 return Err(OVERLOADED);
             }
-            let latest = record.latest().map_or(Timestamp(0), |sibling| sibling.time);
-            let next = latest.max(watermark.time).next();
-            let time = write.taken.unwrap_or_else(|| scope.time_after(write.after).max(next));
+            let latest_time = record.latest().map_or(Timestamp(0), |sibling| sibling.time);
+            let min_time = latest_time.max(watermark.time).next();
+            let time = write.taken.unwrap_or_else(|| cx.time_after(write.after).max(min_time));
             let (expires, value) = (entry.expires, entry.value.clone());
             let sibling = Sibling { dot, time, operation, is_again: is_retry, expires, value };
             record.put(Put { sibling, seen: entry.seen.clone() }, conflict);
@@ -161,23 +161,23 @@ impl Update {
     /// the records, so that it can no longer be deduplicated.
     fn check_retry_window(
         &self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         write: &Write,
         arrived_us: u64,
         watermark: &Watermark,
     ) -> Result<(), RequestError> {
-        let now_us = scope.now.steady_us;
+        let now_us = cx.now.steady_us;
         let age_ms = age_ms(write.age_ms, arrived_us, now_us);
-        let mut older_dots = scope.moments.assigned_before(now_us, u64::from(age_ms) * 1000);
+        let mut older_dots = cx.moments.assigned_before(now_us, u64::from(age_ms) * 1000);
         // Dots below the watermark are older than any permitted retry.
         older_dots.merge(watermark);
         // If this attempt is rejected, these dots may let a later one decide.
         let dots = self.records.iter().flat_map(|(_, record)| record.context().last_dots());
-        dots.for_each(|dot| scope.moments.record(now_us, dot));
+        dots.for_each(|dot| cx.moments.record(now_us, dot));
         let may_be_evicted = |(_, record): &(Bytes, Record)| {
             record.may_have_evicted(&older_dots) || record.is_at_retry_limit()
         };
-        if age_ms > scope.keyspace().settings().retry_ms || self.records.iter().any(may_be_evicted)
+        if age_ms > cx.keyspace().settings().retry_ms || self.records.iter().any(may_be_evicted)
         {
             return Err(RequestError::Forgotten);
         }
@@ -188,31 +188,31 @@ impl Update {
     /// `write_id`, also returns what to send to the other replicas.
     pub(super) fn finish(
         &self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         tablets: &TabletStates,
         job: &Job,
         old: &[OldRecord<'_>],
         write_id: Option<u64>,
     ) -> (Vec<Change>, Option<PreparedWrite>) {
-        let summaries = self.records.iter().map(|(key, record)| Summary::of(key, record));
-        let summaries: SmallVec<[Summary; 1]> = summaries.collect();
+        let summaries = self.records.iter().map(|(key, record)| RecordSummary::of(key, record));
+        let summaries: SmallVec<[RecordSummary; 1]> = summaries.collect();
         let (Job::Coordinate { write, pre_read, .. }, Some(write_id)) = (job, write_id) else {
-            return (self.changes(scope, tablets, job, old, &summaries, &Records::new()), None);
+            return (self.store_changes(cx, tablets, job, old, &summaries, &Records::new()), None);
         };
         let encode = |(key, record): &(Bytes, Record)| {
-            (key.clone(), scope.bytes(|bytes| record.encode_to(bytes)))
+            (key.clone(), cx.bytes(|bytes| record.encode_to(bytes)))
         };
         let records: Records = self.records.iter().map(encode).collect();
-        let changes = self.changes(scope, tablets, job, old, &summaries, &records);
+        let changes = self.store_changes(cx, tablets, job, old, &summaries, &records);
         // Replicas must merge if an earlier attempt may have reached them, or after a pre-read.
         let transitions = match pre_read.is_empty() && write.age_ms.is_none() {
             true => fast_path::transitions(&self.records, old, &summaries, &records),
             false => Transitions::new(),
         };
-        debug_assert!(fast_path::equals_merge(scope, old, &records, &transitions));
+        debug_assert!(fast_path::equals_merge(cx, old, &records, &transitions));
         let context = |entry: &Entry| {
-            position(&self.records, entry.key.stored()).map_or(CausalContext::EMPTY, |at| {
-                self.records[at].1.causal_context_for_writer(write.operation, || entry.seen.clone())
+            index_of_key(&self.records, entry.key.stored()).map_or(CausalContext::EMPTY, |index| {
+                self.records[index].1.causal_context_for_writer(write.operation, || entry.seen.clone())
             })
         };
         let contexts = write.entries.iter().map(context).collect();
@@ -224,41 +224,41 @@ impl Update {
 
     /// Returns the changes to records, leaf digests and the tombstone index. `encoded` holds the
     /// new records if the caller has already encoded them.
-    fn changes(
+    fn store_changes(
         &self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         tablets: &TabletStates,
         job: &Job,
         old: &[OldRecord<'_>],
-        summaries: &[Summary],
+        summaries: &[RecordSummary],
         encoded: &Records,
     ) -> Vec<Change> {
-        let table = Table::Records(scope.id);
-        let none = Watermark::NONE;
+        let table = ColumnFamily::Records(cx.id);
+        let no_watermark = Watermark::NONE;
         let mut changes = Vec::with_capacity(2 * old.len());
-        for (at, (old, (key, new))) in old.iter().zip(&self.records).enumerate() {
-            let tablet = tablet_of(scope, key);
-            let watermark = tablets.get_watermark(tablet).unwrap_or(&none);
+        for (index, (old, (key, new))) in old.iter().zip(&self.records).enumerate() {
+            let tablet = tablet_of(cx, key);
+            let watermark = tablets.get_watermark(tablet).unwrap_or(&no_watermark);
             // A delayed message must not recreate a key that was purged.
             let is_stale = old.stored.is_none() && new.can_be_purged(watermark, 0);
             let is_kept = !new.is_empty() && !is_stale;
-            let encoded = is_kept.then(|| match (job, encoded.get(at)) {
+            let encoded = is_kept.then(|| match (job, encoded.get(index)) {
                 (_, Some((_, encoded))) => encoded.clone(),
                 // Usually the received record replaces the local one, so its bytes can be reused.
                 (Job::Merge { records, encoded, .. }, _)
                     if !encoded.is_empty()
-                        && records.get(at).is_some_and(|it| it.0 == *key && it.1 == *new) =>
+                        && records.get(index).is_some_and(|received| received.0 == *key && received.1 == *new) =>
                 {
-                    encoded[at].1.clone()
+                    encoded[index].1.clone()
                 }
-                _ => scope.bytes(|bytes| new.encode_to(bytes)),
+                _ => cx.bytes(|bytes| new.encode_to(bytes)),
             });
             // Equal records have equal encodings.
             if encoded.as_ref() == old.stored && (is_kept || new.is_empty()) {
                 continue;
             }
-            let before = old.summary;
-            let after = if is_kept { summaries[at] } else { Summary::default() };
+            let old_summary = old.summary;
+            let new_summary = if is_kept { summaries[index] } else { RecordSummary::default() };
             if let Some(encoded) = encoded {
                 changes.push(Change::Put(table, key.clone(), encoded));
             } else if old.stored.is_some() {
@@ -266,12 +266,12 @@ impl Update {
             }
             let skips_digest =
                 planted(Bug::MerkleUpdateSkipped) && matches!(job, Job::Merge { .. });
-            if before.hash != after.hash && !skips_digest {
-                changes.push(digest_change(scope, key, after.hash.wrapping_sub(before.hash)));
+            if old_summary.hash != new_summary.hash && !skips_digest {
+                changes.push(digest_change(cx, key, new_summary.hash.wrapping_sub(old_summary.hash)));
             }
-            changes.extend(tombstone_change(scope, key, before.is_tombstone, after.is_tombstone));
+            changes.extend(tombstone_change(cx, key, old_summary.is_tombstone, new_summary.is_tombstone));
             if matches!(job, Job::Purge { .. }) && !is_kept {
-                changes.push(system_keys::put_watermark(scope.id, tablet, watermark));
+                changes.push(system_keys::put_watermark(cx.id, tablet, watermark));
             }
         }
         changes
@@ -282,7 +282,7 @@ impl Update {
 /// several replicas accepted independently must still fit into one value of the store.
 fn check_sibling_limits(record: &Record) -> Result<(), RequestError> {
     let siblings = record.siblings();
-    let bytes: usize = siblings.iter().filter_map(|it| it.value.as_ref()).map(Bytes::len).sum();
+    let bytes: usize = siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Bytes::len).sum();
     if siblings.len() > SIBLING_COUNT_MAX || siblings.len() > 1 && bytes > VALUE_BYTES_MAX {
         return Err(RequestError::TooManySiblings { count: siblings.len() as u32 - 1 });
     }

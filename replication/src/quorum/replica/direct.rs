@@ -39,7 +39,7 @@ const VERSION_INCREMENT: u32 = 0b100;
 pub(super) struct DirectReadState {
     tablets: Tablets,
     /// One state word per tablet.
-    words: Box<[AtomicU32]>,
+    state_words: Box<[AtomicU32]>,
     unsynced: SharedCounts,
 }
 
@@ -52,20 +52,20 @@ impl fmt::Debug for DirectReadState {
 impl DirectReadState {
     /// Creates a state that denies all reads.
     pub(super) fn new(tablets: Tablets, unsynced: SharedCounts) -> DirectReadState {
-        let words = tablets.all().map(|_| AtomicU32::new(Access::Denied as u32)).collect();
-        DirectReadState { tablets, words, unsynced }
+        let state_words = tablets.all().map(|_| AtomicU32::new(Access::Denied as u32)).collect();
+        DirectReadState { tablets, state_words, unsynced }
     }
 
     #[inline]
-    fn word(&self, key: &[u8]) -> u32 {
+    fn load_state_word(&self, key: &[u8]) -> u32 {
         let tablet = self.tablets.of(token_of(key));
-        self.words[tablet.0 as usize].load(Ordering::Acquire)
+        self.state_words[tablet.0 as usize].load(Ordering::Acquire)
     }
 
     /// Sets the access of every tablet.
     pub(super) fn update(&self, access_of: impl Fn(TabletId) -> Access) {
         for tablet in self.tablets.all() {
-            let (word, access) = (&self.words[tablet.0 as usize], access_of(tablet) as u32);
+            let (word, access) = (&self.state_words[tablet.0 as usize], access_of(tablet) as u32);
             let old = word.load(Ordering::Relaxed);
             if old & ACCESS_MASK != access {
                 let version = (old & !ACCESS_MASK).wrapping_add(VERSION_INCREMENT);
@@ -77,7 +77,7 @@ impl DirectReadState {
 
 impl DirectReads for DirectReadState {
     fn begin(&self, key: &[u8], level: Level) -> Option<u32> {
-        let word = self.word(key);
+        let word = self.load_state_word(key);
         let is_allowed = match level {
             Level::ONE => word & ACCESS_MASK != Access::Denied as u32,
             Level::Quorum | Level::All => word & ACCESS_MASK == Access::SoleReplica as u32,
@@ -94,7 +94,7 @@ impl DirectReads for DirectReadState {
         stored: Option<&'a [u8]>,
         wall_ms: u64,
     ) -> Option<RecordView<'a>> {
-        if self.word(key) != word || level != Level::ONE && self.unsynced.may_contain(key) {
+        if self.load_state_word(key) != word || level != Level::ONE && self.unsynced.may_contain(key) {
             return None;
         }
         let Some(record) = stored else { return Some(RecordView::unversioned(None)) };

@@ -6,11 +6,11 @@
 //! compares and writes in one call. If it does not, or the store would have to read from disk, the
 //! replica merges. No transitions are sent when replicas may hold data unknown to the coordinator.
 
-use super::summary::{OldRecord, Summary, digest_change, tombstone_change};
+use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};
 use crate::base::planted::{Bug, planted};
 use crate::engine::EngineContext;
 use crate::quorum::message::{Records, Transition, Transitions};
-use crate::store::{Call, Change, Keys, Table, hash_of};
+use crate::store::{StoreRequest, Change, Keys, ColumnFamily, hash_of};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 
@@ -19,15 +19,15 @@ use bytes::Bytes;
 pub(super) fn transitions(
     records: &[(Bytes, Record)],
     old: &[OldRecord<'_>],
-    summaries: &[Summary],
+    summaries: &[RecordSummary],
     encoded: &Records,
 ) -> Transitions {
-    let transition = |at: usize| {
-        let (old, new, summary) = (&old[at], &records[at].1, summaries[at]);
+    let transition = |index: usize| {
+        let (old, new, summary) = (&old[index], &records[index].1, summaries[index]);
         let old_hash = hash_of(old.stored.filter(|_| old.is_simple && new.siblings().len() == 1)?);
         let digest_delta = summary.hash.wrapping_sub(old.summary.hash);
         let tombstones = (old.summary.is_tombstone, summary.is_tombstone);
-        Some(Transition::new(old_hash, digest_delta, tombstones, &encoded[at]))
+        Some(Transition::new(old_hash, digest_delta, tombstones, &encoded[index]))
     };
     (0..old.len()).map(transition).collect::<Option<Transitions>>().unwrap_or_default()
 }
@@ -36,7 +36,7 @@ pub(super) fn transitions(
 /// format. The fast path validates nothing else.
 pub(super) fn is_valid(records: &Records, transitions: &Transitions) -> bool {
     records.len() == transitions.len()
-        && records.is_sorted_by(|one, next| one.0 < next.0)
+        && records.is_sorted_by(|previous, next| previous.0 < next.0)
         && records.iter().zip(transitions).all(|(record, transition)| {
             Record::has_supported_version(&record.1) && transition.matches(record)
         })
@@ -44,43 +44,43 @@ pub(super) fn is_valid(records: &Records, transitions: &Transitions) -> bool {
 
 /// Returns the store call that writes the records if the stored ones have the expected hashes.
 pub(super) fn conditional_write(
-    scope: &EngineContext<'_>,
+    cx: &EngineContext<'_>,
     keys: Keys,
     records: &Records,
     transitions: &Transitions,
-) -> Call {
+) -> StoreRequest {
     let mut changes = Vec::with_capacity(2 * records.len());
     for ((key, record), transition) in records.iter().zip(transitions) {
-        changes.push(Change::Put(Table::Records(scope.id), key.clone(), record.clone()));
+        changes.push(Change::Put(ColumnFamily::Records(cx.id), key.clone(), record.clone()));
         if transition.digest_delta != 0 && !planted(Bug::MerkleUpdateSkipped) {
-            changes.push(digest_change(scope, key, transition.digest_delta));
+            changes.push(digest_change(cx, key, transition.digest_delta));
         }
-        let (was_tombstone, is_tombstone) = transition.tombstones;
-        changes.extend(tombstone_change(scope, key, was_tombstone, is_tombstone));
+        let (was_tombstone, is_tombstone) = transition.tombstone_flags;
+        changes.extend(tombstone_change(cx, key, was_tombstone, is_tombstone));
     }
     let hashes = transitions.iter().map(|transition| transition.old_hash).collect();
-    Call::WriteIf { table: Table::Records(scope.id), keys, hashes, changes }
+    StoreRequest::WriteIf { table: ColumnFamily::Records(cx.id), keys, hashes, changes }
 }
 
 /// Returns true if merging gives the same result as the transitions, for debug assertions.
 /// Watermarks are ignored, because only a corrupt one could cover the new dots.
 pub(super) fn equals_merge(
-    scope: &EngineContext<'_>,
+    cx: &EngineContext<'_>,
     old: &[OldRecord<'_>],
     records: &Records,
     transitions: &Transitions,
 ) -> bool {
-    let conflict = scope.keyspace().settings().conflict;
+    let conflict = cx.keyspace().settings().conflict;
     let stored = old.iter().filter_map(|old| old.stored);
     stored.zip(records.iter().zip(transitions)).all(|(old, ((key, new), transition))| {
         let Some((mut merged, new)) = Record::decode(old).ok().zip(Record::decode(new).ok()) else {
             return false;
         };
-        let before = Summary::of(key, &merged);
+        let old_summary = RecordSummary::of(key, &merged);
         merged.merge(&new, conflict, &Watermark::NONE, &Watermark::NONE);
-        let after = Summary::of(key, &merged);
+        let new_summary = RecordSummary::of(key, &merged);
         merged == new
-            && transition.digest_delta == after.hash.wrapping_sub(before.hash)
-            && transition.tombstones == (before.is_tombstone, after.is_tombstone)
+            && transition.digest_delta == new_summary.hash.wrapping_sub(old_summary.hash)
+            && transition.tombstone_flags == (old_summary.is_tombstone, new_summary.is_tombstone)
     })
 }

@@ -10,7 +10,7 @@ use crate::engine::{EngineContext, PAGE_BYTES_MAX, ReadTarget};
 use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
 use crate::quorum::message::{Message, RecordPage, Records};
 use crate::quorum::records::next_page_start;
-use crate::store::{Call, Key, Reply, Table};
+use crate::store::{StoreRequest, Key, StoreResponse, ColumnFamily};
 use bytes::Bytes;
 
 /// The continuation of a store call that serves the request `id` of `peer`.
@@ -30,7 +30,7 @@ impl FetchServer {
     /// Starts reading, unless this node has no complete copy or the request is outdated.
     pub(crate) fn on_request(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &Replica,
         (peer, id): (NodeId, u64),
@@ -41,14 +41,14 @@ impl FetchServer {
             ReadTarget::Keys(keys) => keys.first().map(Key::token),
             ReadTarget::Span { span, .. } => Some(span.first_token()),
         };
-        let Some(tablet) = token.map(|token| scope.keyspace().tablet_of(token)) else { return };
+        let Some(tablet) = token.map(|token| cx.keyspace().tablet_of(token)) else { return };
         let is_complete = !replica.tablets.is_rebuilding(tablet) || planted(Bug::ReadDuringRebuild);
-        if scope.members(tablet).read.contains(&scope.node)
+        if cx.members(tablet).read.contains(&cx.node)
             && is_complete
-            && scope.is_current(tablet, epoch)
+            && cx.is_current(tablet, epoch)
         {
-            let (keys, call) = read_call(scope, target);
-            self.calls.issue(scope, io, FetchCall::Read { peer, id, keys, tablet }, call);
+            let (keys, call) = read_call(cx, target);
+            self.calls.issue(cx, io, FetchCall::Read { peer, id, keys, tablet }, call);
         }
     }
 
@@ -62,7 +62,7 @@ impl FetchServer {
 
     pub(crate) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &Replica,
         call: FetchCall,
@@ -71,28 +71,28 @@ impl FetchServer {
         let (peer, id, page) = match call {
             FetchCall::Read { peer, id, keys, .. } => match page_of(&keys, reply) {
                 Some(page) if replica.has_unsynced(&page.0) => {
-                    let then = FetchCall::Sync { peer, id, page };
-                    return self.calls.issue(scope, io, then, sync_call());
+                    let continuation = FetchCall::Sync { peer, id, page };
+                    return self.calls.issue(cx, io, continuation, sync_call());
                 }
                 page => (peer, id, page),
             },
             FetchCall::Sync { peer, id, page } => (peer, id, reply.is_ok().then_some(page)),
         };
-        scope.send_all([peer], |bytes| Message::Fetched { id, page }.encode_to(bytes));
+        cx.send_all([peer], |bytes| Message::Fetched { id, page }.encode_to(bytes));
     }
 }
 
 /// Returns the store call that reads `target`, and the keys to pass to [`page_of`].
-pub(crate) fn read_call(scope: &EngineContext<'_>, target: &ReadTarget) -> (Vec<Bytes>, Call) {
-    let table = Table::Records(scope.id);
+pub(crate) fn read_call(cx: &EngineContext<'_>, target: &ReadTarget) -> (Vec<Bytes>, StoreRequest) {
+    let table = ColumnFamily::Records(cx.id);
     match target {
         ReadTarget::Keys(keys) => {
             let keys: Vec<Bytes> = keys.iter().map(|key| key.stored().clone()).collect();
-            (keys.clone(), Call::Read(table, keys.into()))
+            (keys.clone(), StoreRequest::Read(table, keys.into()))
         }
         ReadTarget::Span { span, bytes_max } => {
             let bytes_max = (*bytes_max).min(PAGE_BYTES_MAX) as usize;
-            (Vec::new(), Call::Scan(table, span.clone(), bytes_max))
+            (Vec::new(), StoreRequest::Scan(table, span.clone(), bytes_max))
         }
     }
 }
@@ -100,18 +100,18 @@ pub(crate) fn read_call(scope: &EngineContext<'_>, target: &ReadTarget) -> (Vec<
 /// Converts the reply to a [`read_call`] into a page. Returns `None` if the read failed.
 pub(crate) fn page_of(keys: &[Bytes], reply: StoreResult) -> Option<RecordPage> {
     match reply.ok()? {
-        Reply::Values(values) => {
-            let found = keys.iter().zip(values);
-            let found = found.filter_map(|(key, value)| Some((key.clone(), value?)));
-            let mut records: Records = found.collect();
+        StoreResponse::Values(values) => {
+            let entries = keys.iter().zip(values);
+            let entries = entries.filter_map(|(key, value)| Some((key.clone(), value?)));
+            let mut records: Records = entries.collect();
             // Pages are in key order, regardless of the order of the requested keys.
-            records.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+            records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
             Some((records, None))
         }
-        Reply::Page { entries, is_last } => {
+        StoreResponse::Page { entries, is_last } => {
             let until = next_page_start(&entries, is_last);
             Some((entries, until))
         }
-        Reply::Written => None,
+        StoreResponse::Written => None,
     }
 }

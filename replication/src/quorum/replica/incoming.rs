@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 /// The fields of a `Replicate` or `ReplicateIf` message.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingRecords {
     pub(crate) id: u64,
     pub(crate) records: Records,
     /// Present for `ReplicateIf`.
@@ -28,24 +28,24 @@ pub(crate) struct Incoming {
 /// Drops the message if it is malformed, if this node does not replicate a key or has closed its
 /// tablet, or if the sender used an outdated replica set.
 pub(crate) fn accept(
-    scope: &mut EngineContext<'_>,
+    cx: &mut EngineContext<'_>,
     io: &mut Io,
     replica: &mut Replica,
     from: NodeId,
     epoch: Epoch,
-    incoming: Incoming,
+    incoming: IncomingRecords,
 ) {
-    let Incoming { id, records, transitions, watermark, is_synced, is_blind } = incoming;
+    let IncomingRecords { id, records, transitions, watermark, is_synced, is_blind } = incoming;
     let is_acceptable = |(key, _): &(Bytes, Bytes)| {
-        let tablet = tablet_of(scope, key);
-        scope.members(tablet).contains(scope.node)
-            && scope.is_current(tablet, epoch)
+        let tablet = tablet_of(cx, key);
+        cx.members(tablet).contains(cx.node)
+            && cx.is_current(tablet, epoch)
             && !replica.tablets.is_closed(tablet)
     };
     if !records.iter().all(is_acceptable) {
         return;
     }
-    let tablet = records.first().map(|(key, _)| tablet_of(scope, key));
+    let tablet = records.first().map(|(key, _)| tablet_of(cx, key));
     let was_rebuilding = tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
     let sender = Sender { node: from, request_id: id, tablet, is_blind, was_rebuilding };
     let job = match transitions {
@@ -67,12 +67,12 @@ pub(crate) fn accept(
             Job::Merge { records: decoded, encoded: records, watermark, is_synced }
         }
     };
-    replica.enqueue(scope, io, JobOwner::Peer(sender), job);
+    replica.enqueue(cx, io, JobOwner::Peer(sender), job);
 }
 
 /// Sends the result of a job to the peer that sent its records.
 pub(crate) fn acknowledge(
-    scope: &mut EngineContext<'_>,
+    cx: &mut EngineContext<'_>,
     replica: &Replica,
     sender: Sender,
     status: StoreStatus,
@@ -83,11 +83,11 @@ pub(crate) fn acknowledge(
     let siblings = || if sender.is_blind { records_with_siblings(records) } else { Records::new() };
     let siblings = (!is_incomplete).then(siblings);
     let message = Message::Replicated { id: sender.request_id, status, siblings };
-    scope.send_all([sender.node], |bytes| message.encode_to(bytes));
+    cx.send_all([sender.node], |bytes| message.encode_to(bytes));
 }
 
 /// Returns the records that have several siblings (concurrent values), with the values removed.
 fn records_with_siblings(records: &[(Bytes, Record)]) -> Records {
-    let contested = records.iter().filter(|(_, record)| record.siblings().len() > 1);
-    contested.map(|(key, record)| (key.clone(), record.without_values().encode().into())).collect()
+    let conflicting = records.iter().filter(|(_, record)| record.siblings().len() > 1);
+    conflicting.map(|(key, record)| (key.clone(), record.without_values().encode().into())).collect()
 }

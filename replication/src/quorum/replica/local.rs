@@ -30,7 +30,7 @@ use crate::quorum::io::{Io, StoreResult, sync_call};
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
-use crate::store::{Call, Keys, Reply, StoreError, Table};
+use crate::store::{StoreRequest, Keys, StoreResponse, StoreError, ColumnFamily};
 use crate::version::{Dot, Record, Watermark};
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -52,7 +52,7 @@ struct RunningJob {
     update: Update,
     is_synced: bool,
     /// The job's keys are counted as unsynced.
-    is_counted: bool,
+    is_counted_as_unsynced: bool,
     /// The store has applied the changes and the locks are released. Only the sync remains.
     is_applied: bool,
     /// Covers stored records that a coordinated write has read and may keep as siblings.
@@ -65,7 +65,7 @@ pub(crate) struct Replica {
     pub(crate) tablets: TabletStates,
     /// Keyed by job id, which is also the token of the job's store calls.
     jobs: IdMap<RunningJob>,
-    newest_job: u64,
+    newest_job_id: u64,
     locks: LockTable,
     unsynced: UnsyncedKeys,
     /// Assigned dots whose jobs have not finished, in ascending order.
@@ -73,8 +73,8 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn start(&mut self, scope: &EngineContext<'_>) {
-        self.tablets.open_direct_reads(scope, self.unsynced.shared.clone());
+    pub(crate) fn start(&mut self, cx: &EngineContext<'_>) {
+        self.tablets.open_direct_reads(cx, self.unsynced.shared.clone());
     }
 
     pub(crate) fn has_job(&self, id: u64) -> bool {
@@ -85,13 +85,13 @@ impl Replica {
         self.jobs.len()
     }
 
-    pub(crate) fn tablet_of_job(&self, scope: &EngineContext<'_>, id: u64) -> Option<TabletId> {
-        self.jobs.get(&id)?.keys.first().map(|key| tablet_of(scope, key))
+    pub(crate) fn tablet_of_job(&self, cx: &EngineContext<'_>, id: u64) -> Option<TabletId> {
+        self.jobs.get(&id)?.keys.first().map(|key| tablet_of(cx, key))
     }
 
     /// Returns true if any job involves a key of the tablet.
-    pub(crate) fn is_busy(&self, scope: &EngineContext<'_>, tablet: TabletId) -> bool {
-        let span = tablet_span(scope, tablet);
+    pub(crate) fn is_busy(&self, cx: &EngineContext<'_>, tablet: TabletId) -> bool {
+        let span = tablet_span(cx, tablet);
         self.jobs.values().flat_map(|running| &running.keys).any(|key| span.contains(key))
     }
 
@@ -112,26 +112,26 @@ impl Replica {
     /// [`FinishedJob`], and the caller must handle the failure itself.
     pub(crate) fn submit(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         owner: JobOwner,
         job: Job,
     ) -> Result<u64, TabletClosed> {
-        if job.first_key().is_some_and(|key| self.tablets.is_closed(tablet_of(scope, key))) {
+        if job.first_key().is_some_and(|key| self.tablets.is_closed(tablet_of(cx, key))) {
             return Err(TabletClosed);
         }
-        Ok(self.enqueue(scope, io, owner, job))
+        Ok(self.enqueue(cx, io, owner, job))
     }
 
     /// Starts a job that finishes when everything stored so far is synced to disk.
-    pub(crate) fn sync(&mut self, scope: &mut EngineContext<'_>, io: &mut Io, owner: JobOwner) {
-        self.enqueue(scope, io, owner, Job::merge(Vec::new(), true));
+    pub(crate) fn sync(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, owner: JobOwner) {
+        self.enqueue(cx, io, owner, Job::merge(Vec::new(), true));
     }
 
     /// Starts a job whose tablet is known to be open.
     pub(super) fn enqueue(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         owner: JobOwner,
         job: Job,
@@ -148,60 +148,60 @@ impl Replica {
             locks,
             missing_lock_count,
             update: Update::default(),
-            is_counted: false,
+            is_counted_as_unsynced: false,
             is_applied: false,
             charge: None,
         };
-        self.newest_job = id;
+        self.newest_job_id = id;
         self.jobs.insert(id, running);
         if missing_lock_count == 0 {
-            self.on_locked(scope, id);
+            self.on_locked(cx, id);
         }
         id
     }
 
     /// Issues the first store call of a job that holds all its locks.
-    fn on_locked(&mut self, scope: &mut EngineContext<'_>, id: u64) {
+    fn on_locked(&mut self, cx: &mut EngineContext<'_>, id: u64) {
         let Some(running) = self.jobs.get_mut(&id) else { return };
         let keys = running.keys.clone();
         let Job::StoreIf { records, transitions, .. } = &running.job else {
-            return scope.store(id, Call::Read(Table::Records(scope.id), keys));
+            return cx.store(id, StoreRequest::Read(ColumnFamily::Records(cx.id), keys));
         };
-        let call = fast_path::conditional_write(scope, keys, records, transitions);
+        let call = fast_path::conditional_write(cx, keys, records, transitions);
         running.count_as_unsynced(&mut self.unsynced);
-        scope.store(id, call);
+        cx.store(id, call);
     }
 
     /// Advances a job after the store has replied to its call.
     pub(crate) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         id: u64,
         reply: StoreResult,
     ) -> Progress {
         match reply {
-            Ok(Reply::Values(values)) => self.execute(scope, id, &values),
-            Ok(Reply::Written) => {
-                if !self.jobs.get(&id).is_some_and(|it| it.is_synced && !it.is_applied) {
-                    return (None, self.finish(scope, id, None));
+            Ok(StoreResponse::Values(values)) => self.execute(cx, id, &values),
+            Ok(StoreResponse::Written) => {
+                if !self.jobs.get(&id).is_some_and(|running| running.is_synced && !running.is_applied) {
+                    return (None, self.finish(cx, id, None));
                 }
-                scope.store(id, sync_call());
-                self.on_applied(scope, id);
+                cx.store(id, sync_call());
+                self.on_applied(cx, id);
                 (None, None)
             }
-            Ok(Reply::Page { .. }) => unreachable!("jobs do not scan"),
+            Ok(StoreResponse::Page { .. }) => unreachable!("jobs do not scan"),
             Err(StoreError::Damaged) if planted(Bug::CorruptionReadAsMissing) => {
                 let count = self.jobs.get(&id).map_or(0, |running| running.keys.len());
-                self.execute(scope, id, &vec![None; count])
+                self.execute(cx, id, &vec![None; count])
             }
-            Err(error) => (None, self.finish(scope, id, Some(error))),
+            Err(error) => (None, self.finish(cx, id, Some(error))),
         }
     }
 
     /// Applies a job to the stored `values` of its keys and writes the result.
     fn execute(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         id: u64,
         values: &[Option<Bytes>],
     ) -> Progress {
@@ -210,7 +210,7 @@ impl Replica {
             // The stored records differ, or had to be read from disk. Fall back to a merge.
             let (encoded, is_synced) = (records.clone(), *is_synced);
             let Some(records) = records::decode(&encoded) else {
-                return (None, self.finish(scope, id, Some(StoreError::Failed)));
+                return (None, self.finish(cx, id, Some(StoreError::Failed)));
             };
             running.job = Job::Merge { records, encoded, watermark: Watermark::NONE, is_synced };
         }
@@ -218,70 +218,70 @@ impl Replica {
             && write.entries.iter().any(|entry| entry.seen.is_some())
         {
             let bytes = values.iter().flatten().map(Bytes::len).sum();
-            running.charge = scope.budgets.records.try_charge(bytes);
+            running.charge = cx.budgets.records.try_charge(bytes);
             if running.charge.is_none() {
-                return (None, self.reject(scope, id, OVERLOADED));
+                return (None, self.reject(cx, id, OVERLOADED));
             }
         }
         let update = &mut running.update;
-        let mut old: SmallVec<[OldRecord<'_>; 1]> = SmallVec::new();
+        let mut old_records: SmallVec<[OldRecord<'_>; 1]> = SmallVec::new();
         update.records.reserve_exact(values.len());
         for (key, stored) in running.keys.iter().zip(values) {
             update.records.push((key.clone(), Record::default()));
             let Some((_, record)) = update.records.last_mut() else { continue };
             if stored.as_ref().is_some_and(|stored| record.decode_in_place(stored).is_err()) {
                 update.records.clear();
-                return (None, self.finish(scope, id, Some(StoreError::Damaged)));
+                return (None, self.finish(cx, id, Some(StoreError::Damaged)));
             }
-            old.push(OldRecord::new(key, record, stored.as_ref()));
+            old_records.push(OldRecord::new(key, record, stored.as_ref()));
         }
-        if let Err(error) = update.apply(scope, &mut self.tablets, &running.job) {
-            return (None, self.reject(scope, id, error));
+        if let Err(error) = update.apply(cx, &mut self.tablets, &running.job) {
+            return (None, self.reject(cx, id, error));
         }
         let write_id = if let JobOwner::Write(id) = running.owner { Some(id) } else { None };
-        let (changes, prepared) = update.finish(scope, &self.tablets, &running.job, &old, write_id);
+        let (changes, prepared) = update.finish(cx, &self.tablets, &running.job, &old_records, write_id);
         self.pending_dots.extend(&update.dots);
         let is_unchanged = changes.is_empty();
         if is_unchanged && !running.is_synced {
-            return (prepared, self.finish(scope, id, None));
+            return (prepared, self.finish(cx, id, None));
         }
         running.count_as_unsynced(&mut self.unsynced);
         // Without changes, this call is already the sync.
-        scope.store(id, Call::Write { changes, is_synced: is_unchanged });
+        cx.store(id, StoreRequest::Write { changes, is_synced: is_unchanged });
         if is_unchanged {
-            self.on_applied(scope, id);
+            self.on_applied(cx, id);
         }
         (prepared, None)
     }
 
     /// Releases the locks of a job that only waits for its sync.
-    fn on_applied(&mut self, scope: &mut EngineContext<'_>, id: u64) {
+    fn on_applied(&mut self, cx: &mut EngineContext<'_>, id: u64) {
         let Some(running) = self.jobs.get_mut(&id) else { return };
         running.is_applied = true;
         let locks = running.locks.clone();
-        self.unlock(scope, &locks);
+        self.unlock(cx, &locks);
     }
 
     fn reject(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         id: u64,
         error: RequestError,
     ) -> Option<FinishedJob> {
-        let owner = self.remove(scope, id)?.owner;
+        let owner = self.remove(cx, id)?.owner;
         Some(FinishedJob { id, owner, result: JobResult::Rejected(error) })
     }
 
     fn finish(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         id: u64,
         error: Option<StoreError>,
     ) -> Option<FinishedJob> {
-        let running = self.remove(scope, id)?;
-        if running.is_counted && running.is_applied && error.is_some() {
-            self.unsynced.on_sync_failed(&running.locks, self.newest_job);
-        } else if running.is_counted {
+        let running = self.remove(cx, id)?;
+        if running.is_counted_as_unsynced && running.is_applied && error.is_some() {
+            self.unsynced.on_sync_failed(&running.locks, self.newest_job_id);
+        } else if running.is_counted_as_unsynced {
             self.unsynced.remove(&running.locks);
         }
         if running.is_applied && error.is_none() {
@@ -295,37 +295,37 @@ impl Replica {
         };
         if error.is_some() && !dots.is_empty() {
             // See invariant 2.
-            scope.identity.end();
+            cx.identity.end();
         }
         for dot in &dots {
             // Jobs usually finish in order.
             if self.pending_dots.front() == Some(dot) {
                 self.pending_dots.pop_front();
-            } else if let Ok(at) = self.pending_dots.binary_search(dot) {
-                self.pending_dots.remove(at);
+            } else if let Ok(index) = self.pending_dots.binary_search(dot) {
+                self.pending_dots.remove(index);
             }
         }
         let result = JobResult::Executed { status, records };
         Some(FinishedJob { id, owner: running.owner, result })
     }
 
-    fn remove(&mut self, scope: &mut EngineContext<'_>, id: u64) -> Option<RunningJob> {
+    fn remove(&mut self, cx: &mut EngineContext<'_>, id: u64) -> Option<RunningJob> {
         let running = self.jobs.remove(&id)?;
         if !running.is_applied {
-            self.unlock(scope, &running.locks);
+            self.unlock(cx, &running.locks);
         }
         Some(running)
     }
 
     /// Releases locks and starts the jobs that then hold all of theirs.
-    fn unlock(&mut self, scope: &mut EngineContext<'_>, locks: &[u64]) {
+    fn unlock(&mut self, cx: &mut EngineContext<'_>, locks: &[u64]) {
         for lock in locks {
-            if let Some(next) = self.locks.release(*lock)
-                && let Some(waiting) = self.jobs.get_mut(&next)
+            if let Some(next_job_id) = self.locks.release(*lock)
+                && let Some(waiting) = self.jobs.get_mut(&next_job_id)
             {
                 waiting.missing_lock_count -= 1;
                 if waiting.missing_lock_count == 0 {
-                    self.on_locked(scope, next);
+                    self.on_locked(cx, next_job_id);
                 }
             }
         }
@@ -335,8 +335,8 @@ impl Replica {
 impl RunningJob {
     /// Must be called before the store receives the changes, which are visible before their sync.
     fn count_as_unsynced(&mut self, unsynced: &mut UnsyncedKeys) {
-        if self.is_synced && !self.is_counted {
-            self.is_counted = true;
+        if self.is_synced && !self.is_counted_as_unsynced {
+            self.is_counted_as_unsynced = true;
             unsynced.add(&self.locks);
         }
     }

@@ -2,25 +2,25 @@
 //! tombstone index (the `Graves` table).
 
 use crate::engine::EngineContext;
-use crate::store::{Change, Leaf, Table, token_of};
+use crate::store::{Change, Leaf, ColumnFamily, token_of};
 use crate::version::Record;
 use bytes::Bytes;
 
 /// The state that the Merkle tree and the tombstone index hold for one record.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(super) struct Summary {
+pub(super) struct RecordSummary {
     /// The amount that the record adds to its leaf's digest.
     pub(super) hash: u64,
     /// The record, or part of its metadata, can become purgeable without another write.
     pub(super) is_tombstone: bool,
 }
 
-impl Summary {
-    pub(super) fn of(key: &[u8], record: &Record) -> Summary {
+impl RecordSummary {
+    pub(super) fn of(key: &[u8], record: &Record) -> RecordSummary {
         let is_tombstone = !record.is_empty()
             && (record.has_unresolved_retries()
-                || record.siblings().iter().all(|it| it.value.is_none() || it.expires.is_some()));
-        Summary { hash: version_hash(key, record), is_tombstone }
+                || record.siblings().iter().all(|sibling| sibling.value.is_none() || sibling.expires.is_some()));
+        RecordSummary { hash: version_hash(key, record), is_tombstone }
     }
 }
 
@@ -28,7 +28,7 @@ impl Summary {
 pub(super) struct OldRecord<'a> {
     /// The stored bytes, or `None` if the key was absent.
     pub(super) stored: Option<&'a Bytes>,
-    pub(super) summary: Summary,
+    pub(super) summary: RecordSummary,
     /// The record has one value and no state left by retried writes.
     pub(super) is_simple: bool,
 }
@@ -37,7 +37,7 @@ impl<'a> OldRecord<'a> {
     pub(super) fn new(key: &[u8], record: &Record, stored: Option<&'a Bytes>) -> OldRecord<'a> {
         let is_simple = matches!(record.siblings(), [only] if !only.is_again)
             && !record.has_unresolved_retries();
-        OldRecord { stored, summary: Summary::of(key, record), is_simple }
+        OldRecord { stored, summary: RecordSummary::of(key, record), is_simple }
     }
 }
 
@@ -47,19 +47,19 @@ pub(crate) fn version_hash(key: &[u8], record: &Record) -> u64 {
 }
 
 /// Returns the change that adds `delta` to the digest of the key's leaf.
-pub(super) fn digest_change(scope: &EngineContext<'_>, key: &Bytes, delta: u64) -> Change {
-    let leaf = Leaf::of(scope.keyspace().settings().tablets, token_of(key));
-    Change::Add(scope.id, leaf, delta as i64)
+pub(super) fn digest_change(cx: &EngineContext<'_>, key: &Bytes, delta: u64) -> Change {
+    let leaf = Leaf::of(cx.keyspace().settings().tablets, token_of(key));
+    Change::Add(cx.id, leaf, delta as i64)
 }
 
 /// Returns the change, if any, that adds the key to the tombstone index or removes it.
 pub(super) fn tombstone_change(
-    scope: &EngineContext<'_>,
+    cx: &EngineContext<'_>,
     key: &Bytes,
     was_tombstone: bool,
     is_tombstone: bool,
 ) -> Option<Change> {
-    let index = Table::Graves(scope.id);
+    let index = ColumnFamily::Graves(cx.id);
     match (was_tombstone, is_tombstone) {
         (false, true) => Some(Change::Put(index, key.clone(), Bytes::new())),
         (true, false) => Some(Change::Delete(index, key.clone())),

@@ -11,7 +11,7 @@ use crate::base::ids::{Epoch, TabletId};
 use crate::engine::{DirectReads, EngineContext};
 use crate::quorum::records::{digest_span, tablet_span};
 use crate::quorum::system_keys;
-use crate::store::{Change, Table};
+use crate::store::{Change, ColumnFamily};
 use crate::version::{Dot, Watermark};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,16 +63,16 @@ impl TabletStates {
     /// index (`Graves`) and its Merkle digests (`Sums`) from the store.
     pub(crate) fn drop_tablet(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         tablet: TabletId,
     ) -> Vec<Change> {
         self.watermarks.remove(&tablet.0.into());
-        let span = tablet_span(scope, tablet);
+        let span = tablet_span(cx, tablet);
         vec![
-            Change::DeleteSpan(Table::Records(scope.id), span.clone()),
-            Change::DeleteSpan(Table::Graves(scope.id), span),
-            Change::DeleteSpan(Table::Sums(scope.id), digest_span(tablet)),
-            system_keys::put_watermark(scope.id, tablet, &Watermark::NONE),
+            Change::DeleteSpan(ColumnFamily::Records(cx.id), span.clone()),
+            Change::DeleteSpan(ColumnFamily::Graves(cx.id), span),
+            Change::DeleteSpan(ColumnFamily::Sums(cx.id), digest_span(tablet)),
+            system_keys::put_watermark(cx.id, tablet, &Watermark::NONE),
         ]
     }
 
@@ -91,23 +91,23 @@ impl TabletStates {
     }
 
     pub(crate) fn in_stage(&self, stage: RebuildStage) -> impl Iterator<Item = TabletId> {
-        self.rebuilds.iter().filter(move |(_, it)| **it == stage).map(|(tablet, _)| *tablet)
+        self.rebuilds.iter().filter(move |(_, current_stage)| **current_stage == stage).map(|(tablet, _)| *tablet)
     }
 
     pub(crate) fn set_rebuild_stage(
         &mut self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         tablet: TabletId,
         stage: RebuildStage,
     ) {
         if self.rebuilds.insert(tablet, stage).is_none() {
-            self.refresh_direct_reads(scope);
+            self.refresh_direct_reads(cx);
         }
     }
 
-    pub(crate) fn end_rebuild(&mut self, scope: &EngineContext<'_>, tablet: TabletId) {
+    pub(crate) fn end_rebuild(&mut self, cx: &EngineContext<'_>, tablet: TabletId) {
         self.rebuilds.remove(&tablet);
-        self.refresh_direct_reads(scope);
+        self.refresh_direct_reads(cx);
     }
 
     /// Resumes the rebuilds that a restart interrupted. Only valid before [`Self::set_loaded`].
@@ -119,13 +119,13 @@ impl TabletStates {
     /// sender knew the current replica set, and the tablet is not being rebuilt.
     pub(crate) fn can_serve_repair(
         &self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         tablet: TabletId,
         epoch: Epoch,
     ) -> bool {
-        scope.keyspace().has_tablet(tablet)
-            && scope.members(tablet).contains(scope.node)
-            && scope.is_current(tablet, epoch)
+        cx.keyspace().has_tablet(tablet)
+            && cx.members(tablet).contains(cx.node)
+            && cx.is_current(tablet, epoch)
             && !self.is_rebuilding(tablet)
     }
 
@@ -136,16 +136,16 @@ impl TabletStates {
     /// still reach it if it was a replica before.
     pub(crate) fn can_adopt_watermark(
         &self,
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         tablet: TabletId,
         epoch: Epoch,
     ) -> bool {
-        self.can_serve_repair(scope, tablet, epoch)
-            && scope.members(tablet).read.contains(&scope.node)
+        self.can_serve_repair(cx, tablet, epoch)
+            && cx.members(tablet).read.contains(&cx.node)
     }
 
-    pub(super) fn open_direct_reads(&mut self, scope: &EngineContext<'_>, unsynced: SharedCounts) {
-        let tablets = scope.keyspace().settings().tablets;
+    pub(super) fn open_direct_reads(&mut self, cx: &EngineContext<'_>, unsynced: SharedCounts) {
+        let tablets = cx.keyspace().settings().tablets;
         self.direct = Some(Arc::new(DirectReadState::new(tablets, unsynced)));
     }
 
@@ -154,21 +154,21 @@ impl TabletStates {
     }
 
     /// Enables direct reads once the persistent state is loaded.
-    pub(crate) fn set_loaded(&mut self, scope: &EngineContext<'_>) {
+    pub(crate) fn set_loaded(&mut self, cx: &EngineContext<'_>) {
         self.is_loaded = true;
-        self.refresh_direct_reads(scope);
+        self.refresh_direct_reads(cx);
     }
 
     /// Recomputes which tablets allow direct reads. Must be called when a replica set changes, and
     /// when the local copy of a tablet becomes complete or incomplete.
-    pub(crate) fn refresh_direct_reads(&self, scope: &EngineContext<'_>) {
+    pub(crate) fn refresh_direct_reads(&self, cx: &EngineContext<'_>) {
         let Some(direct) = &self.direct else { return };
         direct.update(|tablet| {
-            let replicas = scope.members(tablet);
-            if !self.is_loaded || !replicas.read.contains(&scope.node) || self.is_rebuilding(tablet)
+            let replicas = cx.members(tablet);
+            if !self.is_loaded || !replicas.read.contains(&cx.node) || self.is_rebuilding(tablet)
             {
                 Access::Denied
-            } else if replicas.write_sets().all(|set| set == [scope.node]) {
+            } else if replicas.write_sets().all(|set| set == [cx.node]) {
                 Access::SoleReplica
             } else {
                 Access::OneReplica

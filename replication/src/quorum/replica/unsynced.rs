@@ -84,14 +84,14 @@ impl UnsyncedKeys {
     }
 
     /// Keeps a write counted until a job newer than `newest_job_id` has synced.
-    pub(super) fn on_sync_failed(&mut self, locks: &[u64], newest_job: u64) {
-        self.failed.extend(locks.iter().map(|lock| (newest_job, *lock)));
+    pub(super) fn on_sync_failed(&mut self, locks: &[u64], newest_job_id: u64) {
+        self.failed.extend(locks.iter().map(|lock| (newest_job_id, *lock)));
     }
 
     /// Stops counting the writes whose failed sync is covered by the sync of `job`.
     pub(super) fn on_synced(&mut self, job: u64) {
         if !self.failed.is_empty() {
-            let covered = self.failed.extract_if(.., |(newest_job, _)| *newest_job < job);
+            let covered = self.failed.extract_if(.., |(newest_job_id, _)| *newest_job_id < job);
             let locks: Vec<u64> = covered.map(|(_, lock)| lock).collect();
             self.remove(&locks);
         }

@@ -32,18 +32,18 @@ const FAILURE_COUNT_MAX: u64 = 3;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FinishedCopy {
     pub(crate) tablet: TabletId,
-    since: Epoch,
+    replica_set_epoch: Epoch,
 }
 
 impl FinishedCopy {
     /// Reports the copy to the cluster if it belongs to a migration. This node may have been one of
     /// its own sources, so the migration has to be durable here first.
-    pub(crate) fn report(self, scope: &mut EngineContext<'_>) {
-        let (FinishedCopy { tablet, since }, keyspace, node) = (self, scope.id, scope.node);
-        if scope.keyspace().tablet(tablet).copying().any(|copying| copying == node)
-            && !scope.is_copy_epoch_unsynced(tablet, node)
+    pub(crate) fn report(self, cx: &mut EngineContext<'_>) {
+        let (FinishedCopy { tablet, replica_set_epoch }, keyspace, node) = (self, cx.id, cx.node);
+        if cx.keyspace().tablet(tablet).copying().any(|copying| copying == node)
+            && !cx.is_copy_epoch_unsynced(tablet, node)
         {
-            scope.propose(Command::Copied { keyspace, tablet, node, since });
+            cx.propose(Command::Copied { keyspace, tablet, node, since: replica_set_epoch });
         }
     }
 }
@@ -52,15 +52,15 @@ impl FinishedCopy {
 struct TabletCopy {
     /// Distinguishes this copy's responses from those of earlier copies.
     id: u64,
-    since: Epoch,
+    replica_set_epoch: Epoch,
     /// The nodes to copy from, nearest first.
     sources: Vec<NodeId>,
     /// This many sources together have every write that a quorum acknowledged.
     required_count: usize,
     /// The same for the sources in this datacenter and writes at a local quorum.
-    required_near_count: usize,
+    required_local_count: usize,
     /// The span that remains to be fetched in bulk, or `None` when that is done.
-    rest: Option<Span>,
+    remaining_span: Option<Span>,
     /// Sources whose records are all here.
     verified: Vec<NodeId>,
     /// The number of failed exchanges per source.
@@ -71,18 +71,18 @@ struct TabletCopy {
 
 impl TabletCopy {
     fn new(
-        scope: &EngineContext<'_>,
+        cx: &EngineContext<'_>,
         id: u64,
         tablet: TabletId,
         sources: &[NodeId],
         is_rebuild: bool,
     ) -> TabletCopy {
         // A node that was already a replica has most of the data, and counts as one source.
-        let is_own_source = sources.contains(&scope.node) && !is_rebuild;
+        let is_own_source = sources.contains(&cx.node) && !is_rebuild;
         let mut others: Vec<NodeId> =
-            sources.iter().copied().filter(|node| *node != scope.node).collect();
-        others.sort_by_key(|node| !scope.is_in_same_datacenter(*node));
-        let near_count = sources.iter().filter(|node| scope.is_in_same_datacenter(**node)).count();
+            sources.iter().copied().filter(|node| *node != cx.node).collect();
+        others.sort_by_key(|node| !cx.is_in_same_datacenter(*node));
+        let local_count = sources.iter().filter(|node| cx.is_in_same_datacenter(**node)).count();
         let required = |count: usize| match is_rebuild {
             _ if planted(Bug::CopiedFromOneReplica) => 1,
             _ if count == 0 => 0,
@@ -91,11 +91,11 @@ impl TabletCopy {
         };
         TabletCopy {
             id,
-            since: scope.members(tablet).since,
+            replica_set_epoch: cx.members(tablet).since,
             sources: others,
             required_count: required(sources.len()),
-            required_near_count: required(near_count),
-            rest: (!is_own_source).then(|| tablet_span(scope, tablet)),
+            required_local_count: required(local_count),
+            remaining_span: (!is_own_source).then(|| tablet_span(cx, tablet)),
             verified: Vec::new(),
             failure_counts: BTreeMap::new(),
             is_busy: false,
@@ -103,24 +103,24 @@ impl TabletCopy {
         }
     }
 
-    fn has_enough_sources(&self, scope: &EngineContext<'_>) -> bool {
+    fn has_enough_sources(&self, cx: &EngineContext<'_>) -> bool {
         // Data that only removed nodes had is lost, so the copy does not wait for them.
-        let remaining = self.sources.iter().filter(|node| scope.cluster.node(**node).is_some());
-        let is_near = |node: &&NodeId| scope.is_in_same_datacenter(**node);
+        let remaining = self.sources.iter().filter(|node| cx.cluster.node(**node).is_some());
+        let is_local = |node: &&NodeId| cx.is_in_same_datacenter(**node);
         let required = self.required_count.min(remaining.clone().count());
-        let required_near = self.required_near_count.min(remaining.filter(is_near).count());
+        let required_local = self.required_local_count.min(remaining.filter(is_local).count());
         self.verified.len() >= required
-            && self.verified.iter().filter(is_near).count() >= required_near
+            && self.verified.iter().filter(is_local).count() >= required_local
     }
 
     /// Returns the reachable, unverified source with the fewest failures.
-    fn next_source(&self, scope: &EngineContext<'_>, has_enough: bool) -> Option<NodeId> {
+    fn next_source(&self, cx: &EngineContext<'_>, has_enough: bool) -> Option<NodeId> {
         if planted(Bug::CopiedFromOneReplica) && !self.verified.is_empty() {
             return None;
         }
         let failure_count = |node: &NodeId| self.failure_counts.get(node).copied().unwrap_or(0);
         let is_candidate =
-            |node: &NodeId| scope.is_reachable(*node) && !self.verified.contains(node);
+            |node: &NodeId| cx.is_reachable(*node) && !self.verified.contains(node);
         let best = self.sources.iter().copied().filter(is_candidate).min_by_key(failure_count);
         best.filter(|node| !has_enough || failure_count(node) < FAILURE_COUNT_MAX)
     }
@@ -135,17 +135,17 @@ pub(crate) struct Copies {
 
 impl Copies {
     /// Starts the copies that migrations and rebuilds require, and discards outdated ones.
-    pub(crate) fn plan(&mut self, scope: &EngineContext<'_>, io: &mut Io, tablets: &TabletStates) {
+    pub(crate) fn plan(&mut self, cx: &EngineContext<'_>, io: &mut Io, tablets: &TabletStates) {
         let mut previous = std::mem::take(&mut self.running);
-        for (id, tablet) in scope.keyspace().tablets() {
+        for (id, tablet) in cx.keyspace().tablets() {
             let replicas = tablet.members();
-            let is_migration = tablet.copying().any(|node| node == scope.node);
+            let is_migration = tablet.copying().any(|node| node == cx.node);
             let is_rebuild = tablets.rebuild_stage(id) == Some(RebuildStage::Copying);
-            if replicas.contains(scope.node) && (is_migration || is_rebuild) {
-                let running = previous.remove(&id).filter(|copy| copy.since == replicas.since);
+            if replicas.contains(cx.node) && (is_migration || is_rebuild) {
+                let running = previous.remove(&id).filter(|copy| copy.replica_set_epoch == replicas.since);
                 let copy = running.unwrap_or_else(|| {
                     let sources = if is_migration { tablet.sources() } else { replicas.read };
-                    TabletCopy::new(scope, io.next_id(), id, sources, is_rebuild)
+                    TabletCopy::new(cx, io.next_id(), id, sources, is_rebuild)
                 });
                 self.running.insert(id, copy);
             }
@@ -158,28 +158,28 @@ impl Copies {
     }
 
     /// Returns the tablets whose copy is ready for [`Self::advance`].
-    pub(crate) fn due(&self, now_us: u64) -> Vec<TabletId> {
-        let due = self.running.iter().filter(|(_, it)| !it.is_busy && it.next_step_us <= now_us);
+    pub(crate) fn due_tablets(&self, now_us: u64) -> Vec<TabletId> {
+        let due = self.running.iter().filter(|(_, copy)| !copy.is_busy && copy.next_step_us <= now_us);
         due.map(|(tablet, _)| *tablet).collect()
     }
 
     /// Takes the next step: fetches a page, requests an exchange, or syncs.
     pub(crate) fn advance(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         tablet: TabletId,
     ) -> Option<ExchangeRequest> {
         let copy = self.running.get_mut(&tablet)?;
-        let has_enough = copy.has_enough_sources(scope);
-        let source = copy.next_source(scope, has_enough);
-        copy.next_step_us = scope.now.steady_us + RETRY_US;
+        let has_enough = copy.has_enough_sources(cx);
+        let source = copy.next_source(cx, has_enough);
+        copy.next_step_us = cx.now.steady_us + RETRY_US;
         copy.is_busy = source.is_some() || has_enough;
-        match (source, &copy.rest) {
-            (Some(source), Some(rest)) => {
-                let target = ReadTarget::Span { span: rest.clone(), bytes_max: PAGE_BYTES };
-                io.request(scope, source, Requester::Copy(copy.id), |id| Message::Fetch {
+        match (source, &copy.remaining_span) {
+            (Some(source), Some(remaining_span)) => {
+                let target = ReadTarget::Span { span: remaining_span.clone(), bytes_max: PAGE_BYTES };
+                io.request(cx, source, Requester::Copy(copy.id), |id| Message::Fetch {
                     id,
                     target,
                 });
@@ -187,7 +187,7 @@ impl Copies {
             (Some(peer), None) => {
                 return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Copy(copy.id) });
             }
-            (None, _) if has_enough => replica.sync(scope, io, JobOwner::CopySync(copy.id)),
+            (None, _) if has_enough => replica.sync(cx, io, JobOwner::CopySync(copy.id)),
             // Too few sources are reachable. A later tick retries.
             (None, _) => {}
         }
@@ -204,7 +204,7 @@ impl Copies {
     /// Submits a fetched page to the replica.
     pub(crate) fn on_page(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -213,17 +213,17 @@ impl Copies {
         let Some((tablet, copy)) = self.end_step(id) else { return };
         let Some(PeerResponse::Page(Some((records, until)))) = response else { return };
         let Some(records) = records::decode(&records) else { return };
-        let end = copy.rest.take().and_then(|rest| rest.end);
-        copy.rest = until.map(|start| Span { start, end });
-        match replica.submit(scope, io, JobOwner::CopyPage(id), Job::merge(records, false)) {
+        let end = copy.remaining_span.take().and_then(|remaining_span| remaining_span.end);
+        copy.remaining_span = until.map(|start| Span { start, end });
+        match replica.submit(cx, io, JobOwner::CopyPage(id), Job::merge(records, false)) {
             Ok(_) => copy.is_busy = true,
-            Err(_) => copy.rest = Some(tablet_span(scope, tablet)),
+            Err(_) => copy.remaining_span = Some(tablet_span(cx, tablet)),
         }
     }
 
     pub(crate) fn on_page_stored(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -232,15 +232,15 @@ impl Copies {
         let (tablet, copy) = self.end_step(id)?;
         if !status.is_stored() {
             // Start over, so that the lost page is fetched again.
-            copy.rest = Some(tablet_span(scope, tablet));
+            copy.remaining_span = Some(tablet_span(cx, tablet));
             return None;
         }
-        self.advance(scope, io, replica, tablet)
+        self.advance(cx, io, replica, tablet)
     }
 
     pub(crate) fn on_exchanged(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         id: u64,
@@ -256,11 +256,11 @@ impl Copies {
         if copy.verified.len() == 1 {
             self.copied_count += 1;
         }
-        self.advance(scope, io, replica, tablet)
+        self.advance(cx, io, replica, tablet)
     }
 
     pub(crate) fn on_synced(&mut self, id: u64, status: StoreStatus) -> Option<FinishedCopy> {
         let (tablet, copy) = self.end_step(id)?;
-        status.is_stored().then_some(FinishedCopy { tablet, since: copy.since })
+        status.is_stored().then_some(FinishedCopy { tablet, replica_set_epoch: copy.replica_set_epoch })
     }
 }

@@ -13,7 +13,7 @@ use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::message::{Message, StoreStatus};
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::Replica;
-use crate::store::{Call, Reply, Table};
+use crate::store::{StoreRequest, StoreResponse, ColumnFamily};
 use std::collections::BTreeSet;
 
 /// Pause after a failed step, or when no tablet needs a handoff.
@@ -33,58 +33,58 @@ pub(crate) enum HandoffCall {
 pub(crate) struct Handoffs {
     pub(crate) calls: StoreCalls<HandoffCall>,
     /// Tablets of other nodes that are known to have no records here.
-    empty: BTreeSet<TabletId>,
+    empty_tablets: BTreeSet<TabletId>,
     /// Tablets that were dropped during this node's current incarnation, which may have assigned
     /// dots (write versions) in them.
-    dropped: BTreeSet<TabletId>,
+    dropped_tablets: BTreeSet<TabletId>,
     is_busy: bool,
     /// The tablet tried last. Trying them in turn keeps a stuck one from blocking the others.
-    last: Option<TabletId>,
+    last_tried: Option<TabletId>,
     next_attempt_us: u64,
 }
 
 impl Handoffs {
     /// Updates the state of the tablets that this node replicates again.
-    pub(crate) fn plan(&mut self, scope: &mut EngineContext<'_>) {
-        for (id, tablet) in scope.keyspace().tablets() {
-            if !tablet.members().contains(scope.node) {
+    pub(crate) fn plan(&mut self, cx: &mut EngineContext<'_>) {
+        for (id, tablet) in cx.keyspace().tablets() {
+            if !tablet.members().contains(cx.node) {
                 continue;
             }
-            self.empty.remove(&id);
-            if self.dropped.contains(&id) {
+            self.empty_tablets.remove(&id);
+            if self.dropped_tablets.contains(&id) {
                 // The tablet may come back without some writes of this incarnation. A later dot of
                 // the same incarnation would wrongly claim to have seen them.
-                self.dropped.clear();
+                self.dropped_tablets.clear();
                 if !planted(Bug::IncarnationNotRenewed) {
-                    scope.identity.end();
+                    cx.identity.end();
                 }
             }
         }
     }
 
-    pub(crate) fn tick(&mut self, scope: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
-        if !self.is_busy && self.next_attempt_us <= scope.now.steady_us {
-            self.probe_next(scope, io, replica);
+    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
+        if !self.is_busy && self.next_attempt_us <= cx.now.steady_us {
+            self.probe_next(cx, io, replica);
         }
     }
 
     /// Checks whether the next tablet of another node still has records here.
-    fn probe_next(&mut self, scope: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
+    fn probe_next(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
         let is_candidate = |(id, tablet): &(TabletId, &Tablet)| {
-            !tablet.members().contains(scope.node) && !self.empty.contains(id)
+            !tablet.members().contains(cx.node) && !self.empty_tablets.contains(id)
         };
-        let mut following = scope.keyspace().tablets().filter(|(id, _)| Some(*id) > self.last);
+        let mut following = cx.keyspace().tablets().filter(|(id, _)| Some(*id) > self.last_tried);
         let next =
-            following.find(is_candidate).or_else(|| scope.keyspace().tablets().find(is_candidate));
-        let Some((tablet, _)) = next else { return self.back_off(scope) };
-        self.last = Some(tablet);
-        if replica.is_busy(scope, tablet) {
+            following.find(is_candidate).or_else(|| cx.keyspace().tablets().find(is_candidate));
+        let Some((tablet, _)) = next else { return self.back_off(cx) };
+        self.last_tried = Some(tablet);
+        if replica.is_busy(cx, tablet) {
             // A job that began while this node was a replica may still add records.
-            return self.back_off(scope);
+            return self.back_off(cx);
         }
         self.is_busy = true;
-        let call = Call::Scan(Table::Records(scope.id), tablet_span(scope, tablet), 0);
-        self.calls.issue(scope, io, HandoffCall::Probe(tablet), call);
+        let call = StoreRequest::Scan(ColumnFamily::Records(cx.id), tablet_span(cx, tablet), 0);
+        self.calls.issue(cx, io, HandoffCall::Probe(tablet), call);
     }
 
     /// Returns the tablet whose records a store call reads.
@@ -98,36 +98,36 @@ impl Handoffs {
     /// Continues a handoff. Returns the exchange that is needed if the tablet has records here.
     pub(crate) fn on_store_reply(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &Replica,
         call: HandoffCall,
         reply: StoreResult,
     ) -> Option<ExchangeRequest> {
         let (HandoffCall::Probe(tablet) | HandoffCall::Drop(tablet)) = call;
-        let replicas = scope.members(tablet);
-        let is_replica = replicas.contains(scope.node);
+        let replicas = cx.members(tablet);
+        let is_replica = replicas.contains(cx.node);
         match (call, reply) {
             (HandoffCall::Probe(_), _) if is_replica => self.is_busy = false,
-            (HandoffCall::Probe(_), Ok(Reply::Page { entries, .. })) if entries.is_empty() => {
-                self.empty.insert(tablet);
+            (HandoffCall::Probe(_), Ok(StoreResponse::Page { entries, .. })) if entries.is_empty() => {
+                self.empty_tablets.insert(tablet);
                 // Most tablets are empty, so continue without waiting for the next tick.
-                self.probe_next(scope, io, replica);
+                self.probe_next(cx, io, replica);
             }
             (HandoffCall::Probe(_), Ok(_)) => match replicas
                 .all()
-                .find(|it| scope.is_reachable(*it))
+                .find(|node| cx.is_reachable(*node))
             {
                 Some(peer) => {
                     return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Handoff });
                 }
-                None => self.back_off(scope),
+                None => self.back_off(cx),
             },
             (HandoffCall::Drop(_), Ok(_)) if !is_replica => {
                 self.is_busy = false;
-                self.empty.insert(tablet);
+                self.empty_tablets.insert(tablet);
             }
-            _ => self.back_off(scope),
+            _ => self.back_off(cx),
         }
         None
     }
@@ -135,54 +135,54 @@ impl Handoffs {
     /// Drops the tablet if a current replica now has all its records.
     pub(crate) fn on_exchanged(
         &mut self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &mut Replica,
         tablet: TabletId,
         is_equal: bool,
     ) {
         // After a restart with an older epoch, this node would be a replica with an empty tablet.
-        let is_epoch_stored = scope.is_current(tablet, scope.saved_epoch);
+        let is_epoch_stored = cx.is_current(tablet, cx.saved_epoch);
         if !is_equal
             || !is_epoch_stored
-            || replica.is_busy(scope, tablet)
-            || scope.members(tablet).contains(scope.node)
+            || replica.is_busy(cx, tablet)
+            || cx.members(tablet).contains(cx.node)
         {
-            return self.back_off(scope);
+            return self.back_off(cx);
         }
-        self.dropped.insert(tablet);
-        let changes = replica.tablets.drop_tablet(scope, tablet);
+        self.dropped_tablets.insert(tablet);
+        let changes = replica.tablets.drop_tablet(cx, tablet);
         self.calls.issue(
-            scope,
+            cx,
             io,
             HandoffCall::Drop(tablet),
-            Call::Write { changes, is_synced: false },
+            StoreRequest::Write { changes, is_synced: false },
         );
     }
 
     /// Reports to a round leader whether this node has handed off all its records of the tablet.
     pub(crate) fn on_check(
         &self,
-        scope: &mut EngineContext<'_>,
+        cx: &mut EngineContext<'_>,
         from: NodeId,
         epoch: Epoch,
         id: u64,
         tablet: TabletId,
     ) {
-        if scope.keyspace().has_tablet(tablet)
-            && !scope.members(tablet).contains(scope.node)
-            && scope.is_current(tablet, epoch)
+        if cx.keyspace().has_tablet(tablet)
+            && !cx.members(tablet).contains(cx.node)
+            && cx.is_current(tablet, epoch)
         {
-            let status = match self.empty.contains(&tablet) {
+            let status = match self.empty_tablets.contains(&tablet) {
                 true => StoreStatus::Stored { is_synced: false, is_superseded: false },
                 false => StoreStatus::Failed,
             };
-            scope.send(from, &Message::Replicated { id, status, siblings: None }.encode());
+            cx.send(from, &Message::Replicated { id, status, siblings: None }.encode());
         }
     }
 
-    fn back_off(&mut self, scope: &EngineContext<'_>) {
+    fn back_off(&mut self, cx: &EngineContext<'_>) {
         self.is_busy = false;
-        self.next_attempt_us = scope.now.steady_us + RETRY_US;
+        self.next_attempt_us = cx.now.steady_us + RETRY_US;
     }
 }

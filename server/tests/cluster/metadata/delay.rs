@@ -22,15 +22,15 @@ impl Proxy {
         let address = target.replace("127.0.0.1", HOST);
         let listener = TcpListener::bind(&address).unwrap();
         let (target, is_open) = (target.to_owned(), Arc::new(()));
-        let open: Weak<()> = Arc::downgrade(&is_open);
+        let weak_open: Weak<()> = Arc::downgrade(&is_open);
         spawn(move || {
-            for near in listener.incoming().flatten().take_while(|_| open.strong_count() > 0) {
-                let Ok(far) = TcpStream::connect(&target) else { continue };
-                let (near_copy, far_copy) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+            for client_stream in listener.incoming().flatten().take_while(|_| weak_open.strong_count() > 0) {
+                let Ok(target_stream) = TcpStream::connect(&target) else { continue };
+                let (client_copy, target_copy) = (client_stream.try_clone().unwrap(), target_stream.try_clone().unwrap());
                 // A real TCP handshake takes one round trip before the first byte is sent.
-                let connected = Instant::now() + round_trip;
-                spawn(move || forward(near, far, connected, round_trip / 2));
-                spawn(move || forward(far_copy, near_copy, connected, round_trip / 2));
+                let handshake_end = Instant::now() + round_trip;
+                spawn(move || forward(client_stream, target_stream, handshake_end, round_trip / 2));
+                spawn(move || forward(target_copy, client_copy, handshake_end, round_trip / 2));
             }
         });
         Proxy { address, is_open: Some(is_open) }
@@ -45,20 +45,20 @@ impl Drop for Proxy {
     }
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, connected: Instant, delay: Duration) {
-    let (send, receive) = mpsc::channel::<(Instant, Vec<u8>)>();
+fn forward(mut from: TcpStream, mut to: TcpStream, handshake_end: Instant, delay: Duration) {
+    let (sender, receiver) = mpsc::channel::<(Instant, Vec<u8>)>();
     spawn(move || {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(length @ 1..) = from.read(&mut buffer) {
-            let due = Instant::now().max(connected) + delay;
-            if send.send((due, buffer[..length].to_vec())).is_err() {
+            let due = Instant::now().max(handshake_end) + delay;
+            if sender.send((due, buffer[..length].to_vec())).is_err() {
                 return;
             }
         }
     });
     // Errors mean that the other side has closed the connection.
     let _ = to.set_nodelay(true);
-    for (due, bytes) in receive {
+    for (due, bytes) in receiver {
         sleep(due.saturating_duration_since(Instant::now()));
         if to.write_all(&bytes).is_err() {
             break;

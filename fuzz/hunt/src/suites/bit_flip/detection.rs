@@ -1,7 +1,7 @@
 //! Defines the bytes in which a flipped bit must always be detected, according to
 //! docs/internals/format.md.
 
-use super::targets::Kind;
+use super::targets::TargetKind;
 
 /// The size of the mark record that ends a manifest. A mark has no payload and only records how
 /// much of the manifest is durable.
@@ -9,13 +9,13 @@ const MARK_BYTES: usize = 17;
 
 /// Returns true if reads or `verify` must detect corruption at `offset` in a file of `length`
 /// bytes.
-pub(super) fn must_be_detected(kind: Kind, length: usize, offset: usize) -> bool {
+pub(super) fn must_be_detected(kind: TargetKind, length: usize, offset: usize) -> bool {
     match kind {
-        Kind::Current | Kind::Table => true,
+        TargetKind::Current | TargetKind::Table => true,
         // A corrupt final mark looks like a torn tail, and losing it drops no edit.
-        Kind::Manifest => offset < length - MARK_BYTES,
+        TargetKind::Manifest => offset < length - MARK_BYTES,
         // WAL segments and the WAL ring buffer duplicate each other and contain unused bytes. The
         // ballast file only reserves disk space and is never read.
-        Kind::Segment | Kind::Ring | Kind::Ballast => false,
+        TargetKind::Segment | TargetKind::Ring | TargetKind::Ballast => false,
     }
 }

@@ -17,11 +17,11 @@
 mod detection;
 mod targets;
 
-use crate::runner::{CaseStatus, Failure, Suite, Tally, take_largest_allocation};
+use crate::runner::{CaseStatus, TestFailure, Suite, Counters, take_largest_allocation};
 use crate::workload::{Examination, Expectations, examine, is_corruption_of};
 use detection::must_be_detected;
 use std::sync::Arc;
-use targets::{Kind, Target, case_at, targets};
+use targets::{TargetKind, Target, case_at, targets};
 
 pub(super) const SUITE: Suite = Suite {
     number: 7,
@@ -38,69 +38,69 @@ pub(super) const SUITE: Suite = Suite {
 /// The largest allocation allowed. It catches code that trusts a corrupt length field.
 const ALLOCATION_BYTES_MAX: u64 = 1 << 30;
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let targets = targets()?;
     let Some((target, shard)) = seed.checked_sub(1).and_then(|index| case_at(targets, index))
     else {
         return Ok(CaseStatus::Exhausted);
     };
     take_largest_allocation();
-    for bit in (shard..target.bits()).step_by(target.shard_count() as usize) {
+    for bit in (shard..target.bit_count()).step_by(target.shard_count() as usize) {
         let with_context = |failure| format!("bit {bit} of {}: {failure}", target.name());
-        flip(target, bit, tally).map_err(with_context)?;
-        let largest = take_largest_allocation();
-        if largest > ALLOCATION_BYTES_MAX {
+        flip_and_check(target, bit, counters).map_err(with_context)?;
+        let largest_bytes = take_largest_allocation();
+        if largest_bytes > ALLOCATION_BYTES_MAX {
             return Err(with_context(format!(
-                "allocated {largest} bytes at once, more than the limit"
+                "allocated {largest_bytes} bytes at once, more than the limit"
             )));
         }
-        tally.record_max("max_allocation_bytes", largest);
+        counters.record_max("max_allocation_bytes", largest_bytes);
     }
-    Ok(CaseStatus::Done)
+    Ok(CaseStatus::Passed)
 }
 
-fn flip(target: &Target, bit: u64, tally: &mut Tally) -> Result<(), Failure> {
+fn flip_and_check(target: &Target, bit: u64, counters: &mut Counters) -> Result<(), TestFailure> {
     let disk = target.database.disk.after_kill();
     disk.flip_bit(&target.path, bit).map_err(|error| error.to_string())?;
-    let specimen = &target.database.specimen;
-    let is_wal = matches!(target.kind, Kind::Segment | Kind::Ring);
-    let is_unused_after_open = is_wal || target.kind == Kind::Ballast;
-    let allowed = Expectations {
+    let fixture = &target.database.fixture;
+    let is_wal = matches!(target.kind, TargetKind::Segment | TargetKind::Ring);
+    let is_unused_after_open = is_wal || target.kind == TargetKind::Ballast;
+    let expectations = Expectations {
         // Corruption in the WAL may drop commits that were never synced.
-        commits_min: if is_wal { specimen.synced } else { specimen.commits() },
+        commits_min: if is_wal { fixture.synced_commits } else { fixture.commit_count() },
         is_expected_error: &|error| is_corruption_of(error, |name| name == target.file),
         keyspaces: &target.keyspaces,
-        baseline: target.database.known.filter(|_| is_unused_after_open),
+        baseline: target.database.baseline.filter(|_| is_unused_after_open),
         sample_offset: bit,
     };
-    let files = || {
-        let mut files = specimen.files.clone();
-        if let Some(bytes) = files.get_mut(&target.file) {
+    let corrupted_files = || {
+        let mut corrupted_files = fixture.files.clone();
+        if let Some(bytes) = corrupted_files.get_mut(&target.file) {
             Arc::make_mut(bytes)[(bit / 8) as usize] ^= 1 << (bit % 8);
         }
-        files
+        corrupted_files
     };
-    let answer = examine(specimen, &disk, &files, &allowed)?;
-    let byte = (bit / 8) as usize;
+    let examination = examine(fixture, &disk, &corrupted_files, &expectations)?;
+    let byte_offset = (bit / 8) as usize;
     let kind = target.kind.label();
-    tally.checked(1);
-    tally.fired(kind, 1);
-    match answer {
+    counters.record_checked(1);
+    counters.record_fault(kind, 1);
+    match examination {
         Examination::Correct(_)
-            if must_be_detected(target.kind, specimen.files[&target.file].len(), byte) =>
+            if must_be_detected(target.kind, fixture.files[&target.file].len(), byte_offset) =>
         {
             return Err("neither reads nor verify detected the corruption".to_owned());
         }
-        Examination::Correct(_) => tally.record(&format!("harmless_{kind}"), 1),
+        Examination::Correct(_) => counters.record(&format!("harmless_{kind}"), 1),
         Examination::OpenFailed(_) | Examination::CorruptionReported(_)
-            if target.kind == Kind::Ballast =>
+            if target.kind == TargetKind::Ballast =>
         {
             return Err(
                 "corruption was reported for the ballast file, which is never read".to_owned()
             );
         }
-        Examination::OpenFailed(_) => tally.record(&format!("refused_{kind}"), 1),
-        Examination::CorruptionReported(_) => tally.record(&format!("reported_{kind}"), 1),
+        Examination::OpenFailed(_) => counters.record(&format!("refused_{kind}"), 1),
+        Examination::CorruptionReported(_) => counters.record(&format!("reported_{kind}"), 1),
     }
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! Builds the files whose bits are flipped. They come from a few small databases that together
 //! contain every kind of file and every kind of block.
 
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use crate::workload::{
-    DIRECTORY, Files, Fixture, FixtureSpec, KEYSPACE_NAMES, Map, OpenBaseline, Shutdown, disk_of,
-    files_of, open, other_options, tiny_options,
+    DIRECTORY, Files, Fixture, FixtureSpec, KEYSPACE_NAMES, Contents, OpenBaseline, Shutdown, create_disk,
+    read_files, open, other_keyspace_options, tiny_options,
 };
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -28,7 +28,7 @@ const SHARD_BITS: u64 = 256;
 /// The kind of a database file. `Segment` and `Ring` are the WAL's segments and ring buffer file.
 /// `Ballast` reserves space that the engine frees when the disk is full.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Kind {
+pub(super) enum TargetKind {
     Current,
     Manifest,
     Segment,
@@ -37,28 +37,28 @@ pub(super) enum Kind {
     Ballast,
 }
 
-impl Kind {
+impl TargetKind {
     /// Classifies a file by name. Returns `None` for kinds of files that have no content.
-    fn from_file_name(name: &str) -> Option<Kind> {
+    fn from_file_name(name: &str) -> Option<TargetKind> {
         match (name, name::parse(name)?) {
-            (name::CURRENT, _) => Some(Kind::Current),
-            (name::BALLAST, _) => Some(Kind::Ballast),
-            (_, FileKind::Manifest(_)) => Some(Kind::Manifest),
-            (_, FileKind::Table(_)) => Some(Kind::Table),
-            (_, FileKind::Wal(_)) => Some(Kind::Segment),
-            (_, FileKind::Ring) => Some(Kind::Ring),
+            (name::CURRENT, _) => Some(TargetKind::Current),
+            (name::BALLAST, _) => Some(TargetKind::Ballast),
+            (_, FileKind::Manifest(_)) => Some(TargetKind::Manifest),
+            (_, FileKind::Table(_)) => Some(TargetKind::Table),
+            (_, FileKind::Wal(_)) => Some(TargetKind::Segment),
+            (_, FileKind::Ring) => Some(TargetKind::Ring),
             _ => None,
         }
     }
 
     pub(super) fn label(self) -> &'static str {
         match self {
-            Kind::Current => "current",
-            Kind::Manifest => "manifest",
-            Kind::Segment => "segment",
-            Kind::Ring => "ring",
-            Kind::Table => "table",
-            Kind::Ballast => "ballast",
+            TargetKind::Current => "current",
+            TargetKind::Manifest => "manifest",
+            TargetKind::Segment => "segment",
+            TargetKind::Ring => "ring",
+            TargetKind::Table => "table",
+            TargetKind::Ballast => "ballast",
         }
     }
 }
@@ -67,10 +67,10 @@ impl Kind {
 #[derive(Debug)]
 pub(super) struct Database {
     name: &'static str,
-    pub(super) specimen: Fixture,
+    pub(super) fixture: Fixture,
     /// The intact files. Each flip is applied to a copy of this disk.
     pub(super) disk: SimDisk,
-    pub(super) known: Option<OpenBaseline>,
+    pub(super) baseline: Option<OpenBaseline>,
 }
 
 /// A file whose bits are flipped.
@@ -79,7 +79,7 @@ pub(super) struct Target {
     pub(super) database: Arc<Database>,
     pub(super) file: String,
     pub(super) path: PathBuf,
-    pub(super) kind: Kind,
+    pub(super) kind: TargetKind,
     /// The keyspaces that corruption of this file can affect.
     pub(super) keyspaces: Vec<u8>,
 }
@@ -89,14 +89,14 @@ impl Target {
         format!("{} of database {:?}", self.file, self.database.name)
     }
 
-    pub(super) fn bits(&self) -> u64 {
-        self.database.specimen.files[&self.file].len() as u64 * 8
+    pub(super) fn bit_count(&self) -> u64 {
+        self.database.fixture.files[&self.file].len() as u64 * 8
     }
 
     /// Returns the number of shards, and therefore cases, for this file. The number is odd so that
     /// each shard covers all 8 bit positions within a byte.
     pub(super) fn shard_count(&self) -> u64 {
-        self.bits().div_ceil(SHARD_BITS) | 1
+        self.bit_count().div_ceil(SHARD_BITS) | 1
     }
 }
 
@@ -119,12 +119,12 @@ pub(super) fn case_at(targets: &[Target], mut index: u64) -> Option<(&Target, u6
 }
 
 /// Returns all targets, building them on first use.
-pub(super) fn targets() -> Result<&'static [Target], Failure> {
-    static TARGETS: OnceLock<Result<Vec<Target>, Failure>> = OnceLock::new();
+pub(super) fn targets() -> Result<&'static [Target], TestFailure> {
+    static TARGETS: OnceLock<Result<Vec<Target>, TestFailure>> = OnceLock::new();
     TARGETS.get_or_init(build_targets).as_deref().map_err(Clone::clone)
 }
 
-fn recipe() -> FixtureSpec {
+fn base_spec() -> FixtureSpec {
     let mut options = tiny_options();
     // Avoid querying the core count on every open.
     options.background_jobs = Some(2);
@@ -132,9 +132,9 @@ fn recipe() -> FixtureSpec {
     FixtureSpec {
         seed: 7,
         options,
-        other: other_options(),
-        commits: 150,
-        keys: 40,
+        other_keyspace: other_keyspace_options(),
+        commit_count: 150,
+        key_count: 40,
         value_bytes_end: 90,
         flush_every: 40,
         sync_one_in: 30,
@@ -143,67 +143,67 @@ fn recipe() -> FixtureSpec {
     }
 }
 
-fn build_targets() -> Result<Vec<Target>, Failure> {
-    let is_wal = |kind| matches!(kind, Kind::Segment | Kind::Ring);
-    let is_table = |kind| kind == Kind::Table;
-    let mut all = Vec::new();
-    let mut add = |name, specimen, pick: &dyn Fn(Kind) -> bool| -> Result<(), Failure> {
-        all.extend(targets_of(name, specimen, pick)?);
+fn build_targets() -> Result<Vec<Target>, TestFailure> {
+    let is_wal = |kind| matches!(kind, TargetKind::Segment | TargetKind::Ring);
+    let is_table = |kind| kind == TargetKind::Table;
+    let mut all_targets = Vec::new();
+    let mut add = |name, fixture, includes_kind: &dyn Fn(TargetKind) -> bool| -> Result<(), TestFailure> {
+        all_targets.extend(targets_of(name, fixture, includes_kind)?);
         Ok(())
     };
-    add("closed", Fixture::create(&recipe())?, &|_| true)?;
-    let killed = FixtureSpec { shutdown: Shutdown::Killed, ..recipe() };
+    add("closed", Fixture::create(&base_spec())?, &|_| true)?;
+    let killed = FixtureSpec { shutdown: Shutdown::Killed, ..base_spec() };
     add("killed", Fixture::create(&killed)?, &|_| true)?;
     // Nothing is flushed, and the WAL ring buffer holds the only copy of the latest commits.
-    let unflushed = FixtureSpec { flush_every: 0, commits: 60, earlier_runs: 0, ..killed };
+    let unflushed = FixtureSpec { flush_every: 0, commit_count: 60, earlier_runs: 0, ..killed };
     add("unflushed", Fixture::create(&unflushed)?, &is_wal)?;
     // Without the ring buffer, the WAL segments hold the only copy of the WAL.
-    let mut without_ring = Fixture::create(&recipe())?;
+    let mut without_ring = Fixture::create(&base_spec())?;
     without_ring.files.remove(name::RING);
     add("without-ring", without_ring, &is_wal)?;
-    for (name, recipe) in table_recipes() {
-        add(name, Fixture::create(&recipe)?, &is_table)?;
+    for (name, spec) in table_specs() {
+        add(name, Fixture::create(&spec)?, &is_table)?;
     }
-    add("partitioned", partitioned()?, &is_table)?;
-    Ok(all)
+    add("partitioned", partitioned_fixture()?, &is_table)?;
+    Ok(all_targets)
 }
 
 /// Returns the specs of databases in which only tables are corrupted. They cover each compression
 /// type, each filter type and large values.
-fn table_recipes() -> Vec<(&'static str, FixtureSpec)> {
-    let with = |compression, filter| {
+fn table_specs() -> Vec<(&'static str, FixtureSpec)> {
+    let keyspace_options = |compression, filter| {
         let mut keyspace = tiny_options().default_keyspace;
         keyspace.compression = [compression; 7];
         keyspace.filter = filter;
         keyspace
     };
-    let flushed = |default: KeyspaceOptions, other| {
-        let mut recipe = FixtureSpec { shutdown: Shutdown::Flushed, other, ..recipe() };
-        recipe.options.default_keyspace = default;
-        recipe
+    let flushed = |default: KeyspaceOptions, other_keyspace| {
+        let mut spec = FixtureSpec { shutdown: Shutdown::Flushed, other_keyspace, ..base_spec() };
+        spec.options.default_keyspace = default;
+        spec
     };
-    let none = Compression::None;
+    let no_compression = Compression::None;
     let blocked = FilterPolicy::Blocked { bits: 10 };
     let standard = FilterPolicy::Standard { bits: 10 };
-    let compressed = flushed(with(Compression::Lz4, blocked), with(Compression::Zstd, standard));
-    let uncompressed = flushed(with(none, FilterPolicy::None), with(none, blocked));
+    let compressed = flushed(keyspace_options(Compression::Lz4, blocked), keyspace_options(Compression::Zstd, standard));
+    let uncompressed = flushed(keyspace_options(no_compression, FilterPolicy::None), keyspace_options(no_compression, blocked));
     vec![
         (
             "compressed",
             FixtureSpec {
                 value_bytes_end: 300,
-                commits: 60,
+                commit_count: 60,
                 flush_every: 25,
                 ..compressed.clone()
             },
         ),
-        ("uncompressed", FixtureSpec { commits: 60, flush_every: 25, ..uncompressed.clone() }),
+        ("uncompressed", FixtureSpec { commit_count: 60, flush_every: 25, ..uncompressed.clone() }),
         (
             "large-values",
             FixtureSpec {
                 value_bytes_end: 4_000,
-                keys: 4,
-                commits: 12,
+                key_count: 4,
+                commit_count: 12,
                 flush_every: 5,
                 ..uncompressed
             },
@@ -212,8 +212,8 @@ fn table_recipes() -> Vec<(&'static str, FixtureSpec)> {
             "large-compressed",
             FixtureSpec {
                 value_bytes_end: 9_000,
-                keys: 6,
-                commits: 20,
+                key_count: 6,
+                commit_count: 20,
                 flush_every: 9,
                 ..compressed
             },
@@ -223,27 +223,27 @@ fn table_recipes() -> Vec<(&'static str, FixtureSpec)> {
 
 /// Builds a database whose default keyspace is a single table with a partitioned (two-level) index.
 /// Normally only large tables have one.
-fn partitioned() -> Result<Fixture, Failure> {
-    let mut specimen =
-        Fixture::create(&FixtureSpec { shutdown: Shutdown::Flushed, commits: 80, ..recipe() })?;
-    let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
-    let all = specimen
-        .state(specimen.commits())
+fn partitioned_fixture() -> Result<Fixture, TestFailure> {
+    let mut fixture =
+        Fixture::create(&FixtureSpec { shutdown: Shutdown::Flushed, commit_count: 80, ..base_spec() })?;
+    let disk = create_disk(&fixture.files).map_err(|error| error.to_string())?;
+    let final_state = fixture
+        .state_after(fixture.commit_count())
         .ok_or("the expected final state of the closed database is missing")?;
-    replace_table(&disk, all, &specimen.options.default_keyspace)
+    replace_table(&disk, final_state, &fixture.options.default_keyspace)
         .map_err(|error| format!("cannot write the table with a partitioned index: {error}"))?;
-    let db = open(&disk, &specimen.options)
+    let db = open(&disk, &fixture.options)
         .map_err(|error| format!("cannot open the database with a partitioned index: {error}"))?;
     // The open above deleted the replaced tables.
     db.close()
         .map_err(|error| format!("cannot close the database with a partitioned index: {error}"))?;
-    specimen.files = files_of(&disk).map_err(|error| error.to_string())?;
-    Ok(specimen)
+    fixture.files = read_files(&disk).map_err(|error| error.to_string())?;
+    Ok(fixture)
 }
 
 fn replace_table(
     disk: &SimDisk,
-    state: &Map,
+    state: &Contents,
     options: &KeyspaceOptions,
 ) -> treering_lsm::Result<()> {
     /// Small enough that a table of a few blocks needs several index partitions.
@@ -259,8 +259,8 @@ fn replace_table(
         budget,
         pending_deletions: Default::default(),
     };
-    let Some(mut set) = VersionSet::recover(Arc::new(context))? else { return Ok(()) };
-    let number = FileNumber(set.next_file());
+    let Some(mut version_set) = VersionSet::recover(Arc::new(context))? else { return Ok(()) };
+    let number = FileNumber(version_set.next_file_number());
     let spec = TableSpec {
         table_id: number.0,
         block_bytes: options.block_bytes,
@@ -275,16 +275,16 @@ fn replace_table(
     let mut writer = TableWriter::create(&disk, &name::table(&directory, number), spec)?;
     writer.set_flat_index_max(FLAT_INDEX_BYTES_MAX);
     for ((_, key), value) in state.range((0, Vec::new())..(1, Vec::new())) {
-        writer.add(key, Tag::new(set.last_sequence(), TagKind::Put), value)?;
+        writer.add(key, Tag::new(version_set.last_sequence(), TagKind::Put), value)?;
     }
     let mut edit =
-        VersionEdit { added: vec![(KeyspaceId(0), 1, writer.finish()?)], ..Default::default() };
-    for (level, tables) in set.keyspaces()[0].version.levels().iter().enumerate() {
+        VersionEdit { added_tables: vec![(KeyspaceId(0), 1, writer.finish()?)], ..Default::default() };
+    for (level, tables) in version_set.keyspaces()[0].version.levels().iter().enumerate() {
         let numbers = tables.tables().iter().map(|table| table.number());
-        edit.removed.extend(numbers.map(|number| (KeyspaceId(0), level as u8, number)));
+        edit.removed_tables.extend(numbers.map(|number| (KeyspaceId(0), level as u8, number)));
     }
-    set.rewrite(FileNumber(number.0 + 1), &edit)?;
-    set.close()
+    version_set.rewrite(FileNumber(number.0 + 1), &edit)?;
+    version_set.close()
 }
 
 /// Truncates the preallocated zeros at the end of each WAL segment to less than 2 blocks. Flipping
@@ -292,36 +292,36 @@ fn replace_table(
 fn trim_segments(files: &mut Files) {
     const BLOCK_BYTES: usize = 4096;
     for (_, bytes) in files.iter_mut().filter(|(name, _)| name.ends_with(".wal")) {
-        let used = bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
-        let kept = used.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES;
-        if kept < bytes.len() {
-            Arc::make_mut(bytes).truncate(kept);
+        let used_bytes = bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
+        let trimmed_bytes = used_bytes.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES;
+        if trimmed_bytes < bytes.len() {
+            Arc::make_mut(bytes).truncate(trimmed_bytes);
         }
     }
 }
 
 fn targets_of(
     name: &'static str,
-    mut specimen: Fixture,
-    pick: &dyn Fn(Kind) -> bool,
-) -> Result<Vec<Target>, Failure> {
-    trim_segments(&mut specimen.files);
-    let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
-    let fresh = disk.after_kill();
-    let db = open(&fresh, &specimen.options).map_err(|error| format!("{name}: {error}"))?;
-    let known = Some(OpenBaseline { trace: fresh.trace(), commits: specimen.commits() });
+    mut fixture: Fixture,
+    includes_kind: &dyn Fn(TargetKind) -> bool,
+) -> Result<Vec<Target>, TestFailure> {
+    trim_segments(&mut fixture.files);
+    let disk = create_disk(&fixture.files).map_err(|error| error.to_string())?;
+    let disk_copy = disk.after_kill();
+    let db = open(&disk_copy, &fixture.options).map_err(|error| format!("{name}: {error}"))?;
+    let baseline = Some(OpenBaseline { trace: disk_copy.trace(), commits: fixture.commit_count() });
     drop(db);
     let keyspaces = keyspaces_of_tables(&disk).map_err(|error| format!("{name}: {error}"))?;
-    let database = Arc::new(Database { name, specimen, disk, known });
+    let database = Arc::new(Database { name, fixture, disk, baseline });
     let mut targets = Vec::new();
-    for file in database.specimen.files.keys() {
-        let Some(kind) = Kind::from_file_name(file).filter(|kind| pick(*kind)) else { continue };
-        let all = (0..KEYSPACE_NAMES.len() as u8).collect();
+    for file in database.fixture.files.keys() {
+        let Some(kind) = TargetKind::from_file_name(file).filter(|kind| includes_kind(*kind)) else { continue };
+        let all_keyspaces = (0..KEYSPACE_NAMES.len() as u8).collect();
         let keyspaces = match kind {
-            Kind::Table => {
-                keyspaces.iter().filter(|(table, _)| table == file).map(|(_, k)| *k).collect()
+            TargetKind::Table => {
+                keyspaces.iter().filter(|(table, _)| table == file).map(|(_, keyspace)| *keyspace).collect()
             }
-            _ => all,
+            _ => all_keyspaces,
         };
         let path = Path::new(DIRECTORY).join(file);
         let database = Arc::clone(&database);
@@ -335,6 +335,6 @@ fn keyspaces_of_tables(disk: &SimDisk) -> treering_lsm::Result<Vec<(String, u8)>
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let contents = manifest::read(&disk, Path::new(DIRECTORY))?;
     let edits = contents.map(|contents| contents.edits).unwrap_or_default();
-    let added = edits.iter().flat_map(|edit| &edit.added);
+    let added = edits.iter().flat_map(|edit| &edit.added_tables);
     Ok(added.map(|(id, _, info)| (format!("{:06}.sst", info.table_id), id.0 as u8)).collect())
 }

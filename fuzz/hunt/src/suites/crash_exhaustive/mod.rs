@@ -17,8 +17,8 @@
 
 mod scenario;
 
-use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
-use crate::workload::{ExpiringKeyspace, contents, open, other_options, tiny_options};
+use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
+use crate::workload::{ExpiringKeyspace, contents, open, other_keyspace_options, tiny_options};
 use scenario::{ExpectedState, Scenario};
 use std::collections::HashSet;
 use std::sync::OnceLock;
@@ -38,13 +38,13 @@ pub(super) const SUITE: Suite = Suite {
 };
 
 /// The maximum length of a sequence.
-const LENGTH_MAX: u32 = 4;
+const SEQUENCE_LENGTH_MAX: u32 = 4;
 /// The maximum number of unsynced changes for which all subsets are tested.
 const SUBSET_BITS_MAX: usize = 10;
 /// The number of random images if there are more unsynced changes than that.
-const SAMPLES: u64 = 64;
+const RANDOM_IMAGE_COUNT: u64 = 64;
 /// The number of images with torn writes that are tested in addition to all subsets.
-const TORN_IMAGES: u64 = 4;
+const TORN_IMAGE_COUNT: u64 = 4;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -73,7 +73,7 @@ enum Step {
     /// Drops and recreates the keyspace with the TTL.
     DropKeyspace,
     /// Advances the clock by 1/3 of that TTL.
-    Wait,
+    AdvanceClock,
     Flush,
     Compact,
     /// Runs one step of background work.
@@ -101,7 +101,7 @@ const STEPS: [Step; 20] = [
     Step::Ingest,
     Step::ExpiringPut,
     Step::DropKeyspace,
-    Step::Wait,
+    Step::AdvanceClock,
     Step::Flush,
     Step::Compact,
     Step::Background,
@@ -115,7 +115,7 @@ const STEPS: [Step; 20] = [
 fn sequence(seed: u64) -> Option<Vec<Step>> {
     let mut index = seed.checked_sub(1)?;
     let base = STEPS.len() as u64;
-    for length in 1..=LENGTH_MAX {
+    for length in 1..=SEQUENCE_LENGTH_MAX {
         let count = base.pow(length);
         if index < count {
             let digit = |position: u32| STEPS[(index / base.pow(position) % base) as usize];
@@ -126,36 +126,36 @@ fn sequence(seed: u64) -> Option<Vec<Step>> {
     None
 }
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let Some(steps) = sequence(seed) else { return Ok(CaseStatus::Exhausted) };
     let with_context = |failure| format!("{steps:?}: {failure}");
-    let disk = base();
-    let start = disk.io_count();
+    let disk = initial_disk();
+    let first_io_index = disk.io_count();
     run_without_faults(&disk, &steps).map_err(with_context)?;
-    let count = disk.io_count() - start;
-    let mut seen = HashSet::new();
-    for index in 0..count {
-        let disk = base();
+    let io_count = disk.io_count() - first_io_index;
+    let mut checked_images = HashSet::new();
+    for index in 0..io_count {
+        let disk = initial_disk();
         let expected =
-            run_until_power_failure(&disk, &steps, start + index).map_err(with_context)?;
-        tally.fired("cut", u64::from(disk.power_is_cut()));
-        check_images(&disk, &expected, seed ^ (index << 32), &mut seen, tally).map_err(
-            |failure| with_context(format!("power failure at I/O {index} of {count}: {failure}")),
+            run_until_power_failure(&disk, &steps, first_io_index + index).map_err(with_context)?;
+        counters.record_fault("cut", u64::from(disk.power_is_cut()));
+        check_images(&disk, &expected, seed ^ (index << 32), &mut checked_images, counters).map_err(
+            |failure| with_context(format!("power failure at I/O {index} of {io_count}: {failure}")),
         )?;
     }
     // Count the sequences by length.
-    tally.record(&format!("worlds_of_{}", steps.len()), 1);
-    Ok(CaseStatus::Done)
+    counters.record(&format!("worlds_of_{}", steps.len()), 1);
+    Ok(CaseStatus::Passed)
 }
 
 /// Returns a fresh copy of a disk that holds a closed, empty database with the test keyspaces.
-fn base() -> SimDisk {
-    static BASE: OnceLock<SimDisk> = OnceLock::new();
-    let base = BASE.get_or_init(|| {
+fn initial_disk() -> SimDisk {
+    static INITIAL_DISK: OnceLock<SimDisk> = OnceLock::new();
+    let base = INITIAL_DISK.get_or_init(|| {
         let disk = SimDisk::new(1);
         let db =
             open(&disk, &tiny_options()).expect("opening a database on an empty disk succeeds");
-        db.create_keyspace("other", other_options()).expect("the keyspace does not exist yet");
+        db.create_keyspace("other", other_keyspace_options()).expect("the keyspace does not exist yet");
         ExpiringKeyspace::default().create(&db).expect("the keyspace does not exist yet");
         db.close().expect("no fault has been injected yet");
         disk.after_power_cut(1, LossModel::DropAll)
@@ -164,7 +164,7 @@ fn base() -> SimDisk {
 }
 
 /// Runs the sequence without faults. Every step must succeed and leave the expected contents.
-fn run_without_faults(disk: &SimDisk, steps: &[Step]) -> Result<(), Failure> {
+fn run_without_faults(disk: &SimDisk, steps: &[Step]) -> Result<(), TestFailure> {
     let mut scenario = Scenario::open(disk).map_err(|error| format!("open failed: {error}"))?;
     for step in steps {
         scenario
@@ -181,7 +181,7 @@ fn run_until_power_failure(
     disk: &SimDisk,
     steps: &[Step],
     index: u64,
-) -> Result<ExpectedState, Failure> {
+) -> Result<ExpectedState, TestFailure> {
     disk.cut_power_at(index);
     let Ok(mut scenario) = Scenario::open(disk) else { return Ok(ExpectedState::default()) };
     for step in steps {
@@ -200,32 +200,32 @@ fn check_images(
     disk: &SimDisk,
     expected: &ExpectedState,
     seed: u64,
-    seen: &mut HashSet<(u64, usize, usize, usize)>,
-    tally: &mut Tally,
-) -> Result<(), Failure> {
+    checked_images: &mut HashSet<(u64, usize, usize, usize)>,
+    counters: &mut Counters,
+) -> Result<(), TestFailure> {
     let history = &expected.history;
     let mut random = Random::scrambled(seed);
     let mut check = |image: SimDisk, commits_min: usize, describe_image: &dyn Fn() -> String| {
-        let is_new = seen.insert((
+        let is_new = checked_images.insert((
             image.fingerprint(),
             commits_min,
             history.commits.len(),
             expected.completed_count(),
         ));
         if !is_new {
-            tally.record("equal_images", 1);
+            counters.record("equal_images", 1);
             return Ok(());
         }
-        tally.checked(1);
+        counters.record_checked(1);
         let write_again = random.one_in(16);
         check_image(image, expected, commits_min, write_again)
             .map_err(|failure| format!("{}: {failure}", describe_image()))
     };
     check(disk.after_kill(), history.acknowledged, &|| "killed".to_owned())?;
-    let pending: Vec<u64> = disk.pending().iter().map(|change| change.sequence).collect();
+    let pending: Vec<u64> = disk.pending_changes().iter().map(|change| change.sequence).collect();
     let describe = |mask: u64| {
-        let all = disk.pending();
-        let lost = all.iter().enumerate().filter(|(bit, _)| mask >> bit & 1 == 0);
+        let pending_changes = disk.pending_changes();
+        let lost = pending_changes.iter().enumerate().filter(|(bit, _)| mask >> bit & 1 == 0);
         let lost: Vec<&str> = lost.map(|(_, change)| change.description.as_str()).collect();
         format!("lost {lost:?}")
     };
@@ -238,11 +238,11 @@ fn check_images(
             check(disk.after_power_cut_keeping(keep), history.synced, &|| describe(mask))?;
         }
     }
-    let sample_count = if pending.len() <= SUBSET_BITS_MAX { TORN_IMAGES } else { SAMPLES };
+    let sample_count = if pending.len() <= SUBSET_BITS_MAX { TORN_IMAGE_COUNT } else { RANDOM_IMAGE_COUNT };
     for sample in 0..sample_count {
-        let model = if sample_count == TORN_IMAGES && sample % 2 == 0 {
+        let model = if sample_count == TORN_IMAGE_COUNT && sample % 2 == 0 {
             LossModel::Tear512
-        } else if sample_count == TORN_IMAGES {
+        } else if sample_count == TORN_IMAGE_COUNT {
             LossModel::Tear4096
         } else {
             LossModel::ALL[sample as usize % LossModel::ALL.len()]
@@ -258,12 +258,12 @@ fn check_image(
     expected: &ExpectedState,
     commits_min: usize,
     write_again: bool,
-) -> Result<(), Failure> {
+) -> Result<(), TestFailure> {
     expected.check_checkpoints(&image)?;
     let db = expected.expiring.open(&image).map_err(|error| format!("recovery failed: {error}"))?;
-    let found = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
-    let survived = expected.history.check_prefix(&found, commits_min)?;
-    expected.expiring.check(&db, survived)?;
+    let recovered = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
+    let surviving_commits = expected.history.check_prefix(&recovered, commits_min)?;
+    expected.expiring.check(&db, surviving_commits)?;
     expected.check_options(&db)?;
     db.verify().map_err(|error| format!("verify failed: {error}"))?;
     if write_again {
@@ -275,10 +275,10 @@ fn check_image(
         let image = image.after_power_cut(1, LossModel::DropAll);
         let db = open(&image, &tiny_options())
             .map_err(|error| format!("the second recovery failed: {error}"))?;
-        let kept = db
+        let value = db
             .get(b"after")
             .map_err(|error| format!("a get after the second recovery failed: {error}"))?;
-        if kept.as_deref() != Some(b"1") {
+        if value.as_deref() != Some(b"1") {
             return Err("a Sync write after recovery was lost in the next power failure".to_owned());
         }
     }
@@ -291,11 +291,11 @@ mod tests {
 
     #[test]
     fn each_sequence_has_exactly_one_seed() {
-        let count = (1..=LENGTH_MAX).map(|length| (STEPS.len() as u64).pow(length)).sum::<u64>();
-        let all: HashSet<String> = (1..=count)
+        let count = (1..=SEQUENCE_LENGTH_MAX).map(|length| (STEPS.len() as u64).pow(length)).sum::<u64>();
+        let sequences: HashSet<String> = (1..=count)
             .map(|seed| format!("{:?}", sequence(seed).expect("the seed is in range")))
             .collect();
-        assert_eq!(all.len() as u64, count);
+        assert_eq!(sequences.len() as u64, count);
         assert!(sequence(0).is_none() && sequence(count + 1).is_none());
     }
 }

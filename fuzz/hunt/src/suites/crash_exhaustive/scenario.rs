@@ -2,9 +2,9 @@
 //! preserve.
 
 use super::Step;
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use crate::workload::{
-    COUNTER, Change, Commit, ExpiringKeyspace, History, Map, ScratchDir, WritePath, contents, scan,
+    COMMIT_COUNTER_KEY, Change, Commit, ExpiringKeyspace, History, Contents, ScratchDir, WritePath, contents, scan,
     tiny_options,
 };
 use std::sync::Arc;
@@ -41,15 +41,15 @@ impl ExpectedState {
 
     /// Checks that each completed checkpoint contains exactly the commits before it. An interrupted
     /// checkpoint must either contain the same or fail to open.
-    pub(super) fn check_checkpoints(&self, disk: &SimDisk) -> Result<(), Failure> {
+    pub(super) fn check_checkpoints(&self, disk: &SimDisk) -> Result<(), TestFailure> {
         for Checkpoint { directory, commits, is_complete } in &self.checkpoints {
             let environment = Environment::manual(Arc::new(disk.clone()));
-            let found = match Db::open_read_only_in(environment, directory, tiny_options()) {
+            let actual = match Db::open_read_only_in(environment, directory, tiny_options()) {
                 Err(_) if !is_complete => continue,
                 opened => opened.and_then(|checkpoint| contents(&checkpoint)),
             };
-            let found = found.map_err(|error| format!("{directory}: {error}"))?;
-            if found != self.history.state_after(*commits) {
+            let actual = actual.map_err(|error| format!("{directory}: {error}"))?;
+            if actual != self.history.state_after(*commits) {
                 return Err(format!(
                     "checkpoint {directory} does not match the first {commits} commits"
                 ));
@@ -60,13 +60,13 @@ impl ExpectedState {
 
     /// Checks that the options come from the last successful change or from a later attempted one.
     /// The block size encodes the number of the change.
-    pub(super) fn check_options(&self, db: &Db) -> Result<(), Failure> {
+    pub(super) fn check_options(&self, db: &Db) -> Result<(), TestFailure> {
         let options = db.default_keyspace().options().map_err(|error| error.to_string())?;
-        let found = options.block_bytes / tiny_options().default_keyspace.block_bytes - 1;
-        match (self.options_set..=self.options_attempted).contains(&found) {
+        let change_number = options.block_bytes / tiny_options().default_keyspace.block_bytes - 1;
+        match (self.options_set..=self.options_attempted).contains(&change_number) {
             true => Ok(()),
             false => Err(format!(
-                "found the options of change {found}, but {} changes succeeded and {} were \
+                "found the options of change {change_number}, but {} changes succeeded and {} were \
                  attempted",
                 self.options_set, self.options_attempted
             )),
@@ -79,7 +79,7 @@ pub(super) struct Scenario<'a> {
     disk: &'a SimDisk,
     db: Db,
     pub(super) expected: ExpectedState,
-    snapshots: Vec<(Snapshot, Map)>,
+    snapshots: Vec<(Snapshot, Contents)>,
 }
 
 impl<'a> Scenario<'a> {
@@ -92,9 +92,9 @@ impl<'a> Scenario<'a> {
     }
 
     pub(super) fn step(&mut self, step: Step) -> Result<(), Error> {
-        let number = self.expected.history.commits.len();
+        let commit_number = self.expected.history.commits.len();
         let value = |length: usize| {
-            let mut value = format!("{number}:").into_bytes();
+            let mut value = format!("{commit_number}:").into_bytes();
             value.resize(length, b'x');
             value
         };
@@ -118,7 +118,7 @@ impl<'a> Scenario<'a> {
             Step::LargePut => self.write(vec![put(0, "b", 9_000)], buffered),
             Step::Merge => {
                 let commit =
-                    (0..2).map(|keyspace| Change::merge(keyspace, "a", format!("+{number}")));
+                    (0..2).map(|keyspace| Change::merge(keyspace, "a", format!("+{commit_number}")));
                 self.write_with(WritePath::IndexedBatch, commit.collect(), buffered)
             }
             Step::LargeBatch => {
@@ -140,17 +140,17 @@ impl<'a> Scenario<'a> {
                 let commit = vec![
                     put(0, "a", 20),
                     Change::delete(0, "b"),
-                    Change::put(0, COUNTER, number.to_string()),
+                    Change::put(0, COMMIT_COUNTER_KEY, commit_number.to_string()),
                 ];
-                let write_path = WritePath::Ingest(&ScratchDir::on(self.disk));
+                let write_path = WritePath::Ingest(&ScratchDir::on_sim_disk(self.disk));
                 write_path.write(&self.db, &mut self.expected.history, commit, buffered)
             }
             Step::ExpiringPut => {
-                let commit = vec![self.expected.expiring.next_change(number), put(1, "b", 20)];
+                let commit = vec![self.expected.expiring.next_change(commit_number), put(1, "b", 20)];
                 self.write(commit, buffered)
             }
             Step::DropKeyspace => self.expected.expiring.recreate(&self.db),
-            Step::Wait => {
+            Step::AdvanceClock => {
                 self.expected.expiring.advance_clock();
                 self.db.step().map(|_| ())
             }
@@ -158,7 +158,7 @@ impl<'a> Scenario<'a> {
             Step::Compact => self.db.compact(),
             Step::Background => self.db.step().map(|_| ()),
             Step::Snapshot => {
-                let state = self.expected.history.state_after(number);
+                let state = self.expected.history.state_after(commit_number);
                 self.snapshots.push((self.db.snapshot(), state));
                 Ok(())
             }
@@ -174,7 +174,7 @@ impl<'a> Scenario<'a> {
                 let directory = format!("/copy {}", self.expected.checkpoints.len());
                 self.expected.checkpoints.push(Checkpoint {
                     directory,
-                    commits: number,
+                    commits: commit_number,
                     is_complete: false,
                 });
                 let checkpoint =
@@ -189,7 +189,7 @@ impl<'a> Scenario<'a> {
                 self.db.clone().close()?;
                 self.db = self.expected.expiring.open(self.disk)?;
                 // Closing made all commits durable.
-                self.expected.history.synced = number;
+                self.expected.history.synced = commit_number;
                 Ok(())
             }
         }
@@ -205,28 +205,28 @@ impl<'a> Scenario<'a> {
         mut commit: Commit,
         durability: Durability,
     ) -> Result<(), Error> {
-        let number = self.expected.history.commits.len().to_string().into_bytes();
+        let commit_number = self.expected.history.commits.len().to_string().into_bytes();
         for keyspace in 0..2 {
-            commit.push(Change::put(keyspace, COUNTER, number.clone()));
+            commit.push(Change::put(keyspace, COMMIT_COUNTER_KEY, commit_number.clone()));
         }
         write_path.write(&self.db, &mut self.expected.history, commit, durability)
     }
 
     /// Checks the open database, its snapshots, its options and its checkpoints against the
     /// expected state.
-    pub(super) fn check(&self) -> Result<(), Failure> {
+    pub(super) fn check(&self) -> Result<(), TestFailure> {
         let history = &self.expected.history;
-        let now = history.state_after(history.commits.len());
-        let found = contents(&self.db).map_err(|error| format!("scan failed: {error}"))?;
-        if found != now {
+        let expected_state = history.state_after(history.commits.len());
+        let actual = contents(&self.db).map_err(|error| format!("scan failed: {error}"))?;
+        if actual != expected_state {
             return Err("the contents of the open database differ from what was written".to_owned());
         }
         for (snapshot, state) in &self.snapshots {
             let options =
                 ReadOptions { snapshot: Some(snapshot.clone()), ..ReadOptions::default() };
-            let found = scan(&self.db, &options)
+            let actual = scan(&self.db, &options)
                 .map_err(|error| format!("scan at a snapshot failed: {error}"))?;
-            if found != *state {
+            if actual != *state {
                 return Err(format!(
                     "the contents of the snapshot at sequence number {} changed",
                     snapshot.sequence()

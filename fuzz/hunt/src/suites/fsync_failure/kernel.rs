@@ -6,14 +6,14 @@
 //! ```
 
 use super::thin_disk::ThinDisk;
-use crate::runner::{Failure, Random, Tally};
+use crate::runner::{TestFailure, Random, Counters};
 use crate::workload::{
-    Change, Commit, CommitOutcome, CommitTracker, CrashKind, Map, SCRIPT_KEYSPACES,
+    Change, Commit, CommitOutcome, CommitTracker, CrashKind, Contents, SCRIPT_KEYSPACES,
     in_private_mounts, marker_key, scan_named,
 };
 use std::sync::Arc;
 use treering_lsm::{
-    Db, Durability, Environment, Error, IoChoice, Options, ReadOptions, WriteBatch, WriteOptions,
+    Db, Durability, Environment, Error, IoBackend, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 
 /// The maximum number of writes attempted. Their total size is several times the device's capacity.
@@ -23,18 +23,18 @@ const FAILED_WRITES_MAX: usize = 200;
 /// The number of writes after the database is reopened.
 const WRITES_AFTER_REOPEN: usize = 60;
 
-pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Failure> {
-    let ran = in_private_mounts(|| {
+pub(super) fn run(seed: u64, counters: &mut Counters) -> Result<(), TestFailure> {
+    let result = in_private_mounts(|| {
         let mut disk = match ThinDisk::create() {
             Ok(disk) => disk,
             Err(error) => return Err(format!("cannot create the thin-provisioned disk: {error}")),
         };
-        run_case(&mut disk, seed, tally)
+        run_case(&mut disk, seed, counters)
     });
-    if ran.is_none() {
-        tally.record("kernel_skipped", 1);
+    if result.is_none() {
+        counters.record("kernel_skipped", 1);
     }
-    ran.unwrap_or(Ok(()))
+    result.unwrap_or(Ok(()))
 }
 
 fn options() -> Options {
@@ -46,11 +46,11 @@ fn options() -> Options {
     options
 }
 
-fn open(disk: &ThinDisk, io: IoChoice) -> Result<Db, Error> {
+fn open(disk: &ThinDisk, io: IoBackend) -> Result<Db, Error> {
     Db::open_in(Environment::system(io)?, disk.directory(), options())
 }
 
-fn scan_all(db: &Db) -> Result<Map, Failure> {
+fn scan_all(db: &Db) -> Result<Contents, TestFailure> {
     scan_named(db, &SCRIPT_KEYSPACES, &ReadOptions::default())
         .map_err(|error| format!("scan failed: {error}"))
 }
@@ -58,28 +58,28 @@ fn scan_all(db: &Db) -> Result<Map, Failure> {
 /// Issues random writes and records the outcome of each.
 struct Writer {
     random: Random,
-    account: CommitTracker,
-    number: usize,
+    tracker: CommitTracker,
+    commit_number: usize,
     /// True once a write has failed with an error that poisons the database. No later write may
     /// succeed.
     is_poisoned: bool,
-    errors: u64,
+    error_count: u64,
 }
 
 impl Writer {
     /// Writes an incompressible value of up to 6 KB and records the outcome.
-    fn write(&mut self, db: &Db, sync_one_in: u64) -> Result<(), Failure> {
+    fn write(&mut self, db: &Db, sync_one_in: u64) -> Result<(), TestFailure> {
         let key = format!("key{:05}", self.random.below(4_000)).into_bytes();
         let length = self.random.below(6_000) as usize;
         let mut value = Vec::with_capacity(length + 8);
         while value.len() < length {
             value.extend_from_slice(&self.random.next_u64().to_le_bytes());
         }
-        let number = self.number;
-        self.number += 1;
+        let commit_number = self.commit_number;
+        self.commit_number += 1;
         let commit: Arc<Commit> = Arc::new(vec![
             Change::put(0, key, value),
-            Change::put(0, marker_key(number), number.to_string()),
+            Change::put(0, marker_key(commit_number), commit_number.to_string()),
         ]);
         let mut batch = WriteBatch::new();
         for change in commit.iter() {
@@ -101,35 +101,35 @@ impl Writer {
             }
             Err(error) => return Err(format!("a write failed with an unexpected error: {error}")),
         };
-        self.errors += u64::from(outcome == CommitOutcome::Failed);
-        self.account.record(number, &commit, outcome);
+        self.error_count += u64::from(outcome == CommitOutcome::Failed);
+        self.tracker.record(commit_number, &commit, outcome);
         Ok(())
     }
 }
 
-fn run_case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Failure> {
+fn run_case(disk: &mut ThinDisk, seed: u64, counters: &mut Counters) -> Result<(), TestFailure> {
     let mut random = Random::scrambled(seed);
-    let io = if random.one_in(2) { IoChoice::Posix } else { IoChoice::Auto };
+    let io = if random.one_in(2) { IoBackend::Posix } else { IoBackend::Auto };
     let (sync_one_in, cut_immediately) = (1 + random.below(30), random.one_in(2));
     let db = open(disk, io).map_err(|error| format!("initial open failed: {error}"))?;
-    let (account, number) = (CommitTracker::default(), 0);
-    let mut writer = Writer { random, account, number, is_poisoned: false, errors: 0 };
+    let (tracker, commit_number) = (CommitTracker::default(), 0);
+    let mut writer = Writer { random, tracker, commit_number, is_poisoned: false, error_count: 0 };
     let mut failed_writes = 0;
-    while failed_writes < FAILED_WRITES_MAX && writer.number < WRITES_MAX {
-        let before = writer.errors;
+    while failed_writes < FAILED_WRITES_MAX && writer.commit_number < WRITES_MAX {
+        let errors_before = writer.error_count;
         writer.write(&db, sync_one_in)?;
-        failed_writes += usize::from(writer.errors > before);
+        failed_writes += usize::from(writer.error_count > errors_before);
     }
-    tally.fired("kernel_sync", u64::from(writer.errors > 0));
-    tally.record("kernel_errors", writer.errors);
-    if writer.errors == 0 {
+    counters.record_fault("kernel_sync", u64::from(writer.error_count > 0));
+    counters.record("kernel_errors", writer.error_count);
+    if writer.error_count == 0 {
         return Err("no write failed, so the device never filled up".to_owned());
     }
-    let found = scan_all(&db).map_err(|failure| format!("before closing: {failure}"))?;
-    writer.account.record_visible(&found);
+    let contents = scan_all(&db).map_err(|failure| format!("before closing: {failure}"))?;
+    writer.tracker.record_visible(&contents);
     writer
-        .account
-        .check(&found, CrashKind::Kill)
+        .tracker
+        .check(&contents, CrashKind::Kill)
         .map_err(|failure| format!("before closing: {failure}"))?;
     let disk_error = |error| format!("cannot reconfigure the disk: {error}");
     if cut_immediately {
@@ -137,20 +137,20 @@ fn run_case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Fai
     } else {
         disk.grow().map_err(disk_error)?;
         drop(db);
-        reopen_and_write(disk, io, &mut writer, tally)?;
+        reopen_and_write(disk, io, &mut writer, counters)?;
     }
-    tally.fired("kernel_cut", 1);
+    counters.record_fault("kernel_cut", 1);
     let db = open(disk, io)
         .map_err(|error| format!("recovery after the power failure failed: {error}"))?;
-    let found = scan_all(&db).map_err(|failure| format!("after the power failure: {failure}"))?;
+    let contents = scan_all(&db).map_err(|failure| format!("after the power failure: {failure}"))?;
     writer
-        .account
-        .check(&found, CrashKind::PowerCut)
+        .tracker
+        .check(&contents, CrashKind::PowerCut)
         .map_err(|failure| format!("after the power failure: {failure}"))?;
     db.verify().map_err(|error| format!("verify failed: {error}"))?;
     db.close().map_err(|error| format!("close failed: {error}"))?;
-    tally.checked(1);
-    tally.record("kernel_cases", 1);
+    counters.record_checked(1);
+    counters.record("kernel_cases", 1);
     Ok(())
 }
 
@@ -158,31 +158,31 @@ fn run_case(disk: &mut ThinDisk, seed: u64, tally: &mut Tally) -> Result<(), Fai
 /// data, and then cuts the power.
 fn reopen_and_write(
     disk: &mut ThinDisk,
-    io: IoChoice,
+    io: IoBackend,
     writer: &mut Writer,
-    tally: &mut Tally,
-) -> Result<(), Failure> {
+    counters: &mut Counters,
+) -> Result<(), TestFailure> {
     let disk_error = |error| format!("cannot reconfigure the disk: {error}");
     let db = match open(disk, io) {
         Ok(db) => db,
         // ext4 may have aborted its journal. It then stays read-only until it is remounted.
         Err(Error::Io { .. } | Error::NoSpace { .. }) => {
-            tally.record("kernel_read_only", 1);
+            counters.record("kernel_read_only", 1);
             return disk.cut_power(|| ()).map_err(disk_error);
         }
         Err(error) => return Err(format!("reopening without a remount failed: {error}")),
     };
-    let found =
+    let contents =
         scan_all(&db).map_err(|failure| format!("after reopening without a remount: {failure}"))?;
     writer
-        .account
-        .check(&found, CrashKind::Kill)
+        .tracker
+        .check(&contents, CrashKind::Kill)
         .map_err(|failure| format!("after reopening without a remount: {failure}"))?;
-    writer.account.rebase(found, Vec::new());
-    (writer.is_poisoned, writer.errors) = (false, 0);
+    writer.tracker.rebase(contents, Vec::new());
+    (writer.is_poisoned, writer.error_count) = (false, 0);
     for _ in 0..WRITES_AFTER_REOPEN {
         writer.write(&db, 3)?;
     }
-    tally.record("kernel_reopened", 1);
+    counters.record("kernel_reopened", 1);
     disk.cut_power(|| drop(db)).map_err(disk_error)
 }

@@ -14,7 +14,7 @@ mod kernel;
 mod simulated;
 mod thin_disk;
 
-use crate::runner::{CaseStatus, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
 
 pub(super) const SUITE: Suite = Suite {
     number: 6,
@@ -30,12 +30,12 @@ pub(super) const SUITE: Suite = Suite {
 
 const KERNEL_ONE_IN: u64 = 100;
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     if seed % KERNEL_ONE_IN == KERNEL_ONE_IN / 2 {
         if thin_disk::is_supported() {
-            return kernel::run(seed, tally).map(|()| CaseStatus::Done);
+            return kernel::run(seed, counters).map(|()| CaseStatus::Passed);
         }
-        tally.record("kernel_skipped", 1);
+        counters.record("kernel_skipped", 1);
     }
-    simulated::run(seed, tally).map(|()| CaseStatus::Done)
+    simulated::run(seed, counters).map(|()| CaseStatus::Passed)
 }

@@ -32,7 +32,7 @@ const REQUEST_KIB: &str = "4";
 #[derive(Debug)]
 pub(super) struct ThinDisk {
     image: Ext4Image,
-    memory: PathBuf,
+    tmpfs_path: PathBuf,
     mount_point: PathBuf,
     /// The sysfs path of the device's request size limit, and its original value. `None` once the
     /// limit has been restored.
@@ -53,21 +53,21 @@ pub(super) fn is_supported() -> bool {
 impl ThinDisk {
     pub(super) fn create() -> io::Result<ThinDisk> {
         let directory = tempfile::Builder::new().prefix("treering-hunt-").tempdir()?;
-        let memory = directory.path().join("memory");
+        let tmpfs_path = directory.path().join("memory");
         let mount_point = directory.path().join("mount");
-        std::fs::create_dir(&memory)?;
+        std::fs::create_dir(&tmpfs_path)?;
         std::fs::create_dir(&mount_point)?;
-        mount_tmpfs(&memory, TMPFS_INITIAL_SIZE, 0)?;
-        let path = memory.join("image");
+        mount_tmpfs(&tmpfs_path, TMPFS_INITIAL_SIZE, 0)?;
+        let path = tmpfs_path.join("image");
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
         file.set_len(APPARENT_BYTES)?;
         let image = Ext4Image::create_in(file, &mount_point)?;
         let device = image.device_name().expect("a new image is mounted");
-        let limit = Path::new("/sys/block").join(device).join("queue/max_sectors_kb");
-        let before = std::fs::read_to_string(&limit)?;
-        std::fs::write(&limit, REQUEST_KIB)?;
-        let request_limit = Some((limit, before));
-        Ok(ThinDisk { image, memory, mount_point, request_limit, _directory: directory })
+        let limit_path = Path::new("/sys/block").join(device).join("queue/max_sectors_kb");
+        let original_limit = std::fs::read_to_string(&limit_path)?;
+        std::fs::write(&limit_path, REQUEST_KIB)?;
+        let request_limit = Some((limit_path, original_limit));
+        Ok(ThinDisk { image, tmpfs_path, mount_point, request_limit, _directory: directory })
     }
 
     /// Returns the directory for the database.
@@ -77,7 +77,7 @@ impl ThinDisk {
 
     /// Enlarges the backing memory so that all further writes succeed.
     pub(super) fn grow(&self) -> io::Result<()> {
-        mount_tmpfs(&self.memory, TMPFS_GROWN_SIZE, libc::MS_REMOUNT)
+        mount_tmpfs(&self.tmpfs_path, TMPFS_GROWN_SIZE, libc::MS_REMOUNT)
     }
 
     /// Simulates a power failure, calls `close_files` to release all open files, and remounts the
@@ -99,8 +99,8 @@ impl ThinDisk {
     /// and see partial writes. An error is ignored because it only slows down the device's next
     /// user.
     fn restore_limit(&mut self) {
-        if let Some((path, before)) = self.request_limit.take() {
-            let _best_effort = std::fs::write(path, before);
+        if let Some((path, original_limit)) = self.request_limit.take() {
+            let _best_effort = std::fs::write(path, original_limit);
         }
     }
 }
@@ -108,7 +108,7 @@ impl ThinDisk {
 impl Drop for ThinDisk {
     fn drop(&mut self) {
         self.restore_limit();
-        let Ok(path) = CString::new(self.memory.as_os_str().as_bytes()) else { return };
+        let Ok(path) = CString::new(self.tmpfs_path.as_os_str().as_bytes()) else { return };
         // SAFETY: `path` is NUL-terminated. If the call fails, the mount is removed together with
         // the namespace.
         unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH) };

@@ -1,9 +1,9 @@
 //! The child process of the `kill` suite. It opens the database, verifies it against the [`Ledger`]
 //! of expected contents, and writes until the parent kills it.
 
-use super::{OPEN, OPENING, WRITING, io, ledger, options, plan};
+use super::{OPEN, OPENING, WRITING, io_backend_for, open_ledger, options, ledger_layout};
 use crate::runner::Random;
-use crate::workload::{ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, other_options};
+use crate::workload::{ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, other_keyspace_options};
 use std::convert::Infallible;
 use std::path::Path;
 use std::process::ExitCode;
@@ -17,23 +17,23 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Runs the child. The arguments are the directory, the seed and the cycle number.
 pub(in crate::suites) fn run(arguments: &[String]) -> ExitCode {
-    match work(arguments) {
+    match open_and_write(arguments) {
         Ok(never) => match never {},
-        Err(end) => ExitCode::from(end.report()),
+        Err(exit) => ExitCode::from(exit.report()),
     }
 }
 
-fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
+fn open_and_write(arguments: &[String]) -> Result<Infallible, ChildExit> {
     let invalid_arguments =
         || ChildExit::TestFailure(format!("invalid child arguments: {arguments:?}"));
     let [directory, seed, cycle] = arguments else { return Err(invalid_arguments()) };
-    let number = |text: &String| text.parse::<u64>().map_err(|_| invalid_arguments());
-    let (seed, cycle) = (number(seed)?, number(cycle)?);
+    let parse_number = |text: &String| text.parse::<u64>().map_err(|_| invalid_arguments());
+    let (seed, cycle) = (parse_number(seed)?, parse_number(cycle)?);
     let directory = Path::new(directory);
-    let ledger = ledger(directory, plan(seed)).map_err(ChildExit::TestFailure)?;
+    let ledger = open_ledger(directory, ledger_layout(seed)).map_err(ChildExit::TestFailure)?;
     ledger.state().store(OPENING, Ordering::Release);
     let db =
-        Db::open(directory.join("db"), options(seed, io(cycle))).map_err(ChildExit::from_error)?;
+        Db::open(directory.join("db"), options(seed, io_backend_for(cycle))).map_err(ChildExit::from_error)?;
     ledger.state().store(OPEN, Ordering::Release);
     create_keyspaces(&db).map_err(ChildExit::from_error)?;
     ledger.verify(&db).map_err(ChildExit::TestFailure)?;
@@ -45,7 +45,7 @@ fn work(arguments: &[String]) -> Result<Infallible, ChildExit> {
 pub(super) fn create_keyspaces(db: &Db) -> Result<(), Error> {
     match db.keyspace(KEYSPACE_NAMES[1]) {
         Err(Error::KeyspaceNotFound { .. }) => {
-            db.create_keyspace(KEYSPACE_NAMES[1], other_options()).map(|_| ())
+            db.create_keyspace(KEYSPACE_NAMES[1], other_keyspace_options()).map(|_| ())
         }
         other => other.map(|_| ()),
     }
@@ -65,18 +65,18 @@ pub(in crate::suites) fn write_until_killed(
             let sender = sender.clone();
             scope.spawn(move || {
                 let random = Random::scrambled(seed.wrapping_add(thread as u64));
-                sender.send(write(db, ledger, thread, random, retry_when_full))
+                sender.send(run_writer(db, ledger, thread, random, retry_when_full))
             });
         }
         scope.spawn(move || {
             sender.send(run_maintenance(db, Random::scrambled(!seed), retry_when_full))
         });
-        let end = receiver.recv().expect("a thread sends its result before it exits");
-        std::process::exit(i32::from(end.report()))
+        let exit = receiver.recv().expect("a thread sends its result before it exits");
+        std::process::exit(i32::from(exit.report()))
     })
 }
 
-fn write(
+fn run_writer(
     db: &Db,
     ledger: &Ledger,
     thread: usize,
@@ -102,7 +102,7 @@ fn write(
 /// Flushes, compacts and sleeps at random until an operation fails.
 fn run_maintenance(db: &Db, mut random: Random, retry_when_full: bool) -> ChildExit {
     loop {
-        let done = match random.below(20) {
+        let result = match random.below(20) {
             0 => db.flush(),
             1 => db.compact(),
             _ => {
@@ -110,7 +110,7 @@ fn run_maintenance(db: &Db, mut random: Random, retry_when_full: bool) -> ChildE
                 Ok(())
             }
         };
-        match done {
+        match result {
             Ok(()) => {}
             Err(Error::NoSpace { .. }) if retry_when_full => {}
             Err(error) => return ChildExit::from_error(error),

@@ -12,13 +12,13 @@ mod child;
 
 pub(super) use child::{run as child, write_until_killed};
 
-use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
 use crate::workload::{Child, Ledger, LedgerLayout, check_directory};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use treering_lsm::base::clock::{Clock, SystemClock};
-use treering_lsm::{Db, IoChoice, Options};
+use treering_lsm::{Db, IoBackend, Options};
 
 pub(super) const SUITE: Suite = Suite {
     number: 4,
@@ -36,9 +36,9 @@ pub(super) const SUITE: Suite = Suite {
 pub(super) const TASK: &str = "kill";
 
 /// The number of crash cycles per case.
-const CYCLES: u64 = 10;
+const CYCLE_COUNT: u64 = 10;
 /// The minimum and maximum delay between starting the child and killing it.
-const KILL_MILLIS: (u64, u64) = (5, 2_000);
+const KILL_DELAY_RANGE_MS: (u64, u64) = (5, 2_000);
 /// The timeout for the child to start opening the database.
 const CHILD_SECONDS_MAX: u64 = 60;
 
@@ -49,7 +49,7 @@ pub(super) const OPEN: u64 = 2;
 pub(super) const WRITING: u64 = 3;
 
 /// Returns the size of the workload. The parent and the child derive the same layout from the seed.
-fn plan(seed: u64) -> LedgerLayout {
+fn ledger_layout(seed: u64) -> LedgerLayout {
     let mut random = Random::scrambled(seed);
     LedgerLayout {
         threads: 2 + random.below(3) as usize,
@@ -58,7 +58,7 @@ fn plan(seed: u64) -> LedgerLayout {
     }
 }
 
-fn options(seed: u64, io: IoChoice) -> Options {
+fn options(seed: u64, io: IoBackend) -> Options {
     let mut options = crate::workload::tiny_options();
     options.io = io;
     options.memory_limit = 32 << 20;
@@ -69,38 +69,38 @@ fn options(seed: u64, io: IoChoice) -> Options {
 }
 
 /// Alternates between io_uring (where available) and POSIX I/O.
-fn io(cycle: u64) -> IoChoice {
-    if cycle.is_multiple_of(2) { IoChoice::Auto } else { IoChoice::Posix }
+fn io_backend_for(cycle: u64) -> IoBackend {
+    if cycle.is_multiple_of(2) { IoBackend::Auto } else { IoBackend::Posix }
 }
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let directory = tempfile::Builder::new().prefix("treering-hunt-").tempdir();
     let directory =
         directory.map_err(|error| format!("cannot create a temporary directory: {error}"))?;
     let mut random = Random::scrambled(seed);
-    for cycle in 0..CYCLES {
-        run_cycle(seed, cycle, directory.path(), &mut random, tally)
+    for cycle in 0..CYCLE_COUNT {
+        run_cycle(seed, cycle, directory.path(), &mut random, counters)
             .map_err(|failure| format!("cycle {cycle}: {failure}"))?;
     }
-    let ledger = ledger(directory.path(), plan(seed))?;
+    let ledger = open_ledger(directory.path(), ledger_layout(seed))?;
     let path = directory.path().join("db");
-    let db = Db::open(&path, options(seed, io(CYCLES)));
+    let db = Db::open(&path, options(seed, io_backend_for(CYCLE_COUNT)));
     let db = db.map_err(|error| format!("final open failed: {error}"))?;
     child::create_keyspaces(&db).map_err(|error| error.to_string())?;
     let key_count =
         ledger.verify(&db).map_err(|failure| format!("after the final open: {failure}"))?;
-    tally.record("keys", key_count);
+    counters.record("keys", key_count);
     db.verify().map_err(|error| format!("verify failed: {error}"))?;
     db.wait_for_compactions()
         .map_err(|error| format!("waiting for compactions failed: {error}"))?;
     let stats = db.stats();
     db.close().map_err(|error| format!("close failed: {error}"))?;
     check_directory(&path, &stats)?;
-    Ok(CaseStatus::Done)
+    Ok(CaseStatus::Passed)
 }
 
-pub(super) fn ledger(directory: &Path, plan: LedgerLayout) -> Result<Ledger, Failure> {
-    Ledger::open(&directory.join("ledger"), plan)
+pub(super) fn open_ledger(directory: &Path, layout: LedgerLayout) -> Result<Ledger, TestFailure> {
+    Ledger::open(&directory.join("ledger"), layout)
         .map_err(|error| format!("cannot open the ledger: {error}"))
 }
 
@@ -110,9 +110,9 @@ fn run_cycle(
     cycle: u64,
     directory: &Path,
     random: &mut Random,
-    tally: &mut Tally,
-) -> Result<(), Failure> {
-    let ledger = ledger(directory, plan(seed))?;
+    counters: &mut Counters,
+) -> Result<(), TestFailure> {
+    let ledger = open_ledger(directory, ledger_layout(seed))?;
     ledger.state().store(STARTED, Ordering::Release);
     let path = directory.to_string_lossy().into_owned();
     let child = Child::start(TASK, [path, seed.to_string(), cycle.to_string()]);
@@ -129,16 +129,16 @@ fn run_cycle(
     } else {
         clock.sleep(Duration::from_millis(kill_delay_ms(random)));
     }
-    let state = ledger.state().load(Ordering::Acquire);
+    let stage = ledger.state().load(Ordering::Acquire);
     child.kill(/* device_failed */ false)?;
     // The counter names for `OPENING`, `OPEN` (verifying the ledger) and `WRITING`.
     let stage_names = ["in_open", "in_comparison", "at_work"];
-    match (state as usize).checked_sub(1) {
+    match (stage as usize).checked_sub(1) {
         // The child had not touched the database yet, so this kill does not count.
-        None => tally.record("killed_before_open", 1),
-        Some(state) => {
-            tally.checked(1);
-            tally.fired(stage_names[state.min(stage_names.len() - 1)], 1);
+        None => counters.record("killed_before_open", 1),
+        Some(stage) => {
+            counters.record_checked(1);
+            counters.record_fault(stage_names[stage.min(stage_names.len() - 1)], 1);
         }
     }
     Ok(())
@@ -147,8 +147,8 @@ fn run_cycle(
 /// Returns a roughly log-uniform delay in milliseconds. Short runs are cheap, and long runs reach
 /// more states.
 fn kill_delay_ms(random: &mut Random) -> u64 {
-    let (min_ms, max_ms) = KILL_MILLIS;
+    let (min_ms, max_ms) = KILL_DELAY_RANGE_MS;
     let doublings = (max_ms / min_ms).ilog2();
-    let base = min_ms << random.below(u64::from(doublings) + 1);
-    (base + random.below(base)).min(max_ms)
+    let base_ms = min_ms << random.below(u64::from(doublings) + 1);
+    (base_ms + random.below(base_ms)).min(max_ms)
 }

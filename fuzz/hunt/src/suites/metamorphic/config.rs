@@ -3,11 +3,11 @@
 //! setting guard keys, which are keys at which tables are split.
 
 use crate::runner::Random;
-use crate::workload::{draw_keyspace_options, keyspace_name, other_options, tiny_options};
+use crate::workload::{random_keyspace_options, keyspace_name, other_keyspace_options, tiny_options};
 use std::sync::Arc;
 use treering_lsm::base::options::TTL_MAX;
 use treering_lsm::{
-    CompactionFilter, Compression, Durability, FilterEntry, FilterPolicy, FilterVerdict, IoChoice,
+    CompactionFilter, Compression, Durability, FilterEntry, FilterPolicy, FilterDecision, IoBackend,
     KeyspaceOptions, Options,
 };
 
@@ -19,7 +19,7 @@ pub(super) enum Backend {
     /// The simulated disk, with background threads.
     SimThreads,
     /// Files in a temporary directory, with background threads.
-    Files(IoChoice),
+    Files(IoBackend),
 }
 
 /// How the database stops at the end of a phase.
@@ -61,13 +61,13 @@ pub(super) struct Config {
 struct KeepAll;
 
 impl CompactionFilter for KeepAll {
-    fn filter(&self, _: &FilterEntry<'_>) -> FilterVerdict {
-        FilterVerdict::Keep
+    fn filter(&self, _: &FilterEntry<'_>) -> FilterDecision {
+        FilterDecision::Keep
     }
 }
 
 /// The number of keyspaces that get the filter, which is as many as a list can have.
-const FILTERED_KEYSPACES: usize = 4;
+const FILTERED_KEYSPACE_COUNT: usize = 4;
 
 impl Config {
     fn tiny(name: &str, seed: u64) -> Config {
@@ -75,7 +75,7 @@ impl Config {
             name: name.to_owned(),
             backend: Backend::Sim,
             options: tiny_options(),
-            keyspace_options: other_options(),
+            keyspace_options: other_keyspace_options(),
             seed,
             background_steps: 1,
             step_one_in: 8,
@@ -92,22 +92,22 @@ impl Config {
     }
 
     /// Applies `change` to the options of all keyspaces.
-    fn keyspaces(&mut self, change: impl Fn(&mut KeyspaceOptions)) {
+    fn update_keyspaces(&mut self, change: impl Fn(&mut KeyspaceOptions)) {
         change(&mut self.options.default_keyspace);
         change(&mut self.keyspace_options);
     }
 
-    fn filter_all(&mut self) {
+    fn add_keep_all_filters(&mut self) {
         let filter = |keyspace_index| -> (String, Arc<dyn CompactionFilter>) {
             (keyspace_name(keyspace_index), Arc::new(KeepAll))
         };
-        self.options.compaction_filters.extend((0..FILTERED_KEYSPACES).map(filter));
+        self.options.compaction_filters.extend((0..FILTERED_KEYSPACE_COUNT).map(filter));
     }
 
     /// Switches to real files. Flushes and opens then wait for the disk, so this makes them less
     /// frequent.
-    fn use_real_files(&mut self, choice: IoChoice) {
-        self.backend = Backend::Files(choice);
+    fn use_real_files(&mut self, io_backend: IoBackend) {
+        self.backend = Backend::Files(io_backend);
         self.options.write_buffer_bytes = Some(64 << 10);
         (self.shutdowns, self.shutdown_one_in) = (vec![Shutdown::Close], 4);
     }
@@ -123,85 +123,85 @@ type Variation = (&'static str, fn(&mut Config));
 
 /// The configurations that every list runs under. Each differs from the first in one respect, so
 /// that a mismatch points to its cause.
-const FIXED: [Variation; 45] = [
+const FIXED_VARIATIONS: [Variation; 45] = [
     ("tiny", |_| {}),
-    ("default options", |s| s.options = Options::default()),
-    ("16 MiB", |s| s.options.memory_limit = 16 << 20),
-    ("write buffer 64 KiB", |s| s.options.write_buffer_bytes = Some(64 << 10)),
-    ("write buffer 1 MiB", |s| s.options.write_buffer_bytes = Some(1 << 20)),
-    ("blocks of 64 KiB", |s| s.keyspaces(|k| k.block_bytes = 64 << 10)),
-    ("blocks of 1 MiB", |s| s.keyspaces(|k| k.block_bytes = 1 << 20)),
-    ("tables of 64 KiB", |s| s.keyspaces(|k| k.table_bytes = 64 << 10)),
-    ("tables of 1 MiB", |s| s.keyspaces(|k| k.table_bytes = 1 << 20)),
-    ("level base 256 KiB", |s| s.keyspaces(|k| k.level_base_bytes = 256 << 10)),
-    ("fanout 10", |s| s.keyspaces(|k| k.level_fanout = 10)),
-    ("fanout 100", |s| s.keyspaces(|k| k.level_fanout = 100)),
-    ("one L0 table", |s| s.keyspaces(|k| k.level0_tables = 1)),
-    ("64 L0 tables", |s| s.keyspaces(|k| k.level0_tables = 64)),
-    ("no compression", |s| s.keyspaces(|k| k.compression = [Compression::None; 7])),
-    ("LZ4", |s| s.keyspaces(|k| k.compression = [Compression::Lz4; 7])),
-    ("Zstandard", |s| s.keyspaces(|k| k.compression = [Compression::Zstd; 7])),
-    ("compression by level", |s| {
+    ("default options", |config| config.options = Options::default()),
+    ("16 MiB", |config| config.options.memory_limit = 16 << 20),
+    ("write buffer 64 KiB", |config| config.options.write_buffer_bytes = Some(64 << 10)),
+    ("write buffer 1 MiB", |config| config.options.write_buffer_bytes = Some(1 << 20)),
+    ("blocks of 64 KiB", |config| config.update_keyspaces(|keyspace| keyspace.block_bytes = 64 << 10)),
+    ("blocks of 1 MiB", |config| config.update_keyspaces(|keyspace| keyspace.block_bytes = 1 << 20)),
+    ("tables of 64 KiB", |config| config.update_keyspaces(|keyspace| keyspace.table_bytes = 64 << 10)),
+    ("tables of 1 MiB", |config| config.update_keyspaces(|keyspace| keyspace.table_bytes = 1 << 20)),
+    ("level base 256 KiB", |config| config.update_keyspaces(|keyspace| keyspace.level_base_bytes = 256 << 10)),
+    ("fanout 10", |config| config.update_keyspaces(|keyspace| keyspace.level_fanout = 10)),
+    ("fanout 100", |config| config.update_keyspaces(|keyspace| keyspace.level_fanout = 100)),
+    ("one L0 table", |config| config.update_keyspaces(|keyspace| keyspace.level0_tables = 1)),
+    ("64 L0 tables", |config| config.update_keyspaces(|keyspace| keyspace.level0_tables = 64)),
+    ("no compression", |config| config.update_keyspaces(|keyspace| keyspace.compression = [Compression::None; 7])),
+    ("LZ4", |config| config.update_keyspaces(|keyspace| keyspace.compression = [Compression::Lz4; 7])),
+    ("Zstandard", |config| config.update_keyspaces(|keyspace| keyspace.compression = [Compression::Zstd; 7])),
+    ("compression by level", |config| {
         let [none, lz4, zstd] = [Compression::None, Compression::Lz4, Compression::Zstd];
-        s.keyspaces(|k| k.compression = [zstd, none, lz4, none, lz4, zstd, none]);
+        config.update_keyspaces(|keyspace| keyspace.compression = [zstd, none, lz4, none, lz4, zstd, none]);
     }),
-    ("no filter", |s| s.keyspaces(|k| k.filter = FilterPolicy::None)),
-    ("1-byte prefix filters", |s| s.keyspaces(|k| k.prefix_bytes = Some(1))),
-    ("4-byte prefix filters", |s| s.keyspaces(|k| k.prefix_bytes = Some(4))),
-    ("blocked filter, 1 bit", |s| s.keyspaces(|k| k.filter = FilterPolicy::Blocked { bits: 1 })),
-    ("blocked filter, 40 bits", |s| s.keyspaces(|k| k.filter = FilterPolicy::Blocked { bits: 40 })),
-    ("standard filter, 1 bit", |s| s.keyspaces(|k| k.filter = FilterPolicy::Standard { bits: 1 })),
-    ("standard filter, 20 bits", |s| {
-        s.keyspaces(|k| k.filter = FilterPolicy::Standard { bits: 20 })
+    ("no filter", |config| config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::None)),
+    ("1-byte prefix filters", |config| config.update_keyspaces(|keyspace| keyspace.prefix_bytes = Some(1))),
+    ("4-byte prefix filters", |config| config.update_keyspaces(|keyspace| keyspace.prefix_bytes = Some(4))),
+    ("blocked filter, 1 bit", |config| config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Blocked { bits: 1 })),
+    ("blocked filter, 40 bits", |config| config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Blocked { bits: 40 })),
+    ("standard filter, 1 bit", |config| config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Standard { bits: 1 })),
+    ("standard filter, 20 bits", |config| {
+        config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Standard { bits: 20 })
     }),
-    ("direct", |s| s.options.direct_io = true),
-    ("change log", |s| {
-        s.options.change_log_bytes = 256 << 10;
-        s.shutdowns = vec![Shutdown::Close, Shutdown::Kill];
+    ("direct", |config| config.options.direct_io = true),
+    ("change log", |config| {
+        config.options.change_log_bytes = 256 << 10;
+        config.shutdowns = vec![Shutdown::Close, Shutdown::Kill];
     }),
-    ("TTL of 100 years", |s| s.keyspaces(|k| k.ttl = Some(TTL_MAX))),
-    ("keep-all compaction filter", Config::filter_all),
-    ("guard keys", |s| s.guards_one_in = 50),
-    ("checkpoints", |s| s.checkpoint_one_in = 200),
-    ("durability Sync", |s| s.options.durability = Durability::Sync),
-    ("durability None", |s| s.options.durability = Durability::None),
-    ("no background steps", |s| s.background_steps = 0),
-    ("many background steps", |s| (s.background_steps, s.step_one_in) = (8, 1)),
-    ("flushes", |s| s.flush_one_in = 10),
-    ("compactions", |s| s.compact_one_in = 40),
-    ("range compactions", |s| s.compact_range_one_in = 15),
-    ("closes", |s| s.shutdowns = vec![Shutdown::Close]),
-    ("kills", |s| s.shutdowns = vec![Shutdown::Kill]),
-    ("closes and kills, Sync, direct I/O", |s| {
-        s.shutdowns = vec![Shutdown::Close, Shutdown::Kill];
-        s.options.durability = Durability::Sync;
-        s.options.direct_io = true;
+    ("TTL of 100 years", |config| config.update_keyspaces(|keyspace| keyspace.ttl = Some(TTL_MAX))),
+    ("keep-all compaction filter", Config::add_keep_all_filters),
+    ("guard keys", |config| config.guards_one_in = 50),
+    ("checkpoints", |config| config.checkpoint_one_in = 200),
+    ("durability Sync", |config| config.options.durability = Durability::Sync),
+    ("durability None", |config| config.options.durability = Durability::None),
+    ("no background steps", |config| config.background_steps = 0),
+    ("many background steps", |config| (config.background_steps, config.step_one_in) = (8, 1)),
+    ("flushes", |config| config.flush_one_in = 10),
+    ("compactions", |config| config.compact_one_in = 40),
+    ("range compactions", |config| config.compact_range_one_in = 15),
+    ("closes", |config| config.shutdowns = vec![Shutdown::Close]),
+    ("kills", |config| config.shutdowns = vec![Shutdown::Kill]),
+    ("closes and kills, Sync, direct I/O", |config| {
+        config.shutdowns = vec![Shutdown::Close, Shutdown::Kill];
+        config.options.durability = Durability::Sync;
+        config.options.direct_io = true;
     }),
-    ("no cache filling, no read ahead", |s| {
-        (s.no_fill_cache_one_in, s.no_read_ahead_one_in) = (1, 1)
+    ("no cache filling, no read ahead", |config| {
+        (config.no_fill_cache_one_in, config.no_read_ahead_one_in) = (1, 1)
     }),
-    ("threads", |s| {
-        s.backend = Backend::SimThreads;
-        s.shutdowns = vec![Shutdown::Close, Shutdown::Kill];
+    ("threads", |config| {
+        config.backend = Backend::SimThreads;
+        config.shutdowns = vec![Shutdown::Close, Shutdown::Kill];
     }),
-    ("uring files", |s| {
-        s.use_real_files(IoChoice::Uring);
-        s.options.direct_io = true;
+    ("uring files", |config| {
+        config.use_real_files(IoBackend::Uring);
+        config.options.direct_io = true;
     }),
-    ("posix files", |s| {
-        s.use_real_files(IoChoice::Posix);
-        s.compact_range_one_in = 500;
+    ("posix files", |config| {
+        config.use_real_files(IoBackend::Posix);
+        config.compact_range_one_in = 500;
     }),
 ];
 
 /// Returns the fixed configurations. The first is the baseline that the others are compared with.
-pub(super) fn fixed() -> Vec<Config> {
+pub(super) fn fixed_configs() -> Vec<Config> {
     let build = |(number, (name, change)): (usize, &Variation)| {
         let mut config = Config::tiny(name, number as u64);
         change(&mut config);
         config
     };
-    FIXED.iter().enumerate().map(build).collect()
+    FIXED_VARIATIONS.iter().enumerate().map(build).collect()
 }
 
 /// Returns a random configuration.
@@ -212,15 +212,15 @@ pub(super) fn random_config(random: &mut Random) -> Config {
     options.memory_limit = 4 << 20 << random.below(5);
     options.direct_io = random.one_in(3);
     options.change_log_bytes = *random.pick(&[0, 0, 64 << 10]);
-    options.default_keyspace = draw_keyspace_options(random);
-    config.keyspace_options = draw_keyspace_options(random);
-    let none = Compression::None;
-    let all = [none, Compression::Lz4, Compression::Zstd];
-    let (compression, block, table) =
-        ([none; 7].map(|_| *random.pick(&all)), random.below(8), random.below(5));
+    options.default_keyspace = random_keyspace_options(random);
+    config.keyspace_options = random_keyspace_options(random);
+    let no_compression = Compression::None;
+    let codecs = [no_compression, Compression::Lz4, Compression::Zstd];
+    let (compression, block_shift, table_shift) =
+        ([no_compression; 7].map(|_| *random.pick(&codecs)), random.below(8), random.below(5));
     config.options.default_keyspace.compression = compression;
-    config.options.default_keyspace.block_bytes = 1 << 10 << block;
-    config.keyspace_options.table_bytes = 16 << 10 << table;
+    config.options.default_keyspace.block_bytes = 1 << 10 << block_shift;
+    config.keyspace_options.table_bytes = 16 << 10 << table_shift;
     let random_one_in = |random: &mut Random, max: u64| match random.one_in(2) {
         true => 0,
         false => 2 + random.below(max),
@@ -233,10 +233,10 @@ pub(super) fn random_config(random: &mut Random) -> Config {
     config.guards_one_in = random_one_in(random, 200);
     config.checkpoint_one_in = 20 * random_one_in(random, 50);
     if random.one_in(4) {
-        config.keyspaces(|options| options.ttl = Some(TTL_MAX));
+        config.update_keyspaces(|options| options.ttl = Some(TTL_MAX));
     }
     if random.one_in(4) {
-        config.filter_all();
+        config.add_keep_all_filters();
     }
     config.no_fill_cache_one_in = random_one_in(random, 3);
     config.no_read_ahead_one_in = random_one_in(random, 3);
@@ -245,8 +245,8 @@ pub(super) fn random_config(random: &mut Random) -> Config {
     config.shutdowns = random.pick(&shutdowns).to_vec();
     // `Durability::None` loses writes on a restart, so use it only if there are no restarts.
     let modes = [Durability::Buffered, Durability::Sync, Durability::None];
-    let possible = if config.shutdowns.is_empty() { &modes[..] } else { &modes[..2] };
-    config.options.durability = *random.pick(possible);
+    let allowed_modes = if config.shutdowns.is_empty() { &modes[..] } else { &modes[..2] };
+    config.options.durability = *random.pick(allowed_modes);
     if random.one_in(10) {
         config.backend = Backend::SimThreads;
         config.options.background_jobs = Some(2 + random.below(3) as usize);

@@ -5,35 +5,35 @@ use super::config::Config;
 use super::operations::Step;
 use super::perturb::contents;
 use super::runner::{RunOptions, run_list};
-use crate::runner::{Failure, Random, Tally};
+use crate::runner::{TestFailure, Random, Counters};
 use crate::workload::open;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 
 /// The number of configurations to check.
-const CONFIGS: usize = 3;
+const CONFIG_COUNT: usize = 3;
 /// The number of power failures per configuration.
-const POWER_FAILURES: usize = 2;
+const POWER_FAILURE_COUNT: usize = 2;
 
 /// Checks a few random deterministic configurations, each with and without power failures.
 pub(super) fn check(
     list: &[Step],
     configs: &[Config],
     random: &mut Random,
-    tally: &mut Tally,
-) -> Result<(), Failure> {
+    counters: &mut Counters,
+) -> Result<(), TestFailure> {
     let deterministic: Vec<_> = configs.iter().filter(|config| config.is_deterministic()).collect();
-    for _ in 0..CONFIGS {
+    for _ in 0..CONFIG_COUNT {
         let config = *random.pick(&deterministic);
-        let with_context = |failure: Failure| format!("with configuration {config:?}: {failure}");
-        let sessions = compare_two_runs(list, config, None, tally).map_err(with_context)?;
-        for _ in 0..POWER_FAILURES {
+        let with_context = |failure: TestFailure| format!("with configuration {config:?}: {failure}");
+        let sessions = compare_two_runs(list, config, None, counters).map_err(with_context)?;
+        for _ in 0..POWER_FAILURE_COUNT {
             let session = random.below(sessions.len() as u64) as usize;
-            let index = random.below(sessions[session].1);
+            let io_index = random.below(sessions[session].1);
             let loss = (random.next_u64(), *random.pick(&LossModel::ALL));
-            let cut = Some(((session, index), loss));
-            compare_two_runs(list, config, cut, tally).map_err(|failure| {
+            let power_failure = Some(((session, io_index), loss));
+            compare_two_runs(list, config, power_failure, counters).map_err(|failure| {
                 with_context(format!(
-                    "power failure in session {session} at I/O {index}: {failure}"
+                    "power failure in session {session} at I/O {io_index}: {failure}"
                 ))
             })?;
         }
@@ -49,14 +49,14 @@ type PowerFailure = ((usize, u64), (u64, LossModel));
 fn compare_two_runs(
     list: &[Step],
     config: &Config,
-    cut: Option<PowerFailure>,
-    tally: &mut Tally,
-) -> Result<Vec<(u64, u64)>, Failure> {
-    let options = RunOptions { power_failure: cut.map(|(at, _)| at), ..RunOptions::default() };
+    power_failure: Option<PowerFailure>,
+    counters: &mut Counters,
+) -> Result<Vec<(u64, u64)>, TestFailure> {
+    let options = RunOptions { power_failure: power_failure.map(|(position, _)| position), ..RunOptions::default() };
     let (first, second) = (run_list(list, config, options)?, run_list(list, config, options)?);
-    tally.checked(2);
-    tally.record("operations", (first.output_hashes.len() + second.output_hashes.len()) as u64);
-    tally.record("traces_compared", first.traces.len() as u64);
+    counters.record_checked(2);
+    counters.record("operations", (first.output_hashes.len() + second.output_hashes.len()) as u64);
+    counters.record("traces_compared", first.traces.len() as u64);
     if first.output_hashes != second.output_hashes {
         return Err("two runs with the same configuration returned different results".to_owned());
     }
@@ -70,28 +70,28 @@ fn compare_two_runs(
         ));
     }
     if let (Some((_, loss)), Some(left), Some(right)) =
-        (cut, &first.crashed_disk, &second.crashed_disk)
+        (power_failure, &first.crashed_disk, &second.crashed_disk)
     {
-        tally.fired("cut", 1);
+        counters.record_fault("cut", 1);
         let left = recover(&left.after_power_cut(loss.0, loss.1), config)?;
         let right = recover(&right.after_power_cut(loss.0, loss.1), config)?;
         if left != right {
             return Err("two recoveries from the same power failure differ".to_owned());
         }
-        tally.record("recoveries_compared", 1);
+        counters.record("recoveries_compared", 1);
     }
     Ok(first.traces)
 }
 
 /// Opens a disk after a power failure, reads everything and closes the database. Returns the trace
 /// hash, the I/O count and the contents.
-fn recover(disk: &SimDisk, config: &Config) -> Result<(u64, u64, Vec<u8>), Failure> {
+fn recover(disk: &SimDisk, config: &Config) -> Result<(u64, u64, Vec<u8>), TestFailure> {
     let read = || {
         let db = open(disk, &config.options)?;
-        let all = contents(&db)?;
+        let recovered = contents(&db)?;
         db.close()?;
-        Ok(all)
+        Ok(recovered)
     };
-    let all = read().map_err(|error: treering_lsm::Error| format!("recovery failed: {error}"))?;
-    Ok((disk.trace(), disk.io_count(), all))
+    let recovered = read().map_err(|error: treering_lsm::Error| format!("recovery failed: {error}"))?;
+    Ok((disk.trace(), disk.io_count(), recovered))
 }

@@ -37,17 +37,17 @@ impl fmt::Display for Operation {
                 format!("range {keyspace_index}:{} to {}", key(start), key(end))
             }
         };
-        let all = |accesses: &[Access]| accesses.iter().map(access).collect::<Vec<_>>();
+        let format_accesses = |accesses: &[Access]| accesses.iter().map(access).collect::<Vec<_>>();
         match self {
             Operation::Write(change) => f.write_str(&write(change)),
             Operation::Batch(writes) => {
                 write!(f, "batch {:?}", writes.iter().map(write).collect::<Vec<_>>())
             }
-            Operation::IndexedBatch(accesses) => write!(f, "indexed batch {:?}", all(accesses)),
-            Operation::Transaction(number, accesses) => {
-                write!(f, "transaction {number}: {:?}", all(accesses))
+            Operation::IndexedBatch(accesses) => write!(f, "indexed batch {:?}", format_accesses(accesses)),
+            Operation::Transaction(slot, accesses) => {
+                write!(f, "transaction {slot}: {:?}", format_accesses(accesses))
             }
-            Operation::Commit(number) => write!(f, "commit {number}"),
+            Operation::Commit(slot) => write!(f, "commit {slot}"),
             Operation::Ingest(keyspace_index, writes) => {
                 write!(
                     f,

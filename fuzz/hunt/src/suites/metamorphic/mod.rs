@@ -22,12 +22,12 @@ mod reduce;
 mod runner;
 mod transactions;
 
-use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
 use config::{Backend, Config};
 use operations::{Step, generate_list};
 use reduce::reduce;
-use runner::{Outcome, RunOptions, run_list};
-use treering_lsm::{Environment, IoChoice};
+use runner::{RunOutput, RunOptions, run_list};
+use treering_lsm::{Environment, IoBackend};
 
 pub(super) const SUITE: Suite = Suite {
     number: 10,
@@ -42,50 +42,50 @@ pub(super) const SUITE: Suite = Suite {
 };
 
 /// The number of random configurations, in addition to the fixed ones.
-const RANDOM_CONFIGS: usize = 24;
+const RANDOM_CONFIG_COUNT: usize = 24;
 /// A reduced list is printed if it is shorter than this.
-const PRINTED_MAX: usize = 30;
+const PRINTED_STEPS_MAX: usize = 30;
 /// The maximum number of bytes printed from the output of a step.
 const PRINTED_OUTPUT_BYTES_MAX: usize = 300;
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let mut random = Random::scrambled(seed);
     let list = generate_list(&mut random);
-    let mut configs = config::fixed();
-    configs.extend((0..RANDOM_CONFIGS).map(|_| config::random_config(&mut random)));
+    let mut configs = config::fixed_configs();
+    configs.extend((0..RANDOM_CONFIG_COUNT).map(|_| config::random_config(&mut random)));
     let baseline = &configs[0];
     let expected = run_list(&list, baseline, RunOptions::default())
         .map_err(|failure| format!("with configuration {baseline:?}: {failure}"))?;
-    tally.checked(1);
+    counters.record_checked(1);
     for config in configs[1..].iter().filter(|config| is_selected(config, seed)) {
         if !is_supported(config) {
-            tally.record("refused_by_the_machine", 1);
+            counters.record("refused_by_the_machine", 1);
             continue;
         }
-        let outcome = run_list(&list, config, RunOptions::default());
-        if outcome.as_ref().map_or(true, |outcome| outcome.output_hashes != expected.output_hashes)
+        let output = run_list(&list, config, RunOptions::default());
+        if output.as_ref().map_or(true, |output| output.output_hashes != expected.output_hashes)
         {
-            return Err(report(&list, baseline, config));
+            return Err(describe_failure(&list, baseline, config));
         }
-        let outcome = outcome?;
-        tally.checked(1);
-        tally.record("operations", list.len() as u64);
-        let is_different = outcome.activity != expected.activity;
-        tally.fired("worked_differently", u64::from(is_different));
+        let output = output?;
+        counters.record_checked(1);
+        counters.record("operations", list.len() as u64);
+        let is_different = output.activity != expected.activity;
+        counters.record_fault("worked_differently", u64::from(is_different));
         // The number of times that the database was opened.
-        tally.record("lives", outcome.traces.len() as u64);
-        tally.record("databases_on_files", u64::from(matches!(config.backend, Backend::Files(_))));
-        tally.record("databases_with_threads", u64::from(!config.is_deterministic()));
+        counters.record("lives", output.traces.len() as u64);
+        counters.record("databases_on_files", u64::from(matches!(config.backend, Backend::Files(_))));
+        counters.record("databases_with_threads", u64::from(!config.is_deterministic()));
     }
-    determinism::check(&list, &configs, &mut random, tally)?;
-    Ok(CaseStatus::Done)
+    determinism::check(&list, &configs, &mut random, counters)?;
+    Ok(CaseStatus::Passed)
 }
 
 /// Returns true if the case with this seed runs the configuration. Real files are slow, so each
 /// case uses only one of the two I/O backends.
 fn is_selected(config: &Config, seed: u64) -> bool {
     match config.backend {
-        Backend::Files(IoChoice::Posix) => seed.is_multiple_of(2),
+        Backend::Files(IoBackend::Posix) => seed.is_multiple_of(2),
         Backend::Files(_) => !seed.is_multiple_of(2),
         Backend::Sim | Backend::SimThreads => true,
     }
@@ -101,29 +101,29 @@ fn is_supported(config: &Config) -> bool {
 
 /// Runs `list` under both configurations and describes the first difference or error, if any.
 fn find_mismatch(list: &[Step], a: &Config, b: &Config) -> Option<String> {
-    let both = [a, b].map(|config| run_list(list, config, RunOptions::default()));
-    let [Ok(left), Ok(right)] = both else {
-        let why = both.into_iter().filter_map(Result::err).collect::<Vec<_>>();
-        return Some(why.join("; "));
+    let results = [a, b].map(|config| run_list(list, config, RunOptions::default()));
+    let [Ok(left), Ok(right)] = results else {
+        let failures = results.into_iter().filter_map(Result::err).collect::<Vec<_>>();
+        return Some(failures.join("; "));
     };
     let step_index = first_difference(&left, &right)?;
-    let output = |config: &Config| {
+    let step_output = |config: &Config| {
         let options = RunOptions { capture_step: Some(step_index), ..RunOptions::default() };
         let mut text = run_list(list, config, options).ok()?.captured_output?;
         text.truncate(PRINTED_OUTPUT_BYTES_MAX);
         Some(text)
     };
     let operation = &list[step_index].operation;
-    Some(format!("step {step_index} ({operation}): {:?} and {:?}", output(a), output(b)))
+    Some(format!("step {step_index} ({operation}): {:?} and {:?}", step_output(a), step_output(b)))
 }
 
-fn first_difference(a: &Outcome, b: &Outcome) -> Option<usize> {
+fn first_difference(a: &RunOutput, b: &RunOutput) -> Option<usize> {
     a.output_hashes.iter().zip(&b.output_hashes).position(|(left, right)| left != right)
 }
 
 /// Builds the failure message: the first difference, the reduced list and both configurations.
-fn report(list: &[Step], a: &Config, b: &Config) -> Failure {
-    let Some(found) = find_mismatch(list, a, b) else {
+fn describe_failure(list: &[Step], a: &Config, b: &Config) -> TestFailure {
+    let Some(mismatch) = find_mismatch(list, a, b) else {
         return format!(
             "{:?} differed from {:?}, but not in a rerun; the cause is probably thread \
              timing\n{b:?}",
@@ -131,15 +131,15 @@ fn report(list: &[Step], a: &Config, b: &Config) -> Failure {
         );
     };
     let reduced = reduce(list.to_vec(), |list| find_mismatch(list, a, b).is_some());
-    let left = find_mismatch(&reduced, a, b).unwrap_or_default();
+    let reduced_mismatch = find_mismatch(&reduced, a, b).unwrap_or_default();
     let mut text = format!(
-        "{:?} and {:?} differ at {found}\nreduced from {} operations to {}: {left}\n",
+        "{:?} and {:?} differ at {mismatch}\nreduced from {} operations to {}: {reduced_mismatch}\n",
         a.name,
         b.name,
         list.len(),
         reduced.len()
     );
-    if reduced.len() < PRINTED_MAX {
+    if reduced.len() < PRINTED_STEPS_MAX {
         for Step { id, operation } in &reduced {
             text.push_str(&format!("  {id}: {operation}\n"));
         }
@@ -156,17 +156,17 @@ mod tests {
     #[test]
     fn lost_writes_are_reported_with_a_reduced_list() {
         let list = generate_list(&mut Random::scrambled(3));
-        let baseline = config::fixed().swap_remove(0);
+        let baseline = config::fixed_configs().swap_remove(0);
         let mut lossy = baseline.clone();
         lossy.options.durability = Durability::None;
         lossy.shutdowns = vec![Shutdown::Kill];
-        let text = report(&list, &baseline, &lossy);
+        let text = describe_failure(&list, &baseline, &lossy);
         assert!(text.contains("differ at step") && text.contains("reduced from"), "{text}");
     }
 
     #[test]
     fn fixed_configs_have_unique_names() {
-        let configs = config::fixed();
+        let configs = config::fixed_configs();
         let mut names: Vec<&str> = configs.iter().map(|config| &config.name[..]).collect();
         names.sort_unstable();
         names.dedup();

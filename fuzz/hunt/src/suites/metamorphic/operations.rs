@@ -6,7 +6,7 @@
 
 use crate::runner::Random;
 use crate::workload::{
-    Change, ChangeKind, KeyGenerator, draw_keyspace_options, ingestible_changes,
+    Change, ChangeKind, KeyGenerator, random_keyspace_options, ingestible_changes,
 };
 use std::ops::Bound;
 use treering_lsm::{Append, Counter, KeyspaceOptions};
@@ -23,7 +23,7 @@ const KEYSPACES_MAX: usize = 4;
 /// others.
 const LARGE_BATCH_BYTES: usize = 20 << 10;
 /// The maximum number of changes in one ingest.
-const INGESTED_MAX: u64 = 60;
+const INGESTED_CHANGES_MAX: u64 = 60;
 /// The maximum number of accesses in one transaction step or indexed batch.
 const ACCESSES_MAX: u64 = 8;
 
@@ -110,16 +110,16 @@ fn has_counters(keyspace_index: usize) -> bool {
 /// Generates a random list that ends with a full scan of every keyspace.
 pub(super) fn generate_list(random: &mut Random) -> Vec<Step> {
     let length = *random.pick(&[300, 1_000, 3_000]);
-    let count = *random.pick(&[20, 200, 1_000, 3_000]);
-    let bytes = *random.pick(&[30, 200]);
+    let key_count = *random.pick(&[20, 200, 1_000, 3_000]);
+    let value_bytes = *random.pick(&[30, 200]);
     let phase_length = *random.pick(&[50, 200, 1_000]);
     let mut generator =
-        Generator { random, keys: KeyGenerator::new(count, bytes), keyspaces: 1, phase_length };
-    let mut operations: Vec<Operation> = (0..length).map(|_| generator.operation()).collect();
+        Generator { random, keys: KeyGenerator::new(key_count, value_bytes), keyspace_count: 1, phase_length };
+    let mut operations: Vec<Operation> = (0..length).map(|_| generator.random_operation()).collect();
     operations.push(Operation::EndPhase);
-    let all = (0..generator.keyspaces)
+    let final_scans = (0..generator.keyspace_count)
         .map(|keyspace_index| Operation::FullScan(ReadTarget { keyspace_index, slot: None }));
-    operations.extend(all);
+    operations.extend(final_scans);
     let steps = operations.into_iter().enumerate();
     steps.map(|(id, operation)| Step { id: id as u64, operation }).collect()
 }
@@ -127,65 +127,65 @@ pub(super) fn generate_list(random: &mut Random) -> Vec<Step> {
 struct Generator<'a> {
     random: &'a mut Random,
     keys: KeyGenerator,
-    keyspaces: usize,
+    keyspace_count: usize,
     /// The average number of operations per phase.
     phase_length: u64,
 }
 
 impl Generator<'_> {
-    fn operation(&mut self) -> Operation {
+    fn random_operation(&mut self) -> Operation {
         if self.random.one_in(self.phase_length) {
             return Operation::EndPhase;
         }
         if self.random.one_in(200) {
-            return Operation::FullScan(self.read_target());
+            return Operation::FullScan(self.random_read_target());
         }
-        if self.random.one_in(400) && self.keyspaces < KEYSPACES_MAX {
-            self.keyspaces += 1;
+        if self.random.one_in(400) && self.keyspace_count < KEYSPACES_MAX {
+            self.keyspace_count += 1;
             return Operation::CreateKeyspace;
         }
-        if self.random.one_in(600) && self.keyspaces > 1 {
-            self.keyspaces -= 1;
+        if self.random.one_in(600) && self.keyspace_count > 1 {
+            self.keyspace_count -= 1;
             return Operation::DropKeyspace;
         }
         if self.random.one_in(200) {
             return self.expensive_operation();
         }
         match self.random.below(100) {
-            0..=39 => Operation::Write(self.write()),
+            0..=39 => Operation::Write(self.random_write()),
             40..=47 => {
                 let count = self.random.below(10);
-                Operation::Batch((0..count).map(|_| self.write()).collect())
+                Operation::Batch((0..count).map(|_| self.random_write()).collect())
             }
-            48..=67 => Operation::Get(self.read_target(), self.key()),
+            48..=67 => Operation::Get(self.random_read_target(), self.random_key()),
             68..=73 => {
                 let count = self.random.below(20);
-                Operation::MultiGet(self.read_target(), (0..count).map(|_| self.key()).collect())
+                Operation::MultiGet(self.random_read_target(), (0..count).map(|_| self.random_key()).collect())
             }
             74..=79 => {
-                let (low, high) = self.two_keys();
-                let ends = (0..self.random.below(50)).map(|_| self.random.one_in(2)).collect();
-                Operation::Range(self.read_target(), (self.bound(low), self.bound(high)), ends)
+                let (low, high) = self.random_key_pair();
+                let take_from_front = (0..self.random.below(50)).map(|_| self.random.one_in(2)).collect();
+                Operation::Range(self.random_read_target(), (self.random_bound(low), self.random_bound(high)), take_from_front)
             }
             80..=82 => {
                 let mut prefix = Vec::new();
-                self.keys.prefix(self.random, &mut prefix);
-                Operation::Prefix(self.read_target(), prefix)
+                self.keys.random_prefix(self.random, &mut prefix);
+                Operation::Prefix(self.random_read_target(), prefix)
             }
             83..=90 => {
-                let (low, high) = self.two_keys();
+                let (low, high) = self.random_key_pair();
                 let low = self.random.one_in(3).then_some(low);
                 let high = self.random.one_in(3).then_some(high);
                 let count = self.random.below(24);
-                let moves = (0..count).map(|_| self.cursor_move()).collect();
-                Operation::Cursor(self.read_target(), (low, high), moves)
+                let moves = (0..count).map(|_| self.random_cursor_move()).collect();
+                Operation::Cursor(self.random_read_target(), (low, high), moves)
             }
             91 | 92 => Operation::Snapshot(self.random.below(SNAPSHOT_SLOTS)),
             93 => Operation::Release(self.random.below(SNAPSHOT_SLOTS)),
-            94 | 95 => Operation::Transaction(self.transaction(), self.accesses()),
-            96 => Operation::Commit(self.transaction()),
-            97 => Operation::IndexedBatch(self.accesses()),
-            _ => Operation::Get(self.read_target(), self.key()),
+            94 | 95 => Operation::Transaction(self.random_transaction_slot(), self.random_accesses()),
+            96 => Operation::Commit(self.random_transaction_slot()),
+            97 => Operation::IndexedBatch(self.random_accesses()),
+            _ => Operation::Get(self.random_read_target(), self.random_key()),
         }
     }
 
@@ -194,25 +194,25 @@ impl Generator<'_> {
         match self.random.below(8) {
             0 | 1 => self.large_batch(),
             2..=4 => {
-                let keyspace_index = self.keyspace();
+                let keyspace_index = self.random_keyspace();
                 let changes =
-                    (0..self.random.below(INGESTED_MAX)).map(|_| self.write_to(keyspace_index));
+                    (0..self.random.below(INGESTED_CHANGES_MAX)).map(|_| self.random_write_to(keyspace_index));
                 let is_valid = |change: &Change| !change.key.is_empty();
                 Operation::Ingest(keyspace_index, ingestible_changes(changes.filter(is_valid)))
             }
             5 | 6 => {
-                let (from, to) = (self.read_target(), self.keyspace());
+                let (from, to) = (self.random_read_target(), self.random_keyspace());
                 // Counter values may only be ingested into a counter keyspace.
                 let to = if has_counters(from.keyspace_index) || has_counters(to) {
                     from.keyspace_index
                 } else {
                     to
                 };
-                Operation::ExportAndIngest(from, self.keys.range(self.random), to)
+                Operation::ExportAndIngest(from, self.keys.random_range(self.random), to)
             }
             _ => {
-                let drawn = Box::new(draw_keyspace_options(self.random));
-                Operation::SetOptions(self.keyspace(), self.random.one_in(2).then_some(drawn))
+                let options = Box::new(random_keyspace_options(self.random));
+                Operation::SetOptions(self.random_keyspace(), self.random.one_in(2).then_some(options))
             }
         }
     }
@@ -222,7 +222,7 @@ impl Generator<'_> {
     fn large_batch(&mut self) -> Operation {
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while bytes < LARGE_BATCH_BYTES {
-            let change = self.write();
+            let change = self.random_write();
             bytes += change.key.len();
             match &change.kind {
                 ChangeKind::Merge(_) => continue,
@@ -234,64 +234,64 @@ impl Generator<'_> {
         Operation::Batch(changes)
     }
 
-    fn transaction(&mut self) -> usize {
+    fn random_transaction_slot(&mut self) -> usize {
         self.random.below(TRANSACTION_SLOTS as u64) as usize
     }
 
-    fn accesses(&mut self) -> Vec<Access> {
+    fn random_accesses(&mut self) -> Vec<Access> {
         let count = 1 + self.random.below(ACCESSES_MAX);
         let access = |_| match self.random.below(6) {
-            0..=2 => Access::Write(self.write()),
-            3 | 4 => Access::Get(self.keyspace(), self.key()),
-            _ => Access::Range(self.keyspace(), self.keys.range(self.random)),
+            0..=2 => Access::Write(self.random_write()),
+            3 | 4 => Access::Get(self.random_keyspace(), self.random_key()),
+            _ => Access::Range(self.random_keyspace(), self.keys.random_range(self.random)),
         };
         (0..count).map(access).collect()
     }
 
-    fn key(&mut self) -> Vec<u8> {
+    fn random_key(&mut self) -> Vec<u8> {
         let mut key = Vec::new();
-        self.keys.draw(self.random, &mut key);
+        self.keys.random_key(self.random, &mut key);
         key
     }
 
-    fn two_keys(&mut self) -> (Vec<u8>, Vec<u8>) {
-        let (a, b) = (self.key(), self.key());
+    fn random_key_pair(&mut self) -> (Vec<u8>, Vec<u8>) {
+        let (a, b) = (self.random_key(), self.random_key());
         if a < b { (a, b) } else { (b, a) }
     }
 
     /// Returns a random write. A few have an empty key, which the database must reject.
-    fn write(&mut self) -> Change {
-        let keyspace_index = self.keyspace();
-        self.write_to(keyspace_index)
+    fn random_write(&mut self) -> Change {
+        let keyspace_index = self.random_keyspace();
+        self.random_write_to(keyspace_index)
     }
 
-    fn write_to(&mut self, keyspace_index: usize) -> Change {
+    fn random_write_to(&mut self, keyspace_index: usize) -> Change {
         let keyspace = keyspace_index as u8;
         if self.random.one_in(30) {
-            let (start, end) = self.keys.range(self.random);
+            let (start, end) = self.keys.random_range(self.random);
             return Change::delete_range(keyspace, start, end);
         }
-        let key = if self.random.one_in(500) { Vec::new() } else { self.key() };
-        let number = Counter::add(self.random.next_u64() as i64);
+        let key = if self.random.one_in(500) { Vec::new() } else { self.random_key() };
+        let operand = Counter::add(self.random.next_u64() as i64);
         match self.random.below(10) {
             0 | 1 => Change::delete(keyspace, key),
-            2 if has_counters(keyspace_index) => Change::merge(keyspace, key, number),
-            2 => Change::merge(keyspace, key, &number[..3]),
-            _ if has_counters(keyspace_index) => Change::put(keyspace, key, number),
-            _ => Change::put(keyspace, key, self.keys.value(self.random)),
+            2 if has_counters(keyspace_index) => Change::merge(keyspace, key, operand),
+            2 => Change::merge(keyspace, key, &operand[..3]),
+            _ if has_counters(keyspace_index) => Change::put(keyspace, key, operand),
+            _ => Change::put(keyspace, key, self.keys.random_value(self.random)),
         }
     }
 
-    fn keyspace(&mut self) -> usize {
-        self.random.below(self.keyspaces as u64) as usize
+    fn random_keyspace(&mut self) -> usize {
+        self.random.below(self.keyspace_count as u64) as usize
     }
 
-    fn read_target(&mut self) -> ReadTarget {
+    fn random_read_target(&mut self) -> ReadTarget {
         let slot = self.random.one_in(3).then(|| self.random.below(SNAPSHOT_SLOTS));
-        ReadTarget { keyspace_index: self.keyspace(), slot }
+        ReadTarget { keyspace_index: self.random_keyspace(), slot }
     }
 
-    fn bound(&mut self, key: Vec<u8>) -> Bound<Vec<u8>> {
+    fn random_bound(&mut self, key: Vec<u8>) -> Bound<Vec<u8>> {
         match self.random.below(3) {
             0 => Bound::Included(key),
             1 => Bound::Excluded(key),
@@ -299,12 +299,12 @@ impl Generator<'_> {
         }
     }
 
-    fn cursor_move(&mut self) -> CursorMove {
+    fn random_cursor_move(&mut self) -> CursorMove {
         match self.random.below(16) {
             0 => CursorMove::First,
             1 => CursorMove::Last,
-            2 | 3 => CursorMove::Seek(self.key()),
-            4 | 5 => CursorMove::SeekForPrev(self.key()),
+            2 | 3 => CursorMove::Seek(self.random_key()),
+            4 | 5 => CursorMove::SeekForPrev(self.random_key()),
             6..=10 => CursorMove::Next,
             _ => CursorMove::Prev,
         }

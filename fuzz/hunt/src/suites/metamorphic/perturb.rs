@@ -8,22 +8,22 @@ use crate::workload::KeyGenerator;
 use treering_lsm::{Db, Error, ReadOptions};
 
 /// The maximum number of guard keys, and the number of distinct keys they are chosen from.
-const GUARDS_MAX: u64 = 8;
-const GUARD_KEYS: u64 = 1_000;
+const GUARD_KEYS_MAX: u64 = 8;
+const GUARD_KEY_CANDIDATES: u64 = 1_000;
 
 impl Runner<'_> {
     /// Returns a generator that depends only on the configuration and `step_id`. The actions
     /// before a step therefore stay the same when other steps are removed from the list.
-    pub(super) fn random(&self, id: u64) -> Random {
-        Random::scrambled(self.config.seed.wrapping_mul(1_000_003) ^ id)
+    pub(super) fn step_random(&self, step_id: u64) -> Random {
+        Random::scrambled(self.config.seed.wrapping_mul(1_000_003) ^ step_id)
     }
 
-    pub(super) fn perturb(&mut self, id: u64) -> Result<(), Error> {
-        let (config, mut random) = (self.config, self.random(id));
-        let mut due = |one_in: u64| one_in > 0 && random.one_in(one_in);
-        let (step, flush) = (due(config.step_one_in), due(config.flush_one_in));
-        let (compact, range) = (due(config.compact_one_in), due(config.compact_range_one_in));
-        let (guards, checkpoint) = (due(config.guards_one_in), due(config.checkpoint_one_in));
+    pub(super) fn perturb(&mut self, step_id: u64) -> Result<(), Error> {
+        let (config, mut random) = (self.config, self.step_random(step_id));
+        let mut is_due = |one_in: u64| one_in > 0 && random.one_in(one_in);
+        let (step, flush) = (is_due(config.step_one_in), is_due(config.flush_one_in));
+        let (compact, range) = (is_due(config.compact_one_in), is_due(config.compact_range_one_in));
+        let (guards, checkpoint) = (is_due(config.guards_one_in), is_due(config.checkpoint_one_in));
         if step && config.is_deterministic() {
             for _ in 0..config.background_steps {
                 self.db().step()?;
@@ -41,9 +41,9 @@ impl Runner<'_> {
             self.keyspaces[keyspace_index].compact_range(Some((&a.min(b), &a.max(b))))?;
         }
         if guards {
-            let keys = KeyGenerator::new(GUARD_KEYS, 1);
-            let mut guards = vec![Vec::new(); random.below(GUARDS_MAX + 1) as usize];
-            guards.iter_mut().for_each(|guard| keys.draw(&mut random, guard));
+            let keys = KeyGenerator::new(GUARD_KEY_CANDIDATES, 1);
+            let mut guards = vec![Vec::new(); random.below(GUARD_KEYS_MAX + 1) as usize];
+            guards.iter_mut().for_each(|guard| keys.random_key(&mut random, guard));
             self.keyspaces[keyspace_index].set_guard_keys(&guards)?;
         }
         if checkpoint { self.check_checkpoint() } else { Ok(()) }
@@ -63,14 +63,14 @@ impl Runner<'_> {
 
 /// Returns the names, keys and values of all keyspaces, concatenated.
 pub(super) fn contents(db: &Db) -> Result<Vec<u8>, Error> {
-    let mut all = Vec::new();
+    let mut bytes = Vec::new();
     for name in db.keyspace_names() {
-        all.extend_from_slice(name.as_bytes());
+        bytes.extend_from_slice(name.as_bytes());
         for entry in db.keyspace(&name)?.range(.., &ReadOptions::default())? {
             let (key, value) = entry?;
-            all.extend_from_slice(&key);
-            all.extend_from_slice(&value);
+            bytes.extend_from_slice(&key);
+            bytes.extend_from_slice(&value);
         }
     }
-    Ok(all)
+    Ok(bytes)
 }

@@ -1,23 +1,23 @@
 //! Test case reduction: shrinks a failing list to a shorter one that still fails.
 
 /// The maximum number of candidate lists to test.
-const TRIES_MAX: usize = 100;
+const ATTEMPTS_MAX: usize = 100;
 
 /// Removes chunks from `list`, largest first, keeping each removal for which `still_fails` returns
 /// true.
 pub(super) fn reduce<T: Clone>(mut list: Vec<T>, still_fails: impl Fn(&[T]) -> bool) -> Vec<T> {
-    let mut tries = 0;
+    let mut attempts = 0;
     let mut chunk_length = list.len().div_ceil(2);
     while chunk_length > 0 {
-        let mut from = 0;
-        while from < list.len() {
-            if tries == TRIES_MAX {
+        let mut start = 0;
+        while start < list.len() {
+            if attempts == ATTEMPTS_MAX {
                 return list;
             }
-            tries += 1;
-            let end = (from + chunk_length).min(list.len());
-            let shorter = [&list[..from], &list[end..]].concat();
-            if still_fails(&shorter) { list = shorter } else { from = end }
+            attempts += 1;
+            let end = (start + chunk_length).min(list.len());
+            let shorter = [&list[..start], &list[end..]].concat();
+            if still_fails(&shorter) { list = shorter } else { start = end }
         }
         chunk_length = (chunk_length / 2).min(list.len() / 2);
     }

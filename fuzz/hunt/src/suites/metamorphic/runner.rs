@@ -7,7 +7,7 @@ use super::config::{Backend, Config, Shutdown};
 use super::operations::{
     CursorMove, Operation, ReadTarget, Step, TRANSACTION_SLOTS, merge_operator_of,
 };
-use crate::runner::{Failure, panic_count};
+use crate::runner::{TestFailure, panic_count};
 use crate::workload::{Change, ChangeKind, ScratchDir, bounds, keyspace_name, tiny_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -23,9 +23,9 @@ use treering_lsm::{
 };
 
 /// The maximum number of entries read by a prefix scan.
-const PREFIX_MAX: usize = 50;
+const PREFIX_ENTRIES_MAX: usize = 50;
 /// The maximum number of files in one ingest.
-const INGESTED_FILES: usize = 2;
+const INGESTED_FILES_MAX: usize = 2;
 
 /// Optional instrumentation for a run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,7 +38,7 @@ pub(super) struct RunOptions {
 
 /// The result of a run.
 #[derive(Debug)]
-pub(super) struct Outcome {
+pub(super) struct RunOutput {
     /// The hash of each step's output.
     pub(super) output_hashes: Vec<u64>,
     /// The output of the step selected by `RunOptions::capture_step`.
@@ -68,7 +68,7 @@ pub(super) struct Runner<'a> {
     pub(super) transactions: [Option<Transaction>; TRANSACTION_SLOTS],
     /// The output of the current step.
     pub(super) output: Vec<u8>,
-    outcome: Outcome,
+    run_output: RunOutput,
 }
 
 /// Runs `list` on a new database.
@@ -80,27 +80,27 @@ pub(super) fn run_list(
     list: &[Step],
     config: &Config,
     run_options: RunOptions,
-) -> Result<Outcome, Failure> {
-    let panics = panic_count();
+) -> Result<RunOutput, TestFailure> {
+    let panics_before = panic_count();
     let mut runner = Runner::new(config, run_options)?;
     let result = runner.run_steps(list);
     if let Storage::Sim(disk) = &runner.storage {
-        runner.outcome.traces.push((disk.trace(), disk.io_count()));
+        runner.run_output.traces.push((disk.trace(), disk.io_count()));
         if disk.power_is_cut() {
-            runner.outcome.crashed_disk = Some(disk.clone());
-            return Ok(runner.outcome);
+            runner.run_output.crashed_disk = Some(disk.clone());
+            return Ok(runner.run_output);
         }
     }
-    if !config.is_deterministic() && panic_count() > panics {
+    if !config.is_deterministic() && panic_count() > panics_before {
         return Err("a background thread panicked".to_owned());
     }
-    let step_index = runner.outcome.output_hashes.len();
+    let step_index = runner.run_output.output_hashes.len();
     result.map_err(|error| format!("step {step_index}: {error}"))?;
-    Ok(runner.outcome)
+    Ok(runner.run_output)
 }
 
 impl<'a> Runner<'a> {
-    fn new(config: &'a Config, run_options: RunOptions) -> Result<Runner<'a>, Failure> {
+    fn new(config: &'a Config, run_options: RunOptions) -> Result<Runner<'a>, TestFailure> {
         let storage = match config.backend {
             Backend::Sim | Backend::SimThreads => Storage::Sim(SimDisk::new(config.seed)),
             Backend::Files(_) => {
@@ -111,7 +111,7 @@ impl<'a> Runner<'a> {
                 )
             }
         };
-        let outcome = Outcome {
+        let run_output = RunOutput {
             output_hashes: Vec::new(),
             captured_output: None,
             activity: Vec::new(),
@@ -127,7 +127,7 @@ impl<'a> Runner<'a> {
             snapshots: BTreeMap::new(),
             transactions: [const { None }; TRANSACTION_SLOTS],
             output: Vec::new(),
-            outcome,
+            run_output,
         })
     }
 
@@ -137,9 +137,9 @@ impl<'a> Runner<'a> {
 
     fn open(&mut self) -> Result<(), Error> {
         let mut options = self.config.options.clone();
-        options.default_keyspace = self.options_of(0);
+        options.default_keyspace = self.keyspace_options(0);
         if let Storage::Sim(disk) = &self.storage {
-            let session = self.outcome.traces.len();
+            let session = self.run_output.traces.len();
             if let Some((_, index)) = self
                 .run_options
                 .power_failure
@@ -159,7 +159,7 @@ impl<'a> Runner<'a> {
 
     pub(super) fn environment(&self) -> Result<Environment, Error> {
         match (&self.storage, self.config.backend) {
-            (Storage::Files(_), Backend::Files(choice)) => Environment::system(choice),
+            (Storage::Files(_), Backend::Files(io_backend)) => Environment::system(io_backend),
             (Storage::Sim(disk), backend) => {
                 let mut environment = Environment::manual(Arc::new(disk.clone()));
                 if backend == Backend::SimThreads {
@@ -185,7 +185,7 @@ impl<'a> Runner<'a> {
 
     /// Returns the configuration's options for a keyspace, with the merge operator that the list
     /// requires.
-    fn options_of(&self, keyspace_index: usize) -> KeyspaceOptions {
+    fn keyspace_options(&self, keyspace_index: usize) -> KeyspaceOptions {
         let config = self.config;
         let options = if keyspace_index == 0 {
             &config.options.default_keyspace
@@ -203,9 +203,9 @@ impl<'a> Runner<'a> {
             self.output.clear();
             self.perturb(step.id)?;
             self.execute(&step.operation, step.id)?;
-            self.outcome.output_hashes.push(key_hash(&self.output));
+            self.run_output.output_hashes.push(key_hash(&self.output));
             if self.run_options.capture_step == Some(index) {
-                self.outcome.captured_output = Some(self.output.escape_ascii().to_string());
+                self.run_output.captured_output = Some(self.output.escape_ascii().to_string());
             }
         }
         self.release_snapshots();
@@ -215,36 +215,36 @@ impl<'a> Runner<'a> {
         self.db.take().expect("the database is open between operations").close()
     }
 
-    fn execute(&mut self, operation: &Operation, id: u64) -> Result<(), Error> {
+    fn execute(&mut self, operation: &Operation, step_id: u64) -> Result<(), Error> {
         match operation {
             Operation::Write(Change { keyspace, key, kind }) => {
                 let keyspace = self.keyspace(usize::from(*keyspace));
-                let written = match kind {
+                let result = match kind {
                     ChangeKind::Put(value) => keyspace.put(key, value),
                     ChangeKind::Merge(operand) => keyspace.merge(key, operand),
                     ChangeKind::Delete => keyspace.delete(key),
                     ChangeKind::DeleteRangeTo(end) => keyspace.delete_range(bounds(key, end)),
                 };
-                self.record_rejection(written)
+                self.record_rejection(result)
             }
-            Operation::Batch(writes) => self.batch(writes),
+            Operation::Batch(writes) => self.write_batch(writes),
             Operation::IndexedBatch(accesses) => self.indexed_batch(accesses),
-            Operation::Transaction(number, accesses) => self.transaction(*number, accesses),
-            Operation::Commit(number) => self.commit(*number),
+            Operation::Transaction(slot, accesses) => self.transaction(*slot, accesses),
+            Operation::Commit(slot) => self.commit(*slot),
             Operation::Ingest(keyspace_index, changes) => {
                 let (table_options, ingest_options) =
                     (tiny_options().default_keyspace, IngestOptions::default());
                 self.scratch_directory()?.ingest(
                     self.keyspace(*keyspace_index),
                     changes,
-                    INGESTED_FILES,
+                    INGESTED_FILES_MAX,
                     &table_options,
                     &ingest_options,
                 )
             }
             Operation::ExportAndIngest(target, (start, end), to) => {
                 let (from, options) =
-                    (self.keyspace(target.keyspace_index), self.options(*target, id));
+                    (self.keyspace(target.keyspace_index), self.read_options(*target, step_id));
                 let scratch = self.scratch_directory()?;
                 let count = scratch.export_and_ingest(
                     from,
@@ -256,28 +256,28 @@ impl<'a> Runner<'a> {
                 Ok(())
             }
             Operation::Get(target, key) => {
-                let found = self
+                let value = self
                     .keyspace(target.keyspace_index)
-                    .get_with(key, &self.options(*target, id))?;
-                self.record_value(found.as_ref());
+                    .get_with(key, &self.read_options(*target, step_id))?;
+                self.record_value(value.as_ref());
                 Ok(())
             }
             Operation::MultiGet(target, keys) => {
                 let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-                let found = self
+                let value = self
                     .keyspace(target.keyspace_index)
-                    .multi_get(&slices, &self.options(*target, id));
-                found.into_iter().try_for_each(|found| {
-                    self.record_value(found?.as_ref());
+                    .multi_get(&slices, &self.read_options(*target, step_id));
+                value.into_iter().try_for_each(|value| {
+                    self.record_value(value?.as_ref());
                     Ok(())
                 })
             }
-            Operation::Range(target, (low, high), ends) => {
+            Operation::Range(target, (low, high), take_from_front) => {
                 let bounds = (as_slice(low), as_slice(high));
                 let mut range = self
                     .keyspace(target.keyspace_index)
-                    .range(bounds, &self.options(*target, id))?;
-                for front in ends {
+                    .range(bounds, &self.read_options(*target, step_id))?;
+                for front in take_from_front {
                     let entry = if *front { range.next() } else { range.next_back() };
                     self.record_entry(entry.transpose()?);
                 }
@@ -286,15 +286,15 @@ impl<'a> Runner<'a> {
             Operation::Prefix(target, prefix) => {
                 let range = self
                     .keyspace(target.keyspace_index)
-                    .prefix(prefix, &self.options(*target, id))?;
-                range.take(PREFIX_MAX).try_for_each(|entry| {
+                    .prefix(prefix, &self.read_options(*target, step_id))?;
+                range.take(PREFIX_ENTRIES_MAX).try_for_each(|entry| {
                     self.record_entry(Some(entry?));
                     Ok(())
                 })
             }
-            Operation::Cursor(target, bounds, moves) => self.run_cursor(*target, bounds, moves, id),
+            Operation::Cursor(target, bounds, moves) => self.run_cursor(*target, bounds, moves, step_id),
             Operation::FullScan(target) => {
-                let options = self.options(*target, id);
+                let options = self.read_options(*target, step_id);
                 for entry in self.keyspace(target.keyspace_index).range(.., &options)? {
                     self.record_entry(Some(entry?));
                 }
@@ -316,7 +316,7 @@ impl<'a> Runner<'a> {
                 let keyspace_index = self.keyspaces.len();
                 let created = self.db().create_keyspace(
                     &keyspace_name(keyspace_index),
-                    self.options_of(keyspace_index),
+                    self.keyspace_options(keyspace_index),
                 )?;
                 self.keyspaces.push(created);
                 Ok(())
@@ -331,12 +331,12 @@ impl<'a> Runner<'a> {
             },
             Operation::SetOptions(keyspace_index, requested) => {
                 let keyspace_index = keyspace_index % self.keyspaces.len();
-                let configured = self.options_of(keyspace_index);
+                let configured = self.keyspace_options(keyspace_index);
                 let mut options = requested.as_deref().unwrap_or(&configured).clone();
                 (options.merge_operator, options.ttl) = (configured.merge_operator, configured.ttl);
                 self.keyspaces[keyspace_index].set_options(options)
             }
-            Operation::EndPhase => self.end_phase(id),
+            Operation::EndPhase => self.end_phase(step_id),
         }
     }
 
@@ -346,12 +346,12 @@ impl<'a> Runner<'a> {
         &self.keyspaces[keyspace_index % self.keyspaces.len()]
     }
 
-    fn options(&self, target: ReadTarget, id: u64) -> ReadOptions {
-        let mut random = self.random(!id);
-        let mut due = |one_in: u64| one_in > 0 && random.one_in(one_in);
+    fn read_options(&self, target: ReadTarget, step_id: u64) -> ReadOptions {
+        let mut random = self.step_random(!step_id);
+        let mut is_due = |one_in: u64| one_in > 0 && random.one_in(one_in);
         ReadOptions {
-            fill_cache: !due(self.config.no_fill_cache_one_in),
-            read_ahead: !due(self.config.no_read_ahead_one_in),
+            fill_cache: !is_due(self.config.no_fill_cache_one_in),
+            read_ahead: !is_due(self.config.no_read_ahead_one_in),
             snapshot: target.slot.and_then(|slot| self.snapshots.get(&slot)).cloned(),
             ..ReadOptions::default()
         }
@@ -359,8 +359,8 @@ impl<'a> Runner<'a> {
 
     /// Records the rejection of an empty key as output, so that the error text must be the same
     /// under every configuration. Other errors are returned.
-    pub(super) fn record_rejection(&mut self, written: Result<(), Error>) -> Result<(), Error> {
-        match written {
+    pub(super) fn record_rejection(&mut self, result: Result<(), Error>) -> Result<(), Error> {
+        match result {
             Err(error @ Error::KeyTooLarge { .. }) => {
                 self.output.extend_from_slice(error.to_string().as_bytes());
                 Ok(())
@@ -369,7 +369,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    fn batch(&mut self, changes: &[Change]) -> Result<(), Error> {
+    fn write_batch(&mut self, changes: &[Change]) -> Result<(), Error> {
         let mut batch = WriteBatch::new();
         for change in changes {
             let keyspace = self.keyspace(usize::from(change.keyspace));
@@ -384,9 +384,9 @@ impl<'a> Runner<'a> {
         target: ReadTarget,
         bounds: &(Option<Vec<u8>>, Option<Vec<u8>>),
         moves: &[CursorMove],
-        id: u64,
+        step_id: u64,
     ) -> Result<(), Error> {
-        let mut options = self.options(target, id);
+        let mut options = self.read_options(target, step_id);
         (options.lower_bound, options.upper_bound) = bounds.clone();
         let mut cursor = self.keyspace(target.keyspace_index).cursor(&options)?;
         for step in moves {
@@ -411,34 +411,34 @@ impl<'a> Runner<'a> {
     }
 
     /// Ends a phase and, if the configuration asks for it, restarts the database.
-    fn end_phase(&mut self, id: u64) -> Result<(), Error> {
+    fn end_phase(&mut self, step_id: u64) -> Result<(), Error> {
         self.release_snapshots();
-        let (shutdowns, mut random) = (&self.config.shutdowns, self.random(id ^ 1 << 40));
+        let (shutdowns, mut random) = (&self.config.shutdowns, self.step_random(step_id ^ 1 << 40));
         if shutdowns.is_empty() || !random.one_in(self.config.shutdown_one_in) {
             return Ok(());
         }
         let shutdown = *random.pick(shutdowns);
         self.record_activity();
-        self.outcome.activity.push(1 + shutdown as u64);
+        self.run_output.activity.push(1 + shutdown as u64);
         self.keyspaces.clear();
         let db = self.db.take().expect("the database is open between operations");
-        let next = match (&self.storage, shutdown) {
+        let next_disk = match (&self.storage, shutdown) {
             (Storage::Files(_), _) => {
                 db.close()?;
                 None
             }
             (Storage::Sim(disk), Shutdown::Kill) => {
-                let next = disk.after_kill();
-                self.outcome.traces.push((disk.trace(), disk.io_count()));
-                Some(next)
+                let next_disk = disk.after_kill();
+                self.run_output.traces.push((disk.trace(), disk.io_count()));
+                Some(next_disk)
             }
             (Storage::Sim(disk), Shutdown::Close) => {
                 db.close()?;
-                self.outcome.traces.push((disk.trace(), disk.io_count()));
+                self.run_output.traces.push((disk.trace(), disk.io_count()));
                 Some(disk.after_kill())
             }
         };
-        if let Some(disk) = next {
+        if let Some(disk) = next_disk {
             self.storage = Storage::Sim(disk);
         }
         self.open()
@@ -448,7 +448,7 @@ impl<'a> Runner<'a> {
     fn record_activity(&mut self) {
         for keyspace in self.db().stats().keyspaces {
             for level in keyspace.levels {
-                self.outcome.activity.extend([level.compactions, level.moves, level.files]);
+                self.run_output.activity.extend([level.compactions, level.moves, level.files]);
             }
         }
     }

@@ -12,7 +12,7 @@ use treering_lsm::{
 /// The isolation level of each transaction slot.
 const ISOLATION: [Isolation; TRANSACTION_SLOTS] = [Isolation::Snapshot, Isolation::Serializable];
 /// The maximum number of entries read from a range.
-const RANGE_MAX: usize = 20;
+const RANGE_ENTRIES_MAX: usize = 20;
 
 /// A batch whose reads see its own uncommitted writes.
 trait ReadableBatch: Batch {
@@ -56,8 +56,8 @@ impl Runner<'_> {
     }
 
     pub(super) fn transaction(&mut self, slot: usize, accesses: &[Access]) -> Result<(), Error> {
-        let open = self.transactions[slot].take();
-        let mut transaction = open.unwrap_or_else(|| self.db().transaction(ISOLATION[slot]));
+        let existing = self.transactions[slot].take();
+        let mut transaction = existing.unwrap_or_else(|| self.db().transaction(ISOLATION[slot]));
         self.apply_accesses(&mut transaction, accesses)?;
         self.transactions[slot] = Some(transaction);
         Ok(())
@@ -87,14 +87,14 @@ impl Runner<'_> {
                     self.record_rejection(added)?;
                 }
                 Access::Get(keyspace_index, key) => {
-                    let found = batch.value(self.keyspace(*keyspace_index), key)?;
-                    self.record_value(found.as_ref());
+                    let value = batch.value(self.keyspace(*keyspace_index), key)?;
+                    self.record_value(value.as_ref());
                 }
                 Access::Range(keyspace_index, (start, end)) => {
                     let mut range =
                         batch.entries(self.keyspace(*keyspace_index), bounds(start, end))?;
                     self.record_entry(range.next_back().transpose()?);
-                    for entry in range.take(RANGE_MAX) {
+                    for entry in range.take(RANGE_ENTRIES_MAX) {
                         self.record_entry(Some(entry?));
                     }
                 }

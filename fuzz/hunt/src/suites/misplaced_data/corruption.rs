@@ -110,7 +110,7 @@ impl Corruption {
     }
 
     /// Applies the corruption to `files`.
-    pub(super) fn apply(&self, specimen: &Fixture, files: &mut Files) {
+    pub(super) fn apply(&self, fixture: &Fixture, files: &mut Files) {
         match self {
             Corruption::Truncate { file, length } => {
                 edit(files, file, |bytes| bytes.truncate(*length))
@@ -127,39 +127,39 @@ impl Corruption {
                 bytes[first.start..second.end].copy_from_slice(&swapped);
             }),
             Corruption::CopyFromFile { from, range, file, to } => {
-                let source = Arc::clone(&specimen.files[from]);
+                let source = Arc::clone(&fixture.files[from]);
                 overwrite(files, file, *to, &source[range.clone()]);
             }
             Corruption::RevertRange { file, older, range } => {
-                let Some(source) = specimen.older_files[*older].get(file) else { return };
+                let Some(source) = fixture.older_files[*older].get(file) else { return };
                 let range = range.start.min(source.len())..range.end.min(source.len());
                 overwrite(files, file, range.start, &source[range]);
             }
             Corruption::RevertFile { file, older } => {
-                if let Some(source) = specimen.older_files[*older].get(file) {
+                if let Some(source) = fixture.older_files[*older].get(file) {
                     files.insert(file.clone(), Arc::clone(source));
                 }
             }
             Corruption::ReplaceWithOldFile { from, older, file } => {
-                if let Some(source) = specimen.older_files[*older].get(from) {
+                if let Some(source) = fixture.older_files[*older].get(from) {
                     files.insert(file.clone(), Arc::clone(source));
                 }
             }
             Corruption::Delete { file } => drop(files.remove(file)),
             Corruption::CopyFile { from, file } => {
-                files.insert(file.clone(), Arc::clone(&specimen.files[from]));
+                files.insert(file.clone(), Arc::clone(&fixture.files[from]));
             }
             Corruption::Rename { from, file } => {
                 files.remove(from);
-                files.insert(file.clone(), Arc::clone(&specimen.files[from]));
+                files.insert(file.clone(), Arc::clone(&fixture.files[from]));
             }
             Corruption::SwapFiles { first, second } => {
-                files.insert(first.clone(), Arc::clone(&specimen.files[second]));
-                files.insert(second.clone(), Arc::clone(&specimen.files[first]));
+                files.insert(first.clone(), Arc::clone(&fixture.files[second]));
+                files.insert(second.clone(), Arc::clone(&fixture.files[first]));
             }
             Corruption::Extend { file, with } => edit(files, file, |bytes| with.append_to(bytes)),
             Corruption::RevertCurrent { older } => {
-                let older = &specimen.older_files[*older];
+                let older = &fixture.older_files[*older];
                 let Some(current) = older.get(CURRENT) else { return };
                 files.insert(CURRENT.to_owned(), Arc::clone(current));
                 for (name, bytes) in older.iter().filter(|(name, _)| name.starts_with("MANIFEST-"))

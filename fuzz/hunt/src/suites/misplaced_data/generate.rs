@@ -1,7 +1,7 @@
 //! Generates the list of corruptions to test on one database.
 
 use super::corruption::{Corruption, Extension};
-use super::layout::{data_blocks, fragments, table_boundaries};
+use super::layout::{data_blocks, fragment_offsets, table_boundaries};
 use crate::runner::Random;
 use crate::workload::Fixture;
 use std::collections::BTreeSet;
@@ -13,39 +13,39 @@ use treering_lsm::file::name::{self, FileKind};
 const TRUNCATE_EVERYWHERE_BYTES_MAX: usize = 8192;
 /// Other files are truncated at up to this many structural boundaries and at this many random
 /// lengths.
-const TRUNCATIONS: usize = 40;
+const TRUNCATION_COUNT: usize = 40;
 /// The number of random pairs of sectors or blocks per file.
-const PAIRS: u64 = 30;
+const PAIR_COUNT: u64 = 30;
 /// The number of sectors reverted per file and earlier state.
-const REVERTED_SECTORS: u64 = 16;
+const REVERTED_SECTOR_COUNT: u64 = 16;
 /// The maximum number of sectors zeroed per file and sector size.
 const ZEROED_SECTORS_MAX: usize = 96;
 /// The number of random file pairs, of any kinds, in which one file replaces the other.
-const MIXED_PAIRS: u64 = 60;
+const MIXED_PAIR_COUNT: u64 = 60;
 
 const SECTOR_SIZES: [usize; 2] = [512, 4096];
 
 /// Returns all corruptions to test on a database, in no particular order.
-pub(super) fn corruptions(specimen: &Fixture, random: &mut Random) -> Vec<Corruption> {
-    let mut all = Vec::new();
-    for (name, bytes) in &specimen.files {
+pub(super) fn corruptions(fixture: &Fixture, random: &mut Random) -> Vec<Corruption> {
+    let mut output = Vec::new();
+    for (name, bytes) in &fixture.files {
         let file = name.as_str();
-        all.push(Corruption::Delete { file: file.to_owned() });
+        output.push(Corruption::Delete { file: file.to_owned() });
         if bytes.is_empty() {
             continue;
         }
-        add_truncations(file, bytes, random, &mut all);
-        add_sector_corruptions(file, bytes, random, &mut all);
-        add_extensions(file, random, &mut all);
-        add_reverts(specimen, file, bytes.len(), random, &mut all);
+        add_truncations(file, bytes, random, &mut output);
+        add_sector_corruptions(file, bytes, random, &mut output);
+        add_extensions(file, random, &mut output);
+        add_reverts(fixture, file, bytes.len(), random, &mut output);
     }
-    add_block_swaps(specimen, random, &mut all);
-    add_file_replacements(specimen, random, &mut all);
-    all.extend((0..specimen.older_files.len()).map(|older| Corruption::RevertCurrent { older }));
-    all
+    add_block_swaps(fixture, random, &mut output);
+    add_file_replacements(fixture, random, &mut output);
+    output.extend((0..fixture.older_files.len()).map(|older| Corruption::RevertCurrent { older }));
+    output
 }
 
-fn add_truncations(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<Corruption>) {
+fn add_truncations(file: &str, bytes: &[u8], random: &mut Random, output: &mut Vec<Corruption>) {
     let mut lengths: BTreeSet<usize> = BTreeSet::new();
     let is_metadata = matches!(name::parse(file), Some(FileKind::Current | FileKind::Manifest(_)));
     if is_metadata && bytes.len() <= TRUNCATE_EVERYWHERE_BYTES_MAX {
@@ -53,11 +53,11 @@ fn add_truncations(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<
     } else {
         let mut boundaries = match name::parse(file) {
             Some(FileKind::Table(_)) => table_boundaries(bytes),
-            Some(FileKind::Wal(_)) => fragments(bytes),
+            Some(FileKind::Wal(_)) => fragment_offsets(bytes),
             _ => Vec::new(),
         };
         boundaries.extend((0..bytes.len()).step_by(SECTOR_SIZES[1]));
-        let stride = boundaries.len().div_ceil(TRUNCATIONS).max(1);
+        let stride = boundaries.len().div_ceil(TRUNCATION_COUNT).max(1);
         // Also truncate one byte before and one byte after each boundary.
         lengths.extend(
             boundaries
@@ -65,10 +65,10 @@ fn add_truncations(file: &str, bytes: &[u8], random: &mut Random, all: &mut Vec<
                 .step_by(stride)
                 .flat_map(|&offset| offset.saturating_sub(1)..offset + 2),
         );
-        lengths.extend((0..TRUNCATIONS).map(|_| random.below(bytes.len() as u64) as usize));
+        lengths.extend((0..TRUNCATION_COUNT).map(|_| random.below(bytes.len() as u64) as usize));
     }
     let truncate = |length| Corruption::Truncate { file: file.to_owned(), length };
-    all.extend(lengths.into_iter().filter(|&length| length < bytes.len()).map(truncate));
+    output.extend(lengths.into_iter().filter(|&length| length < bytes.len()).map(truncate));
 }
 
 /// Returns the sectors that contain a nonzero byte.
@@ -82,33 +82,33 @@ fn add_sector_corruptions(
     file: &str,
     bytes: &[u8],
     random: &mut Random,
-    all: &mut Vec<Corruption>,
+    output: &mut Vec<Corruption>,
 ) {
     let file = || file.to_owned();
     for size in SECTOR_SIZES {
         let nonzero = nonzero_sectors(bytes, size);
         let stride = nonzero.len().div_ceil(ZEROED_SECTORS_MAX).max(1);
         let zero = |range: &Range<usize>| Corruption::Zero { file: file(), range: range.clone() };
-        all.extend(nonzero.iter().step_by(stride).map(zero));
+        output.extend(nonzero.iter().step_by(stride).map(zero));
         if nonzero.len() < 2 {
             continue;
         }
-        for _ in 0..PAIRS {
+        for _ in 0..PAIR_COUNT {
             let (a, b) = (random.pick(&nonzero).clone(), random.pick(&nonzero).clone());
             // The last sector of a file may be short, so only copy towards the start of the file,
             // where the copy always fits.
             if a.start < b.start {
-                all.push(Corruption::Swap { file: file(), first: a.clone(), second: b.clone() });
-                all.push(Corruption::CopyRange { file: file(), to: a.start, range: b });
+                output.push(Corruption::Swap { file: file(), first: a.clone(), second: b.clone() });
+                output.push(Corruption::CopyRange { file: file(), to: a.start, range: b });
             } else if b.start < a.start {
-                all.push(Corruption::CopyRange { file: file(), to: b.start, range: a });
+                output.push(Corruption::CopyRange { file: file(), to: b.start, range: a });
             }
         }
     }
 }
 
-fn add_extensions(file: &str, random: &mut Random, all: &mut Vec<Corruption>) {
-    let mut add = |with| all.push(Corruption::Extend { file: file.to_owned(), with });
+fn add_extensions(file: &str, random: &mut Random, output: &mut Vec<Corruption>) {
+    let mut add = |with| output.push(Corruption::Extend { file: file.to_owned(), with });
     for count in [1, 7, 512, 4096, 40_000] {
         add(Extension::Zeros(count));
         add(Extension::Garbage(random.next_u64(), count));
@@ -117,30 +117,30 @@ fn add_extensions(file: &str, random: &mut Random, all: &mut Vec<Corruption>) {
 }
 
 fn add_reverts(
-    specimen: &Fixture,
+    fixture: &Fixture,
     file: &str,
     length: usize,
     random: &mut Random,
-    all: &mut Vec<Corruption>,
+    output: &mut Vec<Corruption>,
 ) {
-    for (older, files) in specimen.older_files.iter().enumerate() {
-        if files.get(file).is_none_or(|bytes| *bytes == specimen.files[file]) {
+    for (older, files) in fixture.older_files.iter().enumerate() {
+        if files.get(file).is_none_or(|bytes| *bytes == fixture.files[file]) {
             continue;
         }
         let file = || file.to_owned();
-        all.push(Corruption::RevertFile { file: file(), older });
-        for _ in 0..REVERTED_SECTORS {
+        output.push(Corruption::RevertFile { file: file(), older });
+        for _ in 0..REVERTED_SECTOR_COUNT {
             let size = *random.pick(&SECTOR_SIZES);
             let start = random.below(length.div_ceil(size) as u64) as usize * size;
             let range = start..(start + size).min(length);
-            all.push(Corruption::RevertRange { file: file(), older, range });
+            output.push(Corruption::RevertRange { file: file(), older, range });
         }
     }
 }
 
 /// Adds corruptions that move data blocks within a table and between tables.
-fn add_block_swaps(specimen: &Fixture, random: &mut Random, all: &mut Vec<Corruption>) {
-    let blocks: Vec<(&String, Vec<Range<usize>>)> = specimen
+fn add_block_swaps(fixture: &Fixture, random: &mut Random, output: &mut Vec<Corruption>) {
+    let blocks: Vec<(&String, Vec<Range<usize>>)> = fixture
         .files
         .iter()
         .filter(|(name, _)| name.ends_with(".sst"))
@@ -148,17 +148,17 @@ fn add_block_swaps(specimen: &Fixture, random: &mut Random, all: &mut Vec<Corrup
         .filter(|(_, blocks)| !blocks.is_empty())
         .collect();
     for (file, blocks) in blocks.iter().filter(|(_, blocks)| blocks.len() > 1) {
-        for _ in 0..PAIRS {
+        for _ in 0..PAIR_COUNT {
             let first = random.below(blocks.len() as u64 - 1) as usize;
             let second = first + 1 + random.below((blocks.len() - first - 1) as u64) as usize;
             let (first, second) = (blocks[first].clone(), blocks[second].clone());
-            all.push(Corruption::Swap { file: (*file).clone(), first, second });
+            output.push(Corruption::Swap { file: (*file).clone(), first, second });
         }
     }
-    for _ in 0..PAIRS * u64::from(blocks.len() > 1) {
+    for _ in 0..PAIR_COUNT * u64::from(blocks.len() > 1) {
         let ((from, source), (file, target)) = (random.pick(&blocks), random.pick(&blocks));
         let (range, to) = (random.pick(source).clone(), random.pick(target).start);
-        all.push(Corruption::CopyFromFile {
+        output.push(Corruption::CopyFromFile {
             from: (*from).clone(),
             range,
             file: (*file).clone(),
@@ -167,8 +167,8 @@ fn add_block_swaps(specimen: &Fixture, random: &mut Random, all: &mut Vec<Corrup
     }
 }
 
-fn add_file_replacements(specimen: &Fixture, random: &mut Random, all: &mut Vec<Corruption>) {
-    let names: Vec<&String> = specimen.files.keys().collect();
+fn add_file_replacements(fixture: &Fixture, random: &mut Random, output: &mut Vec<Corruption>) {
+    let names: Vec<&String> = fixture.files.keys().collect();
     let same_kind = |a: &str, b: &str| {
         let kind = |name: &str| name::parse(name).map(|kind| std::mem::discriminant(&kind));
         kind(a) == kind(b)
@@ -176,29 +176,29 @@ fn add_file_replacements(specimen: &Fixture, random: &mut Random, all: &mut Vec<
     for from in &names {
         for file in names.iter().filter(|file| *file != from && same_kind(from, file)) {
             let (from, file) = ((*from).clone(), (*file).clone());
-            all.push(Corruption::CopyFile { from: from.clone(), file: file.clone() });
-            all.push(Corruption::Rename { from: from.clone(), file: file.clone() });
-            all.push(Corruption::SwapFiles { first: from, second: file });
+            output.push(Corruption::CopyFile { from: from.clone(), file: file.clone() });
+            output.push(Corruption::Rename { from: from.clone(), file: file.clone() });
+            output.push(Corruption::SwapFiles { first: from, second: file });
         }
         // Also use file names that do not exist: unused file numbers, and a name that the engine
         // does not recognize.
         for unused_name in ["000777.sst", "000777.wal", "MANIFEST-000777", "stranger"] {
-            all.push(Corruption::Rename { from: (*from).clone(), file: unused_name.to_owned() });
-            all.push(Corruption::CopyFile { from: (*from).clone(), file: unused_name.to_owned() });
+            output.push(Corruption::Rename { from: (*from).clone(), file: unused_name.to_owned() });
+            output.push(Corruption::CopyFile { from: (*from).clone(), file: unused_name.to_owned() });
         }
     }
-    for _ in 0..MIXED_PAIRS {
+    for _ in 0..MIXED_PAIR_COUNT {
         let (from, file) = (random.pick(&names), random.pick(&names));
-        all.push(Corruption::CopyFile { from: (*from).clone(), file: (*file).clone() });
+        output.push(Corruption::CopyFile { from: (*from).clone(), file: (*file).clone() });
     }
     // Replace each file with deleted files of the same kind. The most important case is an old
     // manifest under the current manifest's name.
-    for (older, files) in specimen.older_files.iter().enumerate() {
+    for (older, files) in fixture.older_files.iter().enumerate() {
         for from in files.keys() {
-            let is_deleted = !specimen.files.contains_key(from);
+            let is_deleted = !fixture.files.contains_key(from);
             for file in names.iter().filter(|file| is_deleted && same_kind(from, file)) {
                 let (from, file) = (from.clone(), (*file).clone());
-                all.push(Corruption::ReplaceWithOldFile { from, older, file });
+                output.push(Corruption::ReplaceWithOldFile { from, older, file });
             }
         }
     }

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 const FOOTER_BYTES: usize = 64;
 const FRAME_TRAILER_BYTES: usize = 8;
-const LOG_HEADER_BYTES: usize = 4096;
-const LOG_FRAME_BYTES: usize = 32 << 10;
+const WAL_HEADER_BYTES: usize = 4096;
+const WAL_FRAME_BYTES: usize = 32 << 10;
 const FRAGMENT_HEADER_BYTES: usize = 7;
 
 fn read_u32(bytes: &[u8], offset: usize) -> Option<usize> {
@@ -17,10 +17,10 @@ fn read_u32(bytes: &[u8], offset: usize) -> Option<usize> {
 /// Returns the byte ranges of the data blocks of an intact table. The result is empty unless the
 /// table has a flat index.
 pub(super) fn data_blocks(table: &[u8]) -> Vec<Range<usize>> {
-    offsets(table).unwrap_or_default().windows(2).map(|ends| ends[0]..ends[1]).collect()
+    data_block_offsets(table).unwrap_or_default().windows(2).map(|pair| pair[0]..pair[1]).collect()
 }
 
-fn offsets(table: &[u8]) -> Option<Vec<usize>> {
+fn data_block_offsets(table: &[u8]) -> Option<Vec<usize>> {
     let footer = &table[table.len().checked_sub(FOOTER_BYTES)?..];
     if read_u32(footer, 12)? != 1 {
         return None;
@@ -35,30 +35,30 @@ fn offsets(table: &[u8]) -> Option<Vec<usize>> {
 /// Returns the section boundaries of a table: the end of each data block, the offsets stored in the
 /// footer, and the start of the footer.
 pub(super) fn table_boundaries(table: &[u8]) -> Vec<usize> {
-    let mut all: Vec<usize> = data_blocks(table).iter().map(|block| block.end).collect();
+    let mut boundaries: Vec<usize> = data_blocks(table).iter().map(|block| block.end).collect();
     if let Some(start) = table.len().checked_sub(FOOTER_BYTES) {
         let footer = &table[start..];
-        all.extend([24, 32, 40, 48, 52].iter().filter_map(|&offset| read_u32(footer, offset)));
-        all.push(start);
+        boundaries.extend([24, 32, 40, 48, 52].iter().filter_map(|&offset| read_u32(footer, offset)));
+        boundaries.push(start);
     }
-    all
+    boundaries
 }
 
 /// Returns the offset of each fragment in a WAL segment. The segment's bytes must be in log order.
-pub(super) fn fragments(segment: &[u8]) -> Vec<usize> {
-    let mut all = Vec::new();
-    let mut offset = LOG_HEADER_BYTES;
+pub(super) fn fragment_offsets(segment: &[u8]) -> Vec<usize> {
+    let mut starts = Vec::new();
+    let mut offset = WAL_HEADER_BYTES;
     while let Some(header) = segment.get(offset..offset + FRAGMENT_HEADER_BYTES) {
-        let left = LOG_FRAME_BYTES - (offset - LOG_HEADER_BYTES) % LOG_FRAME_BYTES;
-        if left < FRAGMENT_HEADER_BYTES || header[6] == 0 {
-            if header.iter().all(|&byte| byte == 0) && left == LOG_FRAME_BYTES {
+        let frame_remaining = WAL_FRAME_BYTES - (offset - WAL_HEADER_BYTES) % WAL_FRAME_BYTES;
+        if frame_remaining < FRAGMENT_HEADER_BYTES || header[6] == 0 {
+            if header.iter().all(|&byte| byte == 0) && frame_remaining == WAL_FRAME_BYTES {
                 break;
             }
-            offset += left;
+            offset += frame_remaining;
             continue;
         }
-        all.push(offset);
+        starts.push(offset);
         offset += FRAGMENT_HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
     }
-    all
+    starts
 }

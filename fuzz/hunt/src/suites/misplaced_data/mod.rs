@@ -17,10 +17,10 @@ mod corruption;
 mod generate;
 mod layout;
 
-use crate::runner::{CaseStatus, Failure, Random, Suite, Tally, take_largest_allocation};
+use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters, take_largest_allocation};
 use crate::workload::{
-    COUNTER, Examination, Expectations, Files, Fixture, FixtureSpec, Map, OpenBaseline, Shutdown,
-    contents, disk_of, examine, is_corruption_of, open, other_options, tiny_options,
+    COMMIT_COUNTER_KEY, Examination, Expectations, Files, Fixture, FixtureSpec, Contents, OpenBaseline, Shutdown,
+    contents, create_disk, examine, is_corruption_of, open, other_keyspace_options, tiny_options,
 };
 use corruption::Corruption;
 use generate::corruptions;
@@ -41,51 +41,51 @@ pub(super) const SUITE: Suite = Suite {
 };
 
 /// The number of databases per block. This many consecutive seeds use different databases.
-const DATABASES: u64 = 50;
+const DATABASES_PER_BLOCK: u64 = 50;
 /// The number of cases among which the corruptions of one database are divided.
-const SLICES: u64 = 8;
+const SLICE_COUNT: u64 = 8;
 /// One in this many successful recoveries is followed by a write, a crash and another recovery.
 const WRITE_AFTER_RECOVERY_ONE_IN: u64 = 4;
 /// The largest allocation allowed. It catches code that trusts a corrupt length field.
 const ALLOCATION_BYTES_MAX: u64 = 1 << 30;
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let index = seed.saturating_sub(1);
-    let (block, slice) = (index / (DATABASES * SLICES), index / DATABASES % SLICES);
-    let database = block * DATABASES + index % DATABASES;
+    let (block, slice) = (index / (DATABASES_PER_BLOCK * SLICE_COUNT), index / DATABASES_PER_BLOCK % SLICE_COUNT);
+    let database = block * DATABASES_PER_BLOCK + index % DATABASES_PER_BLOCK;
     let mut random = Random::scrambled(database);
-    let recipe = random_recipe(database, &mut random);
-    let specimen = Fixture::create(&recipe)?;
-    let disk = disk_of(&specimen.files).map_err(|error| error.to_string())?;
-    let intact = open(&disk, &specimen.options)
+    let spec = random_spec(database, &mut random);
+    let fixture = Fixture::create(&spec)?;
+    let disk = create_disk(&fixture.files).map_err(|error| error.to_string())?;
+    let intact = open(&disk, &fixture.options)
         .map_err(|error| format!("cannot open the intact database: {error}"))?;
-    let known = OpenBaseline { trace: disk.trace(), commits: specimen.commits() };
+    let baseline = OpenBaseline { trace: disk.trace(), commits: fixture.commit_count() };
     drop(intact);
-    let all = corruptions(&specimen, &mut random);
+    let all_corruptions = corruptions(&fixture, &mut random);
     take_largest_allocation();
-    for corruption in all.iter().skip(slice as usize).step_by(SLICES as usize) {
-        let mut files = specimen.files.clone();
-        corruption.apply(&specimen, &mut files);
-        if files == specimen.files {
-            tally.record("without_effect", 1);
+    for corruption in all_corruptions.iter().skip(slice as usize).step_by(SLICE_COUNT as usize) {
+        let mut files = fixture.files.clone();
+        corruption.apply(&fixture, &mut files);
+        if files == fixture.files {
+            counters.record("without_effect", 1);
             continue;
         }
         let with_context = |failure| {
-            format!("{corruption} on a database in state {:?}: {failure}", recipe.shutdown)
+            format!("{corruption} on a database in state {:?}: {failure}", spec.shutdown)
         };
-        check(&specimen, &files, corruption, known, &mut random, tally).map_err(with_context)?;
-        let largest = take_largest_allocation();
-        if largest > ALLOCATION_BYTES_MAX {
+        check(&fixture, &files, corruption, baseline, &mut random, counters).map_err(with_context)?;
+        let largest_bytes = take_largest_allocation();
+        if largest_bytes > ALLOCATION_BYTES_MAX {
             return Err(with_context(format!(
-                "allocated {largest} bytes at once, more than the limit"
+                "allocated {largest_bytes} bytes at once, more than the limit"
             )));
         }
-        tally.record_max("max_allocation_bytes", largest);
+        counters.record_max("max_allocation_bytes", largest_bytes);
     }
-    Ok(CaseStatus::Done)
+    Ok(CaseStatus::Passed)
 }
 
-fn random_recipe(seed: u64, random: &mut Random) -> FixtureSpec {
+fn random_spec(seed: u64, random: &mut Random) -> FixtureSpec {
     let mut options = tiny_options();
     // Avoid querying the core count on every open.
     options.background_jobs = Some(2);
@@ -95,22 +95,22 @@ fn random_recipe(seed: u64, random: &mut Random) -> FixtureSpec {
         FilterPolicy::Standard { bits: 8 },
     ];
     let compressions = [Compression::None, Compression::Lz4, Compression::Zstd];
-    let mut other = other_options();
-    for keyspace in [&mut options.default_keyspace, &mut other] {
+    let mut other_keyspace = other_keyspace_options();
+    for keyspace in [&mut options.default_keyspace, &mut other_keyspace] {
         keyspace.filter = *random.pick(&policies);
         keyspace.compression = [*random.pick(&compressions); 7];
     }
     // One in 3 databases writes several times the capacity of the WAL ring buffer, so that the ring
     // buffer wraps and WAL segments are recycled.
-    let long = random.one_in(3);
+    let wraps_wal = random.one_in(3);
     FixtureSpec {
         seed,
         options,
-        other,
-        commits: 20 + random.below(230) as usize + if long { 200 } else { 0 },
-        keys: 10 + random.below(60),
-        value_bytes_end: if long { 2_000 } else { *random.pick(&[1, 40, 90, 400]) },
-        flush_every: if long { 30 } else { *random.pick(&[0, 15, 40, 90]) },
+        other_keyspace,
+        commit_count: 20 + random.below(230) as usize + if wraps_wal { 200 } else { 0 },
+        key_count: 10 + random.below(60),
+        value_bytes_end: if wraps_wal { 2_000 } else { *random.pick(&[1, 40, 90, 400]) },
+        flush_every: if wraps_wal { 30 } else { *random.pick(&[0, 15, 40, 90]) },
         sync_one_in: *random.pick(&[0, 3, 20]),
         earlier_runs: random.below(4) as usize,
         shutdown: *random.pick(&[
@@ -123,52 +123,52 @@ fn random_recipe(seed: u64, random: &mut Random) -> FixtureSpec {
 }
 
 fn check(
-    specimen: &Fixture,
+    fixture: &Fixture,
     files: &Files,
     corruption: &Corruption,
-    known: OpenBaseline,
+    baseline: OpenBaseline,
     random: &mut Random,
-    tally: &mut Tally,
-) -> Result<(), Failure> {
-    let modified: Vec<&str> = specimen
+    counters: &mut Counters,
+) -> Result<(), TestFailure> {
+    let modified: Vec<&str> = fixture
         .files
         .keys()
         .chain(files.keys())
         .map(String::as_str)
-        .filter(|name| specimen.files.get(*name) != files.get(*name))
+        .filter(|name| fixture.files.get(*name) != files.get(*name))
         .collect();
     let modifies_wal = modified.iter().any(|name| is_wal(name));
     let modifies_only_wal = modified.iter().all(|name| is_wal(name));
-    let report = |error: &Error| match error {
+    let is_expected_error = |error: &Error| match error {
         Error::NotADatabase { .. } => !files.contains_key(name::CURRENT),
         error => is_corruption_of(error, |name| modified.iter().any(|file| may_blame(file, name))),
     };
-    let allowed = Expectations {
-        commits_min: if modifies_wal { specimen.synced } else { specimen.commits() },
-        is_expected_error: &report,
+    let expectations = Expectations {
+        commits_min: if modifies_wal { fixture.synced_commits } else { fixture.commit_count() },
+        is_expected_error: &is_expected_error,
         keyspaces: &[0, 1],
-        baseline: Some(known).filter(|_| modifies_only_wal),
+        baseline: Some(baseline).filter(|_| modifies_only_wal),
         sample_offset: random.next_u64(),
     };
-    let disk = disk_of(files).map_err(|error| error.to_string())?;
-    let answer = examine(specimen, &disk, &|| files.clone(), &allowed)?;
-    tally.checked(1);
-    tally.fired(corruption.label(), 1);
-    match answer {
+    let disk = create_disk(files).map_err(|error| error.to_string())?;
+    let examination = examine(fixture, &disk, &|| files.clone(), &expectations)?;
+    counters.record_checked(1);
+    counters.record_fault(corruption.label(), 1);
+    match examination {
         Examination::OpenFailed(error) | Examination::CorruptionReported(error) => {
-            let exact = is_corruption_of(&error, |name| modified.contains(&name));
-            tally.record("detected", 1);
-            tally.record("named_another_file", u64::from(!exact));
+            let names_modified_file = is_corruption_of(&error, |name| modified.contains(&name));
+            counters.record("detected", 1);
+            counters.record("named_another_file", u64::from(!names_modified_file));
         }
         Examination::Correct(commits) => {
-            tally.record("right", 1);
-            tally.record("shorter_log", u64::from(commits < specimen.commits()));
+            counters.record("right", 1);
+            counters.record("shorter_log", u64::from(commits < fixture.commit_count()));
             if random.one_in(WRITE_AFTER_RECOVERY_ONE_IN) {
-                let recovered = specimen
-                    .state(commits)
+                let recovered = fixture
+                    .state_after(commits)
                     .ok_or("no expected state exists for the recovered number of commits")?;
-                check_write_after_recovery(specimen, &disk, recovered)?;
-                tally.record("lived_on", 1);
+                check_write_after_recovery(fixture, &disk, recovered)?;
+                counters.record("lived_on", 1);
             }
         }
     }
@@ -192,21 +192,21 @@ fn may_blame(modified: &str, name: &str) -> bool {
 /// Checks that data discarded by recovery does not reappear. After one more write and a process
 /// crash, the database must hold exactly `recovered` plus that write.
 fn check_write_after_recovery(
-    specimen: &Fixture,
+    fixture: &Fixture,
     disk: &SimDisk,
-    recovered: &Map,
-) -> Result<(), Failure> {
+    recovered: &Contents,
+) -> Result<(), TestFailure> {
     let disk = disk.after_kill();
     let with_context = |error: Error| format!("after recovery: {error}");
-    let db = open(&disk, &specimen.options).map_err(with_context)?;
-    db.put(COUNTER, b"after").map_err(with_context)?;
+    let db = open(&disk, &fixture.options).map_err(with_context)?;
+    db.put(COMMIT_COUNTER_KEY, b"after").map_err(with_context)?;
     let disk = disk.after_kill();
     drop(db);
-    let db = open(&disk, &specimen.options).map_err(with_context)?;
-    let found = contents(&db).map_err(with_context)?;
+    let db = open(&disk, &fixture.options).map_err(with_context)?;
+    let actual = contents(&db).map_err(with_context)?;
     let mut expected = recovered.clone();
-    expected.insert((0, COUNTER.to_vec()), b"after".to_vec());
-    if found != expected {
+    expected.insert((0, COMMIT_COUNTER_KEY.to_vec()), b"after".to_vec());
+    if actual != expected {
         return Err(
             "the contents are wrong after recovery, one more write and a process crash".to_owned()
         );

@@ -2,7 +2,7 @@
 
 use super::harness::unexpected_error;
 use super::oracle::{Oracle, Time, format_bytes};
-use crate::runner::{Failure, Random};
+use crate::runner::{TestFailure, Random};
 use crate::workload::KeyGenerator;
 use std::ops::Bound;
 use treering_lsm::{Cursor, Error, Keyspace, ReadOptions};
@@ -45,7 +45,7 @@ impl CheckedCursor {
     }
 
     /// Returns the index of the cursor's keyspace.
-    pub(super) fn keyspace(&self) -> usize {
+    pub(super) fn keyspace_index(&self) -> usize {
         self.keyspace_index
     }
 
@@ -57,20 +57,20 @@ impl CheckedCursor {
     /// Performs `move_count` random moves, mostly in one direction, and checks each result.
     pub(super) fn move_randomly(
         &mut self,
-        moves: u64,
+        move_count: u64,
         random: &mut Random,
         keys: &KeyGenerator,
         oracle: &Oracle,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TestFailure> {
         let mut target = Vec::new();
         let direction = if random.one_in(2) { Move::Next } else { Move::Prev };
-        for index in 0..moves {
+        for index in 0..move_count {
             let roll = if index == 0 && self.position.is_none() {
                 random.below(6)
             } else {
                 random.below(24)
             };
-            let mut step = match roll {
+            let mut movement = match roll {
                 0 => Move::First,
                 1 => Move::Last,
                 2 | 3 => Move::Seek,
@@ -80,52 +80,52 @@ impl CheckedCursor {
                 _ => direction,
             };
             // An unpositioned cursor cannot step, so seek instead.
-            if self.position.is_none() && matches!(step, Move::Next | Move::Prev) {
-                step = Move::Seek;
+            if self.position.is_none() && matches!(movement, Move::Next | Move::Prev) {
+                movement = Move::Seek;
             }
-            if matches!(step, Move::Seek | Move::SeekForPrev) {
-                keys.draw(random, &mut target);
+            if matches!(movement, Move::Seek | Move::SeekForPrev) {
+                keys.random_key(random, &mut target);
             }
-            self.check_move(step, &target, oracle)?;
+            self.check_move(movement, &target, oracle)?;
         }
         Ok(())
     }
 
-    fn check_move(&mut self, step: Move, target: &[u8], oracle: &Oracle) -> Result<(), Failure> {
+    fn check_move(&mut self, movement: Move, target: &[u8], oracle: &Oracle) -> Result<(), TestFailure> {
         let lower = self.lower.as_deref().map_or(Bound::Unbounded, Bound::Included);
         let upper = self.upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let from = match &self.lower {
+        let seek_lower = match &self.lower {
             Some(lower) if &lower[..] > target => Bound::Included(&lower[..]),
             _ => Bound::Included(target),
         };
-        let to = match &self.upper {
+        let seek_upper = match &self.upper {
             Some(upper) if &upper[..] <= target => Bound::Excluded(&upper[..]),
             _ => Bound::Included(target),
         };
         let position = self.position.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let (keyspace_index, time) = (self.keyspace_index, self.time);
-        let (moved, is_forward, bounds) = match step {
+        let (moved, is_forward, bounds) = match movement {
             Move::First => (self.cursor.seek_to_first(), true, (lower, upper)),
             Move::Last => (self.cursor.seek_to_last(), false, (lower, upper)),
-            Move::Seek => (self.cursor.seek(target), true, (from, upper)),
-            Move::SeekForPrev => (self.cursor.seek_for_prev(target), false, (lower, to)),
+            Move::Seek => (self.cursor.seek(target), true, (seek_lower, upper)),
+            Move::SeekForPrev => (self.cursor.seek_for_prev(target), false, (lower, seek_upper)),
             Move::Next => (self.cursor.next(), true, (position, upper)),
             Move::Prev => (self.cursor.prev(), false, (lower, position)),
         };
         let moved = moved.map_err(unexpected_error)?;
-        let found = self.cursor.valid().then(|| (self.cursor.key(), self.cursor.value()));
+        let actual = self.cursor.valid().then(|| (self.cursor.key(), self.cursor.value()));
         let expected = match is_forward {
-            true => oracle.first_in(keyspace_index, time, bounds, found),
-            false => oracle.last_in(keyspace_index, time, bounds, found),
+            true => oracle.first_expected(keyspace_index, time, bounds, actual),
+            false => oracle.last_expected(keyspace_index, time, bounds, actual),
         };
-        if found != expected || moved != found.is_some() {
+        if actual != expected || moved != actual.is_some() {
             return Err(format!(
-                "{step:?} {} on a cursor at time {time} (bounds {:?}, {:?}): found {:?}, expected \
+                "{movement:?} {} on a cursor at time {time} (bounds {:?}, {:?}): found {:?}, expected \
                  {:?}",
                 format_bytes(target),
                 self.lower.as_deref().map(format_bytes),
                 self.upper.as_deref().map(format_bytes),
-                found.map(|(key, value)| (format_bytes(key), format_bytes(value))),
+                actual.map(|(key, value)| (format_bytes(key), format_bytes(value))),
                 expected.map(|(key, value)| (format_bytes(key), format_bytes(value)))
             ));
         }

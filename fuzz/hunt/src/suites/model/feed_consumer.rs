@@ -10,7 +10,7 @@
 
 use super::harness::{Harness, unexpected_error};
 use super::oracle::{Entries, Time};
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use treering_lsm::{Change, ChangeFeed, ChangeSet, Db, Error, Keyspace, ReadOptions};
@@ -37,7 +37,7 @@ pub(super) struct FeedConsumer {
     is_valid: bool,
     /// The range affected by the last crash or close: the first commit that may have been lost, and
     /// the sequence number at which the reopened database continued.
-    loss: Option<(Time, u64)>,
+    lost_range: Option<(Time, u64)>,
     /// True if the consumer may have stopped inside that range, so the feed may reject its
     /// position.
     may_be_rejected: bool,
@@ -49,16 +49,16 @@ impl FeedConsumer {
         FeedConsumer { is_valid: true, ..FeedConsumer::default() }
     }
 
-    fn apply(&mut self, set: &ChangeSet, db: &Db) -> Result<(), Failure> {
-        if set.first() <= self.last_sequence {
-            let (first, last) = (set.first(), set.last());
+    fn apply(&mut self, change_set: &ChangeSet, db: &Db) -> Result<(), TestFailure> {
+        if change_set.first() <= self.last_sequence {
+            let (first, last) = (change_set.first(), change_set.last());
             return Err(format!(
                 "the feed returned sequence numbers {first} to {last} after {}",
                 self.last_sequence
             ));
         }
-        self.last_sequence = set.last();
-        for change in set.changes() {
+        self.last_sequence = change_set.last();
+        for change in change_set.changes() {
             match change.map_err(unexpected_error)? {
                 Change::Put { keyspace, key, value } => {
                     let copy = self.copy.entry(keyspace.0).or_default();
@@ -99,22 +99,22 @@ impl FeedConsumer {
 
 impl Harness {
     /// Consumes the change feed, usually to its end.
-    pub(super) fn consume_feed(&mut self) -> Result<(), Failure> {
-        let commits = match self.random.one_in(3) {
+    pub(super) fn consume_feed(&mut self) -> Result<(), TestFailure> {
+        let commits_max = match self.random.one_in(3) {
             true => self.random.below(COMMITS_MAX),
             false => u64::MAX,
         };
-        self.consume_commits(commits)
+        self.consume_commits(commits_max)
     }
 
     /// Consumes the change feed to its end. Does nothing if the case has no consumer.
-    pub(super) fn drain_feed(&mut self) -> Result<(), Failure> {
+    pub(super) fn drain_feed(&mut self) -> Result<(), TestFailure> {
         self.consume_commits(u64::MAX)
     }
 
-    fn consume_commits(&mut self, commits: u64) -> Result<(), Failure> {
+    fn consume_commits(&mut self, commits_max: u64) -> Result<(), TestFailure> {
         let Some(mut consumer) = self.feed_consumer.take() else { return Ok(()) };
-        let result = self.advance_consumer(&mut consumer, commits);
+        let result = self.advance_consumer(&mut consumer, commits_max);
         self.feed_consumer = Some(consumer);
         result
     }
@@ -122,8 +122,8 @@ impl Harness {
     fn advance_consumer(
         &mut self,
         consumer: &mut FeedConsumer,
-        commits: u64,
-    ) -> Result<(), Failure> {
+        commits_max: u64,
+    ) -> Result<(), TestFailure> {
         if !consumer.is_valid {
             return self.resynchronize(consumer);
         }
@@ -134,26 +134,26 @@ impl Harness {
             };
             consumer.may_be_rejected = false;
         }
-        for _ in 0..commits {
+        for _ in 0..commits_max {
             let Some(feed) = &mut consumer.feed else { return Ok(()) };
-            let set = match feed.next() {
+            let change_set = match feed.next() {
                 Err(Error::ChangesGone { .. }) => return self.handle_changes_gone(consumer),
                 other => other.map_err(unexpected_error)?,
             };
-            let Some(set) = set else {
+            let Some(change_set) = change_set else {
                 consumer.time = self.oracle.now();
-                self.coverage.note("followed_to_the_end", 1);
+                self.coverage.record("followed_to_the_end", 1);
                 return self.check_consumer(consumer);
             };
             // Until the feed is drained, the copy may hold any commit up to the current one.
             consumer.time = self.oracle.now();
-            consumer.apply(&set, self.db())?;
-            self.operations += 1;
+            consumer.apply(&change_set, self.db())?;
+            self.operation_count += 1;
         }
         Ok(())
     }
 
-    fn check_consumer(&self, consumer: &FeedConsumer) -> Result<(), Failure> {
+    fn check_consumer(&self, consumer: &FeedConsumer) -> Result<(), TestFailure> {
         let empty = Entries::new();
         // The feed reports neither expiry nor the effects of compaction filters. The oracle accepts
         // expired entries in the copy, and keyspaces with a filter are skipped.
@@ -161,8 +161,8 @@ impl Harness {
             |(keyspace_index, _): &(usize, &Keyspace)| self.filters[*keyspace_index].is_none();
         for (keyspace_index, keyspace) in self.keyspaces.iter().enumerate().filter(unfiltered) {
             let copy = consumer.copy.get(&keyspace.id().0).unwrap_or(&empty);
-            let checked = self.oracle.check(keyspace_index, copy, self.oracle.now());
-            checked.map_err(|failure| {
+            let result = self.oracle.check(keyspace_index, copy, self.oracle.now());
+            result.map_err(|failure| {
                 format!("change feed copy at sequence number {}: {failure}", consumer.last_sequence)
             })?;
         }
@@ -171,18 +171,18 @@ impl Harness {
 
     /// Handles `Error::ChangesGone` by resynchronizing. The error is only valid if the change log
     /// is small or a crash affected the consumer's position.
-    fn handle_changes_gone(&mut self, consumer: &mut FeedConsumer) -> Result<(), Failure> {
+    fn handle_changes_gone(&mut self, consumer: &mut FeedConsumer) -> Result<(), TestFailure> {
         if self.change_log_bytes() >= UNLIMITED_LOG_BYTES && !consumer.may_be_rejected {
             return Err(format!(
                 "the feed unexpectedly lost the changes after sequence number {}",
                 consumer.last_sequence
             ));
         }
-        self.coverage.note("changes_gone", 1);
+        self.coverage.record("changes_gone", 1);
         self.resynchronize(consumer)
     }
 
-    fn resynchronize(&mut self, consumer: &mut FeedConsumer) -> Result<(), Failure> {
+    fn resynchronize(&mut self, consumer: &mut FeedConsumer) -> Result<(), TestFailure> {
         *consumer = FeedConsumer::new();
         consumer.last_sequence = self.db().snapshot().sequence();
         consumer.time = self.oracle.now();
@@ -200,25 +200,25 @@ impl Harness {
     /// Records the sequence number at which the database continues after it is reopened.
     pub(super) fn update_consumer_after_open(&mut self) {
         let sequence = self.db().snapshot().sequence();
-        let loss = self.feed_consumer.as_mut().and_then(|consumer| consumer.loss.as_mut());
-        loss.into_iter().for_each(|(_, next)| *next = sequence.min(*next));
+        let lost_range = self.feed_consumer.as_mut().and_then(|consumer| consumer.lost_range.as_mut());
+        lost_range.into_iter().for_each(|(_, resume_sequence)| *resume_sequence = sequence.min(*resume_sequence));
     }
 
     /// Updates the consumer after a close or a crash. Commits with `Durability::None` that it has
     /// applied may be lost, and their sequence numbers may be reused.
     pub(super) fn update_consumer_after_shutdown(&mut self) {
-        let first = self.oracle.first_unlogged();
+        let first_unlogged = self.oracle.first_unlogged();
         // For a missing key, the oracle cannot know whether the value expired or an unlogged delete
         // survived. The copy distinguishes the two, so it may disagree with the oracle.
-        let is_ambiguous = first.is_some() && self.oracle.ttl_model.has_any_ttl();
+        let is_ambiguous = first_unlogged.is_some() && self.oracle.ttl_model.has_any_ttl();
         if let Some(consumer) = &mut self.feed_consumer {
-            let is_inside = |(first, next): (Time, u64)| {
-                first <= consumer.time && consumer.last_sequence < next
+            let is_inside = |(first_unlogged, resume_sequence): (Time, u64)| {
+                first_unlogged <= consumer.time && consumer.last_sequence < resume_sequence
             };
-            consumer.may_be_rejected |= consumer.loss.is_some_and(is_inside);
-            consumer.loss = first.map(|first| (first, u64::MAX)).or(consumer.loss);
+            consumer.may_be_rejected |= consumer.lost_range.is_some_and(is_inside);
+            consumer.lost_range = first_unlogged.map(|first_unlogged| (first_unlogged, u64::MAX)).or(consumer.lost_range);
             consumer.feed = None;
-            consumer.is_valid &= !is_ambiguous && first.is_none_or(|first| consumer.time < first);
+            consumer.is_valid &= !is_ambiguous && first_unlogged.is_none_or(|first_unlogged| consumer.time < first_unlogged);
         }
     }
 }

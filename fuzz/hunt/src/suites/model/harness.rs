@@ -8,9 +8,9 @@ use super::cursor::CheckedCursor;
 use super::feed_consumer::{CHANGE_LOG_SIZES, FeedConsumer};
 use super::oracle::{Entries, NOW, Oracle, Time};
 use super::transactions::TrackedTransaction;
-use crate::runner::{Failure, Random, Tally};
+use crate::runner::{TestFailure, Random, Counters};
 use crate::workload::{
-    DIRECTORY, KeyGenerator, ScratchDir, draw_keyspace_options, files_of, keyspace_name,
+    DIRECTORY, KeyGenerator, ScratchDir, random_keyspace_options, read_files, keyspace_name,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ const TICKS_MAX: u64 = 8;
 const CLOSED_SECONDS_MAX: u64 = 20;
 
 /// A pinned value and a copy of it. The two must stay equal for as long as the pin is held.
-pub(super) type Pin = (PinnedSlice, Vec<u8>);
+pub(super) type PinnedValue = (PinnedSlice, Vec<u8>);
 
 /// The state of one case: the database, the oracle, and all open snapshots, cursors and
 /// transactions.
@@ -48,7 +48,7 @@ pub(super) struct Harness {
     pub(super) keys: KeyGenerator,
     pub(super) oracle: Oracle,
     pub(super) coverage: Coverage,
-    pub(super) operations: u64,
+    pub(super) operation_count: u64,
     pub(super) keyspaces: Vec<Keyspace>,
     pub(super) snapshots: Vec<(Snapshot, Time)>,
     pub(super) cursors: Vec<CheckedCursor>,
@@ -62,7 +62,7 @@ pub(super) struct Harness {
     has_ttls: bool,
     /// A reusable buffer for the key of the current operation.
     pub(super) key: Vec<u8>,
-    pins: Vec<Pin>,
+    pins: Vec<PinnedValue>,
     pub(super) disk: SimDisk,
     db: Option<Db>,
     options: Options,
@@ -71,13 +71,13 @@ pub(super) struct Harness {
     step_one_in: u64,
 }
 
-pub(super) fn unexpected_error(error: Error) -> Failure {
+pub(super) fn unexpected_error(error: Error) -> TestFailure {
     format!("unexpected error: {error}")
 }
 
 impl Harness {
     /// Creates a database with random options.
-    pub(super) fn new(mut random: Random) -> Result<Harness, Failure> {
+    pub(super) fn new(mut random: Random) -> Result<Harness, TestFailure> {
         let mut options = Options::default();
         let filters = compaction_filter::random_filters(&mut random, KEYSPACES_MAX);
         let has_ttls = random.one_in(3);
@@ -98,7 +98,7 @@ impl Harness {
             random,
             oracle: Oracle::default(),
             coverage: Coverage::default(),
-            operations: 0,
+            operation_count: 0,
             keyspaces: Vec::new(),
             snapshots: Vec::new(),
             cursors: Vec::new(),
@@ -125,7 +125,7 @@ impl Harness {
     /// Returns random options for a keyspace. A keyspace with a compaction filter gets no TTL,
     /// because the oracle could not determine which of the two removed an entry.
     fn random_options(&mut self, keyspace_index: usize) -> KeyspaceOptions {
-        let mut options = draw_keyspace_options(&mut self.random);
+        let mut options = random_keyspace_options(&mut self.random);
         if self.has_ttls && self.filters.get(keyspace_index).is_some_and(Option::is_none) {
             let seconds = *self.random.pick(&[None, Some(1), Some(4), Some(12)]);
             options.ttl = seconds.map(Duration::from_secs);
@@ -144,7 +144,7 @@ impl Harness {
     }
 
     /// Opens the database with new random values for the options that may change between opens.
-    fn open(&mut self) -> Result<(), Failure> {
+    fn open(&mut self) -> Result<(), TestFailure> {
         let random = &mut self.random;
         self.options.write_buffer_bytes = Some(*random.pick(&[16 << 10, 32 << 10, 128 << 10]));
         self.options.memory_limit = *random.pick(&[4 << 20, 5 << 20, 16 << 20]);
@@ -158,7 +158,7 @@ impl Harness {
         Ok(())
     }
 
-    pub(super) fn create_keyspace(&mut self) -> Result<(), Failure> {
+    pub(super) fn create_keyspace(&mut self) -> Result<(), TestFailure> {
         let options = self.random_options(self.keyspaces.len());
         if self.keyspaces.len() >= KEYSPACES_MAX {
             return match self.db().create_keyspace(&self.keyspaces[1].name(), options) {
@@ -170,13 +170,13 @@ impl Harness {
         let keyspace = self.db().create_keyspace(&name, options).map_err(unexpected_error)?;
         self.keyspaces.push(keyspace);
         self.oracle.add_keyspace(ttl);
-        self.coverage.note("keyspaces_made", 1);
+        self.coverage.record("keyspaces_made", 1);
         Ok(())
     }
 
     /// Drops the last keyspace, whose name the next new keyspace reuses. If only the default
     /// keyspace exists, checks that it cannot be dropped.
-    pub(super) fn drop_keyspace(&mut self) -> Result<(), Failure> {
+    pub(super) fn drop_keyspace(&mut self) -> Result<(), TestFailure> {
         if self.keyspaces.len() == 1 {
             return match self.db().drop_keyspace("default") {
                 Err(Error::InvalidOption { .. }) => Ok(()),
@@ -184,10 +184,10 @@ impl Harness {
             };
         }
         let dropped = self.keyspaces.pop().expect("there are at least 2 keyspaces");
-        let remaining = self.keyspaces.len();
+        let dropped_index = self.keyspaces.len();
         self.db().drop_keyspace(&dropped.name()).map_err(unexpected_error)?;
-        self.check_transactions_after_drop(remaining)?;
-        for cursor in self.cursors.extract_if(.., |cursor| cursor.keyspace() == remaining) {
+        self.check_transactions_after_drop(dropped_index)?;
+        for cursor in self.cursors.extract_if(.., |cursor| cursor.keyspace_index() == dropped_index) {
             self.oracle.unpin(cursor.time());
         }
         self.oracle.drop_keyspace();
@@ -197,16 +197,16 @@ impl Harness {
                 return Err(format!("a get and a put on a dropped keyspace returned {other:?}"));
             }
         }
-        self.coverage.note("keyspaces_dropped", 1);
+        self.coverage.record("keyspaces_dropped", 1);
         Ok(())
     }
 
     /// Sets random guard keys, which are keys at which tables are split.
-    pub(super) fn guard_keys(&mut self) -> Result<(), Failure> {
+    pub(super) fn set_random_guard_keys(&mut self) -> Result<(), TestFailure> {
         let keyspace_index = self.random_keyspace();
         let mut guards = Vec::new();
         for _ in 0..self.random.below(8) {
-            self.keys.draw(&mut self.random, &mut self.key);
+            self.keys.random_key(&mut self.random, &mut self.key);
             guards.push(self.key.clone());
         }
         self.keyspaces[keyspace_index].set_guard_keys(&guards).map_err(unexpected_error)?;
@@ -220,7 +220,7 @@ impl Harness {
 
     /// Gives a keyspace new random options. A TTL change must not alter the visible data
     /// immediately. It only determines what may expire later.
-    pub(super) fn set_options(&mut self) -> Result<(), Failure> {
+    pub(super) fn set_options(&mut self) -> Result<(), TestFailure> {
         let keyspace_index = self.random_keyspace();
         let (old, new) = (
             self.keyspaces[keyspace_index].options().map_err(unexpected_error)?,
@@ -241,32 +241,32 @@ impl Harness {
             return Err("the options read back differ from those that were set".to_owned());
         }
         if old.ttl != ttl {
-            let found = contents(&self.keyspaces[keyspace_index..=keyspace_index])?.remove(0);
-            self.oracle.set_ttl(keyspace_index, ttl, &found)?;
-            self.coverage.note("ttls_changed", 1);
+            let actual = contents(&self.keyspaces[keyspace_index..=keyspace_index])?.remove(0);
+            self.oracle.set_ttl(keyspace_index, ttl, &actual)?;
+            self.coverage.record("ttls_changed", 1);
         }
-        self.coverage.note("options_changed", 1);
+        self.coverage.record("options_changed", 1);
         Ok(())
     }
 
     /// Creates a checkpoint, checks its contents through a read-only open, and deletes it.
-    pub(super) fn checkpoint(&mut self) -> Result<(), Failure> {
+    pub(super) fn checkpoint(&mut self) -> Result<(), TestFailure> {
         let check_copy = |copy: &Db| {
             let keyspaces = copy.keyspace_names().into_iter().map(|name| copy.keyspace(&name));
             let keyspaces: Vec<Keyspace> =
                 keyspaces.collect::<Result<_, _>>().map_err(unexpected_error)?;
-            let found = contents(&keyspaces)?;
-            found.iter().enumerate().try_for_each(|(keyspace_index, found)| {
-                self.oracle.check(keyspace_index, found, NOW)
+            let actual = contents(&keyspaces)?;
+            actual.iter().enumerate().try_for_each(|(keyspace_index, actual)| {
+                self.oracle.check(keyspace_index, actual, NOW)
             })
         };
-        let scratch = ScratchDir::on(&self.disk);
+        let scratch = ScratchDir::on_sim_disk(&self.disk);
         let result = scratch.checkpoint(self.db(), self.environment(), &self.options, check_copy);
         result
             .map_err(unexpected_error)?
             .map_err(|failure| format!("in the checkpoint: {failure}"))?;
-        self.oracle.flush();
-        self.coverage.note("checkpoints", 1);
+        self.oracle.record_flush();
+        self.coverage.record("checkpoints", 1);
         Ok(())
     }
 
@@ -289,7 +289,7 @@ impl Harness {
         }
     }
 
-    pub(super) fn step(&mut self) -> Result<(), Failure> {
+    pub(super) fn background_step(&mut self) -> Result<(), TestFailure> {
         if self.random.one_in(self.step_one_in) {
             self.db().step().map_err(unexpected_error)?;
             self.apply_filter_changes();
@@ -297,7 +297,7 @@ impl Harness {
         Ok(())
     }
 
-    pub(super) fn wait_for_compactions(&mut self) -> Result<(), Failure> {
+    pub(super) fn wait_for_compactions(&mut self) -> Result<(), TestFailure> {
         self.db().wait_for_compactions().map_err(unexpected_error)?;
         self.apply_filter_changes();
         Ok(())
@@ -305,7 +305,7 @@ impl Harness {
 
     /// Advances the clock if any keyspace has a TTL. All background work is completed before each
     /// tick, because the expiry deadline only holds if background work keeps up.
-    pub(super) fn advance_time(&mut self) -> Result<(), Failure> {
+    pub(super) fn advance_time(&mut self) -> Result<(), TestFailure> {
         if !self.oracle.ttl_model.has_any_ttl() {
             return Ok(());
         }
@@ -313,23 +313,23 @@ impl Harness {
             self.wait_for_compactions()?;
             self.oracle.ttl_model.clock.sleep(TICK);
         }
-        self.coverage.note("passes", 1);
+        self.coverage.record("passes", 1);
         Ok(())
     }
 
-    pub(super) fn flush(&mut self) -> Result<(), Failure> {
+    pub(super) fn flush(&mut self) -> Result<(), TestFailure> {
         self.db().flush().map_err(unexpected_error)?;
-        self.oracle.flush();
+        self.oracle.record_flush();
         Ok(())
     }
 
-    pub(super) fn compact(&mut self) -> Result<(), Failure> {
+    pub(super) fn compact(&mut self) -> Result<(), TestFailure> {
         let release_all = self.random.one_in(2);
         if release_all {
             self.release_readers();
         }
         self.db().compact().map_err(unexpected_error)?;
-        self.oracle.flush();
+        self.oracle.record_flush();
         self.apply_filter_changes();
         if release_all { self.check_filtered() } else { Ok(()) }
     }
@@ -342,22 +342,22 @@ impl Harness {
         self.drop_transactions();
     }
 
-    pub(super) fn compact_range(&mut self) -> Result<(), Failure> {
+    pub(super) fn compact_range(&mut self) -> Result<(), TestFailure> {
         let keyspace_index = self.random_keyspace();
-        let mut other = Vec::new();
-        self.keys.draw(&mut self.random, &mut self.key);
-        self.keys.draw(&mut self.random, &mut other);
-        let (low, high) = (self.key.clone().min(other.clone()), self.key.clone().max(other));
+        let mut other_key = Vec::new();
+        self.keys.random_key(&mut self.random, &mut self.key);
+        self.keys.random_key(&mut self.random, &mut other_key);
+        let (low, high) = (self.key.clone().min(other_key.clone()), self.key.clone().max(other_key));
         self.keyspaces[keyspace_index]
             .compact_range(Some((&low, &high)))
             .map_err(unexpected_error)?;
-        self.oracle.flush();
+        self.oracle.record_flush();
         self.apply_filter_changes();
         Ok(())
     }
 
     /// Takes a snapshot, or releases one if the maximum is held.
-    pub(super) fn snapshot(&mut self) -> Result<(), Failure> {
+    pub(super) fn take_or_release_snapshot(&mut self) -> Result<(), TestFailure> {
         if self.snapshots.len() < SNAPSHOTS_MAX {
             let now = self.oracle.now();
             self.oracle.pin(now);
@@ -371,9 +371,9 @@ impl Harness {
     }
 
     /// Pins a value. If too many are pinned, releases one and checks that it has not changed.
-    pub(super) fn pin(&mut self) -> Result<(), Failure> {
+    pub(super) fn pin_value(&mut self) -> Result<(), TestFailure> {
         let keyspace_index = self.random_keyspace();
-        self.keys.draw(&mut self.random, &mut self.key);
+        self.keys.random_key(&mut self.random, &mut self.key);
         if let Some(value) =
             self.keyspaces[keyspace_index].get(&self.key).map_err(unexpected_error)?
         {
@@ -382,30 +382,30 @@ impl Harness {
         }
         if self.pins.len() > PINS_MAX {
             let index = self.random.below(PINS_MAX as u64) as usize;
-            self.unpin(index)?;
+            self.unpin_value(index)?;
         }
         Ok(())
     }
 
-    fn unpin(&mut self, index: usize) -> Result<(), Failure> {
+    fn unpin_value(&mut self, index: usize) -> Result<(), TestFailure> {
         let (pinned, copy) = self.pins.swap_remove(index);
         if pinned != copy {
             return Err("a pinned value changed while it was held".to_owned());
         }
-        self.coverage.note("values_held", 1);
+        self.coverage.record("values_held", 1);
         Ok(())
     }
 
     /// Closes or crashes the database, reopens it and checks the recovered contents.
-    pub(super) fn reopen(&mut self) -> Result<(), Failure> {
+    pub(super) fn reopen(&mut self) -> Result<(), TestFailure> {
         if self.random.one_in(4) && self.try_open().is_ok() {
             return Err("a second open succeeded while the database was open".to_owned());
         }
-        self.coverage.add(&self.db().stats());
-        let is_closed = self.random.one_in(2);
-        if is_closed {
+        self.coverage.record_stats(&self.db().stats());
+        let is_clean_close = self.random.one_in(2);
+        if is_clean_close {
             self.close()?;
-            self.coverage.fired("close");
+            self.coverage.record_fault("close");
         } else {
             self.disk = self.disk.after_kill();
             self.snapshots.clear();
@@ -414,66 +414,66 @@ impl Harness {
             self.update_consumer_after_shutdown();
             self.keyspaces.clear();
             self.db = None;
-            self.coverage.fired("kill");
+            self.coverage.record_fault("kill");
         }
         self.batch.clear();
         if self.has_ttls && self.random.one_in(4) {
             let seconds = self.random.below(CLOSED_SECONDS_MAX);
             self.oracle.ttl_model.clock.sleep(Duration::from_secs(seconds));
         }
-        self.oracle.ttl_model.reopened(!is_closed);
+        self.oracle.ttl_model.record_reopen(!is_clean_close);
         let read_only_contents =
             self.random.one_in(2).then(|| self.check_read_only()).transpose()?;
         self.open()?;
         self.update_consumer_after_open();
-        let found = self.contents()?;
-        if read_only_contents.is_some_and(|read_only_contents| read_only_contents != found) {
+        let actual = self.contents()?;
+        if read_only_contents.is_some_and(|read_only_contents| read_only_contents != actual) {
             return Err(
                 "a read-write open recovered different contents than a read-only open".to_owned()
             );
         }
-        self.oracle.check_recovery(&found)?;
-        self.coverage.note("recoveries", 1);
+        self.oracle.check_recovery(&actual)?;
+        self.coverage.record("recoveries", 1);
         Ok(())
     }
 
     /// Opens the database read-only and returns its contents. Also checks that writes are rejected
     /// and that no file changes.
-    fn check_read_only(&mut self) -> Result<Vec<Entries>, Failure> {
-        let files = files_of(&self.disk).map_err(|error| error.to_string())?;
+    fn check_read_only(&mut self) -> Result<Vec<Entries>, TestFailure> {
+        let files = read_files(&self.disk).map_err(|error| error.to_string())?;
         let open = || {
             Db::open_read_only_in(self.environment(), DIRECTORY, self.options.clone())
                 .map_err(unexpected_error)
         };
-        let (db, another) = (open()?, open()?);
+        let (db, second_db) = (open()?, open()?);
         let names = db.keyspace_names().into_iter();
         let keyspaces: Result<Vec<_>, _> = names.map(|name| db.keyspace(&name)).collect();
-        let found = contents(&keyspaces.map_err(unexpected_error)?)?;
+        let actual = contents(&keyspaces.map_err(unexpected_error)?)?;
         match (
             db.put(b"key", b"value"),
             db.flush(),
-            db.create_keyspace("new", draw_keyspace_options(&mut self.random)),
+            db.create_keyspace("new", random_keyspace_options(&mut self.random)),
         ) {
             (Err(Error::ReadOnly), Err(Error::ReadOnly), Err(Error::ReadOnly)) => {}
             other => return Err(format!("writes to a read-only database returned {other:?}")),
         }
-        if another.get(&self.key).map_err(unexpected_error)?.as_deref()
-            != found[0].get(&self.key).map(Vec::as_slice)
+        if second_db.get(&self.key).map_err(unexpected_error)?.as_deref()
+            != actual[0].get(&self.key).map(Vec::as_slice)
         {
             return Err("two concurrent read-only opens returned different values".to_owned());
         }
         db.close().map_err(unexpected_error)?;
-        drop(another);
-        if files_of(&self.disk).map_err(|error| error.to_string())? != files {
+        drop(second_db);
+        if read_files(&self.disk).map_err(|error| error.to_string())? != files {
             return Err("a read-only open modified a file".to_owned());
         }
-        self.coverage.note("read_only", 1);
-        Ok(found)
+        self.coverage.record("read_only", 1);
+        Ok(actual)
     }
 
     /// Closes the database. Checks that other handles then return `Error::Closed` and that open
     /// cursors keep working.
-    fn close(&mut self) -> Result<(), Failure> {
+    fn close(&mut self) -> Result<(), TestFailure> {
         let db = self.db.take().expect("the database is open between operations");
         db.close().map_err(unexpected_error)?;
         match self.keyspaces[0].get(b"key") {
@@ -486,36 +486,36 @@ impl Harness {
         self.keyspaces.clear();
         for mut cursor in std::mem::take(&mut self.cursors) {
             cursor.move_randomly(8, &mut self.random, &self.keys, &self.oracle)?;
-            self.coverage.note("cursors_after_close", 1);
+            self.coverage.record("cursors_after_close", 1);
         }
         Ok(())
     }
 
     /// Returns the contents of each keyspace.
-    pub(super) fn contents(&self) -> Result<Vec<Entries>, Failure> {
+    pub(super) fn contents(&self) -> Result<Vec<Entries>, TestFailure> {
         contents(&self.keyspaces)
     }
 
     /// Runs the final checks and adds the coverage counters to `counters`.
-    pub(super) fn finish(&mut self, tally: &mut Tally) -> Result<(), Failure> {
-        for (keyspace_index, found) in self.contents()?.iter().enumerate() {
+    pub(super) fn finish(&mut self, counters: &mut Counters) -> Result<(), TestFailure> {
+        for (keyspace_index, actual) in self.contents()?.iter().enumerate() {
             self.oracle
-                .check(keyspace_index, found, NOW)
+                .check(keyspace_index, actual, NOW)
                 .map_err(|failure| format!("final check: {failure}"))?;
         }
         self.drain_feed().map_err(|failure| format!("final check: {failure}"))?;
         self.db().verify().map_err(unexpected_error)?;
-        self.coverage.add(&self.db().stats());
+        self.coverage.record_stats(&self.db().stats());
         while !self.pins.is_empty() {
-            self.unpin(0)?;
+            self.unpin_value(0)?;
         }
-        self.coverage.finish(tally);
+        self.coverage.finish(counters);
         Ok(())
     }
 }
 
 /// Scans each of `keyspaces` and returns their contents.
-fn contents(keyspaces: &[Keyspace]) -> Result<Vec<Entries>, Failure> {
+fn contents(keyspaces: &[Keyspace]) -> Result<Vec<Entries>, TestFailure> {
     let scan = |keyspace: &Keyspace| {
         let range = keyspace.range(.., &ReadOptions::default()).map_err(unexpected_error)?;
         range

@@ -24,7 +24,7 @@ mod transactions;
 mod ttl;
 mod writes;
 
-use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
 use harness::Harness;
 
 pub(super) const SUITE: Suite = Suite {
@@ -40,7 +40,7 @@ pub(super) const SUITE: Suite = Suite {
 };
 
 /// The number of operations per case. Each write, each key read and each cursor move counts as one.
-const OPERATIONS: u64 = 50_000;
+const OPERATIONS_PER_CASE: u64 = 50_000;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum OperationKind {
@@ -58,10 +58,10 @@ enum OperationKind {
     Cursor,
     ResumeCursor,
     Range,
-    Pin,
+    PinValue,
     Snapshot,
     ConsumeFeed,
-    Step,
+    BackgroundStep,
     WaitForCompactions,
     AdvanceTime,
     Flush,
@@ -69,7 +69,7 @@ enum OperationKind {
     Compact,
     CreateKeyspace,
     DropKeyspace,
-    GuardKeys,
+    SetGuardKeys,
     SetOptions,
     Checkpoint,
     Reopen,
@@ -91,10 +91,10 @@ const WEIGHTS: [(OperationKind, u64); 29] = [
     (OperationKind::Cursor, 1_500),
     (OperationKind::ResumeCursor, 600),
     (OperationKind::Range, 600),
-    (OperationKind::Pin, 100),
+    (OperationKind::PinValue, 100),
     (OperationKind::Snapshot, 200),
     (OperationKind::ConsumeFeed, 100),
-    (OperationKind::Step, 3_000),
+    (OperationKind::BackgroundStep, 3_000),
     (OperationKind::WaitForCompactions, 10),
     (OperationKind::AdvanceTime, 150),
     (OperationKind::Flush, 60),
@@ -102,41 +102,41 @@ const WEIGHTS: [(OperationKind, u64); 29] = [
     (OperationKind::Compact, 3),
     (OperationKind::CreateKeyspace, 6),
     (OperationKind::DropKeyspace, 3),
-    (OperationKind::GuardKeys, 6),
+    (OperationKind::SetGuardKeys, 6),
     (OperationKind::SetOptions, 6),
     (OperationKind::Checkpoint, 3),
     (OperationKind::Reopen, 15),
 ];
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let mut harness = Harness::new(Random::scrambled(seed))?;
     let result = run_operations(&mut harness);
-    tally.checked(harness.operations);
+    counters.record_checked(harness.operation_count);
     result.map_err(|(kind, failure)| {
-        format!("operation {} ({kind:?}): {failure}", harness.operations)
+        format!("operation {} ({kind:?}): {failure}", harness.operation_count)
     })?;
-    harness.finish(tally)?;
-    Ok(CaseStatus::Done)
+    harness.finish(counters)?;
+    Ok(CaseStatus::Passed)
 }
 
-fn run_operations(harness: &mut Harness) -> Result<(), (OperationKind, Failure)> {
-    while harness.operations < OPERATIONS {
+fn run_operations(harness: &mut Harness) -> Result<(), (OperationKind, TestFailure)> {
+    while harness.operation_count < OPERATIONS_PER_CASE {
         let kind = harness.random.weighted(&WEIGHTS);
-        harness.operations += 1;
+        harness.operation_count += 1;
         harness.execute(kind).map_err(|failure| (kind, failure))?;
     }
     Ok(())
 }
 
 impl Harness {
-    fn execute(&mut self, kind: OperationKind) -> Result<(), Failure> {
+    fn execute(&mut self, kind: OperationKind) -> Result<(), TestFailure> {
         match kind {
             OperationKind::Put => self.put(),
             OperationKind::Delete => self.delete(),
             OperationKind::DeleteRange => self.delete_range(),
             OperationKind::Merge => self.merge(),
-            OperationKind::Batch => self.batch(),
-            OperationKind::LargeBatch => self.large_batch(),
+            OperationKind::Batch => self.write_batch(),
+            OperationKind::LargeBatch => self.write_large_batch(),
             OperationKind::Ingest => self.ingest(),
             OperationKind::Transaction => self.transaction(),
             OperationKind::InvalidWrite => self.invalid_write(),
@@ -145,10 +145,10 @@ impl Harness {
             OperationKind::Cursor => self.open_cursor(),
             OperationKind::ResumeCursor => self.resume_cursor(),
             OperationKind::Range => self.range(),
-            OperationKind::Pin => self.pin(),
-            OperationKind::Snapshot => self.snapshot(),
+            OperationKind::PinValue => self.pin_value(),
+            OperationKind::Snapshot => self.take_or_release_snapshot(),
             OperationKind::ConsumeFeed => self.consume_feed(),
-            OperationKind::Step => self.step(),
+            OperationKind::BackgroundStep => self.background_step(),
             OperationKind::WaitForCompactions => self.wait_for_compactions(),
             OperationKind::AdvanceTime => self.advance_time(),
             OperationKind::Flush => self.flush(),
@@ -156,7 +156,7 @@ impl Harness {
             OperationKind::Compact => self.compact(),
             OperationKind::CreateKeyspace => self.create_keyspace(),
             OperationKind::DropKeyspace => self.drop_keyspace(),
-            OperationKind::GuardKeys => self.guard_keys(),
+            OperationKind::SetGuardKeys => self.set_random_guard_keys(),
             OperationKind::SetOptions => self.set_options(),
             OperationKind::Checkpoint => self.checkpoint(),
             OperationKind::Reopen => self.reopen(),

@@ -15,10 +15,10 @@
 //! `TtlModel`. A change made by a compaction filter is visible to later readers and survives a
 //! crash.
 
-use super::compaction_filter::{Filtered, is_unmarked};
+use super::compaction_filter::{FilterChange, is_unmarked};
 use super::span::Span;
 use super::ttl::{TtlModel, WriteTimes};
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use crate::workload::{Change, ChangeKind, bounds};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -62,16 +62,16 @@ pub(super) struct Oracle {
     maps: Vec<BTreeMap<Vec<u8>, Vec<Version>>>,
     now: Time,
     /// The times that open snapshots, cursors and transactions read at, with reference counts.
-    pinned: BTreeMap<Time, usize>,
+    pinned_times: BTreeMap<Time, usize>,
     /// All commits up to this time are known to be flushed.
-    flushed: Time,
+    flushed_time: Time,
     /// The keys that have unlogged writes after `flushed_time`.
-    unlogged: BTreeSet<(usize, Vec<u8>)>,
+    unlogged_keys: BTreeSet<(usize, Vec<u8>)>,
     first_unlogged: Option<Time>,
     /// The start times of open transactions. For conflict detection, `changed_spans` holds the key
     /// spans written after the oldest of them, in commit order.
-    watched: BTreeSet<Time>,
-    changed: VecDeque<(Time, Span)>,
+    watched_times: BTreeSet<Time>,
+    changed_spans: VecDeque<(Time, Span)>,
     pub(super) ttl_model: TtlModel,
 }
 
@@ -86,14 +86,14 @@ impl Oracle {
     pub(super) fn drop_keyspace(&mut self) {
         self.maps.pop();
         self.ttl_model.drop_keyspace();
-        let left = self.maps.len();
-        self.unlogged.retain(|(keyspace_index, _)| *keyspace_index < left);
-        self.changed.retain(|(_, span)| span.keyspace < left);
+        let keyspace_count = self.maps.len();
+        self.unlogged_keys.retain(|(keyspace_index, _)| *keyspace_index < keyspace_count);
+        self.changed_spans.retain(|(_, span)| span.keyspace < keyspace_count);
     }
 
     /// Returns true if the key has a write that a crash may lose.
     pub(super) fn has_unlogged_write(&self, keyspace_index: usize, key: &[u8]) -> bool {
-        self.unlogged.contains(&(keyspace_index, key.to_vec()))
+        self.unlogged_keys.contains(&(keyspace_index, key.to_vec()))
     }
 
     /// Returns the oldest commit that a crash may lose.
@@ -108,36 +108,36 @@ impl Oracle {
 
     /// Retains the versions visible at `time` until the matching `unpin`.
     pub(super) fn pin(&mut self, time: Time) {
-        *self.pinned.entry(time).or_default() += 1;
+        *self.pinned_times.entry(time).or_default() += 1;
     }
 
     pub(super) fn unpin(&mut self, time: Time) {
-        if let Some(count) = self.pinned.get_mut(&time) {
+        if let Some(count) = self.pinned_times.get_mut(&time) {
             *count -= 1;
             if *count == 0 {
-                self.pinned.remove(&time);
+                self.pinned_times.remove(&time);
             }
         }
     }
 
     /// Replaces the set of watched times. From now on, changes after the oldest one are retained.
     pub(super) fn watch(&mut self, times: impl IntoIterator<Item = Time>) {
-        self.watched = times.into_iter().collect();
-        let oldest = self.watched.first().copied().unwrap_or(Time::MAX);
-        let obsolete = self.changed.partition_point(|(time, _)| *time <= oldest);
-        self.changed.drain(..obsolete);
+        self.watched_times = times.into_iter().collect();
+        let oldest = self.watched_times.first().copied().unwrap_or(Time::MAX);
+        let obsolete_count = self.changed_spans.partition_point(|(time, _)| *time <= oldest);
+        self.changed_spans.drain(..obsolete_count);
     }
 
     /// Returns the spans changed after the watched time `since`, oldest first.
     pub(super) fn changed_after(&self, since: Time) -> impl Iterator<Item = &Span> {
-        let from = self.changed.partition_point(|(time, _)| *time <= since);
-        self.changed.range(from..).map(|(_, span)| span)
+        let start_index = self.changed_spans.partition_point(|(time, _)| *time <= since);
+        self.changed_spans.range(start_index..).map(|(_, span)| span)
     }
 
     /// Records that all commits so far are flushed.
-    pub(super) fn flush(&mut self) {
-        self.flushed = self.now;
-        self.unlogged.clear();
+    pub(super) fn record_flush(&mut self) {
+        self.flushed_time = self.now;
+        self.unlogged_keys.clear();
         self.first_unlogged = None;
     }
 
@@ -148,21 +148,21 @@ impl Oracle {
             self.first_unlogged.get_or_insert(self.now);
         }
         for change in changes {
-            if !self.watched.is_empty() {
-                self.changed.push_back((self.now, Span::of(&change)));
+            if !self.watched_times.is_empty() {
+                self.changed_spans.push_back((self.now, Span::of_change(&change)));
             }
             let Change { keyspace, key, kind } = change;
             let keyspace_index = usize::from(keyspace);
             match kind {
-                ChangeKind::Put(value) => self.set(keyspace_index, key, Some(value), logged),
+                ChangeKind::Put(value) => self.add_version(keyspace_index, key, Some(value), logged),
                 ChangeKind::Merge(operand) => self.append(keyspace_index, key, &operand, logged),
-                ChangeKind::Delete => self.set(keyspace_index, key, None, logged),
+                ChangeKind::Delete => self.add_version(keyspace_index, key, None, logged),
                 ChangeKind::DeleteRangeTo(end) => {
                     // Model a range delete as a point delete of every known key in the range.
-                    let inside =
+                    let covered_keys =
                         self.entries(keyspace_index, bounds(&key, &end)).into_iter().flatten();
-                    let inside: Vec<_> = inside.map(|(key, _)| key.clone()).collect();
-                    inside.into_iter().for_each(|key| self.set(keyspace_index, key, None, logged));
+                    let covered_keys: Vec<_> = covered_keys.map(|(key, _)| key.clone()).collect();
+                    covered_keys.into_iter().for_each(|key| self.add_version(keyspace_index, key, None, logged));
                 }
             }
         }
@@ -170,28 +170,28 @@ impl Oracle {
 
     /// Appends a merge operand to the newest value of a key, as part of the current commit.
     fn append(&mut self, keyspace_index: usize, key: Vec<u8>, operand: &[u8], logged: bool) {
-        let before = self.maps[keyspace_index].get(&key).and_then(|versions| versions.last());
-        let value = before.and_then(|last| last.value_at(NOW));
+        let previous = self.maps[keyspace_index].get(&key).and_then(|versions| versions.last());
+        let value = previous.and_then(|last| last.value_at(NOW));
         let appended = [value.unwrap_or_default(), operand].concat();
-        let before = before.and_then(|last| Some((value?.len(), last.write_times.clone()?)));
-        self.set(keyspace_index, key.clone(), Some(appended), logged);
+        let previous = previous.and_then(|last| Some((value?.len(), last.write_times.clone()?)));
+        self.add_version(keyspace_index, key.clone(), Some(appended), logged);
         let last = self.maps[keyspace_index].get_mut(&key).and_then(|versions| versions.last_mut());
-        if let (Some(last), Some((length, age))) = (last, before) {
-            last.write_times = Some(Box::new(age.merged(length, self.ttl_model.clock.now())));
+        if let (Some(last), Some((length, write_times))) = (last, previous) {
+            last.write_times = Some(Box::new(write_times.with_operand(length, self.ttl_model.clock.now())));
         }
     }
 
     /// Applies the changes that a compaction filter made in a keyspace.
-    pub(super) fn filter(&mut self, keyspace_index: usize, changes: &[Filtered]) {
+    pub(super) fn apply_filter_changes(&mut self, keyspace_index: usize, changes: &[FilterChange]) {
         self.now += 1;
-        for Filtered { key, value, replacement } in changes {
+        for FilterChange { key, value, replacement } in changes {
             for version in self.maps[keyspace_index].get_mut(key).into_iter().flatten() {
                 // Keep any operands that were appended after the filtered value.
-                let rest = version.value_at(NOW).and_then(|whole| whole.strip_prefix(&value[..]));
+                let rest = version.value_at(NOW).and_then(|full_value| full_value.strip_prefix(&value[..]));
                 if let Some(rest) = rest {
                     let is_removed = replacement.is_none() && rest.is_empty();
-                    let whole = [replacement.as_deref().unwrap_or_default(), rest].concat();
-                    version.filtered = Some(Box::new((self.now, (!is_removed).then_some(whole))));
+                    let full_value = [replacement.as_deref().unwrap_or_default(), rest].concat();
+                    version.filtered = Some(Box::new((self.now, (!is_removed).then_some(full_value))));
                 }
             }
         }
@@ -202,7 +202,7 @@ impl Oracle {
     ///
     /// # Errors
     /// Fails if a value remains that the filter would remove or replace.
-    pub(super) fn check_filter_applied(&self, keyspace_index: usize) -> Result<(), Failure> {
+    pub(super) fn check_filter_applied(&self, keyspace_index: usize) -> Result<(), TestFailure> {
         let newest = |versions: &'_ Vec<Version>| versions.last()?.value_at(NOW).map(is_unmarked);
         match self.maps[keyspace_index].iter().find(|(_, versions)| newest(versions) == Some(false))
         {
@@ -215,9 +215,9 @@ impl Oracle {
     }
 
     /// Adds a new version of a key, as part of the current commit.
-    fn set(&mut self, keyspace_index: usize, key: Vec<u8>, value: Option<Vec<u8>>, logged: bool) {
+    fn add_version(&mut self, keyspace_index: usize, key: Vec<u8>, value: Option<Vec<u8>>, logged: bool) {
         if !logged {
-            self.unlogged.insert((keyspace_index, key.clone()));
+            self.unlogged_keys.insert((keyspace_index, key.clone()));
         }
         let write_times = self.ttl_model.write_times(keyspace_index);
         let version = Version { time: self.now, value, logged, write_times, filtered: None };
@@ -232,7 +232,7 @@ impl Oracle {
             versions.pop();
         }
         versions.push(version);
-        prune(versions, self.flushed, &self.pinned);
+        prune(versions, self.flushed_time, &self.pinned_times);
         if versions.iter().all(|version| version.value.is_none()) {
             self.maps[keyspace_index].remove(&key);
         }
@@ -252,13 +252,13 @@ impl Oracle {
         keyspace_index: usize,
         key: &[u8],
         time: Time,
-        found: Option<&[u8]>,
+        actual: Option<&[u8]>,
     ) -> Option<&[u8]> {
         self.expected_from_versions(
             keyspace_index,
             self.maps[keyspace_index].get(key)?,
             time,
-            found,
+            actual,
         )
     }
 
@@ -267,7 +267,7 @@ impl Oracle {
         keyspace_index: usize,
         versions: &'a [Version],
         time: Time,
-        found: Option<&[u8]>,
+        actual: Option<&[u8]>,
     ) -> Option<&'a [u8]> {
         let version = visible_version(versions, time)?;
         let value = version.value_at(time)?;
@@ -275,25 +275,25 @@ impl Oracle {
             keyspace_index,
             value,
             version.write_times.as_deref(),
-            found,
+            actual,
             time == NOW,
         )
     }
 
     /// Returns the expected entries within `bounds` at `time`, given that the reader saw `actual`.
-    pub(super) fn all_in(
+    pub(super) fn expected_entries(
         &self,
         keyspace_index: usize,
         time: Time,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
-        found: &Entries,
+        actual: &Entries,
     ) -> Entries {
         let entries = self.entries(keyspace_index, bounds).into_iter().flatten();
         let visible = |(key, versions): (&Vec<u8>, &Vec<Version>)| {
-            let found = found.get(key).map(Vec::as_slice);
+            let actual = actual.get(key).map(Vec::as_slice);
             Some((
                 key.clone(),
-                self.expected_from_versions(keyspace_index, versions, time, found)?.to_vec(),
+                self.expected_from_versions(keyspace_index, versions, time, actual)?.to_vec(),
             ))
         };
         entries.filter_map(visible).collect()
@@ -301,39 +301,39 @@ impl Oracle {
 
     /// Returns the first expected entry within `bounds` at `time`, given that the reader saw
     /// `actual`.
-    pub(super) fn first_in(
+    pub(super) fn first_expected(
         &self,
         keyspace_index: usize,
         time: Time,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
-        found: Option<(&[u8], &[u8])>,
+        actual: Option<(&[u8], &[u8])>,
     ) -> Option<(&[u8], &[u8])> {
         let mut entries = self.entries(keyspace_index, bounds)?;
-        entries.find_map(|entry| self.entry(keyspace_index, entry, time, found))
+        entries.find_map(|entry| self.expected_entry(keyspace_index, entry, time, actual))
     }
 
     /// Returns the last expected entry within `bounds` at `time`, given that the reader saw
     /// `actual`.
-    pub(super) fn last_in(
+    pub(super) fn last_expected(
         &self,
         keyspace_index: usize,
         time: Time,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
-        found: Option<(&[u8], &[u8])>,
+        actual: Option<(&[u8], &[u8])>,
     ) -> Option<(&[u8], &[u8])> {
         let entries = self.entries(keyspace_index, bounds)?;
-        entries.rev().find_map(|entry| self.entry(keyspace_index, entry, time, found))
+        entries.rev().find_map(|entry| self.expected_entry(keyspace_index, entry, time, actual))
     }
 
-    fn entry<'a>(
+    fn expected_entry<'a>(
         &self,
         keyspace_index: usize,
         (key, versions): (&'a Vec<u8>, &'a Vec<Version>),
         time: Time,
-        found: Option<(&[u8], &[u8])>,
+        actual: Option<(&[u8], &[u8])>,
     ) -> Option<(&'a [u8], &'a [u8])> {
-        let found = found.filter(|(found, _)| found == key).map(|(_, value)| value);
-        Some((&key[..], self.expected_from_versions(keyspace_index, versions, time, found)?))
+        let actual = actual.filter(|(actual, _)| actual == key).map(|(_, value)| value);
+        Some((&key[..], self.expected_from_versions(keyspace_index, versions, time, actual)?))
     }
 
     /// Returns the keys within `bounds` and their versions, or `None` if the bounds are inverted or
@@ -358,15 +358,15 @@ impl Oracle {
     /// # Errors
     /// Fails unless the scans equal the state in which exactly the unlogged writes after some
     /// commit are lost.
-    pub(super) fn check_recovery(&mut self, found: &[Entries]) -> Result<(), Failure> {
-        let last_flushed = self.last_flushed(found)?;
-        for (keyspace_index, key) in std::mem::take(&mut self.unlogged) {
+    pub(super) fn check_recovery(&mut self, actual: &[Entries]) -> Result<(), TestFailure> {
+        let last_flushed = self.infer_flushed_time(actual)?;
+        for (keyspace_index, key) in std::mem::take(&mut self.unlogged_keys) {
             if let Some(versions) = self.maps[keyspace_index].get_mut(&key) {
                 versions.retain(|version| version.logged || version.time <= last_flushed);
             }
         }
-        self.pinned.clear();
-        self.flushed = self.now;
+        self.pinned_times.clear();
+        self.flushed_time = self.now;
         self.first_unlogged = None;
         for map in &mut self.maps {
             map.retain(|_, versions| {
@@ -378,10 +378,10 @@ impl Oracle {
                 newest.value.is_some()
             });
         }
-        found
+        actual
             .iter()
             .enumerate()
-            .try_for_each(|(keyspace_index, found)| self.check(keyspace_index, found, NOW))
+            .try_for_each(|(keyspace_index, actual)| self.check(keyspace_index, actual, NOW))
     }
 
     /// Changes the TTL of a keyspace and adopts `actual` as its contents. The caller must ensure
@@ -393,22 +393,22 @@ impl Oracle {
         &mut self,
         keyspace_index: usize,
         ttl: Option<Duration>,
-        found: &Entries,
-    ) -> Result<(), Failure> {
-        self.check(keyspace_index, found, NOW)?;
+        actual: &Entries,
+    ) -> Result<(), TestFailure> {
+        self.check(keyspace_index, actual, NOW)?;
         let had_ttl = self.ttl_model.has_ttl(keyspace_index);
         self.ttl_model.set_ttl(keyspace_index, ttl);
         let written_now = self.ttl_model.write_times(keyspace_index);
         self.maps[keyspace_index].retain(|key, versions| {
             versions.drain(..versions.len().saturating_sub(1));
-            let (Some(newest), Some(found)) = (versions.last_mut(), found.get(key)) else {
+            let (Some(newest), Some(actual)) = (versions.last_mut(), actual.get(key)) else {
                 return false;
             };
-            let expired_bytes = newest.value_at(NOW).map_or(0, <[u8]>::len) - found.len();
-            (newest.value, newest.filtered) = (Some(found.clone()), None);
+            let expired_bytes = newest.value_at(NOW).map_or(0, <[u8]>::len) - actual.len();
+            (newest.value, newest.filtered) = (Some(actual.clone()), None);
             newest.write_times =
                 match newest.write_times.take().filter(|_| had_ttl && ttl.is_some()) {
-                    Some(age) => Some(Box::new(age.without_prefix(expired_bytes))),
+                    Some(write_times) => Some(Box::new(write_times.without_prefix(expired_bytes))),
                     None => written_now.clone(),
                 };
             true
@@ -418,51 +418,51 @@ impl Oracle {
 
     /// Returns the latest time such that `actual` is consistent with all unlogged writes up to that
     /// time surviving, and all later ones being lost.
-    fn last_flushed(&self, found: &[Entries]) -> Result<Time, Failure> {
-        if self.unlogged.is_empty() {
+    fn infer_flushed_time(&self, actual: &[Entries]) -> Result<Time, TestFailure> {
+        if self.unlogged_keys.is_empty() {
             return Ok(self.now);
         }
         // A difference array: the prefix sum at a time is the number of keys consistent with it.
-        let mut allowed = vec![0i64; (self.now - self.flushed) as usize + 2];
-        let index_of = |time: Time| time.saturating_sub(self.flushed) as usize;
-        for (keyspace_index, key) in &self.unlogged {
+        let mut match_deltas = vec![0i64; (self.now - self.flushed_time) as usize + 2];
+        let index_of = |time: Time| time.saturating_sub(self.flushed_time) as usize;
+        for (keyspace_index, key) in &self.unlogged_keys {
             let versions = self.maps[*keyspace_index].get(key).map_or(&[][..], Vec::as_slice);
-            let value = found[*keyspace_index].get(key).map(Vec::as_slice);
-            let fits = |state: Option<&Version>| {
+            let value = actual[*keyspace_index].get(key).map(Vec::as_slice);
+            let is_consistent = |state: Option<&Version>| {
                 let state = state
                     .and_then(|state| Some((state.value_at(NOW)?, state.write_times.as_deref())));
-                let visible = |(visible, age)| {
-                    self.ttl_model.visible_value(*keyspace_index, visible, age, value, false)
+                let visible = |(visible, write_times)| {
+                    self.ttl_model.visible_value(*keyspace_index, visible, write_times, value, false)
                 };
                 state.and_then(visible) == value
             };
-            let (durable, at_risk) = versions.split_at(durable_count(versions, self.flushed));
-            let mut from = self.flushed;
+            let (durable, at_risk) = versions.split_at(durable_count(versions, self.flushed_time));
+            let mut start_time = self.flushed_time;
             let mut state = durable.last();
             for version in at_risk {
-                if fits(state) {
-                    allowed[index_of(from)] += 1;
-                    allowed[index_of(version.time)] -= 1;
+                if is_consistent(state) {
+                    match_deltas[index_of(start_time)] += 1;
+                    match_deltas[index_of(version.time)] -= 1;
                 }
-                (from, state) = (version.time, Some(version));
+                (start_time, state) = (version.time, Some(version));
             }
-            if fits(state) {
-                allowed[index_of(from)] += 1;
+            if is_consistent(state) {
+                match_deltas[index_of(start_time)] += 1;
             }
         }
-        let (mut sum, mut latest, mut most) = (0, None, 0);
-        for (index, change) in allowed[..allowed.len() - 1].iter().enumerate() {
-            sum += change;
-            most = most.max(sum);
-            if sum == self.unlogged.len() as i64 {
-                latest = Some(self.flushed + index as u64);
+        let (mut match_count, mut latest, mut best_match_count) = (0, None, 0);
+        for (index, delta) in match_deltas[..match_deltas.len() - 1].iter().enumerate() {
+            match_count += delta;
+            best_match_count = best_match_count.max(match_count);
+            if match_count == self.unlogged_keys.len() as i64 {
+                latest = Some(self.flushed_time + index as u64);
             }
         }
         latest.ok_or_else(|| {
-            let keys = self.unlogged.len();
+            let key_count = self.unlogged_keys.len();
             format!(
-                "{keys} keys had unlogged writes, but no flush point is consistent with more than \
-                 {most} of them"
+                "{key_count} keys had unlogged writes, but no flush point is consistent with more than \
+                 {best_match_count} of them"
             )
         })
     }
@@ -474,14 +474,14 @@ impl Oracle {
     pub(super) fn check(
         &self,
         keyspace_index: usize,
-        found: &Entries,
+        actual: &Entries,
         time: Time,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TestFailure> {
         let expected = self.maps[keyspace_index].iter().filter_map(|(key, versions)| {
-            let found = found.get(key).map(Vec::as_slice);
-            Some((key, self.expected_from_versions(keyspace_index, versions, time, found)?))
+            let actual = actual.get(key).map(Vec::as_slice);
+            Some((key, self.expected_from_versions(keyspace_index, versions, time, actual)?))
         });
-        compare(expected, found).map_err(|failure| format!("keyspace {keyspace_index}: {failure}"))
+        compare(expected, actual).map_err(|failure| format!("keyspace {keyspace_index}: {failure}"))
     }
 }
 
@@ -491,52 +491,52 @@ fn visible_version(versions: &[Version], time: Time) -> Option<&Version> {
 }
 
 /// Returns the number of versions up to and including the newest one that survives a crash.
-fn durable_count(versions: &[Version], flushed: Time) -> usize {
-    let durable = versions.iter().rposition(|version| version.logged || version.time <= flushed);
+fn durable_count(versions: &[Version], flushed_time: Time) -> usize {
+    let durable = versions.iter().rposition(|version| version.logged || version.time <= flushed_time);
     durable.map_or(0, |index| index + 1)
 }
 
 /// Removes the versions that no reader can see and no crash can expose.
-fn prune(versions: &mut Vec<Version>, flushed: Time, pinned: &BTreeMap<Time, usize>) {
-    let durable = durable_count(versions, flushed).saturating_sub(1);
-    let mut kept = 0;
+fn prune(versions: &mut Vec<Version>, flushed_time: Time, pinned_times: &BTreeMap<Time, usize>) {
+    let durable = durable_count(versions, flushed_time).saturating_sub(1);
+    let mut retained_count = 0;
     for index in 0..versions.len() {
         let is_needed = index >= durable || {
             let span = versions[index].time..versions[index + 1].time;
-            pinned.range(span).next().is_some()
+            pinned_times.range(span).next().is_some()
         };
         if is_needed {
-            versions.swap(kept, index);
-            kept += 1;
+            versions.swap(retained_count, index);
+            retained_count += 1;
         }
     }
-    versions.truncate(kept);
+    versions.truncate(retained_count);
 }
 
 /// Compares the expected entries with the actual ones and reports the first difference.
 fn compare<'a>(
     expected: impl Iterator<Item = (&'a Vec<u8>, &'a [u8])>,
-    found: &Entries,
-) -> Result<(), Failure> {
-    let mut found = found.iter();
+    actual: &Entries,
+) -> Result<(), TestFailure> {
+    let mut actual = actual.iter();
     for (key, value) in expected {
-        match found.next() {
-            Some((other, _)) if other < key => {
-                return Err(format!("found unexpected key {}", format_bytes(other)));
+        match actual.next() {
+            Some((actual_key, _)) if actual_key < key => {
+                return Err(format!("found unexpected key {}", format_bytes(actual_key)));
             }
-            Some((other, actual)) if other == key && actual == value => {}
-            Some((other, actual)) if other == key => {
+            Some((actual_key, actual_value)) if actual_key == key && actual_value == value => {}
+            Some((actual_key, actual_value)) if actual_key == key => {
                 return Err(format!(
                     "key {} has the value {}, expected {}",
                     format_bytes(key),
-                    format_bytes(actual),
+                    format_bytes(actual_value),
                     format_bytes(value)
                 ));
             }
             _ => return Err(format!("key {} is missing", format_bytes(key))),
         }
     }
-    match found.next() {
+    match actual.next() {
         Some((key, _)) => Err(format!("found unexpected key {}", format_bytes(key))),
         None => Ok(()),
     }
@@ -557,7 +557,7 @@ mod tests {
         Change::put(0, key, value)
     }
 
-    fn found(entries: &[(&str, &str)]) -> [Entries; 1] {
+    fn scan_result(entries: &[(&str, &str)]) -> [Entries; 1] {
         [entries.iter().map(|(key, value)| (key.as_bytes().to_vec(), (*value).into())).collect()]
     }
 
@@ -575,39 +575,39 @@ mod tests {
 
     #[test]
     fn crash_loses_only_a_suffix_of_the_unlogged_writes() {
-        for good in [
+        for valid_state in [
             &[("a", "1"), ("c", "4")][..],
             &[("a", "1"), ("b", "2"), ("c", "4")],
             &[("b", "2"), ("c", "4")],
             &[("b", "5"), ("c", "4")],
         ] {
-            example().check_recovery(&found(good)).unwrap();
+            example().check_recovery(&scan_result(valid_state)).unwrap();
         }
-        for bad in [
+        for invalid_state in [
             &[("b", "5")][..],
             &[("c", "4")],
             &[("a", "1"), ("b", "5"), ("c", "4")],
             &[("a", "1"), ("c", "4"), ("d", "6")],
             &[("a", "1"), ("c", "5")],
         ] {
-            example().check_recovery(&found(bad)).unwrap_err();
+            example().check_recovery(&scan_result(invalid_state)).unwrap_err();
         }
         let mut flushed = example();
-        flushed.flush();
-        flushed.check_recovery(&found(&[("a", "1"), ("c", "4")])).unwrap_err();
+        flushed.record_flush();
+        flushed.check_recovery(&scan_result(&[("a", "1"), ("c", "4")])).unwrap_err();
     }
 
     #[test]
     fn unlogged_range_delete_is_lost_like_other_unlogged_writes() {
-        let ranged = || {
+        let with_range_delete = || {
             let mut oracle = example();
             oracle.write([Change::delete_range(0, "b", "")], false);
             oracle
         };
-        assert_eq!(ranged().value_at(0, b"c", 6), None);
-        ranged().check_recovery(&found(&[])).unwrap();
-        ranged().check_recovery(&found(&[("b", "5"), ("c", "4")])).unwrap();
-        ranged().check_recovery(&found(&[("b", "5")])).unwrap_err();
+        assert_eq!(with_range_delete().value_at(0, b"c", 6), None);
+        with_range_delete().check_recovery(&scan_result(&[])).unwrap();
+        with_range_delete().check_recovery(&scan_result(&[("b", "5"), ("c", "4")])).unwrap();
+        with_range_delete().check_recovery(&scan_result(&[("b", "5")])).unwrap_err();
     }
 
     #[test]
@@ -620,10 +620,10 @@ mod tests {
             oracle.write([put("a", value)], true);
         }
         oracle.write([Change::delete(0, "a")], true);
-        let all = (Bound::Unbounded, Bound::Unbounded);
+        let unbounded = (Bound::Unbounded, Bound::Unbounded);
         assert_eq!(oracle.value_at(0, b"a", 1), Some(&b"1"[..]));
-        assert_eq!(oracle.first_in(0, 1, all, None), Some((&b"a"[..], &b"1"[..])));
-        assert_eq!(oracle.last_in(0, oracle.now(), all, None), None);
+        assert_eq!(oracle.first_expected(0, 1, unbounded, None), Some((&b"a"[..], &b"1"[..])));
+        assert_eq!(oracle.last_expected(0, oracle.now(), unbounded, None), None);
         oracle.unpin(1);
         oracle.write([Change::delete(0, "a")], true);
         assert!(oracle.maps[0].is_empty());

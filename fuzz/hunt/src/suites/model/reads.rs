@@ -4,14 +4,14 @@
 use super::cursor::CheckedCursor;
 use super::harness::{CURSORS_MAX, Harness, unexpected_error};
 use super::oracle::{NOW, Time, format_bytes};
-use crate::runner::Failure;
+use crate::runner::TestFailure;
 use std::ops::Bound;
 use treering_lsm::ReadOptions;
 
 /// The maximum number of keys in a `multi_get`.
-const MULTI_GET_MAX: u64 = 16;
+const MULTI_GET_KEYS_MAX: u64 = 16;
 /// The limit on the entries read from one range.
-const RANGE_MAX: u64 = 40;
+const RANGE_ENTRIES_MAX: u64 = 40;
 /// The limit on the cursor moves in one operation.
 const MOVES_MAX: u64 = 24;
 /// One in this many gets also calls `locate` to record which memtable or level served it.
@@ -34,22 +34,22 @@ impl Harness {
         };
         let mut time = NOW;
         if !self.snapshots.is_empty() && self.random.one_in(3) {
-            let (snapshot, taken) = self.random.pick(&self.snapshots);
-            time = *taken;
+            let (snapshot, snapshot_time) = self.random.pick(&self.snapshots);
+            time = *snapshot_time;
             options.snapshot = Some(snapshot.clone());
         }
         ReadParameters { keyspace_index: self.random_keyspace(), time, options }
     }
 
-    pub(super) fn get(&mut self) -> Result<(), Failure> {
+    pub(super) fn get(&mut self) -> Result<(), TestFailure> {
         let ReadParameters { keyspace_index, time, options } = self.random_read();
-        self.keys.draw(&mut self.random, &mut self.key);
+        self.keys.random_key(&mut self.random, &mut self.key);
         let keyspace = &self.keyspaces[keyspace_index];
-        let found = keyspace.get_with(&self.key, &options).map_err(unexpected_error)?;
+        let actual = keyspace.get_with(&self.key, &options).map_err(unexpected_error)?;
         let expected =
-            self.oracle.expected_value(keyspace_index, &self.key, time, found.as_deref());
-        if found.as_deref() != expected {
-            return Err(mismatch(keyspace_index, &self.key, time, found.as_deref(), expected));
+            self.oracle.expected_value(keyspace_index, &self.key, time, actual.as_deref());
+        if actual.as_deref() != expected {
+            return Err(describe_mismatch(keyspace_index, &self.key, time, actual.as_deref(), expected));
         }
         if self.random.one_in(LOCATE_ONE_IN) {
             let location = keyspace.locate(&self.key, &options).map_err(unexpected_error)?;
@@ -61,37 +61,37 @@ impl Harness {
         Ok(())
     }
 
-    pub(super) fn multi_get(&mut self) -> Result<(), Failure> {
+    pub(super) fn multi_get(&mut self) -> Result<(), TestFailure> {
         let ReadParameters { keyspace_index, time, options } = self.random_read();
-        let mut keys = vec![Vec::new(); self.random.below(MULTI_GET_MAX + 1) as usize];
-        keys.iter_mut().for_each(|key| self.keys.draw(&mut self.random, key));
+        let mut keys = vec![Vec::new(); self.random.below(MULTI_GET_KEYS_MAX + 1) as usize];
+        keys.iter_mut().for_each(|key| self.keys.random_key(&mut self.random, key));
         let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-        let found = self.keyspaces[keyspace_index].multi_get(&slices, &options);
-        if found.len() != keys.len() {
+        let actual = self.keyspaces[keyspace_index].multi_get(&slices, &options);
+        if actual.len() != keys.len() {
             return Err(format!(
                 "multi_get returned {} results for {} keys",
-                found.len(),
+                actual.len(),
                 keys.len()
             ));
         }
-        for (key, found) in keys.iter().zip(found) {
-            let found = found.map_err(unexpected_error)?;
-            let expected = self.oracle.expected_value(keyspace_index, key, time, found.as_deref());
-            if found.as_deref() != expected {
-                return Err(mismatch(keyspace_index, key, time, found.as_deref(), expected));
+        for (key, actual) in keys.iter().zip(actual) {
+            let actual = actual.map_err(unexpected_error)?;
+            let expected = self.oracle.expected_value(keyspace_index, key, time, actual.as_deref());
+            if actual.as_deref() != expected {
+                return Err(describe_mismatch(keyspace_index, key, time, actual.as_deref(), expected));
             }
         }
-        self.operations += keys.len() as u64;
+        self.operation_count += keys.len() as u64;
         Ok(())
     }
 
     /// Opens a cursor and moves it randomly. Some cursors are kept for `resume_cursor`.
-    pub(super) fn open_cursor(&mut self) -> Result<(), Failure> {
+    pub(super) fn open_cursor(&mut self) -> Result<(), TestFailure> {
         let ReadParameters { keyspace_index, time, mut options } = self.random_read();
         let time = time.min(self.oracle.now());
         let (mut low, mut high) = (Vec::new(), Vec::new());
-        self.keys.draw(&mut self.random, &mut low);
-        self.keys.draw(&mut self.random, &mut high);
+        self.keys.random_key(&mut self.random, &mut low);
+        self.keys.random_key(&mut self.random, &mut high);
         if low > high {
             std::mem::swap(&mut low, &mut high);
         }
@@ -100,9 +100,9 @@ impl Harness {
         let mut cursor =
             CheckedCursor::new(&self.keyspaces[keyspace_index], keyspace_index, time, options)
                 .map_err(unexpected_error)?;
-        let moves = self.random.below(MOVES_MAX);
-        cursor.move_randomly(moves, &mut self.random, &self.keys, &self.oracle)?;
-        self.operations += moves;
+        let move_count = self.random.below(MOVES_MAX);
+        cursor.move_randomly(move_count, &mut self.random, &self.keys, &self.oracle)?;
+        self.operation_count += move_count;
         if self.cursors.len() < CURSORS_MAX && self.random.one_in(8) {
             self.oracle.pin(time);
             self.cursors.push(cursor);
@@ -111,15 +111,15 @@ impl Harness {
     }
 
     /// Moves one of the retained cursors, and sometimes releases it.
-    pub(super) fn resume_cursor(&mut self) -> Result<(), Failure> {
+    pub(super) fn resume_cursor(&mut self) -> Result<(), TestFailure> {
         if self.cursors.is_empty() {
             return Ok(());
         }
         let index = self.random.below(self.cursors.len() as u64) as usize;
-        let moves = self.random.below(MOVES_MAX);
-        self.cursors[index].move_randomly(moves, &mut self.random, &self.keys, &self.oracle)?;
-        self.operations += moves;
-        self.coverage.note("cursors_held", 1);
+        let move_count = self.random.below(MOVES_MAX);
+        self.cursors[index].move_randomly(move_count, &mut self.random, &self.keys, &self.oracle)?;
+        self.operation_count += move_count;
+        self.coverage.record("cursors_held", 1);
         if self.random.one_in(8) {
             let cursor = self.cursors.swap_remove(index);
             self.oracle.unpin(cursor.time());
@@ -128,20 +128,20 @@ impl Harness {
     }
 
     /// Reads a range or a prefix from both ends.
-    pub(super) fn range(&mut self) -> Result<(), Failure> {
+    pub(super) fn range(&mut self) -> Result<(), TestFailure> {
         let ReadParameters { keyspace_index, time, options } = self.random_read();
         let (mut low, mut high) = (Vec::new(), Vec::new());
-        self.keys.draw(&mut self.random, &mut low);
-        self.keys.draw(&mut self.random, &mut high);
+        self.keys.random_key(&mut self.random, &mut low);
+        self.keys.random_key(&mut self.random, &mut high);
         if low > high {
             std::mem::swap(&mut low, &mut high);
         }
         let by_prefix = self.random.one_in(3);
-        let (mut lower, mut upper) = (self.bound(low), self.bound(high));
+        let (mut lower, mut upper) = (self.random_bound(low), self.random_bound(high));
         let keyspace = &self.keyspaces[keyspace_index];
         let mut range = if by_prefix {
             let mut prefix = Vec::new();
-            self.keys.prefix(&mut self.random, &mut prefix);
+            self.keys.random_prefix(&mut self.random, &mut prefix);
             let range = keyspace.prefix(&prefix, &options).map_err(unexpected_error)?;
             let end = (0..prefix.len()).rev().find(|&index| prefix[index] < 0xff);
             upper = end.map_or(Bound::Unbounded, |index| {
@@ -156,16 +156,16 @@ impl Harness {
             keyspace.range(bounds, &options).map_err(unexpected_error)?
         };
         let only_front = self.random.one_in(3);
-        for _ in 0..self.random.below(RANGE_MAX) {
-            self.operations += 1;
+        for _ in 0..self.random.below(RANGE_ENTRIES_MAX) {
+            self.operation_count += 1;
             let bounds = (as_slice(&lower), as_slice(&upper));
             let at_front = only_front || self.random.one_in(2);
-            let found = if at_front { range.next() } else { range.next_back() };
-            let found = found.transpose().map_err(unexpected_error)?;
-            let entry = found.as_ref().map(|(key, value)| (&key[..], &value[..]));
+            let actual = if at_front { range.next() } else { range.next_back() };
+            let actual = actual.transpose().map_err(unexpected_error)?;
+            let entry = actual.as_ref().map(|(key, value)| (&key[..], &value[..]));
             let expected = match at_front {
-                true => self.oracle.first_in(keyspace_index, time, bounds, entry),
-                false => self.oracle.last_in(keyspace_index, time, bounds, entry),
+                true => self.oracle.first_expected(keyspace_index, time, bounds, entry),
+                false => self.oracle.last_expected(keyspace_index, time, bounds, entry),
             };
             if entry != expected {
                 let side = if at_front { "front" } else { "back" };
@@ -176,7 +176,7 @@ impl Harness {
                     expected.map(|(key, value)| (format_bytes(key), format_bytes(value)))
                 ));
             }
-            match found {
+            match actual {
                 Some((key, _)) if at_front => lower = Bound::Excluded(key),
                 Some((key, _)) => upper = Bound::Excluded(key),
                 None => break,
@@ -185,7 +185,7 @@ impl Harness {
         Ok(())
     }
 
-    fn bound(&mut self, key: Vec<u8>) -> Bound<Vec<u8>> {
+    fn random_bound(&mut self, key: Vec<u8>) -> Bound<Vec<u8>> {
         match self.random.below(3) {
             0 => Bound::Included(key),
             1 => Bound::Excluded(key),
@@ -202,18 +202,18 @@ fn as_slice(bound: &Bound<Vec<u8>>) -> Bound<&[u8]> {
     }
 }
 
-fn mismatch(
+fn describe_mismatch(
     keyspace_index: usize,
     key: &[u8],
     time: Time,
-    found: Option<&[u8]>,
+    actual: Option<&[u8]>,
     expected: Option<&[u8]>,
-) -> Failure {
+) -> TestFailure {
     format!(
         "keyspace {keyspace_index}, key {} at time {}: found {:?}, expected {:?}",
         format_bytes(key),
         format_time(time),
-        found.map(format_bytes),
+        actual.map(format_bytes),
         expected.map(format_bytes)
     )
 }

@@ -14,22 +14,22 @@ pub(super) struct Span {
 
 impl Span {
     /// Returns the span of a single key.
-    pub(super) fn key(keyspace: usize, key: &[u8]) -> Span {
+    pub(super) fn of_key(keyspace: usize, key: &[u8]) -> Span {
         Span { keyspace, start: key.to_vec(), end: [key, &[0]].concat() }
     }
 
-    pub(super) fn range(keyspace: usize, start: &[u8], end: &[u8]) -> Span {
+    pub(super) fn of_range(keyspace: usize, start: &[u8], end: &[u8]) -> Span {
         // Keys cannot be empty, so `[0]` is the smallest key.
         Span { keyspace, start: start.max(&[0]).to_vec(), end: end.to_vec() }
     }
 
     /// Returns the span that `change` modifies.
-    pub(super) fn of(change: &Change) -> Span {
+    pub(super) fn of_change(change: &Change) -> Span {
         let keyspace_index = usize::from(change.keyspace);
         match &change.kind {
-            ChangeKind::DeleteRangeTo(end) => Span::range(keyspace_index, &change.key, end),
+            ChangeKind::DeleteRangeTo(end) => Span::of_range(keyspace_index, &change.key, end),
             ChangeKind::Put(_) | ChangeKind::Merge(_) | ChangeKind::Delete => {
-                Span::key(keyspace_index, &change.key)
+                Span::of_key(keyspace_index, &change.key)
             }
         }
     }
@@ -49,16 +49,16 @@ mod tests {
     #[test]
     fn spans_overlap_only_if_they_share_a_key() {
         let overlaps = |a: (&str, &str), b: (&str, &str)| {
-            let span = |(start, end): (&str, &str)| Span::range(0, start.as_ref(), end.as_ref());
+            let span = |(start, end): (&str, &str)| Span::of_range(0, start.as_ref(), end.as_ref());
             assert_eq!(span(a).overlaps(&span(b)), span(b).overlaps(&span(a)));
             span(a).overlaps(&span(b))
         };
         assert!(overlaps(("a", "c"), ("b", "")) && overlaps(("", ""), ("", "b")));
         assert!(!overlaps(("a", "b"), ("b", "c")) && !overlaps(("", "b"), ("b", "")));
         assert!(!overlaps(("", "\0"), ("", "")), "the empty key is not a valid key");
-        let key = Span::key(0, b"b");
-        assert!(key.overlaps(&Span::of(&Change::delete_range(0, "a", "b\0"))));
-        assert!(!key.overlaps(&Span::of(&Change::delete_range(0, "a", "b"))));
-        assert!(!key.overlaps(&Span::of(&Change::delete(1, "b"))));
+        let key = Span::of_key(0, b"b");
+        assert!(key.overlaps(&Span::of_change(&Change::delete_range(0, "a", "b\0"))));
+        assert!(!key.overlaps(&Span::of_change(&Change::delete_range(0, "a", "b"))));
+        assert!(!key.overlaps(&Span::of_change(&Change::delete(1, "b"))));
     }
 }

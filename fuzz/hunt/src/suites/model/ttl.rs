@@ -22,27 +22,27 @@ const EXPIRY_DELAY_MIN: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Default)]
 pub(super) struct WriteTimes {
     /// The write time of the newest part.
-    written: Duration,
+    write_time: Duration,
     /// The write time and end offset of each earlier part, oldest first.
-    earlier: Vec<(Duration, usize)>,
+    earlier_parts: Vec<(Duration, usize)>,
 }
 
 impl WriteTimes {
     /// Returns the write times after an operand is appended at `now` to a value of `length` bytes.
-    pub(super) fn merged(mut self, length: usize, now: Duration) -> WriteTimes {
-        self.earlier.push((self.written, length));
-        WriteTimes { written: now, earlier: self.earlier }
+    pub(super) fn with_operand(mut self, length: usize, now: Duration) -> WriteTimes {
+        self.earlier_parts.push((self.write_time, length));
+        WriteTimes { write_time: now, earlier_parts: self.earlier_parts }
     }
 
     /// Returns the write times after the first `length` bytes have expired.
     pub(super) fn without_prefix(mut self, length: usize) -> WriteTimes {
-        self.earlier.retain(|(_, end)| *end > length);
-        self.earlier.iter_mut().for_each(|(_, end)| *end -= length);
+        self.earlier_parts.retain(|(_, end)| *end > length);
+        self.earlier_parts.iter_mut().for_each(|(_, end)| *end -= length);
         self
     }
 
-    fn new(written: Duration) -> WriteTimes {
-        WriteTimes { written, earlier: Vec::new() }
+    fn new(write_time: Duration) -> WriteTimes {
+        WriteTimes { write_time, earlier_parts: Vec::new() }
     }
 }
 
@@ -90,7 +90,7 @@ impl TtlModel {
 
     /// Records a reopen. After a crash, the engine may treat the latest writes as written now,
     /// which postpones their expiry by up to one TTL.
-    pub(super) fn reopened(&mut self, after_crash: bool) {
+    pub(super) fn record_reopen(&mut self, after_crash: bool) {
         let longest = self.ttls.iter().flatten().max().filter(|_| after_crash);
         let until = self.clock.now() + longest.copied().unwrap_or_default();
         self.grace_until = self.grace_until.max(until);
@@ -102,20 +102,20 @@ impl TtlModel {
         &self,
         keyspace_index: usize,
         value: &'a [u8],
-        age: Option<&WriteTimes>,
-        found: Option<&[u8]>,
+        write_times: Option<&WriteTimes>,
+        actual: Option<&[u8]>,
         is_latest: bool,
     ) -> Option<&'a [u8]> {
-        let (Some(ttl), Some(age)) = (self.ttls[keyspace_index], age) else { return Some(value) };
+        let (Some(ttl), Some(write_times)) = (self.ttls[keyspace_index], write_times) else { return Some(value) };
         let now = self.clock.now();
-        let has_elapsed = |written: Duration| written + ttl <= now;
+        let has_elapsed = |write_time: Duration| write_time + ttl <= now;
         let expiry_delay = EXPIRY_DELAY_MIN.max(ttl / 8);
-        if is_latest && (age.written + ttl).max(self.grace_until) + expiry_delay <= now {
+        if is_latest && (write_times.write_time + ttl).max(self.grace_until) + expiry_delay <= now {
             return None;
         }
-        let Some(found) = found else { return Some(value).filter(|_| !has_elapsed(age.written)) };
-        let mut expired = age.earlier.iter().take_while(|(written, _)| has_elapsed(*written));
-        let end = expired.find(|(_, end)| &value[*end..] == found);
+        let Some(actual) = actual else { return Some(value).filter(|_| !has_elapsed(write_times.write_time)) };
+        let mut expired = write_times.earlier_parts.iter().take_while(|(write_time, _)| has_elapsed(*write_time));
+        let end = expired.find(|(_, end)| &value[*end..] == actual);
         Some(end.map_or(value, |(_, end)| &value[*end..]))
     }
 }
@@ -128,26 +128,26 @@ mod tests {
     fn observed_value_is_accepted_only_while_expiry_is_optional() {
         let mut model = TtlModel::default();
         model.add_keyspace(Some(Duration::from_secs(10)));
-        let at = |second| Duration::from_secs(second);
-        let age = WriteTimes::new(at(1)).merged(3, at(5));
-        let left = |model: &TtlModel, found: Option<&str>, is_latest| {
-            let left =
-                model.visible_value(0, b"onetwo", Some(&age), found.map(str::as_bytes), is_latest);
-            left.map(|left| String::from_utf8(left.to_vec()).unwrap())
+        let seconds = |second| Duration::from_secs(second);
+        let write_times = WriteTimes::new(seconds(1)).with_operand(3, seconds(5));
+        let visible = |model: &TtlModel, actual: Option<&str>, is_latest| {
+            let visible =
+                model.visible_value(0, b"onetwo", Some(&write_times), actual.map(str::as_bytes), is_latest);
+            visible.map(|visible| String::from_utf8(visible.to_vec()).unwrap())
         };
-        let whole = Some("onetwo".to_owned());
-        for found in [None, Some("two"), Some("onetwo"), Some("one")] {
-            assert_eq!(left(&model, found, true), whole);
+        let full_value = Some("onetwo".to_owned());
+        for actual in [None, Some("two"), Some("onetwo"), Some("one")] {
+            assert_eq!(visible(&model, actual, true), full_value);
         }
-        model.clock.sleep(at(12));
-        assert_eq!(left(&model, None, true), whole);
-        assert_eq!(left(&model, Some("two"), true).as_deref(), Some("two"));
-        assert_eq!(left(&model, Some("one"), true), whole);
-        model.clock.sleep(at(4));
-        assert_eq!(left(&model, None, true), None);
-        assert_eq!(left(&model, Some("onetwo"), true), whole);
-        model.clock.sleep(at(3));
-        assert_eq!(left(&model, Some("onetwo"), true), None);
-        assert_eq!(left(&model, Some("onetwo"), false), whole);
+        model.clock.sleep(seconds(12));
+        assert_eq!(visible(&model, None, true), full_value);
+        assert_eq!(visible(&model, Some("two"), true).as_deref(), Some("two"));
+        assert_eq!(visible(&model, Some("one"), true), full_value);
+        model.clock.sleep(seconds(4));
+        assert_eq!(visible(&model, None, true), None);
+        assert_eq!(visible(&model, Some("onetwo"), true), full_value);
+        model.clock.sleep(seconds(3));
+        assert_eq!(visible(&model, Some("onetwo"), true), None);
+        assert_eq!(visible(&model, Some("onetwo"), false), full_value);
     }
 }

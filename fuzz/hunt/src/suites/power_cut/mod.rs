@@ -18,9 +18,9 @@ mod writers;
 
 pub(super) use child::run as child;
 
-use crate::runner::{CaseStatus, Failure, Random, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
 use crate::workload::{
-    Child, Ext4Image, Map, PowerCutMethod, SharedWords, contents, external_temp_dir,
+    Child, Ext4Image, Contents, PowerCutMethod, SharedWords, contents, external_temp_dir,
     in_private_mounts,
 };
 use std::fs;
@@ -28,7 +28,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use treering_lsm::base::clock::{Clock, SystemClock};
-use treering_lsm::{Db, IoChoice, Options};
+use treering_lsm::{Db, IoBackend, Options};
 use writers::{Writers, word_count};
 
 pub(super) const SUITE: Suite = Suite {
@@ -56,7 +56,7 @@ const FILE_SYSTEM_FAILURES: &[PowerCutMethod] =
     &[PowerCutMethod::JournalFlushed, PowerCutMethod::JournalLost];
 
 /// The number of crash cycles per case.
-const CYCLES: u64 = 12;
+const CYCLE_COUNT: u64 = 12;
 const IMAGE_BYTES: u64 = 64 << 20;
 /// The maximum time that the writers run before a power failure.
 const WORK_MICROS_MAX: u64 = 60_000;
@@ -71,7 +71,7 @@ const OPEN: u64 = 2;
 const HEADER_WORDS: usize = 8;
 
 /// Returns the database options. The parent and the child derive the same options from the seed.
-fn options(seed: u64, io: IoChoice) -> Options {
+fn options(seed: u64, io: IoBackend) -> Options {
     let mut options = crate::workload::tiny_options();
     options.io = io;
     options.memory_limit = 16 << 20;
@@ -81,15 +81,15 @@ fn options(seed: u64, io: IoChoice) -> Options {
 }
 
 /// Alternates between io_uring (where available) and POSIX I/O.
-fn io(cycle: u64) -> IoChoice {
-    if cycle.is_multiple_of(2) { IoChoice::Auto } else { IoChoice::Posix }
+fn io_backend_for(cycle: u64) -> IoBackend {
+    if cycle.is_multiple_of(2) { IoBackend::Auto } else { IoBackend::Posix }
 }
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
-    let outside = external_temp_dir()
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
+    let external_dir = external_temp_dir()
         .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
-    let done = in_private_mounts(|| {
-        let mount_point = outside.path().join("mount");
+    let result = in_private_mounts(|| {
+        let mount_point = external_dir.path().join("mount");
         fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
         let image = match Ext4Image::create(IMAGE_BYTES, &mount_point) {
             Ok(image) => image,
@@ -100,16 +100,16 @@ fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
             Err(_) => return Ok(CaseStatus::Unsupported),
         };
         IMAGE_CREATED.store(true, Ordering::Relaxed);
-        Harness::new(seed, outside.path(), image)?.run(tally)
+        Harness::new(seed, external_dir.path(), image)?.run(counters)
     });
-    done.unwrap_or(Ok(CaseStatus::Unsupported))
+    result.unwrap_or(Ok(CaseStatus::Unsupported))
 }
 
 struct Harness<'a> {
     seed: u64,
     random: Random,
     methods: &'static [PowerCutMethod],
-    outside: &'a Path,
+    external_dir: &'a Path,
     image: Ext4Image,
     shared: SharedWords,
     writers: Writers,
@@ -117,18 +117,18 @@ struct Harness<'a> {
 }
 
 impl Harness<'_> {
-    fn new(seed: u64, outside: &Path, image: Ext4Image) -> Result<Harness<'_>, Failure> {
+    fn new(seed: u64, external_dir: &Path, image: Ext4Image) -> Result<Harness<'_>, TestFailure> {
         let mut random = Random::scrambled(seed);
         let methods = if random.one_in(3) { FILE_SYSTEM_FAILURES } else { DEVICE_FAILURES };
         let writers = Writers::new(1 + random.below(3) as usize);
         let shared =
-            SharedWords::open(&outside.join("words"), HEADER_WORDS + word_count(writers.count()))
+            SharedWords::open(&external_dir.join("words"), HEADER_WORDS + word_count(writers.count()))
                 .map_err(|error| format!("cannot map the shared counters: {error}"))?;
         Ok(Harness {
             seed,
             random,
             methods,
-            outside,
+            external_dir,
             image,
             shared,
             writers,
@@ -136,50 +136,50 @@ impl Harness<'_> {
         })
     }
 
-    fn run(mut self, tally: &mut Tally) -> Result<CaseStatus, Failure> {
-        for cycle in 0..CYCLES {
-            if let Err(failure) = self.run_cycle(cycle, tally) {
-                return self.classify_failure(format!("cycle {cycle}: {failure}"), tally);
+    fn run(mut self, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
+        for cycle in 0..CYCLE_COUNT {
+            if let Err(failure) = self.run_cycle(cycle, counters) {
+                return self.classify_failure(format!("cycle {cycle}: {failure}"), counters);
             }
         }
-        Ok(CaseStatus::Done)
+        Ok(CaseStatus::Passed)
     }
 
     /// Returns `failure`, unless `FS_IOC_SHUTDOWN` has corrupted ext4 itself. That outcome is
     /// counted but not blamed on the database.
     fn classify_failure(
         &mut self,
-        failure: Failure,
-        tally: &mut Tally,
-    ) -> Result<CaseStatus, Failure> {
-        let excused = self.methods != DEVICE_FAILURES && self.image.is_corrupt().unwrap_or(false);
-        if !excused {
+        failure: TestFailure,
+        counters: &mut Counters,
+    ) -> Result<CaseStatus, TestFailure> {
+        let is_ext4_fault = self.methods != DEVICE_FAILURES && self.image.is_corrupt().unwrap_or(false);
+        if !is_ext4_fault {
             return Err(failure);
         }
-        tally.record("ext4_damaged", 1);
-        Ok(CaseStatus::Done)
+        counters.record("ext4_damaged", 1);
+        Ok(CaseStatus::Passed)
     }
 
-    fn run_cycle(&mut self, cycle: u64, tally: &mut Tally) -> Result<(), Failure> {
-        self.writers.begin(&self.shared[HEADER_WORDS..]);
+    fn run_cycle(&mut self, cycle: u64, counters: &mut Counters) -> Result<(), TestFailure> {
+        self.writers.begin_cycle(&self.shared[HEADER_WORDS..]);
         let while_writing = !self.random.one_in(8);
-        let wait = self.random.below(1 + self.random.clone().below(WORK_MICROS_MAX));
-        self.cut_power(cycle, "work", while_writing.then_some(wait), tally)?;
-        self.writers.end(self.seed, cycle, &self.shared[HEADER_WORDS..])?;
+        let delay_micros = self.random.below(1 + self.random.clone().below(WORK_MICROS_MAX));
+        self.cut_power(cycle, "work", while_writing.then_some(delay_micros), counters)?;
+        self.writers.end_cycle(self.seed, cycle, &self.shared[HEADER_WORDS..])?;
         let mut reference = None;
         for round in 0..self.random.below(6).saturating_sub(2) {
             if round == 0 && self.random.one_in(4) {
                 reference = Some(self.recover_copy()?);
             }
-            self.cut_power(cycle, "open", None, tally)?;
+            self.cut_power(cycle, "open", None, counters)?;
         }
-        let found = self.recover(cycle)?;
-        if reference.is_some_and(|reference| reference != found) {
+        let recovered = self.recover(cycle)?;
+        if reference.is_some_and(|reference| reference != recovered) {
             return Err(
                 "two recoveries of the same disk state produced different contents".to_owned()
             );
         }
-        self.writers.check(&found, tally)
+        self.writers.check(&recovered, counters)
     }
 
     /// Starts a child and cuts the power. The cut comes `work_micros` after the child has opened
@@ -189,18 +189,18 @@ impl Harness<'_> {
         cycle: u64,
         mode: &str,
         work_micros: Option<u64>,
-        tally: &mut Tally,
-    ) -> Result<(), Failure> {
+        counters: &mut Counters,
+    ) -> Result<(), TestFailure> {
         self.shared[0].store(STARTED, Ordering::Release);
         let (seed, cycle) = (self.seed.to_string(), cycle.to_string());
-        let writers = self.writers.count().to_string();
-        let path = self.outside.to_string_lossy().into_owned();
-        let arguments = [path, seed, cycle, writers, mode.to_owned()];
+        let writer_count = self.writers.count().to_string();
+        let path = self.external_dir.to_string_lossy().into_owned();
+        let arguments = [path, seed, cycle, writer_count, mode.to_owned()];
         let mut child = Child::start(TASK, arguments)
             .map_err(|error| format!("cannot start the child process: {error}"))?;
-        self.wait_for(&mut child, if work_micros.is_some() { OPEN } else { OPENING })?;
-        let wait = work_micros.unwrap_or_else(|| self.random.below(12_000));
-        self.clock.sleep(Duration::from_micros(wait));
+        self.wait_for_stage(&mut child, if work_micros.is_some() { OPEN } else { OPENING })?;
+        let delay_micros = work_micros.unwrap_or_else(|| self.random.below(12_000));
+        self.clock.sleep(Duration::from_micros(delay_micros));
         if child.has_exited() {
             return child.kill(/* device_failed */ false);
         }
@@ -220,19 +220,19 @@ impl Harness<'_> {
             PowerCutMethod::JournalFlushed => "journal_flushed",
             PowerCutMethod::JournalLost => "journal_lost",
         };
-        tally.fired(kind, 1);
-        tally.record(if was_open { "cut_at_work" } else { "cut_while_opening" }, 1);
-        tally.checked(1);
+        counters.record_fault(kind, 1);
+        counters.record(if was_open { "cut_at_work" } else { "cut_while_opening" }, 1);
+        counters.record_checked(1);
         Ok(())
     }
 
-    fn wait_for(&self, child: &mut Child, state: u64) -> Result<(), Failure> {
-        let begin = self.clock.now();
-        while self.shared[0].load(Ordering::Acquire) < state {
+    fn wait_for_stage(&self, child: &mut Child, stage: u64) -> Result<(), TestFailure> {
+        let start = self.clock.now();
+        while self.shared[0].load(Ordering::Acquire) < stage {
             if child.has_exited() {
                 return child.kill(/* device_failed */ false);
             }
-            if (self.clock.now() - begin).as_secs() > CHILD_SECONDS_MAX {
+            if (self.clock.now() - start).as_secs() > CHILD_SECONDS_MAX {
                 return Err(
                     "timed out waiting for the child process to open the database".to_owned()
                 );
@@ -243,26 +243,26 @@ impl Harness<'_> {
     }
 
     /// Opens, scans, verifies and closes the database. Returns its contents.
-    fn recover(&self, cycle: u64) -> Result<Map, Failure> {
-        let path = self.outside.join("mount/db");
-        let db = Db::open(path, options(self.seed, io(cycle + 1)))
+    fn recover(&self, cycle: u64) -> Result<Contents, TestFailure> {
+        let path = self.external_dir.join("mount/db");
+        let db = Db::open(path, options(self.seed, io_backend_for(cycle + 1)))
             .map_err(|error| format!("recovery failed: {error}"))?;
-        let found = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
+        let recovered = contents(&db).map_err(|error| format!("scan failed: {error}"))?;
         db.verify().map_err(|error| format!("verify failed: {error}"))?;
         db.close().map_err(|error| format!("close failed: {error}"))?;
-        Ok(found)
+        Ok(recovered)
     }
 
     /// Recovers a copy of the database directory and returns its contents.
-    fn recover_copy(&self) -> Result<Map, Failure> {
-        let copy = self.outside.join("copy");
-        let copied = copy_directory(&self.outside.join("mount/db"), &copy);
+    fn recover_copy(&self) -> Result<Contents, TestFailure> {
+        let copy = self.external_dir.join("copy");
+        let copied = copy_directory(&self.external_dir.join("mount/db"), &copy);
         copied.map_err(|error| format!("cannot copy the database directory: {error}"))?;
-        let opened = Db::open(&copy, options(self.seed, IoChoice::Posix));
-        let found = opened.and_then(|db| contents(&db));
-        let found = found.map_err(|error| format!("recovery of the copy failed: {error}"))?;
+        let opened = Db::open(&copy, options(self.seed, IoBackend::Posix));
+        let recovered = opened.and_then(|db| contents(&db));
+        let recovered = recovered.map_err(|error| format!("recovery of the copy failed: {error}"))?;
         fs::remove_dir_all(&copy).map_err(|error| error.to_string())?;
-        Ok(found)
+        Ok(recovered)
     }
 }
 

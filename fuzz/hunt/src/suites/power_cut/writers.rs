@@ -10,8 +10,8 @@
 //! - Every commit stores how many commits of each writer were acknowledged before it started. If it
 //!   survives, those commits must survive too, because recovery yields a prefix of a single order.
 
-use crate::runner::{Failure, Random, Tally};
-use crate::workload::{Change, ChangeKind, Commit, History, Map, random_commit};
+use crate::runner::{TestFailure, Random, Counters};
+use crate::workload::{Change, ChangeKind, Commit, History, Contents, random_commit};
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_lsm::Durability;
 
@@ -55,14 +55,14 @@ impl CommitGenerator {
 /// Publishes the progress of one writer in the child process through the shared counters.
 pub(super) struct WriterProgress<'a> {
     words: &'a [AtomicU64],
-    writers: usize,
+    writer_count: usize,
     writer: usize,
     observed: Vec<u64>,
 }
 
 impl WriterProgress<'_> {
-    pub(super) fn new(words: &[AtomicU64], writers: usize, writer: usize) -> WriterProgress<'_> {
-        WriterProgress { words, writers, writer, observed: Vec::new() }
+    pub(super) fn new(words: &[AtomicU64], writer_count: usize, writer: usize) -> WriterProgress<'_> {
+        WriterProgress { words, writer_count, writer, observed: Vec::new() }
     }
 
     fn word(&self, writer: usize, index: usize) -> &AtomicU64 {
@@ -79,18 +79,18 @@ impl WriterProgress<'_> {
     /// counts added.
     pub(super) fn begin_commit(&mut self, commit: Commit) -> Commit {
         let number = self.word(self.writer, ATTEMPTED).fetch_add(1, Ordering::AcqRel);
-        self.observed = (0..self.writers)
+        self.observed = (0..self.writer_count)
             .map(|writer| self.word(writer, ACKNOWLEDGED).load(Ordering::Acquire))
             .collect();
         let mut text = number.to_string();
         self.observed.iter().for_each(|count| text.push_str(&format!(" {count}")));
-        let mark = Change::put(0, OBSERVED_KEY, text);
-        commit.into_iter().chain([mark]).map(|change| prefixed(change, self.writer)).collect()
+        let observed_put = Change::put(0, OBSERVED_KEY, text);
+        commit.into_iter().chain([observed_put]).map(|change| with_prefix(change, self.writer)).collect()
     }
 
     /// Counts the last attempted commit as acknowledged and, for `Sync`, updates the durable
     /// counts.
-    pub(super) fn acknowledged(&self, durability: Durability) {
+    pub(super) fn record_acknowledged(&self, durability: Durability) {
         let count = self.word(self.writer, ATTEMPTED).load(Ordering::Acquire);
         if durability == Durability::Sync {
             self.word(self.writer, DURABLE).fetch_max(count, Ordering::AcqRel);
@@ -104,18 +104,18 @@ impl WriterProgress<'_> {
 
 /// Adds a writer's prefix to the keys of a change. An unbounded range ends at the next writer's
 /// prefix.
-fn prefixed(mut change: Change, writer: usize) -> Change {
+fn with_prefix(mut change: Change, writer: usize) -> Change {
     change.key.insert(0, prefix(writer));
     if let ChangeKind::DeleteRangeTo(end) = &mut change.kind {
-        let first = if end.is_empty() { prefix(writer + 1) } else { prefix(writer) };
-        end.insert(0, first);
+        let end_prefix = if end.is_empty() { prefix(writer + 1) } else { prefix(writer) };
+        end.insert(0, end_prefix);
     }
     change
 }
 
 /// Returns the number of shared words that `writer_count` writers need.
-pub(super) fn word_count(writers: usize) -> usize {
-    writers * WORDS_PER_WRITER
+pub(super) fn word_count(writer_count: usize) -> usize {
+    writer_count * WORDS_PER_WRITER
 }
 
 /// The parent process's record of all writers' commits.
@@ -136,7 +136,7 @@ impl Writers {
 
     /// Starts a cycle by resetting the shared counters to the number of commits that survived so
     /// far.
-    pub(super) fn begin(&mut self, words: &[AtomicU64]) {
+    pub(super) fn begin_cycle(&mut self, words: &[AtomicU64]) {
         self.commits_at_start =
             self.histories.iter().map(|history| history.commits.len()).collect();
         for (history, words) in self.histories.iter().zip(words.chunks(WORDS_PER_WRITER)) {
@@ -148,12 +148,12 @@ impl Writers {
     }
 
     /// Ends a cycle by regenerating its commits and reading the acknowledged and durable counts.
-    pub(super) fn end(
+    pub(super) fn end_cycle(
         &mut self,
         seed: u64,
         cycle: u64,
         words: &[AtomicU64],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TestFailure> {
         for (writer, history) in self.histories.iter_mut().enumerate() {
             let word = |index: usize| {
                 words[writer * WORDS_PER_WRITER + index].load(Ordering::Acquire) as usize
@@ -175,34 +175,34 @@ impl Writers {
 
     /// Checks the contents found after a recovery. The surviving commits count as durable from then
     /// on.
-    pub(super) fn check(&mut self, found: &Map, tally: &mut Tally) -> Result<(), Failure> {
-        let mut parts = vec![Map::new(); self.count()];
-        for ((keyspace, key), value) in found {
+    pub(super) fn check(&mut self, recovered: &Contents, counters: &mut Counters) -> Result<(), TestFailure> {
+        let mut writer_maps = vec![Contents::new(); self.count()];
+        for ((keyspace, key), value) in recovered {
             let writer = key[0].wrapping_sub(b'a') as usize;
-            let part = parts
+            let writer_map = writer_maps
                 .get_mut(writer)
                 .ok_or_else(|| format!("found key {key:?}, which belongs to no writer"))?;
-            part.insert((*keyspace, key[1..].to_vec()), value.clone());
+            writer_map.insert((*keyspace, key[1..].to_vec()), value.clone());
         }
-        let marks: Vec<_> =
-            parts.iter_mut().map(|part| part.remove(&(0, OBSERVED_KEY.to_vec()))).collect();
-        let mut survived = Vec::new();
-        for (writer, part) in parts.iter().enumerate() {
+        let observed_values: Vec<_> =
+            writer_maps.iter_mut().map(|writer_map| writer_map.remove(&(0, OBSERVED_KEY.to_vec()))).collect();
+        let mut surviving_counts = Vec::new();
+        for (writer, writer_map) in writer_maps.iter().enumerate() {
             let history = &mut self.histories[writer];
             let count = history
-                .check_prefix(part, history.synced)
-                .map_err(|failure| format!("writer {writer} of {}: {failure}", parts.len()))?;
-            survived.push(count as u64);
+                .check_prefix(writer_map, history.synced)
+                .map_err(|failure| format!("writer {writer} of {}: {failure}", writer_maps.len()))?;
+            surviving_counts.push(count as u64);
         }
-        for (writer, mark) in marks.into_iter().enumerate() {
-            self.check_observed(writer, &survived, mark)?;
+        for (writer, observed_value) in observed_values.into_iter().enumerate() {
+            self.check_observed(writer, &surviving_counts, observed_value)?;
         }
         for (writer, history) in self.histories.iter_mut().enumerate() {
-            let count = survived[writer] as usize;
-            tally.record("commits_kept", (count - self.commits_at_start[writer]) as u64);
+            let count = surviving_counts[writer] as usize;
+            counters.record("commits_kept", (count - self.commits_at_start[writer]) as u64);
             // If no buffered commit is ever lost, the device is more durable than required and the
             // suite proves less.
-            tally.record("buffered_lost", history.acknowledged.saturating_sub(count) as u64);
+            counters.record("buffered_lost", history.acknowledged.saturating_sub(count) as u64);
             history.rebase(count);
         }
         Ok(())
@@ -212,11 +212,11 @@ impl Writers {
     fn check_observed(
         &self,
         writer: usize,
-        survived: &[u64],
-        mark: Option<Vec<u8>>,
-    ) -> Result<(), Failure> {
-        let Some(mark) = mark else {
-            return match survived[writer] {
+        surviving_counts: &[u64],
+        observed_value: Option<Vec<u8>>,
+    ) -> Result<(), TestFailure> {
+        let Some(observed_value) = observed_value else {
+            return match surviving_counts[writer] {
                 0 => Ok(()),
                 count => Err(format!(
                     "writer {writer}: {count} commits survived, but the key with their observed \
@@ -224,20 +224,20 @@ impl Writers {
                 )),
             };
         };
-        let text = String::from_utf8_lossy(&mark);
+        let text = String::from_utf8_lossy(&observed_value);
         let numbers: Vec<u64> = text.split(' ').filter_map(|word| word.parse().ok()).collect();
-        if numbers.len() != 1 + survived.len() || numbers[0] + 1 != survived[writer] {
+        if numbers.len() != 1 + surviving_counts.len() || numbers[0] + 1 != surviving_counts[writer] {
             return Err(format!(
-                "writer {writer}: the surviving counts {survived:?} contradict the observed counts \
+                "writer {writer}: the surviving counts {surviving_counts:?} contradict the observed counts \
                  {text:?}"
             ));
         }
-        let violator = (0..survived.len()).find(|other| survived[*other] < numbers[1 + other]);
+        let violator = (0..surviving_counts.len()).find(|other| surviving_counts[*other] < numbers[1 + other]);
         match violator {
             None => Ok(()),
             Some(other) => Err(format!(
                 "commit {} of writer {writer} survived, but earlier acknowledged commits of writer \
-                 {other} did not: survived {survived:?}, observed {text:?}",
+                 {other} did not: survived {surviving_counts:?}, observed {text:?}",
                 numbers[0]
             )),
         }

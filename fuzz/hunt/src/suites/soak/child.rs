@@ -10,7 +10,7 @@ use super::filler::Filler;
 use super::resources::{MemorySamples, descriptor_count};
 use super::workers::Workers;
 use super::{KILLED_TASK, LONG_DURATION, Sizes, keyspace_options, options};
-use crate::runner::{Failure, Random, Tally};
+use crate::runner::{TestFailure, Random, Counters};
 use crate::suites::kill::WRITING;
 use crate::workload::{
     Child, ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, check_directory,
@@ -36,49 +36,49 @@ const FREE_PERCENT: u64 = 20;
 const WARM_UP: Duration = Duration::from_secs(20);
 /// The number of attempts to open the database on a full disk.
 const OPENS_WHILE_FULL: usize = 3;
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs the soak and prints its counters for the parent to parse. The arguments are the directory
 /// outside the file system under test, the duration in seconds and the seed.
 pub(in crate::suites) fn run(arguments: &[String]) -> ExitCode {
-    let mut tally = Tally::default();
-    let result = soak(arguments, &mut tally);
-    println!("checked seconds {}", tally.n);
-    tally.fired.iter().for_each(|(kind, count)| println!("fired {kind} {count}"));
-    tally.counters.iter().for_each(|(name, count)| println!("note {name} {count}"));
+    let mut counters = Counters::default();
+    let result = soak(arguments, &mut counters);
+    println!("checked seconds {}", counters.units_checked);
+    counters.faults.iter().for_each(|(kind, count)| println!("fired {kind} {count}"));
+    counters.by_name.iter().for_each(|(name, count)| println!("note {name} {count}"));
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => ExitCode::from(ChildExit::TestFailure(failure).report()),
     }
 }
 
-fn soak(arguments: &[String], tally: &mut Tally) -> Result<(), Failure> {
+fn soak(arguments: &[String], counters: &mut Counters) -> Result<(), TestFailure> {
     let invalid_arguments = || format!("invalid child arguments: {arguments:?}");
-    let [outside, seconds, seed] = arguments else { return Err(invalid_arguments()) };
-    let number = |text: &String| text.parse::<u64>().map_err(|_| invalid_arguments());
-    let (duration, seed) = (Duration::from_secs(number(seconds)?), number(seed)?);
+    let [external_dir, seconds, seed] = arguments else { return Err(invalid_arguments()) };
+    let parse_number = |text: &String| text.parse::<u64>().map_err(|_| invalid_arguments());
+    let (duration, seed) = (Duration::from_secs(parse_number(seconds)?), parse_number(seed)?);
     let sizes = Sizes::for_duration(duration);
-    let outside = Path::new(outside);
-    let ledger = Ledger::open(&outside.join("ledger"), sizes.plan);
+    let external_dir = Path::new(external_dir);
+    let ledger = Ledger::open(&external_dir.join("ledger"), sizes.layout);
     let mut soak = Soak {
         random: Random::scrambled(seed),
         clock: SystemClock::new(),
         duration,
-        outside: outside.to_owned(),
-        path: outside.join("mount/db"),
-        filler: Filler::new(outside.join("mount/filler")),
-        padding: Filler::new(outside.join("mount/occupant")),
+        external_dir: external_dir.to_owned(),
+        path: external_dir.join("mount/db"),
+        filler: Filler::new(external_dir.join("mount/filler")),
+        padding: Filler::new(external_dir.join("mount/occupant")),
         image_bytes: sizes.image_bytes,
         ledger: Arc::new(ledger.map_err(|error| format!("cannot open the ledger: {error}"))?),
         memory: MemorySamples::default(),
-        descriptors: None,
+        initial_descriptor_count: None,
     };
-    let result = soak.run_rounds(tally);
-    tally.checked(soak.clock.now().as_secs());
+    let result = soak.run_rounds(counters);
+    counters.record_checked(soak.clock.now().as_secs());
     result?;
-    soak.memory.finish(duration >= LONG_DURATION, tally)?;
-    tally.record("fds_first", soak.descriptors.unwrap_or(0));
-    tally.record("fds_last", descriptor_count()?);
+    soak.memory.finish(duration >= LONG_DURATION, counters)?;
+    counters.record("fds_first", soak.initial_descriptor_count.unwrap_or(0));
+    counters.record("fds_last", descriptor_count()?);
     Ok(())
 }
 
@@ -86,7 +86,7 @@ struct Soak {
     random: Random,
     clock: SystemClock,
     duration: Duration,
-    outside: PathBuf,
+    external_dir: PathBuf,
     path: PathBuf,
     /// A file that temporarily takes all remaining space.
     filler: Filler,
@@ -96,14 +96,14 @@ struct Soak {
     ledger: Arc<Ledger>,
     memory: MemorySamples,
     /// The number of open file descriptors after the first round closed the database.
-    descriptors: Option<u64>,
+    initial_descriptor_count: Option<u64>,
 }
 
 impl Soak {
-    fn run_rounds(&mut self, tally: &mut Tally) -> Result<(), Failure> {
+    fn run_rounds(&mut self, counters: &mut Counters) -> Result<(), TestFailure> {
         self.load()?;
         while self.clock.now() < self.duration {
-            self.round(tally)?;
+            self.run_round(counters)?;
         }
         Ok(())
     }
@@ -117,12 +117,12 @@ impl Soak {
     }
 
     /// Creates the database, writes every key, and then fills the disk to 80%.
-    fn load(&mut self) -> Result<(), Failure> {
+    fn load(&mut self) -> Result<(), TestFailure> {
         let db = self.open().map_err(|error| error.to_string())?;
         let created = db.create_keyspace(KEYSPACE_NAMES[1], keyspace_options());
         created.map_err(|error| error.to_string())?;
         let ledger = &*self.ledger;
-        let fill = |thread: usize| -> Result<(), Failure> {
+        let fill = |thread: usize| -> Result<(), TestFailure> {
             let load = LoadGenerator::new(&db, ledger, thread, Random::scrambled(0));
             match load.map_err(|error| error.to_string())?.fill() {
                 Ok(()) => Ok(()),
@@ -135,7 +135,7 @@ impl Soak {
         std::thread::scope(|scope| {
             let fill = &fill;
             let threads: Vec<_> =
-                (0..ledger.layout().threads).map(|t| scope.spawn(move || fill(t))).collect();
+                (0..ledger.layout().threads).map(|thread| scope.spawn(move || fill(thread))).collect();
             threads.into_iter().try_for_each(|thread| {
                 thread.join().unwrap_or_else(|_| Err("a thread panicked".to_owned()))
             })
@@ -146,139 +146,139 @@ impl Soak {
 
     /// Measures the database's peak disk usage under load, then grows the padding file so that 20%
     /// of the disk is free at that peak.
-    fn pad_disk(&mut self, db: &Db) -> Result<(), Failure> {
+    fn pad_disk(&mut self, db: &Db) -> Result<(), TestFailure> {
         let workers = Workers::new(self.ledger.layout().threads);
-        let until = self.clock.now() + if self.is_long() { WARM_UP } else { WARM_UP / 10 };
+        let deadline = self.clock.now() + if self.is_long() { WARM_UP } else { WARM_UP / 10 };
         let free_bytes_min = std::thread::scope(|scope| {
             workers.start(scope, db, &self.ledger, 0);
             let mut free_bytes_min = u64::MAX;
-            while self.clock.now() < until && workers.check().is_ok() {
+            while self.clock.now() < deadline && workers.check().is_ok() {
                 free_bytes_min = free_bytes_min.min(self.filler.free_bytes().unwrap_or(0));
-                self.clock.sleep(PAUSE);
+                self.clock.sleep(POLL_INTERVAL);
             }
             workers.stop();
             free_bytes_min
         });
         workers.check()?;
         let reserved_bytes = self.image_bytes * FREE_PERCENT / 100;
-        let spare = free_bytes_min
+        let padding_bytes = free_bytes_min
             .checked_sub(reserved_bytes)
             .ok_or("the disk is too small for this workload")?;
         self.padding
-            .allocate(spare)
+            .allocate(padding_bytes)
             .map_err(|error| format!("cannot grow the padding file: {error}"))
     }
 
     /// Runs one round, as described in the module documentation.
-    fn round(&mut self, tally: &mut Tally) -> Result<(), Failure> {
+    fn run_round(&mut self, counters: &mut Counters) -> Result<(), TestFailure> {
         let db = self.open().map_err(|error| format!("open failed: {error}"))?;
         let ledger = Arc::clone(&self.ledger);
         ledger.verify(&db).map_err(|failure| format!("after opening: {failure}"))?;
-        let cycles = if self.is_long() { 3 + self.random.below(6) } else { 1 };
+        let cycle_count = if self.is_long() { 3 + self.random.below(6) } else { 1 };
         let full_at_end = self.random.one_in(2);
         let seed = self.random.next_u64();
         let workers = Workers::new(ledger.layout().threads);
         let result = std::thread::scope(|scope| {
             workers.start(scope, &db, &ledger, seed);
-            let mut result = (0..cycles).try_for_each(|_| self.cycle(&workers, tally));
+            let mut result = (0..cycle_count).try_for_each(|_| self.run_disk_full_cycle(&workers, counters));
             if full_at_end {
-                result = result.and_then(|()| self.fill_up(&workers));
+                result = result.and_then(|()| self.fill_disk(&workers));
             }
             workers.stop();
             result
         });
         // Report a worker's failure first, because it is the likely cause of any other error.
         workers.check().and(result)?;
-        tally.record("operations", workers.operations.into_inner());
-        tally.record("reads_while_full", workers.reads_while_full.into_inner());
-        tally.fired("no_space", workers.out_of_space_errors.into_inner());
+        counters.record("operations", workers.operations.into_inner());
+        counters.record("reads_while_full", workers.reads_while_full.into_inner());
+        counters.record_fault("no_space", workers.out_of_space_errors.into_inner());
         let db = match full_at_end {
-            true => self.reopen_while_full(db, tally)?,
+            true => self.reopen_while_full(db, counters)?,
             false => db,
         };
-        self.close_and_check(db, tally)?;
-        self.run_and_kill_writer(seed, tally)
+        self.close_and_check(db, counters)?;
+        self.run_and_kill_writer(seed, counters)
     }
 
     /// Runs the workload for a while, fills the disk, frees the space, and checks that writes
     /// resume.
-    fn cycle(&mut self, workers: &Workers, tally: &mut Tally) -> Result<(), Failure> {
+    fn run_disk_full_cycle(&mut self, workers: &Workers, counters: &mut Counters) -> Result<(), TestFailure> {
         let max_ms = if self.is_long() { 8_000 } else { 800 };
-        let until =
+        let deadline =
             self.clock.now() + Duration::from_millis(max_ms / 4 + self.random.below(max_ms));
-        while self.clock.now() < until {
+        while self.clock.now() < deadline {
             workers.check()?;
-            self.clock.sleep(PAUSE);
+            self.clock.sleep(POLL_INTERVAL);
         }
         self.memory.sample()?;
-        self.fill_up(workers)?;
-        let until = self.clock.now() + Duration::from_millis(50 + self.random.below(500));
-        while self.clock.now() < until {
+        self.fill_disk(workers)?;
+        let deadline = self.clock.now() + Duration::from_millis(50 + self.random.below(500));
+        while self.clock.now() < deadline {
             self.take_free_space()?;
             workers.check()?;
-            self.clock.sleep(PAUSE);
+            self.clock.sleep(POLL_INTERVAL);
         }
-        tally.record("enospc_cycles", 1);
-        let begin = self.clock.now();
+        counters.record("enospc_cycles", 1);
+        let start = self.clock.now();
         self.release_space()?;
         while !workers.none_out_of_space() {
             workers.check()?;
-            if self.clock.now() - begin > RESUME_TIMEOUT {
-                let free = self.filler.free_bytes().map_err(|error| error.to_string())?;
+            if self.clock.now() - start > RESUME_TIMEOUT {
+                let free_bytes = self.filler.free_bytes().map_err(|error| error.to_string())?;
                 let used_bytes = self.directory_bytes()?;
                 return Err(format!(
-                    "writers did not resume within {RESUME_TIMEOUT:?}; {free} bytes are free and \
+                    "writers did not resume within {RESUME_TIMEOUT:?}; {free_bytes} bytes are free and \
                      the database uses {used_bytes}"
                 ));
             }
-            self.clock.sleep(PAUSE);
+            self.clock.sleep(POLL_INTERVAL);
         }
-        tally.record("resumed", 1);
-        tally.record_max("max_resume_ms", (self.clock.now() - begin).as_millis() as u64);
+        counters.record("resumed", 1);
+        counters.record_max("max_resume_ms", (self.clock.now() - start).as_millis() as u64);
         Ok(())
     }
 
     /// Keeps taking all free space until every writer gets an out-of-space error.
-    fn fill_up(&mut self, workers: &Workers) -> Result<(), Failure> {
-        let begin = self.clock.now();
+    fn fill_disk(&mut self, workers: &Workers) -> Result<(), TestFailure> {
+        let start = self.clock.now();
         while !workers.all_out_of_space() {
             self.take_free_space()?;
             workers.check()?;
-            if self.clock.now() - begin > DISK_FULL_TIMEOUT {
+            if self.clock.now() - start > DISK_FULL_TIMEOUT {
                 return Err(format!(
                     "some writer got no out-of-space error within {DISK_FULL_TIMEOUT:?} on a full \
                      disk"
                 ));
             }
-            self.clock.sleep(PAUSE);
+            self.clock.sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    fn take_free_space(&mut self) -> Result<(), Failure> {
+    fn take_free_space(&mut self) -> Result<(), TestFailure> {
         self.filler
             .allocate(u64::MAX)
             .map_err(|error| format!("cannot grow the filler file: {error}"))
     }
 
-    fn release_space(&mut self) -> Result<(), Failure> {
+    fn release_space(&mut self) -> Result<(), TestFailure> {
         self.filler.release().map_err(|error| format!("cannot delete the filler file: {error}"))
     }
 
     /// Closes and reopens the database on a full disk. Each open must either succeed, or fail with
     /// an out-of-space error without growing the directory. Once space is freed, the open must
     /// succeed.
-    fn reopen_while_full(&mut self, db: Db, tally: &mut Tally) -> Result<Db, Failure> {
+    fn reopen_while_full(&mut self, db: Db, counters: &mut Counters) -> Result<Db, TestFailure> {
         match db.close() {
             Ok(()) | Err(Error::NoSpace { .. }) => {}
             Err(error) => return Err(format!("close failed on a full disk: {error}")),
         }
-        let mut bytes = self.directory_bytes()?;
+        let mut previous_bytes = self.directory_bytes()?;
         for _ in 0..OPENS_WHILE_FULL {
             self.take_free_space()?;
             match self.open() {
                 Ok(db) => {
-                    tally.record("opened_while_full", 1);
+                    counters.record("opened_while_full", 1);
                     let verified = self.ledger.verify(&db);
                     verified
                         .map_err(|failure| format!("after opening on a full disk: {failure}"))?;
@@ -286,18 +286,18 @@ impl Soak {
                         Ok(()) | Err(Error::NoSpace { .. }) => {}
                         Err(error) => return Err(format!("close failed on a full disk: {error}")),
                     }
-                    bytes = self.directory_bytes()?;
+                    previous_bytes = self.directory_bytes()?;
                 }
                 Err(Error::NoSpace { .. }) => {
-                    tally.record("open_refused_while_full", 1);
-                    let now = self.directory_bytes()?;
-                    if now > bytes {
+                    counters.record("open_refused_while_full", 1);
+                    let current_bytes = self.directory_bytes()?;
+                    if current_bytes > previous_bytes {
                         return Err(format!(
                             "a failed open grew the directory by {} bytes",
-                            now - bytes
+                            current_bytes - previous_bytes
                         ));
                     }
-                    bytes = now;
+                    previous_bytes = current_bytes;
                 }
                 Err(error) => return Err(format!("open failed on a full disk: {error}")),
             }
@@ -308,30 +308,30 @@ impl Soak {
         Ok(db)
     }
 
-    fn directory_bytes(&self) -> Result<u64, Failure> {
-        let failed = |error: std::io::Error| error.to_string();
-        let entries = fs::read_dir(&self.path).map_err(failed)?;
+    fn directory_bytes(&self) -> Result<u64, TestFailure> {
+        let to_failure = |error: std::io::Error| error.to_string();
+        let entries = fs::read_dir(&self.path).map_err(to_failure)?;
         let sizes = entries.map(|entry| Ok(entry?.metadata()?.len()));
-        sizes.sum::<std::io::Result<u64>>().map_err(failed)
+        sizes.sum::<std::io::Result<u64>>().map_err(to_failure)
     }
 
     /// Verifies and closes the database, then checks for orphaned files and leaked file
     /// descriptors.
-    fn close_and_check(&mut self, db: Db, tally: &mut Tally) -> Result<(), Failure> {
+    fn close_and_check(&mut self, db: Db, counters: &mut Counters) -> Result<(), TestFailure> {
         self.wait_for_compactions(&db)?;
-        tally.record_max("max_keys", self.ledger.verify(&db)?);
+        counters.record_max("max_keys", self.ledger.verify(&db)?);
         db.verify().map_err(|error| format!("verify failed: {error}"))?;
         let stats = db.stats();
         db.close().map_err(|error| format!("close failed: {error}"))?;
-        tally.record_max("max_disk_mb", check_directory(&self.path, &stats)? >> 20);
-        let now = descriptor_count()?;
-        let first = *self.descriptors.get_or_insert(now);
-        tally.record("closed", 1);
-        if now == first {
+        counters.record_max("max_disk_mb", check_directory(&self.path, &stats)? >> 20);
+        let open_count = descriptor_count()?;
+        let initial_count = *self.initial_descriptor_count.get_or_insert(open_count);
+        counters.record("closed", 1);
+        if open_count == initial_count {
             Ok(())
         } else {
             Err(format!(
-                "{now} file descriptors are open after close, but {first} were after the first \
+                "{open_count} file descriptors are open after close, but {initial_count} were after the first \
                  round"
             ))
         }
@@ -339,13 +339,13 @@ impl Soak {
 
     /// Waits until no compaction is pending. A compaction that ran out of space is retried
     /// automatically, but its error is reported first, so that error is tolerated for a while.
-    fn wait_for_compactions(&self, db: &Db) -> Result<(), Failure> {
-        let begin = self.clock.now();
+    fn wait_for_compactions(&self, db: &Db) -> Result<(), TestFailure> {
+        let start = self.clock.now();
         loop {
             match db.wait_for_compactions() {
                 Ok(()) => return Ok(()),
-                Err(Error::NoSpace { .. }) if self.clock.now() - begin < RESUME_TIMEOUT => {
-                    self.clock.sleep(PAUSE);
+                Err(Error::NoSpace { .. }) if self.clock.now() - start < RESUME_TIMEOUT => {
+                    self.clock.sleep(POLL_INTERVAL);
                 }
                 Err(error) => return Err(format!("waiting for compactions failed: {error}")),
             }
@@ -354,36 +354,36 @@ impl Soak {
 
     /// Starts a second process that writes to the database, and kills it. In half of the rounds the
     /// disk is full at that time.
-    fn run_and_kill_writer(&mut self, seed: u64, tally: &mut Tally) -> Result<(), Failure> {
+    fn run_and_kill_writer(&mut self, seed: u64, counters: &mut Counters) -> Result<(), TestFailure> {
         self.ledger.state().store(0, Ordering::Release);
-        let path = self.outside.to_string_lossy().into_owned();
+        let path = self.external_dir.to_string_lossy().into_owned();
         let arguments = [path, self.duration.as_secs().to_string(), seed.to_string()];
         let child = Child::start(KILLED_TASK, arguments);
         let mut child =
             child.map_err(|error| format!("cannot start the second process: {error}"))?;
-        let begin = self.clock.now();
+        let start = self.clock.now();
         while self.ledger.state().load(Ordering::Acquire) != WRITING {
             if child.has_exited() {
                 return child.kill(/* device_failed */ false);
             }
-            if self.clock.now() - begin > OPEN_TIMEOUT {
+            if self.clock.now() - start > OPEN_TIMEOUT {
                 return Err(
                     "timed out waiting for the second process to open the database".to_owned()
                 );
             }
-            self.clock.sleep(PAUSE);
+            self.clock.sleep(POLL_INTERVAL);
         }
-        let full = self.random.one_in(2);
-        let until = self.clock.now() + Duration::from_millis(self.random.below(700));
-        while self.clock.now() < until {
-            if full {
+        let fills_disk = self.random.one_in(2);
+        let deadline = self.clock.now() + Duration::from_millis(self.random.below(700));
+        while self.clock.now() < deadline {
+            if fills_disk {
                 self.take_free_space()?;
             }
-            self.clock.sleep(PAUSE);
+            self.clock.sleep(POLL_INTERVAL);
         }
         child.kill(/* device_failed */ false)?;
         self.release_space()?;
-        tally.fired("kill", 1);
+        counters.record_fault("kill", 1);
         Ok(())
     }
 }

@@ -28,11 +28,11 @@ impl Filler {
 
     /// Allocates `bytes` more, or as much as fits on the disk.
     pub(super) fn allocate(&mut self, bytes: u64) -> io::Result<()> {
-        let (mut chunk, mut remaining) = (CHUNK_BYTES, bytes);
-        while chunk >= BLOCK_BYTES && remaining >= BLOCK_BYTES {
-            match self.grow(chunk.min(remaining)) {
-                Ok(()) => remaining -= chunk.min(remaining),
-                Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => chunk /= 2,
+        let (mut chunk_bytes, mut remaining_bytes) = (CHUNK_BYTES, bytes);
+        while chunk_bytes >= BLOCK_BYTES && remaining_bytes >= BLOCK_BYTES {
+            match self.grow(chunk_bytes.min(remaining_bytes)) {
+                Ok(()) => remaining_bytes -= chunk_bytes.min(remaining_bytes),
+                Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => chunk_bytes /= 2,
                 Err(error) => return Err(error),
             }
         }

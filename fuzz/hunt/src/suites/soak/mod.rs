@@ -20,7 +20,7 @@ mod workers;
 pub(super) use child::run as child;
 pub(super) use killed_writer::run as killed;
 
-use crate::runner::{CaseStatus, Failure, Suite, Tally};
+use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
 use crate::workload::{Child, Ext4Image, LedgerLayout, external_temp_dir, in_private_mounts};
 use std::fs;
 use std::path::Path;
@@ -53,14 +53,14 @@ const LONG_DURATION: Duration = Duration::from_secs(300);
 #[derive(Clone, Copy, Debug)]
 struct Sizes {
     image_bytes: u64,
-    plan: LedgerLayout,
+    layout: LedgerLayout,
 }
 
 impl Sizes {
     fn for_duration(duration: Duration) -> Sizes {
         let (image_bytes, keys) =
             if duration >= LONG_DURATION { (256 << 20, 50_000) } else { (96 << 20, 10_000) };
-        Sizes { image_bytes, plan: LedgerLayout { threads: 2, keys, value_bytes: 400 } }
+        Sizes { image_bytes, layout: LedgerLayout { threads: 2, keys, value_bytes: 400 } }
     }
 }
 
@@ -82,31 +82,31 @@ fn keyspace_options() -> KeyspaceOptions {
     options
 }
 
-fn run(seed: u64, tally: &mut Tally) -> Result<CaseStatus, Failure> {
-    golden::run(tally)?;
-    let units = tally.remaining.units.map(Duration::from_secs);
-    let duration = tally.remaining.time.or(units).unwrap_or(DURATION_MIN).max(DURATION_MIN);
-    let outside = external_temp_dir()
+fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
+    golden::run(counters)?;
+    let units = counters.remaining_budget.units.map(Duration::from_secs);
+    let duration = counters.remaining_budget.time.or(units).unwrap_or(DURATION_MIN).max(DURATION_MIN);
+    let external_dir = external_temp_dir()
         .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
-    let done = in_private_mounts(|| {
-        let mount_point = outside.path().join("mount");
+    let result = in_private_mounts(|| {
+        let mount_point = external_dir.path().join("mount");
         fs::create_dir(&mount_point).map_err(|error| error.to_string())?;
         let Ok(_image) = Ext4Image::create(Sizes::for_duration(duration).image_bytes, &mount_point)
         else {
             return Ok(CaseStatus::Unsupported);
         };
-        soak(seed, duration, outside.path(), tally)
+        soak(seed, duration, external_dir.path(), counters)
     });
-    done.unwrap_or(Ok(CaseStatus::Unsupported))
+    result.unwrap_or(Ok(CaseStatus::Unsupported))
 }
 
 fn soak(
     seed: u64,
     duration: Duration,
-    outside: &Path,
-    tally: &mut Tally,
-) -> Result<CaseStatus, Failure> {
-    let path = outside.to_string_lossy().into_owned();
+    external_dir: &Path,
+    counters: &mut Counters,
+) -> Result<CaseStatus, TestFailure> {
+    let path = external_dir.to_string_lossy().into_owned();
     let child = Child::start(TASK, [path, duration.as_secs().to_string(), seed.to_string()]);
     let (output, result) =
         child.map_err(|error| format!("cannot start the child process: {error}"))?.finish();
@@ -116,12 +116,12 @@ fn soak(
         let [kind, name, count] = words[..] else { return Err(parse_error()) };
         let count = count.parse().map_err(|_| parse_error())?;
         match kind {
-            "checked" => tally.checked(count),
-            "fired" => tally.fired(name, count),
-            "note" if name.starts_with("max_") => tally.record_max(name, count),
-            "note" => tally.record(name, count),
+            "checked" => counters.record_checked(count),
+            "fired" => counters.record_fault(name, count),
+            "note" if name.starts_with("max_") => counters.record_max(name, count),
+            "note" => counters.record(name, count),
             _ => return Err(parse_error()),
         }
     }
-    result.map(|()| CaseStatus::Done)
+    result.map(|()| CaseStatus::Passed)
 }

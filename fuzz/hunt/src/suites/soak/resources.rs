@@ -7,7 +7,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "reads /proc")]
 
-use crate::runner::{Failure, Tally};
+use crate::runner::{TestFailure, Counters};
 use std::fs;
 
 /// The maximum allowed growth of resident memory.
@@ -16,7 +16,7 @@ const GROWTH_PERCENT_MAX: u64 = 5;
 const SAMPLES_MIN: usize = 20;
 
 /// Returns the number of open file descriptors.
-pub(super) fn descriptor_count() -> Result<u64, Failure> {
+pub(super) fn descriptor_count() -> Result<u64, TestFailure> {
     let entries = fs::read_dir("/proc/self/fd").map_err(|error| error.to_string())?;
     // Exclude the descriptor that the directory listing itself uses.
     Ok(entries.count() as u64 - 1)
@@ -30,7 +30,7 @@ pub(super) struct MemorySamples {
 
 impl MemorySamples {
     /// Records the current resident set size.
-    pub(super) fn sample(&mut self) -> Result<(), Failure> {
+    pub(super) fn sample(&mut self) -> Result<(), TestFailure> {
         let status = fs::read_to_string("/proc/self/status").map_err(|error| error.to_string())?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB"));
@@ -40,19 +40,19 @@ impl MemorySamples {
     }
 
     /// Reports the initial and final memory usage. With `check_growth`, fails if it grew too much.
-    pub(super) fn finish(&self, check_growth: bool, tally: &mut Tally) -> Result<(), Failure> {
-        let warm = &self.samples[self.samples.len() / 10..];
-        let third = warm.len().div_ceil(3);
-        let first = median(&warm[..third]);
-        let last = median(&warm[warm.len() - third..]);
-        tally.record("rss_first_mb", first >> 10);
-        tally.record("rss_last_mb", last >> 10);
-        tally.record("rss_samples", self.samples.len() as u64);
+    pub(super) fn finish(&self, check_growth: bool, counters: &mut Counters) -> Result<(), TestFailure> {
+        let steady_samples = &self.samples[self.samples.len() / 10..];
+        let third = steady_samples.len().div_ceil(3);
+        let initial_kb = median(&steady_samples[..third]);
+        let final_kb = median(&steady_samples[steady_samples.len() - third..]);
+        counters.record("rss_first_mb", initial_kb >> 10);
+        counters.record("rss_last_mb", final_kb >> 10);
+        counters.record("rss_samples", self.samples.len() as u64);
         if check_growth
-            && warm.len() >= SAMPLES_MIN
-            && last * 100 > first * (100 + GROWTH_PERCENT_MAX)
+            && steady_samples.len() >= SAMPLES_MIN
+            && final_kb * 100 > initial_kb * (100 + GROWTH_PERCENT_MAX)
         {
-            return Err(format!("resident memory grew from {first} to {last} kB"));
+            return Err(format!("resident memory grew from {initial_kb} to {final_kb} kB"));
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The worker threads of the `soak` suite. They write to the open database and check what they
 //! read. While the disk is full, they keep reading and retrying their writes.
 
-use crate::runner::{Failure, Random};
+use crate::runner::{TestFailure, Random};
 use crate::workload::{Ledger, LoadGenerator, StepError};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,7 +24,7 @@ pub(super) struct Workers {
     pub(super) operations: AtomicU64,
     pub(super) out_of_space_errors: AtomicU64,
     pub(super) reads_while_full: AtomicU64,
-    failure: Mutex<Option<Failure>>,
+    failure: Mutex<Option<TestFailure>>,
 }
 
 impl Workers {
@@ -44,14 +44,14 @@ impl Workers {
         for thread in 0..ledger.layout().threads {
             scope.spawn(move || {
                 let random = Random::scrambled(seed.wrapping_add(thread as u64));
-                if let Err(failure) = self.work(db, ledger, thread, random) {
-                    self.fail(failure);
+                if let Err(failure) = self.run_worker(db, ledger, thread, random) {
+                    self.record_failure(failure);
                 }
             });
         }
     }
 
-    fn work(&self, db: &Db, ledger: &Ledger, thread: usize, random: Random) -> Result<(), Failure> {
+    fn run_worker(&self, db: &Db, ledger: &Ledger, thread: usize, random: Random) -> Result<(), TestFailure> {
         let load = LoadGenerator::new(db, ledger, thread, random);
         let mut load = load.map_err(|error| error.to_string())?;
         while !self.stop.load(Ordering::Acquire) {
@@ -76,7 +76,7 @@ impl Workers {
         Ok(())
     }
 
-    fn read_while_full(&self, load: &mut LoadGenerator<'_>) -> Result<(), Failure> {
+    fn read_while_full(&self, load: &mut LoadGenerator<'_>) -> Result<(), TestFailure> {
         for _ in 0..READS_WHILE_FULL {
             match load.read() {
                 Ok(()) => {}
@@ -93,13 +93,13 @@ impl Workers {
         Ok(())
     }
 
-    fn fail(&self, failure: Failure) {
-        let mut first = self.failure.lock().unwrap_or_else(|poison| poison.into_inner());
-        first.get_or_insert(failure);
+    fn record_failure(&self, failure: TestFailure) {
+        let mut first_failure = self.failure.lock().unwrap_or_else(|poison| poison.into_inner());
+        first_failure.get_or_insert(failure);
     }
 
     /// Returns the first failure of any worker thread.
-    pub(super) fn check(&self) -> Result<(), Failure> {
+    pub(super) fn check(&self) -> Result<(), TestFailure> {
         let failure = self.failure.lock().unwrap_or_else(|poison| poison.into_inner());
         failure.clone().map_or(Ok(()), Err)
     }

@@ -60,7 +60,7 @@ pub struct WalkResult {
     /// loss.
     pub durable_lsn: Lsn,
     /// Whether the last record is incomplete.
-    pub unfinished: bool,
+    pub has_partial_record: bool,
 }
 
 /// Reads the WAL from `start` and passes each readable record, in order, to `visit`.
@@ -76,10 +76,10 @@ pub fn walk(
     start: WalStart,
     visit: &mut dyn FnMut(WalkedRecord<'_>) -> Result<()>,
 ) -> Result<WalkResult> {
-    let mut source = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
+    let mut reader = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
     let mut lsn = frame_ceil(start.lsn);
-    let bound = source.lsn_upper_bound(lsn);
-    let mut durable_lsn = source.durable_lsn;
+    let lsn_bound = reader.lsn_upper_bound(lsn);
+    let mut durable_lsn = reader.durable_lsn;
     let mut assembler = Assembler::default();
     let mut holes: Vec<Gap> = Vec::new();
     let mut gap: Option<Gap> = None;
@@ -88,15 +88,15 @@ pub fn walk(
         if frame_remaining(lsn) < FRAGMENT_HEADER_BYTES {
             lsn = frame_ceil(lsn);
         }
-        let Some(hit) = source.find(lsn)? else {
-            gap.get_or_insert_with(|| gap_at(&source, lsn, starts_segment, None));
+        let Some(location) = reader.find(lsn)? else {
+            gap.get_or_insert_with(|| gap_at(&reader, lsn, starts_segment, None));
             lsn = frame_ceil(lsn + 1);
-            if lsn >= bound {
+            if lsn >= lsn_bound {
                 break;
             }
             continue;
         };
-        let fragment = source.fragment(&hit);
+        let fragment = reader.fragment(&location);
         let (kind, bytes) = (fragment.kind, fragment.total_bytes() as u64);
         durable_lsn = durable_lsn.max(fragment.durable_lsn().unwrap_or(0));
         if let Some(mut hole) = gap.take() {
@@ -106,12 +106,12 @@ pub fn walk(
             emit(assembler.take_record(None), record_lsn, visit)?;
             assembler = Assembler::default();
         }
-        let is_part = matches!(kind, FragmentKind::Middle | FragmentKind::Last);
+        let is_continuation = matches!(kind, FragmentKind::Middle | FragmentKind::Last);
         let follows_hole = holes.last().is_some_and(|hole| hole.lsns.end > record_lsn);
-        if !(is_part && follows_hole && !assembler.has_partial_record()) {
+        if !(is_continuation && follows_hole && !assembler.has_partial_record()) {
             emit(assembler.take_record(Some(kind)), record_lsn, visit)?;
             if let Err(detail) = assembler.push(fragment) {
-                gap = Some(gap_at(&source, lsn, starts_segment, Some(detail)));
+                gap = Some(gap_at(&reader, lsn, starts_segment, Some(detail)));
                 lsn = frame_ceil(lsn + 1);
                 continue;
             }
@@ -126,20 +126,20 @@ pub fn walk(
         }
     }
     emit(assembler.take_record(None), record_lsn, visit)?;
-    let end = gap.unwrap_or_else(|| gap_at(&source, lsn, starts_segment, None));
+    let end = gap.unwrap_or_else(|| gap_at(&reader, lsn, starts_segment, None));
     // Search every byte offset, to find sync marks that follow corruption within their frame.
-    let first = holes.first().unwrap_or(&end).lsns.start;
-    durable_lsn = durable_lsn.max(source.search_past_end(first, bound)?.durable_lsn);
-    Ok(WalkResult { holes, end, durable_lsn, unfinished: assembler.has_partial_record() })
+    let first_gap_lsn = holes.first().unwrap_or(&end).lsns.start;
+    durable_lsn = durable_lsn.max(reader.search_past_end(first_gap_lsn, lsn_bound)?.durable_lsn);
+    Ok(WalkResult { holes, end, durable_lsn, has_partial_record: assembler.has_partial_record() })
 }
 
 fn gap_at(
-    source: &FragmentReader,
+    reader: &FragmentReader,
     lsn: Lsn,
     starts_segment: bool,
     invalid_content: Option<&'static str>,
 ) -> Gap {
-    let position = source.file_position(lsn, starts_segment);
+    let position = reader.file_position(lsn, starts_segment);
     Gap { lsns: lsn..lsn, path: position.path, offset: position.offset, invalid_content }
 }
 

@@ -20,16 +20,16 @@ pub(super) fn descriptor_to_request(descriptor: RawFd) -> usize {
 pub(super) struct FakeFile {
     scenario: Arc<Mutex<Scenario>>,
     request_index: usize,
-    unit: usize,
+    alignment: usize,
 }
 
 impl FakeFile {
     pub(super) fn new(
         scenario: Arc<Mutex<Scenario>>,
         request_index: usize,
-        unit: usize,
+        alignment: usize,
     ) -> FakeFile {
-        FakeFile { scenario, request_index, unit }
+        FakeFile { scenario, request_index, alignment }
     }
 
     /// Simulates a blocking call and returns the number of bytes that it transfers.
@@ -41,7 +41,7 @@ impl FakeFile {
         pointer: *const u8,
         length: usize,
     ) -> io::Result<usize> {
-        scenario.outcome.blocking_calls += 1;
+        scenario.counts.blocking_calls += 1;
         if !scenario.check_transfer(self.request_index, operation, offset, pointer, length) {
             return Err(io::Error::from_raw_os_error(libc::EINVAL));
         }
@@ -61,8 +61,8 @@ impl File for FakeFile {
         let scenario = &mut *self.scenario.lock();
         let (pointer, length) = (buffer.as_ptr(), buffer.len());
         let count = self.transfer(scenario, Operation::Read, offset, pointer, length)?;
-        let shift = scenario.requests[self.request_index].shift;
-        buffer[..count].copy_from_slice(pattern(shift, offset, count));
+        let pattern_offset = scenario.requests[self.request_index].pattern_offset;
+        buffer[..count].copy_from_slice(pattern(pattern_offset, offset, count));
         Ok(count)
     }
 
@@ -70,7 +70,7 @@ impl File for FakeFile {
         let scenario = &mut *self.scenario.lock();
         let (pointer, length) = (bytes.as_ptr(), bytes.len());
         let count = self.transfer(scenario, Operation::Write, offset, pointer, length)?;
-        if durable || bytes != pattern(scenario.requests[self.request_index].shift, offset, length)
+        if durable || bytes != pattern(scenario.requests[self.request_index].pattern_offset, offset, length)
         {
             scenario.report_violation(format!(
                 "request {}: wrong data or durability flag in a write",
@@ -86,7 +86,7 @@ impl File for FakeFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.scenario.lock().requests[self.request_index].size)
+        Ok(self.scenario.lock().requests[self.request_index].file_size)
     }
 
     fn set_size(&self, _size: u64) -> io::Result<()> {
@@ -95,11 +95,11 @@ impl File for FakeFile {
     }
 
     fn direct(&self) -> bool {
-        self.unit > 1
+        self.alignment > 1
     }
 
     fn read_unit(&self) -> usize {
-        self.unit
+        self.alignment
     }
 
     fn descriptor(&self) -> Option<RawFd> {
@@ -112,7 +112,7 @@ impl Drop for FakeFile {
         // The driver holds this lock while it frees leaked requests, after all checks are done.
         let Some(mut scenario) = self.scenario.try_lock() else { return };
         let request = &mut scenario.requests[self.request_index];
-        request.closed = true;
+        request.is_file_closed = true;
         if request.in_ring {
             scenario.report_violation(format!(
                 "request {}: file closed while in the ring",

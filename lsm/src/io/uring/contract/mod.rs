@@ -47,7 +47,7 @@ mod scenario;
 
 use self::file::FakeFile;
 use self::ring::FakeRing;
-use self::scenario::{Expected, RequestState, Scenario, pattern};
+use self::scenario::{RequestResult, RequestState, Scenario, pattern};
 use super::queue::UringQueue;
 use crate::base::limits::IO_ALIGN;
 use crate::io::{AlignedBuffer, Completion, Operation, Queue, Request};
@@ -71,7 +71,7 @@ const TOKEN_MASK: u64 = 0x7265_6570_7472_6565;
 
 /// Event counts for one scenario, or summed over many.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Outcome {
+pub struct EventCounts {
     /// Requests that were pushed.
     pub requests: u64,
     /// Transfers that the ring executed, fully or partially.
@@ -79,9 +79,9 @@ pub struct Outcome {
     /// Blocking calls that the queue made instead of using the ring.
     pub blocking_calls: u64,
     /// Short transfers, by the ring or a blocking call.
-    pub short: u64,
+    pub short_transfers: u64,
     /// Transfers of 0 bytes.
-    pub zero_length: u64,
+    pub empty_transfers: u64,
     /// Requests that completed with EAGAIN.
     pub would_block: u64,
     /// Requests that completed with EINTR.
@@ -89,7 +89,7 @@ pub struct Outcome {
     /// Requests that completed with ECANCELED.
     pub cancelled: u64,
     /// Permanent request errors.
-    pub errors: u64,
+    pub request_errors: u64,
     /// Calls to `io_uring_enter` that failed with EINTR, EBUSY or EAGAIN.
     pub transient_enter_errors: u64,
     /// Calls to `io_uring_enter` that submitted only some entries.
@@ -97,43 +97,43 @@ pub struct Outcome {
     /// Rings that failed permanently.
     pub ring_failures: u64,
     /// Requests whose buffers were leaked because their ring failed.
-    pub leaked: u64,
+    pub leaked_requests: u64,
     /// Queues that were dropped with requests in flight.
-    pub dropped: u64,
+    pub dropped_queues: u64,
 }
 
-impl Outcome {
+impl EventCounts {
     /// Returns the total number of injected faults. A run in which this is 0 has tested no error
     /// handling.
-    pub fn fired(&self) -> u64 {
-        self.short
-            + self.zero_length
+    pub fn fault_count(&self) -> u64 {
+        self.short_transfers
+            + self.empty_transfers
             + self.would_block
             + self.interrupted
             + self.cancelled
-            + self.errors
+            + self.request_errors
             + self.transient_enter_errors
             + self.partial_submits
             + self.ring_failures
-            + self.dropped
+            + self.dropped_queues
     }
 
     /// Adds the counts of `other`.
-    pub fn add(&mut self, other: &Outcome) {
+    pub fn add(&mut self, other: &EventCounts) {
         self.requests += other.requests;
         self.transfers += other.transfers;
         self.blocking_calls += other.blocking_calls;
-        self.short += other.short;
-        self.zero_length += other.zero_length;
+        self.short_transfers += other.short_transfers;
+        self.empty_transfers += other.empty_transfers;
         self.would_block += other.would_block;
         self.interrupted += other.interrupted;
         self.cancelled += other.cancelled;
-        self.errors += other.errors;
+        self.request_errors += other.request_errors;
         self.transient_enter_errors += other.transient_enter_errors;
         self.partial_submits += other.partial_submits;
         self.ring_failures += other.ring_failures;
-        self.leaked += other.leaked;
-        self.dropped += other.dropped;
+        self.leaked_requests += other.leaked_requests;
+        self.dropped_queues += other.dropped_queues;
     }
 }
 
@@ -141,13 +141,13 @@ impl Outcome {
 ///
 /// # Errors
 /// Returns the seed and a description of the violated invariant.
-pub fn run(seed: u64) -> Result<Outcome, String> {
+pub fn run(seed: u64) -> Result<EventCounts, String> {
     let mut driver = Driver::new(seed);
     let result = driver.drive().and_then(|()| driver.check_final_state());
     let mut scenario = driver.scenario.lock();
     // Prefer a violation found by the fake ring, which is the likely cause of any driver error.
     match scenario.violation.take().map_or(result, Err) {
-        Ok(()) => Ok(scenario.outcome),
+        Ok(()) => Ok(scenario.counts),
         Err(violation) => Err(format!("seed {seed}: {violation}")),
     }
 }
@@ -161,19 +161,19 @@ struct Driver {
     request_count: usize,
     /// The file of each request pushed so far.
     files: Vec<Weak<FakeFile>>,
-    returned: usize,
+    completed_count: usize,
 }
 
 impl Driver {
     fn new(seed: u64) -> Driver {
         let mut random = Random::new(seed);
-        let entries = 1 << random.below(4);
-        let depth = 1 + random.below(entries + 4);
+        let ring_entries = 1 << random.below(4);
+        let depth = 1 + random.below(ring_entries + 4);
         let request_count = 1 + random.below(REQUEST_COUNT_MAX) as usize;
-        let scenario = Arc::new(Mutex::new(Scenario::new(random.next_u64(), entries as usize)));
+        let scenario = Arc::new(Mutex::new(Scenario::new(random.next_u64(), ring_entries as usize)));
         let queue = UringQueue::new(FakeRing::new(scenario.clone()), depth as usize);
         let files = Vec::with_capacity(request_count);
-        Driver { scenario, queue: Some(queue), random, request_count, files, returned: 0 }
+        Driver { scenario, queue: Some(queue), random, request_count, files, completed_count: 0 }
     }
 
     fn drive(&mut self) -> Result<(), String> {
@@ -197,16 +197,16 @@ impl Driver {
             while self.wait()? {
                 self.check_in_flight()?;
             }
-            if self.returned < self.files.len() {
+            if self.completed_count < self.files.len() {
                 return Err(format!(
                     "only {} of {} requests completed",
-                    self.returned,
+                    self.completed_count,
                     self.files.len()
                 ));
             }
         }
-        if self.returned < self.files.len() {
-            self.scenario.lock().outcome.dropped += 1;
+        if self.completed_count < self.files.len() {
+            self.scenario.lock().counts.dropped_queues += 1;
         }
         self.queue = None;
         Ok(())
@@ -217,12 +217,12 @@ impl Driver {
     }
 
     fn check_in_flight(&mut self) -> Result<(), String> {
-        let expected = self.files.len() - self.returned;
-        let found = self.queue()?.in_flight();
-        if found == expected {
+        let expected = self.files.len() - self.completed_count;
+        let actual = self.queue()?.in_flight();
+        if actual == expected {
             Ok(())
         } else {
-            Err(format!("{found} requests in flight, expected {expected}"))
+            Err(format!("{actual} requests in flight, expected {expected}"))
         }
     }
 
@@ -232,36 +232,36 @@ impl Driver {
         let operation = if random.one_in(3) { Operation::Write } else { Operation::Read };
         let direct = random.one_in(3);
         // Half of the direct reads use a device with small sectors.
-        let unit = match (direct, operation) {
+        let alignment = match (direct, operation) {
             (false, _) => 1,
             (true, Operation::Read) if index % 2 == 1 => SECTOR_BYTES,
             (true, _) => IO_ALIGN,
         };
         let length = if direct {
-            (1 + random.below(DIRECT_UNITS_MAX)) as usize * IO_ALIGN - unit % IO_ALIGN
+            (1 + random.below(DIRECT_UNITS_MAX)) as usize * IO_ALIGN - alignment % IO_ALIGN
         } else {
             random.below(BUFFERED_BYTES_MAX) as usize
         };
-        let offset = random.below(3) * unit as u64;
+        let offset = random.below(3) * alignment as u64;
         // One in 4 files ends at a random offset before the end of the request.
-        let size = match random.below(4) {
+        let file_size = match random.below(4) {
             0 => random.below(offset + length as u64 + 1),
             _ => 1 << 40,
         };
-        let shift = random.below(1 << 14) as usize;
+        let pattern_offset = random.below(1 << 14) as usize;
         let mut buffer = AlignedBuffer::zeroed(length);
         if operation == Operation::Write {
-            buffer.copy_from_slice(pattern(shift, offset, length));
+            buffer.copy_from_slice(pattern(pattern_offset, offset, length));
         }
         let mut request =
-            RequestState::new(operation, unit, offset, buffer.as_mut_ptr(), length, size, shift);
-        request.stuck = random.one_in(64);
+            RequestState::new(operation, alignment, offset, buffer.as_mut_ptr(), length, file_size, pattern_offset);
+        request.is_stuck = random.one_in(64);
         let mut scenario = self.scenario.lock();
         scenario.check_no_overlap(&request)?;
         scenario.requests.push(request);
-        scenario.outcome.requests += 1;
+        scenario.counts.requests += 1;
         drop(scenario);
-        let file = Arc::new(FakeFile::new(self.scenario.clone(), index, unit));
+        let file = Arc::new(FakeFile::new(self.scenario.clone(), index, alignment));
         self.files.push(Arc::downgrade(&file));
         let token = index as u64 ^ TOKEN_MASK;
         self.queue()?.push(Request { token, file, operation, offset, buffer });
@@ -271,19 +271,19 @@ impl Driver {
     /// Waits for one completion and checks it. Returns false if nothing is in flight.
     fn wait(&mut self) -> Result<bool, String> {
         let Some(completion) = self.queue()?.wait() else { return Ok(false) };
-        self.returned += 1;
-        self.check(&completion)?;
+        self.completed_count += 1;
+        self.check_completion(&completion)?;
         Ok(true)
     }
 
-    fn check(&self, completion: &Completion) -> Result<(), String> {
+    fn check_completion(&self, completion: &Completion) -> Result<(), String> {
         let index = (completion.token ^ TOKEN_MASK) as usize;
         let mut scenario = self.scenario.lock();
         let Some(request) = scenario.requests.get_mut(index) else {
             return Err(format!("token {:x} was never pushed", completion.token));
         };
         let fail = |violation: &str| Err(format!("request {index}: {violation}"));
-        if std::mem::replace(&mut request.finished, true) {
+        if std::mem::replace(&mut request.is_completed, true) {
             return fail("completed twice");
         }
         // Only a leaked request may complete while the (failed) ring still holds it.
@@ -294,20 +294,20 @@ impl Driver {
             return fail("completed before its file was released");
         }
         // A leaked request must return a replacement buffer, and any other its original one.
-        let own_buffer = completion.buffer.as_ptr() == request.pointer.0.cast_const();
-        if own_buffer == request.leaked || completion.buffer.len() != request.length {
+        let is_original_buffer = completion.buffer.as_ptr() == request.pointer.0.cast_const();
+        if is_original_buffer == request.leaked || completion.buffer.len() != request.length {
             return fail("completed with the wrong buffer");
         }
-        let expected = request.expected();
-        let found = match &completion.result {
-            Ok(count) => Expected::Count(*count),
-            Err(error) => Expected::Error(error.raw_os_error().unwrap_or(0)),
+        let expected = request.expected_result();
+        let actual = match &completion.result {
+            Ok(count) => RequestResult::Count(*count),
+            Err(error) => RequestResult::Error(error.raw_os_error().unwrap_or(0)),
         };
-        if found != expected {
-            return fail(&format!("completed with {found:?}, expected {expected:?}"));
+        if actual != expected {
+            return fail(&format!("completed with {actual:?}, expected {expected:?}"));
         }
-        let Expected::Count(count) = found else { return Ok(()) };
-        if completion.buffer[..count] != *pattern(request.shift, request.offset, count) {
+        let RequestResult::Count(count) = actual else { return Ok(()) };
+        if completion.buffer[..count] != *pattern(request.pattern_offset, request.offset, count) {
             return fail("completed with the wrong data");
         }
         Ok(())
@@ -319,17 +319,17 @@ impl Driver {
         let mut scenario = self.scenario.lock();
         let mut result = Ok(());
         for (index, request) in scenario.requests.iter().enumerate() {
-            let held = self.files[index].strong_count() > 0;
-            let written = request.operation == Operation::Read
+            let is_file_open = self.files[index].strong_count() > 0;
+            let is_write_settled = request.operation == Operation::Read
                 || request.error.is_some()
-                || request.done == request.length;
-            let violation = match (request.leaked, held) {
+                || request.transferred == request.length;
+            let violation = match (request.leaked, is_file_open) {
                 (false, true) => "its file is still open",
                 (true, false) => "file closed while in the failed ring",
                 (false, false) if request.in_ring => {
                     "still in the ring after the queue was dropped"
                 }
-                (false, false) if !written => "the queue was dropped without executing the write",
+                (false, false) if !is_write_settled => "the queue was dropped without executing the write",
                 _ => continue,
             };
             result = Err(format!("request {index}: {violation}"));
@@ -348,13 +348,13 @@ impl Driver {
             scenario.check_no_overlap(&request)?;
         }
         scenario.check_leaked()?;
-        self.reclaim(&mut scenario);
+        self.free_leaked(&mut scenario);
         Ok(())
     }
 
     /// Frees what the queue leaked when the ring failed, so that millions of scenarios fit in
     /// memory. Must be called only after all checks have passed.
-    fn reclaim(&self, scenario: &mut Scenario) {
+    fn free_leaked(&self, scenario: &mut Scenario) {
         if scenario.failure_errno.is_none() {
             return;
         }
@@ -387,36 +387,36 @@ mod tests {
     #[test]
     fn faulty_ring_never_loses_repeats_or_corrupts_a_request() {
         const SEEDS: u64 = 20_000;
-        let mut all = Outcome::default();
+        let mut totals = EventCounts::default();
         for seed in 0..SEEDS {
             match run(seed) {
-                Ok(outcome) => all.add(&outcome),
+                Ok(scenario_counts) => totals.add(&scenario_counts),
                 Err(violation) => panic!("{violation}"),
             }
         }
-        println!("{SEEDS} seeds: {all:?}");
+        println!("{SEEDS} seeds: {totals:?}");
         let counts = [
-            all.short,
-            all.zero_length,
-            all.would_block,
-            all.interrupted,
-            all.cancelled,
-            all.errors,
-            all.transient_enter_errors,
-            all.partial_submits,
-            all.ring_failures,
-            all.leaked,
-            all.dropped,
+            totals.short_transfers,
+            totals.empty_transfers,
+            totals.would_block,
+            totals.interrupted,
+            totals.cancelled,
+            totals.request_errors,
+            totals.transient_enter_errors,
+            totals.partial_submits,
+            totals.ring_failures,
+            totals.leaked_requests,
+            totals.dropped_queues,
         ];
         assert!(
             counts.iter().all(|count| *count > 100),
-            "some fault kinds fired too rarely: {all:?}"
+            "some fault kinds fired too rarely: {totals:?}"
         );
-        assert!(all.requests > 5 * SEEDS && all.transfers > all.requests / 2);
+        assert!(totals.requests > 5 * SEEDS && totals.transfers > totals.requests / 2);
     }
 
     #[test]
-    fn same_seed_gives_same_outcome() {
+    fn same_seed_gives_same_counts() {
         for seed in 0..200 {
             assert_eq!(run(seed), run(seed));
         }

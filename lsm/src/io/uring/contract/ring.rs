@@ -41,10 +41,10 @@ impl Entry {
     pub(super) fn is_untouched(&self, request: &RequestState) -> bool {
         match request.operation {
             Operation::Read => {
-                let filling = [self.fill_byte(); 64];
-                self.bytes().chunks(64).all(|chunk| *chunk == filling[..chunk.len()])
+                let fill_bytes = [self.fill_byte(); 64];
+                self.bytes().chunks(64).all(|chunk| *chunk == fill_bytes[..chunk.len()])
             }
-            Operation::Write => self.bytes() == pattern(request.shift, self.offset, self.length),
+            Operation::Write => self.bytes() == pattern(request.pattern_offset, self.offset, self.length),
         }
     }
 }
@@ -64,7 +64,7 @@ impl Kernel for FakeRing {
     const TRANSFER_BYTES_MAX: usize = 2 * IO_ALIGN;
 
     fn entries(&self) -> usize {
-        self.scenario.lock().entries
+        self.scenario.lock().ring_entries
     }
 
     unsafe fn push(&mut self, transfer: &Transfer) {
@@ -72,14 +72,14 @@ impl Kernel for FakeRing {
         let Transfer { slot, operation, descriptor, offset, pointer, length } = *transfer;
         let (request_index, length) = (descriptor_to_request(descriptor), length as usize);
         let in_flight =
-            scenario.submission.len() + scenario.kernel.len() + scenario.completion.len();
-        let mut taken = scenario.submission.iter().chain(&scenario.kernel).map(|entry| entry.slot);
-        let mut waiting = scenario.completion.iter().map(|(slot, _, _)| *slot);
+            scenario.submission_queue.len() + scenario.in_kernel.len() + scenario.completion_queue.len();
+        let mut in_use = scenario.submission_queue.iter().chain(&scenario.in_kernel).map(|entry| entry.slot);
+        let mut completed_slots = scenario.completion_queue.iter().map(|(slot, _, _)| *slot);
         let violation = if scenario.failure_errno.is_some() {
             "push into a failed ring"
-        } else if in_flight >= scenario.entries {
+        } else if in_flight >= scenario.ring_entries {
             "push into a full ring"
-        } else if taken.any(|taken| taken == slot) || waiting.any(|taken| taken == slot) {
+        } else if in_use.any(|in_use| in_use == slot) || completed_slots.any(|in_use| in_use == slot) {
             "push with a slot that is still in flight"
         } else if length > Self::TRANSFER_BYTES_MAX || length == 0 {
             "push with an invalid transfer length"
@@ -105,14 +105,14 @@ impl Kernel for FakeRing {
             Operation::Write => {}
         }
         scenario.requests[request_index].in_ring = true;
-        scenario.submission.push(entry);
+        scenario.submission_queue.push(entry);
     }
 
     fn enter_once(&mut self, min_complete: usize) -> io::Result<()> {
         let scenario = &mut *self.scenario.lock();
         scenario.enter_count += 1;
         if scenario.is_permanently_busy() {
-            if scenario.completion.is_empty() {
+            if scenario.completion_queue.is_empty() {
                 scenario.busy_count += 1;
                 // Record the failure early: the queue may have used some of its retries before the
                 // ring became busy.
@@ -132,48 +132,48 @@ impl Kernel for FakeRing {
             }
             return Err(io::Error::from_raw_os_error(code));
         }
-        let pushed = scenario.submission.len();
-        let taken = scenario.submit_count();
-        let submitted = scenario.submission.drain(..taken);
-        scenario.kernel.extend(submitted);
-        if min_complete > 0 || !scenario.holds_back() {
-            let mut at = 0;
-            while at < scenario.kernel.len() {
+        let pushed_count = scenario.submission_queue.len();
+        let submit_count = scenario.submit_count();
+        let submitted = scenario.submission_queue.drain(..submit_count);
+        scenario.in_kernel.extend(submitted);
+        if min_complete > 0 || !scenario.holds_back_completions() {
+            let mut position = 0;
+            while position < scenario.in_kernel.len() {
                 if scenario.is_late() {
-                    at += 1;
+                    position += 1;
                 } else {
-                    complete(scenario, at);
+                    complete(scenario, position);
                 }
             }
         }
         // `io_uring_enter` does not wait if it could not submit every entry.
-        if min_complete > 0 && scenario.completion.is_empty() && taken == pushed {
-            if scenario.kernel.is_empty() {
+        if min_complete > 0 && scenario.completion_queue.is_empty() && submit_count == pushed_count {
+            if scenario.in_kernel.is_empty() {
                 scenario.report_violation("wait on an empty ring would block forever");
                 scenario.fail_ring(libc::EIO);
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
-            let at = scenario.pick(scenario.kernel.len());
-            complete(scenario, at);
+            let position = scenario.random_index(scenario.in_kernel.len());
+            complete(scenario, position);
         }
         Ok(())
     }
 
     fn has_unsubmitted(&mut self) -> bool {
-        !self.scenario.lock().submission.is_empty()
+        !self.scenario.lock().submission_queue.is_empty()
     }
 
     fn has_completion(&mut self) -> bool {
-        !self.scenario.lock().completion.is_empty()
+        !self.scenario.lock().completion_queue.is_empty()
     }
 
     fn pop(&mut self) -> Option<(u64, i32)> {
         let scenario = &mut *self.scenario.lock();
-        if scenario.completion.is_empty() {
+        if scenario.completion_queue.is_empty() {
             return None;
         }
-        let at = scenario.pick(scenario.completion.len());
-        let (slot, result, request_index) = scenario.completion.swap_remove_back(at)?;
+        let position = scenario.random_index(scenario.completion_queue.len());
+        let (slot, result, request_index) = scenario.completion_queue.swap_remove_back(position)?;
         scenario.requests[request_index].in_ring = false;
         Some((slot, result))
     }
@@ -182,7 +182,7 @@ impl Kernel for FakeRing {
 
     fn recycle(self) {
         let mut scenario = self.scenario.lock();
-        if scenario.submission.len() + scenario.kernel.len() + scenario.completion.len() > 0 {
+        if scenario.submission_queue.len() + scenario.in_kernel.len() + scenario.completion_queue.len() > 0 {
             scenario.report_violation("ring recycled with requests in flight");
         }
         if scenario.failure_errno.is_some() {
@@ -193,13 +193,13 @@ impl Kernel for FakeRing {
 }
 
 /// Executes or fails the submitted entry at `position`, and posts its completion.
-fn complete(scenario: &mut Scenario, at: usize) {
-    let entry = scenario.kernel.swap_remove(at);
+fn complete(scenario: &mut Scenario, position: usize) {
+    let entry = scenario.in_kernel.swap_remove(position);
     let (index, slot) = (entry.request_index, entry.slot);
-    scenario.outcome.transfers += 1;
-    if scenario.requests[index].closed {
+    scenario.counts.transfers += 1;
+    if scenario.requests[index].is_file_closed {
         scenario.report_violation(format!("request {index}: dropped while in the ring"));
-        scenario.completion.push_back((slot, -libc::EBADF, index));
+        scenario.completion_queue.push_back((slot, -libc::EBADF, index));
         return;
     }
     if !entry.is_untouched(&scenario.requests[index]) {
@@ -210,7 +210,7 @@ fn complete(scenario: &mut Scenario, at: usize) {
         TransferResult::Transferred(count) => {
             let request = &scenario.requests[index];
             if request.operation == Operation::Read {
-                let bytes = pattern(request.shift, entry.offset, count);
+                let bytes = pattern(request.pattern_offset, entry.offset, count);
                 // SAFETY: the caller of `push` guarantees that the memory is valid until the
                 // completion, and `count` is at most the entry's length.
                 unsafe { entry.pointer.0.copy_from_nonoverlapping(bytes.as_ptr(), count) };
@@ -218,5 +218,5 @@ fn complete(scenario: &mut Scenario, at: usize) {
             count as i32
         }
     };
-    scenario.completion.push_back((slot, result, index));
+    scenario.completion_queue.push_back((slot, result, index));
 }

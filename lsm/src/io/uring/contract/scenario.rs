@@ -1,7 +1,7 @@
 //! The state that the fake ring and the fake files share: a record of each request, and the fault
 //! probabilities derived from the seed.
 
-use super::Outcome;
+use super::EventCounts;
 use super::ring::Entry;
 use crate::base::limits::IO_ALIGN;
 use crate::io::{Operation, STALL_COUNT_MAX};
@@ -21,8 +21,8 @@ static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 /// Returns the `length` bytes at `offset` of the file that starts at `pattern_offset`.
-pub(super) fn pattern(shift: usize, offset: u64, length: usize) -> &'static [u8] {
-    let start = shift + offset as usize;
+pub(super) fn pattern(pattern_offset: usize, offset: u64, length: usize) -> &'static [u8] {
+    let start = pattern_offset + offset as usize;
     &PATTERN[start..start + length]
 }
 
@@ -37,7 +37,7 @@ unsafe impl Send for Address {}
 
 /// The expected result of a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Expected {
+pub(super) enum RequestResult {
     Count(usize),
     /// An error with this errno, or 0 for an error that has none.
     Error(i32),
@@ -47,70 +47,70 @@ pub(super) enum Expected {
 pub(super) struct RequestState {
     pub(super) operation: Operation,
     /// The required alignment of the request's transfers.
-    pub(super) unit: usize,
+    pub(super) alignment: usize,
     pub(super) offset: u64,
     pub(super) pointer: Address,
     pub(super) length: usize,
     /// The size of the file, which limits reads.
-    pub(super) size: u64,
-    pub(super) shift: usize,
+    pub(super) file_size: u64,
+    pub(super) pattern_offset: usize,
     /// If set, blocking writes always transfer 0 bytes.
-    pub(super) stuck: bool,
+    pub(super) is_stuck: bool,
     /// The length of the prefix transferred so far.
-    pub(super) done: usize,
+    pub(super) transferred: usize,
     /// The errno with which the request must fail.
     pub(super) error: Option<i32>,
     pub(super) in_ring: bool,
-    pub(super) closed: bool,
-    pub(super) finished: bool,
+    pub(super) is_file_closed: bool,
+    pub(super) is_completed: bool,
     pub(super) leaked: bool,
-    stalls: usize,
+    stall_count: usize,
 }
 
 impl RequestState {
     pub(super) fn new(
         operation: Operation,
-        unit: usize,
+        alignment: usize,
         offset: u64,
         pointer: *mut u8,
         length: usize,
-        size: u64,
-        shift: usize,
+        file_size: u64,
+        pattern_offset: usize,
     ) -> RequestState {
         RequestState {
             operation,
-            unit,
+            alignment,
             offset,
             pointer: Address(pointer),
             length,
-            size,
-            shift,
-            stuck: false,
-            done: 0,
+            file_size,
+            pattern_offset,
+            is_stuck: false,
+            transferred: 0,
             error: None,
             in_ring: false,
-            closed: false,
-            finished: false,
+            is_file_closed: false,
+            is_completed: false,
             leaked: false,
-            stalls: 0,
+            stall_count: 0,
         }
     }
 
-    pub(super) fn expected(&self) -> Expected {
+    pub(super) fn expected_result(&self) -> RequestResult {
         match (self.error, self.operation) {
-            (Some(code), _) => Expected::Error(code),
-            (None, Operation::Read) => Expected::Count(self.available(self.offset, self.length)),
+            (Some(code), _) => RequestResult::Error(code),
+            (None, Operation::Read) => RequestResult::Count(self.available_bytes(self.offset, self.length)),
             // A write may succeed only if all of its bytes were transferred.
-            (None, Operation::Write) if self.done == self.length => Expected::Count(self.length),
-            (None, Operation::Write) => Expected::Error(-1),
+            (None, Operation::Write) if self.transferred == self.length => RequestResult::Count(self.length),
+            (None, Operation::Write) => RequestResult::Error(-1),
         }
     }
 
     /// Returns how many bytes a transfer can move: all of a write, or a read up to the end of the
     /// file.
-    pub(super) fn available(&self, offset: u64, length: usize) -> usize {
+    pub(super) fn available_bytes(&self, offset: u64, length: usize) -> usize {
         match self.operation {
-            Operation::Read => self.size.saturating_sub(offset).min(length as u64) as usize,
+            Operation::Read => self.file_size.saturating_sub(offset).min(length as u64) as usize,
             Operation::Write => length,
         }
     }
@@ -135,12 +135,12 @@ struct FaultOdds {
     transient_error: u64,
     permanent_error: u64,
     transient_enter_error: u64,
-    partial: u64,
+    partial_submit: u64,
     ring_failure: u64,
     /// The probability that a submitted entry does not complete during an enter.
     late: u64,
     /// If set, completions are held back until the queue waits for one.
-    holds_back: bool,
+    holds_back_completions: bool,
     /// After this many enters, the ring returns EBUSY forever.
     busy_after: Option<u64>,
 }
@@ -148,7 +148,7 @@ struct FaultOdds {
 impl FaultOdds {
     fn new(random: &mut Random) -> FaultOdds {
         let late = [0, 64, 160, 240][random.below(4) as usize];
-        let holds_back = random.one_in(4);
+        let holds_back_completions = random.one_in(4);
         if random.one_in(8) {
             let (
                 short,
@@ -156,7 +156,7 @@ impl FaultOdds {
                 transient_error,
                 permanent_error,
                 transient_enter_error,
-                partial,
+                partial_submit,
                 ring_failure,
             ) = (0, 0, 0, 0, 0, 0, 0);
             let busy_after = None;
@@ -166,24 +166,24 @@ impl FaultOdds {
                 transient_error,
                 permanent_error,
                 transient_enter_error,
-                partial,
+                partial_submit,
                 ring_failure,
                 late,
-                holds_back,
+                holds_back_completions,
                 busy_after,
             };
         }
-        let mut odds = |most: u64| if random.one_in(2) { 0 } else { random.below(most) };
+        let mut odds = |odds_max: u64| if random.one_in(2) { 0 } else { random.below(odds_max) };
         FaultOdds {
             short: odds(160),
             zero_length: odds(64),
             transient_error: odds(128),
             permanent_error: odds(32),
             transient_enter_error: odds(128),
-            partial: odds(128),
+            partial_submit: odds(128),
             ring_failure: odds(24),
             late,
-            holds_back,
+            holds_back_completions,
             busy_after: random.one_in(2048).then(|| random.below(6)),
         }
     }
@@ -192,14 +192,14 @@ impl FaultOdds {
 pub(super) struct Scenario {
     random: Random,
     fault_odds: FaultOdds,
-    pub(super) entries: usize,
+    pub(super) ring_entries: usize,
     pub(super) requests: Vec<RequestState>,
     /// Entries that were pushed but not submitted.
-    pub(super) submission: Vec<Entry>,
+    pub(super) submission_queue: Vec<Entry>,
     /// Entries that were submitted but have not completed.
-    pub(super) kernel: Vec<Entry>,
+    pub(super) in_kernel: Vec<Entry>,
     /// Completions that have not been popped, as (slot, result, request index).
-    pub(super) completion: VecDeque<(u64, i32, usize)>,
+    pub(super) completion_queue: VecDeque<(u64, i32, usize)>,
     pub(super) enter_count: u64,
     pub(super) busy_count: usize,
     /// The errno with which the ring failed permanently, if it did.
@@ -209,27 +209,27 @@ pub(super) struct Scenario {
     pub(super) checks_done: bool,
     /// The first invariant violation.
     pub(super) violation: Option<String>,
-    pub(super) outcome: Outcome,
+    pub(super) counts: EventCounts,
 }
 
 impl Scenario {
-    pub(super) fn new(seed: u64, entries: usize) -> Scenario {
+    pub(super) fn new(seed: u64, ring_entries: usize) -> Scenario {
         let mut random = Random::new(seed);
         Scenario {
             fault_odds: FaultOdds::new(&mut random),
             random,
-            entries,
+            ring_entries,
             requests: Vec::with_capacity(super::REQUEST_COUNT_MAX as usize),
-            submission: Vec::with_capacity(entries),
-            kernel: Vec::with_capacity(entries),
-            completion: VecDeque::with_capacity(entries),
+            submission_queue: Vec::with_capacity(ring_entries),
+            in_kernel: Vec::with_capacity(ring_entries),
+            completion_queue: VecDeque::with_capacity(ring_entries),
             enter_count: 0,
             busy_count: 0,
             failure_errno: None,
             recycled: false,
             checks_done: false,
             violation: None,
-            outcome: Outcome::default(),
+            counts: EventCounts::default(),
         }
     }
 
@@ -239,29 +239,29 @@ impl Scenario {
         }
     }
 
-    fn happens(&mut self, odds: u64) -> bool {
+    fn should_inject(&mut self, odds: u64) -> bool {
         odds > 0 && self.random.below(ODDS_DENOMINATOR) < odds
     }
 
     pub(super) fn is_late(&mut self) -> bool {
         let odds = self.fault_odds.late;
-        self.happens(odds)
+        self.should_inject(odds)
     }
 
-    pub(super) fn holds_back(&self) -> bool {
-        self.fault_odds.holds_back
+    pub(super) fn holds_back_completions(&self) -> bool {
+        self.fault_odds.holds_back_completions
     }
 
     pub(super) fn is_permanently_busy(&self) -> bool {
-        self.fault_odds.busy_after.is_some_and(|after| self.enter_count > after)
+        self.fault_odds.busy_after.is_some_and(|enter_limit| self.enter_count > enter_limit)
     }
 
     /// Returns how many of the pushed entries this enter submits.
     pub(super) fn submit_count(&mut self) -> usize {
-        let count = self.submission.len();
-        let odds = self.fault_odds.partial;
-        if count > 1 && self.happens(odds) {
-            self.outcome.partial_submits += 1;
+        let count = self.submission_queue.len();
+        let odds = self.fault_odds.partial_submit;
+        if count > 1 && self.should_inject(odds) {
+            self.counts.partial_submits += 1;
             return 1 + self.random.below(count as u64 - 1) as usize;
         }
         count
@@ -270,19 +270,19 @@ impl Scenario {
     /// Returns the errno of this enter if it fails, and whether the failure is permanent.
     pub(super) fn enter_error(&mut self) -> Option<(i32, bool)> {
         let odds = self.fault_odds.ring_failure;
-        if self.happens(odds) {
+        if self.should_inject(odds) {
             let code = [libc::EBADF, libc::ENXIO, libc::EFAULT, libc::ENOMEM];
             return Some((code[self.random.below(4) as usize], true));
         }
         let odds = self.fault_odds.transient_enter_error;
-        self.happens(odds).then(|| {
-            self.outcome.transient_enter_errors += 1;
+        self.should_inject(odds).then(|| {
+            self.counts.transient_enter_errors += 1;
             let code = [libc::EINTR, libc::EBUSY, libc::EAGAIN];
             (code[self.random.below(3) as usize], false)
         })
     }
 
-    pub(super) fn pick(&mut self, count: usize) -> usize {
+    pub(super) fn random_index(&mut self, count: usize) -> usize {
         self.random.below(count as u64) as usize
     }
 
@@ -297,32 +297,32 @@ impl Scenario {
         let (short, zero_length) = (self.fault_odds.short, self.fault_odds.zero_length);
         let (transient_error, permanent_error) =
             (self.fault_odds.transient_error, self.fault_odds.permanent_error);
-        if self.happens(permanent_error) {
-            self.outcome.errors += 1;
+        if self.should_inject(permanent_error) {
+            self.counts.request_errors += 1;
             // From a blocking call, EAGAIN and ECANCELED reach the caller like any other error.
             let code = [libc::EIO, libc::ENOSPC, libc::EAGAIN, libc::ECANCELED];
             let code = code[self.random.below(if is_blocking { 4 } else { 2 }) as usize];
             self.requests[index].error = Some(code);
             return TransferResult::Failed(code);
         }
-        if !is_blocking && self.happens(transient_error) {
+        if !is_blocking && self.should_inject(transient_error) {
             let (code, count) = match self.random.below(3) {
-                0 => (libc::EAGAIN, &mut self.outcome.would_block),
-                1 => (libc::EINTR, &mut self.outcome.interrupted),
-                _ => (libc::ECANCELED, &mut self.outcome.cancelled),
+                0 => (libc::EAGAIN, &mut self.counts.would_block),
+                1 => (libc::EINTR, &mut self.counts.interrupted),
+                _ => (libc::ECANCELED, &mut self.counts.cancelled),
             };
             *count += 1;
             return TransferResult::Failed(code);
         }
         let request = &self.requests[index];
-        let available = request.available(offset, length);
+        let available = request.available_bytes(offset, length);
         let is_write = request.operation == Operation::Write;
-        let is_stuck = is_blocking && is_write && request.stuck;
-        let count = if is_stuck || ((is_write || !is_blocking) && self.happens(zero_length)) {
-            self.outcome.zero_length += 1;
+        let is_stuck = is_blocking && is_write && request.is_stuck;
+        let count = if is_stuck || ((is_write || !is_blocking) && self.should_inject(zero_length)) {
+            self.counts.empty_transfers += 1;
             0
-        } else if available > 1 && self.happens(short) {
-            self.outcome.short += 1;
+        } else if available > 1 && self.should_inject(short) {
+            self.counts.short_transfers += 1;
             1 + self.random.below(available as u64 - 1) as usize
         } else {
             available
@@ -347,20 +347,20 @@ impl Scenario {
         is_blocking: bool,
     ) -> usize {
         let request = &mut self.requests[index];
-        let unit = request.unit;
-        let stalls = is_blocking && count < available && count < unit;
+        let alignment = request.alignment;
+        let is_stall = is_blocking && count < available && count < alignment;
         let mut count = count;
-        request.stalls = if stalls { request.stalls + 1 } else { 0 };
-        if request.stuck && request.operation == Operation::Write {
-            if request.stalls > STALL_COUNT_MAX {
+        request.stall_count = if is_stall { request.stall_count + 1 } else { 0 };
+        if request.is_stuck && request.operation == Operation::Write {
+            if request.stall_count > STALL_COUNT_MAX {
                 request.error = Some(0);
             }
-        } else if request.stalls > BLOCKING_STALLS_MAX {
-            request.stalls = 0;
+        } else if request.stall_count > BLOCKING_STALLS_MAX {
+            request.stall_count = 0;
             count = available;
         }
         let end = (offset - request.offset) as usize + count;
-        request.done = request.done.max(end);
+        request.transferred = request.transferred.max(end);
         count
     }
 
@@ -379,10 +379,10 @@ impl Scenario {
             return false;
         };
         let start = (pointer as usize).wrapping_sub(request.pointer.0 as usize);
-        let aligned = (pointer as usize | offset as usize | length).is_multiple_of(request.unit);
+        let aligned = (pointer as usize | offset as usize | length).is_multiple_of(request.alignment);
         let violation = if request.in_ring {
             "second transfer while in the ring"
-        } else if request.closed || request.finished {
+        } else if request.is_file_closed || request.is_completed {
             "transfer after completion"
         } else if request.error.is_some() {
             "transfer after an error"
@@ -392,7 +392,7 @@ impl Scenario {
             || start.saturating_add(length) > request.length
         {
             "wrong offset or buffer range"
-        } else if start > request.done {
+        } else if start > request.transferred {
             "transfer leaves a gap"
         } else if !aligned {
             "unaligned transfer on a direct file"
@@ -405,11 +405,11 @@ impl Scenario {
 
     /// Checks that a new buffer does not overlap one in the ring, which would mean that the latter
     /// was freed.
-    pub(super) fn check_no_overlap(&self, fresh: &RequestState) -> Result<(), String> {
-        let fresh = fresh.range();
-        let taken = self.requests.iter().enumerate().filter(|(_, request)| request.in_ring);
-        for (index, range) in taken.map(|(index, request)| (index, request.range())) {
-            if fresh.start < range.end && range.start < fresh.end {
+    pub(super) fn check_no_overlap(&self, new_buffer: &RequestState) -> Result<(), String> {
+        let new_buffer = new_buffer.range();
+        let in_ring = self.requests.iter().enumerate().filter(|(_, request)| request.in_ring);
+        for (index, range) in in_ring.map(|(index, request)| (index, request.range())) {
+            if new_buffer.start < range.end && range.start < new_buffer.end {
                 return Err(format!("the buffer of request {index} was freed while in the ring"));
             }
         }
@@ -418,7 +418,7 @@ impl Scenario {
 
     /// Checks that the buffers still in a failed ring have not been modified.
     pub(super) fn check_leaked(&mut self) -> Result<(), String> {
-        let entries = self.submission.iter().chain(&self.kernel);
+        let entries = self.submission_queue.iter().chain(&self.in_kernel);
         for entry in entries.filter(|entry| self.requests[entry.request_index].leaked) {
             if !entry.is_untouched(&self.requests[entry.request_index]) {
                 return Err(format!(
@@ -433,11 +433,11 @@ impl Scenario {
     /// Fails the ring permanently. The queue must leak all requests that are in the ring.
     pub(super) fn fail_ring(&mut self, code: i32) {
         self.failure_errno = Some(code);
-        self.outcome.ring_failures += 1;
+        self.counts.ring_failures += 1;
         for request in self.requests.iter_mut().filter(|request| request.in_ring) {
             request.leaked = true;
             request.error = Some(code);
-            self.outcome.leaked += 1;
+            self.counts.leaked_requests += 1;
         }
     }
 }

@@ -22,7 +22,7 @@ impl Verdict {
 
 /// An error that stopped a command.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum CommandError {
     /// The arguments are invalid, or the user must do something before the command can run.
     Usage(String),
     /// The storage engine returned an error.
@@ -31,39 +31,39 @@ pub(crate) enum Failure {
     Output(io::Error),
 }
 
-impl Failure {
+impl CommandError {
     /// Returns a [`Failure::Usage`] error with the message `text`.
-    pub(crate) fn usage<T>(text: impl Into<String>) -> Result<T, Failure> {
-        Err(Failure::Usage(text.into()))
+    pub(crate) fn usage<T>(text: impl Into<String>) -> Result<T, CommandError> {
+        Err(CommandError::Usage(text.into()))
     }
 
     /// Returns the process exit code: 1 for corruption and 2 for any other error.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            Failure::Engine(Error::Corruption { .. }) => 1,
+            CommandError::Engine(Error::Corruption { .. }) => 1,
             _ => 2,
         }
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        Failure::Engine(error)
+impl From<Error> for CommandError {
+    fn from(error: Error) -> CommandError {
+        CommandError::Engine(error)
     }
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        Failure::Output(error)
+impl From<io::Error> for CommandError {
+    fn from(error: io::Error) -> CommandError {
+        CommandError::Output(error)
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Usage(text) => f.write_str(text),
-            Failure::Engine(error) => error.fmt(f),
-            Failure::Output(error) => write!(f, "cannot write the output: {error}"),
+            CommandError::Usage(text) => f.write_str(text),
+            CommandError::Engine(error) => error.fmt(f),
+            CommandError::Output(error) => write!(f, "cannot write the output: {error}"),
         }
     }
 }

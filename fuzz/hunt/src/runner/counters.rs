@@ -15,34 +15,34 @@ pub struct RemainingBudget {
 
 /// The counters of one case, or their sum over a run.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Tally {
+pub struct Counters {
     /// The budget that remained when the case started.
-    pub remaining: RemainingBudget,
+    pub remaining_budget: RemainingBudget,
     /// The number of units checked. The suite defines the unit: disk images, kills, bit flips, etc.
-    pub n: u64,
+    pub units_checked: u64,
     /// The number of injected faults that occurred, by kind.
-    pub fired: BTreeMap<String, u64>,
+    pub faults: BTreeMap<String, u64>,
     /// Other suite-specific counters, by name.
-    pub counters: BTreeMap<String, u64>,
+    pub by_name: BTreeMap<String, u64>,
 }
 
-impl Tally {
+impl Counters {
     /// Adds `count` checked units.
-    pub fn checked(&mut self, count: u64) {
-        self.n += count;
+    pub fn record_checked(&mut self, count: u64) {
+        self.units_checked += count;
     }
 
     /// Adds `count` faults of the given kind.
-    pub fn fired(&mut self, kind: &str, count: u64) {
+    pub fn record_fault(&mut self, kind: &str, count: u64) {
         if count > 0 {
-            *self.fired.entry(kind.to_owned()).or_default() += count;
+            *self.faults.entry(kind.to_owned()).or_default() += count;
         }
     }
 
     /// Adds `count` to the named counter.
     pub fn record(&mut self, name: &str, count: u64) {
         if count > 0 {
-            *self.counters.entry(name.to_owned()).or_default() += count;
+            *self.by_name.entry(name.to_owned()).or_default() += count;
         }
     }
 
@@ -52,23 +52,23 @@ impl Tally {
             name.starts_with("max_"),
             "the name must start with max_, or merging would sum it"
         );
-        let entry = self.counters.entry(name.to_owned()).or_default();
+        let entry = self.by_name.entry(name.to_owned()).or_default();
         *entry = (*entry).max(value);
     }
 
     /// Returns the number of faults of all kinds.
-    pub fn fired_total(&self) -> u64 {
-        self.fired.values().sum()
+    pub fn fault_count(&self) -> u64 {
+        self.faults.values().sum()
     }
 
     /// Merges `other` into these counters. Those named `max_*` take the maximum; all others are
     /// summed.
-    pub fn add(&mut self, other: &Tally) {
-        self.n += other.n;
-        for (kind, count) in &other.fired {
-            self.fired(kind, *count);
+    pub fn merge(&mut self, other: &Counters) {
+        self.units_checked += other.units_checked;
+        for (kind, count) in &other.faults {
+            self.record_fault(kind, *count);
         }
-        for (name, count) in &other.counters {
+        for (name, count) in &other.by_name {
             match name.starts_with("max_") {
                 true => self.record_max(name, *count),
                 false => self.record(name, *count),

@@ -11,14 +11,14 @@ impl ReadState {
     /// Returns the sequence number of the newest range tombstone that covers `key` and is visible
     /// at `snapshot`, or 0 if there is none. Older versions of the key are deleted.
     #[inline]
-    pub fn covering_sequence(
+    pub fn covering_tombstone_sequence(
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
         snapshot: SequenceNumber,
     ) -> SequenceNumber {
-        if self.may_have_ranges(keyspace) {
-            self.covering_sequence_slow(keyspace, key, snapshot)
+        if self.may_have_range_tombstones(keyspace) {
+            self.covering_tombstone_sequence_slow(keyspace, key, snapshot)
         } else {
             0
         }
@@ -26,9 +26,9 @@ impl ReadState {
 
     /// Returns false only if no published range tombstone covers any key of `keyspace`.
     #[inline]
-    pub fn may_have_ranges(&self, keyspace: KeyspaceId) -> bool {
-        self.version(keyspace).is_some_and(|version| !version.ranges().is_empty())
-            || self.generations().any(|generation| generation.range_bytes() > 0)
+    pub fn may_have_range_tombstones(&self, keyspace: KeyspaceId) -> bool {
+        self.version(keyspace).is_some_and(|version| !version.range_tombstones().is_empty())
+            || self.generations().any(|generation| generation.range_tombstone_bytes() > 0)
     }
 
     /// Returns a key in `lower..upper` that is covered by a range tombstone with a sequence number
@@ -38,87 +38,87 @@ impl ReadState {
         keyspace: KeyspaceId,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
-        after: SequenceNumber,
+        newer_than: SequenceNumber,
     ) -> Option<Vec<u8>> {
         let memtables = self.generations().filter_map(|generation| generation.memtable(keyspace));
-        let in_memory = memtables
-            .filter(|memtable| memtable.range_bytes() > 0)
-            .find_map(|memtable| memtable.first_range_newer(lower, upper, after));
+        let in_memtables = memtables
+            .filter(|memtable| memtable.range_tombstone_bytes() > 0)
+            .find_map(|memtable| memtable.first_covered_key(lower, upper, newer_than));
         let version = self.version(keyspace);
-        in_memory.or_else(|| version?.ranges().first_newer(lower, upper, after))
+        in_memtables.or_else(|| version?.range_tombstones().first_covered_key(lower, upper, newer_than))
     }
 
     #[cold]
-    fn covering_sequence_slow(
+    fn covering_tombstone_sequence_slow(
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
         snapshot: SequenceNumber,
     ) -> SequenceNumber {
         let memtables = self.generations().filter_map(|generation| generation.memtable(keyspace));
-        let memtables = memtables.filter(|memtable| memtable.range_bytes() > 0);
+        let memtables = memtables.filter(|memtable| memtable.range_tombstone_bytes() > 0);
         // TTL expiry adds range tombstones directly to the version, so one there may be newer than
         // those in the memtables.
-        let in_memory =
-            memtables.map(|memtable| memtable.range_at(key, |fragment| fragment.newest(snapshot)));
+        let in_memtables =
+            memtables.map(|memtable| memtable.with_fragment_at(key, |fragment| fragment.newest_visible(snapshot)));
         let in_version = self
             .version(keyspace)
-            .map(|version| version.ranges().fragment_at(key).newest(snapshot));
-        in_memory.chain(in_version).max().unwrap_or(0)
+            .map(|version| version.range_tombstones().fragment_at(key).newest_visible(snapshot));
+        in_memtables.chain(in_version).max().unwrap_or(0)
     }
 }
 
 /// Range tombstone lookups for a cursor. Caches the last result together with the key range for
 /// which it is valid, so a scan does one lookup per fragment.
 #[derive(Debug)]
-pub struct RangeDeleteLookup {
+pub struct RangeTombstoneLookup {
     memtables: Vec<Arc<Memtable>>,
     version: Option<Arc<Version>>,
     snapshot: SequenceNumber,
     /// Inclusive start of the cached key range.
-    from: Vec<u8>,
+    cached_start: Vec<u8>,
     /// Exclusive end of the cached key range, or `None` if unbounded.
-    to: Option<Vec<u8>>,
-    newest: SequenceNumber,
+    cached_end: Option<Vec<u8>>,
+    cached_sequence: SequenceNumber,
     is_cached: bool,
 }
 
-impl RangeDeleteLookup {
+impl RangeTombstoneLookup {
     /// Creates a lookup for the range tombstones of `keyspace` that are visible at `snapshot`. As
     /// for every read, the read state must have been loaded before the sequence number.
     pub fn new(
-        state: &ReadState,
+        read_state: &ReadState,
         keyspace: KeyspaceId,
         snapshot: SequenceNumber,
-    ) -> RangeDeleteLookup {
-        let memtables = state.generations().filter_map(|generation| generation.memtable(keyspace));
-        let memtables = memtables.filter(|memtable| memtable.range_bytes() > 0).cloned().collect();
+    ) -> RangeTombstoneLookup {
+        let memtables = read_state.generations().filter_map(|generation| generation.memtable(keyspace));
+        let memtables = memtables.filter(|memtable| memtable.range_tombstone_bytes() > 0).cloned().collect();
         let version =
-            state.version(keyspace).filter(|version| !version.ranges().is_empty()).cloned();
-        RangeDeleteLookup { memtables, version, snapshot, ..RangeDeleteLookup::empty() }
+            read_state.version(keyspace).filter(|version| !version.range_tombstones().is_empty()).cloned();
+        RangeTombstoneLookup { memtables, version, snapshot, ..RangeTombstoneLookup::empty() }
     }
 
     /// Creates a lookup without any range tombstones.
-    pub fn empty() -> RangeDeleteLookup {
-        RangeDeleteLookup {
+    pub fn empty() -> RangeTombstoneLookup {
+        RangeTombstoneLookup {
             memtables: Vec::new(),
             version: None,
             snapshot: 0,
-            from: Vec::new(),
-            to: None,
-            newest: 0,
+            cached_start: Vec::new(),
+            cached_end: None,
+            cached_sequence: 0,
             is_cached: false,
         }
     }
 
     /// Creates a lookup over a version that contains only `ranges`.
     #[cfg(test)]
-    pub(super) fn from_ranges(
-        ranges: crate::base::range_deletes::RangeDeletes,
+    pub(super) fn from_tombstones(
+        range_tombstones: crate::base::range_tombstones::RangeTombstones,
         snapshot: SequenceNumber,
-    ) -> RangeDeleteLookup {
-        let version = Some(Arc::new(Version::default().with_ranges(ranges)));
-        RangeDeleteLookup { version, snapshot, ..RangeDeleteLookup::empty() }
+    ) -> RangeTombstoneLookup {
+        let version = Some(Arc::new(Version::default().with_range_tombstones(range_tombstones)));
+        RangeTombstoneLookup { version, snapshot, ..RangeTombstoneLookup::empty() }
     }
 
     /// Returns true if there are no range tombstones.
@@ -130,46 +130,46 @@ impl RangeDeleteLookup {
     /// Returns the same result as [`ReadState::covering_tombstone_sequence`], from the cache if
     /// possible.
     #[inline]
-    pub fn covering_sequence(&mut self, key: &[u8]) -> SequenceNumber {
+    pub fn covering_tombstone_sequence(&mut self, key: &[u8]) -> SequenceNumber {
         if self.is_empty() {
             return 0;
         }
         let is_hit = self.is_cached
-            && &self.from[..] <= key
-            && self.to.as_ref().is_none_or(|to| key < &to[..]);
+            && &self.cached_start[..] <= key
+            && self.cached_end.as_ref().is_none_or(|to| key < &to[..]);
         if !is_hit {
             self.refresh(key);
         }
-        self.newest
+        self.cached_sequence
     }
 
     /// Returns the key range for which the last result is valid: an inclusive start, and an
     /// exclusive end that is `None` if unbounded.
     #[inline]
-    pub fn span(&self) -> (&[u8], Option<&[u8]>) {
-        (&self.from, self.to.as_deref())
+    pub fn cached_range(&self) -> (&[u8], Option<&[u8]>) {
+        (&self.cached_start, self.cached_end.as_deref())
     }
 
     #[inline(never)]
     fn refresh(&mut self, key: &[u8]) {
         let snapshot = self.snapshot;
-        let RangeDeleteLookup { memtables, version, from, to, newest, .. } = self;
-        from.clear();
-        (*to, *newest) = (None, 0);
-        let mut narrow = |fragment: crate::base::range_deletes::Fragment<'_>| {
-            if let Some(begin) = fragment.from.filter(|&begin| begin > &from[..]) {
-                from.clear();
-                from.extend_from_slice(begin);
+        let RangeTombstoneLookup { memtables, version, cached_start, cached_end, cached_sequence, .. } = self;
+        cached_start.clear();
+        (*cached_end, *cached_sequence) = (None, 0);
+        let mut narrow = |fragment: crate::base::range_tombstones::Fragment<'_>| {
+            if let Some(start) = fragment.start.filter(|&start| start > &cached_start[..]) {
+                cached_start.clear();
+                cached_start.extend_from_slice(start);
             }
-            if let Some(end) = fragment.to
-                && to.as_ref().is_none_or(|to| end < &to[..])
+            if let Some(end) = fragment.end
+                && cached_end.as_ref().is_none_or(|to| end < &to[..])
             {
-                *to = Some(end.to_vec());
+                *cached_end = Some(end.to_vec());
             }
-            *newest = fragment.newest(snapshot).max(*newest);
+            *cached_sequence = fragment.newest_visible(snapshot).max(*cached_sequence);
         };
-        memtables.iter().for_each(|memtable| memtable.range_at(key, &mut narrow));
-        version.iter().for_each(|version| narrow(version.ranges().fragment_at(key)));
+        memtables.iter().for_each(|memtable| memtable.with_fragment_at(key, &mut narrow));
+        version.iter().for_each(|version| narrow(version.range_tombstones().fragment_at(key)));
         self.is_cached = true;
     }
 }

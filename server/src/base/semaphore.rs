@@ -10,24 +10,24 @@ use tokio::sync::{Mutex, Notify};
 /// A permit counts for at most 75% of the limit. An oversized request can therefore pass, but only
 /// one at a time, and it leaves room for small requests.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct ByteSemaphore {
     limit: AtomicUsize,
     used: AtomicUsize,
     waiter_count: AtomicUsize,
     /// Held by the first waiter. The mutex is fair, so it is also the queue.
-    front: Mutex<()>,
+    queue_head: Mutex<()>,
     released: Notify,
 }
 
 /// Bytes acquired from a [`ByteSemaphore`]. They are released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    gate: Arc<Gate>,
+    semaphore: Arc<ByteSemaphore>,
     bytes: usize,
 }
 
 /// Counts a waiter for as long as its future exists.
-struct Waiter<'a>(&'a Gate);
+struct Waiter<'a>(&'a ByteSemaphore);
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
@@ -35,13 +35,13 @@ impl Drop for Waiter<'_> {
     }
 }
 
-impl Gate {
-    pub(crate) fn new(limit: usize) -> Arc<Gate> {
-        Arc::new(Gate {
+impl ByteSemaphore {
+    pub(crate) fn new(limit: usize) -> Arc<ByteSemaphore> {
+        Arc::new(ByteSemaphore {
             limit: AtomicUsize::new(limit),
             used: AtomicUsize::new(0),
             waiter_count: AtomicUsize::new(0),
-            front: Mutex::new(()),
+            queue_head: Mutex::new(()),
             released: Notify::new(),
         })
     }
@@ -60,25 +60,25 @@ impl Gate {
     }
 
     /// Takes `bytes` if they fit and no other task is waiting.
-    pub(crate) fn try_acquire(self: &Arc<Gate>, bytes: usize) -> Option<Permit> {
-        if self.waiter_count.load(SeqCst) > 0 { None } else { self.take(bytes) }
+    pub(crate) fn try_acquire(self: &Arc<ByteSemaphore>, bytes: usize) -> Option<Permit> {
+        if self.waiter_count.load(SeqCst) > 0 { None } else { self.try_take(bytes) }
     }
 
     /// Waits until `bytes` fit, and takes them. Cancel safe.
-    pub(crate) async fn acquire(self: &Arc<Gate>, bytes: usize) -> Permit {
+    pub(crate) async fn acquire(self: &Arc<ByteSemaphore>, bytes: usize) -> Permit {
         self.acquire_with(|| bytes).await
     }
 
     /// Like [`ByteSemaphore::acquire`], for a size that can change during the wait.
-    pub(crate) async fn acquire_with(self: &Arc<Gate>, bytes: impl Fn() -> usize) -> Permit {
+    pub(crate) async fn acquire_with(self: &Arc<ByteSemaphore>, bytes: impl Fn() -> usize) -> Permit {
         if let Some(permit) = self.try_acquire(bytes()) {
             return permit;
         }
         self.waiter_count.fetch_add(1, SeqCst);
         let _waiter = Waiter(self);
-        let _front = self.front.lock().await;
+        let _queue_head = self.queue_head.lock().await;
         loop {
-            if let Some(permit) = self.take(bytes()) {
+            if let Some(permit) = self.try_take(bytes()) {
                 return permit;
             }
             // `Notify` remembers a release that happened after the attempt above.
@@ -87,17 +87,17 @@ impl Gate {
     }
 
     /// Takes all of `bytes`, even past the limit: the memory is already in use.
-    pub(crate) fn force(self: &Arc<Gate>, bytes: usize) -> Permit {
+    pub(crate) fn force_acquire(self: &Arc<ByteSemaphore>, bytes: usize) -> Permit {
         self.used.fetch_add(bytes, SeqCst);
-        Permit { gate: Arc::clone(self), bytes }
+        Permit { semaphore: Arc::clone(self), bytes }
     }
 
-    fn take(self: &Arc<Gate>, bytes: usize) -> Option<Permit> {
+    fn try_take(self: &Arc<ByteSemaphore>, bytes: usize) -> Option<Permit> {
         let limit = self.limit();
         let bytes = bytes.min(limit - limit / 4);
         let add = |used: usize| Some(used + bytes).filter(|total| *total <= limit);
         self.used.fetch_update(SeqCst, SeqCst, add).ok()?;
-        Some(Permit { gate: Arc::clone(self), bytes })
+        Some(Permit { semaphore: Arc::clone(self), bytes })
     }
 
     fn wake(&self) {
@@ -116,12 +116,12 @@ impl Permit {
     pub(crate) fn split(&mut self, bytes: usize) -> Permit {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        Permit { gate: Arc::clone(&self.gate), bytes }
+        Permit { semaphore: Arc::clone(&self.semaphore), bytes }
     }
 
     /// Takes over the bytes of another permit of the same semaphore.
     pub(crate) fn merge(&mut self, mut other: Permit) {
-        debug_assert!(Arc::ptr_eq(&self.gate, &other.gate));
+        debug_assert!(Arc::ptr_eq(&self.semaphore, &other.semaphore));
         self.bytes += std::mem::take(&mut other.bytes);
     }
 }
@@ -129,14 +129,14 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            self.gate.used.fetch_sub(self.bytes, SeqCst);
-            self.gate.wake();
+            self.semaphore.used.fetch_sub(self.bytes, SeqCst);
+            self.semaphore.wake();
         }
     }
 }
 
 /// Returns `data` as a buffer that keeps `guard` alive until its last slice is dropped.
-pub(crate) fn attach(data: impl AsRef<[u8]> + Send + 'static, guard: impl Send + 'static) -> Bytes {
+pub(crate) fn attach_guard(data: impl AsRef<[u8]> + Send + 'static, guard: impl Send + 'static) -> Bytes {
     struct Guarded<D, G>(D, G);
 
     impl<D: AsRef<[u8]>, G> AsRef<[u8]> for Guarded<D, G> {
@@ -157,26 +157,26 @@ mod tests {
     #[test]
     fn waiters_are_not_overtaken_and_cancelled_ones_leave_no_trace() {
         let context = &mut Context::from_waker(Waker::noop());
-        let gate = Gate::new(100);
-        let first = gate.try_acquire(60).unwrap();
-        let mut cancelled = Box::pin(gate.acquire(50));
+        let semaphore = ByteSemaphore::new(100);
+        let first = semaphore.try_acquire(60).unwrap();
+        let mut cancelled = Box::pin(semaphore.acquire(50));
         assert!(cancelled.as_mut().poll(context).is_pending());
-        let mut second = pin!(gate.acquire(1000));
+        let mut second = pin!(semaphore.acquire(1000));
         assert!(second.as_mut().poll(context).is_pending());
-        assert!(gate.try_acquire(1).is_none());
+        assert!(semaphore.try_acquire(1).is_none());
         drop((cancelled, first));
         let oversized = second.poll(context);
         assert!(oversized.is_ready());
-        assert!(gate.try_acquire(1000).is_none());
-        assert!(gate.try_acquire(25).is_some());
+        assert!(semaphore.try_acquire(1000).is_none());
+        assert!(semaphore.try_acquire(25).is_some());
     }
 
     #[test]
     fn buffer_holds_its_permit_until_the_last_slice_is_dropped() {
-        let gate = Gate::new(100);
-        let slice = attach(vec![0; 10], gate.force(10)).slice(..1);
-        assert_eq!(gate.used(), 10);
+        let semaphore = ByteSemaphore::new(100);
+        let slice = attach_guard(vec![0; 10], semaphore.force_acquire(10)).slice(..1);
+        assert_eq!(semaphore.used(), 10);
         drop(slice);
-        assert_eq!(gate.used(), 0);
+        assert_eq!(semaphore.used(), 0);
     }
 }

@@ -32,14 +32,14 @@ const FRAGMENT_OVERHEAD_BYTES: usize = 64;
 const SEQUENCE_BYTES: isize = size_of::<SequenceNumber>() as isize;
 
 /// Returns the map bounds for `start..end`, where an empty `end` is unbounded.
-fn inside<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
-    let until = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-    (Bound::Included(start), until)
+fn map_bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
+    let end_bound = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
+    (Bound::Included(start), end_bound)
 }
 
 /// A set of range tombstones for one keyspace, stored as disjoint fragments.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct RangeDeletes {
+pub struct RangeTombstones {
     /// Maps the start key of each fragment to its sequence numbers, newest first.
     fragments: BTreeMap<Vec<u8>, Vec<SequenceNumber>>,
     bytes: usize,
@@ -49,9 +49,9 @@ pub struct RangeDeletes {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Fragment<'a> {
     /// Inclusive start key, or `None` if unbounded.
-    pub from: Option<&'a [u8]>,
+    pub start: Option<&'a [u8]>,
     /// Exclusive end key, or `None` if unbounded.
-    pub to: Option<&'a [u8]>,
+    pub end: Option<&'a [u8]>,
     /// Sequence numbers of the covering range tombstones, newest first.
     pub sequences: &'a [SequenceNumber],
 }
@@ -60,14 +60,14 @@ impl Fragment<'_> {
     /// Returns the sequence number of the newest range tombstone visible at `snapshot`, or 0 if
     /// there is none.
     #[inline]
-    pub fn newest(&self, snapshot: SequenceNumber) -> SequenceNumber {
+    pub fn newest_visible(&self, snapshot: SequenceNumber) -> SequenceNumber {
         self.sequences.iter().copied().find(|&sequence| sequence <= snapshot).unwrap_or(0)
     }
 }
 
 /// A single range tombstone, or a fragment of one.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct RangeDelete {
+pub struct RangeTombstone {
     /// Inclusive start key.
     pub start: Vec<u8>,
     /// Exclusive end key. Empty if the range is unbounded.
@@ -76,7 +76,7 @@ pub struct RangeDelete {
     pub sequence: SequenceNumber,
 }
 
-impl RangeDeletes {
+impl RangeTombstones {
     /// Returns true if there are no range tombstones.
     #[inline]
     pub fn is_empty(&self) -> bool {
@@ -115,18 +115,18 @@ impl RangeDeletes {
             self.split_at(end);
         }
         self.split_at(start);
-        let mut grown = 0;
-        for (_, sequences) in self.fragments.range_mut::<[u8], _>(inside(start, end)) {
-            let before = sequences.len();
-            let at = sequences.partition_point(|&newer| newer > sequence);
-            let is_superseded = at > 0 && sequence >= supersede_from;
-            if sequences.get(at) != Some(&sequence) && !is_superseded {
-                let last = at + sequences[at..].partition_point(|&older| older >= supersede_from);
-                sequences.splice(at..last, [sequence]);
+        let mut delta_bytes = 0;
+        for (_, sequences) in self.fragments.range_mut::<[u8], _>(map_bounds(start, end)) {
+            let old_len = sequences.len();
+            let index = sequences.partition_point(|&newer| newer > sequence);
+            let is_superseded = index > 0 && sequence >= supersede_from;
+            if sequences.get(index) != Some(&sequence) && !is_superseded {
+                let superseded_end = index + sequences[index..].partition_point(|&older| older >= supersede_from);
+                sequences.splice(index..superseded_end, [sequence]);
             }
-            grown += (sequences.len() as isize - before as isize) * SEQUENCE_BYTES;
+            delta_bytes += (sequences.len() as isize - old_len as isize) * SEQUENCE_BYTES;
         }
-        self.bytes = self.bytes.saturating_add_signed(grown);
+        self.bytes = self.bytes.saturating_add_signed(delta_bytes);
         if supersede_from < sequence {
             self.coalesce(start, end);
         }
@@ -143,10 +143,10 @@ impl RangeDeletes {
         }
         self.split_at(start);
         let mut freed_bytes = 0;
-        for (_, sequences) in self.fragments.range_mut::<[u8], _>(inside(start, end)) {
-            let kept = sequences.partition_point(|&newer| newer > sequence);
-            freed_bytes += (sequences.len() - kept) * size_of::<SequenceNumber>();
-            sequences.truncate(kept);
+        for (_, sequences) in self.fragments.range_mut::<[u8], _>(map_bounds(start, end)) {
+            let keep_count = sequences.partition_point(|&newer| newer > sequence);
+            freed_bytes += (sequences.len() - keep_count) * size_of::<SequenceNumber>();
+            sequences.truncate(keep_count);
         }
         self.bytes = self.bytes.saturating_sub(freed_bytes);
         self.coalesce(start, end);
@@ -155,18 +155,18 @@ impl RangeDeletes {
     /// Merges each fragment that starts in `start..=end` into its predecessor if both have the same
     /// sequence numbers.
     fn coalesce(&mut self, start: &[u8], end: &[u8]) {
-        let upto = if end.is_empty() { Bound::Unbounded } else { Bound::Included(end) };
-        let before = (Bound::Unbounded, Bound::Excluded(start));
-        let mut before =
-            self.fragments.range::<[u8], _>(before).next_back().map_or(&[][..], |s| &s.1[..]);
-        let mut equal = Vec::new();
-        for (from, sequences) in self.fragments.range::<[u8], _>((Bound::Included(start), upto)) {
-            if sequences == before {
-                equal.push(from.clone());
+        let end_bound = if end.is_empty() { Bound::Unbounded } else { Bound::Included(end) };
+        let previous = (Bound::Unbounded, Bound::Excluded(start));
+        let mut previous =
+            self.fragments.range::<[u8], _>(previous).next_back().map_or(&[][..], |s| &s.1[..]);
+        let mut redundant_starts = Vec::new();
+        for (from, sequences) in self.fragments.range::<[u8], _>((Bound::Included(start), end_bound)) {
+            if sequences == previous {
+                redundant_starts.push(from.clone());
             }
-            before = sequences;
+            previous = sequences;
         }
-        for from in equal {
+        for from in redundant_starts {
             if let Some(sequences) = self.fragments.remove(&from) {
                 let bytes = FRAGMENT_OVERHEAD_BYTES + from.len() + size_of_val(&sequences[..]);
                 self.bytes = self.bytes.saturating_sub(bytes);
@@ -187,13 +187,13 @@ impl RangeDeletes {
     /// Returns the fragment that contains `key`.
     #[inline]
     pub fn fragment_at(&self, key: &[u8]) -> Fragment<'_> {
-        let upto = (Bound::Unbounded, Bound::Included(key));
-        let after = (Bound::Excluded(key), Bound::Unbounded);
-        let fragment = self.fragments.range::<[u8], _>(upto).next_back();
-        let next = self.fragments.range::<[u8], _>(after).next();
+        let up_to_key = (Bound::Unbounded, Bound::Included(key));
+        let after_key = (Bound::Excluded(key), Bound::Unbounded);
+        let fragment = self.fragments.range::<[u8], _>(up_to_key).next_back();
+        let next = self.fragments.range::<[u8], _>(after_key).next();
         Fragment {
-            from: fragment.map(|(from, _)| &from[..]),
-            to: next.map(|(to, _)| &to[..]),
+            start: fragment.map(|(from, _)| &from[..]),
+            end: next.map(|(to, _)| &to[..]),
             sequences: fragment.map_or(&[], |(_, sequences)| sequences),
         }
     }
@@ -203,9 +203,9 @@ impl RangeDeletes {
         let mut fragment = Some(self.fragment_at(smallest));
         let largest = largest.to_vec();
         std::iter::from_fn(move || {
-            let this = fragment?;
-            fragment = this.to.filter(|&to| to <= &largest[..]).map(|to| self.fragment_at(to));
-            Some(this)
+            let current = fragment?;
+            fragment = current.end.filter(|&to| to <= &largest[..]).map(|to| self.fragment_at(to));
+            Some(current)
         })
     }
 
@@ -215,15 +215,15 @@ impl RangeDeletes {
         let fragments = self.fragments.iter().zip(ends);
         fragments
             .filter(|((_, sequences), _)| !sequences.is_empty())
-            .map(|((from, sequences), to)| Fragment { from: Some(from), to, sequences })
+            .map(|((from, sequences), end)| Fragment { start: Some(from), end, sequences })
     }
 
     /// Returns one [`RangeTombstone`] for each sequence number of each fragment.
-    pub fn ranges(&self) -> impl Iterator<Item = RangeDelete> {
+    pub fn iter_tombstones(&self) -> impl Iterator<Item = RangeTombstone> {
         self.fragments().flat_map(|fragment| {
-            fragment.sequences.iter().map(move |&sequence| RangeDelete {
-                start: fragment.from.unwrap_or_default().to_vec(),
-                end: fragment.to.unwrap_or_default().to_vec(),
+            fragment.sequences.iter().map(move |&sequence| RangeTombstone {
+                start: fragment.start.unwrap_or_default().to_vec(),
+                end: fragment.end.unwrap_or_default().to_vec(),
                 sequence,
             })
         })
@@ -231,49 +231,49 @@ impl RangeDeletes {
 
     /// Returns the sequence number of the newest range tombstone visible at `snapshot` in any
     /// fragment, or 0 if there is none.
-    pub fn newest(&self, snapshot: SequenceNumber) -> SequenceNumber {
-        self.fragments().map(|fragment| fragment.newest(snapshot)).max().unwrap_or(0)
+    pub fn newest_visible(&self, snapshot: SequenceNumber) -> SequenceNumber {
+        self.fragments().map(|fragment| fragment.newest_visible(snapshot)).max().unwrap_or(0)
     }
 
     /// Returns true if any key in `smallest..=largest` is covered by a range tombstone with a
     /// sequence number greater than `newer_than`.
-    pub fn any_newer(&self, smallest: &[u8], largest: &[u8], after: SequenceNumber) -> bool {
+    pub fn has_newer_than(&self, smallest: &[u8], largest: &[u8], newer_than: SequenceNumber) -> bool {
         self.overlapping(smallest, largest)
-            .any(|fragment| fragment.sequences.first().is_some_and(|&newest| newest > after))
+            .any(|fragment| fragment.sequences.first().is_some_and(|&newest| newest > newer_than))
     }
 
     /// Returns the first key in `lower..upper` that is covered by a range tombstone with a sequence
     /// number greater than `newer_than`.
-    pub fn first_newer(
+    pub fn first_covered_key(
         &self,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
-        after: SequenceNumber,
+        newer_than: SequenceNumber,
     ) -> Option<Vec<u8>> {
         let lower = lower.unwrap_or_default();
         let mut fragment = self.fragment_at(lower);
         loop {
-            let from = fragment.from.map_or(lower, |from| from.max(lower));
+            let from = fragment.start.map_or(lower, |from| from.max(lower));
             if upper.is_some_and(|upper| from >= upper) {
                 return None;
             }
-            if fragment.sequences.first().is_some_and(|&newest| newest > after) {
+            if fragment.sequences.first().is_some_and(|&newest| newest > newer_than) {
                 return Some(from.to_vec());
             }
-            fragment = self.fragment_at(fragment.to?);
+            fragment = self.fragment_at(fragment.end?);
         }
     }
 
     /// Counts the fragments that overlap `smallest..=largest` and have a sequence number greater
     /// than `newer_than` and at most `up_to`.
-    pub fn count_between(
+    pub fn count_fragments_between(
         &self,
         smallest: &[u8],
         largest: &[u8],
-        after: SequenceNumber,
-        upto: SequenceNumber,
+        newer_than: SequenceNumber,
+        up_to: SequenceNumber,
     ) -> usize {
-        self.overlapping(smallest, largest).filter(|fragment| fragment.newest(upto) > after).count()
+        self.overlapping(smallest, largest).filter(|fragment| fragment.newest_visible(up_to) > newer_than).count()
     }
 
     /// Returns the oldest snapshot at which every key in `smallest..=largest` is covered by a range
@@ -283,14 +283,14 @@ impl RangeDeletes {
         &self,
         smallest: &[u8],
         largest: &[u8],
-        after: SequenceNumber,
+        newer_than: SequenceNumber,
     ) -> Option<SequenceNumber> {
-        let mut needed = 0;
+        let mut covered_since = 0;
         for fragment in self.overlapping(smallest, largest) {
             // The fragment is covered from its oldest qualifying range tombstone onward.
-            needed = needed.max(fragment.sequences.iter().copied().rfind(|&s| s > after)?);
+            covered_since = covered_since.max(fragment.sequences.iter().copied().rfind(|&s| s > newer_than)?);
         }
-        Some(needed)
+        Some(covered_since)
     }
 
     /// Removes the range tombstones that no reader needs, and coalesces neighbouring fragments that
@@ -303,23 +303,23 @@ impl RangeDeletes {
         snapshots: &[SequenceNumber],
         mut is_needed: impl FnMut(Fragment<'_>, SequenceNumber) -> bool,
     ) {
-        let stripe = |sequence| snapshots.partition_point(|&snapshot| snapshot < sequence);
+        let snapshot_stripe = |sequence| snapshots.partition_point(|&snapshot| snapshot < sequence);
         let old = std::mem::take(self);
-        let mut before: Vec<SequenceNumber> = Vec::new();
+        let mut previous_sequences: Vec<SequenceNumber> = Vec::new();
         let ends = old.fragments.keys().skip(1).map(|key| Some(&key[..])).chain([None]);
-        for ((from, sequences), to) in old.fragments.iter().zip(ends) {
-            let fragment = Fragment { from: Some(from), to, sequences };
-            let mut kept: Vec<SequenceNumber> = Vec::with_capacity(sequences.len());
+        for ((from, sequences), end) in old.fragments.iter().zip(ends) {
+            let fragment = Fragment { start: Some(from), end, sequences };
+            let mut retained: Vec<SequenceNumber> = Vec::with_capacity(sequences.len());
             for &sequence in sequences {
-                let hidden = kept.last().is_some_and(|&newer| stripe(newer) == stripe(sequence));
-                if !hidden && is_needed(fragment, sequence) {
-                    kept.push(sequence);
+                let is_shadowed = retained.last().is_some_and(|&newer| snapshot_stripe(newer) == snapshot_stripe(sequence));
+                if !is_shadowed && is_needed(fragment, sequence) {
+                    retained.push(sequence);
                 }
             }
-            if kept != before {
-                self.bytes += FRAGMENT_OVERHEAD_BYTES + from.len() + size_of_val(&kept[..]);
-                before.clone_from(&kept);
-                self.fragments.insert(from.clone(), kept);
+            if retained != previous_sequences {
+                self.bytes += FRAGMENT_OVERHEAD_BYTES + from.len() + size_of_val(&retained[..]);
+                previous_sequences.clone_from(&retained);
+                self.fragments.insert(from.clone(), retained);
             }
         }
     }
@@ -336,23 +336,23 @@ mod tests {
 
     /// Reference implementation: returns the sequence numbers of the ranges in `added` that contain
     /// `key`, newest first.
-    fn model(added: &[RangeDelete], key: &[u8]) -> Vec<SequenceNumber> {
-        let holds = |range: &&RangeDelete| {
+    fn model(added: &[RangeTombstone], key: &[u8]) -> Vec<SequenceNumber> {
+        let contains_key = |range: &&RangeTombstone| {
             &range.start[..] <= key && (range.end.is_empty() || key < &range.end[..])
         };
-        let mut found: Vec<_> = added.iter().filter(holds).map(|range| range.sequence).collect();
-        found.sort_unstable_by(|a, b| b.cmp(a));
-        found
+        let mut sequences: Vec<_> = added.iter().filter(contains_key).map(|range| range.sequence).collect();
+        sequences.sort_unstable_by(|a, b| b.cmp(a));
+        sequences
     }
 
-    fn sample(random: &mut Random) -> (RangeDeletes, Vec<RangeDelete>) {
-        let (mut set, mut added) = (RangeDeletes::default(), Vec::new());
+    fn random_tombstones(random: &mut Random) -> (RangeTombstones, Vec<RangeTombstone>) {
+        let (mut set, mut added) = (RangeTombstones::default(), Vec::new());
         for sequence in 1..=random.below(30) {
             let (start, end) = (key(random), key(random));
             let end = if random.one_in(8) { Vec::new() } else { end };
             set.add(&start, &end, sequence);
             if end.is_empty() || start < end {
-                added.push(RangeDelete { start, end, sequence });
+                added.push(RangeTombstone { start, end, sequence });
             }
         }
         (set, added)
@@ -362,21 +362,21 @@ mod tests {
     fn lookup_matches_added_ranges() {
         for seed in 0..300 {
             let mut random = Random::new(seed);
-            let (set, added) = sample(&mut random);
-            let mut again = RangeDeletes::default();
-            set.ranges().for_each(|range| again.add(&range.start, &range.end, range.sequence));
+            let (set, added) = random_tombstones(&mut random);
+            let mut rebuilt = RangeTombstones::default();
+            set.iter_tombstones().for_each(|range| rebuilt.add(&range.start, &range.end, range.sequence));
             for _ in 0..60 {
                 let key = key(&mut random);
                 let fragment = set.fragment_at(&key);
                 assert_eq!(fragment.sequences, model(&added, &key), "seed {seed}");
-                assert_eq!(again.fragment_at(&key).sequences, fragment.sequences);
-                assert!(fragment.from.is_none_or(|from| from <= &key[..]));
-                assert!(fragment.to.is_none_or(|to| to > &key[..]));
+                assert_eq!(rebuilt.fragment_at(&key).sequences, fragment.sequences);
+                assert!(fragment.start.is_none_or(|from| from <= &key[..]));
+                assert!(fragment.end.is_none_or(|to| to > &key[..]));
                 // The result must be valid for every key in the fragment.
                 let other = super::tests::key(&mut random);
-                let inside = fragment.from.is_none_or(|from| from <= &other[..])
-                    && fragment.to.is_none_or(|to| to > &other[..]);
-                assert!(!inside || model(&added, &other) == fragment.sequences);
+                let is_inside = fragment.start.is_none_or(|from| from <= &other[..])
+                    && fragment.end.is_none_or(|to| to > &other[..]);
+                assert!(!is_inside || model(&added, &other) == fragment.sequences);
             }
         }
     }
@@ -385,7 +385,7 @@ mod tests {
     fn pruning_preserves_snapshot_reads() {
         for seed in 0..300 {
             let mut random = Random::new(seed);
-            let (set, _) = sample(&mut random);
+            let (set, _) = random_tombstones(&mut random);
             let mut snapshots: Vec<_> = (0..random.below(4)).map(|_| random.below(31)).collect();
             snapshots.sort_unstable();
             snapshots.dedup();
@@ -396,54 +396,54 @@ mod tests {
             for _ in 0..60 {
                 let key = key(&mut random);
                 for &snapshot in snapshots.iter().chain([&SequenceNumber::MAX]) {
-                    let before = set.fragment_at(&key).newest(snapshot);
-                    let expected = if before > discard_up_to { before } else { 0 };
-                    assert_eq!(pruned.fragment_at(&key).newest(snapshot), expected, "seed {seed}");
+                    let unpruned = set.fragment_at(&key).newest_visible(snapshot);
+                    let expected = if unpruned > discard_up_to { unpruned } else { 0 };
+                    assert_eq!(pruned.fragment_at(&key).newest_visible(snapshot), expected, "seed {seed}");
                 }
             }
         }
     }
 
     #[test]
-    fn superseding_and_removal_preserve_other_range_deletes() {
+    fn superseding_and_removal_preserve_other_tombstones() {
         for seed in 0..300 {
             let mut random = Random::new(seed);
-            let (mut set, mut added) = sample(&mut random);
-            let from = random.below(31);
+            let (mut set, mut added) = random_tombstones(&mut random);
+            let supersede_from = random.below(31);
             for sequence in 31..31 + random.below(20) {
                 let (start, end) = (key(&mut random), key(&mut random));
                 let end = if random.one_in(8) { Vec::new() } else { end };
                 // Sometimes add a range that is older than existing ones, as TTL expiry does.
                 let sequence = if random.one_in(5) { sequence - 10 } else { sequence };
-                set.add_superseding(&start, &end, sequence, from);
+                set.add_superseding(&start, &end, sequence, supersede_from);
                 if end.is_empty() || start < end {
-                    added.push(RangeDelete { start, end, sequence });
+                    added.push(RangeTombstone { start, end, sequence });
                 }
             }
             for _ in 0..40 {
                 let key = key(&mut random);
-                let all = model(&added, &key);
-                let (newest, found) =
-                    (set.fragment_at(&key).sequences, set.fragment_at(&key).newest(u64::MAX));
-                assert_eq!(found, all.first().copied().unwrap_or(0), "seed {seed}");
-                let below: Vec<_> = newest.iter().filter(|&&s| s < from.min(21)).collect();
-                let expected: Vec<_> = all.iter().filter(|&&s| s < from.min(21)).collect();
-                assert!(newest.is_sorted_by(|a, b| a > b) && below == expected, "seed {seed}");
+                let model_sequences = model(&added, &key);
+                let (sequences, newest) =
+                    (set.fragment_at(&key).sequences, set.fragment_at(&key).newest_visible(u64::MAX));
+                assert_eq!(newest, model_sequences.first().copied().unwrap_or(0), "seed {seed}");
+                let old_sequences: Vec<_> = sequences.iter().filter(|&&s| s < supersede_from.min(21)).collect();
+                let expected: Vec<_> = model_sequences.iter().filter(|&&s| s < supersede_from.min(21)).collect();
+                assert!(sequences.is_sorted_by(|a, b| a > b) && old_sequences == expected, "seed {seed}");
             }
-            let (start, end, upto) = (key(&mut random), key(&mut random), random.below(45));
-            let before = set.clone();
-            set.remove_up_to(&start, &end, upto);
+            let (start, end, up_to) = (key(&mut random), key(&mut random), random.below(45));
+            let original = set.clone();
+            set.remove_up_to(&start, &end, up_to);
             for _ in 0..40 {
                 let key = key(&mut random);
-                let mut expected = before.fragment_at(&key).sequences.to_vec();
+                let mut expected = original.fragment_at(&key).sequences.to_vec();
                 if start <= key && key < end {
-                    expected.retain(|&sequence| sequence > upto);
+                    expected.retain(|&sequence| sequence > up_to);
                 }
                 assert_eq!(set.fragment_at(&key).sequences, expected, "seed {seed}");
             }
             // The tracked memory usage must match the actual contents.
-            let bytes = |(from, sequences): (&Vec<u8>, &Vec<u64>)| {
-                FRAGMENT_OVERHEAD_BYTES + from.len() + size_of_val(&sequences[..])
+            let bytes = |(supersede_from, sequences): (&Vec<u8>, &Vec<u64>)| {
+                FRAGMENT_OVERHEAD_BYTES + supersede_from.len() + size_of_val(&sequences[..])
             };
             assert_eq!(set.bytes(), set.fragments.iter().map(bytes).sum::<usize>(), "seed {seed}");
         }
@@ -451,22 +451,22 @@ mod tests {
 
     #[test]
     fn growing_range_stays_a_single_fragment() {
-        let mut set = RangeDeletes::default();
+        let mut set = RangeTombstones::default();
         for day in 1..=1000u64 {
             set.add(b"\0", &day.to_be_bytes(), day);
             set.prune(&[], |_, _| true);
         }
-        assert_eq!((set.len(), set.newest(SequenceNumber::MAX)), (2, 1000));
-        let mut set = RangeDeletes::default();
+        assert_eq!((set.len(), set.newest_visible(SequenceNumber::MAX)), (2, 1000));
+        let mut set = RangeTombstones::default();
         for day in 1..=1000u64 {
             set.add_superseding(b"\0", &day.to_be_bytes(), day, 0);
         }
-        assert_eq!((set.len(), set.newest(SequenceNumber::MAX)), (2, 1000));
+        assert_eq!((set.len(), set.newest_visible(SequenceNumber::MAX)), (2, 1000));
     }
 
     #[test]
     fn coverage_queries_over_key_ranges() {
-        let mut set = RangeDeletes::default();
+        let mut set = RangeTombstones::default();
         set.add(b"b", b"f", 5);
         set.add(b"d", b"k", 9);
         assert_eq!(set.fully_covered_since(b"b", b"e", 4), Some(5));
@@ -479,15 +479,15 @@ mod tests {
         assert_eq!(set.fully_covered_since(b"c", b"j", 3), Some(9));
         assert_eq!(set.fully_covered_since(b"a", b"e", 0), None);
         assert_eq!(set.fully_covered_since(b"d", b"k", 0), None, "the end key is exclusive");
-        assert!(set.any_newer(b"a", b"d", 8) && !set.any_newer(b"a", b"c", 8));
-        assert!(set.any_newer(b"a", b"c", 4) && !set.any_newer(b"k", b"z", 0));
-        assert_eq!(set.count_between(b"a", b"z", 0, 9), 3);
-        assert_eq!(set.count_between(b"a", b"z", 0, 8), 2);
-        assert_eq!(set.count_between(b"a", b"z", 5, 9), 2);
-        assert_eq!(set.first_newer(None, None, 4), Some(b"b".to_vec()));
-        assert_eq!(set.first_newer(None, Some(b"b"), 4), None);
-        assert_eq!(set.first_newer(Some(b"c"), None, 5), Some(b"d".to_vec()));
-        assert_eq!(set.first_newer(Some(b"e"), None, 5), Some(b"e".to_vec()));
-        assert_eq!(set.first_newer(Some(b"k"), None, 0), None);
+        assert!(set.has_newer_than(b"a", b"d", 8) && !set.has_newer_than(b"a", b"c", 8));
+        assert!(set.has_newer_than(b"a", b"c", 4) && !set.has_newer_than(b"k", b"z", 0));
+        assert_eq!(set.count_fragments_between(b"a", b"z", 0, 9), 3);
+        assert_eq!(set.count_fragments_between(b"a", b"z", 0, 8), 2);
+        assert_eq!(set.count_fragments_between(b"a", b"z", 5, 9), 2);
+        assert_eq!(set.first_covered_key(None, None, 4), Some(b"b".to_vec()));
+        assert_eq!(set.first_covered_key(None, Some(b"b"), 4), None);
+        assert_eq!(set.first_covered_key(Some(b"c"), None, 5), Some(b"d".to_vec()));
+        assert_eq!(set.first_covered_key(Some(b"e"), None, 5), Some(b"e".to_vec()));
+        assert_eq!(set.first_covered_key(Some(b"k"), None, 0), None);
     }
 }
