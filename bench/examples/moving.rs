@@ -121,11 +121,18 @@ fn measure_checkpoint(
     }
     if count < acknowledged_count {
         return Err(format!(
-            "the checkpoint has {count} entries, but {acknowledged_count} writes were acknowledged before it"
+            "the checkpoint has {count} entries, but {acknowledged_count} writes were acknowledged \
+             before it"
         )
         .into());
     }
-    let table_count = checkpoint_db.stats().keyspaces.iter().flat_map(|keyspace| &keyspace.levels).map(|level| level.files).sum();
+    let table_count = checkpoint_db
+        .stats()
+        .keyspaces
+        .iter()
+        .flat_map(|keyspace| &keyspace.levels)
+        .map(|level| level.files)
+        .sum();
     checkpoint_db.close()?;
     Ok((elapsed, table_count))
 }

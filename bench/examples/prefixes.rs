@@ -38,7 +38,8 @@ fn fill(path: &Path, prefix_bytes: Option<u16>, user_count: u64, item_count: u64
     options.default_keyspace = keyspace_options;
     let db = Db::open(path, options)?;
     for number in 0..user_count / 2 * item_count {
-        let (user, item) = (splitmix64(number) % (user_count / 2) * 2, splitmix64(!number) % item_count);
+        let (user, item) =
+            (splitmix64(number) % (user_count / 2) * 2, splitmix64(!number) % item_count);
         let key = [splitmix64(user).to_be_bytes(), item.to_be_bytes()].concat();
         db.put(&key, &[number as u8; VALUE_BYTES])?;
     }
@@ -47,12 +48,13 @@ fn fill(path: &Path, prefix_bytes: Option<u16>, user_count: u64, item_count: u64
     Ok(db)
 }
 
-/// Runs `SCAN_COUNT` prefix scans. Returns the mean time per scan in microseconds and the total number
-/// of entries found.
+/// Runs `SCAN_COUNT` prefix scans. Returns the mean time per scan in microseconds and the total
+/// number of entries found.
 fn scan(db: &Db, user_count: u64, is_present: bool, round: u64) -> AnyResult<(f64, u64)> {
     let (mut entry_count, start) = (0, Instant::now());
     for number in 0..SCAN_COUNT {
-        let user = splitmix64(number + round * SCAN_COUNT) % (user_count / 2) * 2 + u64::from(!is_present);
+        let user =
+            splitmix64(number + round * SCAN_COUNT) % (user_count / 2) * 2 + u64::from(!is_present);
         let prefix = splitmix64(user).to_be_bytes();
         for entry in db.default_keyspace().prefix(&prefix, &ReadOptions::default())? {
             entry?;
@@ -65,11 +67,15 @@ fn scan(db: &Db, user_count: u64, is_present: bool, round: u64) -> AnyResult<(f6
 fn main() -> AnyResult<()> {
     let mut arguments = std::env::args().skip(1);
     let directory = arguments.next().map_or_else(std::env::temp_dir, PathBuf::from);
-    let mut next_argument = |default: u64| arguments.next().map_or(Ok(default), |text| text.parse());
-    let (user_count, item_count, rounds) = (next_argument(200_000)?, next_argument(10)?, next_argument(5)?);
+    let mut next_argument =
+        |default: u64| arguments.next().map_or(Ok(default), |text| text.parse());
+    let (user_count, item_count, rounds) =
+        (next_argument(200_000)?, next_argument(10)?, next_argument(5)?);
     let temp_directory = tempfile::tempdir_in(directory)?;
-    let db_without_filter = fill(&temp_directory.path().join("without"), None, user_count, item_count)?;
-    let db_with_filter = fill(&temp_directory.path().join("with"), Some(8), user_count, item_count)?;
+    let db_without_filter =
+        fill(&temp_directory.path().join("without"), None, user_count, item_count)?;
+    let db_with_filter =
+        fill(&temp_directory.path().join("with"), Some(8), user_count, item_count)?;
     println!(
         "{}\n{}",
         db_without_filter.default_keyspace().level_summary(),
@@ -78,12 +84,16 @@ fn main() -> AnyResult<()> {
     println!("us per scan           no filter    filter");
     for round in 0..rounds {
         for is_present in [true, false] {
-            let (unfiltered_us, count_without_filter) = scan(&db_without_filter, user_count, is_present, round)?;
-            let (filtered_us, count_with_filter) = scan(&db_with_filter, user_count, is_present, round)?;
-            if count_without_filter != count_with_filter || (count_without_filter == 0) == is_present {
+            let (unfiltered_us, count_without_filter) =
+                scan(&db_without_filter, user_count, is_present, round)?;
+            let (filtered_us, count_with_filter) =
+                scan(&db_with_filter, user_count, is_present, round)?;
+            if count_without_filter != count_with_filter
+                || (count_without_filter == 0) == is_present
+            {
                 return Err(format!(
-                    "unexpected entry counts: {count_without_filter} without prefix filters, {count_with_filter} \
-                     with them"
+                    "unexpected entry counts: {count_without_filter} without prefix filters, \
+                     {count_with_filter} with them"
                 )
                 .into());
             }

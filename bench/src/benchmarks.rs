@@ -17,7 +17,7 @@ pub(crate) enum Effect {
 
 /// The threads that a benchmark uses.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Form {
+pub(crate) enum Threading {
     /// Uses `--threads` threads.
     Threads,
     /// Uses `--threads` threads plus a background thread, which has id 0.
@@ -40,15 +40,15 @@ impl Benchmark {
 pub(crate) struct Benchmark {
     pub(crate) name: &'static str,
     pub(crate) effect: Effect,
-    pub(crate) form: Form,
+    pub(crate) threading: Threading,
     pub(crate) help: &'static str,
 }
 
 macro_rules! names {
-    ($($name:literal $effect:ident $form:ident $help:literal;)*) => {
+    ($($name:literal $effect:ident $threading:ident $help:literal;)*) => {
         /// All supported benchmarks.
-        pub(crate) const NAMES: &[Benchmark] = &[$(Benchmark {
-            name: $name, effect: Effect::$effect, form: Form::$form, help: $help,
+        pub(crate) const BENCHMARKS: &[Benchmark] = &[$(Benchmark {
+            name: $name, effect: Effect::$effect, threading: Threading::$threading, help: $help,
         },)*];
     };
 }
@@ -151,8 +151,8 @@ fn parse_entry(item: &str, is_previous_list: bool) -> Result<ListEntry, String> 
         },
         None => (item, ""),
     };
-    let Some(definition) = NAMES.iter().find(|candidate| candidate.name == name) else {
-        let suggestion = nearest(name, NAMES.iter().map(|name| name.name));
+    let Some(definition) = BENCHMARKS.iter().find(|candidate| candidate.name == name) else {
+        let suggestion = nearest(name, BENCHMARKS.iter().map(|name| name.name));
         return Err(invalid(format!("not supported; {}", hint(suggestion, ""))));
     };
     let mut entry = ListEntry {
@@ -245,10 +245,10 @@ impl BenchmarkParams {
             "readtocache" => params.reads = num,
             _ => {}
         }
-        match benchmark.form {
-            Form::Threads | Form::Command => {}
-            Form::ThreadsAndBackground => params.threads += 1,
-            Form::One => params.threads = 1,
+        match benchmark.threading {
+            Threading::Threads | Threading::Command => {}
+            Threading::ThreadsAndBackground => params.threads += 1,
+            Threading::One => params.threads = 1,
         }
         if params.writes == 0 {
             params.writes = params.num;
@@ -265,8 +265,10 @@ mod tests {
     fn modifiers_parse_in_any_order() {
         let entries =
             parse("fillseq,readrandom[X5], overwrite[W2],seekrandom[X3-W1],flush[W1-X3],").unwrap();
-        let runs: Vec<(&str, u32, u32)> =
-            entries.iter().map(|entry| (entry.benchmark.name, entry.repeats, entry.warmups)).collect();
+        let runs: Vec<(&str, u32, u32)> = entries
+            .iter()
+            .map(|entry| (entry.benchmark.name, entry.repeats, entry.warmups))
+            .collect();
         assert_eq!(
             runs,
             [
@@ -308,7 +310,10 @@ mod tests {
     fn fillsync_divides_key_range_but_not_write_count() {
         let flags = Flags { num: 5000, ..Flags::default() };
         let params = |name: &str| {
-            BenchmarkParams::new(&flags, NAMES.iter().find(|benchmark| benchmark.name == name).unwrap())
+            BenchmarkParams::new(
+                &flags,
+                BENCHMARKS.iter().find(|benchmark| benchmark.name == name).unwrap(),
+            )
         };
         assert_eq!((params("fillsync").num, params("fillsync").writes), (5, 5000));
         assert_eq!(params("fill100K").value_size, Some(100_000));

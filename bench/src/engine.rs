@@ -106,7 +106,11 @@ impl Engine {
     }
 
     #[inline]
-    pub(crate) fn delete(&self, key: &[u8], write_options: &WriteOptions) -> Result<(), ErrorMessage> {
+    pub(crate) fn delete(
+        &self,
+        key: &[u8],
+        write_options: &WriteOptions,
+    ) -> Result<(), ErrorMessage> {
         self.keyspace.delete_with(key, &write_options.0).map_err(to_message)
     }
 
@@ -121,7 +125,11 @@ impl Engine {
     }
 
     #[inline]
-    pub(crate) fn batch_delete(&self, batch: &mut WriteBatch, key: &[u8]) -> Result<(), ErrorMessage> {
+    pub(crate) fn batch_delete(
+        &self,
+        batch: &mut WriteBatch,
+        key: &[u8],
+    ) -> Result<(), ErrorMessage> {
         batch.delete(&self.keyspace, key).map_err(to_message)
     }
 

@@ -23,7 +23,14 @@ impl<'a> RunLimit<'a> {
         check_every: u64,
         stop: &'a AtomicBool,
     ) -> RunLimit<'a> {
-        RunLimit { seconds, operations_max, check_every, operation_count: 0, start: Instant::now(), stop }
+        RunLimit {
+            seconds,
+            operations_max,
+            check_every,
+            operation_count: 0,
+            start: Instant::now(),
+            stop,
+        }
     }
 
     /// Counts the next `operations` and returns true if the thread must stop instead of running
@@ -77,7 +84,8 @@ impl RateLimiter {
     pub(crate) fn acquire(&self, units: u64) {
         let Ok(mut state) = self.state.lock() else { return };
         let now = Instant::now();
-        let grant_time = now.checked_sub(BURST).map_or(now, |earliest| state.next_grant.max(earliest));
+        let grant_time =
+            now.checked_sub(BURST).map_or(now, |earliest| state.next_grant.max(earliest));
         state.next_grant = grant_time + Duration::from_secs_f64(units as f64 / state.per_second);
         drop(state);
         std::thread::sleep(grant_time.saturating_duration_since(now));

@@ -1,7 +1,7 @@
 //! The top level of a run. It opens the database, executes the benchmark list and prints the
 //! results in RocksDB's format.
 
-use crate::benchmarks::{BenchmarkParams, Effect, Form, ListEntry};
+use crate::benchmarks::{BenchmarkParams, Effect, ListEntry, Threading};
 use crate::engine::{self, DirectoryState, Engine, ErrorMessage, WriteOptions};
 use crate::flags::Settings;
 use crate::generate::value::ValueBuffer;
@@ -131,7 +131,7 @@ impl Session<'_> {
             self.open()?;
             self.has_full_history = true;
         }
-        if entry.benchmark.form == Form::Command {
+        if entry.benchmark.threading == Threading::Command {
             return self.run_command(entry.benchmark.name);
         }
         println!("DB path: [{}]", self.settings.directory.display());
@@ -264,7 +264,7 @@ impl Session<'_> {
     ) -> Result<(BenchmarkResult, Vec<u64>), ErrorMessage> {
         let settings = self.settings;
         let flags = &settings.flags;
-        let has_background = entry.benchmark.form == Form::ThreadsAndBackground;
+        let has_background = entry.benchmark.threading == Threading::ThreadsAndBackground;
         let shared = SharedState {
             foreground_count: AtomicUsize::new(params.threads - usize::from(has_background)),
             stop: AtomicBool::new(false),
@@ -331,7 +331,8 @@ impl Session<'_> {
             drop(stop);
             results
         });
-        let threads = results.into_iter().collect::<Result<Vec<ThreadStats<'_>>, ErrorMessage>>()?;
+        let threads =
+            results.into_iter().collect::<Result<Vec<ThreadStats<'_>>, ErrorMessage>>()?;
         let keys_written = threads.iter().map(|thread| thread.keys_written).collect();
         Ok((BenchmarkResult::merge(&threads), keys_written))
     }
@@ -381,11 +382,13 @@ impl Session<'_> {
         let list: Option<Vec<String>> = settings
             .entries
             .iter()
-            .filter(|entry| entry.benchmark.form != Form::Command)
+            .filter(|entry| entry.benchmark.threading != Threading::Command)
             .map(|entry| self.hint_entry(entry))
             .collect();
-        let has_writes = settings.entries.iter().any(|entry| entry.benchmark.effect != Effect::Reads);
-        let list = list.filter(|_| has_writes && self.has_full_history && !settings.keep_database)?;
+        let has_writes =
+            settings.entries.iter().any(|entry| entry.benchmark.effect != Effect::Reads);
+        let list =
+            list.filter(|_| has_writes && self.has_full_history && !settings.keep_database)?;
         let (seed, list) = (settings.seed, list.join(","));
         Some(format!(
             "To verify every value in a later process, pass the same flags and: \
@@ -402,7 +405,11 @@ impl Session<'_> {
         let run_count = entry.repeats + entry.warmups;
         if !runs().any(has_unknown_write_count) {
             // Replay depends only on the total number of runs, so warm-ups count as repeats.
-            return Some(if run_count == 1 { name.to_owned() } else { format!("{name}[X{run_count}]") });
+            return Some(if run_count == 1 {
+                name.to_owned()
+            } else {
+                format!("{name}[X{run_count}]")
+            });
         }
         // Each run has its own write counts, and this hint can describe only one. Give no hint if
         // the benchmark ran more than once.
@@ -414,7 +421,11 @@ impl Session<'_> {
     }
 }
 
-fn create_rate_limiter(settings: &Settings, entry: &ListEntry, per_second: u64) -> Option<RateLimiter> {
+fn create_rate_limiter(
+    settings: &Settings,
+    entry: &ListEntry,
+    per_second: u64,
+) -> Option<RateLimiter> {
     match per_second {
         0 if settings.sine_rate.is_some() && entry.benchmark.name == "mixgraph" => {
             Some(RateLimiter::new(SINE_START_RATE))

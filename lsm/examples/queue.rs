@@ -23,7 +23,8 @@ fn push(db: &Db, jobs: &Keyspace, job: &[u8]) -> Result<u64> {
     loop {
         let mut transaction = db.transaction(Isolation::Snapshot);
         let last_number = transaction.get_for_update(db.default_keyspace(), b"last job")?;
-        let last_number = last_number.and_then(|value| value[..].try_into().ok()).map_or(0, u64::from_be_bytes);
+        let last_number =
+            last_number.and_then(|value| value[..].try_into().ok()).map_or(0, u64::from_be_bytes);
         let number = last_number + 1;
         transaction.put(db.default_keyspace(), b"last job", &number.to_be_bytes())?;
         transaction.put(jobs, &number.to_be_bytes(), job)?;
@@ -73,7 +74,8 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
             .map(|worker| {
                 let (db, jobs, results) = (&db, &jobs, &results);
                 let (finished, conflicts) = (&finished, &conflicts);
-                let offset = last_number.saturating_sub(JOB_COUNT) + 1 + worker * JOB_COUNT / WORKER_COUNT;
+                let offset =
+                    last_number.saturating_sub(JOB_COUNT) + 1 + worker * JOB_COUNT / WORKER_COUNT;
                 scope.spawn(move || -> Result<()> {
                     while let Some(completed) = work_once(db, jobs, results, offset)? {
                         let count = if completed { finished } else { conflicts };

@@ -92,7 +92,7 @@ pub mod mem;
 pub mod version;
 
 pub use base::clock::{Clock, ManualClock, SystemClock};
-pub use base::compaction_filter::{CompactionFilter, FilterEntry, FilterDecision};
+pub use base::compaction_filter::{CompactionFilter, FilterDecision, FilterEntry};
 pub use base::error::{Error, Result};
 pub use base::histogram::Latency;
 pub use base::key::KeyspaceId;
@@ -110,7 +110,8 @@ pub use db::*;
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{
-    KeyLocation as Place, LevelInfo as ShapeLevel, LevelSummary as LevelShape,
-    PENDING_EVENTS_MAX as WAITING_MAX, SstFile as SortedFile, SstFileWriter as SortedFileWriter,
-    WriteThrottle as Pace, WriteThrottleChanged as PaceChanged,
+    FilterDecision as FilterVerdict, IoBackend as IoChoice, KeyLocation as Place,
+    LevelInfo as ShapeLevel, LevelSummary as LevelShape, PENDING_EVENTS_MAX as WAITING_MAX,
+    SstFile as SortedFile, SstFileWriter as SortedFileWriter, WriteThrottle as Pace,
+    WriteThrottleChanged as PaceChanged,
 };

@@ -144,7 +144,8 @@ fn replaying_the_feed_reproduces_the_database() {
                         let export_directory = format!("/files-{round}-{number}");
                         let key = format!("key{:02}", random.below(30)).into_bytes();
                         let options = ReadOptions::default();
-                        let files = db.default_keyspace().export(&key[..].., export_directory, &options);
+                        let files =
+                            db.default_keyspace().export(&key[..].., export_directory, &options);
                         // The ingest restores the exported state, overwriting this commit where
                         // they overlap.
                         write_random_batch(&db, &mut random, number);
@@ -266,8 +267,9 @@ fn unavailable_changes_are_reported_and_never_skipped() {
         let text = error.to_string();
         assert!(
             is_expected_error
-                && text
-                    .contains(&format!("latest sequence number {last_sequence}, so it belongs to another")),
+                && text.contains(&format!(
+                    "latest sequence number {last_sequence}, so it belongs to another"
+                )),
             "{text}"
         );
     }
@@ -289,7 +291,10 @@ fn unavailable_changes_are_reported_and_never_skipped() {
     let error = db.changes(last_sequence - 1).unwrap_err();
     assert!(matches!(error, Error::ChangesGone { .. }), "{error}");
     db.put(b"heard", b"1").unwrap();
-    assert_eq!(db.changes(resume_after).unwrap().next().unwrap().unwrap().first(), resume_after + 1);
+    assert_eq!(
+        db.changes(resume_after).unwrap().next().unwrap().unwrap().first(),
+        resume_after + 1
+    );
 }
 
 #[test]

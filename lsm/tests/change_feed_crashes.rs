@@ -195,7 +195,8 @@ fn feed_omits_an_unlogged_commit_whose_flush_failed() {
     let _result = db.flush();
     let disk = disk.after_kill();
     let db = open(&disk, &feed_options()).unwrap();
-    let is_in_feed = read_feed(&db, resume_after).unwrap().iter().any(|(first, _)| *first == resume_after + 1);
+    let is_in_feed =
+        read_feed(&db, resume_after).unwrap().iter().any(|(first, _)| *first == resume_after + 1);
     assert_eq!(is_in_feed, db.get(b"a").unwrap().is_some());
 }
 
@@ -210,8 +211,10 @@ fn change_file_that_overlaps_the_wal_is_ignored() {
     db.put(b"b", b"1").unwrap();
     let disk = disk.after_kill();
     let (shared_disk, directory): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), Path::new("/db"));
-    let frame_header = |sequence| FrameHeader { kind: FrameKind::Batch, sequence, count: 1, length: 0 };
-    let frames = [resume_after + 1, resume_after + 2].map(|sequence| (frame_header(sequence), &b""[..]));
+    let frame_header =
+        |sequence| FrameHeader { kind: FrameKind::Batch, sequence, count: 1, length: 0 };
+    let frames =
+        [resume_after + 1, resume_after + 2].map(|sequence| (frame_header(sequence), &b""[..]));
     change_file::write(&shared_disk, directory, frames.into_iter()).unwrap();
     let mut edit = manifest::read(&shared_disk, directory).unwrap().unwrap().edits.remove(0);
     let number = FileNumber(edit.next_file_number.unwrap());
@@ -222,7 +225,11 @@ fn change_file_that_overlaps_the_wal_is_ignored() {
     assert!(db.get(b"a").unwrap().is_none());
     assert_changes_gone(&db, resume_after);
     let wal_commit = db.changes(resume_after + 1).unwrap().next().unwrap().unwrap();
-    assert_eq!(wal_commit.last(), resume_after + 2, "the feed should return the commit that is in the WAL");
+    assert_eq!(
+        wal_commit.last(),
+        resume_after + 2,
+        "the feed should return the commit that is in the WAL"
+    );
 }
 
 #[test]
@@ -252,7 +259,8 @@ fn failed_ingest_leaves_no_gap_after_reopening() {
     let paths = export_single_key(&disk, b"m");
     db.put(b"a", b"1").unwrap();
     let resume_after = db.snapshot().sequence();
-    let is_change_file_write = |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
+    let is_change_file_write =
+        |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
     // Flush first, so that the fault hits the ingest's change file and not that of the flush.
     db.flush().unwrap();
     disk.fail_matching(is_change_file_write, libc::ENOSPC, true);
@@ -278,7 +286,8 @@ fn failed_ingest_leaves_no_gap_after_a_crash() {
     db.put(b"a", b"1").unwrap();
     let resume_after = db.snapshot().sequence();
     db.flush().unwrap();
-    let is_change_file_write = |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
+    let is_change_file_write =
+        |call, path: &Path| call == Call::Write && path.to_string_lossy().contains(".chg");
     disk.fail_matching(is_change_file_write, libc::ENOSPC, true);
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap_err();
     disk.clear_faults();
@@ -463,7 +472,10 @@ fn reenabled_change_log_survives_a_crash_before_the_first_flush() {
     db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
     db.put(b"d", b"1").unwrap();
     let db = open(&disk.after_kill(), &feed_options()).unwrap();
-    assert_eq!(read_feed(&db, resume_after).unwrap(), [(resume_after + 1, resume_after + 1), (resume_after + 3, resume_after + 3)]);
+    assert_eq!(
+        read_feed(&db, resume_after).unwrap(),
+        [(resume_after + 1, resume_after + 1), (resume_after + 3, resume_after + 3)]
+    );
 }
 
 #[test]

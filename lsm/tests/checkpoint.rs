@@ -182,7 +182,8 @@ fn checkpoint_under_load_is_a_commit_prefix_and_links_tables() {
         options.memory_limit = 16 << 20;
         options
     };
-    let (source_path, checkpoint_path) = (directory.path().join("db"), directory.path().join("copy"));
+    let (source_path, checkpoint_path) =
+        (directory.path().join("db"), directory.path().join("copy"));
     let db = Db::open(&source_path, options()).unwrap();
     let (acknowledged, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();

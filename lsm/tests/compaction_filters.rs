@@ -13,7 +13,7 @@ use treering_lsm::file::table_reader::TableReader;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{
-    CompactionFilter, Db, Error, FilterEntry, FilterDecision, Isolation, KeyspaceOptions, Options,
+    CompactionFilter, Db, Error, FilterDecision, FilterEntry, Isolation, KeyspaceOptions, Options,
     ReadOptions, WriteOptions,
 };
 
@@ -84,7 +84,8 @@ fn filter_removes_and_replaces_without_resurrecting_old_versions() {
                 24 => db.compact().unwrap(),
                 25 => {
                     let snapshot = db.snapshot();
-                    let options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
+                    let options =
+                        ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
                     let at_snapshot = contents(&db, &options);
                     snapshots.push((options, at_snapshot));
                     if snapshots.len() > 3 {
@@ -101,7 +102,8 @@ fn filter_removes_and_replaces_without_resurrecting_old_versions() {
                 }
                 _ => {
                     let first_byte = [b'k', b'x', b'c', b'k'][random.below(4) as usize];
-                    let value = [&[first_byte][..], step.to_string().as_bytes(), &[b'-'; 60]].concat();
+                    let value =
+                        [&[first_byte][..], step.to_string().as_bytes(), &[b'-'; 60]].concat();
                     db.put(&key, &value).unwrap();
                     model.insert(key, value);
                 }
@@ -136,7 +138,8 @@ fn filter_removes_and_replaces_without_resurrecting_old_versions() {
         let expected = model.iter().filter(|(_, value)| value[0] != b'x').map(|(key, _)| key);
         assert!(actual.keys().eq(expected), "seed {seed}");
         assert!(filter.calls.load(Ordering::Relaxed) > 0);
-        let removed_count = db.stats().keyspaces[0].levels.iter().map(|l| l.filter_removed).sum::<u64>();
+        let removed_count =
+            db.stats().keyspaces[0].levels.iter().map(|l| l.filter_removed).sum::<u64>();
         assert!(removed_count > 0, "seed {seed}");
     }
 }
@@ -314,7 +317,10 @@ fn no_table_spans_a_guard_key() {
         db.wait_for_compactions().unwrap();
         let stats_after = db.stats();
         let last_level_tables = |stats: &treering_lsm::Stats| stats.keyspaces[0].levels[6].files;
-        assert!(last_level_tables(&stats_after) < last_level_tables(&stats_before), "{stats_before}{stats_after}");
+        assert!(
+            last_level_tables(&stats_after) < last_level_tables(&stats_before),
+            "{stats_before}{stats_after}"
+        );
         assert_eq!(
             stats_after.keyspaces[0].range_deletes, 0,
             "seed {seed}: the range tombstone only partially covers a table"

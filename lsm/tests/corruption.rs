@@ -319,7 +319,8 @@ fn with_newer_version(name: &str, original: &[u8]) -> Vec<u8> {
     } else if name.ends_with(".sst") {
         let offset = bytes.len() - 64;
         bytes[offset + 8..offset + 12].copy_from_slice(&2u32.to_le_bytes());
-        let crc = checksum(read_u64(&bytes, offset + 16), offset as u64, &bytes[offset..offset + 60]);
+        let crc =
+            checksum(read_u64(&bytes, offset + 16), offset as u64, &bytes[offset..offset + 60]);
         bytes[offset + 60..].copy_from_slice(&crc);
     } else {
         bytes[8..12].copy_from_slice(&2u32.to_le_bytes());

@@ -73,11 +73,17 @@ fn operations_on_a_dropped_keyspace_return_keyspace_dropped() {
     let snapshot_options = ReadOptions { snapshot: Some(snapshot), ..ReadOptions::default() };
     assert!(is_dropped(dropped.get(b"a")) && is_dropped(dropped.get_with(b"a", &snapshot_options)));
     assert!(is_dropped(dropped.multi_get(&[b"a"], &snapshot_options).pop().unwrap()));
-    assert!(is_dropped(dropped.cursor(&snapshot_options).map(drop)) && is_dropped(dropped.range(.., &snapshot_options).map(drop)));
+    assert!(
+        is_dropped(dropped.cursor(&snapshot_options).map(drop))
+            && is_dropped(dropped.range(.., &snapshot_options).map(drop))
+    );
     assert!(is_dropped(dropped.estimate(..)) && is_dropped(dropped.compact_range(None)));
     assert!(is_dropped(dropped.put(b"a", b"1")) && is_dropped(dropped.delete(b"a")));
     assert!(is_dropped(dropped.delete_range(..)) && is_dropped(dropped.merge(b"a", b"1")));
-    assert!(is_dropped(dropped.set_guard_keys(["a"])) && is_dropped(dropped.export(.., "/x", &snapshot_options)));
+    assert!(
+        is_dropped(dropped.set_guard_keys(["a"]))
+            && is_dropped(dropped.export(.., "/x", &snapshot_options))
+    );
     assert!(is_dropped(db.write(&batch, &WriteOptions::default())));
     assert!(is_dropped(write_transaction.commit(&WriteOptions::default())));
     let result = read_transaction.commit(&WriteOptions::default());
@@ -106,7 +112,10 @@ fn operations_on_a_dropped_keyspace_return_keyspace_dropped() {
 
     // A failed read adds nothing to the transaction's read set, so the commit does not conflict.
     let mut transaction = db.transaction(Isolation::Serializable);
-    assert!(is_dropped(transaction.get(&dropped, b"a")) && is_dropped(transaction.get_for_update(&dropped, b"a")));
+    assert!(
+        is_dropped(transaction.get(&dropped, b"a"))
+            && is_dropped(transaction.get_for_update(&dropped, b"a"))
+    );
     assert!(is_dropped(transaction.range(&dropped, ..).map(drop)));
     transaction.put(db.default_keyspace(), b"without", b"it").unwrap();
     transaction.commit(&WriteOptions::default()).unwrap();
@@ -132,7 +141,8 @@ fn drop_is_atomic_across_power_cuts() {
             let mut model = Map::new();
             for number in 0..300u32 {
                 let key = format!("key{:03}", random.below(200)).into_bytes();
-                let keyspace = if random.one_in(2) { &target_keyspace } else { db.default_keyspace() };
+                let keyspace =
+                    if random.one_in(2) { &target_keyspace } else { db.default_keyspace() };
                 keyspace.put(&key, &number.to_le_bytes().repeat(20)).unwrap();
                 if keyspace.id().0 == 0 {
                     model.insert(key, number.to_le_bytes().repeat(20));

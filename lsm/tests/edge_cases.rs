@@ -204,7 +204,8 @@ fn batch_to_a_partially_created_keyspace_is_atomic() {
         batch.put(db.default_keyspace(), b"one", b"1").unwrap();
         batch.put(&new_keyspace, b"two", b"2").unwrap();
         let result = db.write(&batch, &WriteOptions::default());
-        let keys_present = (db.get(b"one").unwrap().is_some(), new_keyspace.get(b"two").unwrap().is_some());
+        let keys_present =
+            (db.get(b"one").unwrap().is_some(), new_keyspace.get(b"two").unwrap().is_some());
         assert_eq!(keys_present, (result.is_ok(), result.is_ok()), "{result:?}");
     }
     let new_keyspace = db.create_keyspace("new", tiny_options().default_keyspace).unwrap();
@@ -350,8 +351,14 @@ fn out_of_range_manifest_values_are_corruption_not_a_panic() {
         VersionEdit { wal_start: wal_position(u64::MAX, 0), ..VersionEdit::default() },
         VersionEdit { wal_start: wal_position(1, u64::MAX), ..VersionEdit::default() },
         VersionEdit { durable_lsn: Some(u64::MAX), ..VersionEdit::default() },
-        VersionEdit { added_tables: vec![(KeyspaceId(0), 0, info(u64::MAX))], ..VersionEdit::default() },
-        VersionEdit { added_tables: vec![(KeyspaceId(u32::MAX), 0, info(1))], ..VersionEdit::default() },
+        VersionEdit {
+            added_tables: vec![(KeyspaceId(0), 0, info(u64::MAX))],
+            ..VersionEdit::default()
+        },
+        VersionEdit {
+            added_tables: vec![(KeyspaceId(u32::MAX), 0, info(1))],
+            ..VersionEdit::default()
+        },
         VersionEdit {
             added_tables: vec![(KeyspaceId(0), 0, TableInfo { file_bytes: u64::MAX, ..info(1) })],
             ..VersionEdit::default()

@@ -102,7 +102,8 @@ fn every_table_creation_and_deletion_is_reported() {
     while db.step().unwrap() {}
     let mut live_numbers = std::collections::BTreeSet::new();
     for (is_new, number) in &*table_events.lock().unwrap() {
-        let changed = if *is_new { live_numbers.insert(*number) } else { live_numbers.remove(number) };
+        let changed =
+            if *is_new { live_numbers.insert(*number) } else { live_numbers.remove(number) };
         assert!(changed, "table {number} was created twice, or deleted without being created");
     }
     let live_count =

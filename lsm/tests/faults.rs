@@ -74,7 +74,11 @@ fn io_fault_on_real_files_loses_no_acknowledged_write() {
                 let has_fired = run_on_real_files(inner, directory.path(), index, fault);
                 runs_with_fault += u32::from(has_fired);
             }
-            assert!(runs_with_fault > 5, "{}: {fault:?} fired in only {runs_with_fault} runs", inner.name());
+            assert!(
+                runs_with_fault > 5,
+                "{}: {fault:?} fired in only {runs_with_fault} runs",
+                inner.name()
+            );
         }
     }
 }

@@ -82,7 +82,8 @@ fn async_get_merges_operands_from_several_tables() {
         appending.delete_range(range.clone()).unwrap();
         appending.merge(&key(550), b"new").unwrap();
         let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-        let futures = (0..2000).map(|number| appending.get_async(&key(number), &uncached)).collect();
+        let futures =
+            (0..2000).map(|number| appending.get_async(&key(number), &uncached)).collect();
         for (number, result) in wait_for_all(futures).into_iter().enumerate() {
             let number = number as u32;
             let mut expected = if number.is_multiple_of(2) { value(number) } else { Vec::new() };
@@ -239,18 +240,24 @@ fn async_get_honours_its_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open_in(environment(disk), directory.path(), options(true)).unwrap();
         fill(&db);
-        let snapshot_options = ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
+        let snapshot_options =
+            ReadOptions { snapshot: Some(db.snapshot()), ..ReadOptions::default() };
         let numbers: Vec<u32> = (2..400).step_by(2).collect();
         let keyspace = db.default_keyspace();
-        let issued_before: Vec<_> =
-            numbers.iter().map(|&number| keyspace.get_async(&key(number), &snapshot_options)).collect();
+        let issued_before: Vec<_> = numbers
+            .iter()
+            .map(|&number| keyspace.get_async(&key(number), &snapshot_options))
+            .collect();
         for &number in &numbers {
             db.put(&key(number), b"new").unwrap();
         }
         db.compact().unwrap();
-        let issued_after = numbers.iter().map(|&number| keyspace.get_async(&key(number), &snapshot_options));
+        let issued_after =
+            numbers.iter().map(|&number| keyspace.get_async(&key(number), &snapshot_options));
         let issued_after = wait_for_all(issued_after.collect());
-        for ((&number, issued_before), issued_after) in numbers.iter().zip(wait_for_all(issued_before)).zip(issued_after) {
+        for ((&number, issued_before), issued_after) in
+            numbers.iter().zip(wait_for_all(issued_before)).zip(issued_after)
+        {
             assert_eq!(issued_before.unwrap(), expected(number));
             assert_eq!(issued_after.unwrap(), expected(number));
             assert_eq!(db.get(&key(number)).unwrap().as_deref(), Some(&b"new"[..]));
@@ -267,7 +274,8 @@ fn futures_can_be_awaited_on_other_threads() {
         fill(&db);
         std::thread::scope(|scope| {
             for thread in 0..4 {
-                let numbers: Vec<u32> = (0..300).map(|i| (i * 613 + thread * 11) % KEY_COUNT).collect();
+                let numbers: Vec<u32> =
+                    (0..300).map(|i| (i * 613 + thread * 11) % KEY_COUNT).collect();
                 let futures: Vec<_> =
                     numbers.iter().map(|&number| db.get_async(&key(number))).collect();
                 scope.spawn(move || {
@@ -349,7 +357,8 @@ fn dropping_futures_or_closing_never_blocks_a_waiter() {
                     Err(error) => assert!(matches!(error, Error::Closed), "{error}"),
                 }
             }
-            let after_close = wait_for_all(vec![keyspace.get_async(&key(2), &ReadOptions::default())]);
+            let after_close =
+                wait_for_all(vec![keyspace.get_async(&key(2), &ReadOptions::default())]);
             assert!(matches!(after_close[..], [Err(Error::Closed)]));
         }
     }

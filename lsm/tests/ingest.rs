@@ -193,7 +193,8 @@ fn power_cut_during_ingest_leaves_a_prefix_of_commits() {
                 let db = open(&image, &tiny_options()).unwrap();
                 db.verify().unwrap();
                 let context = format!("seed {seed} call {io_index}");
-                let recovered_commits = check_prefix(&context, &contents(&db), &history, history.synced);
+                let recovered_commits =
+                    check_prefix(&context, &contents(&db), &history, history.synced);
                 match recovered_commits == history.commits.len() {
                     true => survived += 1,
                     false => {
@@ -537,7 +538,8 @@ fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
         let value = db.default_keyspace().get_with(key, options).unwrap();
         value.map_or(0, |value| u64::from_be_bytes(value[..8].try_into().unwrap()))
     };
-    let (written, ingested, is_done) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+    let (written, ingested, is_done) =
+        (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for n in 1u64.. {
@@ -547,7 +549,8 @@ fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
                 let other_progress = ingested.load(Ordering::SeqCst);
                 // "b" is inside the key range of the ingested files, and "m" is outside it.
                 let key = if n % 2 == 0 { &b"m"[..] } else { b"b" };
-                let value = [&n.to_be_bytes()[..], &other_progress.to_be_bytes(), &[0; 80]].concat();
+                let value =
+                    [&n.to_be_bytes()[..], &other_progress.to_be_bytes(), &[0; 80]].concat();
                 db.put(key, &value).unwrap();
                 written.store(n, Ordering::SeqCst);
             }
@@ -564,10 +567,17 @@ fn snapshots_see_a_prefix_of_concurrent_writes_and_ingests() {
                     value.map_or((0, 0), |value| (word(&value, 0), word(&value, 8)))
                 };
                 // Each is (the number of its commit, the other thread's last completed commit).
-                let (b, m, file_start, file_end) = (value(b"b"), value(b"m"), value(b"a"), value(b"c"));
+                let (b, m, file_start, file_end) =
+                    (value(b"b"), value(b"m"), value(b"a"), value(b"c"));
                 assert_eq!(file_start, file_end, "an ingest is partially visible");
-                assert!(b.0.max(m.0) >= file_start.1, "an ingest is visible without an earlier write");
-                assert!(file_start.0 >= b.1.max(m.1), "a write is visible without an earlier ingest");
+                assert!(
+                    b.0.max(m.0) >= file_start.1,
+                    "an ingest is visible without an earlier write"
+                );
+                assert!(
+                    file_start.0 >= b.1.max(m.1),
+                    "a write is visible without an earlier ingest"
+                );
                 assert!(b.0.abs_diff(m.0) <= 1, "a write is visible without the previous write");
             }
         });

@@ -122,7 +122,15 @@ fn histograms_count_each_operation_once_when_enabled() {
             && histograms.wal_sync.count > 0
     );
     for (name, latency) in histograms.rows() {
-        let quantiles = [latency.min, latency.p50, latency.p90, latency.p99, latency.p99_9, latency.p99_99, latency.max];
+        let quantiles = [
+            latency.min,
+            latency.p50,
+            latency.p90,
+            latency.p99,
+            latency.p99_9,
+            latency.p99_99,
+            latency.max,
+        ];
         assert!(
             quantiles.is_sorted() && latency.min <= latency.mean && latency.mean <= latency.max,
             "{name} {latency:?}"
@@ -159,7 +167,8 @@ fn perf_context_counts_only_measured_operations() {
     // A nested measurement does not count towards the outer one, and a panic ends a measurement.
     let ((_, inner), outer) = db.measure(|| db.measure(|| db.get(b"a").unwrap()));
     assert_eq!((inner.tables_considered, outer.tables_considered), (1, 0));
-    let panicking_measurement = std::panic::AssertUnwindSafe(|| db.measure(|| panic!("injected panic")));
+    let panicking_measurement =
+        std::panic::AssertUnwindSafe(|| db.measure(|| panic!("injected panic")));
     assert!(std::panic::catch_unwind(panicking_measurement).is_err());
     db.get(b"a").unwrap();
     assert_eq!(db.measure(|| ()).1, Default::default());

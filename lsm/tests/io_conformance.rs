@@ -21,7 +21,8 @@ use treering_lsm::io::{
     read_whole, write_full,
 };
 
-const UPDATE_MODE: OpenMode = OpenMode { write: true, create: true, exclusive: false, direct: false };
+const UPDATE_MODE: OpenMode =
+    OpenMode { write: true, create: true, exclusive: false, direct: false };
 
 /// Runs `check` in an empty directory on `sim`, `posix` and `uring`.
 fn on_each_base_backend(check: impl Fn(Arc<dyn Disk>, &Path)) {
@@ -444,7 +445,8 @@ fn each_injected_fault_affects_one_queued_request() {
                     let expected_flips = u32::from(token == 30 && operation == Operation::Read) * 2;
                     let flipped_bits = flipped_bits.sum::<u32>();
                     assert!(
-                        flipped_bits == expected_flips || (flipped_bits == 0 && expected_flips == 2),
+                        flipped_bits == expected_flips
+                            || (flipped_bits == 0 && expected_flips == 2),
                         "request {token}: {flipped_bits} flipped bits"
                     );
                 }
@@ -460,7 +462,11 @@ fn each_injected_fault_affects_one_queued_request() {
             let reads = 5 - u64::from(file.read_unit() == IO_ALIGN);
             let writes = 5 - u64::from(file.direct());
             let counts = (fault_counts.of_call(Call::Read), fault_counts.of_call(Call::Write));
-            assert_eq!((counts, fault_counts.total()), ((reads, writes), reads + writes), "{fault_counts}");
+            assert_eq!(
+                (counts, fault_counts.total()),
+                ((reads, writes), reads + writes),
+                "{fault_counts}"
+            );
             assert_eq!(fault_counts.of_kind(FaultKind::Flip), 2);
         }
     });
@@ -629,7 +635,8 @@ fn run_with_interrupts(directory: &Path) {
                 .iter()
                 .position(|(_, syscall)| *syscall == number)
                 .unwrap();
-            let should_interrupt = CALL_COUNTS[kind].fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
+            let should_interrupt =
+                CALL_COUNTS[kind].fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
             // SAFETY: The struct contains only integers, so all zeros is a valid value.
             let mut response: libc::seccomp_notif_resp = unsafe { std::mem::zeroed() };
             response.id = notification.id;

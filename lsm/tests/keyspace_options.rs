@@ -132,7 +132,10 @@ fn new_options_apply_only_to_new_tables() {
         "changing the options modified existing tables"
     );
     let compressed_bytes = fill();
-    assert!(compressed_bytes * 3 < uncompressed_bytes, "{compressed_bytes} bytes compressed, {uncompressed_bytes} bytes uncompressed");
+    assert!(
+        compressed_bytes * 3 < uncompressed_bytes,
+        "{compressed_bytes} bytes compressed, {uncompressed_bytes} bytes uncompressed"
+    );
 }
 
 #[test]
@@ -230,7 +233,9 @@ fn option_change_is_atomic_across_power_cut() {
                 let recovered_options = keyspace.options().unwrap();
                 let index = options.iter().position(|options| *options == recovered_options);
                 let index = index.unwrap_or_else(|| {
-                    panic!("{context}: the recovered options match no change: {recovered_options:?}")
+                    panic!(
+                        "{context}: the recovered options match no change: {recovered_options:?}"
+                    )
                 });
                 assert!(
                     index >= acknowledged,
@@ -301,7 +306,8 @@ fn change_feed_resumes_after_adding_a_ttl_and_crashing() {
         options.ttl = ttl;
         keyspace.set_options(options).unwrap();
     }
-    let (snapshot_sequence, key_count_before) = (db.snapshot().sequence(), contents(&keyspace).len());
+    let (snapshot_sequence, key_count_before) =
+        (db.snapshot().sequence(), contents(&keyspace).len());
     keyspace.put(b"2", b"").unwrap();
     let mut feed = db.changes(0).unwrap();
     let last_consumed = std::iter::from_fn(|| feed.next().unwrap()).last().unwrap().last();

@@ -77,7 +77,8 @@ fn large_batch_applies_operations_in_order() {
             );
             for _ in 0..random.below(60) {
                 let keyspace_index = random.below(2) as u8;
-                let keyspace = db.keyspace(["default", "other"][usize::from(keyspace_index)]).unwrap();
+                let keyspace =
+                    db.keyspace(["default", "other"][usize::from(keyspace_index)]).unwrap();
                 let key = format!("key{:03}", random.below(500)).into_bytes();
                 keyspace.put(&key, b"small").unwrap();
                 model.insert((keyspace_index, key), b"small".to_vec());
@@ -153,7 +154,11 @@ fn large_batch_is_atomic_across_power_cuts_and_io_errors() {
             db.verify().unwrap();
             let recovered_commits =
                 check_prefix("after the power cut", &contents(&db), &history, history.synced);
-            *(if recovered_commits == history.commits.len() { &mut survived } else { &mut absent }) += 1;
+            *(if recovered_commits == history.commits.len() {
+                &mut survived
+            } else {
+                &mut absent
+            }) += 1;
         }
         for code in [libc::ENOSPC, libc::EIO] {
             // The last argument of `fail_at` is `once`: if false, the fault repeats.
@@ -168,7 +173,11 @@ fn large_batch_is_atomic_across_power_cuts_and_io_errors() {
             if db.health().accepts_writes() {
                 while db.step().unwrap() {}
                 let levels = db.stats().keyspaces.into_iter().flat_map(|keyspace| keyspace.levels);
-                assert_eq!(table_count(&disk), levels.map(|level| level.files).sum(), "call {io_index}");
+                assert_eq!(
+                    table_count(&disk),
+                    levels.map(|level| level.files).sum(),
+                    "call {io_index}"
+                );
             }
         }
     }

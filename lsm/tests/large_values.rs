@@ -60,7 +60,8 @@ fn assert_within_limit(caller_values: usize, body: impl FnOnce()) {
     let name = std::thread::current().name().unwrap().to_owned();
     if std::env::var_os(CHILD_VARIABLE).is_none() {
         let mut child = Command::new(std::env::current_exe().unwrap());
-        let output = child.args([&name, "--exact", "--nocapture"]).env(CHILD_VARIABLE, "1").output();
+        let output =
+            child.args([&name, "--exact", "--nocapture"]).env(CHILD_VARIABLE, "1").output();
         let output = output.unwrap();
         let report = String::from_utf8_lossy(&output.stderr);
         eprint!("{report}");
@@ -188,12 +189,14 @@ fn scans_over_many_level0_tables_stay_within_limit() {
         let range = || store.records.prefix(b"key", &ReadOptions::default()).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let checked =
-                    range().enumerate().map(|(key_number, item)| store.check(key_number, &item.unwrap().1));
+                let checked = range()
+                    .enumerate()
+                    .map(|(key_number, item)| store.check(key_number, &item.unwrap().1));
                 assert_eq!(checked.count(), value_count());
             });
             let backward = range().rev().zip((0..value_count()).rev());
-            let checked = backward.map(|(entry, key_number)| store.check(key_number, &entry.unwrap().1));
+            let checked =
+                backward.map(|(entry, key_number)| store.check(key_number, &entry.unwrap().1));
             assert_eq!(checked.count(), value_count());
         });
     });
@@ -284,7 +287,8 @@ fn async_gets_awaited_in_any_order_finish_within_the_limit() {
         store.db.flush().unwrap();
         let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
         let get = |key: &[u8]| store.records.get_async(key, &uncached);
-        let mut futures: Vec<_> = (0..value_count()).map(|key_number| (key_number, get(&key(key_number)))).collect();
+        let mut futures: Vec<_> =
+            (0..value_count()).map(|key_number| (key_number, get(&key(key_number)))).collect();
         // When this get returns, the reactor has also processed the gets above.
         assert_eq!(block_on(get(b"small")).unwrap().unwrap(), b"1");
         futures.retain_mut(|(_, future)| poll_once(future).is_pending());
@@ -305,12 +309,18 @@ fn multi_gets_of_large_values_and_adjacent_keys_stay_within_limit() {
         let mut store = Fixture::open(value_bytes(), 100, options);
         store.fill(value_count());
         store.db.compact().unwrap();
-        let misses: Vec<_> = (0..value_count()).map(|key_number| [&key(key_number)[..], b"!"].concat()).collect();
+        let misses: Vec<_> =
+            (0..value_count()).map(|key_number| [&key(key_number)[..], b"!"].concat()).collect();
         let misses: Vec<&[u8]> = misses.iter().map(Vec::as_slice).collect();
         let options = ReadOptions::default();
         let result = store.records.multi_get(&misses, &options);
         assert!(result.iter().all(|result| matches!(result, Ok(None))));
-        let get = |key_number| store.records.multi_get_async(&[misses[key_number], &key(key_number), &key(key_number)], &options);
+        let get = |key_number| {
+            store.records.multi_get_async(
+                &[misses[key_number], &key(key_number), &key(key_number)],
+                &options,
+            )
+        };
         run_all((0..value_count()).map(get).collect(), |number, result| {
             assert!(matches!(result[0], Ok(None)));
             result[1..]
@@ -325,7 +335,8 @@ fn close_completes_pending_large_gets() {
     let mut store = Fixture::open(1 << 20, 100, without_compactions());
     store.fill(12);
     let uncached = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-    let mut futures: Vec<_> = (0..12).map(|key_number| store.records.get_async(&key(key_number), &uncached)).collect();
+    let mut futures: Vec<_> =
+        (0..12).map(|key_number| store.records.get_async(&key(key_number), &uncached)).collect();
     assert!(matches!(block_on(futures.remove(11)), Ok(Some(_))));
     let never_polled = futures.remove(10);
     futures.retain_mut(|future| poll_once(future).is_pending());

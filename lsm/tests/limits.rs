@@ -95,7 +95,8 @@ fn snapshot_or_batch_from_another_database_is_rejected() {
     let first_db = Db::open(directory.path().join("one"), options()).unwrap();
     let second_db = Db::open(directory.path().join("two"), options()).unwrap();
     first_db.put(b"k", b"v").unwrap();
-    let foreign_snapshot = ReadOptions { snapshot: Some(first_db.snapshot()), ..ReadOptions::default() };
+    let foreign_snapshot =
+        ReadOptions { snapshot: Some(first_db.snapshot()), ..ReadOptions::default() };
     let keyspace = second_db.default_keyspace();
     assert!(matches!(keyspace.get_with(b"k", &foreign_snapshot), Err(Error::InvalidOption { .. })));
     assert!(matches!(keyspace.cursor(&foreign_snapshot), Err(Error::InvalidOption { .. })));

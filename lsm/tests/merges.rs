@@ -141,9 +141,12 @@ fn assert_matches_model(
 const KEYSPACE_NAMES: [&str; 4] = ["default", "counters", "texts", "sets"];
 
 fn create_keyspaces(db: &Db) {
-    for (name, operator) in
-        KEYSPACE_NAMES.iter().zip([None, Some(Counter::NAME), Some(Append::NAME), Some(SetUnion::NAME)])
-    {
+    for (name, operator) in KEYSPACE_NAMES.iter().zip([
+        None,
+        Some(Counter::NAME),
+        Some(Append::NAME),
+        Some(SetUnion::NAME),
+    ]) {
         if let Some(operator) = operator {
             db.create_keyspace(name, keyspace_options(operator)).unwrap();
         }
@@ -193,7 +196,12 @@ fn merges_match_model() {
                     for _ in 0..random.below(6) {
                         let operand = operand(&mut random, keyspace_index);
                         batch.merge(&keyspace, &key, &operand).unwrap();
-                        apply_merge(&mut models[keyspace_index], keyspace_index, key.clone(), &operand);
+                        apply_merge(
+                            &mut models[keyspace_index],
+                            keyspace_index,
+                            key.clone(),
+                            &operand,
+                        );
                         if random.one_in(6) {
                             batch.delete(&keyspace, &key).unwrap();
                             models[keyspace_index].remove(&key);
@@ -223,7 +231,12 @@ fn merges_match_model() {
                 89..92 => assert_matches_model(&keyspace, &models[keyspace_index], None, &context),
                 92 => {
                     for (snapshot, models) in &snapshots {
-                        assert_matches_model(&keyspace, &models[keyspace_index], Some(snapshot), &context);
+                        assert_matches_model(
+                            &keyspace,
+                            &models[keyspace_index],
+                            Some(snapshot),
+                            &context,
+                        );
                     }
                 }
                 // Flushes and compactions must keep the operands that the operator fails to merge.

@@ -87,7 +87,10 @@ fn check_random_scan(keyspace: &Keyspace, model: &Map, random: &mut Random, cont
     assert_eq!(actual, expected_next, "{context}: {read_options:?}, seek to {target:?}");
     let actual = cursor.seek_for_prev(&target).unwrap().then(|| cursor.key().to_vec());
     let expected_previous = expected.iter().rfind(|key| **key <= target).cloned();
-    assert_eq!(actual, expected_previous, "{context}: {read_options:?}, seek_for_prev to {target:?}");
+    assert_eq!(
+        actual, expected_previous,
+        "{context}: {read_options:?}, seek_for_prev to {target:?}"
+    );
     if !expected.is_empty() {
         let index = random.below(expected.len() as u64) as usize;
         assert!(cursor.seek(&expected[index]).unwrap());

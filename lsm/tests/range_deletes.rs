@@ -179,7 +179,13 @@ fn range_deletes_match_model() {
                     }
                     db = open(&disk, &tiny_options()).unwrap();
                 }
-                93..95 => assert_matches_model(&keyspaces[keyspace_index], &db, &models[keyspace_index], None, &context),
+                93..95 => assert_matches_model(
+                    &keyspaces[keyspace_index],
+                    &db,
+                    &models[keyspace_index],
+                    None,
+                    &context,
+                ),
                 95 => {
                     for (snapshot, models) in &snapshots {
                         assert_matches_model(
@@ -317,7 +323,11 @@ fn fully_covered_tables_are_dropped_without_reads() {
         read_bytes_before,
         "dropping covered tables must not read them"
     );
-    assert!(table_count(&db) <= tables_before / 5 + 2, "{} of {tables_before} tables remain", table_count(&db));
+    assert!(
+        table_count(&db) <= tables_before / 5 + 2,
+        "{} of {tables_before} tables remain",
+        table_count(&db)
+    );
     assert_eq!(contents(&db).len(), 1000);
     // The dropped tables must stay dropped after a reopen.
     drop(db);

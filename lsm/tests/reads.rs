@@ -32,7 +32,9 @@ fn multi_get_reads_blocks_in_deterministic_order() {
         let keys: Vec<Vec<u8>> = (0..40).map(|number| key(number * 50)).collect();
         let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
         let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-        assert!(db.default_keyspace().multi_get(&keys, &options).iter().all(|result| result.is_ok()));
+        assert!(
+            db.default_keyspace().multi_get(&keys, &options).iter().all(|result| result.is_ok())
+        );
         (disk.trace(), disk.io_count())
     };
     let first = trace();
@@ -118,7 +120,9 @@ fn estimate_is_accurate_to_about_one_block_per_table() {
     assert!(whole.entries - left.entries - right.entries <= 2, "{left:?} {right:?}");
     let empty_ranges = [keyspace.estimate(&last[..]..), keyspace.estimate(&middle[..]..&first[..])];
     assert!(
-        empty_ranges.iter().all(|result| result.as_ref().is_ok_and(|result| result.file_bytes == 0))
+        empty_ranges
+            .iter()
+            .all(|result| result.as_ref().is_ok_and(|result| result.file_bytes == 0))
     );
     // Estimates use only the manifest and the table indexes, and ignore the memtables.
     db.put(b"unflushed", b"1").unwrap();
@@ -136,7 +140,8 @@ fn cursor_refresh_keeps_position_and_releases_obsolete_tables() {
         let options = ReadOptions { snapshot, upper_bound: Some(key(1999)), ..Default::default() };
         keyspace.cursor(&options).unwrap()
     };
-    let (mut latest_cursor, mut snapshot_cursor) = (cursor_at(None), cursor_at(Some(db.snapshot())));
+    let (mut latest_cursor, mut snapshot_cursor) =
+        (cursor_at(None), cursor_at(Some(db.snapshot())));
     assert!(latest_cursor.seek(&key(700)).unwrap() && snapshot_cursor.seek(&key(700)).unwrap());
     let tables_before = table_count();
     (0..2000).for_each(|number| db.put(&key(number), b"new").unwrap());

@@ -36,7 +36,8 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
     options.background_jobs = Some(4);
     let db = open_threaded(&disk, &options);
     let other = db.create_keyspace("other", other_options()).unwrap();
-    let acknowledged: Vec<AtomicU64> = (0..WRITER_COUNT * KEYS_PER_WRITER).map(|_| AtomicU64::new(0)).collect();
+    let acknowledged: Vec<AtomicU64> =
+        (0..WRITER_COUNT * KEYS_PER_WRITER).map(|_| AtomicU64::new(0)).collect();
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..WRITER_COUNT)
@@ -74,11 +75,16 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
             scope.spawn(move || {
                 let mut random = Random::new(100 + reader);
                 while !is_done.load(Ordering::Relaxed) {
-                    let (writer, key_index) = (random.below(WRITER_COUNT), random.below(KEYS_PER_WRITER));
+                    let (writer, key_index) =
+                        (random.below(WRITER_COUNT), random.below(KEYS_PER_WRITER));
                     let slot = (writer * KEYS_PER_WRITER + key_index) as usize;
                     let acknowledged_round = acknowledged[slot].load(Ordering::Acquire);
-                    let read_round = db.get(&key(writer, key_index)).unwrap().map_or(0, |value| number(&value));
-                    assert!(read_round >= acknowledged_round, "{read_round} < {acknowledged_round}");
+                    let read_round =
+                        db.get(&key(writer, key_index)).unwrap().map_or(0, |value| number(&value));
+                    assert!(
+                        read_round >= acknowledged_round,
+                        "{read_round} < {acknowledged_round}"
+                    );
                     let minimum_rounds: Vec<u64> =
                         acknowledged.iter().map(|round| round.load(Ordering::Acquire)).collect();
                     let snapshot = db.snapshot();
@@ -107,7 +113,8 @@ fn acknowledged_writes_stay_visible_to_all_readers() {
                     }
                     let round_of_slot = |slot: usize| {
                         let key = key(slot as u64 / KEYS_PER_WRITER, slot as u64 % KEYS_PER_WRITER);
-                        scanned.binary_search_by(|(other, _)| other.cmp(&key))
+                        scanned
+                            .binary_search_by(|(other, _)| other.cmp(&key))
                             .map_or(0, |key_index| scanned[key_index].1)
                     };
                     for (slot, round) in minimum_rounds.iter().enumerate() {

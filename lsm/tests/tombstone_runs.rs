@@ -138,7 +138,8 @@ fn concurrent_scans_do_not_hide_writes() {
             let (db, is_done) = (&db, &is_done);
             scope.spawn(move || {
                 while !is_done.load(Ordering::Relaxed) {
-                    let (_all, _first) = (uses_range_iterator.then(|| count_keys(db)), first_key(db));
+                    let (_all, _first) =
+                        (uses_range_iterator.then(|| count_keys(db)), first_key(db));
                 }
             });
         }

@@ -161,7 +161,10 @@ fn transaction_scan_ends_at_the_first_read_error() {
         let remaining_entries: Vec<_> = range.by_ref().collect();
         disk.clear_faults();
         assert!(disk.fault_count() > faults_before);
-        assert!(remaining_entries.last().unwrap().is_err(), "the scan returned pending writes after the error");
+        assert!(
+            remaining_entries.last().unwrap().is_err(),
+            "the scan returned pending writes after the error"
+        );
         assert_eq!(remaining_entries.iter().filter(|entry| entry.is_err()).count(), 1);
         assert!(range.next().is_none());
     }
@@ -299,7 +302,8 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
                 let index = random.below(running.len() as u64) as usize;
                 let open_transaction = &mut running[index];
                 let (id, key) = random_key(&mut random);
-                let actual = open_transaction.transaction.get(&keyspaces[usize::from(id)], &key).unwrap();
+                let actual =
+                    open_transaction.transaction.get(&keyspaces[usize::from(id)], &key).unwrap();
                 let model_key = (id, key);
                 let expected = match open_transaction.writes.get(&model_key) {
                     Some(pending) => pending.as_ref(),
@@ -348,8 +352,8 @@ fn run_random_workload(seed: u64, steps: usize) -> (usize, usize) {
             19..=20 if !running.is_empty() => {
                 let index = random.below(running.len() as u64) as usize;
                 let open_transaction = running.swap_remove(index);
-                let expected =
-                    !open_transaction.writes.is_empty() && model_conflicts(&open_transaction, &commit_log);
+                let expected = !open_transaction.writes.is_empty()
+                    && model_conflicts(&open_transaction, &commit_log);
                 let writes = open_transaction.writes.clone();
                 assert_eq!(
                     commit_conflicts(open_transaction.transaction),
@@ -417,7 +421,8 @@ fn concurrent_increments_lose_no_updates() {
                 let mut committed = 0;
                 while committed < INCREMENTS_PER_THREAD {
                     let mut transaction = db.transaction(isolation);
-                    let old_value = count(transaction.get(db.default_keyspace(), b"count").unwrap());
+                    let old_value =
+                        count(transaction.get(db.default_keyspace(), b"count").unwrap());
                     let new_value = (old_value + 1).to_be_bytes();
                     transaction.put(db.default_keyspace(), b"count", &new_value).unwrap();
                     committed += u32::from(!commit_conflicts(transaction));

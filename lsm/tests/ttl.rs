@@ -200,7 +200,8 @@ fn existing_entries_age_from_when_the_ttl_is_added() {
         let clock = Arc::new(ManualClock::default());
         // The default keyspace has a TTL, so the database records time marks from the start.
         let db = open(&disk, &clock);
-        let retained_keyspace = db.create_keyspace("kept", tiny_options().default_keyspace).unwrap();
+        let retained_keyspace =
+            db.create_keyspace("kept", tiny_options().default_keyspace).unwrap();
         for number in 0..200u32 {
             retained_keyspace.put(&number.to_be_bytes(), &[1; 100]).unwrap();
             db.put(b"tick", b"1").unwrap();

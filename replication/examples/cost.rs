@@ -39,7 +39,8 @@ use treering_replication::node::{Event, Node, create_engine};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::sim::SimRandom;
 use treering_replication::store::{
-    StoreRequest, Change, Key, LsmStore, StoreResponse, Store, StoreError, ColumnFamily, matches_hashes,
+    Change, ColumnFamily, Key, LsmStore, Store, StoreError, StoreRequest, StoreResponse,
+    matches_hashes,
 };
 use treering_replication::version::{Conflict, OperationId};
 
@@ -152,7 +153,9 @@ impl Store for RecordStore {
             StoreRequest::Scan(..) => StoreResponse::Page { entries: Vec::new(), is_last: true },
             StoreRequest::Write { changes, .. } => self.write(changes),
             StoreRequest::WriteIf { keys, hashes, changes, .. } => match self.read(keys) {
-                StoreResponse::Values(values) if matches_hashes(&values, hashes) => self.write(changes),
+                StoreResponse::Values(values) if matches_hashes(&values, hashes) => {
+                    self.write(changes)
+                }
                 mismatch => mismatch,
             },
         })
@@ -218,8 +221,8 @@ impl<S: Store> Harness<S> {
             clock_overhead: clock_overhead(),
             request_build_time: (Duration::ZERO, Duration::ZERO),
         };
-        let state_events =
-            (0..node_count as usize).map(|node_index| (node_index, false, Event::Cluster(cluster.clone())));
+        let state_events = (0..node_count as usize)
+            .map(|node_index| (node_index, false, Event::Cluster(cluster.clone())));
         harness.queue = state_events.collect();
         // Give the nodes 2 simulated seconds to start and exchange heartbeats.
         for _ in 0..2000 {
@@ -235,7 +238,8 @@ impl<S: Store> Harness<S> {
         let is_due = |node: &Node| node.next_us().is_some_and(|next_us| next_us <= self.now_us);
         let due = self.nodes.iter().enumerate().filter(|(_, node)| is_due(node));
         // Fire the timers first, so that their work is not charged to a write.
-        let mut batch: Vec<QueuedEvent> = due.map(|(node_index, _)| (node_index, false, Event::Time)).collect();
+        let mut batch: Vec<QueuedEvent> =
+            due.map(|(node_index, _)| (node_index, false, Event::Time)).collect();
         let now = Now { steady_us: self.now_us, wall_us: WALL_MS * 1000 + self.now_us };
         while !batch.is_empty() || !self.queue.is_empty() {
             if batch.is_empty() {
@@ -258,7 +262,8 @@ impl<S: Store> Harness<S> {
                     self.nodes[node_index].step_into(now, event, &mut actions);
                     action_ends.push((node_index, actions.len()));
                 }
-                self.allocations += u64::from(is_write) * (ALLOCATIONS.get() - allocations_at_start);
+                self.allocations +=
+                    u64::from(is_write) * (ALLOCATIONS.get() - allocations_at_start);
                 self.step_time[usize::from(!is_write)] +=
                     (cpu_time(ClockId::ThreadCPUTime) - start).saturating_sub(self.clock_overhead);
                 // Perform each step's actions, outside the timed section.
@@ -266,7 +271,8 @@ impl<S: Store> Harness<S> {
                 let mut actions_start = 0;
                 for (node_index, end) in action_ends {
                     let step_actions = remaining_actions.by_ref().take(end - actions_start);
-                    step_actions.for_each(|action| self.execute_action(node_index, is_write, action));
+                    step_actions
+                        .for_each(|action| self.execute_action(node_index, is_write, action));
                     actions_start = end;
                 }
                 drop(remaining_actions);
@@ -282,8 +288,11 @@ impl<S: Store> Harness<S> {
                 self.queue.push((to.0 as usize - 1, is_write, Event::Message { from, message }));
             }
             Action::Store { ticket, call: mut request } => {
-                if let StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. } = &mut request {
-                    changes.retain(|change| !self.skips_digests || !matches!(change, Change::Add(..)));
+                if let StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. } =
+                    &mut request
+                {
+                    changes
+                        .retain(|change| !self.skips_digests || !matches!(change, Change::Add(..)));
                 }
                 let reply = self.stores[node_index].carry_out(&request);
                 self.queue.push((node_index, is_write, Event::Stored { ticket, reply }));
@@ -302,7 +311,8 @@ impl<S: Store> Harness<S> {
         random: &mut SimRandom,
         concurrency: u64,
     ) -> [f64; 2] {
-        (self.step_time, self.step_counts, self.acknowledged_count) = ([Duration::ZERO; 2], [0; 2], 0);
+        (self.step_time, self.step_counts, self.acknowledged_count) =
+            ([Duration::ZERO; 2], [0; 2], 0);
         self.allocations = 0;
         let (key_count, node_count) = (self.key_count, self.nodes.len() as u64);
         let first_key = random.below(key_count);
@@ -400,7 +410,8 @@ fn bench_digests(rounds: usize) -> Result<(), BoxError> {
         }
         samples.push(pair);
     }
-    let summarize_metric = |metric: &dyn Fn(&[[f64; 2]; 2]) -> f64| summarize(samples.iter().map(metric).collect());
+    let summarize_metric =
+        |metric: &dyn Fn(&[[f64; 2]; 2]) -> f64| summarize(samples.iter().map(metric).collect());
     println!("writes to a single node on the LSM engine: median (min to max)");
     println!("  without digests, 1000 writes/s:   {}", summarize_metric(&|pair| pair[0][0]));
     println!("  with digests, 1000 writes/s:      {}", summarize_metric(&|pair| pair[1][0]));

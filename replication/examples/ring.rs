@@ -62,7 +62,8 @@ fn copies_lower_bound(
     factor: &ReplicationFactor,
 ) -> Result<u32, BoxError> {
     let shares = Shares::of(previous, nodes, factor)?.nodes;
-    let lacking = shares.iter().map(|share| (share.ideal.floor() as u32).saturating_sub(share.replicas));
+    let lacking =
+        shares.iter().map(|share| (share.ideal.floor() as u32).saturating_sub(share.replicas));
     let stranded = shares.iter().filter(|share| share.ideal == 0.0).map(|share| share.replicas);
     Ok(lacking.sum::<u32>().max(stranded.sum()))
 }

@@ -8,10 +8,10 @@
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, ReadEntry, Level, PAGE_BYTES_MAX, Page,
-    ReadTarget, WriteReceipt, Request, RequestError, RequestId, Response, Value,
+    Capabilities, DirectReads, Engine, EngineContext, Level, PAGE_BYTES_MAX, Page, ReadEntry,
+    ReadTarget, Request, RequestError, RequestId, Response, Value, WriteReceipt,
 };
-use crate::store::{StoreRequest, Change, Key, StoreResponse, StoreError, ColumnFamily};
+use crate::store::{Change, ColumnFamily, Key, StoreError, StoreRequest, StoreResponse};
 use crate::version::{CausalContext, OperationId, RecordView};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -156,7 +156,10 @@ impl Engine for Local {
                 };
                 let changes = write.entries.into_iter().map(change).collect();
                 let (operation, is_synced) = (write.operation, write.is_synced);
-                (PendingRequest::Write { operation, is_synced }, StoreRequest::Write { changes, is_synced })
+                (
+                    PendingRequest::Write { operation, is_synced },
+                    StoreRequest::Write { changes, is_synced },
+                )
             }
             Request::Read(read) => match read.what {
                 ReadTarget::Keys(keys) => {
@@ -165,7 +168,10 @@ impl Engine for Local {
                 }
                 ReadTarget::Span { span, bytes_max } => {
                     let bytes_max = bytes_max.min(PAGE_BYTES_MAX) as usize;
-                    (PendingRequest::Read(Vec::new()), StoreRequest::Scan(column_family, span, bytes_max))
+                    (
+                        PendingRequest::Read(Vec::new()),
+                        StoreRequest::Scan(column_family, span, bytes_max),
+                    )
                 }
             },
         };
@@ -192,8 +198,12 @@ impl Engine for Local {
         let response = match (pending, store_response) {
             (PendingRequest::Write { is_synced, .. }, Ok(_)) => {
                 let (replica_count, rack_count, synced_count) = (1, 1, u8::from(is_synced));
-                let receipt =
-                    WriteReceipt { replica_count, rack_count, synced_count, ..WriteReceipt::default() };
+                let receipt = WriteReceipt {
+                    replica_count,
+                    rack_count,
+                    synced_count,
+                    ..WriteReceipt::default()
+                };
                 Response::Written(receipt)
             }
             (PendingRequest::Read(keys), Ok(StoreResponse::Values(values))) => {

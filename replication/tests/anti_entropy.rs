@@ -17,7 +17,9 @@ use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::node::create_engine;
 use treering_replication::sim::Stores;
-use treering_replication::store::{StoreRequest, Change, Key, Leaf, StoreResponse, Span, ColumnFamily};
+use treering_replication::store::{
+    Change, ColumnFamily, Key, Leaf, Span, StoreRequest, StoreResponse,
+};
 use treering_replication::version::{
     Conflict, Dot, Incarnation, OperationId, Put, Record, Sibling,
 };
@@ -84,14 +86,20 @@ impl Replicas {
         let stored = key.stored().clone();
         let change = match new_count {
             0 => Change::Delete(column_family, stored),
-            count => Change::Put(column_family, stored, Bytes::from(record(number, count).encode())),
+            count => {
+                Change::Put(column_family, stored, Bytes::from(record(number, count).encode()))
+            }
         };
         [change, Change::Add(self.keyspace, leaf, difference)]
     }
 
     fn scan(&self, node: NodeId, column_family: ColumnFamily) -> BTreeMap<Bytes, Bytes> {
         let full_span = Span { start: Bytes::new(), end: None };
-        match self.mini.nodes[&node].1.carry_out(&StoreRequest::Scan(column_family, full_span, usize::MAX)) {
+        match self.mini.nodes[&node].1.carry_out(&StoreRequest::Scan(
+            column_family,
+            full_span,
+            usize::MAX,
+        )) {
             Ok(StoreResponse::Page { entries, .. }) => entries.into_iter().collect(),
             other => panic!("expected a page, got {other:?}"),
         }
@@ -106,7 +114,11 @@ impl Replicas {
     /// Returns the sum of a gauge or counter over all nodes.
     fn gauge(&self, name: &str) -> u64 {
         let gauges = self.mini.nodes.values().flat_map(|(node, _)| node.gauges());
-        gauges.flat_map(|keyspace_gauges| keyspace_gauges.1).filter(|gauge| gauge.0 == name).map(|gauge| gauge.1).sum()
+        gauges
+            .flat_map(|keyspace_gauges| keyspace_gauges.1)
+            .filter(|gauge| gauge.0 == name)
+            .map(|gauge| gauge.1)
+            .sum()
     }
 }
 
@@ -140,14 +152,16 @@ fn repair_traffic_is_proportional_to_the_differences() {
             // On this replica the key is missing, is 1 write behind, or is 1 write ahead.
             let write_count = [0, 1, 3][index as usize % 3];
             let newest = record(index * key_stride, write_count.max(2)).encode();
-            different_bytes += (numbered_key(index * key_stride).stored().len() + newest.len()) as u64;
+            different_bytes +=
+                (numbered_key(index * key_stride).stored().len() + newest.len()) as u64;
             changes.extend(replicas.changes(index * key_stride, 2, write_count));
         }
         let store = replicas.mini.stores.open(node);
         store.carry_out(&StoreRequest::Write { changes, is_synced: true }).unwrap();
         let bytes_at_start = replicas.mini.message_bytes;
         replicas.mini.start(node);
-        let (digests, records) = (ColumnFamily::Sums(replicas.keyspace), ColumnFamily::Records(replicas.keyspace));
+        let (digests, records) =
+            (ColumnFamily::Sums(replicas.keyspace), ColumnFamily::Records(replicas.keyspace));
         assert!(!replicas.are_equal(digests));
         let begin_us = replicas.mini.now_us;
         while !replicas.are_equal(digests) {

@@ -12,7 +12,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Outcome, Settings};
 use treering_replication::engine::{Entry, Level, ReadTarget, Response};
 use treering_replication::node::create_engine;
-use treering_replication::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
+use treering_replication::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
 use treering_replication::version::Conflict;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -62,7 +62,10 @@ fn restart(mini: &mut MiniCluster, node: u64) {
 /// Returns which of the keys "live" and "expired" have a record in the store of `node`.
 fn stored_keys(mini: &MiniCluster, node: NodeId, keyspace: KeyspaceId) -> [bool; 2] {
     ["live", "expired"].map(|name| {
-        let request = StoreRequest::Read(ColumnFamily::Records(keyspace), [key(name, "").stored().clone()].into());
+        let request = StoreRequest::Read(
+            ColumnFamily::Records(keyspace),
+            [key(name, "").stored().clone()].into(),
+        );
         let response = mini.nodes[&node].1.carry_out(&request);
         let Ok(StoreResponse::Values(values)) = response else { panic!("{response:?}") };
         values[0].is_some()
@@ -189,8 +192,12 @@ fn every_node_measures_the_skew_until_the_clock_is_corrected() {
         mini.clock_offsets_ms.insert(NodeId(3), offset_ms);
         mini.advance_time(SECOND_US);
         let peers = |node| mini.nodes[&NodeId(node)].0.peers();
-        let own_skew_ms = |node| peers(node).own_clock_skew_ms(mini.now_us, mini.wall_ms(NodeId(node)));
-        assert_eq!([own_skew_ms(1), own_skew_ms(2), own_skew_ms(3)], [Some(0), Some(0), Some(offset_ms)]);
+        let own_skew_ms =
+            |node| peers(node).own_clock_skew_ms(mini.now_us, mini.wall_ms(NodeId(node)));
+        assert_eq!(
+            [own_skew_ms(1), own_skew_ms(2), own_skew_ms(3)],
+            [Some(0), Some(0), Some(offset_ms)]
+        );
         assert_eq!(peers(1).peer_clock_skew_ms(NodeId(3), mini.now_us), Some(offset_ms));
         assert_eq!(peers(3).peer_clock_skew_ms(NodeId(1), mini.now_us), Some(0));
     }
@@ -215,7 +222,11 @@ fn corrected_clock_does_not_leave_future_timestamps() {
     assert!(matches!(mini.execute(1, siblings_keyspace, put("oak")), Response::Written(_)));
     mini.clock_offsets_ms.clear();
     assert!(matches!(mini.execute(1, lww_keyspace, put("elm")), Response::Written(_)));
-    let result = page(mini.execute(1, lww_keyspace, read(ReadTarget::Keys(vec![tree_key.clone()]), Level::ONE)));
+    let result = page(mini.execute(
+        1,
+        lww_keyspace,
+        read(ReadTarget::Keys(vec![tree_key.clone()]), Level::ONE),
+    ));
     let written_ms = result.entries[0].values[0].time.millis();
     assert!(written_ms <= mini.wall_ms(NodeId(1)), "{written_ms}");
 }

@@ -67,7 +67,13 @@ impl CheckedCluster {
     }
 
     /// Checks that after a switch, no read quorum consists only of replicas that may lack a write.
-    fn check_switch(&self, tablet_key: (KeyspaceId, TabletId), old: &Tablet, new: &Tablet, context: &str) {
+    fn check_switch(
+        &self,
+        tablet_key: (KeyspaceId, TabletId),
+        old: &Tablet,
+        new: &Tablet,
+        context: &str,
+    ) {
         if new.phase() != Phase::Switched || old.members().since == new.members().since {
             return;
         }
@@ -156,7 +162,13 @@ fn intersects_write_quorums(quorum: &[NodeId], write_sets: &[&[NodeId]]) -> bool
 /// Checks that read and write quorums intersect even if one coordinator has the old state and the
 /// other has the new one. Also checks that the tablet's epoch advances exactly when its replicas
 /// change.
-fn check_replica_sets(before: &Cluster, after: &Cluster, old: &Tablet, new: &Tablet, context: &str) {
+fn check_replica_sets(
+    before: &Cluster,
+    after: &Cluster,
+    old: &Tablet,
+    new: &Tablet,
+    context: &str,
+) {
     let (old, new) = (old.members(), new.members());
     for (reads, writes) in [(new.read, old), (old.read, new), (new.read, new)] {
         let write_sets: Vec<&[NodeId]> = writes.write_sets().collect();
@@ -240,7 +252,11 @@ fn random_command(checked: &CheckedCluster, random: &mut SimRandom) -> Command {
         0..=2 => add_node(weight),
         3..=4 => Command::ChangeNode(Node::new(node, weight, "east", "b")),
         5..=6 => Command::RemoveNode { node, is_dead: random.per_mille(300) },
-        7 => create_keyspace(["k", "l", "m", ""][random.below(4) as usize], random.below(6) as u16, 8),
+        7 => create_keyspace(
+            ["k", "l", "m", ""][random.below(4) as usize],
+            random.below(6) as u16,
+            8,
+        ),
         8 => Command::DropKeyspace(keyspace),
         9..=10 => Command::SetFactor {
             keyspace,
@@ -341,7 +357,9 @@ fn tablets_of_a_dead_node_get_new_replicas() {
         checked.finish_moves(&mut SimRandom::new(u64::from(factor)));
         assert!(!checked.is_held_by(node));
         let keyspace = checked.cluster.keyspace(checked.keyspace()).unwrap();
-        assert!(keyspace.tablets().all(|entry| entry.1.members().read.len() == usize::from(factor)));
+        assert!(
+            keyspace.tablets().all(|entry| entry.1.members().read.len() == usize::from(factor))
+        );
     }
 }
 
@@ -541,7 +559,8 @@ fn tablet_settles_once_no_datacenter_has_a_stale_quorum() {
     let east: Vec<NodeId> = old.iter().copied().filter(|node| node.0 <= 4).collect();
     checked.apply(&Command::ChangeNode(Node::new(east[0], 0, "east", "a"))).unwrap();
     while tablet(&checked).phase() == Phase::Copying {
-        let copied = checked.reports().into_iter().find(|report| matches!(report, Command::Copied { .. }));
+        let copied =
+            checked.reports().into_iter().find(|report| matches!(report, Command::Copied { .. }));
         checked.apply(&copied.unwrap()).unwrap();
     }
     let epoch = checked.cluster.epoch();

@@ -27,10 +27,12 @@ use std::collections::BTreeMap;
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::base::time::Timestamp;
 use treering_replication::engine::{
-    Capabilities, Engine, EngineContext, Entry, ReadEntry, Level, Page, ReadTarget, WriteReceipt, Request,
-    RequestError, RequestId, Response, Value,
+    Capabilities, Engine, EngineContext, Entry, Level, Page, ReadEntry, ReadTarget, Request,
+    RequestError, RequestId, Response, Value, WriteReceipt,
 };
-use treering_replication::store::{StoreRequest, Change, Key, StoreResponse, Span, StoreError, ColumnFamily};
+use treering_replication::store::{
+    Change, ColumnFamily, Key, Span, StoreError, StoreRequest, StoreResponse,
+};
 use treering_replication::version::CausalContext;
 
 /// The store token for writes replicated from another node. They need no response.
@@ -102,7 +104,9 @@ impl Engine for Mirror {
                 let entries = keys.into_iter().zip(values).map(read_entry).collect();
                 Response::Read(Page { entries, next: None, replica_count: 1 })
             }
-            Ok(_) => Response::Written(WriteReceipt { replica_count: 1, ..WriteReceipt::default() }),
+            Ok(_) => {
+                Response::Written(WriteReceipt { replica_count: 1, ..WriteReceipt::default() })
+            }
             Err(error) => {
                 Response::Refused(RequestError::StoreFailed { detail: error.to_string() })
             }
@@ -128,7 +132,11 @@ impl Engine for Mirror {
     }
 }
 
-fn write_request(context: &EngineContext<'_>, entries: Vec<Entry>, is_synced: bool) -> StoreRequest {
+fn write_request(
+    context: &EngineContext<'_>,
+    entries: Vec<Entry>,
+    is_synced: bool,
+) -> StoreRequest {
     let column_family = ColumnFamily::Records(context.id);
     let change = |entry: Entry| match entry.value {
         Some(value) => Change::Put(column_family, entry.key.stored().clone(), value),

@@ -13,7 +13,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Command, Settings};
 use treering_replication::engine::{Level, ReadTarget, Request, Response};
 use treering_replication::node::create_engine;
-use treering_replication::placement::{Node as Place, ReplicationFactor};
+use treering_replication::placement::{Node as NodeSpec, ReplicationFactor};
 use treering_replication::store::Key;
 
 const WEST: [u64; 4] = [1, 2, 3, 4];
@@ -69,7 +69,11 @@ fn local_quorum_uses_the_datacenter_of_the_receiving_node() {
         mini.partition(&WEST, &EAST);
         for reader in EAST {
             let result = page(mini.execute(reader, keyspace, get(key, Level::LocalQuorum)));
-            assert_eq!(values(&result), [Some("oak")], "written through n{node}, read at n{reader}");
+            assert_eq!(
+                values(&result),
+                [Some("oak")],
+                "written through n{node}, read at n{reader}"
+            );
         }
     }
 }
@@ -115,7 +119,7 @@ fn new_replica_receives_local_quorum_writes() {
     let tree_key = key("tree", "");
     let response = mini.execute(writers[0], keyspace, put(&tree_key, "oak", Level::LocalQuorum));
     assert!(matches!(response, Response::Written(_)), "{response:?}");
-    mini.command(&Command::ChangeNode(Place::new(NodeId(writers[1]), 0, "east", "a")));
+    mini.command(&Command::ChangeNode(NodeSpec::new(NodeId(writers[1]), 0, "east", "a")));
     mini.broadcast_state();
     mini.advance_time(20_000_000);
     for is_healed in [false, true] {

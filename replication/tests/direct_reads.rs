@@ -16,7 +16,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
 use treering_replication::engine::{DirectReads, Entry, Level, Read, RequestId, Response};
 use treering_replication::node::create_engine;
-use treering_replication::store::{StoreRequest, Key, StoreResponse, StoreError, ColumnFamily};
+use treering_replication::store::{ColumnFamily, Key, StoreError, StoreRequest, StoreResponse};
 use treering_replication::version::CausalContext;
 
 /// A direct read that has read the store but has not been validated yet.
@@ -41,7 +41,9 @@ fn begin_read(
     let key = key.stored().clone();
     let token = reads.begin(&key, level)?;
     let request = StoreRequest::Read(ColumnFamily::Records(keyspace), [key.clone()].into());
-    let Ok(StoreResponse::Values(mut stored)) = mini.nodes[&node].1.carry_out(&request) else { panic!() };
+    let Ok(StoreResponse::Values(mut stored)) = mini.nodes[&node].1.carry_out(&request) else {
+        panic!()
+    };
     Some(PendingRead { node, reads, key, level, token, stored: stored.remove(0) })
 }
 
@@ -82,12 +84,18 @@ fn quorum_read_of_an_unsynced_value_falls_back_to_the_node() {
     let mut mini = MiniCluster::new(create_engine, 1);
     let (tree_key, keyspace) = (key("tree", ""), mini.create("quorum", 1, 1));
     put(&mut mini, keyspace, &tree_key, "oak");
-    mini.stuck.insert(NodeId(1), |request| matches!(request, StoreRequest::Write { is_synced: true, .. }));
+    mini.stuck.insert(NodeId(1), |request| {
+        matches!(request, StoreRequest::Write { is_synced: true, .. })
+    });
     put(&mut mini, keyspace, &tree_key, "elm");
     let pending = begin_read(&mini, 1, keyspace, &tree_key, Level::Quorum).unwrap();
     assert_eq!(end_read(&mini, pending), None);
     let pending = begin_read(&mini, 1, keyspace, &tree_key, Level::ONE).unwrap();
-    assert_eq!(end_read(&mini, pending).unwrap(), "elm", "a read at ONE may return an unsynced value");
+    assert_eq!(
+        end_read(&mini, pending).unwrap(),
+        "elm",
+        "a read at ONE may return an unsynced value"
+    );
 }
 
 #[test]
@@ -125,7 +133,9 @@ fn rebuilding_replica_serves_no_direct_reads() {
     put(&mut mini, keyspace, &tree_key, "oak");
     mini.advance_time(1_000_000);
     let early = begin_read(&mini, 1, keyspace, &tree_key, Level::ONE).unwrap();
-    let fails = |request: &StoreRequest| matches!(request, StoreRequest::Read(..)).then_some(StoreError::Damaged);
+    let fails = |request: &StoreRequest| {
+        matches!(request, StoreRequest::Read(..)).then_some(StoreError::Damaged)
+    };
     mini.failing.insert(NodeId(1), fails);
     let read = Read::keys(vec![tree_key.clone()], Level::ONE);
     let Response::Read(page) = mini.execute(1, keyspace, read) else {
@@ -136,8 +146,8 @@ fn rebuilding_replica_serves_no_direct_reads() {
     assert_eq!(end_read(&mini, early), None);
     mini.failing.clear();
     mini.advance_time(10_000_000);
-    let pending =
-        begin_read(&mini, 1, keyspace, &tree_key, Level::ONE).expect("the replica must have been rebuilt");
+    let pending = begin_read(&mini, 1, keyspace, &tree_key, Level::ONE)
+        .expect("the replica must have been rebuilt");
     assert_eq!(end_read(&mini, pending).unwrap(), "oak");
 }
 
@@ -147,7 +157,8 @@ fn dropping_the_keyspace_invalidates_a_pending_read() {
         let mut mini = MiniCluster::new(create_engine, 1);
         let (tree_key, keyspace) = (key("tree", ""), mini.create(engine, 1, 1));
         put(&mut mini, keyspace, &tree_key, "oak");
-        let [early, late] = [(); 2].map(|()| begin_read(&mini, 1, keyspace, &tree_key, Level::ONE).unwrap());
+        let [early, late] =
+            [(); 2].map(|()| begin_read(&mini, 1, keyspace, &tree_key, Level::ONE).unwrap());
         assert_eq!(end_read(&mini, early).unwrap(), "oak");
         mini.command(&Command::DropKeyspace(keyspace));
         mini.broadcast_state();

@@ -14,7 +14,7 @@ use treering_replication::engine::{
 };
 use treering_replication::node::create_engine;
 use treering_replication::placement::Node;
-use treering_replication::store::{StoreRequest, Key, StoreResponse, Span, Store, StoreError};
+use treering_replication::store::{Key, Span, Store, StoreError, StoreRequest, StoreResponse};
 use treering_replication::version::CausalContext;
 
 fn local_cluster(node_count: u64) -> (MiniCluster, KeyspaceId) {
@@ -49,10 +49,18 @@ fn put_and_delete_affect_only_the_local_node() {
     let (tree_key, ring_key) = (key("tree", ""), key("ring", ""));
     put(&mut mini, keyspace, &tree_key, "oak", false);
     put(&mut mini, keyspace, &tree_key, "elm", false);
-    assert_eq!(get(&mut mini, 1, keyspace, &tree_key).as_deref(), Some("elm"), "the last write wins");
+    assert_eq!(
+        get(&mut mini, 1, keyspace, &tree_key).as_deref(),
+        Some("elm"),
+        "the last write wins"
+    );
     assert_eq!(get(&mut mini, 1, keyspace, &ring_key), None);
     mini.advance_time(10_000_000);
-    assert_eq!(get(&mut mini, 2, keyspace, &tree_key), None, "the write must not reach another node");
+    assert_eq!(
+        get(&mut mini, 2, keyspace, &tree_key),
+        None,
+        "the write must not reach another node"
+    );
     mini.execute(1, keyspace, write(vec![entry(&tree_key, None)], Level::ONE, false));
     assert_eq!(get(&mut mini, 1, keyspace, &tree_key), None);
 }
@@ -84,7 +92,10 @@ fn paged_scan_returns_each_key_once() {
             1_048_576 => 1..=1,
             _ => 2..=99,
         };
-        assert!(page_count_expected.contains(&page_count), "{page_count} pages of {bytes_max} bytes");
+        assert!(
+            page_count_expected.contains(&page_count),
+            "{page_count} pages of {bytes_max} bytes"
+        );
     }
 }
 

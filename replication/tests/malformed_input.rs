@@ -74,7 +74,8 @@ fn every_engine_rejects_invalid_writes() {
         let with_value = |value: Option<Bytes>| Entry { value, ..entry(&key("tree", ""), None) };
         let numbered_entry = |number: usize| entry(&key("tree", &number.to_string()), Some("oak"));
         let large = Bytes::from(vec![0; VALUE_BYTES_MAX]);
-        let many_large = (0..40).map(|index| Entry { value: Some(large.clone()), ..numbered_entry(index) });
+        let many_large =
+            (0..40).map(|index| Entry { value: Some(large.clone()), ..numbered_entry(index) });
         for (entries, expected) in [
             (vec![], "without entries"),
             (vec![entry(&key("tree", ""), None), entry(&key("ring", ""), None)], "one partition"),

@@ -12,7 +12,7 @@ use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
 use treering_replication::engine::{Level, Response};
 use treering_replication::node::create_engine;
-use treering_replication::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
+use treering_replication::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
 
 /// A replayed acknowledgement must not count for a new write that no other replica has.
 #[test]
@@ -49,8 +49,10 @@ fn saved_cluster_state_is_restored_from_deltas() {
         let name = format!("small{round}");
         mini.create_with(Settings { name, ..MiniCluster::settings("quorum", 1, 16) });
         if round % 13 == 0 {
-            let deltas = StoreRequest::Scan(ColumnFamily::System, Span::prefix(b"cluster/"), usize::MAX);
-            let Ok(StoreResponse::Page { entries, .. }) = mini.nodes[&NodeId(1)].1.carry_out(&deltas)
+            let deltas =
+                StoreRequest::Scan(ColumnFamily::System, Span::prefix(b"cluster/"), usize::MAX);
+            let Ok(StoreResponse::Page { entries, .. }) =
+                mini.nodes[&NodeId(1)].1.carry_out(&deltas)
             else {
                 panic!("failed to scan the store");
             };
@@ -78,7 +80,9 @@ fn incarnation_follows_the_number_that_a_point_read_returns() {
         let actions = node.step(Now { steady_us: 1, wall_us: 0 }, event);
         let [Action::Store { ticket, call }] = &actions[..] else { panic!("{actions:?}") };
         let reply = match call {
-            StoreRequest::Read(..) => StoreResponse::Values(vec![Some(stored_number.to_le_bytes().to_vec().into())]),
+            StoreRequest::Read(..) => {
+                StoreResponse::Values(vec![Some(stored_number.to_le_bytes().to_vec().into())])
+            }
             StoreRequest::Scan(..) => StoreResponse::Page { entries: Vec::new(), is_last: true },
             StoreRequest::Write { changes, .. } => break changes.clone(),
             other => panic!("{other:?}"),

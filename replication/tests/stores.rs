@@ -5,7 +5,9 @@
 use bytes::Bytes;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::sim::{MemoryStores, Stores};
-use treering_replication::store::{StoreRequest, Change, Leaf, StoreResponse, Store, ColumnFamily, hash_of};
+use treering_replication::store::{
+    Change, ColumnFamily, Leaf, Store, StoreRequest, StoreResponse, hash_of,
+};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(7);
 
@@ -32,7 +34,10 @@ fn check_conditional_write(execute: impl Fn(&StoreRequest) -> StoreResponse) {
     // match.
     assert_eq!(execute(&write_if(["a", "x"], new_changes())), values([None, None]));
     let first = vec![put("one", "a"), put("two", "other")];
-    assert_eq!(execute(&StoreRequest::Write { changes: first, is_synced: false }), StoreResponse::Written);
+    assert_eq!(
+        execute(&StoreRequest::Write { changes: first, is_synced: false }),
+        StoreResponse::Written
+    );
     assert_eq!(execute(&write_if(["a", "x"], new_changes())), values([Some("a"), Some("other")]));
     assert_eq!(execute(&write_if(["a", "other"], new_changes())), StoreResponse::Written);
     assert_eq!(execute(&write_if(["a", "other"], new_changes())), values([Some("b"), Some("y")]));
@@ -91,7 +96,10 @@ fn batched_requests_match_sequential_execution() {
             let key = Bytes::from(vec![number as u8]);
             let length = if random.per_mille(20) { 5000 } else { random.below(2) as usize };
             let value = Bytes::from(vec![7; length]);
-            let changes = vec![Change::Put(column_family, key.clone(), value), Change::Add(KEYSPACE, Leaf(3), 1)];
+            let changes = vec![
+                Change::Put(column_family, key.clone(), value),
+                Change::Add(KEYSPACE, Leaf(3), 1),
+            ];
             requests.push(match run % 3 {
                 0 => StoreRequest::WriteIf {
                     table: column_family,

@@ -18,7 +18,7 @@ use treering_replication::cluster::{Command, Outcome, Phase, RETRY_MS, Settings}
 use treering_replication::engine::{Level, ReadTarget, RequestError, Response};
 use treering_replication::node::create_engine;
 use treering_replication::placement::{Node, ReplicationFactor};
-use treering_replication::store::{StoreRequest, Change, StoreResponse, StoreError, ColumnFamily};
+use treering_replication::store::{Change, ColumnFamily, StoreError, StoreRequest, StoreResponse};
 use treering_replication::version::Conflict;
 
 const WEST: &str = "west";
@@ -174,8 +174,9 @@ fn move_waits_for_old_replica_to_sync_the_switch_unless_its_disk_is_full() {
                 matches!(call, StoreRequest::Write { .. }).then_some(StoreError::NoSpace)
             });
         } else {
-            mini.stuck
-                .insert(NodeId(1), |call| matches!(call, StoreRequest::Write { is_synced: true, .. }));
+            mini.stuck.insert(NodeId(1), |call| {
+                matches!(call, StoreRequest::Write { is_synced: true, .. })
+            });
         }
         mini.resume_metadata_log();
         mini.advance_time(2_000_000);
@@ -194,11 +195,13 @@ fn tablet_is_dropped_only_after_the_new_epoch_is_stored() {
     mini.execute(1, keyspace, write(vec![entry(&tree_key, Some("oak"))], Level::Quorum, true));
     mini.failing.insert(NodeId(1), |call| {
         let StoreRequest::Write { changes, .. } = call else { return None };
-        matches!(changes[..], [Change::Put(ColumnFamily::System, ..)]).then_some(StoreError::NoSpace)
+        matches!(changes[..], [Change::Put(ColumnFamily::System, ..)])
+            .then_some(StoreError::NoSpace)
     });
     set_weight(&mut mini, 2, 100);
     set_weight(&mut mini, 1, 0);
-    let read = StoreRequest::Read(ColumnFamily::Records(keyspace), [tree_key.stored().clone()].into());
+    let read =
+        StoreRequest::Read(ColumnFamily::Records(keyspace), [tree_key.stored().clone()].into());
     for is_dropped in [false, true] {
         mini.advance_time(5_000_000);
         assert_eq!(phase_and_replicas(&mini, keyspace), (Phase::Settled, vec![2]));
@@ -221,8 +224,9 @@ fn copy_waits_for_source_to_sync_the_move_unless_it_cannot_write() {
                 matches!(call, StoreRequest::Write { .. }).then_some(StoreError::Failed)
             });
         } else {
-            mini.stuck
-                .insert(NodeId(1), |call| matches!(call, StoreRequest::Write { is_synced: true, .. }));
+            mini.stuck.insert(NodeId(1), |call| {
+                matches!(call, StoreRequest::Write { is_synced: true, .. })
+            });
         }
         set_weight(&mut mini, 2, 100);
         set_weight(&mut mini, 1, 0);
@@ -239,12 +243,16 @@ fn node_with_a_hung_disk_can_be_drained() {
         let mut mini = MiniCluster::new(create_engine, 4);
         set_weight(&mut mini, 4, 0);
         let keyspace = mini.create("quorum", 3, 1);
-        mini.stuck
-            .insert(NodeId(hung_node), |call| matches!(call, StoreRequest::Write { is_synced: true, .. }));
+        mini.stuck.insert(NodeId(hung_node), |call| {
+            matches!(call, StoreRequest::Write { is_synced: true, .. })
+        });
         set_weight(&mut mini, 4, 100);
         set_weight(&mut mini, hung_node, 0);
         mini.advance_time(60_000_000);
         let (phase, replicas) = phase_and_replicas(&mini, keyspace);
-        assert!(phase == Phase::Settled && !replicas.contains(&hung_node), "{phase:?} on {replicas:?}");
+        assert!(
+            phase == Phase::Settled && !replicas.contains(&hung_node),
+            "{phase:?} on {replicas:?}"
+        );
     }
 }

@@ -84,7 +84,8 @@ fn siblings_match_the_causal_history_model() {
                 2..=4 => {
                     let replica = &mut replicas[replica_index];
                     replica.counter += 1;
-                    let dot = dot(replica_index as u64, replica.incarnation_number, replica.counter);
+                    let dot =
+                        dot(replica_index as u64, replica.incarnation_number, replica.counter);
                     let (causal_context, history) = match random.below(2) {
                         0 => (None, replica.history.clone()),
                         _ => (Some(clients[client].0.clone()), clients[client].1.clone()),
@@ -150,7 +151,10 @@ fn alternating_writers_leave_at_most_two_siblings() {
     for counter in 1..=100 {
         let client = counter as usize % 2;
         let sibling = new_sibling(dot(1, 1, counter), counter, 0, Some(b"v"));
-        record.put(Put { sibling, seen: Some(last_read_contexts[client].clone()) }, Conflict::Siblings);
+        record.put(
+            Put { sibling, seen: Some(last_read_contexts[client].clone()) },
+            Conflict::Siblings,
+        );
         last_read_contexts[client] = record.causal_context();
     }
     assert!(record.siblings().len() <= 2, "{record:?}");
@@ -204,7 +208,8 @@ fn replacing_one_attempt_replaces_all_attempts() {
     };
     let (mut first_replica, second_replica) = (put(dot(1, 1, 1), b"a"), put(dot(2, 1, 1), b"a"));
     let sibling = new_sibling(dot(1, 1, 2), 2, 78, Some(b"b"));
-    first_replica.put(Put { sibling, seen: Some(second_replica.causal_context()) }, Conflict::Siblings);
+    first_replica
+        .put(Put { sibling, seen: Some(second_replica.causal_context()) }, Conflict::Siblings);
     assert_eq!(sibling_dots(&first_replica), [dot(1, 1, 2)]);
     merge(&mut first_replica, &second_replica);
     assert_eq!(sibling_dots(&first_replica), [dot(1, 1, 2)]);
@@ -221,7 +226,10 @@ fn only_the_oldest_superseded_operations_are_evicted() {
         let mut earlier_writes = Watermark::NONE;
         assert_eq!(record.may_have_evicted(&earlier_writes), evicted_count > 0);
         earlier_writes.raise(dot(1, 1, evicted_count));
-        assert!(!record.may_have_evicted(&earlier_writes), "all evicted dots predate the first attempt");
+        assert!(
+            !record.may_have_evicted(&earlier_writes),
+            "all evicted dots predate the first attempt"
+        );
         earlier_writes = Watermark::NONE;
         earlier_writes.raise(dot(1, 1, evicted_count.saturating_sub(1)));
         assert_eq!(record.may_have_evicted(&earlier_writes), evicted_count > 0);
@@ -254,7 +262,10 @@ fn retried_operation_is_retained_until_its_dots_are_stable() {
     assert_eq!(sibling_dots(&record), [dot(2, 1, 49)]);
     assert!(record.has_unresolved_retries());
     resolved.resolve_retries(&watermark);
-    assert!(!resolved.has_unresolved_retries(), "all replicas have seen every dot of the operation");
+    assert!(
+        !resolved.has_unresolved_retries(),
+        "all replicas have seen every dot of the operation"
+    );
     let bytes = Bytes::from(record.encode());
     assert_eq!(Record::decode(&bytes).unwrap(), record);
 }
@@ -279,7 +290,12 @@ fn random_retries_converge_and_keep_a_value() {
                 let time = (counter * 10 + random.below(30)).max(latest + 1);
                 let sibling = Sibling {
                     is_again: random.below(2) == 0,
-                    ..new_sibling(dot(replica_index as u64 + 1, 1, counter), time, operation, Some(b"a"))
+                    ..new_sibling(
+                        dot(replica_index as u64 + 1, 1, counter),
+                        time,
+                        operation,
+                        Some(b"a"),
+                    )
                 };
                 let is_blind = random.below(3) > 0;
                 let causal_context = (!is_blind).then_some(CausalContext::EMPTY);
@@ -302,7 +318,10 @@ fn random_retries_converge_and_keep_a_value() {
                 }
             }
         }
-        assert!(!sibling_dots(&records[0]).is_empty(), "seed {seed} {conflict:?}: no sibling survived");
+        assert!(
+            !sibling_dots(&records[0]).is_empty(),
+            "seed {seed} {conflict:?}: no sibling survived"
+        );
         for record in &records[1..] {
             assert!(record.is_same_version(&records[0]), "seed {seed} {conflict:?}: {records:#?}");
         }
@@ -333,9 +352,15 @@ fn last_writer_wins_in_any_merge_order() {
 fn purged_key_is_not_resurrected() {
     // The watermark lets a replica without any record recognize an old copy as obsolete.
     let mut old_copy = Record::default();
-    old_copy.put(Put { sibling: new_sibling(dot(1, 1, 4), 4, 0, Some(b"v")), seen: None }, Conflict::Siblings);
+    old_copy.put(
+        Put { sibling: new_sibling(dot(1, 1, 4), 4, 0, Some(b"v")), seen: None },
+        Conflict::Siblings,
+    );
     let mut deleted = old_copy.clone();
-    deleted.put(Put { sibling: new_sibling(dot(2, 3, 1), 5, 0, None), seen: None }, Conflict::Siblings);
+    deleted.put(
+        Put { sibling: new_sibling(dot(2, 3, 1), 5, 0, None), seen: None },
+        Conflict::Siblings,
+    );
     let mut watermark = Watermark::NONE;
     // The tombstone can be purged only once the watermark covers both writes.
     assert!(!deleted.can_be_purged(&watermark, u64::MAX));
@@ -429,7 +454,11 @@ fn blind_write_replaces_earlier_siblings_unless_it_was_superseded() {
     // Another replica holds the blind write and 2 concurrent values, one with an earlier timestamp
     // and one with a later one. Only the earlier one may be replaced.
     let mut remote = coordinator.clone();
-    put(&mut remote, new_sibling(dot(2, 1, 1), 99, 2, Some(b"earlier")), Some(CausalContext::EMPTY));
+    put(
+        &mut remote,
+        new_sibling(dot(2, 1, 1), 99, 2, Some(b"earlier")),
+        Some(CausalContext::EMPTY),
+    );
     put(&mut remote, new_sibling(dot(3, 1, 1), 101, 3, Some(b"later")), Some(CausalContext::EMPTY));
     let mut updated = coordinator.clone();
     assert!(updated.replace_earlier(operation, &remote.without_values()));

@@ -79,10 +79,19 @@ struct Node {
 impl Node {
     fn start(arguments: &Arguments, seed: Option<&Node>) -> Result<Node> {
         let free_address = || TcpListener::bind("127.0.0.1:0")?.local_addr();
-        let (client_address, peer_address) = (free_address()?.to_string(), free_address()?.to_string());
+        let (client_address, peer_address) =
+            (free_address()?.to_string(), free_address()?.to_string());
         let directory = tempfile::tempdir()?;
         let mut command = Command::new(&arguments.program);
-        command.args(["serve", "--listen", &client_address, "--peer-listen", &peer_address, "--log", "off"]);
+        command.args([
+            "serve",
+            "--listen",
+            &client_address,
+            "--peer-listen",
+            &peer_address,
+            "--log",
+            "off",
+        ]);
         command.args(["--memory", &arguments.memory, "--data"]).arg(directory.path());
         command.args(seed.iter().flat_map(|seed| ["--join", &seed.peer_address]));
         let process = command.stdout(Stdio::piped()).spawn()?;
@@ -149,7 +158,8 @@ impl Phase {
 }
 
 async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -> Result<()> {
-    let in_flight_slots = Semaphore::new(if let Load::InFlight(count) = load { count } else { 1 << 30 });
+    let in_flight_slots =
+        Semaphore::new(if let Load::InFlight(count) = load { count } else { 1 << 30 });
     let (requests, queue) = mpsc::channel(16);
     let mut responses = client.pipe(ReceiverStream::new(queue)).await?.into_inner();
     let (sent, start) = (RefCell::new(HashMap::new()), Instant::now());
@@ -177,7 +187,10 @@ async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -
                 .borrow_mut()
                 .remove(&response.id)
                 .ok_or("received a response with an unknown ID")?;
-            phase.record(sent, error.map(|reason| reason.trim_start_matches("ERROR_REASON_").to_owned()));
+            phase.record(
+                sent,
+                error.map(|reason| reason.trim_start_matches("ERROR_REASON_").to_owned()),
+            );
         }
         Ok(())
     };
@@ -244,8 +257,9 @@ async fn run_phase(
     }
     let mut latencies = phase.latencies.take();
     latencies.sort_unstable();
-    let percentile_ms =
-        |percent: usize| latencies.get(latencies.len() * percent / 100).map_or(0, Duration::as_millis);
+    let percentile_ms = |percent: usize| {
+        latencies.get(latencies.len() * percent / 100).map_or(0, Duration::as_millis)
+    };
     let goodput = latencies.len() as f64 / seconds as f64;
     println!(
         "{name:<9} {goodput:>7.0}/s  p50 {:>5} ms  p99 {:>5} ms  drained in {:.1} s  \

@@ -57,7 +57,7 @@ use treering_replication::engine::{
     Action, DirectReads, Request, RequestError, RequestId, Response, Ticket,
 };
 use treering_replication::node::{Event, Node};
-use treering_replication::store::{StoreRequest, LsmStore, Progress, StoreResponse, StoreError};
+use treering_replication::store::{LsmStore, Progress, StoreError, StoreRequest, StoreResponse};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -153,8 +153,10 @@ impl DriverState {
             // One batch can produce more than the links would accept. Drop the excess right away.
             Action::Send { to, message } => {
                 // Copies of one message for several peers share a buffer, which counts once.
-                let is_shared =
-                    self.messages.last().is_some_and(|previous| previous.1.as_ptr() == message.as_ptr());
+                let is_shared = self
+                    .messages
+                    .last()
+                    .is_some_and(|previous| previous.1.as_ptr() == message.as_ptr());
                 if is_shared || self.message_bytes < message_bytes_max {
                     self.message_bytes += if is_shared { 0 } else { message.len() };
                     self.messages.push((to, message));
@@ -503,7 +505,9 @@ impl Driver {
         state.store_requests.clear();
         for (store_request_id, progress) in state.store_request_ids.drain(..).zip(started) {
             match progress {
-                Progress::Done(store_response) => state.events.push_back(Event::Stored { ticket: store_request_id, reply: store_response }),
+                Progress::Done(store_response) => state
+                    .events
+                    .push_back(Event::Stored { ticket: store_request_id, reply: store_response }),
                 Progress::Reading(read) => {
                     drop(self.runtime.spawn(self.results.clone().read(store_request_id, read)))
                 }

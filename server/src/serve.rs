@@ -74,7 +74,8 @@ pub async fn serve(
     let db = open(&settings)?;
     let dialer = settings.dialer();
     let advertised = |port| format!("{}:{port}", settings.advertise);
-    let [peer, client] = [settings.peer_listen, settings.listen].map(|socket_address| advertised(socket_address.port()));
+    let [peer, client] = [settings.peer_listen, settings.listen]
+        .map(|socket_address| advertised(socket_address.port()));
     // `moves` is the version of the address, which `identify` sets.
     let mut address = Address { peer, client, moves: 0 };
     // The incarnation identifies this run of the process.
@@ -89,7 +90,8 @@ pub async fn serve(
     meta.learn_address(identity.node, address.clone());
     let (seeds, own_address) = (settings.join.clone(), address.peer.clone());
     let node = identity.node;
-    let discovery = PeerDiscovery { meta: meta.clone(), dialer: dialer.clone(), seeds, own: own_address, node };
+    let discovery =
+        PeerDiscovery { meta: meta.clone(), dialer: dialer.clone(), seeds, own: own_address, node };
     let mut threads = Threads::start(settings.threads)?;
     // Run the peer links on a serving thread. Most outgoing messages result from a request that
     // arrived there, so sending them does not have to wake another thread.
@@ -159,7 +161,8 @@ pub async fn serve(
     tokio::spawn(accept::accept(client_listener, threads.client_senders.clone()));
     tokio::spawn(accept::accept(peer_listener, threads.peer_senders.clone()));
     let startup = async {
-        let newest_epoch = discovery.poll_peers().await.map_err(|Removed| RunState::removed_error())?;
+        let newest_epoch =
+            discovery.poll_peers().await.map_err(|Removed| RunState::removed_error())?;
         let background_discovery = discovery.clone();
         tokio::spawn(async move {
             let Removed = background_discovery.run().await;
@@ -341,8 +344,9 @@ fn warn_about_ignored_settings(state: &MetaState, identity: Identity, settings: 
         && state.cluster.node(NodeId(replaced_id)).is_some()
     {
         tracing::warn!(
-            "node {replaced_id} was not replaced, because this node is already a member of the cluster; \
-             if node {replaced_id} is permanently dead, run `treering node remove {replaced_id} --dead`"
+            "node {replaced_id} was not replaced, because this node is already a member of the \
+             cluster; if node {replaced_id} is permanently dead, run `treering node remove \
+             {replaced_id} --dead`"
         );
     }
 }

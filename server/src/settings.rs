@@ -347,7 +347,9 @@ fn default_peer_listen(listen: SocketAddr) -> Result<SocketAddr> {
 
 fn is_host_and_port(address: &str) -> bool {
     let parsed = address.parse::<Authority>();
-    parsed.is_ok_and(|authority| !authority.host().is_empty() && authority.port().is_some() && !address.contains('@'))
+    parsed.is_ok_and(|authority| {
+        !authority.host().is_empty() && authority.port().is_some() && !address.contains('@')
+    })
 }
 
 /// Returns the host in a form to which a port can be appended.
@@ -400,7 +402,8 @@ fn with_unit<S: serde::Serializer>(
 /// and `2GB` mean the same. Returns `None` if the text is invalid or the size overflows.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
-    let digit_count = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
+    let digit_count =
+        text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
     let number: u64 = text[..digit_count].parse().ok()?;
     let shift = match text[digit_count..].trim().to_ascii_lowercase().as_str() {
         "" | "b" => 0,

@@ -34,7 +34,11 @@ pub(crate) struct Findings {
 }
 
 /// Runs the `check` command.
-pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
+pub(crate) fn run(
+    directory: &Path,
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<Verdict, CommandError> {
     let mut database = Database::from_directory(directory)?;
     database.require_database_files()?;
     database.lock()?;
@@ -251,7 +255,9 @@ fn describe_orphan(entry: &DirectoryEntry, manifest: &Manifest) -> Option<String
         Some(FileKind::Manifest(number)) if number != manifest.number => {
             Some(format!("{name} (not the current manifest; the next open deletes it)"))
         }
-        Some(FileKind::Changes(first_sequence)) if first_sequence > manifest.state.change_log_sequence => {
+        Some(FileKind::Changes(first_sequence))
+            if first_sequence > manifest.state.change_log_sequence =>
+        {
             Some(format!("{name} (not recorded in the manifest; the next open deletes it)"))
         }
         Some(FileKind::Temporary) => {

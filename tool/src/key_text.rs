@@ -58,7 +58,9 @@ pub(crate) fn parse(text: &str) -> Result<Key, String> {
         };
         let invalid = || {
             let offset = text.len() - tail.len() - 1;
-            format!("invalid escape sequence at byte {offset}; expected \\xNN, \\n, \\r, \\t or \\\\")
+            format!(
+                "invalid escape sequence at byte {offset}; expected \\xNN, \\n, \\r, \\t or \\\\"
+            )
         };
         bytes.push(escaped.ok_or_else(invalid)?);
         rest = &tail[escape_length..];

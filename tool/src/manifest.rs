@@ -66,7 +66,9 @@ impl Manifest {
     /// [`Error::NotADatabase`] if `CURRENT` is missing, and the errors of [`Manifest::read`].
     pub(crate) fn read_current(database: &Database) -> Result<Manifest, Error> {
         match walk::read_current(&database.disk, &database.path)? {
-            Some((number, durable_length)) => Manifest::read(database, number, Some(durable_length)),
+            Some((number, durable_length)) => {
+                Manifest::read(database, number, Some(durable_length))
+            }
             None => {
                 let detail = "CURRENT is missing; run `treering-tool repair` to rebuild it";
                 let path = database.path.clone();
@@ -129,7 +131,9 @@ fn print(manifest: &Manifest, out: &mut dyn Write) -> std::io::Result<()> {
     write!(out, "MANIFEST-{:06}: {}, ", number.0, format_count(edit_count as u64, "edit"))?;
     write!(out, "{} of {} bytes valid; ", contents.end, contents.file_bytes)?;
     match durable_bytes {
-        Some(durable_length) => writeln!(out, "current manifest, durable length {durable_length} bytes")?,
+        Some(durable_length) => {
+            writeln!(out, "current manifest, durable length {durable_length} bytes")?
+        }
         None => writeln!(out, "not referenced by CURRENT")?,
     }
     let mut created_keyspaces = BTreeSet::new();

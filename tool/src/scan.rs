@@ -11,7 +11,11 @@ use std::io::Write;
 use treering_lsm::{Db, Error, Keyspace, Options, Range, ReadOptions};
 
 /// Runs the `scan` command.
-pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
+pub(crate) fn run(
+    arguments: &Scan,
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<Verdict, CommandError> {
     Database::from_directory(&arguments.directory)?;
     let mut options = Options::default();
     // The memory is for replaying the WAL. A scan reads each block once, so it needs no cache.
@@ -28,7 +32,9 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     };
     let mut count = 0u64;
     let limit = arguments.limit.unwrap_or(u64::MAX);
-    for entry in open_range(&keyspace, arguments)?.take(usize::try_from(limit).unwrap_or(usize::MAX)) {
+    for entry in
+        open_range(&keyspace, arguments)?.take(usize::try_from(limit).unwrap_or(usize::MAX))
+    {
         let (key, value) = entry?;
         count += 1;
         if !arguments.count {
@@ -43,7 +49,12 @@ pub(crate) fn run(arguments: &Scan, json: bool, out: &mut dyn Write) -> Result<V
     let other_keyspaces = db.keyspace_names().split_off(1).join(", ");
     let is_full_scan =
         arguments.from.is_none() && arguments.to.is_none() && arguments.prefix.is_none();
-    if count == 0 && is_full_scan && limit > 0 && keyspace.id().0 == 0 && !other_keyspaces.is_empty() {
+    if count == 0
+        && is_full_scan
+        && limit > 0
+        && keyspace.id().0 == 0
+        && !other_keyspaces.is_empty()
+    {
         // Print the hint to stderr, because stdout may be piped to another program.
         eprintln!(
             "treering-tool: the keyspace \"default\" is empty; use --keyspace to scan another: \

@@ -152,7 +152,8 @@ impl ManifestState {
         next.last_sequence = next.last_sequence.max(edit.last_sequence.unwrap_or(0));
         next.wal_start = edit.wal_start.unwrap_or(next.wal_start);
         next.durable_lsn = next.durable_lsn.max(edit.durable_lsn.unwrap_or(0));
-        next.change_log_sequence = next.change_log_sequence.max(edit.valid_changes_sequence.unwrap_or(0));
+        next.change_log_sequence =
+            next.change_log_sequence.max(edit.valid_changes_sequence.unwrap_or(0));
         *self = next;
         Ok(())
     }

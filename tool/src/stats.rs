@@ -40,7 +40,11 @@ impl LevelTotals {
 }
 
 /// Runs the `stats` command.
-pub(crate) fn run(directory: &Path, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
+pub(crate) fn run(
+    directory: &Path,
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<Verdict, CommandError> {
     let database = Database::from_directory(directory)?;
     database.require_database_files()?;
     let manifest = Manifest::read_intact(&database)?;
@@ -87,7 +91,8 @@ fn print(levels: &[LevelTotals; LEVEL_COUNT], out: &mut dyn Write) -> std::io::R
     )?;
     let largest_bytes = levels.iter().map(|totals| totals.bytes).max().unwrap_or(0).max(1);
     for (level, totals) in levels.iter().enumerate().filter(|(_, totals)| totals.tables > 0) {
-        let columns = (totals.bytes as f64 / largest_bytes as f64 * BAR_COLUMNS as f64).ceil() as usize;
+        let columns =
+            (totals.bytes as f64 / largest_bytes as f64 * BAR_COLUMNS as f64).ceil() as usize;
         writeln!(
             out,
             "  L{level}    {:>6} {:>10} {:>11} {:>10} {:>6.2} {:>12.1} {:>6.1} {:>8.1}  {}",

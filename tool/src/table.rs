@@ -24,7 +24,11 @@ pub(crate) const SCAN_OPTIONS: TableCursorOptions = TableCursorOptions {
 };
 
 /// Runs the `table` command.
-pub(crate) fn run(arguments: &Table, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
+pub(crate) fn run(
+    arguments: &Table,
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<Verdict, CommandError> {
     let (database, kind) = Database::from_file(&arguments.file)?;
     let Some(FileKind::Table(number)) = kind else {
         let name = file_name(&arguments.file);
@@ -72,7 +76,11 @@ pub(crate) fn check_line(check: &TableCheck) -> String {
     )
 }
 
-fn print_corruption(error: &Error, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
+fn print_corruption(
+    error: &Error,
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<Verdict, CommandError> {
     if json {
         writeln!(out, "{}", json!({ "damage": report::error_json(error) }))?;
     } else {
@@ -182,7 +190,11 @@ fn print_json(
     writeln!(out, "{document}")
 }
 
-fn print_entries(table: &Arc<TableReader>, json: bool, out: &mut dyn Write) -> Result<(), CommandError> {
+fn print_entries(
+    table: &Arc<TableReader>,
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<(), CommandError> {
     let mut cursor = table.cursor(SCAN_OPTIONS);
     cursor.seek_to_first()?;
     while cursor.valid() {

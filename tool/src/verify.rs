@@ -18,8 +18,13 @@ use treering_lsm::file::wal::WalStart;
 use treering_lsm::file::wal::walk;
 
 /// Runs the `verify` command.
-pub(crate) fn run(files: &[PathBuf], json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
-    let total_bytes = files.iter().filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
+pub(crate) fn run(
+    files: &[PathBuf],
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<Verdict, CommandError> {
+    let total_bytes =
+        files.iter().filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
     let progress = Progress::new("verifying", total_bytes);
     let mut is_intact = true;
     for file in files {
@@ -69,9 +74,11 @@ fn verify_file(file: &Path) -> Result<String, CommandError> {
         }
         Some(FileKind::Wal(slot)) => verify_segment(&database, slot),
         Some(FileKind::Ring) => match WalFiles::read(&database)?.ring {
-            Some(ring) => {
-                Ok(format!("WAL ring buffer of epoch {}, {}", ring.epoch, format_bytes(ring.capacity)))
-            }
+            Some(ring) => Ok(format!(
+                "WAL ring buffer of epoch {}, {}",
+                ring.epoch,
+                format_bytes(ring.capacity)
+            )),
             None => Err(invalid_header(file)),
         },
         Some(FileKind::Lock | FileKind::Ballast | FileKind::InfoLog | FileKind::Mark(_)) => {
@@ -79,7 +86,10 @@ fn verify_file(file: &Path) -> Result<String, CommandError> {
         }
         Some(FileKind::Changes(first_sequence)) => {
             let (commits, last_sequence) = read_changes(&database, first_sequence)?;
-            Ok(format!("{}, sequence numbers {first_sequence} to {last_sequence}", format_count(commits, "commit")))
+            Ok(format!(
+                "{}, sequence numbers {first_sequence} to {last_sequence}",
+                format_count(commits, "commit")
+            ))
         }
         Some(FileKind::Temporary) => {
             Ok("incomplete temporary file; the next open deletes it".to_owned())
@@ -97,8 +107,9 @@ fn verify_manifest(
     number: treering_lsm::base::key::FileNumber,
 ) -> Result<String, CommandError> {
     let current = manifest_walk::read_current(&database.disk, &database.path).unwrap_or(None);
-    let durable_bytes =
-        current.filter(|(current_number, _)| *current_number == number).map(|(_, durable_length)| durable_length);
+    let durable_bytes = current
+        .filter(|(current_number, _)| *current_number == number)
+        .map(|(_, durable_length)| durable_length);
     let manifest = Manifest::read(database, number, durable_bytes)?;
     match manifest.contents.corruption {
         Some(corruption) => Err(corruption.into()),
@@ -138,7 +149,8 @@ fn verify_segment(database: &Database, slot: u64) -> Result<String, CommandError
     // The manifest also records a durable LSN. Use it if the manifest is intact.
     let manifest_state = Manifest::read_intact(database).ok().map(|manifest| manifest.state);
     let manifest_state = manifest_state.filter(|state| state.wal_start.epoch == header.epoch);
-    let durable_lsn = manifest_state.map_or(0, |state| state.durable_lsn).max(walk_result.durable_lsn);
+    let durable_lsn =
+        manifest_state.map_or(0, |state| state.durable_lsn).max(walk_result.durable_lsn);
     let first_gap = walk_result.holes.first().unwrap_or(&walk_result.end);
     let gap_lsn = first_gap.lsns.start;
     // A gap at or after the durable LSN is a torn tail. A gap in another file is not an error here.
@@ -150,7 +162,11 @@ fn verify_segment(database: &Database, slot: u64) -> Result<String, CommandError
         );
         return Err(Error::corruption(&path, first_gap.offset, detail).into());
     }
-    Ok(format!("{} starting in this segment, epoch {}", format_count(records, "record"), header.epoch))
+    Ok(format!(
+        "{} starting in this segment, epoch {}",
+        format_count(records, "record"),
+        header.epoch
+    ))
 }
 
 fn invalid_header(path: &Path) -> CommandError {

@@ -131,7 +131,12 @@ impl WalFiles {
 
     /// Returns the lowest LSN at which `epoch` may have data.
     pub(crate) fn lowest_lsn(&self, epoch: u64) -> Option<u64> {
-        self.base_lsns(epoch).first().copied().into_iter().chain(self.lowest_lsn_in_ring(epoch)).min()
+        self.base_lsns(epoch)
+            .first()
+            .copied()
+            .into_iter()
+            .chain(self.lowest_lsn_in_ring(epoch))
+            .min()
     }
 
     /// Returns the lowest LSN of a frame of `epoch` in the ring buffer.
@@ -149,7 +154,8 @@ impl WalFiles {
         let offsets = || (0..capacity).step_by(FRAME_BYTES);
         // Byte 6 of a frame is the type of its first fragment, which is never 0.
         let is_written = |offset: &u64| frame(*offset)[6] != 0;
-        let segment_bases = self.segments.iter().filter_map(|segment| segment.header).map(|header| header.base);
+        let segment_bases =
+            self.segments.iter().filter_map(|segment| segment.header).map(|header| header.base);
         let highest_known_lsn = segment_bases.chain(self.ring_durable_lsn).max().unwrap_or(0);
         // Try the nearby laps first. LSNs grow for the life of a database, so they can exceed the
         // limit of the exhaustive search.
@@ -237,7 +243,9 @@ pub(crate) fn run(
 }
 
 /// Returns the database, and the LSN range to print if the argument is a single segment.
-fn target(arguments: &arguments::Wal) -> Result<(Database, Option<std::ops::Range<u64>>), CommandError> {
+fn target(
+    arguments: &arguments::Wal,
+) -> Result<(Database, Option<std::ops::Range<u64>>), CommandError> {
     let target = &arguments.target;
     if target.is_dir() {
         let database = Database::from_directory(target)?;
@@ -414,7 +422,8 @@ fn print_ending(
 ) -> std::io::Result<()> {
     let first_gap = walk_result.holes.first().unwrap_or(&walk_result.end);
     let end_lsn = first_gap.lsns.start;
-    let location = format!("LSN {end_lsn} ({} at offset {})", file_name(&first_gap.path), first_gap.offset);
+    let location =
+        format!("LSN {end_lsn} ({} at offset {})", file_name(&first_gap.path), first_gap.offset);
     if let Some(detail) = first_gap.invalid_content {
         writeln!(out, "corrupt at {location}: {detail}")?;
     } else if !intact {

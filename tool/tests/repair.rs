@@ -294,7 +294,8 @@ fn compaction_outputs_survive_a_manifest_without_tables() {
     let number = FileNumber(number.parse().unwrap());
     let walked = walk::walk(&disk, &fixture.path(), number, 0).unwrap();
     let adds_table = |edit: &VersionEdit| !edit.added_tables.is_empty();
-    let first_add = walked.records.iter().find(|record| record.edit.as_ref().is_some_and(adds_table));
+    let first_add =
+        walked.records.iter().find(|record| record.edit.as_ref().is_some_and(adds_table));
     let end = first_add.unwrap().offset as usize;
     assert!(end < bytes.len());
     fs::write(&manifest, &bytes[..end]).unwrap();

@@ -116,7 +116,8 @@ fn main() -> ExitCode {
     // On a single thread, concurrent requests are sent as one batch. With several threads each
     // request is sent separately, at about 10 times the cost.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let result = runtime.map_err(BoxError::from).and_then(|runtime| runtime.block_on(run(settings)));
+    let result =
+        runtime.map_err(BoxError::from).and_then(|runtime| runtime.block_on(run(settings)));
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -263,7 +264,8 @@ impl Run {
                 None => Instant::now(),
                 Some(rate) => {
                     let operation_number = self.next_operation.fetch_add(1, Ordering::Relaxed);
-                    let scheduled_at = self.start + Duration::from_secs_f64(operation_number as f64 / rate);
+                    let scheduled_at =
+                        self.start + Duration::from_secs_f64(operation_number as f64 / rate);
                     tokio::time::sleep_until(scheduled_at.into()).await;
                     scheduled_at
                 }
@@ -272,13 +274,16 @@ impl Run {
                 return Ok(());
             }
             let record_count = self.record_count.load(Ordering::Relaxed);
-            let operation = self.workload.random_operation(self.zipf.as_ref(), record_count, &mut rng);
+            let operation =
+                self.workload.random_operation(self.zipf.as_ref(), record_count, &mut rng);
             self.execute(target, operation, &mut rng).await?;
             let latency_us = scheduled_at.elapsed().as_micros() as u64;
             let mut histograms = self.histograms();
             let histogram = match histograms.entry(operation.name()) {
                 std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
-                std::collections::btree_map::Entry::Vacant(entry) => entry.insert(Histogram::new(3)?),
+                std::collections::btree_map::Entry::Vacant(entry) => {
+                    entry.insert(Histogram::new(3)?)
+                }
             };
             histogram.record(latency_us.max(1))?;
             if client == 0 {
@@ -336,8 +341,9 @@ impl Run {
 fn print_report(run: &Run, histograms: &Histograms) {
     let seconds = run.start.elapsed().as_secs_f64();
     let total: u64 = histograms.values().map(|histogram| histogram.len()).sum();
-    let percentiles =
-        |histogram: &Histogram<u64>| [50.0, 99.0, 99.9].map(|percent| histogram.value_at_percentile(percent));
+    let percentiles = |histogram: &Histogram<u64>| {
+        [50.0, 99.0, 99.9].map(|percent| histogram.value_at_percentile(percent))
+    };
     if run.settings.json {
         let operations: serde_json::Map<String, serde_json::Value> = histograms
             .iter()

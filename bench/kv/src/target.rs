@@ -162,7 +162,12 @@ impl Target {
 
     /// Reads up to `count` records in key order, starting at `key`. In Treering the scan is limited
     /// to `partition`.
-    pub(crate) async fn scan(&self, partition: u64, key: Bytes, count: u64) -> Result<(), BoxError> {
+    pub(crate) async fn scan(
+        &self,
+        partition: u64,
+        key: Bytes,
+        count: u64,
+    ) -> Result<(), BoxError> {
         match self {
             Target::Treering(keyspace) => {
                 keyspace.scan(format!("group{partition}"), key, count).await?;

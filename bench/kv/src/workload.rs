@@ -57,7 +57,12 @@ impl Operation {
 impl Workload {
     /// Returns a random operation over `record_count` existing records. Records are selected
     /// uniformly if `zipf` is `None`.
-    pub(crate) fn random_operation(self, zipf: Option<&Zipf>, record_count: u64, rng: &mut Random) -> Operation {
+    pub(crate) fn random_operation(
+        self,
+        zipf: Option<&Zipf>,
+        record_count: u64,
+        rng: &mut Random,
+    ) -> Operation {
         let sample = uniform(rng);
         let random_record = |rng: &mut Random| match zipf {
             Some(zipf) => zipf.random_record(rng).min(record_count - 1),
@@ -87,8 +92,8 @@ mod tests {
     fn workloads_have_expected_operation_mix() {
         let (zipf, mut rng) = (Zipf::new(100), Random::new(3));
         let mut fraction_of = |workload: Workload, name: &str| {
-            let matching =
-                (0..20_000).filter(|_| workload.random_operation(Some(&zipf), 100, &mut rng).name() == name);
+            let matching = (0..20_000)
+                .filter(|_| workload.random_operation(Some(&zipf), 100, &mut rng).name() == name);
             matching.count() as f64 / 20_000.0
         };
         for (workload, name, expected) in [

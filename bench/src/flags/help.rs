@@ -2,7 +2,7 @@
 
 use super::table::{Flags, Kind, TABLE};
 use super::unsupported::{FIXED_VALUE_FLAGS, IGNORED_FLAGS};
-use crate::benchmarks::NAMES;
+use crate::benchmarks::BENCHMARKS;
 use std::fmt::Write;
 
 /// The column at which help text wraps.
@@ -18,7 +18,7 @@ pub(crate) fn help() -> String {
          \n\
          Benchmarks\n",
     );
-    for name in NAMES {
+    for name in BENCHMARKS {
         write_entry(&mut text, name.name, name.help);
     }
     let defaults = Flags::default();

@@ -152,11 +152,15 @@ impl Parser {
         if let Some(result) = self.command_line.flags.set(name, value) {
             result.map_err(|reason| format!("--{name}={value}: {reason}"))?;
             self.command_line.explicit.insert(name.to_owned());
-        } else if let Some((_, kind, allowed_value)) = FIXED_VALUE_FLAGS.iter().find(|flag| flag.0 == name) {
+        } else if let Some((_, kind, allowed_value)) =
+            FIXED_VALUE_FLAGS.iter().find(|flag| flag.0 == name)
+        {
             if !values_equal(*kind, value, allowed_value) {
                 return Err(match *allowed_value {
                     "" => format!("--{name}={value}: not supported by Treering; remove the flag"),
-                    allowed_value => format!("--{name}={value}: Treering supports only the value {allowed_value}"),
+                    allowed_value => format!(
+                        "--{name}={value}: Treering supports only the value {allowed_value}"
+                    ),
                 });
             }
         } else {
@@ -225,14 +229,17 @@ mod tests {
     #[test]
     fn undefok_covers_names_before_and_after_it() {
         assert!(parse_line("--shiny=1 --undefok=shiny,other --noother").is_ok());
-        assert!(parse_line("--undefok shiny --shiny 7 --num=3").is_ok_and(|line| line.flags.num == 3));
+        assert!(
+            parse_line("--undefok shiny --shiny 7 --num=3").is_ok_and(|line| line.flags.num == 3)
+        );
         assert!(parse_line("--undefok=shiny --other").is_err());
     }
 
     #[test]
     fn fixed_value_flags_reject_other_values() {
         assert!(
-            parse_line("--compaction_style=0 --noenable_blob_files --inplace_update_support=0").is_ok()
+            parse_line("--compaction_style=0 --noenable_blob_files --inplace_update_support=0")
+                .is_ok()
         );
         let error = parse_line("--compaction_style=1").unwrap_err();
         assert_eq!(error, "--compaction_style=1: Treering supports only the value 0");

@@ -109,7 +109,8 @@ impl Settings {
         let flags = command_line.flags;
         let mut notes = Vec::new();
         if !command_line.ignored.is_empty() {
-            let names: Vec<String> = command_line.ignored.iter().map(|name| format!("--{name}")).collect();
+            let names: Vec<String> =
+                command_line.ignored.iter().map(|name| format!("--{name}")).collect();
             notes.push(format!("ignored flags: {}", names.join(" ")));
         }
         let entries = benchmarks::parse(&flags.benchmarks)?;
@@ -130,7 +131,8 @@ impl Settings {
         let has_fill = entries.iter().any(|entry| entry.benchmark.effect == Effect::Fills);
         Ok(Settings {
             keep_database: uses_existing_db || is_compute,
-            may_destroy: !uses_existing_db && (has_fill || command_line.explicit.contains("use_existing_db")),
+            may_destroy: !uses_existing_db
+                && (has_fill || command_line.explicit.contains("use_existing_db")),
             create_if_missing: !uses_existing_db,
             entries,
             previous_lists,
@@ -351,7 +353,11 @@ fn engine_settings(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSetti
     let jobs = clamp_to_max("max_background_jobs", jobs as u64, 64) as usize;
     let codec = codec(&flags.compression_type, notes)?;
     Ok(EngineSettings {
-        memory_limit: if flags.memory_limit == 0 { default_memory_limit } else { flags.memory_limit },
+        memory_limit: if flags.memory_limit == 0 {
+            default_memory_limit
+        } else {
+            flags.memory_limit
+        },
         write_buffer_bytes,
         jobs,
         io: match flags.io.as_str() {

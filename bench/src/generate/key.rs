@@ -61,7 +61,8 @@ impl KeyFormat {
 
     /// Returns true if every number below `num` has a distinct key, so that keys can be decoded.
     pub(crate) fn is_invertible(&self) -> bool {
-        let field_bytes = self.key_size - if self.keys_per_prefix > 0 { self.prefix_size } else { 0 };
+        let field_bytes =
+            self.key_size - if self.keys_per_prefix > 0 { self.prefix_size } else { 0 };
         field_bytes >= 8 || self.num <= 1u64 << (8 * field_bytes)
     }
 

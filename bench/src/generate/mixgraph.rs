@@ -53,7 +53,11 @@ pub(crate) struct MixStream {
 
 impl MixStream {
     /// Creates the stream for one thread.
-    pub(crate) fn new(read_keys: ReadKeyStream, values: ValueStream, options: MixOptions) -> MixStream {
+    pub(crate) fn new(
+        read_keys: ReadKeyStream,
+        values: ValueStream,
+        options: MixOptions,
+    ) -> MixStream {
         let ratios = [options.get_ratio, options.put_ratio, options.seek_ratio];
         let total: f64 = ratios.iter().sum();
         let mut bound = 0;
@@ -84,7 +88,8 @@ impl MixStream {
             };
             MixOperation::Put { number, value: self.values.next_with_length(size as usize) }
         } else {
-            let length = inverse_pareto_cdf(fraction, self.options.scan_length_pareto) % self.options.scan_length_max;
+            let length = inverse_pareto_cdf(fraction, self.options.scan_length_pareto)
+                % self.options.scan_length_max;
             MixOperation::Seek { number, scan_length: length.max(0) as u64 }
         }
     }
@@ -100,7 +105,8 @@ impl MixStream {
             // and match no key that a fill writes. Do the same to reproduce its counts of found
             // keys.
             None => {
-                let random_number = Mersenne64::new(inverse_power_cdf(fraction, a, b) as u64).next() as i64;
+                let random_number =
+                    Mersenne64::new(inverse_power_cdf(fraction, a, b) as u64).next() as i64;
                 (random_number % self.options.num as i64) as u64
             }
         }
@@ -174,7 +180,8 @@ impl KeyRanges {
         let next_range_index = self.ranges.partition_point(|range| range.start <= position);
         let range = next_range_index.saturating_sub(1) as u64;
         let fraction = (random_number % self.keys_per_range) as f64 / self.keys_per_range as f64;
-        let offset = Mersenne64::new(inverse_power_cdf(fraction, a, b) as u64).next() % self.keys_per_range;
+        let offset =
+            Mersenne64::new(inverse_power_cdf(fraction, a, b) as u64).next() % self.keys_per_range;
         self.keys_per_range * range + offset
     }
 }

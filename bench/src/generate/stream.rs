@@ -157,14 +157,19 @@ impl ReadKeyStream {
     #[inline]
     pub(crate) fn next_number(&mut self) -> u64 {
         let random_number = self.random.next();
-        if self.exp_range == 0.0 { random_number % self.num } else { self.skewed_number(random_number) }
+        if self.exp_range == 0.0 {
+            random_number % self.num
+        } else {
+            self.skewed_number(random_number)
+        }
     }
 
     /// Maps `random_number` to an exponentially skewed key number. RocksDB uses 80-bit floats here,
     /// so the 64-bit computation occasionally selects an adjacent rank.
     fn skewed_number(&self, random_number: u64) -> u64 {
         const RANDOM_RANGE: u64 = 1 << 62;
-        let exponent = -((random_number % RANDOM_RANGE) as f64) / RANDOM_RANGE as f64 * self.exp_range;
+        let exponent =
+            -((random_number % RANDOM_RANGE) as f64) / RANDOM_RANGE as f64 * self.exp_range;
         let rank = (exponent.exp() * self.num as f64) as u64;
         rank.wrapping_mul(0x5bd1_e995) % self.num
     }
@@ -234,7 +239,17 @@ mod tests {
         let random_numbers: Vec<u64> = (0..8).map(|_| random.next() % 1000).collect();
         assert_eq!([single.next().0, single.next().0], [random_numbers[1], random_numbers[3]]);
         let numbers: Vec<u64> = (0..6).map(|_| batched.next().0).collect();
-        assert_eq!(numbers, [random_numbers[1], random_numbers[2], random_numbers[3], random_numbers[5], random_numbers[6], random_numbers[7]]);
+        assert_eq!(
+            numbers,
+            [
+                random_numbers[1],
+                random_numbers[2],
+                random_numbers[3],
+                random_numbers[5],
+                random_numbers[6],
+                random_numbers[7]
+            ]
+        );
     }
 
     #[test]

@@ -71,7 +71,8 @@ impl StatsFormatter {
                     keys_in: level.keys_in,
                     keys_dropped: level.keys_dropped,
                 };
-                let input_bytes = if level.level == 0 { stats.flush_bytes } else { counters.read_bytes_upper };
+                let input_bytes =
+                    if level.level == 0 { stats.flush_bytes } else { counters.read_bytes_upper };
                 total = total.plus(counters);
                 files += level.files;
                 bytes += level.bytes;
@@ -90,10 +91,26 @@ impl StatsFormatter {
                 }
             }
         }
-        write_level_line(text, "Sum", files, bytes, 0.0, ratio(total.write_bytes, stats.flush_bytes), total);
+        write_level_line(
+            text,
+            "Sum",
+            files,
+            bytes,
+            0.0,
+            ratio(total.write_bytes, stats.flush_bytes),
+            total,
+        );
         let flushed_bytes = stats.flush_bytes.saturating_sub(self.previous.flush_bytes);
         let interval = total.minus(self.previous_counters);
-        write_level_line(text, "Int", 0, 0, 0.0, ratio(interval.write_bytes, flushed_bytes), interval);
+        write_level_line(
+            text,
+            "Int",
+            0,
+            0,
+            0.0,
+            ratio(interval.write_bytes, flushed_bytes),
+            interval,
+        );
         total
     }
 
@@ -284,9 +301,9 @@ fn write_level_line(
         if counters.compactions == 0 { 0.0 } else { seconds / counters.compactions as f64 };
     let _ = writeln!(
         text,
-        "{name:>4} {files:6}/{:<3} {:>8} {score:5.1} {:8.1} {:7.1} {:8.1} {:9.1} {net_write_gb:8.1} {:9.1} \
-         {write_amplification:5.1} {:8.1} {:8.1} {seconds:9.2} {:17.2} {:9} {average_seconds:8.3} {:>7} \
-         {:>6} {:9.1} {:9.1}",
+        "{name:>4} {files:6}/{:<3} {:>8} {score:5.1} {:8.1} {:7.1} {:8.1} {:9.1} \
+         {net_write_gb:8.1} {:9.1} {write_amplification:5.1} {:8.1} {:8.1} {seconds:9.2} {:17.2} \
+         {:9} {average_seconds:8.3} {:>7} {:>6} {:9.1} {:9.1}",
         0,
         human_bytes(bytes),
         gb(read_bytes),
@@ -436,7 +453,9 @@ mod tests {
         assert!(line("Blob file count:").starts_with("Blob file count: 0"));
         assert_eq!(hours_minutes_seconds(Duration::from_millis(3_723_045)), "01:02:3.045 H:M:S");
         let second_report = formatter.format(&stats, 42_000);
-        assert!(second_report.contains("Interval writes: 0 writes, 0 keys, ingest: 0.00 MB, 0.00 MB/s"));
+        assert!(
+            second_report.contains("Interval writes: 0 writes, 0 keys, ingest: 0.00 MB, 0.00 MB/s")
+        );
     }
 
     #[test]

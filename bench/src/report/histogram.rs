@@ -104,8 +104,11 @@ impl Histogram {
             if cumulative_count as f64 >= threshold {
                 let lower_bound = if i == 0 { 0 } else { BUCKETS.bounds[i - 1] };
                 let width = (BUCKETS.bounds[i] - lower_bound) as f64;
-                let fraction =
-                    if *count == 0 { 0.0 } else { (threshold - previous_count as f64) / *count as f64 };
+                let fraction = if *count == 0 {
+                    0.0
+                } else {
+                    (threshold - previous_count as f64) / *count as f64
+                };
                 let value = lower_bound as f64 + width * fraction;
                 // `clamp` would panic on an empty histogram, where `min` is greater than `max`.
                 return value.max(self.min as f64).min(self.max as f64);
@@ -153,14 +156,16 @@ impl Histogram {
         let mut total = 0;
         for (i, count) in self.counts.iter().enumerate().filter(|(_, count)| **count > 0) {
             total += count;
-            let (bracket, lower_bound) = if i == 0 { ('[', 0) } else { ('(', BUCKETS.bounds[i - 1]) };
+            let (bracket, lower_bound) =
+                if i == 0 { ('[', 0) } else { ('(', BUCKETS.bounds[i - 1]) };
             let upper_bound = BUCKETS.bounds[i];
             let percent = percent_per_sample * *count as f64;
             let marks = "#".repeat((percent / 5.0 + 0.5) as usize);
             let cumulative = percent_per_sample * total as f64;
             let _ = writeln!(
                 text,
-                "{bracket} {lower_bound:7}, {upper_bound:7} ] {count:8} {percent:7.3}% {cumulative:7.3}% {marks}"
+                "{bracket} {lower_bound:7}, {upper_bound:7} ] {count:8} {percent:7.3}% \
+                 {cumulative:7.3}% {marks}"
             );
         }
         text

@@ -30,7 +30,8 @@ impl Repeats {
         }
         let (average, interval) = average_and_confidence(&self.operation_rates);
         let (average, interval) = (average as i64, interval as i64);
-        let mut line = format!("{name} [{label}{run_count} runs] : {average} (± {interval}) ops/sec");
+        let mut line =
+            format!("{name} [{label}{run_count} runs] : {average} (± {interval}) ops/sec");
         if self.has_bytes() {
             let (average, interval) = average_and_confidence(&self.megabyte_rates);
             line += &format!("; {average:6.1} (± {interval:.1}) MB/sec");

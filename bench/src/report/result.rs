@@ -28,7 +28,8 @@ impl BenchmarkResult {
         let seconds = |from: Instant, to: Instant| to.duration_since(from).as_secs_f64();
         let mut latencies = Vec::new();
         for (i, kind) in Operation::ALL.into_iter().enumerate() {
-            let mut thread_latencies = included_threads().filter_map(|thread| thread.latencies[i].as_deref());
+            let mut thread_latencies =
+                included_threads().filter_map(|thread| thread.latencies[i].as_deref());
             if let Some(first) = thread_latencies.next() {
                 let mut merged = first.clone();
                 thread_latencies.for_each(|other| merged.merge(other));
@@ -37,7 +38,9 @@ impl BenchmarkResult {
         }
         BenchmarkResult {
             elapsed_seconds: start.zip(finish).map_or(0.0, |(from, to)| seconds(from, to)),
-            thread_seconds: included_threads().map(|thread| seconds(thread.start, thread.finish)).sum(),
+            thread_seconds: included_threads()
+                .map(|thread| seconds(thread.start, thread.finish))
+                .sum(),
             operations: included_threads().map(|thread| thread.operation_count).sum(),
             bytes: included_threads().map(|thread| thread.bytes).sum(),
             // Like RocksDB, keep only the first non-empty message.
@@ -91,7 +94,11 @@ impl BenchmarkResult {
         if show_histograms {
             for (kind, latencies) in &self.latencies {
                 let operation_name = kind.name();
-                let _ = write!(text, "\nMicroseconds per {operation_name}:\n{}", latencies.histogram.text());
+                let _ = write!(
+                    text,
+                    "\nMicroseconds per {operation_name}:\n{}",
+                    latencies.histogram.text()
+                );
             }
         }
         text
@@ -121,7 +128,8 @@ mod tests {
             "readrandom   :       3.000 micros/op 666666 ops/sec 0.030 seconds 20000 operations;   \
              73.8 MB/s (12545 of 20000 found)\n"
         );
-        let bare = BenchmarkResult { bytes: 0, message: String::new(), operations: 0, ..sample_result() };
+        let bare =
+            BenchmarkResult { bytes: 0, message: String::new(), operations: 0, ..sample_result() };
         assert_eq!(
             bare.text("seekrandomwhilewriting", false),
             "seekrandomwhilewriting :   60000.000 micros/op 33 ops/sec 0.030 seconds 1 operations;"

@@ -79,7 +79,9 @@ impl Latencies {
     /// Adds another thread's latencies.
     pub(crate) fn merge(&mut self, other: &Latencies) {
         self.histogram.merge(&other.histogram);
-        if let (Some(histogram), Some(other_histogram)) = (&mut self.percentiles, &other.percentiles) {
+        if let (Some(histogram), Some(other_histogram)) =
+            (&mut self.percentiles, &other.percentiles)
+        {
             // This fails only for out-of-range values, and the histogram resizes automatically.
             let _ = histogram.add(other_histogram);
         }
@@ -225,8 +227,8 @@ impl<'a> ThreadStats<'a> {
         let nanos = now.duration_since(self.last_operation).as_nanos() as u64;
         self.last_operation = now;
         let records_nanos = self.report_options.records_nanos;
-        let latencies =
-            self.latencies[kind.index()].get_or_insert_with(|| Box::new(Latencies::new(records_nanos)));
+        let latencies = self.latencies[kind.index()]
+            .get_or_insert_with(|| Box::new(Latencies::new(records_nanos)));
         latencies.histogram.add(nanos / 1000);
         if let Some(percentiles) = &mut latencies.percentiles {
             // This fails only for out-of-range values, and the histogram resizes automatically.
@@ -319,7 +321,8 @@ mod tests {
         stats.finish_operations(5, Operation::Read);
         assert!(stats.latencies.iter().all(Option::is_none));
         assert_eq!(count.0.load(Ordering::Relaxed), 5);
-        let report_options = ReportOptions { records_latencies: true, records_nanos: true, ..QUIET };
+        let report_options =
+            ReportOptions { records_latencies: true, records_nanos: true, ..QUIET };
         let mut stats = ThreadStats::start(0, report_options, None);
         stats.finish_operations(1, Operation::Read);
         stats.finish_operations(1, Operation::Write);

@@ -336,7 +336,8 @@ mod tests {
         };
         let lost = error(&|engine, write_options, key| engine.delete(key, write_options).unwrap());
         assert!(lost.starts_with("1 mismatches: ") && lost.ends_with("is missing"), "{lost}");
-        let changed = error(&|engine, write_options, key| engine.put(key, b"other", write_options).unwrap());
+        let changed =
+            error(&|engine, write_options, key| engine.put(key, b"other", write_options).unwrap());
         assert!(changed.contains("does not have its last written value"), "{changed}");
         let unexpected = error(&|engine, write_options, _| {
             let mut key = format.buffer();

@@ -1,7 +1,7 @@
 //! Replays benchmark runs in memory to compute the expected value hash of every key.
 
 use super::{ABSENT, hash};
-use crate::benchmarks::{Benchmark, BenchmarkParams, Effect, Form, ListEntry};
+use crate::benchmarks::{Benchmark, BenchmarkParams, Effect, ListEntry, Threading};
 use crate::engine::ErrorMessage;
 use crate::flags::Settings;
 use crate::generate::mersenne::Mersenne64;
@@ -41,7 +41,7 @@ pub(crate) struct Run {
 pub(crate) fn plan_runs(settings: &Settings, entries: &[ListEntry]) -> Vec<Run> {
     let mut runs = Vec::new();
     let mut first_thread = 0;
-    for entry in entries.iter().filter(|entry| entry.benchmark.form != Form::Command) {
+    for entry in entries.iter().filter(|entry| entry.benchmark.threading != Threading::Command) {
         let params = BenchmarkParams::new(&settings.flags, entry.benchmark);
         for i in 0..entry.warmups + entry.repeats {
             runs.push(Run {
@@ -122,7 +122,11 @@ impl Run {
 
     /// Returns the number of writer threads.
     pub(crate) fn writer_count(&self) -> usize {
-        if self.benchmark.form == Form::ThreadsAndBackground { 1 } else { self.params.threads }
+        if self.benchmark.threading == Threading::ThreadsAndBackground {
+            1
+        } else {
+            self.params.threads
+        }
     }
 
     fn length(&self, settings: &Settings, thread: usize) -> RunLength {
@@ -165,7 +169,9 @@ impl Run {
         let entries_per_batch = self.params.entries_per_batch;
         match self.benchmark.name {
             "deleteseq" => WriteSource::Delete(DeleteStream::new(random, None, entries_per_batch)),
-            "deleterandom" => WriteSource::Delete(DeleteStream::new(random, Some(num), entries_per_batch)),
+            "deleterandom" => {
+                WriteSource::Delete(DeleteStream::new(random, Some(num), entries_per_batch))
+            }
             "readrandomwriterandom" => {
                 let percent = flags.readwritepercent as u64;
                 WriteSource::ReadWrite(ReadWriteStream::new(random, num, values, percent))
@@ -221,7 +227,8 @@ impl ExpectedState {
             return self.hashes[index_of(0)] == hash;
         }
         let threads = 0..self.hashes.len() / self.num;
-        let last_run = threads.clone().map(|thread| self.run_numbers[index_of(thread)]).max().unwrap_or(0);
+        let last_run =
+            threads.clone().map(|thread| self.run_numbers[index_of(thread)]).max().unwrap_or(0);
         threads
             .filter(|thread| self.run_numbers[index_of(*thread)] == last_run)
             .any(|thread| self.hashes[index_of(thread)] == hash)
@@ -246,7 +253,8 @@ impl<'a> Replay<'a> {
                 .to_owned());
         }
         let last_fill_index = runs.iter().rposition(|run| run.is_fresh).unwrap_or(0);
-        let runs: Vec<&Run> = runs[last_fill_index..].iter().filter(|run| run.writes_anything()).collect();
+        let runs: Vec<&Run> =
+            runs[last_fill_index..].iter().filter(|run| run.writes_anything()).collect();
         if runs.len() > WRITING_RUNS_MAX {
             return Err(format!(
                 "cannot replay more than {WRITING_RUNS_MAX} writing runs since the last fill"
@@ -353,8 +361,9 @@ impl<'a> Replay<'a> {
     /// Each write changes one key, so the mismatch count is updated incrementally.
     pub(super) fn nearest_prefix(&self, run: &Run, actual_hashes: &[u32]) -> (u64, u64) {
         let mut expected = self.expected();
-        let key_matches =
-            |expected: &ExpectedState, number: u64| expected.allows(number, actual_hashes[number as usize]);
+        let key_matches = |expected: &ExpectedState, number: u64| {
+            expected.allows(number, actual_hashes[number as usize])
+        };
         let mut mismatch_count =
             (0..actual_hashes.len() as u64).filter(|n| !key_matches(&expected, *n)).count() as u64;
         // `best` is (prefix length, mismatch count) for the closest state so far.

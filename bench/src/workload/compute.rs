@@ -42,7 +42,10 @@ pub(super) fn compress(context: &Context<'_>, worker: &mut Worker<'_>) -> Result
 }
 
 /// Runs `uncompress`, which decompresses 1 GiB of output.
-pub(super) fn uncompress(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
+pub(super) fn uncompress(
+    context: &Context<'_>,
+    worker: &mut Worker<'_>,
+) -> Result<(), ErrorMessage> {
     let mut codec = BlockCodec::new(context)?;
     let size = codec.input.len() as u64;
     let compressed_bytes = codec.compress()?;
@@ -96,9 +99,10 @@ impl BlockCodec {
             Codec::Lz4 => {
                 lz4::block::compress_to_buffer(input, None, false, compressed).map_err(codec_error)
             }
-            Codec::Zstd => {
-                self.zstd_compressor.compress_to_buffer(input, &mut compressed[..]).map_err(codec_error)
-            }
+            Codec::Zstd => self
+                .zstd_compressor
+                .compress_to_buffer(input, &mut compressed[..])
+                .map_err(codec_error),
         }
     }
 

@@ -13,7 +13,10 @@ use std::time::{Duration, Instant};
 const RATE_CHUNK: u64 = 100;
 
 /// Runs `readrandomwriterandom`, which gets and puts random keys in cycles of 100 operations.
-pub(super) fn read_write(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
+pub(super) fn read_write(
+    context: &Context<'_>,
+    worker: &mut Worker<'_>,
+) -> Result<(), ErrorMessage> {
     let (params, flags) = (&context.params, &context.settings.flags);
     let percent = flags.readwritepercent as u64;
     let values = worker.value_stream(context);
@@ -40,9 +43,9 @@ pub(super) fn read_write(context: &Context<'_>, worker: &mut Worker<'_>) -> Resu
         }
     }
     let total = params.read_writes;
-    worker
-        .stats
-        .add_message(&format!("( reads:{reads} writes:{writes} total:{total} found:{found_count})"));
+    worker.stats.add_message(&format!(
+        "( reads:{reads} writes:{writes} total:{total} found:{found_count})"
+    ));
     Ok(())
 }
 

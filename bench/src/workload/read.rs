@@ -8,7 +8,10 @@ use crate::workload::{Context, Worker};
 pub(super) const RATE_CHUNK: u64 = 256;
 
 /// Gets random keys, for `readrandom` and its variants.
-pub(super) fn get_random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
+pub(super) fn get_random(
+    context: &Context<'_>,
+    worker: &mut Worker<'_>,
+) -> Result<(), ErrorMessage> {
     let (params, flags) = (&context.params, &context.settings.flags);
     let (num, stride) = (flags.num as u64, flags.multiread_stride as u64);
     let mut read_keys = worker.read_key_stream(context);
@@ -49,11 +52,18 @@ pub(super) fn get_random(context: &Context<'_>, worker: &mut Worker<'_>) -> Resu
 }
 
 fn stride_start(random_number: u64, batch_size: u64, stride: u64, num: u64) -> u64 {
-    if random_number + (batch_size - 1) * stride >= num { num - batch_size * stride } else { random_number }
+    if random_number + (batch_size - 1) * stride >= num {
+        num - batch_size * stride
+    } else {
+        random_number
+    }
 }
 
 /// Runs `multireadrandom`, which gets random keys in batches.
-pub(super) fn multi_get(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
+pub(super) fn multi_get(
+    context: &Context<'_>,
+    worker: &mut Worker<'_>,
+) -> Result<(), ErrorMessage> {
     let (params, flags) = (&context.params, &context.settings.flags);
     let (num, stride) = (flags.num as u64, flags.multiread_stride as u64);
     let batch_size = params.entries_per_batch;

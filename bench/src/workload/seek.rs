@@ -11,7 +11,10 @@ const COPIED_BYTES: usize = 256;
 
 /// Runs `seekrandom`. Each operation creates an iterator, seeks to a random key and takes up to
 /// `--seek_nexts` steps.
-pub(super) fn seek_random(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
+pub(super) fn seek_random(
+    context: &Context<'_>,
+    worker: &mut Worker<'_>,
+) -> Result<(), ErrorMessage> {
     let (params, flags) = (&context.params, &context.settings.flags);
     let mut read_keys = worker.read_key_stream(context);
     let format = context.settings.key_format(params.key_size);
@@ -67,7 +70,10 @@ pub(super) fn seek_random(context: &Context<'_>, worker: &mut Worker<'_>) -> Res
 }
 
 /// Runs `newiterator`, which creates and drops iterators.
-pub(super) fn new_iterator(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
+pub(super) fn new_iterator(
+    context: &Context<'_>,
+    worker: &mut Worker<'_>,
+) -> Result<(), ErrorMessage> {
     let options = ReadOptions::default();
     let mut limit = context.run_limit(context.params.reads);
     while !limit.should_stop(1) {

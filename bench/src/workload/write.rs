@@ -110,7 +110,10 @@ pub(super) fn delete(
 
 /// Writes random keys until the foreground threads finish, or for `--writes` writes with
 /// `--finish_after_writes`. This thread is excluded from the result.
-pub(super) fn write_in_background(context: &Context<'_>, worker: &mut Worker<'_>) -> Result<(), ErrorMessage> {
+pub(super) fn write_in_background(
+    context: &Context<'_>,
+    worker: &mut Worker<'_>,
+) -> Result<(), ErrorMessage> {
     let flags = &context.settings.flags;
     worker.stats.is_excluded = true;
     let key_order = KeyOrder::Random(flags.num as u64);

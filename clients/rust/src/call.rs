@@ -266,7 +266,9 @@ impl Inner {
     async fn routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
         let cached = self.routes.lock().get(keyspace).cloned();
         match cached {
-            Some((requested_at, routes)) if self.clock.elapsed() < requested_at + ROUTES_TTL => Ok(routes),
+            Some((requested_at, routes)) if self.clock.elapsed() < requested_at + ROUTES_TTL => {
+                Ok(routes)
+            }
             Some((_, old_routes)) => {
                 // Renew the timestamp, so that other tasks use the old table during the refresh.
                 let entry = (self.clock.elapsed(), Arc::clone(&old_routes));
@@ -449,8 +451,12 @@ impl Inner {
                 true => remaining.min(ATTEMPT_TIMEOUT * (1 << attempt_index.min(10))),
                 false => remaining.min(write_timeout),
             };
-            let attempt =
-                pin!(self.attempt_on(node, operation.clone(), now, may_be_applied.then_some(start)));
+            let attempt = pin!(self.attempt_on(
+                node,
+                operation.clone(),
+                now,
+                may_be_applied.then_some(start)
+            ));
             let result = match is_read {
                 true if nodes.len() > 1 => {
                     self.hedge(attempt, next_node, &operation, now, attempt_timeout).await
@@ -651,10 +657,11 @@ mod tests {
             let (reason, message) = (reason as i32, "no".to_owned());
             AttemptError::Returned(crate::proto::Error { reason, message, ..Default::default() })
         };
-        let final_reason = |reason, may_be_applied| match returned(reason).into_final_error(may_be_applied) {
-            Error::Refused { reason, .. } => reason,
-            other => panic!("{other}"),
-        };
+        let final_reason =
+            |reason, may_be_applied| match returned(reason).into_final_error(may_be_applied) {
+                Error::Refused { reason, .. } => reason,
+                other => panic!("{other}"),
+            };
         assert_eq!(final_reason(ErrorReason::Overloaded, false), ErrorReason::Overloaded);
         assert_eq!(final_reason(ErrorReason::Overloaded, true), ErrorReason::UnknownOutcome);
         assert_eq!(final_reason(ErrorReason::Forgotten, true), ErrorReason::Forgotten);
@@ -663,10 +670,12 @@ mod tests {
     #[tokio::test]
     async fn hung_node_does_not_block_connecting_to_another() {
         let inner = Inner::new(Vec::new(), Options::default());
-        let hung_flight = Arc::clone(inner.pipe_flights.lock().entry("hangs".to_owned()).or_default());
+        let hung_flight =
+            Arc::clone(inner.pipe_flights.lock().entry("hangs".to_owned()).or_default());
         let _guard = hung_flight.lock().await;
         // The listener is dropped immediately, so connections to this address are refused.
-        let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let closed_address =
+            std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let opened = inner.pipe(&closed_address.to_string()).await;
         assert!(matches!(opened, Err(AttemptError::NotSent(_))));
     }

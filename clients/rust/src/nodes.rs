@@ -132,11 +132,7 @@ impl Node {
             true => 1 + self.failure_count.load(Ordering::Relaxed),
             false => 0,
         };
-        (
-            penalty,
-            self.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT,
-            self.rank,
-        )
+        (penalty, self.in_flight_count.load(Ordering::Relaxed) / BUSY_IN_FLIGHT_COUNT, self.rank)
     }
 
     /// Returns true if the node is healthy, or if the caller has claimed the probe after the
@@ -149,8 +145,10 @@ impl Node {
         }
         let failure_count = self.failure_count.load(Ordering::Relaxed) + 1;
         let (next_until_us, ordering) = (backoff_end_us(now, failure_count), Ordering::Relaxed);
-        let is_probe =
-            self.avoided_until_us.compare_exchange(until_us, next_until_us, ordering, ordering).is_ok();
+        let is_probe = self
+            .avoided_until_us
+            .compare_exchange(until_us, next_until_us, ordering, ordering)
+            .is_ok();
         if is_probe {
             self.failure_count.store(failure_count, Ordering::Relaxed);
         }
@@ -253,13 +251,18 @@ mod tests {
     fn unresponsive_node_gets_single_probes_with_exponential_backoff() {
         let (ranked_nodes, clock) = (three_nodes(7), Clock::start());
         // Operations that fail together count as one failure.
-        let concurrent = [(); 9].map(|()| ranked_nodes[0].begin(clock, clock.elapsed(), NO_THRESHOLD, true));
+        let concurrent =
+            [(); 9].map(|()| ranked_nodes[0].begin(clock, clock.elapsed(), NO_THRESHOLD, true));
         drop(concurrent);
         assert_eq!(first_choice(&ranked_nodes, START), 1);
         let mut now = clock.elapsed() + INITIAL_BACKOFF;
         for doubling in 1..10 {
             assert_eq!(first_choice(&ranked_nodes, now), 0, "{doubling}");
-            assert_eq!(first_choice(&ranked_nodes, now), 1, "only one operation may probe the node");
+            assert_eq!(
+                first_choice(&ranked_nodes, now),
+                1,
+                "only one operation may probe the node"
+            );
             let backoff = INITIAL_BACKOFF * (1 << doubling.min(DOUBLING_COUNT_MAX));
             assert_eq!(first_choice(&ranked_nodes, now + backoff / 2), 1, "{doubling}");
             now += backoff;
@@ -278,9 +281,13 @@ mod tests {
     fn overloaded_node_is_preferred_to_an_unresponsive_one() {
         let (ranked_nodes, clock) = (three_nodes(7), Clock::start());
         ranked_nodes[0].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).fail();
-        ranked_nodes[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).back_off(INITIAL_BACKOFF);
+        ranked_nodes[1]
+            .begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true)
+            .back_off(INITIAL_BACKOFF);
         assert_eq!(first_choice(&ranked_nodes, START), 2);
-        ranked_nodes[2].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true).back_off(INITIAL_BACKOFF);
+        ranked_nodes[2]
+            .begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true)
+            .back_off(INITIAL_BACKOFF);
         assert_eq!(first_choice(&ranked_nodes, START), 1);
         // An operation that is cancelled early does not count against the node.
         drop(ranked_nodes[1].begin(clock, clock.elapsed(), INFINITE_THRESHOLD, true));
@@ -292,7 +299,10 @@ mod tests {
         let first_choices = (0..300).map(|seed| three_nodes(seed)[0].address.clone());
         let first_choices: Vec<String> = first_choices.collect();
         for address in ["a", "b", "c"] {
-            assert!(first_choices.iter().filter(|first| *first == address).count() > 60, "{address}");
+            assert!(
+                first_choices.iter().filter(|first| *first == address).count() > 60,
+                "{address}"
+            );
         }
     }
 }

@@ -83,8 +83,9 @@ mod tests {
             let routes = Routes::new(response.clone(), &Nodes::new(seed));
             let candidates = routes.nodes_for(b"oak", now);
             let tablet = Tablets::new(2).unwrap().of(Token::of(b"oak")).0 as usize;
-            let is_replica =
-                |node: &Arc<Node>| routes.replicas[tablet].iter().any(|replica| Arc::ptr_eq(replica, node));
+            let is_replica = |node: &Arc<Node>| {
+                routes.replicas[tablet].iter().any(|replica| Arc::ptr_eq(replica, node))
+            };
             assert!(is_replica(candidates[0]) && is_replica(candidates[1]));
             let mut candidates: Vec<&str> =
                 candidates.iter().map(|node| &node.address[..]).collect();

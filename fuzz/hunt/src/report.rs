@@ -134,8 +134,13 @@ fn push_targets(text: &mut String, records: &[Fields]) {
     text.push_str(TARGETS_HEADER);
     for record in targets {
         let get = |key: &str| field(record, key).to_owned();
-        let cells =
-            [get("target"), with_thousands_separators(&get("n")), get("bad"), format_duration(&get("secs")), get("commit")];
+        let cells = [
+            get("target"),
+            with_thousands_separators(&get("n")),
+            get("bad"),
+            format_duration(&get("secs")),
+            get("commit"),
+        ];
         push_table_row(text, &cells);
     }
 }
@@ -160,7 +165,10 @@ fn push_planted(text: &mut String, records: &[Fields]) {
     for (number, bugs) in by_suite {
         // `how` is recorded only if the process hung or died.
         let hang_or_crash_count = bugs.iter().filter(|record| record.contains_key("how")).count();
-        push_table_row(text, &[suite_label(number), bugs.len().to_string(), hang_or_crash_count.to_string()]);
+        push_table_row(
+            text,
+            &[suite_label(number), bugs.len().to_string(), hang_or_crash_count.to_string()],
+        );
     }
     if !missed.is_empty() {
         text.push_str("\nNot caught:\n\n");

@@ -74,8 +74,9 @@ pub(crate) fn pack(files: &Files) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, bytes) in files {
         let of_kind = |kind| (0..=u8::MAX).map(move |number| (kind, number));
-        let encoded_name =
-            (0..KIND_COUNT).flat_map(of_kind).find(|&(kind, number)| file_name(kind, number) == *name);
+        let encoded_name = (0..KIND_COUNT)
+            .flat_map(of_kind)
+            .find(|&(kind, number)| file_name(kind, number) == *name);
         let Some((kind, number)) = encoded_name else { continue };
         out.extend_from_slice(&[kind, number]);
         let mut rest = &bytes[..];

@@ -92,15 +92,20 @@ fn check_sorted(block: &Block, entries: &[Entry]) {
     assert_eq!(read_entries(block).as_deref(), Some(entries));
     for (key, tag, value) in entries.iter().take(256) {
         let actual = block.find(key, key_hash(key), tag.sequence());
-        let newest = entries.iter().find(|entry| entry.0 == *key && entry.1.sequence() <= tag.sequence());
+        let newest =
+            entries.iter().find(|entry| entry.0 == *key && entry.1.sequence() <= tag.sequence());
         let expected = newest.map(|entry| (entry.1, &entry.2[..]));
         assert_eq!(actual, expected, "value {}", value.escape_ascii());
-        let count_below = |probe: &[u8]| entries.iter().filter(|entry| &entry.0[..] < probe).count();
+        let count_below =
+            |probe: &[u8]| entries.iter().filter(|entry| &entry.0[..] < probe).count();
         let successor = [&key[..], &[0]].concat();
         for probe in [&key[..], &successor, &key[..key.len() / 2]] {
             assert_eq!(block.lower_bound(probe) as usize, count_below(probe));
         }
-        let expected_index = entries.iter().filter(|entry| entry.0 < *key || entry.0 == *key && entry.1 > *tag).count();
+        let expected_index = entries
+            .iter()
+            .filter(|entry| entry.0 < *key || entry.0 == *key && entry.1 > *tag)
+            .count();
         assert_eq!(block.lower_bound_version(key, *tag) as usize, expected_index);
     }
 }
@@ -109,7 +114,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<_> =
         [1, 3, 20, 60].map(|count| build(&samples::entries(count))).into_iter().collect();
     // Cover wide offsets, long keys and wide tags.
-    let long_entry = |i: u8| (vec![b'k'; 200 + usize::from(i)], Tag(u64::from(i) << 40), vec![i; 9000]);
+    let long_entry =
+        |i: u8| (vec![b'k'; 200 + usize::from(i)], Tag(u64::from(i) << 40), vec![i; 9000]);
     seeds.push(build(&(1..9).map(long_entry).collect::<Vec<_>>()));
     let versions = (0..40u64).rev().map(|i| (b"key".to_vec(), Tag(i << 8 | 1), Vec::new()));
     seeds.push(build(&versions.collect::<Vec<_>>()));

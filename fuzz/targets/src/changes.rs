@@ -83,7 +83,10 @@ fn check(frames: &Frames) {
                     if take_ingested(&mut rest).is_none() {
                         break;
                     }
-                    assert!(rest.len() < length_before, "decoding an ingested range consumed no input");
+                    assert!(
+                        rest.len() < length_before,
+                        "decoding an ingested range consumed no input"
+                    );
                 }
             }
             FrameKind::Lost | FrameKind::Void => {}
@@ -107,8 +110,9 @@ fn encode_file(frames: &[(FrameKind, u64, u32, &[u8])]) -> Vec<u8> {
         count,
         length: payload.len() as u32,
     };
-    let frames =
-        frames.iter().map(|&(kind, sequence, count, bytes)| (header(kind, sequence, count, bytes), bytes));
+    let frames = frames
+        .iter()
+        .map(|&(kind, sequence, count, bytes)| (header(kind, sequence, count, bytes), bytes));
     let first_sequence = frames.clone().next().map_or(0, |(header, _)| header.sequence);
     write(&disk, Path::new(DIRECTORY), frames).expect("no faults are injected");
     let path = name::changes(Path::new(DIRECTORY), first_sequence);
@@ -141,7 +145,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for (first_sequence, bytes) in files {
         for mode in [0, 1] {
-            let input = |bytes: &[u8]| [&[mode][..], &u64::to_le_bytes(first_sequence), bytes].concat();
+            let input =
+                |bytes: &[u8]| [&[mode][..], &u64::to_le_bytes(first_sequence), bytes].concat();
             seeds.push(input(&bytes));
             seeds.push(input(&bytes[..bytes.len() - 5]));
         }

@@ -56,7 +56,10 @@ fn run(data: &[u8]) {
             assert_is_corruption(&error);
             let files_after = read_files(&disk);
             for (name, bytes) in &files {
-                assert!(files_after.get(name) == Some(bytes), "the failed open modified {name}: {error}");
+                assert!(
+                    files_after.get(name) == Some(bytes),
+                    "the failed open modified {name}: {error}"
+                );
             }
             return;
         }
@@ -146,11 +149,15 @@ fn scan(keyspace: &Keyspace, strict: bool) -> Result<Option<Map>> {
     let mut entries_match = true;
     while valid && backward_index > 0 {
         backward_index -= 1;
-        entries_match &= cursor.key() == entries[backward_index].0 && cursor.value() == entries[backward_index].1;
+        entries_match &= cursor.key() == entries[backward_index].0
+            && cursor.value() == entries[backward_index].1;
         valid = cursor.prev()?;
     }
     if strict {
-        assert!(is_sorted && entries_match && !valid && backward_index == 0, "forward and backward scans differ");
+        assert!(
+            is_sorted && entries_match && !valid && backward_index == 0,
+            "forward and backward scans differ"
+        );
     }
     for (key, value) in entries.iter().step_by(entries.len() / 32 + 1) {
         let actual = keyspace.get(key)?;

@@ -63,7 +63,9 @@ fn block_ranges(table: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
     let Some(payload) = table.get(payload) else { return Vec::new() };
     let bytes = Arc::new(AlignedBuffer::copy_of(payload));
     let payload_range = 0..payload.len();
-    let Ok(index) = Index::parse(bytes, payload_range, 0..table.len() as u64) else { return Vec::new() };
+    let Ok(index) = Index::parse(bytes, payload_range, 0..table.len() as u64) else {
+        return Vec::new();
+    };
     let block_range = |i| {
         let handle = index.handle(i);
         handle.offset as usize..handle.end() as usize
@@ -289,7 +291,10 @@ mod tests {
             let mut repaired = original.clone();
             files(&mut repaired);
             for (name, bytes) in &original {
-                let offset = bytes.iter().zip(&repaired[name]).position(|(original, actual)| original != actual);
+                let offset = bytes
+                    .iter()
+                    .zip(&repaired[name])
+                    .position(|(original, actual)| original != actual);
                 assert_eq!(offset, None, "{name} changed (closed: {close})");
             }
         }

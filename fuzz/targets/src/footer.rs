@@ -55,7 +55,8 @@ fn seeds() -> Vec<Vec<u8>> {
             tail_offset: footer_offset - 128,
         };
         for mode in [0, 1] {
-            seeds.push([&[mode][..], &offset.to_le_bytes(), &footer.encode(footer_offset)].concat());
+            seeds
+                .push([&[mode][..], &offset.to_le_bytes(), &footer.encode(footer_offset)].concat());
         }
     }
     seeds

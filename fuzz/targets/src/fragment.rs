@@ -39,9 +39,13 @@ fn run(data: &[u8]) {
     check_fragments(&bytes, epoch, start);
     for (number, frame) in bytes.chunks(FRAME_BYTES).enumerate() {
         let lsn = start + (number * FRAME_BYTES) as u64;
-        let durable_lsn_at =
-            |offset: usize| decode_fragment(epoch, lsn + offset as u64, &frame[offset..])?.durable_lsn();
-        assert_eq!(find_durable_lsn(frame, durable_lsn_at), (0..frame.len()).filter_map(durable_lsn_at).max());
+        let durable_lsn_at = |offset: usize| {
+            decode_fragment(epoch, lsn + offset as u64, &frame[offset..])?.durable_lsn()
+        };
+        assert_eq!(
+            find_durable_lsn(frame, durable_lsn_at),
+            (0..frame.len()).filter_map(durable_lsn_at).max()
+        );
     }
 }
 

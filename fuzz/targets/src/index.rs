@@ -138,7 +138,9 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     let numbers: Vec<Vec<u8>> = (0..80u64).map(|i| (i * 1000).to_be_bytes().to_vec()).collect();
     for keys in [samples::keys(1), samples::keys(6), samples::keys(40), numbers] {
-        for bytes in encode_indexes(&keys, usize::MAX).into_iter().chain(encode_indexes(&keys, 300)).take(3) {
+        for bytes in
+            encode_indexes(&keys, usize::MAX).into_iter().chain(encode_indexes(&keys, 300)).take(3)
+        {
             seeds.push([&[0][..], &100_000u32.to_le_bytes(), &bytes].concat());
         }
         let list = keys.iter().flat_map(|key| [&[key.len() as u8], &key[..], &[9]].concat());

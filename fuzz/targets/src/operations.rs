@@ -351,7 +351,8 @@ impl Harness {
             options.lower_bound.as_deref().is_none_or(|bound| key >= bound)
                 && options.upper_bound.as_deref().is_none_or(|bound| key < bound)
         };
-        let entries: Vec<_> = maps[keyspace_index].iter().filter(|(key, _)| is_in_bounds(key)).collect();
+        let entries: Vec<_> =
+            maps[keyspace_index].iter().filter(|(key, _)| is_in_bounds(key)).collect();
         let mut cursor = self.keyspaces[keyspace_index].cursor(&options)?;
         // Index in `entries` of the cursor's current entry.
         let mut position: Option<usize> = None;

@@ -132,7 +132,10 @@ impl CompactionFilters {
 }
 
 /// Runs `filter` on `entry`. Returns `None` if the filter panics or returns an oversized value.
-pub fn run_filter(filter: &dyn CompactionFilter, entry: &FilterEntry<'_>) -> Option<FilterDecision> {
+pub fn run_filter(
+    filter: &dyn CompactionFilter,
+    entry: &FilterEntry<'_>,
+) -> Option<FilterDecision> {
     match catch_unwind(AssertUnwindSafe(|| filter.filter(entry))).ok()? {
         FilterDecision::Replace(value) if value.len() > VALUE_BYTES_MAX => None,
         decision => Some(decision),

@@ -52,13 +52,21 @@ pub trait EntryCursor {
     /// Always advances by at least one entry. May advance as far as the first key at or after
     /// `key`, provided that every skipped entry is older than the tombstone. Requires a valid
     /// cursor at a key less than `key`.
-    fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
+    fn next_skipping_covered(
+        &mut self,
+        key: Option<&[u8]>,
+        tombstone_sequence: SequenceNumber,
+    ) -> Result<()> {
         let _unused = (key, tombstone_sequence);
         self.next()
     }
     /// Like `next_skipping_covered`, but skips backward, at most to the last key less than `key`.
     /// Requires a valid cursor at a key greater than or equal to `key`.
-    fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
+    fn prev_skipping_covered(
+        &mut self,
+        key: &[u8],
+        tombstone_sequence: SequenceNumber,
+    ) -> Result<()> {
         let _unused = (key, tombstone_sequence);
         self.prev()
     }

@@ -78,7 +78,8 @@ impl GuardTracker<'_> {
     pub fn crosses_guard(&mut self, key: &[u8]) -> bool {
         match self.remaining_guards.first() {
             Some(guard) if &guard[..] <= key => {
-                let crossed_count = self.remaining_guards.partition_point(|guard| &guard[..] <= key);
+                let crossed_count =
+                    self.remaining_guards.partition_point(|guard| &guard[..] <= key);
                 self.remaining_guards = &self.remaining_guards[crossed_count..];
                 true
             }
@@ -100,14 +101,16 @@ mod tests {
             assert_eq!(guards.splits(smallest.as_bytes(), largest.as_bytes()), expected);
         }
         let mut tracker = guards.tracker();
-        let crossed = ["a", "b", "c", "d", "z", "zz"].map(|key| tracker.crosses_guard(key.as_bytes()));
+        let crossed =
+            ["a", "b", "c", "d", "z", "zz"].map(|key| tracker.crosses_guard(key.as_bytes()));
         assert_eq!(crossed, [false, false, true, false, true, false]);
     }
 
     #[test]
     fn invalid_or_excess_guard_keys_are_rejected() {
         assert!(matches!(GuardKeys::new([&b""[..]]), Err(Error::KeyTooLarge { .. })));
-        let too_many_keys: Vec<[u8; 4]> = (0..=GUARD_COUNT_MAX as u32).map(u32::to_be_bytes).collect();
+        let too_many_keys: Vec<[u8; 4]> =
+            (0..=GUARD_COUNT_MAX as u32).map(u32::to_be_bytes).collect();
         let error = GuardKeys::new(too_many_keys.iter().map(|key| &key[..])).unwrap_err();
         assert!(matches!(error, Error::InvalidOption { option: "guard_keys", .. }), "{error}");
         assert!(GuardKeys::new(too_many_keys[1..].iter().map(|key| &key[..])).is_ok());

@@ -47,7 +47,8 @@ fn upper_bound(bucket: usize) -> u64 {
     ((first + 1) << shift) - 1
 }
 
-const _: () = assert!(bucket_index(127) == 127 && bucket_index(128) == 128 && bucket_index(256) == 192);
+const _: () =
+    assert!(bucket_index(127) == 127 && bucket_index(128) == 128 && bucket_index(256) == 192);
 
 #[repr(align(128))]
 struct Stripe {
@@ -107,17 +108,19 @@ impl Histogram {
         let load_from_stripes = |field: fn(&Stripe) -> &AtomicU64| {
             self.stripes.iter().map(move |stripe| field(stripe).load(Ordering::Relaxed))
         };
-        let lower_bound = |bucket: usize| bucket.checked_sub(1).map_or(0, |previous| upper_bound(previous) + 1);
+        let lower_bound =
+            |bucket: usize| bucket.checked_sub(1).map_or(0, |previous| upper_bound(previous) + 1);
         let midpoint = |bucket: usize| (lower_bound(bucket) + upper_bound(bucket)) / 2;
         let sum: u128 =
             counts.iter().enumerate().map(|(b, &n)| u128::from(n) * u128::from(midpoint(b))).sum();
         let max_nanos = load_from_stripes(|stripe| &stripe.max_nanos).max().unwrap_or(0);
-        let min_nanos = load_from_stripes(|stripe| &stripe.min_nanos).min().unwrap_or(0).min(max_nanos);
+        let min_nanos =
+            load_from_stripes(|stripe| &stripe.min_nanos).min().unwrap_or(0).min(max_nanos);
         let value_at_quantile = |quantile: f64| {
             let rank = ((count as f64 * quantile).ceil() as u64).clamp(1, count);
             let mut cumulative_count = 0;
-            let bucket = counts.iter().position(|bucket| {
-                cumulative_count += bucket;
+            let bucket = counts.iter().position(|bucket_count| {
+                cumulative_count += bucket_count;
                 cumulative_count >= rank
             });
             Duration::from_nanos(bucket.map_or(max_nanos, upper_bound).clamp(min_nanos, max_nanos))
@@ -125,7 +128,9 @@ impl Histogram {
         Latency {
             count,
             min: Duration::from_nanos(min_nanos),
-            mean: Duration::from_nanos(((sum / u128::from(count)) as u64).clamp(min_nanos, max_nanos)),
+            mean: Duration::from_nanos(
+                ((sum / u128::from(count)) as u64).clamp(min_nanos, max_nanos),
+            ),
             p50: value_at_quantile(0.5),
             p90: value_at_quantile(0.9),
             p99: value_at_quantile(0.99),
@@ -149,7 +154,8 @@ impl Histogram {
 fn thread_stripe_index() -> usize {
     static NEXT_STRIPE: AtomicU64 = AtomicU64::new(0);
     thread_local! {
-        static STRIPE_INDEX: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) as usize % STRIPE_COUNT;
+        static STRIPE_INDEX: usize =
+            NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) as usize % STRIPE_COUNT;
     }
     STRIPE_INDEX.with(|index| *index)
 }
@@ -225,7 +231,9 @@ mod tests {
                 mean.abs_diff(exact) <= exact / 64 + 1,
                 "seed {seed}: mean {mean}, expected {exact}"
             );
-            for (quantile, reported) in [(0.5, latency.p50), (0.9, latency.p90), (0.999, latency.p99_9)] {
+            for (quantile, reported) in
+                [(0.5, latency.p50), (0.9, latency.p90), (0.999, latency.p99_9)]
+            {
                 let rank = (samples.len() as f64 * quantile).ceil() as usize;
                 let (exact, reported) = (samples[rank - 1], reported.as_nanos() as u64);
                 assert!(exact <= reported && reported <= exact + exact / 64, "seed {seed}");

@@ -48,7 +48,8 @@ pub struct PerfContext {
 
 thread_local! {
     static IS_MEASURED: Cell<bool> = const { Cell::new(false) };
-    static MEASUREMENT: RefCell<Option<(PerfContext, Arc<dyn Clock>)>> = const { RefCell::new(None) };
+    static MEASUREMENT: RefCell<Option<(PerfContext, Arc<dyn Clock>)>> =
+        const { RefCell::new(None) };
 }
 
 /// Calls `add` to update the counters if this thread is being measured.

@@ -121,7 +121,8 @@ impl RangeTombstones {
             let index = sequences.partition_point(|&newer| newer > sequence);
             let is_superseded = index > 0 && sequence >= supersede_from;
             if sequences.get(index) != Some(&sequence) && !is_superseded {
-                let superseded_end = index + sequences[index..].partition_point(|&older| older >= supersede_from);
+                let superseded_end =
+                    index + sequences[index..].partition_point(|&older| older >= supersede_from);
                 sequences.splice(index..superseded_end, [sequence]);
             }
             delta_bytes += (sequences.len() as isize - old_len as isize) * SEQUENCE_BYTES;
@@ -160,7 +161,9 @@ impl RangeTombstones {
         let mut previous =
             self.fragments.range::<[u8], _>(previous).next_back().map_or(&[][..], |s| &s.1[..]);
         let mut redundant_starts = Vec::new();
-        for (from, sequences) in self.fragments.range::<[u8], _>((Bound::Included(start), end_bound)) {
+        for (from, sequences) in
+            self.fragments.range::<[u8], _>((Bound::Included(start), end_bound))
+        {
             if sequences == previous {
                 redundant_starts.push(from.clone());
             }
@@ -237,7 +240,12 @@ impl RangeTombstones {
 
     /// Returns true if any key in `smallest..=largest` is covered by a range tombstone with a
     /// sequence number greater than `newer_than`.
-    pub fn has_newer_than(&self, smallest: &[u8], largest: &[u8], newer_than: SequenceNumber) -> bool {
+    pub fn has_newer_than(
+        &self,
+        smallest: &[u8],
+        largest: &[u8],
+        newer_than: SequenceNumber,
+    ) -> bool {
         self.overlapping(smallest, largest)
             .any(|fragment| fragment.sequences.first().is_some_and(|&newest| newest > newer_than))
     }
@@ -273,7 +281,9 @@ impl RangeTombstones {
         newer_than: SequenceNumber,
         up_to: SequenceNumber,
     ) -> usize {
-        self.overlapping(smallest, largest).filter(|fragment| fragment.newest_visible(up_to) > newer_than).count()
+        self.overlapping(smallest, largest)
+            .filter(|fragment| fragment.newest_visible(up_to) > newer_than)
+            .count()
     }
 
     /// Returns the oldest snapshot at which every key in `smallest..=largest` is covered by a range
@@ -288,7 +298,8 @@ impl RangeTombstones {
         let mut covered_since = 0;
         for fragment in self.overlapping(smallest, largest) {
             // The fragment is covered from its oldest qualifying range tombstone onward.
-            covered_since = covered_since.max(fragment.sequences.iter().copied().rfind(|&s| s > newer_than)?);
+            covered_since =
+                covered_since.max(fragment.sequences.iter().copied().rfind(|&s| s > newer_than)?);
         }
         Some(covered_since)
     }
@@ -311,7 +322,9 @@ impl RangeTombstones {
             let fragment = Fragment { start: Some(from), end, sequences };
             let mut retained: Vec<SequenceNumber> = Vec::with_capacity(sequences.len());
             for &sequence in sequences {
-                let is_shadowed = retained.last().is_some_and(|&newer| snapshot_stripe(newer) == snapshot_stripe(sequence));
+                let is_shadowed = retained
+                    .last()
+                    .is_some_and(|&newer| snapshot_stripe(newer) == snapshot_stripe(sequence));
                 if !is_shadowed && is_needed(fragment, sequence) {
                     retained.push(sequence);
                 }
@@ -340,7 +353,8 @@ mod tests {
         let contains_key = |range: &&RangeTombstone| {
             &range.start[..] <= key && (range.end.is_empty() || key < &range.end[..])
         };
-        let mut sequences: Vec<_> = added.iter().filter(contains_key).map(|range| range.sequence).collect();
+        let mut sequences: Vec<_> =
+            added.iter().filter(contains_key).map(|range| range.sequence).collect();
         sequences.sort_unstable_by(|a, b| b.cmp(a));
         sequences
     }
@@ -364,7 +378,8 @@ mod tests {
             let mut random = Random::new(seed);
             let (set, added) = random_tombstones(&mut random);
             let mut rebuilt = RangeTombstones::default();
-            set.iter_tombstones().for_each(|range| rebuilt.add(&range.start, &range.end, range.sequence));
+            set.iter_tombstones()
+                .for_each(|range| rebuilt.add(&range.start, &range.end, range.sequence));
             for _ in 0..60 {
                 let key = key(&mut random);
                 let fragment = set.fragment_at(&key);
@@ -398,7 +413,11 @@ mod tests {
                 for &snapshot in snapshots.iter().chain([&SequenceNumber::MAX]) {
                     let unpruned = set.fragment_at(&key).newest_visible(snapshot);
                     let expected = if unpruned > discard_up_to { unpruned } else { 0 };
-                    assert_eq!(pruned.fragment_at(&key).newest_visible(snapshot), expected, "seed {seed}");
+                    assert_eq!(
+                        pruned.fragment_at(&key).newest_visible(snapshot),
+                        expected,
+                        "seed {seed}"
+                    );
                 }
             }
         }
@@ -423,12 +442,19 @@ mod tests {
             for _ in 0..40 {
                 let key = key(&mut random);
                 let model_sequences = model(&added, &key);
-                let (sequences, newest) =
-                    (set.fragment_at(&key).sequences, set.fragment_at(&key).newest_visible(u64::MAX));
+                let (sequences, newest) = (
+                    set.fragment_at(&key).sequences,
+                    set.fragment_at(&key).newest_visible(u64::MAX),
+                );
                 assert_eq!(newest, model_sequences.first().copied().unwrap_or(0), "seed {seed}");
-                let old_sequences: Vec<_> = sequences.iter().filter(|&&s| s < supersede_from.min(21)).collect();
-                let expected: Vec<_> = model_sequences.iter().filter(|&&s| s < supersede_from.min(21)).collect();
-                assert!(sequences.is_sorted_by(|a, b| a > b) && old_sequences == expected, "seed {seed}");
+                let old_sequences: Vec<_> =
+                    sequences.iter().filter(|&&s| s < supersede_from.min(21)).collect();
+                let expected: Vec<_> =
+                    model_sequences.iter().filter(|&&s| s < supersede_from.min(21)).collect();
+                assert!(
+                    sequences.is_sorted_by(|a, b| a > b) && old_sequences == expected,
+                    "seed {seed}"
+                );
             }
             let (start, end, up_to) = (key(&mut random), key(&mut random), random.below(45));
             let original = set.clone();

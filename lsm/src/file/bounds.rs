@@ -21,7 +21,9 @@ impl Bounds {
         // `upper` is at most the prefix's successor.
         let prefix = self.lower.as_ref()?.get(..length)?;
         let upper = self.upper.as_deref();
-        let Some(last_index) = prefix.iter().rposition(|&byte| byte != 0xff) else { return Some(prefix) };
+        let Some(last_index) = prefix.iter().rposition(|&byte| byte != 0xff) else {
+            return Some(prefix);
+        };
         let successor = prefix[..last_index].iter().copied().chain([prefix[last_index] + 1]);
         upper.is_some_and(|upper| upper.iter().copied().le(successor)).then_some(prefix)
     }
@@ -71,7 +73,8 @@ mod tests {
         let mut keys: Vec<Vec<u8>> = vec![Vec::new()];
         for length in 0..3 {
             let longer_keys = keys.iter().filter(|key| key.len() == length);
-            let longer_keys = longer_keys.flat_map(|key| alphabet.map(|byte| [&key[..], &[byte]].concat()));
+            let longer_keys =
+                longer_keys.flat_map(|key| alphabet.map(|byte| [&key[..], &[byte]].concat()));
             let longer_keys: Vec<_> = longer_keys.collect();
             keys.extend(longer_keys);
         }

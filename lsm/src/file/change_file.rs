@@ -144,11 +144,15 @@ impl ChangeReader {
         let mut end_frame = [0; FRAME_HEADER_BYTES];
         read_full(&*reader.file, end_frame_offset, &mut end_frame).map_err(io_error("read"))?;
         match decode_frame_header(&end_frame) {
-            Ok(decoded) if decoded.kind == FrameKind::End && check_frame(first_sequence, end_frame_offset, &end_frame, &[]) => {
+            Ok(decoded)
+                if decoded.kind == FrameKind::End
+                    && check_frame(first_sequence, end_frame_offset, &end_frame, &[]) =>
+            {
                 reader.last_sequence = decoded.sequence;
             }
             _ => {
-                return Err(reader.corruption(end_frame_offset, "end frame is missing or corrupt".to_owned()));
+                return Err(reader
+                    .corruption(end_frame_offset, "end frame is missing or corrupt".to_owned()));
             }
         }
         Ok(reader)

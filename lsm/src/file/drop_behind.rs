@@ -60,11 +60,13 @@ mod tests {
     #[test]
     fn evicts_only_read_ranges_and_undo_reloads_them_once() {
         let drop_behind = DropBehind::default();
-        let read_offsets = [0, EVICT_BYTES - 1, EVICT_BYTES + 1, 7, 5 * EVICT_BYTES, 6 * EVICT_BYTES];
+        let read_offsets =
+            [0, EVICT_BYTES - 1, EVICT_BYTES + 1, 7, 5 * EVICT_BYTES, 6 * EVICT_BYTES];
         let evicted: Vec<_> =
             read_offsets.into_iter().filter_map(|offset| drop_behind.advance(offset)).collect();
         assert_eq!(evicted, [0..EVICT_BYTES, 0..5 * EVICT_BYTES, FOLIO_BYTES_MAX..6 * EVICT_BYTES]);
-        let end = drop_behind.undo().try_fold(0, |end, range| (range.start == end).then_some(range.end));
+        let end =
+            drop_behind.undo().try_fold(0, |end, range| (range.start == end).then_some(range.end));
         assert_eq!(end, Some(6 * EVICT_BYTES));
         assert_eq!((drop_behind.advance(9 * EVICT_BYTES), drop_behind.undo().count()), (None, 0));
     }

@@ -82,8 +82,13 @@ impl ManifestWriter {
         let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
         let file = disk.open(&path, mode).map_err(|e| Error::io("create", &path, e))?;
         file.set_size(0).map_err(|e| Error::io("truncate", &path, e))?;
-        let mut writer =
-            ManifestWriter { file, number, offset: HEADER_BYTES as u64, durable_length: 0, poison_error: None };
+        let mut writer = ManifestWriter {
+            file,
+            number,
+            offset: HEADER_BYTES as u64,
+            durable_length: 0,
+            poison_error: None,
+        };
         let header = encode_header(number);
         io::write_full(&*writer.file, 0, &header, false)
             .map_err(|e| Error::io("write", &path, e))?;
@@ -98,7 +103,11 @@ impl ManifestWriter {
     /// # Errors
     /// [`Error::Io`] or [`Error::NoSpace`]; see [`ManifestWriter::create`].
     pub fn make_current(&self, disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
-        set_current(disk, directory, Current { number: self.number, durable_length: self.durable_length })
+        set_current(
+            disk,
+            directory,
+            Current { number: self.number, durable_length: self.durable_length },
+        )
     }
 
     /// Appends an edit and syncs it.
@@ -113,7 +122,8 @@ impl ManifestWriter {
         let mut payload = Vec::new();
         edit.encode(&mut payload);
         let path = self.file.path().to_owned();
-        let record = encode_record(self.number, self.offset, TYPE_EDIT, self.durable_length, &payload);
+        let record =
+            encode_record(self.number, self.offset, TYPE_EDIT, self.durable_length, &payload);
         let write_result = io::write_full(&*self.file, self.offset, &record, false);
         if let Err(error) = write_result.map_err(|e| Error::io("write", &path, e)) {
             // A full disk is retryable: the next append overwrites the partial record at `offset`.
@@ -188,7 +198,9 @@ pub struct ManifestContents {
 /// # Errors
 /// [`Error::Corruption`] (a torn tail is not an error), [`Error::NewerFormat`], [`Error::Io`].
 pub fn read(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<ManifestContents>> {
-    let Some(Current { number, durable_length }) = current(disk, directory)? else { return Ok(None) };
+    let Some(Current { number, durable_length }) = current(disk, directory)? else {
+        return Ok(None);
+    };
     let path = name::manifest(directory, number);
     let bytes = read_file(disk, &path, MANIFEST_BYTES_MAX)?.ok_or_else(|| {
         Error::corruption(&path, 0, "the manifest named by CURRENT does not exist")
@@ -197,7 +209,8 @@ pub fn read(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<ManifestCon
     let (edits, end) = read_records(&path, number, &bytes)?;
     if end < durable_length || edits.is_empty() {
         let detail = format!(
-            "the manifest ends here, but CURRENT records that it was durable up to offset {durable_length}"
+            "the manifest ends here, but CURRENT records that it was durable up to offset \
+             {durable_length}"
         );
         return Err(Error::corruption(&path, end, detail));
     }
@@ -238,7 +251,8 @@ fn read_records(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<(Vec<Ve
     }
     // No valid record starts here. That is a torn tail, unless a later record shows that this
     // offset was durable.
-    let later_records = (offset + 1..bytes.len()).filter_map(|candidate| decode_record(number, candidate, bytes));
+    let later_records =
+        (offset + 1..bytes.len()).filter_map(|candidate| decode_record(number, candidate, bytes));
     if later_records.map(|record| record.durable).any(|durable| durable > offset as u64) {
         let detail = "corrupt record within the durable part of the manifest";
         return Err(Error::corruption(path, offset as u64, detail));
@@ -340,7 +354,8 @@ fn current(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Option<Current>> {
         _ => None,
     };
     let durable = words.next().and_then(|word| word.strip_prefix("durable=")?.parse().ok());
-    let parsed = number.zip(durable).map(|(number, durable_length)| Current { number, durable_length });
+    let parsed =
+        number.zip(durable).map(|(number, durable_length)| Current { number, durable_length });
     match parsed.filter(|parsed| text == encode_current(*parsed)) {
         Some(parsed) => Ok(Some(parsed)),
         None => {

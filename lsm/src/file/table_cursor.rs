@@ -392,7 +392,8 @@ impl TableCursor {
         let block_of = |bound: &Option<Vec<u8>>| {
             bound.as_ref().and_then(|key| index.search(key)).map(|position| index.handle(position))
         };
-        let start = block_of(&bounds.lower).map_or(index_range.start, |block| u64::from(block.offset));
+        let start =
+            block_of(&bounds.lower).map_or(index_range.start, |block| u64::from(block.offset));
         let end = block_of(&bounds.upper).map_or(index_range.end, BlockHandle::end);
         start..end
     }
@@ -403,7 +404,8 @@ impl TableCursor {
         previous: Option<(BlockHandle, Arc<Block>)>,
         chunk_bytes: u64,
     ) -> Result<Arc<Block>> {
-        let spare_buffer = previous.and_then(|(_, block)| Arc::into_inner(block)).map(Block::into_bytes);
+        let spare_buffer =
+            previous.and_then(|(_, block)| Arc::into_inner(block)).map(Block::into_bytes);
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => self.stream.insert(Box::new(Stream::open(&self.table, chunk_bytes)?)),

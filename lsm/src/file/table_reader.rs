@@ -30,7 +30,7 @@ use crate::file::bounds::Bounds;
 use crate::file::drop_behind::DropBehind;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
 use crate::format::block::{Block, frame};
-use crate::format::compression::{BLOCK_BYTES_MAX, decompress, declared_bytes};
+use crate::format::compression::{BLOCK_BYTES_MAX, declared_bytes, decompress};
 use crate::format::filter::Filter;
 use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::Index;
@@ -155,7 +155,8 @@ impl TableReader {
         let mode = OpenMode { direct, ..OpenMode::READ };
         let file = disk.open(path, mode).map_err(|error| Error::io("open", path, error))?;
         let size = file.size().map_err(|error| Error::io("stat", path, error))?;
-        let tail_fits = info.tail_offset.checked_add(FOOTER_BYTES as u64).is_some_and(|end| end <= size);
+        let tail_fits =
+            info.tail_offset.checked_add(FOOTER_BYTES as u64).is_some_and(|end| end <= size);
         if size != info.file_bytes || size > TABLE_BYTES_MAX || !tail_fits {
             let detail = format!(
                 "the table has {size} bytes, but the manifest records {} bytes with a tail at \
@@ -446,9 +447,9 @@ impl TableReader {
     #[inline]
     pub(crate) fn block(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
         if fill_cache {
-            return self
-                .cache
-                .get_or_load(self.table_id, handle.offset, || self.load_block(handle).map(Arc::new));
+            return self.cache.get_or_load(self.table_id, handle.offset, || {
+                self.load_block(handle).map(Arc::new)
+            });
         }
         match self.cached_block(handle) {
             Some(block) => Ok(block),
@@ -488,7 +489,8 @@ impl TableReader {
             return self.read_large(handle);
         }
         if self.properties.compression != Compression::None || self.file.direct() {
-            return self.with_stored_block(handle, |stored| self.decode_block(handle, stored, Vec::new()));
+            return self
+                .with_stored_block(handle, |stored| self.decode_block(handle, stored, Vec::new()));
         }
         // Uncompressed table: parse the block in the buffer that it is read into.
         let mut bytes = self.cache.take_buffer(handle.bytes as usize);
@@ -693,7 +695,12 @@ impl TableReader {
 }
 
 #[inline]
-fn find_and_pin(block: Arc<Block>, key: &[u8], hash: u64, sequence: u64) -> Option<(Tag, PinnedSlice)> {
+fn find_and_pin(
+    block: Arc<Block>,
+    key: &[u8],
+    hash: u64,
+    sequence: u64,
+) -> Option<(Tag, PinnedSlice)> {
     let (tag, value) = block.find(key, hash, sequence)?;
     let value: *const [u8] = value;
     // SAFETY: the value is in the block's buffer, which is neither moved nor modified while the

@@ -275,7 +275,8 @@ impl TableWriter {
         let raw = self.block.finish(&self.block_first_key, &self.last_key);
         let (kind, payload) = self.compressor.compress(raw);
         let offset = self.output.offset();
-        self.compression_ratio = (payload.len() as u64 * 256 / raw.len() as u64 + self.compression_ratio * 7) / 8;
+        self.compression_ratio =
+            (payload.len() as u64 * 256 / raw.len() as u64 + self.compression_ratio * 7) / 8;
         append_frame(&mut self.output, self.spec.table_id, kind, payload)?;
         if let Some(cache) = &self.cache
             && cache.budget().is_cacheable(raw.len())
@@ -286,8 +287,9 @@ impl TableWriter {
             // the error.
             if let Ok(mut block) = Block::parse(buffer) {
                 if is_large_block(raw.len(), self.spec.block_bytes) {
-                    block = block
-                        .with_reclaim(LargeBlockLease::new(cache.budget().charge(MemoryCategory::Jobs, 0)));
+                    block = block.with_reclaim(LargeBlockLease::new(
+                        cache.budget().charge(MemoryCategory::Jobs, 0),
+                    ));
                 }
                 cache.insert(self.spec.table_id, offset as u32, Arc::new(block));
             }
@@ -336,7 +338,8 @@ impl TableWriter {
         let data_end = self.output.offset();
         let table_id = self.spec.table_id;
         let mut index_bytes = 0;
-        let (partitioned, top_index) = match self.index.finish(data_end as u32, self.flat_index_max) {
+        let (partitioned, top_index) = match self.index.finish(data_end as u32, self.flat_index_max)
+        {
             BuiltIndex::Flat(bytes) => (false, bytes),
             BuiltIndex::Partitioned(partitions) => {
                 let mut top_index = IndexBuilder::new();
@@ -379,7 +382,8 @@ impl TableWriter {
             data_bytes: self.data_bytes,
             prefix_bytes: self.spec.prefix_bytes,
         };
-        let properties = append_frame(&mut self.output, table_id, uncompressed, &properties.encode())?;
+        let properties =
+            append_frame(&mut self.output, table_id, uncompressed, &properties.encode())?;
         let offset = self.output.offset();
         let footer =
             Footer { table_id, partitioned, filter, index, properties, data_end, tail_offset };

@@ -137,7 +137,12 @@ impl Block {
             return Err(format!("block of {} bytes is too short for its footer", bytes.len()));
         };
         let word = |offset: usize| {
-            u32::from_le_bytes([footer[offset], footer[offset + 1], footer[offset + 2], footer[offset + 3]])
+            u32::from_le_bytes([
+                footer[offset],
+                footer[offset + 1],
+                footer[offset + 2],
+                footer[offset + 3],
+            ])
         };
         let tag_min = u64::from(word(0)) | u64::from(word(4)) << 32;
         let (entries_bytes, count, prefix_length) = (word(8), word(12), word(16));
@@ -197,7 +202,9 @@ impl Block {
         for index in 0..count {
             let corrupt = |problem: &str| Err(format!("block entry {index} of {count}: {problem}"));
             let suffix_length = self.header_offset(index);
-            let Some(header_offset) = end.checked_add(suffix_length).filter(|&header_offset| header_offset < self.entries_bytes)
+            let Some(header_offset) = end
+                .checked_add(suffix_length)
+                .filter(|&header_offset| header_offset < self.entries_bytes)
             else {
                 return corrupt("key extends past the end of the block");
             };
@@ -222,12 +229,19 @@ impl Block {
                 if entry.shared != 0 || self.prefix_length > suffix_length {
                     return corrupt("restart point does not store its whole key");
                 }
-                if self.head(index >> self.restart_shift) != abbreviated_key(key, self.prefix_length as usize) {
+                if self.head(index >> self.restart_shift)
+                    != abbreviated_key(key, self.prefix_length as usize)
+                {
                     return corrupt("stored head does not match the restart key");
                 }
-                let is_after = index == 0 || self.restart_is_after(index, key, restart_offset, previous);
+                let is_after =
+                    index == 0 || self.restart_is_after(index, key, restart_offset, previous);
                 (restart_offset, restart_length) = (end, suffix_length);
-                previous = Entry { shared: suffix_length, suffix_offset: header_offset, ..Entry::default() };
+                previous = Entry {
+                    shared: suffix_length,
+                    suffix_offset: header_offset,
+                    ..Entry::default()
+                };
                 previous_head = 0;
                 is_after
             } else {
@@ -236,7 +250,8 @@ impl Block {
                 }
                 let head = self.suffix_head(entry);
                 let is_after = if entry.shared == previous.shared {
-                    head > previous_head || head == previous_head && self.is_after(index, entry, previous)
+                    head > previous_head
+                        || head == previous_head && self.is_after(index, entry, previous)
                 } else {
                     // The key must diverge from the restart key earlier than the previous key did,
                     // and with a greater byte.
@@ -290,10 +305,17 @@ impl Block {
 
     /// Returns true if the restart point with `key` sorts after the previous entry, `previous`,
     /// whose restart key is at `restart_offset`.
-    fn restart_is_after(&self, index: u32, key: &[u8], restart_offset: u32, previous: Entry) -> bool {
+    fn restart_is_after(
+        &self,
+        index: u32,
+        key: &[u8],
+        restart_offset: u32,
+        previous: Entry,
+    ) -> bool {
         let (start, rest) = key.split_at(key.len().min(previous.shared as usize));
         let order = start.cmp(self.slice(restart_offset, previous.shared));
-        let order = order.then_with(|| rest.cmp(self.slice(previous.suffix_offset, previous.suffix_length)));
+        let order = order
+            .then_with(|| rest.cmp(self.slice(previous.suffix_offset, previous.suffix_length)));
         order.then_with(|| self.tag(index - 1).cmp(&self.tag(index))).is_gt()
     }
 
@@ -306,8 +328,8 @@ impl Block {
             Some(index) => {
                 let stored_sequence = self.tag(index).sequence();
                 Err(format!(
-                    "block entry {index} of an ingested table has sequence number {stored_sequence}, \
-                     expected 0"
+                    "block entry {index} of an ingested table has sequence number \
+                     {stored_sequence}, expected 0"
                 ))
             }
             None => {
@@ -472,7 +494,8 @@ impl Block {
             // An entry that shares more with the restart key than `key` does compares like the
             // restart key: it is less than `key`.
             let is_less = entry.shared > shared_with_key
-                || self.slice(entry.suffix_offset, entry.suffix_length) < &key[entry.shared as usize..];
+                || self.slice(entry.suffix_offset, entry.suffix_length)
+                    < &key[entry.shared as usize..];
             if is_less {
                 low = middle + 1;
             } else {
@@ -597,7 +620,8 @@ impl Block {
     #[inline]
     pub(crate) fn tag(&self, index: u32) -> Tag {
         debug_assert!(index < self.count);
-        let delta = self.read_u64(self.tags_offset + index * u32::from(self.tag_width)) & self.tag_mask;
+        let delta =
+            self.read_u64(self.tags_offset + index * u32::from(self.tag_width)) & self.tag_mask;
         let packed = self.tag_min.wrapping_add(delta);
         Tag(packed >> KIND_BITS << 8 | packed & ((1 << KIND_BITS) - 1))
     }
@@ -612,7 +636,9 @@ impl Block {
         debug_assert!(offset as usize + 4 <= self.bytes.len());
         // SAFETY: `offset` is the start of a header, column offset or tag, which precede the
         // footer. The footer is longer than 4 bytes (invariant 2).
-        u32::from_le(unsafe { self.bytes.as_ptr().add(offset as usize).cast::<u32>().read_unaligned() })
+        u32::from_le(unsafe {
+            self.bytes.as_ptr().add(offset as usize).cast::<u32>().read_unaligned()
+        })
     }
 
     #[inline]
@@ -620,7 +646,9 @@ impl Block {
         debug_assert!(offset as usize + 8 <= self.bytes.len());
         // SAFETY: `offset` is the start of a suffix, tag or head, which precede the footer. The
         // footer is longer than 8 bytes (invariant 2).
-        u64::from_le(unsafe { self.bytes.as_ptr().add(offset as usize).cast::<u64>().read_unaligned() })
+        u64::from_le(unsafe {
+            self.bytes.as_ptr().add(offset as usize).cast::<u64>().read_unaligned()
+        })
     }
 
     #[inline]

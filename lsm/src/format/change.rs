@@ -104,8 +104,9 @@ pub fn encode_header(first: SequenceNumber) -> [u8; HEADER_BYTES] {
 /// # Errors
 /// [`ChangeFileError`] if the header is corrupt or has a newer format version.
 pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<SequenceNumber, ChangeFileError> {
-    let word =
-        |offset: usize| u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]);
+    let word = |offset: usize| {
+        u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+    };
     let first = u64::from(word(16)) | u64::from(word(20)) << 32;
     if bytes[..8] != MAGIC || word(24) != context_checksum(first, 0, &bytes[..24]) {
         return Err(ChangeFileError::Corrupt(
@@ -143,8 +144,9 @@ pub fn encode_frame_header(
 /// # Errors
 /// Returns a description of the problem if the kind is unknown or a field is out of range.
 pub fn decode_frame_header(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHeader, String> {
-    let word =
-        |offset: usize| u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]);
+    let word = |offset: usize| {
+        u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+    };
     let kind = match bytes[8] {
         1 => FrameKind::Batch,
         2 => FrameKind::Ingest,
@@ -212,7 +214,10 @@ mod tests {
         let frame_header =
             FrameHeader { kind: FrameKind::Batch, sequence: 80, count: 3, length: 4 };
         let frame = encode_frame_header(77, 32, frame_header, b"abcd");
-        assert_eq!((decode_frame_header(&frame), frame_header.last_sequence()), (Ok(frame_header), 82));
+        assert_eq!(
+            (decode_frame_header(&frame), frame_header.last_sequence()),
+            (Ok(frame_header), 82)
+        );
         assert!(check_frame(77, 32, &frame, b"abcd"));
         assert!(!check_frame(78, 32, &frame, b"abcd") && !check_frame(77, 33, &frame, b"abcd"));
         for bit in 0..FRAME_HEADER_BYTES * 8 {

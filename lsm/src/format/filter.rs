@@ -78,9 +78,13 @@ impl Filter {
     /// # Errors
     /// Returns a description of the problem if the filter is malformed.
     pub fn parse(bytes: Arc<AlignedBuffer>, range: Range<usize>) -> Result<Filter, String> {
-        let filter_bytes = bytes.get(range.clone()).ok_or("filter extends past the end of the file")?;
+        let filter_bytes =
+            bytes.get(range.clone()).ok_or("filter extends past the end of the file")?;
         let Some((bits, footer)) = filter_bytes.split_last_chunk::<FOOTER_BYTES>() else {
-            return Err(format!("filter of {} bytes is too short for its footer", filter_bytes.len()));
+            return Err(format!(
+                "filter of {} bytes is too short for its footer",
+                filter_bytes.len()
+            ));
         };
         let [policy_id, bits_per_key, probes, ..] = *footer;
         match policy_id {

@@ -75,7 +75,8 @@ impl Footer {
         };
         word(8, u64::from(FORMAT_VERSION));
         word(12, 1 + u64::from(self.partitioned));
-        for (field_offset, part) in [(24, &self.filter), (32, &self.index), (40, &self.properties)] {
+        for (field_offset, part) in [(24, &self.filter), (32, &self.index), (40, &self.properties)]
+        {
             word(field_offset, part.start);
             word(field_offset + 4, part.end - part.start);
         }
@@ -102,7 +103,12 @@ impl Footer {
             return corrupt(format!("{} bytes are too few for a table footer", bytes.len()));
         };
         let word = |field_offset: usize| {
-            u64::from(u32::from_le_bytes([bytes[field_offset], bytes[field_offset + 1], bytes[field_offset + 2], bytes[field_offset + 3]]))
+            u64::from(u32::from_le_bytes([
+                bytes[field_offset],
+                bytes[field_offset + 1],
+                bytes[field_offset + 2],
+                bytes[field_offset + 3],
+            ]))
         };
         if word(0) | word(4) << 32 != MAGIC {
             return corrupt("no table footer at the end of the file".into());
@@ -119,7 +125,8 @@ impl Footer {
         if version > FORMAT_VERSION {
             return Err(FooterError::NewerFormat(version));
         }
-        let part = |field_offset: usize| word(field_offset)..word(field_offset) + word(field_offset + 4);
+        let part =
+            |field_offset: usize| word(field_offset)..word(field_offset) + word(field_offset + 4);
         let footer = Footer {
             table_id,
             partitioned: word(12) == 2,

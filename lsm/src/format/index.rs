@@ -105,15 +105,24 @@ impl Index {
         range: Range<usize>,
         blocks: Range<u64>,
     ) -> Result<Index, String> {
-        let index_bytes = bytes.get(range.clone()).ok_or("index extends past the end of the file")?;
+        let index_bytes =
+            bytes.get(range.clone()).ok_or("index extends past the end of the file")?;
         let Some((_, footer)) = index_bytes.split_last_chunk::<FOOTER_BYTES>() else {
-            return Err(format!("index of {} bytes is too short for its footer", index_bytes.len()));
+            return Err(format!(
+                "index of {} bytes is too short for its footer",
+                index_bytes.len()
+            ));
         };
         let count = u32::from_le_bytes([footer[0], footer[1], footer[2], footer[3]]) as usize;
         let prefix = u32::from_le_bytes([footer[4], footer[5], footer[6], footer[7]]) as usize;
         let arrays_bytes = count * 8 + 2 * (count + 1) * 4;
-        let Some(separators_length) = (index_bytes.len() - FOOTER_BYTES).checked_sub(arrays_bytes + prefix) else {
-            return Err(format!("index of {} bytes is too short for {count} entries", index_bytes.len()));
+        let Some(separators_length) =
+            (index_bytes.len() - FOOTER_BYTES).checked_sub(arrays_bytes + prefix)
+        else {
+            return Err(format!(
+                "index of {} bytes is too short for {count} entries",
+                index_bytes.len()
+            ));
         };
         if count == 0 {
             return Err("index has no entries".into());
@@ -197,7 +206,8 @@ impl Index {
         if !key.starts_with(&self.prefix) {
             return;
         }
-        let predicted = model.position(abbreviated_key(key, prefix)).min(self.count.saturating_sub(1));
+        let predicted =
+            model.position(abbreviated_key(key, prefix)).min(self.count.saturating_sub(1));
         let low = predicted.saturating_sub(model.error + 1);
         let high = (predicted + model.error + 2).min(self.count);
         let end = self.start + high * 8;

@@ -145,7 +145,9 @@ pub fn frame_remaining(lsn: Lsn) -> usize {
 #[inline]
 pub fn framed_bytes_max(length: usize) -> usize {
     const OVERHEAD_BYTES: usize = 5 * FRAGMENT_HEADER_BYTES + SYNC_MARK_BYTES;
-    length + OVERHEAD_BYTES + FRAGMENT_HEADER_BYTES * (1 + length / (FRAME_BYTES - FRAGMENT_HEADER_BYTES))
+    length
+        + OVERHEAD_BYTES
+        + FRAGMENT_HEADER_BYTES * (1 + length / (FRAME_BYTES - FRAGMENT_HEADER_BYTES))
 }
 
 /// Fills in the header of a fragment that will be stored at `lsn`. `bytes` is the space for the
@@ -297,7 +299,8 @@ pub fn find_durable_lsn(bytes: &[u8], verify: impl Fn(usize) -> Option<Lsn>) -> 
         // segment this way.
         let headers = bytes[chunk + 4..chunk_end + 6].windows(3);
         if headers.fold(false, |any, header| any | is_mark_header(header)) {
-            let marks = (chunk..chunk_end).filter(|&offset| is_mark_header(&bytes[offset + 4..offset + 7]));
+            let marks =
+                (chunk..chunk_end).filter(|&offset| is_mark_header(&bytes[offset + 4..offset + 7]));
             durable_max = marks.filter_map(&verify).max().max(durable_max);
         }
     }
@@ -331,9 +334,11 @@ impl SegmentHeader {
     /// # Errors
     /// [`HeaderError`] if the block is invalid or has a newer format version.
     pub fn decode(slot: u64, block: &[u8]) -> Result<SegmentHeader, HeaderError> {
-        let [epoch, stored_slot, ordinal, base, capacity] = decode_block(SEGMENT_MAGIC, slot, block)?;
+        let [epoch, stored_slot, ordinal, base, capacity] =
+            decode_block(SEGMENT_MAGIC, slot, block)?;
         let aligned = [base, capacity].iter().all(|n| n.is_multiple_of(FRAME_BYTES as u64));
-        if stored_slot != slot || !aligned || capacity == 0 || base > LSN_MAX || capacity > LSN_MAX {
+        if stored_slot != slot || !aligned || capacity == 0 || base > LSN_MAX || capacity > LSN_MAX
+        {
             return Err(HeaderError::Invalid);
         }
         Ok(SegmentHeader { epoch, slot, ordinal, base, capacity })
@@ -410,7 +415,11 @@ fn encode_block(magic: &[u8; 8], checksum_context: u64, words: [u64; 5]) -> [u8;
     block
 }
 
-fn decode_block(magic: &[u8; 8], checksum_context: u64, block: &[u8]) -> Result<[u64; 5], HeaderError> {
+fn decode_block(
+    magic: &[u8; 8],
+    checksum_context: u64,
+    block: &[u8],
+) -> Result<[u64; 5], HeaderError> {
     let mut copy: [u8; WAL_HEADER_BYTES] = block.try_into().map_err(|_| HeaderError::Invalid)?;
     let crc = [12, 13, 14, 15].map(|offset: usize| std::mem::take(&mut copy[offset]));
     copy[DURABLE_LSN_OFFSET..DURABLE_LSN_OFFSET + DURABLE_LSN_BYTES].fill(0);
@@ -543,7 +552,8 @@ mod tests {
             let mut frame = vec![0xee; FRAME_BYTES];
             let mark = fragment(1, offset as u64, FragmentKind::SyncMark, &42u64.to_le_bytes());
             frame[offset..offset + mark.len()].copy_from_slice(&mark);
-            let verify = |offset| decode_fragment(1, offset as u64, &frame[offset..])?.durable_lsn();
+            let verify =
+                |offset| decode_fragment(1, offset as u64, &frame[offset..])?.durable_lsn();
             assert_eq!(find_durable_lsn(&frame, verify), Some(42));
             let other = |offset| decode_fragment(2, offset as u64, &frame[offset..])?.durable_lsn();
             assert_eq!(find_durable_lsn(&frame, other), None);

@@ -54,7 +54,8 @@ impl FileCache {
             }
             let new_cache = Box::into_raw(Box::default());
             // A thread that loses the race leaks an empty cache and uses the winner's.
-            let _ = SHARED.compare_exchange(current, new_cache, Ordering::AcqRel, Ordering::Acquire);
+            let _ =
+                SHARED.compare_exchange(current, new_cache, Ordering::AcqRel, Ordering::Acquire);
         }
     }
 
@@ -79,7 +80,8 @@ impl FileCache {
 
     /// Tries to make room for one more file. Returns false if all open files are being read.
     fn make_room(&self) -> bool {
-        let capacity = self.capacity.unwrap_or_else(|| descriptor_limit() / DESCRIPTOR_LIMIT_DIVISOR);
+        let capacity =
+            self.capacity.unwrap_or_else(|| descriptor_limit() / DESCRIPTOR_LIMIT_DIVISOR);
         self.shrink_to(capacity.saturating_sub(1));
         self.open_count.load(Ordering::Relaxed) < capacity
     }
@@ -96,7 +98,12 @@ impl FileCache {
 
     /// Opens a file. If the process is out of descriptors, closes half of the cached files and
     /// retries.
-    fn open_with_retry(&self, disk: &dyn Disk, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+    fn open_with_retry(
+        &self,
+        disk: &dyn Disk,
+        path: &Path,
+        mode: OpenMode,
+    ) -> io::Result<Arc<dyn File>> {
         disk.open(path, mode).or_else(|error| {
             let open_count = self.open_count.load(Ordering::Relaxed);
             if open_count == 0 || !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))

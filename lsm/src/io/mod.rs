@@ -389,11 +389,12 @@ pub fn write_full(file: &dyn File, offset: u64, bytes: &[u8], durable: bool) -> 
 pub(crate) fn execute_blocking(request: &mut Request, transferred: usize) -> io::Result<usize> {
     let offset = request.offset + transferred as u64;
     match request.operation {
-        Operation::Read => {
-            read_full(&*request.file, offset, &mut request.buffer[transferred..]).map(|count| transferred + count)
+        Operation::Read => read_full(&*request.file, offset, &mut request.buffer[transferred..])
+            .map(|count| transferred + count),
+        Operation::Write => {
+            write_full(&*request.file, offset, &request.buffer[transferred..], false)
+                .map(|()| request.buffer.len())
         }
-        Operation::Write => write_full(&*request.file, offset, &request.buffer[transferred..], false)
-            .map(|()| request.buffer.len()),
     }
 }
 

@@ -72,7 +72,8 @@ pub fn compact(
         }
     }
     let range_tombstones = RangeTombstones::clone(plan.version.range_tombstones());
-    let mut retain = Retain::new(snapshots, is_bottommost(plan)).with_range_tombstones(range_tombstones);
+    let mut retain =
+        Retain::new(snapshots, is_bottommost(plan)).with_range_tombstones(range_tombstones);
     if plan.options.ttl.is_some() {
         retain = retain.preserve_sequences();
     }
@@ -85,7 +86,8 @@ pub fn compact(
         Some(_) => infos.map(|info| info.applied).min().unwrap_or(0),
     };
     let output = Output::new(context, plan.keyspace, plan.output_level, &plan.options);
-    let mut output = output.warm_cache(is_hot(plan)).applied_sequence(retain.applied_up_to(known_up_to));
+    let mut output =
+        output.warm_cache(is_hot(plan)).applied_sequence(retain.applied_up_to(known_up_to));
     let mut splitter = OutputSplitter::new(plan);
     let mut cursor = MergeCursor::new(sources(plan, context.direct)?);
     let hooks = Hooks {
@@ -107,7 +109,8 @@ pub fn compact(
 
 /// Creates one source per L0 table, newest first, followed by one source per sorted level.
 fn sources(plan: &CompactionPlan, is_direct: bool) -> Result<Vec<Source>> {
-    let source_count = plan.inputs.chunk_by(|left, right| left.0 > 0 && left.0 == right.0).count().max(1);
+    let source_count =
+        plan.inputs.chunk_by(|left, right| left.0 > 0 && left.0 == right.0).count().max(1);
     let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(source_count as u64, is_direct) };
     let options = TableCursorOptions { fill_cache: false, read_ahead };
     let mut sources = Vec::new();
@@ -144,7 +147,8 @@ fn is_hot(plan: &CompactionPlan) -> bool {
     for (_, table) in &plan.inputs {
         let size = table.info().file_bytes as f64;
         total_bytes += size;
-        cached_bytes += table.reader_if_open().map_or(0.0, |reader| reader.cached_fraction() * size);
+        cached_bytes +=
+            table.reader_if_open().map_or(0.0, |reader| reader.cached_fraction() * size);
     }
     cached_bytes * 2.0 >= total_bytes
 }

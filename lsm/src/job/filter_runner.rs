@@ -1,6 +1,6 @@
 //! Applies a keyspace's compaction filter during one compaction and tracks the outcomes.
 
-use crate::base::compaction_filter::{CompactionFilter, FilterEntry, FilterDecision, run_filter};
+use crate::base::compaction_filter::{CompactionFilter, FilterDecision, FilterEntry, run_filter};
 use crate::base::key::{SequenceNumber, Tag};
 use std::sync::Arc;
 
@@ -45,9 +45,8 @@ impl FilterRunner {
             FilterDecision::Remove => self.removed += 1,
             FilterDecision::Replace(_) => self.replaced += 1,
         }
-        self.oldest_filtered = Some(
-            self.oldest_filtered.map_or(sequence, |oldest| oldest.min(sequence)),
-        );
+        self.oldest_filtered =
+            Some(self.oldest_filtered.map_or(sequence, |oldest| oldest.min(sequence)));
         decision
     }
 }

@@ -45,11 +45,14 @@ pub fn flush(
     let mut stats = JobStats { jobs: 1, ..JobStats::default() };
     let mut memtable_tombstones = memtable.range_tombstones();
     let mut all_tombstones = RangeTombstones::clone(version.range_tombstones());
-    memtable_tombstones.iter_tombstones().for_each(|range| all_tombstones.add(&range.start, &range.end, range.sequence));
+    memtable_tombstones
+        .iter_tombstones()
+        .for_each(|range| all_tombstones.add(&range.start, &range.end, range.sequence));
     // `false`: the output is not bottommost, because older versions may exist in any level.
     let mut retain = Retain::new(snapshots.clone(), false).with_range_tombstones(all_tombstones);
     let known_up_to = if options.ttl.is_some() { 0 } else { memtable.newest_sequence() };
-    let output = Output::new(context, keyspace, 0, options).warm_cache(context.read_activity.is_active());
+    let output =
+        Output::new(context, keyspace, 0, options).warm_cache(context.read_activity.is_active());
     let mut output = output.applied_sequence(retain.applied_up_to(known_up_to));
     let mut cursor = memtable.cursor();
     let mut guards = version.guard_keys().tracker();
@@ -61,5 +64,9 @@ pub fn flush(
     let tables = output.finish()?;
     stats.record_output(&tables);
     memtable_tombstones.prune(&snapshots, |_, _| true);
-    Ok(FlushResult { tables, range_tombstones: memtable_tombstones.iter_tombstones().collect(), stats })
+    Ok(FlushResult {
+        tables,
+        range_tombstones: memtable_tombstones.iter_tombstones().collect(),
+        stats,
+    })
 }

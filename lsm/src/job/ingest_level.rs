@@ -36,7 +36,8 @@ pub fn choose_level(
 /// Returns true if the key range overlaps the combined range of all running compactions' inputs.
 fn overlaps_running_compactions(version: &Version, smallest: &[u8], largest: &[u8]) -> bool {
     let tables = version.levels().iter().flat_map(|level| level.tables());
-    let reserved_tables = || tables.clone().filter(|table| table.is_busy()).map(|table| table.info());
+    let reserved_tables =
+        || tables.clone().filter(|table| table.is_busy()).map(|table| table.info());
     let first = reserved_tables().map(|info| &info.smallest[..]).min();
     let last = reserved_tables().map(|info| &info.largest[..]).max();
     first.zip(last).is_some_and(|(first, last)| first <= largest && smallest <= last)

@@ -106,7 +106,8 @@ pub fn targets(level_bytes: &[u64; LEVEL_COUNT], options: &KeyspaceOptions) -> L
         bytes[last] = base_max;
         return LevelTargets { base_level: last, bytes };
     };
-    let largest_level_bytes = (first_nonempty_level..LEVEL_COUNT).map(|level| level_bytes[level]).max().unwrap_or(0);
+    let largest_level_bytes =
+        (first_nonempty_level..LEVEL_COUNT).map(|level| level_bytes[level]).max().unwrap_or(0);
     let mut size = largest_level_bytes;
     for _ in first_nonempty_level..last {
         size /= fanout;
@@ -136,7 +137,8 @@ pub fn scores(version: &Version, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT
     let mut scores = [0.0; LEVEL_COUNT];
     scores[0] = level0_score(version, options, options.level0_tables);
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1).skip(1) {
-        let unreserved_bytes: u64 = unreserved_tables(version, level).map(|table| table.info().file_bytes).sum();
+        let unreserved_bytes: u64 =
+            unreserved_tables(version, level).map(|table| table.info().file_bytes).sum();
         *score = match level < targets.base_level {
             // These tables are left over from when the base level was higher, and must move down.
             true if unreserved_bytes > 0 => 2.0,
@@ -166,13 +168,15 @@ pub fn compaction_debt(version: &Version, options: &KeyspaceOptions) -> u64 {
     let level0_needs_compaction =
         level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR) >= 1.0;
     let mut incoming_bytes = if level0_needs_compaction { bytes[0] } else { 0 };
-    let mut debt_bytes = if level0_needs_compaction { bytes[0] + bytes[targets.base_level] } else { 0 };
+    let mut debt_bytes =
+        if level0_needs_compaction { bytes[0] + bytes[targets.base_level] } else { 0 };
     for level in targets.base_level..LEVEL_COUNT - 1 {
         let excess = (bytes[level] + incoming_bytes).saturating_sub(targets.bytes[level]);
         incoming_bytes = excess;
         if excess > 0 && bytes[level] > 0 {
             let ratio = bytes[level + 1] as f64 / bytes[level] as f64;
-            debt_bytes += (excess as f64 * (ratio.min(f64::from(options.level_fanout)) + 1.0)) as u64;
+            debt_bytes +=
+                (excess as f64 * (ratio.min(f64::from(options.level_fanout)) + 1.0)) as u64;
         }
     }
     debt_bytes
@@ -199,7 +203,10 @@ pub fn needs_compaction(
     context: PickContext,
 ) -> bool {
     adjusted_scores(version, options, context).iter().any(|score| *score >= 1.0)
-        || version.covered_tables().iter().any(|covered| covered.covered_since <= context.oldest_snapshot)
+        || version
+            .covered_tables()
+            .iter()
+            .any(|covered| covered.covered_since <= context.oldest_snapshot)
         || should_apply_tombstones(version, context)
             && version
                 .tables_with_unapplied_tombstones()
@@ -209,7 +216,8 @@ pub fn needs_compaction(
 
 /// Returns true if tables should be rewritten just to apply range tombstones.
 fn should_apply_tombstones(version: &Version, context: PickContext) -> bool {
-    version.range_tombstones().bytes() > if context.has_slow_scans { 0 } else { RANGE_TOMBSTONE_BYTES_SOFT }
+    version.range_tombstones().bytes()
+        > if context.has_slow_scans { 0 } else { RANGE_TOMBSTONE_BYTES_SOFT }
 }
 
 /// Returns the scores adjusted for the workload. A write-only workload raises the L0 trigger. A
@@ -253,11 +261,9 @@ fn is_oversized(version: &Version, options: &KeyspaceOptions, level: usize) -> b
     };
     let first_level = if level == 0 { 0 } else { level + 1 };
     bytes[level].saturating_mul(options.level_fanout.into()) > bytes[next_level]
-        && version
-            .level(level)
-            .tables()
-            .iter()
-            .any(|table| (first_level..LEVEL_COUNT).any(|other_level| overlaps_level(other_level, table)))
+        && version.level(level).tables().iter().any(|table| {
+            (first_level..LEVEL_COUNT).any(|other_level| overlaps_level(other_level, table))
+        })
 }
 
 /// Returns true if more than half of the table's entries are tombstones, and there are enough of
@@ -283,8 +289,10 @@ pub fn pick(
         version: Arc::clone(version),
         options: options.clone(),
     };
-    let covered =
-        version.covered_tables().iter().filter(|covered| covered.covered_since <= context.oldest_snapshot);
+    let covered = version
+        .covered_tables()
+        .iter()
+        .filter(|covered| covered.covered_since <= context.oldest_snapshot);
     let covered: Inputs = covered
         .filter(|covered| !covered.table.is_busy())
         .map(|covered| (covered.level, Arc::clone(&covered.table)))
@@ -299,11 +307,15 @@ pub fn pick(
     levels_by_score.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
     let base_level = targets(&level_bytes(version), options).base_level;
     for level in levels_by_score {
-        let inputs =
-            if level == 0 { pick_level0(version, base_level) } else { pick_sorted_level(version, level) };
+        let inputs = if level == 0 {
+            pick_level0(version, base_level)
+        } else {
+            pick_sorted_level(version, level)
+        };
         if let Some((output_level, inputs)) = inputs {
             let is_move = can_trivially_move(version, level, output_level, &inputs, options);
-            let action = if is_move { CompactionAction::TrivialMove } else { CompactionAction::Merge };
+            let action =
+                if is_move { CompactionAction::TrivialMove } else { CompactionAction::Merge };
             let (output_level, inputs) = match level == 0 && !is_move {
                 true => extend_to_next_level(version, output_level, &inputs)
                     .unwrap_or((output_level, inputs)),
@@ -319,7 +331,10 @@ pub fn pick(
         for &(level, ref table) in candidates {
             if level > 0 {
                 // The output stays in the same level, so the order of versions cannot change.
-                return Some((1.0, plan(level, vec![(level, Arc::clone(table))], CompactionAction::Merge)));
+                return Some((
+                    1.0,
+                    plan(level, vec![(level, Arc::clone(table))], CompactionAction::Merge),
+                ));
             }
             if let Some((output_level, inputs)) = pick_level0(version, base_level) {
                 return Some((1.0, plan(output_level, inputs, CompactionAction::Merge)));
@@ -358,9 +373,12 @@ fn extend_to_next_level(
 ) -> Option<(usize, Inputs)> {
     let (smallest, largest) = key_range_of(inputs.iter().map(|(_, table)| table))?;
     let next = Some(output_level + 1).filter(|&next| next < LEVEL_COUNT)?;
-    let (_, extended_inputs) = add_output_level_inputs(version, next, smallest, largest, inputs.clone())?;
+    let (_, extended_inputs) =
+        add_output_level_inputs(version, next, smallest, largest, inputs.clone())?;
     let bytes = total_bytes(inputs);
-    (bytes + 1..=2 * bytes).contains(&total_bytes(&extended_inputs)).then_some((next, extended_inputs))
+    (bytes + 1..=2 * bytes)
+        .contains(&total_bytes(&extended_inputs))
+        .then_some((next, extended_inputs))
 }
 
 fn total_bytes(inputs: &Inputs) -> u64 {
@@ -433,7 +451,8 @@ fn can_trivially_move(
         return false;
     }
     // Merge tombstone-dense tables instead of moving them, because a merge may drop the tombstones.
-    if inputs.iter().any(|(table_level, table)| *table_level != level || is_tombstone_dense(table)) {
+    if inputs.iter().any(|(table_level, table)| *table_level != level || is_tombstone_dense(table))
+    {
         return false;
     }
     let mut ranges: Vec<_> =
@@ -498,8 +517,9 @@ pub fn pick_manual_compaction(
         }
     }
     let last = LEVEL_COUNT - 1;
-    let is_clean =
-        |table: &Table| table.info().tombstone_count == 0 && !version.has_unapplied_tombstones(table);
+    let is_clean = |table: &Table| {
+        table.info().tombstone_count == 0 && !version.has_unapplied_tombstones(table)
+    };
     // With a compaction filter, always rewrite: its decisions may have changed.
     let is_fully_compacted = |(level, table): &(usize, Arc<Table>)| {
         *level == last
@@ -551,7 +571,9 @@ mod tests {
         let level0: [(usize, u64, &[u8], &[u8]); 2] = [(0, 101, b"d", b"m"), (0, 102, b"d", b"m")];
         let version = Arc::new(version_of(&[&level0, below].concat()));
         let tables = version.levels().iter().flat_map(|level| level.tables());
-        tables.filter(|table| table.number().0 == busy).for_each(|table| assert!(table.try_reserve()));
+        tables
+            .filter(|table| table.number().0 == busy)
+            .for_each(|table| assert!(table.try_reserve()));
         let options = KeyspaceOptions { level0_tables: 1, ..KeyspaceOptions::default() };
         let context = PickContext {
             oldest_snapshot: 0,
@@ -572,7 +594,11 @@ mod tests {
         let below: [(usize, u64, &[u8], &[u8]); 4] =
             [(5, 1, b"b", b"e"), (6, 2, b"a", b"c"), (6, 3, b"f", b"g"), (6, 4, b"x", b"z")];
         assert_eq!(pick_level0_inputs(&below, 0), (6, vec![1, 2, 3, 101, 102]));
-        assert_eq!(pick_level0_inputs(&below, 2), (5, vec![1, 101, 102]), "table 2 is reserved by another job");
+        assert_eq!(
+            pick_level0_inputs(&below, 2),
+            (5, vec![1, 101, 102]),
+            "table 2 is reserved by another job"
+        );
     }
 
     #[test]

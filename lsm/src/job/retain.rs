@@ -82,7 +82,10 @@ impl Retain {
     /// Returns true if the sequence number of the current value can be set to 0.
     fn can_zero_sequence(&self) -> bool {
         // A value that is newer than a range tombstone covering its key must remain newer.
-        self.bottommost && self.stripe == 0 && self.covering_sequences.is_empty() && !self.preserves_sequences
+        self.bottommost
+            && self.stripe == 0
+            && self.covering_sequences.is_empty()
+            && !self.preserves_sequences
     }
 
     /// Sets the range tombstones to apply. Entries that they cover are dropped.
@@ -183,7 +186,9 @@ impl Retain {
         let next_snapshot = self.snapshots.get(stripe).copied().unwrap_or(SEQUENCE_MAX);
         let next_snapshot =
             if planted(Bug::RangeDeleteIgnoresSnapshot) { SEQUENCE_MAX } else { next_snapshot };
-        let hides = |&tombstone_sequence: &SequenceNumber| tombstone_sequence > tag.sequence() && tombstone_sequence <= next_snapshot;
+        let hides = |&tombstone_sequence: &SequenceNumber| {
+            tombstone_sequence > tag.sequence() && tombstone_sequence <= next_snapshot
+        };
         let is_hidden = self.covering_sequences.iter().any(hides);
         self.in_operands = tag.kind() == Kind::Merge && !is_hidden;
         match tag.kind() {
@@ -231,7 +236,8 @@ mod tests {
         let decide = |snapshots: &[u64], key: &[u8], tags: &[u64]| -> Vec<Verdict> {
             let mut range_tombstones = RangeTombstones::default();
             range_tombstones.add(b"b", b"d", 6);
-            let mut retain = Retain::new(snapshots.to_vec(), true).with_range_tombstones(range_tombstones);
+            let mut retain =
+                Retain::new(snapshots.to_vec(), true).with_range_tombstones(range_tombstones);
             let tags = tags.iter().enumerate();
             tags.map(|(i, &s)| retain.decide(key, i > 0, Tag::new(s, Kind::Put), || false))
                 .collect()
@@ -249,21 +255,31 @@ mod tests {
         range_tombstones.add(b"b", b"d", 6);
         range_tombstones.add(b"x", b"", 9);
         assert_eq!(
-            Retain::new(vec![], false).with_range_tombstones(range_tombstones.clone()).applied_up_to(0),
+            Retain::new(vec![], false)
+                .with_range_tombstones(range_tombstones.clone())
+                .applied_up_to(0),
             9
         );
         assert_eq!(
-            Retain::new(vec![], false).with_range_tombstones(range_tombstones.clone()).applied_up_to(12),
+            Retain::new(vec![], false)
+                .with_range_tombstones(range_tombstones.clone())
+                .applied_up_to(12),
             12
         );
-        assert_eq!(Retain::new(vec![8], false).with_range_tombstones(range_tombstones).applied_up_to(12), 8);
+        assert_eq!(
+            Retain::new(vec![8], false).with_range_tombstones(range_tombstones).applied_up_to(12),
+            8
+        );
     }
 
     #[test]
     fn only_newest_version_is_kept_without_snapshots() {
         use Verdict::{DropShadowed, Keep};
         let tags = [(9, Kind::Put), (5, Kind::Delete), (1, Kind::Put)];
-        assert_eq!(decide_all(&[], false, true, &tags), [(9, Keep), (5, DropShadowed), (1, DropShadowed)]);
+        assert_eq!(
+            decide_all(&[], false, true, &tags),
+            [(9, Keep), (5, DropShadowed), (1, DropShadowed)]
+        );
     }
 
     #[test]

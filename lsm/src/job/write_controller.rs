@@ -70,7 +70,8 @@ pub fn nanos_per_byte(backlog: &Backlog) -> f64 {
         // accumulated during a write-only phase.
         (true, Some(compacting)) => (1.0, 5.0, (compacting as f64).min(1.5 * trigger)),
     };
-    let level0_pressure = fraction(backlog.level0_tables as f64 + compacting, trigger * soft, trigger * hard);
+    let level0_pressure =
+        fraction(backlog.level0_tables as f64 + compacting, trigger * soft, trigger * hard);
     let soft = backlog.debt_soft_bytes.max(1) as f64;
     let debt_pressure = fraction(backlog.debt_bytes as f64, soft, soft * 8.0);
     let pressure = level0_pressure.max(debt_pressure);
@@ -137,7 +138,11 @@ impl WriteController {
     /// accumulated delay is below [`SLEEP_MIN`]. `memtable_space` returns the free and total bytes
     /// of the active memtable.
     #[inline]
-    pub fn charge(&self, bytes: u64, memtable_space: impl FnOnce() -> (usize, usize)) -> Option<Duration> {
+    pub fn charge(
+        &self,
+        bytes: u64,
+        memtable_space: impl FnOnce() -> (usize, usize),
+    ) -> Option<Duration> {
         let delay = self.delay_picos_per_byte();
         if delay == 0 {
             return None;
@@ -152,7 +157,8 @@ impl WriteController {
     #[cold]
     fn charge_slow(&self, bytes: u64, delay: u64, urgency: u64) -> Option<Duration> {
         let flush_picos = self.flush_picos.load(Ordering::Relaxed).min(URGENT_PICOS_MAX);
-        let delay_nanos = bytes.saturating_mul(delay.max(flush_picos.saturating_mul(urgency))) / 1000;
+        let delay_nanos =
+            bytes.saturating_mul(delay.max(flush_picos.saturating_mul(urgency))) / 1000;
         let delay_nanos = delay_nanos.min(SLEEP_MAX.as_nanos() as u64);
         let total = self
             .pending_nanos
@@ -228,7 +234,9 @@ mod tests {
         let total_bytes = 8 << 20;
         for slice in 0..16 {
             let puts = total_bytes / 16 / 128;
-            let charge = |put| controller.charge(128, || (total_bytes - (slice * puts + put) * 128, total_bytes));
+            let charge = |put| {
+                controller.charge(128, || (total_bytes - (slice * puts + put) * 128, total_bytes))
+            };
             slept.push((0..puts).filter_map(charge).sum::<Duration>());
         }
         assert!(slept.is_sorted(), "{slept:?}");
@@ -248,8 +256,9 @@ mod tests {
         for flushed_bytes in [total_bytes as u64, 1000] {
             controller.record_flush(flushed_bytes, Duration::from_millis(50), 2);
             let free_bytes = (0..total_bytes / 4).step_by(160).rev();
-            let slept: Duration =
-                free_bytes.filter_map(|free_bytes| controller.charge(120, || (free_bytes, total_bytes))).sum();
+            let slept: Duration = free_bytes
+                .filter_map(|free_bytes| controller.charge(120, || (free_bytes, total_bytes)))
+                .sum();
             assert!((1..10).contains(&slept.as_secs()), "{slept:?}");
         }
     }

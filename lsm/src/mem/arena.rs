@@ -128,7 +128,9 @@ impl ArenaPool {
     pub fn prefault_spare(&self) {
         let existing_spare = {
             let mut spares = self.spares.lock();
-            if self.spares_max == 0 || spares.iter().any(|spare| spare.touched_bytes() == spare.bytes) {
+            if self.spares_max == 0
+                || spares.iter().any(|spare| spare.touched_bytes() == spare.bytes)
+            {
                 return;
             }
             take_most_resident(&mut spares)
@@ -205,7 +207,8 @@ struct WriterState {
 impl Arena {
     /// Returns the number of bytes allocated or reserved.
     pub fn used_bytes(&self) -> usize {
-        self.writer.cursor.load(Ordering::Relaxed) + self.writer.reserved_bytes.load(Ordering::Relaxed)
+        self.writer.cursor.load(Ordering::Relaxed)
+            + self.writer.reserved_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the total size in bytes.
@@ -299,7 +302,8 @@ impl WriterGuard<'_> {
     pub(super) fn release(&self, bytes: usize) {
         let reserved_bytes = &self.arena.writer.reserved_bytes;
         debug_assert!(reserved_bytes.load(Ordering::Relaxed) >= bytes);
-        reserved_bytes.store(reserved_bytes.load(Ordering::Relaxed).saturating_sub(bytes), Ordering::Relaxed);
+        reserved_bytes
+            .store(reserved_bytes.load(Ordering::Relaxed).saturating_sub(bytes), Ordering::Relaxed);
     }
 }
 

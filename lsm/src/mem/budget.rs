@@ -83,7 +83,8 @@ impl MemoryBudget {
 
     /// Returns the bytes available to the block cache.
     pub fn cache_capacity(&self) -> u64 {
-        let charged = self.used_bytes.iter().map(|used_bytes| used_bytes.load(Ordering::Relaxed)).sum();
+        let charged =
+            self.used_bytes.iter().map(|used_bytes| used_bytes.load(Ordering::Relaxed)).sum();
         self.limit.saturating_sub(charged).max(self.limit / CACHE_MIN_DIVISOR)
     }
 
@@ -177,11 +178,17 @@ mod tests {
         let second = budget.charge(MemoryCategory::TableMetadata, 100);
         assert_eq!(budget.cache_capacity(), 600);
         first.set(900);
-        assert_eq!((budget.used_bytes(MemoryCategory::Memtables), budget.cache_capacity()), (900, 62));
+        assert_eq!(
+            (budget.used_bytes(MemoryCategory::Memtables), budget.cache_capacity()),
+            (900, 62)
+        );
         first.set(10);
         drop(second);
         assert_eq!(budget.cache_capacity(), 990);
         drop(first);
-        assert_eq!((budget.used_bytes(MemoryCategory::Memtables), budget.cache_capacity()), (0, 1000));
+        assert_eq!(
+            (budget.used_bytes(MemoryCategory::Memtables), budget.cache_capacity()),
+            (0, 1000)
+        );
     }
 }

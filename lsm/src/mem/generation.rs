@@ -46,7 +46,14 @@ impl Generation {
         let memtables = prefixes.iter().map(memtable).collect();
         let filter = KeyFilter::new(arena.capacity());
         let index = KeyIndex::new(arena.capacity());
-        Generation { number, arena, memtables, filter, index, range_tombstone_bytes: AtomicU64::new(0) }
+        Generation {
+            number,
+            arena,
+            memtables,
+            filter,
+            index,
+            range_tombstone_bytes: AtomicU64::new(0),
+        }
     }
 
     /// Returns the generation's number. Later generations have larger numbers.
@@ -141,7 +148,8 @@ impl Generation {
         let other_memtable_bytes = self.range_tombstone_bytes() - old_bytes;
         // Relaxed is enough: there is one writer, and publishing the sequence number also publishes
         // this store.
-        self.range_tombstone_bytes.store(other_memtable_bytes + memtable.range_tombstone_bytes(), Ordering::Relaxed);
+        self.range_tombstone_bytes
+            .store(other_memtable_bytes + memtable.range_tombstone_bytes(), Ordering::Relaxed);
         Some(())
     }
 
@@ -250,7 +258,10 @@ mod tests {
                 let Some(hit) = generation.get_indexed(keyspace, &key, hash, read_sequence) else {
                     continue;
                 };
-                assert_eq!(Some(hit), generation.memtables[keyspace.0 as usize].get(&key, read_sequence));
+                assert_eq!(
+                    Some(hit),
+                    generation.memtables[keyspace.0 as usize].get(&key, read_sequence)
+                );
                 hit_count += 1;
             }
         }

@@ -156,7 +156,11 @@ impl Leaf {
     /// common prefix.
     #[inline]
     pub(super) fn head(&self, key: &[u8], prefix_head: u64) -> u64 {
-        if self.skip == SKIP_PREFIX { prefix_head } else { key::abbreviated_key(key, self.skip as usize) }
+        if self.skip == SKIP_PREFIX {
+            prefix_head
+        } else {
+            key::abbreviated_key(key, self.skip as usize)
+        }
     }
 
     /// Returns true if a new leaf was started to the right of this one instead of splitting it.

@@ -7,7 +7,7 @@
 
 use crate::base::key::Tag;
 use crate::mem::entry::Entry;
-use crate::mem::skiplist::{Position, Skiplist, SearchTarget};
+use crate::mem::skiplist::{Position, SearchTarget, Skiplist};
 
 /// If more slots than this match the head, a binary search is faster than checking each one.
 const LINEAR_MATCHES_MAX: u32 = 8;
@@ -41,7 +41,8 @@ impl<'a, 'k> Lookup<'a, 'k> {
     pub(crate) fn scan_leaf(&mut self) {
         let leaf = self.position.leaf;
         self.count = leaf.count();
-        self.matches = leaf.matching_slots(self.count, leaf.head(self.target.key, self.target.head));
+        self.matches =
+            leaf.matching_slots(self.count, leaf.head(self.target.key, self.target.head));
         if let Some(latest_slot) = self.matches.checked_ilog2() {
             Entry::prefetch(self.list.base(), leaf.entries(self.count)[latest_slot as usize]);
         }

@@ -149,7 +149,11 @@ impl Memtable {
 
     /// Returns a copy of the current range tombstones.
     pub fn range_tombstones(&self) -> RangeTombstones {
-        if self.range_tombstone_bytes() == 0 { RangeTombstones::default() } else { self.range_tombstones.read().clone() }
+        if self.range_tombstone_bytes() == 0 {
+            RangeTombstones::default()
+        } else {
+            self.range_tombstones.read().clone()
+        }
     }
 
     /// Returns the sequence number of the newest entry, or 0 if there is none. Range tombstones are

@@ -34,7 +34,12 @@ fn stale_pool(bytes: usize) -> Arc<ArenaPool> {
 }
 
 /// Compares scans, gets and seeks on the memtable with the model.
-fn check_against_model(memtable: &Arc<Memtable>, model: &Model, random: &mut Random, keys: &[Vec<u8>]) {
+fn check_against_model(
+    memtable: &Arc<Memtable>,
+    model: &Model,
+    random: &mut Random,
+    keys: &[Vec<u8>],
+) {
     assert_eq!(memtable.len(), model.len() as u64);
     let mut cursor = memtable.cursor();
     cursor.seek_to_first().unwrap();
@@ -91,7 +96,12 @@ fn check_against_model(memtable: &Arc<Memtable>, model: &Model, random: &mut Ran
 
 /// Inserts `count` entries with keys from `next_key`, and periodically checks against the model.
 /// Depending on the seed, sequence numbers are ascending or shuffled.
-fn run_against_model(seed: u64, count: u64, hint: &[u8], next_key: &mut dyn FnMut(&mut Random) -> Vec<u8>) {
+fn run_against_model(
+    seed: u64,
+    count: u64,
+    hint: &[u8],
+    next_key: &mut dyn FnMut(&mut Random) -> Vec<u8>,
+) {
     println!("seed {seed}");
     let mut random = Random::new(seed);
     let shuffled = random.one_in(4);
@@ -177,7 +187,8 @@ fn ascending_and_descending_inserts_match_model() {
         let mut step = 0u32;
         run_against_model(3, scaled_count(20_000), b"", &mut |random| {
             step += 1;
-            let key_number = if random.one_in(10) { random.below(u64::from(step)) as u32 } else { step };
+            let key_number =
+                if random.one_in(10) { random.below(u64::from(step)) as u32 } else { step };
             format!("stream-{}/{key_number:0width$}", step % 5).into_bytes()
         });
     }
@@ -193,7 +204,11 @@ fn ascending_load_fills_its_leaves() {
     }
     // Per entry: 136 bytes of data, 12.5 for its slot, and 26 reserved for a split by an
     // out-of-order insert.
-    assert!(arena.used_bytes() / 20_000 < 180, "{} arena bytes per entry", arena.used_bytes() / 20_000);
+    assert!(
+        arena.used_bytes() / 20_000 < 180,
+        "{} arena bytes per entry",
+        arena.used_bytes() / 20_000
+    );
 }
 
 #[test]
@@ -261,8 +276,10 @@ fn insert_into_full_arena_fails_without_changes() {
             let key = random.below(1 << 30).to_string().into_bytes();
             let value = vec![1; random.below(200) as usize];
             let (index, tag) = (random.below(3) as usize, Tag::new(step, Kind::Put));
-            let fits = arena.used_bytes() + Memtable::insert_cost(key.len(), value.len()) <= arena.capacity();
-            let usage_before = (arena.used_bytes(), memtables[index].len(), memtables[index].data_bytes());
+            let fits = arena.used_bytes() + Memtable::insert_cost(key.len(), value.len())
+                <= arena.capacity();
+            let usage_before =
+                (arena.used_bytes(), memtables[index].len(), memtables[index].data_bytes());
             // An insert succeeds if and only if its cost fits (guarantee 2 of `memtable`).
             assert_eq!(memtables[index].insert(&key, tag, &value), fits);
             if fits {
@@ -270,7 +287,8 @@ fn insert_into_full_arena_fails_without_changes() {
                 keys.push(key);
             } else {
                 rejected += 1;
-                let usage_after = (arena.used_bytes(), memtables[index].len(), memtables[index].data_bytes());
+                let usage_after =
+                    (arena.used_bytes(), memtables[index].len(), memtables[index].data_bytes());
                 assert_eq!(usage_before, usage_after);
             }
         }
@@ -294,7 +312,8 @@ fn batch_within_its_cost_always_fits() {
         let ascending_count = entry_count_max as u64 * (seed + 1) / 8;
         for step in 0..entry_count_max as u64 {
             let is_out_of_order = step >= ascending_count;
-            let key_number = if is_out_of_order { random.below(ascending_count.max(1)) } else { step };
+            let key_number =
+                if is_out_of_order { random.below(ascending_count.max(1)) } else { step };
             let key = format!("{key_number:08}{:04}", if is_out_of_order { step } else { 0 });
             assert!(memtable.insert(key.as_bytes(), Tag::new(step, Kind::Put), b"1234"));
         }

@@ -49,7 +49,11 @@ impl Prefix {
     /// Returns the order-preserving head of `key` (invariant 1).
     #[inline]
     pub(crate) fn head(&self, key: &[u8]) -> u64 {
-        if self.matches(key) { key::abbreviated_key(key, self.bytes.len()) } else { self.clamped_head(key) }
+        if self.matches(key) {
+            key::abbreviated_key(key, self.bytes.len())
+        } else {
+            self.clamped_head(key)
+        }
     }
 
     #[cold]

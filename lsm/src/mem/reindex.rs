@@ -124,7 +124,8 @@ impl IndexBuilder<'_> {
         let Some(&(head, entry)) = self.slots.first() else { return };
         // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as long as
         // the list.
-        let leaf = unsafe { Leaf::create(self.memory.allocate_leaf(), SKIP_PREFIX, self.slots.drain(..)) };
+        let leaf =
+            unsafe { Leaf::create(self.memory.allocate_leaf(), SKIP_PREFIX, self.slots.drain(..)) };
         let Some((_, tails)) = &mut self.tails else {
             let first = self.memory.allocate_tower(HEIGHT_MAX, 0, 0, leaf);
             self.tails = Some((first, [first; HEIGHT_MAX]));
@@ -146,7 +147,9 @@ impl IndexBuilder<'_> {
             None => {
                 // SAFETY: the memory was just allocated for a leaf, is not yet shared, and lives as
                 // long as the list.
-                let leaf = unsafe { Leaf::create(self.memory.allocate_leaf(), SKIP_PREFIX, [].into_iter()) };
+                let leaf = unsafe {
+                    Leaf::create(self.memory.allocate_leaf(), SKIP_PREFIX, [].into_iter())
+                };
                 self.memory.allocate_tower(HEIGHT_MAX, 0, 0, leaf)
             }
         }

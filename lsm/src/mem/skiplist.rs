@@ -263,7 +263,11 @@ impl Skiplist {
     }
 
     #[inline]
-    pub(super) fn descend_to<'a>(&'a self, root: &'a Root, target: &SearchTarget<'_>) -> Position<'a> {
+    pub(super) fn descend_to<'a>(
+        &'a self,
+        root: &'a Root,
+        target: &SearchTarget<'_>,
+    ) -> Position<'a> {
         let mut tower = root.first;
         let mut overshoot = None;
         for level in (1..root.height.load(Ordering::Acquire)).rev() {
@@ -394,7 +398,8 @@ impl Skiplist {
         }
         let leaf = position.leaf;
         let head = leaf.head(key, target.head);
-        let ascending = leaf.sorted_count(count) == count && self.sorts_after_last_slot(leaf, count, head, &target);
+        let ascending = leaf.sorted_count(count) == count
+            && self.sorts_after_last_slot(leaf, count, head, &target);
         if count >= HALF_LEAF_SLOTS {
             guard.reserve(SPLIT_RESERVE_BYTES);
             writer.reserved_bytes += SPLIT_RESERVE_BYTES;
@@ -416,7 +421,13 @@ impl Skiplist {
 
     /// Returns true if the target sorts after the last of `count` sorted slots.
     #[inline]
-    fn sorts_after_last_slot(&self, leaf: &Leaf, count: usize, head: u64, target: &SearchTarget<'_>) -> bool {
+    fn sorts_after_last_slot(
+        &self,
+        leaf: &Leaf,
+        count: usize,
+        head: u64,
+        target: &SearchTarget<'_>,
+    ) -> bool {
         let Some(&last) = leaf.heads(count).last() else { return true };
         if last != head {
             return last < head;
@@ -464,7 +475,8 @@ impl Skiplist {
             && self.sorts_after_last_slot(leaf, LEAF_SLOTS, head, target)
         {
             let slots = [pair(head, entry)];
-            let Some(right) = self.new_leaf(guard, writer, LEAF_BYTES_MAX, leaf.head_offset(), &slots)
+            let Some(right) =
+                self.new_leaf(guard, writer, LEAF_BYTES_MAX, leaf.head_offset(), &slots)
             else {
                 return SplitResult::Full;
             };
@@ -557,8 +569,11 @@ impl Skiplist {
         leaf: &Leaf,
     ) -> Tower {
         let entry = self.entry(separator);
-        let target =
-            SearchTarget { head: root.prefix.head(entry.key()), key: entry.key(), tag: entry.tag() };
+        let target = SearchTarget {
+            head: root.prefix.head(entry.key()),
+            key: entry.key(),
+            tag: entry.tag(),
+        };
         let height = random_height(&mut writer.random);
         let new_tower = writer.memory.allocate_tower(height, target.head, separator, leaf);
         let mut previous = [root.first; HEIGHT_MAX];

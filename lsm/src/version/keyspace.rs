@@ -58,11 +58,14 @@ impl KeyspaceState {
         let oldest_snapshot = snapshots.first().copied().unwrap_or(SEQUENCE_MAX);
         let fragment_count = self.version.range_tombstones().len();
         self.changes_since_prune += 1;
-        if fragment_count == 0 || fragment_count / PRUNE_FRAGMENTS_PER_CHANGE > self.changes_since_prune {
+        if fragment_count == 0
+            || fragment_count / PRUNE_FRAGMENTS_PER_CHANGE > self.changes_since_prune
+        {
             return;
         }
         self.changes_since_prune = 0;
-        let (version, id, expired_sequence) = (&self.version, self.record.id, self.expired_sequence);
+        let (version, id, expired_sequence) =
+            (&self.version, self.record.id, self.expired_sequence);
         let is_needed_by_tables = |fragment: Fragment<'_>, sequence| {
             version.needs_range_tombstone(fragment, sequence, sequence <= expired_sequence)
         };
@@ -73,7 +76,8 @@ impl KeyspaceState {
             // transaction, which needs them for conflict detection. `planted` is always false
             // except in mutation-testing builds.
             let drop_early = planted(Bug::RangeTombstoneDroppedEarly);
-            let is_needed = sequence > oldest_snapshot || is_needed_by_tables(fragment, sequence) && !drop_early;
+            let is_needed = sequence > oldest_snapshot
+                || is_needed_by_tables(fragment, sequence) && !drop_early;
             let start = fragment.start.unwrap_or_default();
             // Sequence numbers arrive newest first, and one record also discards the older ones in
             // the same fragment.
@@ -103,7 +107,8 @@ pub fn apply_edit(
     context: &Arc<TableContext>,
     manifest: &Path,
 ) -> Result<Version> {
-    let removed: Vec<_> = edit.removed_tables.iter().filter(|(keyspace, _, _)| *keyspace == id).collect();
+    let removed: Vec<_> =
+        edit.removed_tables.iter().filter(|(keyspace, _, _)| *keyspace == id).collect();
     let removed: Vec<_> =
         removed.iter().map(|(_, level, number)| (usize::from(*level), *number)).collect();
     let added = edit.added_tables.iter().filter(|(keyspace, _, _)| *keyspace == id);
@@ -122,7 +127,8 @@ pub fn apply_edit(
     let mut version = old.apply(&removed, &added, manifest)?;
     let mut removed_tombstones =
         edit.removed_range_deletes.iter().filter(|(keyspace, _)| *keyspace == id).peekable();
-    let mut added_tombstones = edit.range_deletes.iter().filter(|(keyspace, _)| *keyspace == id).peekable();
+    let mut added_tombstones =
+        edit.range_deletes.iter().filter(|(keyspace, _)| *keyspace == id).peekable();
     if removed_tombstones.peek().is_some() || added_tombstones.peek().is_some() {
         let mut range_tombstones = RangeTombstones::clone(version.range_tombstones());
         for (_, RangeTombstone { start, end, sequence }) in removed_tombstones {

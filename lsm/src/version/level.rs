@@ -5,7 +5,7 @@
 //! search runs over *fences*: for each table, the first 8 bytes of its largest key after the prefix
 //! that all largest keys share.
 
-use crate::base::key::{common_prefix_len, abbreviated_key};
+use crate::base::key::{abbreviated_key, common_prefix_len};
 use crate::version::table::Table;
 use std::sync::Arc;
 
@@ -37,7 +37,10 @@ impl Level {
             }
             _ => Vec::new(),
         };
-        let fences = tables.iter().map(|table| abbreviated_key(&table.info().largest, prefix.len())).collect();
+        let fences = tables
+            .iter()
+            .map(|table| abbreviated_key(&table.info().largest, prefix.len()))
+            .collect();
         Level { tables, bytes, prefix, fences }
     }
 

@@ -223,15 +223,22 @@ impl EntryCursor for LevelCursor {
     }
 
     /// Skips tables that the range tombstone covers entirely, without opening them.
-    fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
+    fn next_skipping_covered(
+        &mut self,
+        key: Option<&[u8]>,
+        tombstone_sequence: SequenceNumber,
+    ) -> Result<()> {
         let tables = self.tables.list();
-        let is_older_than_tombstone = |table: &Table| table.info().sequence_max < tombstone_sequence;
+        let is_older_than_tombstone =
+            |table: &Table| table.info().sequence_max < tombstone_sequence;
         let ends_before = |table: &Table| key.is_none_or(|key| &table.info().largest[..] < key);
         if !tables.get(self.index).is_some_and(|table| is_older_than_tombstone(table)) {
             return self.next();
         }
         let skipped = tables[self.index..].iter();
-        let skipped = skipped.take_while(|table| is_older_than_tombstone(table) && ends_before(table)).count();
+        let skipped = skipped
+            .take_while(|table| is_older_than_tombstone(table) && ends_before(table))
+            .count();
         let index = self.index + skipped;
         let begins_at_key = tables.get(index).is_some_and(|table| is_older_than_tombstone(table));
         if self.open(index)?
@@ -245,15 +252,22 @@ impl EntryCursor for LevelCursor {
         self.skip_forward()
     }
 
-    fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
+    fn prev_skipping_covered(
+        &mut self,
+        key: &[u8],
+        tombstone_sequence: SequenceNumber,
+    ) -> Result<()> {
         let tables = self.tables.list();
-        let is_older_than_tombstone = |table: &Table| table.info().sequence_max < tombstone_sequence;
+        let is_older_than_tombstone =
+            |table: &Table| table.info().sequence_max < tombstone_sequence;
         let begins_after = |table: &Table| &table.info().smallest[..] >= key;
         if !tables.get(self.index).is_some_and(|table| is_older_than_tombstone(table)) {
             return self.prev();
         }
         let skipped = tables[..=self.index].iter().rev();
-        let skipped = skipped.take_while(|table| is_older_than_tombstone(table) && begins_after(table)).count();
+        let skipped = skipped
+            .take_while(|table| is_older_than_tombstone(table) && begins_after(table))
+            .count();
         let index = self.index.wrapping_sub(skipped);
         let ends_before_key = tables.get(index).is_some_and(|table| is_older_than_tombstone(table));
         if self.open(index)?

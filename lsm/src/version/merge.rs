@@ -242,7 +242,10 @@ impl<C: EntryCursor> MergeCursor<C> {
         let count = self.sources.len();
         let mut winner = self.tree_entry(self.winner());
         self.moves_since_rebuild = self.moves_since_rebuild.saturating_add(1);
-        if winner.head == u64::MAX && self.moves_since_rebuild >= REBUILD_MOVES_MIN && self.is_outside_prefix() {
+        if winner.head == u64::MAX
+            && self.moves_since_rebuild >= REBUILD_MOVES_MIN
+            && self.is_outside_prefix()
+        {
             return self.rebuild_tree();
         }
         let mut node = (winner.source as usize + count) / 2;
@@ -377,14 +380,22 @@ impl<C: EntryCursor> EntryCursor for MergeCursor<C> {
         self.advance(C::prev)
     }
 
-    fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
+    fn next_skipping_covered(
+        &mut self,
+        key: Option<&[u8]>,
+        tombstone_sequence: SequenceNumber,
+    ) -> Result<()> {
         if self.direction != Direction::Forward {
             return self.reverse_and_advance(Direction::Forward);
         }
         self.advance(|source| source.next_skipping_covered(key, tombstone_sequence))
     }
 
-    fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
+    fn prev_skipping_covered(
+        &mut self,
+        key: &[u8],
+        tombstone_sequence: SequenceNumber,
+    ) -> Result<()> {
         if self.direction != Direction::Backward {
             return self.reverse_and_advance(Direction::Backward);
         }
@@ -492,11 +503,27 @@ pub(super) mod tests {
         fn prev(&mut self) -> Result<()> {
             self.move_to(self.position.unwrap().checked_sub(1))
         }
-        fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
-            if self.newest_sequence() < tombstone_sequence { self.skip_to(key) } else { self.next() }
+        fn next_skipping_covered(
+            &mut self,
+            key: Option<&[u8]>,
+            tombstone_sequence: SequenceNumber,
+        ) -> Result<()> {
+            if self.newest_sequence() < tombstone_sequence {
+                self.skip_to(key)
+            } else {
+                self.next()
+            }
         }
-        fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
-            if self.newest_sequence() < tombstone_sequence { self.seek_before(key) } else { self.prev() }
+        fn prev_skipping_covered(
+            &mut self,
+            key: &[u8],
+            tombstone_sequence: SequenceNumber,
+        ) -> Result<()> {
+            if self.newest_sequence() < tombstone_sequence {
+                self.seek_before(key)
+            } else {
+                self.prev()
+            }
         }
     }
 
@@ -556,8 +583,10 @@ pub(super) mod tests {
                     0 => {
                         let tag = Tag::seek(random.below(count + 1));
                         merge.seek(&key, tag).unwrap();
-                        let model_index = model.partition_point(|e| (&e.0, e.1) < (&key, Reverse(tag)));
-                        position = Some(model_index).filter(|&model_index| model_index < model.len());
+                        let model_index =
+                            model.partition_point(|e| (&e.0, e.1) < (&key, Reverse(tag)));
+                        position =
+                            Some(model_index).filter(|&model_index| model_index < model.len());
                     }
                     1 => {
                         merge.seek_before(&key).unwrap();
@@ -577,16 +606,23 @@ pub(super) mod tests {
                             let Some(index) = position else { break };
                             if forward {
                                 merge.next().unwrap();
-                                position = Some(index + 1).filter(|&model_index| model_index < model.len());
+                                position = Some(index + 1)
+                                    .filter(|&model_index| model_index < model.len());
                             } else {
                                 merge.prev().unwrap();
                                 position = index.checked_sub(1);
                             }
-                            assert_eq!(current_entry(&merge), position.map(|model_index| model[model_index].clone()));
+                            assert_eq!(
+                                current_entry(&merge),
+                                position.map(|model_index| model[model_index].clone())
+                            );
                         }
                     }
                 }
-                assert_eq!(current_entry(&merge), position.map(|model_index| model[model_index].clone()));
+                assert_eq!(
+                    current_entry(&merge),
+                    position.map(|model_index| model[model_index].clone())
+                );
             }
         }
     }

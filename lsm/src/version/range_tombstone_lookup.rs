@@ -45,7 +45,8 @@ impl ReadState {
             .filter(|memtable| memtable.range_tombstone_bytes() > 0)
             .find_map(|memtable| memtable.first_covered_key(lower, upper, newer_than));
         let version = self.version(keyspace);
-        in_memtables.or_else(|| version?.range_tombstones().first_covered_key(lower, upper, newer_than))
+        in_memtables
+            .or_else(|| version?.range_tombstones().first_covered_key(lower, upper, newer_than))
     }
 
     #[cold]
@@ -59,8 +60,9 @@ impl ReadState {
         let memtables = memtables.filter(|memtable| memtable.range_tombstone_bytes() > 0);
         // TTL expiry adds range tombstones directly to the version, so one there may be newer than
         // those in the memtables.
-        let in_memtables =
-            memtables.map(|memtable| memtable.with_fragment_at(key, |fragment| fragment.newest_visible(snapshot)));
+        let in_memtables = memtables.map(|memtable| {
+            memtable.with_fragment_at(key, |fragment| fragment.newest_visible(snapshot))
+        });
         let in_version = self
             .version(keyspace)
             .map(|version| version.range_tombstones().fragment_at(key).newest_visible(snapshot));
@@ -91,10 +93,14 @@ impl RangeTombstoneLookup {
         keyspace: KeyspaceId,
         snapshot: SequenceNumber,
     ) -> RangeTombstoneLookup {
-        let memtables = read_state.generations().filter_map(|generation| generation.memtable(keyspace));
-        let memtables = memtables.filter(|memtable| memtable.range_tombstone_bytes() > 0).cloned().collect();
-        let version =
-            read_state.version(keyspace).filter(|version| !version.range_tombstones().is_empty()).cloned();
+        let memtables =
+            read_state.generations().filter_map(|generation| generation.memtable(keyspace));
+        let memtables =
+            memtables.filter(|memtable| memtable.range_tombstone_bytes() > 0).cloned().collect();
+        let version = read_state
+            .version(keyspace)
+            .filter(|version| !version.range_tombstones().is_empty())
+            .cloned();
         RangeTombstoneLookup { memtables, version, snapshot, ..RangeTombstoneLookup::empty() }
     }
 
@@ -153,7 +159,14 @@ impl RangeTombstoneLookup {
     #[inline(never)]
     fn refresh(&mut self, key: &[u8]) {
         let snapshot = self.snapshot;
-        let RangeTombstoneLookup { memtables, version, cached_start, cached_end, cached_sequence, .. } = self;
+        let RangeTombstoneLookup {
+            memtables,
+            version,
+            cached_start,
+            cached_end,
+            cached_sequence,
+            ..
+        } = self;
         cached_start.clear();
         (*cached_end, *cached_sequence) = (None, 0);
         let mut narrow = |fragment: crate::base::range_tombstones::Fragment<'_>| {

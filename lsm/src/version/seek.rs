@@ -128,7 +128,9 @@ fn read_batch(sources: &mut [Source], missing: &[MissingBlock]) -> Result<()> {
         let Some(table) = table_cursor_of(&mut sources[source_index]) else { continue };
         match table.table().complete_read(handle, completion, table.fills_cache()) {
             Ok(block) => table.set_block(handle, block),
-            Err(error) if first_error.as_ref().is_none_or(|(failed_token, _)| token < *failed_token) => {
+            Err(error)
+                if first_error.as_ref().is_none_or(|(failed_token, _)| token < *failed_token) =>
+            {
                 first_error = Some((token, error));
             }
             // An error from a newer source takes precedence.

@@ -144,7 +144,9 @@ impl VersionSet {
         for keyspace in &self.keyspaces {
             let tables = keyspace.version.levels().iter().flat_map(|level| level.tables());
             let applied = tables.map(|table| table.info().applied).max().unwrap_or(0);
-            if keyspace.version.range_tombstones().newest_visible(SEQUENCE_MAX).max(applied) > tombstone_sequence_max {
+            if keyspace.version.range_tombstones().newest_visible(SEQUENCE_MAX).max(applied)
+                > tombstone_sequence_max
+            {
                 let detail = "a range tombstone is newer than the last sequence number".to_owned();
                 return Err(Error::corruption(&self.manifest_path, 0, detail));
             }
@@ -236,8 +238,9 @@ impl VersionSet {
     /// new tables that it would have added to those keyspaces, or `None` if there is nothing to
     /// strip.
     pub fn without_dropped(&self, edit: &VersionEdit) -> Option<(VersionEdit, Vec<FileNumber>)> {
-        let is_dropped =
-            |id: &KeyspaceId| self.live_keyspace(*id).is_none() && (id.0 as usize) < self.keyspaces.len();
+        let is_dropped = |id: &KeyspaceId| {
+            self.live_keyspace(*id).is_none() && (id.0 as usize) < self.keyspaces.len()
+        };
         let refers_to_dropped = edit.added_tables.iter().any(|(id, ..)| is_dropped(id))
             || edit.removed_tables.iter().any(|(id, ..)| is_dropped(id))
             || edit.range_deletes.iter().any(|(id, _)| is_dropped(id))
@@ -253,9 +256,11 @@ impl VersionSet {
         remaining.expiry_sequences.retain(|(id, _)| !is_dropped(id));
         remaining.guard_keys.retain(|(id, _)| !is_dropped(id));
         // A trivially moved table is not new. Dropping its keyspace already marked it obsolete.
-        let is_new =
-            |info: &TableInfo| !edit.removed_tables.iter().any(|(_, _, number)| number.0 == info.table_id);
-        let orphaned = edit.added_tables.iter().filter(|(id, _, info)| is_dropped(id) && is_new(info));
+        let is_new = |info: &TableInfo| {
+            !edit.removed_tables.iter().any(|(_, _, number)| number.0 == info.table_id)
+        };
+        let orphaned =
+            edit.added_tables.iter().filter(|(id, _, info)| is_dropped(id) && is_new(info));
         let orphaned = orphaned.map(|(_, _, info)| FileNumber(info.table_id)).collect();
         Some((remaining, orphaned))
     }
@@ -371,19 +376,25 @@ impl VersionSet {
         if self.discarded_tombstones.is_empty() {
             writer.append(edit)?;
         } else {
-            let discarded =
-                self.discarded_tombstones.iter().filter(|(id, _)| !edit.dropped_keyspaces.contains(id));
+            let discarded = self
+                .discarded_tombstones
+                .iter()
+                .filter(|(id, _)| !edit.dropped_keyspaces.contains(id));
             let discarded_tombstones = discarded.cloned().collect();
-            writer
-                .append(&VersionEdit { removed_range_deletes: discarded_tombstones, ..edit.clone() })?;
+            writer.append(&VersionEdit {
+                removed_range_deletes: discarded_tombstones,
+                ..edit.clone()
+            })?;
             self.discarded_tombstones.clear();
         }
         // Data from an ingestion or a large batch is not in the WAL or in any other table, so
         // losing this edit must be detectable. A lost TTL expiry would simply be repeated.
         let adds_data = !edit.added_tables.is_empty() || !edit.range_deletes.is_empty();
-        let is_ingest = adds_data && edit.removed_tables.is_empty() && edit.expiry_sequences.is_empty();
-        let changes_keyspaces =
-            !edit.keyspaces.is_empty() || !edit.dropped_keyspaces.is_empty() || !edit.guard_keys.is_empty();
+        let is_ingest =
+            adds_data && edit.removed_tables.is_empty() && edit.expiry_sequences.is_empty();
+        let changes_keyspaces = !edit.keyspaces.is_empty()
+            || !edit.dropped_keyspaces.is_empty()
+            || !edit.guard_keys.is_empty();
         if edit.wal_start.is_some() || is_ingest || changes_keyspaces {
             // Record the manifest's length in `CURRENT` before the caller deletes the WAL segments
             // that this edit makes obsolete.
@@ -405,8 +416,11 @@ impl VersionSet {
         for keyspace in &mut self.keyspaces {
             keyspace.prune_range_tombstones(snapshots, &mut self.discarded_tombstones);
         }
-        let bytes =
-            self.keyspaces.iter().map(|keyspace| keyspace.version.range_tombstones().bytes()).sum::<usize>();
+        let bytes = self
+            .keyspaces
+            .iter()
+            .map(|keyspace| keyspace.version.range_tombstones().bytes())
+            .sum::<usize>();
         self.range_tombstone_charge.set(bytes as u64);
     }
 
@@ -462,7 +476,11 @@ impl VersionSet {
         affected_ids.dedup();
         let mut versions = Vec::new();
         let invalid_keyspace = |id: KeyspaceId| {
-            let reason = if (id.0 as usize) < keyspace_count { "it was dropped" } else { "it does not exist" };
+            let reason = if (id.0 as usize) < keyspace_count {
+                "it was dropped"
+            } else {
+                "it does not exist"
+            };
             corruption(format!("an edit refers to keyspace {}, but {reason}", id.0))
         };
         for &id in &edit.dropped_keyspaces {
@@ -549,18 +567,22 @@ impl VersionSet {
             let state = &mut self.keyspaces[id.0 as usize];
             state.expired_sequence = state.expired_sequence.max(*sequence);
         }
-        let next_table_number = edit.added_tables.iter().map(|(_, _, info)| info.table_id + 1).max().unwrap_or(0);
-        self.next_file_number = self.next_file_number.max(edit.next_file_number.unwrap_or(0)).max(next_table_number);
+        let next_table_number =
+            edit.added_tables.iter().map(|(_, _, info)| info.table_id + 1).max().unwrap_or(0);
+        self.next_file_number =
+            self.next_file_number.max(edit.next_file_number.unwrap_or(0)).max(next_table_number);
         // A TTL expiry can use the sequence number after the last commit, which must not be reused.
         let newest_tombstone = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
         let last_sequence = edit.last_sequence.max(newest_tombstone).unwrap_or(0);
         self.last_sequence = self.last_sequence.max(last_sequence);
         self.wal_start = edit.wal_start.unwrap_or(self.wal_start);
         self.durable_lsn = self.durable_lsn.max(edit.durable_lsn.unwrap_or(0));
-        self.change_log_sequence = self.change_log_sequence.max(edit.valid_changes_sequence.unwrap_or(0));
+        self.change_log_sequence =
+            self.change_log_sequence.max(edit.valid_changes_sequence.unwrap_or(0));
         for &mark in &edit.time_marks {
             // Keep the marks sorted even if the clock was set back.
-            if self.time_marks.last().is_none_or(|last_sequence| last_sequence.millis < mark.millis) {
+            if self.time_marks.last().is_none_or(|last_sequence| last_sequence.millis < mark.millis)
+            {
                 self.time_marks.push(mark);
             }
         }

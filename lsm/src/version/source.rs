@@ -82,21 +82,37 @@ impl EntryCursor for Source {
         each!(self, cursor => cursor.prev())
     }
 
-    fn next_skipping_covered(&mut self, key: Option<&[u8]>, tombstone_sequence: SequenceNumber) -> Result<()> {
+    fn next_skipping_covered(
+        &mut self,
+        key: Option<&[u8]>,
+        tombstone_sequence: SequenceNumber,
+    ) -> Result<()> {
         match self {
-            Source::Memtable(cursor) if cursor.newest_sequence() < tombstone_sequence => cursor.skip_to(key),
+            Source::Memtable(cursor) if cursor.newest_sequence() < tombstone_sequence => {
+                cursor.skip_to(key)
+            }
             Source::Memtable(cursor) => cursor.next(),
-            Source::Table(cursor) if cursor.sequence_max() < tombstone_sequence => cursor.skip_to(key),
+            Source::Table(cursor) if cursor.sequence_max() < tombstone_sequence => {
+                cursor.skip_to(key)
+            }
             Source::Table(cursor) => cursor.next(),
             Source::Level(cursor) => cursor.next_skipping_covered(key, tombstone_sequence),
         }
     }
 
-    fn prev_skipping_covered(&mut self, key: &[u8], tombstone_sequence: SequenceNumber) -> Result<()> {
+    fn prev_skipping_covered(
+        &mut self,
+        key: &[u8],
+        tombstone_sequence: SequenceNumber,
+    ) -> Result<()> {
         match self {
-            Source::Memtable(cursor) if cursor.newest_sequence() < tombstone_sequence => cursor.seek_before(key),
+            Source::Memtable(cursor) if cursor.newest_sequence() < tombstone_sequence => {
+                cursor.seek_before(key)
+            }
             Source::Memtable(cursor) => cursor.prev(),
-            Source::Table(cursor) if cursor.sequence_max() < tombstone_sequence => cursor.seek_before(key),
+            Source::Table(cursor) if cursor.sequence_max() < tombstone_sequence => {
+                cursor.seek_before(key)
+            }
             Source::Table(cursor) => cursor.prev(),
             Source::Level(cursor) => cursor.prev_skipping_covered(key, tombstone_sequence),
         }

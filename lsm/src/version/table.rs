@@ -152,7 +152,11 @@ impl Table {
     pub(crate) fn recache_if_read(&self) {
         let Some(reader) = self.reader_if_open() else { return };
         for dropped_range in self.drop_behind.undo() {
-            reader.file().advise(dropped_range.start, dropped_range.end - dropped_range.start, Advice::WillNeed);
+            reader.file().advise(
+                dropped_range.start,
+                dropped_range.end - dropped_range.start,
+                Advice::WillNeed,
+            );
         }
     }
 

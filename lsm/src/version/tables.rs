@@ -85,7 +85,12 @@ impl Version {
     /// Returns a copy of this version with its range tombstones replaced by `range_tombstones`.
     pub fn with_range_tombstones(&self, range_tombstones: RangeTombstones) -> Version {
         let (covered_tables, tables_with_unapplied_tombstones) = (OnceLock::new(), OnceLock::new());
-        Version { range_tombstones: Arc::new(range_tombstones), covered_tables, tables_with_unapplied_tombstones, ..self.clone() }
+        Version {
+            range_tombstones: Arc::new(range_tombstones),
+            covered_tables,
+            tables_with_unapplied_tombstones,
+            ..self.clone()
+        }
     }
 
     /// Returns the keyspace's merge operator.
@@ -162,7 +167,12 @@ impl Version {
     pub fn can_apply_tombstones(&self, table: &Table, oldest_snapshot: SequenceNumber) -> bool {
         let info = table.info();
         let applied_up_to = info.applied.max(info.sequence_min);
-        self.range_tombstones.count_fragments_between(&info.smallest, &info.largest, applied_up_to, oldest_snapshot) > 0
+        self.range_tombstones.count_fragments_between(
+            &info.smallest,
+            &info.largest,
+            applied_up_to,
+            oldest_snapshot,
+        ) > 0
     }
 
     /// Returns the tables that have unapplied range tombstones, with their levels. Tables that
@@ -207,9 +217,16 @@ impl Version {
                     // tombstone.
                     let zeroed_bound = if info.sequence_min > 0 { 0 } else { info.applied };
                     let newest = info.sequence_max.max(zeroed_bound);
-                    let covered_since =
-                        self.range_tombstones.fully_covered_since(&info.smallest, &info.largest, newest);
-                    let covered_table = |covered_since| CoveredTable { level, table: Arc::clone(table), covered_since };
+                    let covered_since = self.range_tombstones.fully_covered_since(
+                        &info.smallest,
+                        &info.largest,
+                        newest,
+                    );
+                    let covered_table = |covered_since| CoveredTable {
+                        level,
+                        table: Arc::clone(table),
+                        covered_since,
+                    };
                     covered_tables.extend(covered_since.map(covered_table));
                 }
             }
@@ -248,10 +265,16 @@ impl Version {
         (version.covered_tables, version.tables_with_unapplied_tombstones) =
             (OnceLock::new(), OnceLock::new());
         for level in 0..LEVEL_COUNT {
-            let to_remove: Vec<_> =
-                removed.iter().filter(|(table_level, _)| *table_level == level).map(|(_, number)| *number).collect();
-            let to_add: Vec<_> =
-                added.iter().filter(|(table_level, _)| *table_level == level).map(|(_, table)| table).collect();
+            let to_remove: Vec<_> = removed
+                .iter()
+                .filter(|(table_level, _)| *table_level == level)
+                .map(|(_, number)| *number)
+                .collect();
+            let to_add: Vec<_> = added
+                .iter()
+                .filter(|(table_level, _)| *table_level == level)
+                .map(|(_, table)| table)
+                .collect();
             if to_remove.is_empty() && to_add.is_empty() {
                 continue;
             }
@@ -275,8 +298,11 @@ impl Version {
                 }
                 tables.push(Arc::clone(table));
             }
-            version.levels[level] =
-                if level == 0 { Level::from_overlapping(tables) } else { Level::from_disjoint(tables) };
+            version.levels[level] = if level == 0 {
+                Level::from_overlapping(tables)
+            } else {
+                Level::from_disjoint(tables)
+            };
             let sorted = version.levels[level].tables();
             if level > 0
                 && sorted.windows(2).any(|pair| pair[0].info().largest >= pair[1].info().smallest)

@@ -103,7 +103,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
     }
 
     /// Sets the range tombstones. The cursor skips the entries that they cover.
-    pub fn with_range_tombstones(mut self, range_tombstones: RangeTombstoneLookup) -> VisibleCursor<C> {
+    pub fn with_range_tombstones(
+        mut self,
+        range_tombstones: RangeTombstoneLookup,
+    ) -> VisibleCursor<C> {
         self.range_tombstones = range_tombstones;
         self
     }
@@ -369,7 +372,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
             return self.inner.next();
         }
         self.covered_steps = 0;
-        self.inner.next_skipping_covered(self.range_tombstones.cached_range().1, covering_tombstone_sequence)
+        self.inner.next_skipping_covered(
+            self.range_tombstones.cached_range().1,
+            covering_tombstone_sequence,
+        )
     }
 
     /// Moves backward from an entry covered by the range tombstone with sequence number
@@ -380,7 +386,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
             return self.inner.prev();
         }
         self.covered_steps = 0;
-        self.inner.prev_skipping_covered(self.range_tombstones.cached_range().0, covering_tombstone_sequence)
+        self.inner.prev_skipping_covered(
+            self.range_tombstones.cached_range().0,
+            covering_tombstone_sequence,
+        )
     }
 
     /// Skips the versions of the current key that are newer than the snapshot.
@@ -425,7 +434,8 @@ impl<C: EntryCursor> VisibleCursor<C> {
         let mut is_put = false;
         // The operands that are newer than the last put or tombstone seen, oldest first.
         let mut operands = Vec::new();
-        let covering_tombstone_sequence = self.range_tombstones.covering_tombstone_sequence(&self.key);
+        let covering_tombstone_sequence =
+            self.range_tombstones.covering_tombstone_sequence(&self.key);
         for _ in 0..STEPS_MAX {
             let tag = self.inner.tag();
             if tag.sequence() < covering_tombstone_sequence {
@@ -493,7 +503,12 @@ mod tests {
         (key.into(), Reverse(Tag::new(sequence, Kind::Delete)), vec![])
     }
 
-    fn cursor_over(entries: Entries, snapshot: u64, lower: Option<&str>, upper: Option<&str>) -> TestCursor {
+    fn cursor_over(
+        entries: Entries,
+        snapshot: u64,
+        lower: Option<&str>,
+        upper: Option<&str>,
+    ) -> TestCursor {
         let bound = |bound: Option<&str>| bound.map(|bound| bound.as_bytes().to_vec());
         VisibleCursor::new(VecCursor::new(entries), snapshot, bound(lower), bound(upper))
     }
@@ -555,7 +570,8 @@ mod tests {
                 }
                 let merge =
                     MergeCursor::new(per_source.iter().cloned().map(VecCursor::new).collect());
-                let range_tombstones = RangeTombstoneLookup::from_tombstones(tombstones.clone(), snapshot);
+                let range_tombstones =
+                    RangeTombstoneLookup::from_tombstones(tombstones.clone(), snapshot);
                 let mut cursor = VisibleCursor::new(merge, snapshot, lower, upper)
                     .with_range_tombstones(range_tombstones)
                     .with_merge_operator(Some(Arc::new(Append)));
@@ -577,7 +593,9 @@ mod tests {
                             let keys_after = (Bound::Excluded(current_key), Bound::Unbounded);
                             (cursor.next(), model.range(keys_after).next())
                         }
-                        (_, Some(current_key)) => (cursor.prev(), model.range(..current_key).next_back()),
+                        (_, Some(current_key)) => {
+                            (cursor.prev(), model.range(..current_key).next_back())
+                        }
                         (_, None) => continue,
                     };
                     assert_eq!(is_valid.unwrap(), expected.is_some());

@@ -70,7 +70,11 @@ pub fn open(disk: &SimDisk, options: &Options) -> treering_lsm::Result<Db> {
 pub fn assert_cached_reads_match(keyspace: &Keyspace, keys: &[&[u8]], options: &ReadOptions) {
     let mut visited = vec![None; keys.len()];
     let visit = |index: usize, value: Option<&[u8]>| {
-        assert_eq!(visited[index].replace(value.map(<[u8]>::to_vec)), None, "a key was visited twice");
+        assert_eq!(
+            visited[index].replace(value.map(<[u8]>::to_vec)),
+            None,
+            "a key was visited twice"
+        );
     };
     keyspace.visit_cached(keys, options, visit).unwrap();
     let from_cache = keyspace.multi_get_cached(keys, options);

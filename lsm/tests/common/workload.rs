@@ -109,8 +109,9 @@ pub fn contents(db: &Db) -> Map {
 
 /// Returns the number of commits that `state` contains, according to its `COUNTER_KEY`.
 pub fn commits_in(state: &Map) -> usize {
-    let counter =
-        state.get(&(0, COUNTER_KEY.to_vec())).map(|value| String::from_utf8(value.clone()).unwrap());
+    let counter = state
+        .get(&(0, COUNTER_KEY.to_vec()))
+        .map(|value| String::from_utf8(value.clone()).unwrap());
     counter.map_or(0, |text| text.parse::<usize>().unwrap() + 1)
 }
 

@@ -77,8 +77,13 @@ fn databases_share_half_of_the_descriptor_limit() {
 
         // When the application uses all remaining descriptors, the file cache must close some of
         // its own to open another table.
-        let open_files: Vec<_> = std::iter::from_fn(|| std::fs::File::open("/dev/null").ok()).collect();
-        assert!(open_files.len() as u64 > DESCRIPTOR_LIMIT / 4, "only {} descriptors were left", open_files.len());
+        let open_files: Vec<_> =
+            std::iter::from_fn(|| std::fs::File::open("/dev/null").ok()).collect();
+        assert!(
+            open_files.len() as u64 > DESCRIPTOR_LIMIT / 4,
+            "only {} descriptors were left",
+            open_files.len()
+        );
         assert!(databases[0].get(&key(0)).unwrap().is_some());
         drop(open_files);
 

@@ -57,7 +57,8 @@ fn database_opens_on_a_full_disk_and_resumes_when_space_returns() {
     assert_complete(&db, &snapshot_options);
     db.default_keyspace().put_with(b"new", b"", &WriteOptions::sync()).unwrap();
     let db = open(&disk.after_power_cut(2, LossModel::DropAll), &tiny_options()).unwrap();
-    let keys = db.default_keyspace().range(.., &read_options).unwrap().map(|entry| entry.unwrap().0);
+    let keys =
+        db.default_keyspace().range(.., &read_options).unwrap().map(|entry| entry.unwrap().0);
     assert_eq!(keys.collect::<Vec<_>>(), [b"new"]);
 }
 

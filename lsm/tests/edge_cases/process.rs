@@ -68,7 +68,8 @@ fn chdir_has_no_effect_on_open_handles() {
         std::env::set_current_dir(directory.join("a")).unwrap();
         let db = Db::open("forest", small_options()).unwrap();
         let exported = db.default_keyspace().export(.., "out", &ReadOptions::default()).unwrap();
-        let unfinished_writer = SstFileWriter::create("part.sst", &KeyspaceOptions::default()).unwrap();
+        let unfinished_writer =
+            SstFileWriter::create("part.sst", &KeyspaceOptions::default()).unwrap();
         std::env::set_current_dir(directory.join("b")).unwrap();
 
         std::fs::write("part.sst", b"not ours").unwrap();
@@ -176,7 +177,8 @@ fn handles_in_a_forked_child_fail_and_touch_no_file() {
         handles.0.put(b"parent", b"4").unwrap();
         drop(handles);
         let db = Db::open(&path, small_options()).unwrap();
-        let keys = db.default_keyspace().range(.., &read_options).unwrap().map(|entry| entry.unwrap().0);
+        let keys =
+            db.default_keyspace().range(.., &read_options).unwrap().map(|entry| entry.unwrap().0);
         assert_eq!(keys.collect::<Vec<_>>(), [&b"flushed"[..], b"logged", b"parent"]);
     });
 }

@@ -34,7 +34,10 @@ pub fn decode_change_file(first_sequence: u64, bytes: &[u8], summary: &mut Chang
         let length = reader.u32() as usize;
         let (kind, sequence, count_field) = (reader.u8(), reader.u64(), reader.u32());
         let payload = reader.take(length);
-        assert_eq!(checksum, crc(first_sequence, offset as u64, &[&bytes[offset + 4..reader.position]]));
+        assert_eq!(
+            checksum,
+            crc(first_sequence, offset as u64, &[&bytes[offset + 4..reader.position]])
+        );
         summary.frames[usize::from(kind)] += 1;
         if kind == 3 {
             assert!(
@@ -44,7 +47,8 @@ pub fn decode_change_file(first_sequence: u64, bytes: &[u8], summary: &mut Chang
             break;
         }
         assert!(
-            last_sequence.map_or(sequence == first_sequence, |last_sequence| sequence > last_sequence),
+            last_sequence
+                .map_or(sequence == first_sequence, |last_sequence| sequence > last_sequence),
             "sequence numbers must ascend"
         );
         match kind {
@@ -67,7 +71,8 @@ pub fn decode_change_file(first_sequence: u64, bytes: &[u8], summary: &mut Chang
             4 | 5 => assert!(length == 0 && count_field > 0),
             other => panic!("unknown frame kind {other}"),
         }
-        (last_sequence, frames_read) = (Some(sequence + u64::from(count_field) - 1), frames_read + 1);
+        (last_sequence, frames_read) =
+            (Some(sequence + u64::from(count_field) - 1), frames_read + 1);
     }
     reader.finish();
     summary.files += 1;

@@ -20,8 +20,12 @@ pub fn check_filter(bytes: &[u8], property: u64, hashes: &[u64], coverage: &mut 
     match policy {
         1 => {
             let thresholds = [3, 4, 6, 7, 9, 11, 12, 15, 17, 19, 23, 26];
-            let expected_probes = 1 + thresholds.iter().filter(|&&threshold| bits_per_key >= threshold).count() as u8;
-            assert_eq!(probes, if bits_per_key < 26 { expected_probes } else { (bits_per_key - 1) / 2 });
+            let expected_probes =
+                1 + thresholds.iter().filter(|&&threshold| bits_per_key >= threshold).count() as u8;
+            assert_eq!(
+                probes,
+                if bits_per_key < 26 { expected_probes } else { (bits_per_key - 1) / 2 }
+            );
             assert_eq!(body, build_blocked(hashes, bits_per_key, probes));
         }
         2 => {
@@ -58,7 +62,8 @@ fn check_standard(body: &[u8], hashes: &[u64], bits_per_key: u8) {
     let stored_bitmap = reader.take(bytes);
     reader.finish();
     assert_eq!(bytes, (hashes.len() * usize::from(bits_per_key)).div_ceil(8).max(8));
-    let optimal_probes = (bytes as f64 * 8.0 / hashes.len() as f64 * std::f64::consts::LN_2).round();
+    let optimal_probes =
+        (bytes as f64 * 8.0 / hashes.len() as f64 * std::f64::consts::LN_2).round();
     assert_eq!(probes, (optimal_probes as u64).max(1));
 
     let mut bitmap = vec![0; bytes];

@@ -149,7 +149,8 @@ fn assert_covers_later_features(files: &Files, check_contents: impl Fn(&Contents
     // Tables of the dropped keyspace may still exist.
     let decoded = decode_database(files, true);
     check_contents(&decoded.contents);
-    let missing: Vec<u64> = (1..=13).filter(|tag| !decoded.manifest.item_tags.contains(tag)).collect();
+    let missing: Vec<u64> =
+        (1..=13).filter(|tag| !decoded.manifest.item_tags.contains(tag)).collect();
     assert!(missing.is_empty(), "the manifest has no items with tags {missing:?}");
     assert!(decoded.manifest.has_ttl && decoded.manifest.dropped_keyspaces.len() == 1);
     let tables = &decoded.manifest.tables;
@@ -157,8 +158,15 @@ fn assert_covers_later_features(files: &Files, check_contents: impl Fn(&Contents
         tables.values().any(|(_, _, info)| info.ingested.is_some()),
         "the manifest has no ingested table"
     );
-    assert!(decoded.merged_values > 0 && decoded.range_tombstones.in_wal > 0 && decoded.range_tombstones.hidden > 0);
-    assert!(decoded.wal.entries.iter().any(|entry| entry.kind == 3), "the WAL has no merge operand");
+    assert!(
+        decoded.merged_values > 0
+            && decoded.range_tombstones.in_wal > 0
+            && decoded.range_tombstones.hidden > 0
+    );
+    assert!(
+        decoded.wal.entries.iter().any(|entry| entry.kind == 3),
+        "the WAL has no merge operand"
+    );
     let is_dropped = |keyspace| decoded.manifest.dropped_keyspaces.contains(keyspace);
     assert!(decoded.wal.entries.iter().any(|entry| is_dropped(&entry.keyspace)));
     let [_, batches, ingests, ends, ..] = decoded.changes.frames;

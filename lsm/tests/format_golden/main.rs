@@ -152,7 +152,8 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
     let (in_wal, operations): (Vec<_>, Vec<_>) = wal.entries.iter().partition(|op| op.kind == 2);
     let mut versions = BTreeMap::<(u64, &[u8]), Versions<'_>>::new();
     let in_tables = entries.iter().map(|(entry, applied_sequence)| (entry, *applied_sequence));
-    for (entry, applied_sequence) in in_tables.chain(operations.into_iter().map(|entry| (entry, 0))) {
+    for (entry, applied_sequence) in in_tables.chain(operations.into_iter().map(|entry| (entry, 0)))
+    {
         if !manifest.dropped_keyspaces.contains(&entry.keyspace) {
             let key_versions = versions.entry((entry.keyspace, &entry.key)).or_default();
             key_versions.insert(Reverse(entry.sequence), (entry, applied_sequence));
@@ -298,7 +299,12 @@ fn independent_reader_decodes_golden_v1() {
     let decoded = decode_database(&golden_files("v1"), false);
     assert_matches_golden_text("v1", &decoded.contents);
     let TableCoverage {
-        blocks_by_compression, filters, older_versions, tombstones, sequence_zero, ..
+        blocks_by_compression,
+        filters,
+        older_versions,
+        tombstones,
+        sequence_zero,
+        ..
     } = decoded.tables;
     assert!(blocks_by_compression.iter().all(|&count| count > 0), "{blocks_by_compression:?}");
     assert!(filters.iter().all(|&count| count > 0), "{filters:?}");
@@ -574,7 +580,10 @@ fn independent_reader_decodes_random_databases() {
             drop((keyspaces, temporary, expiring));
             db.close().unwrap();
             let decoded_after_close = decode_database(&files_of(&disk), false);
-            assert_eq!(decoded_after_close.contents, decoded.contents, "seed {seed} session {session}");
+            assert_eq!(
+                decoded_after_close.contents, decoded.contents,
+                "seed {seed} session {session}"
+            );
             assert_eq!(
                 decoded_after_close.wal.durable_lsn, decoded_after_close.wal.end,
                 "the entire WAL should be durable after close"
@@ -585,7 +594,10 @@ fn independent_reader_decodes_random_databases() {
     assert!(ranges.in_wal > 0 && ranges.in_manifest > 0, "{ranges:?}");
     assert!(ranges.hidden > 0 && ranges.exempt > 0, "{ranges:?}");
     assert!(fragments[1..7].iter().all(|&count| count > 0), "{fragments:?}");
-    assert!(features.expired > 0 && features.merged_values > 0 && features.dropped > 0, "{features:?}");
+    assert!(
+        features.expired > 0 && features.merged_values > 0 && features.dropped > 0,
+        "{features:?}"
+    );
     assert!(features.option_changes > 0 && features.ttl_added_later > 0, "{features:?}");
     assert!(
         features.ingested > 0 && features.frames[1..4].iter().all(|&count| count > 0),

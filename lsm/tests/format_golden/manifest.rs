@@ -163,7 +163,10 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
             3 => (manifest.wal_epoch, manifest.wal_start) = (item.varint(), item.varint()),
             4 => {
                 let id = item.varint();
-                assert!(id <= manifest.keyspaces.len() as u64 && !manifest.dropped_keyspaces.contains(&id));
+                assert!(
+                    id <= manifest.keyspaces.len() as u64
+                        && !manifest.dropped_keyspaces.contains(&id)
+                );
                 let name = String::from_utf8(item.length_prefixed().to_vec()).unwrap();
                 let block_bytes = item.varint();
                 let compression = item.take(7).to_vec();
@@ -233,7 +236,9 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
                 let range = Entry { keyspace, key, sequence, kind: 2, value };
                 match tag {
                     8 => manifest.range_tombstones.push(range),
-                    _ => manifest.removed_range_tombstones.push((manifest.range_tombstones.len(), range)),
+                    _ => manifest
+                        .removed_range_tombstones
+                        .push((manifest.range_tombstones.len(), range)),
                 }
             }
             13 => manifest.change_files_valid_up_to = item.varint(),

@@ -2,7 +2,7 @@
 //! filter, index, properties and footer.
 
 use crate::Entry;
-use crate::bytes::{Reader, common_prefix_len, crc, abbreviated_key};
+use crate::bytes::{Reader, abbreviated_key, common_prefix_len, crc};
 use crate::filter::check_filter;
 use crate::manifest::{TableInfo, decode_table_info};
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,7 +85,8 @@ fn decode_data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
     let tag_min = reader.u64();
     let [entries_bytes, count, prefix_length] =
         [reader.u32(), reader.u32(), reader.u32()].map(|n| n as usize);
-    let [suffix_width, tag_width, restart_shift] = [reader.u8(), reader.u8(), reader.u8()].map(usize::from);
+    let [suffix_width, tag_width, restart_shift] =
+        [reader.u8(), reader.u8(), reader.u8()].map(usize::from);
     reader.expect_zeros(1);
     reader.expect_zeros(8);
     reader.finish();
@@ -110,7 +111,11 @@ fn decode_data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
         }
         assert_eq!(
             shared as usize,
-            if restart_key == key && shared == 0 { 0 } else { common_prefix_len(&restart_key, &key) }
+            if restart_key == key && shared == 0 {
+                0
+            } else {
+                common_prefix_len(&restart_key, &key)
+            }
         );
         entries.push((key, 0, 0, value));
     }
@@ -126,7 +131,9 @@ fn decode_data_block(bytes: &[u8]) -> Vec<(Vec<u8>, u64, u8, Vec<u8>)> {
     let spread = tags.iter().max().unwrap() - tag_min;
     assert_eq!(tag_width, (64 - spread.leading_zeros() as usize).div_ceil(8));
     assert_eq!(prefix_length, common_prefix_len(&entries[0].0, &entries[count - 1].0));
-    restart_keys.iter().for_each(|key| assert_eq!(reader.u64(), abbreviated_key(key, prefix_length)));
+    restart_keys
+        .iter()
+        .for_each(|key| assert_eq!(reader.u64(), abbreviated_key(key, prefix_length)));
     entries.iter().for_each(|entry| assert_eq!(reader.u8(), (hash(&entry.0) >> 32) as u8));
     assert_eq!(reader.position + 32, bytes.len());
     entries
@@ -308,6 +315,9 @@ pub fn decode(
     assert!(expected.ingested.is_some() || number(6) == keyspace as usize);
     assert!(number(3) <= 2 && number(7) < 7);
     assert_eq!((number(8), number(9), number(10)), (largest_block_bytes, blocks.len(), keys.len()));
-    assert_eq!((number(11), number(12), number(13)), (index_bytes, footer.filter.1, uncompressed_bytes));
+    assert_eq!(
+        (number(11), number(12), number(13)),
+        (index_bytes, footer.filter.1, uncompressed_bytes)
+    );
     entries
 }

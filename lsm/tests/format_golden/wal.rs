@@ -67,7 +67,9 @@ fn decode_segment<'a>(file_number: u64, bytes: &'a [u8]) -> Option<Segment<'a>> 
     let [epoch, stored_number, _ordinal, base_lsn, capacity] =
         decode_header("segment", b"TRWALSEG", file_number, bytes)?;
     assert_eq!(stored_number, file_number);
-    assert!(base_lsn % FRAME_BYTES as u64 == 0 && capacity % FRAME_BYTES as u64 == 0 && capacity > 0);
+    assert!(
+        base_lsn % FRAME_BYTES as u64 == 0 && capacity % FRAME_BYTES as u64 == 0 && capacity > 0
+    );
     assert!((bytes.len() - HEADER_BYTES) as u64 <= capacity);
     Some(Segment { epoch, base_lsn, data: &bytes[HEADER_BYTES..] })
 }
@@ -111,7 +113,11 @@ fn decode_fragment(epoch: u64, lsn: u64, bytes: &[u8]) -> Option<(u8, &[u8])> {
 fn next_fragment_lsn(lsn: u64, kind: u8, length: usize) -> u64 {
     let next = lsn + 7 + length as u64;
     let remaining = FRAME_BYTES as u64 - next % FRAME_BYTES as u64;
-    if remaining < 7 || kind == 6 && remaining < FRAME_BYTES as u64 { next + remaining } else { next }
+    if remaining < 7 || kind == 6 && remaining < FRAME_BYTES as u64 {
+        next + remaining
+    } else {
+        next
+    }
 }
 
 /// Returns the possible contents of the frame that contains `lsn`, from `lsn` on: the segment's
@@ -119,10 +125,11 @@ fn next_fragment_lsn(lsn: u64, kind: u8, length: usize) -> u64 {
 fn frame_candidates(segments: &[Segment<'_>], ring: Option<&Ring<'_>>, lsn: u64) -> Vec<Vec<u8>> {
     let frame_offset = (lsn % FRAME_BYTES as u64) as usize;
     let frame_lsn = lsn - frame_offset as u64;
-    let segment_bytes = segments.iter().rev().find(|segment| segment.base_lsn <= lsn).map(|segment| {
-        let start_offset = ((frame_lsn - segment.base_lsn) as usize).min(segment.data.len());
-        &segment.data[start_offset..segment.data.len().min(start_offset + FRAME_BYTES)]
-    });
+    let segment_bytes =
+        segments.iter().rev().find(|segment| segment.base_lsn <= lsn).map(|segment| {
+            let start_offset = ((frame_lsn - segment.base_lsn) as usize).min(segment.data.len());
+            &segment.data[start_offset..segment.data.len().min(start_offset + FRAME_BYTES)]
+        });
     let segment_bytes = segment_bytes.unwrap_or(&[]);
     let mut candidates = vec![segment_bytes.to_vec()];
     if let Some(ring) = ring {
@@ -130,7 +137,8 @@ fn frame_candidates(segments: &[Segment<'_>], ring: Option<&Ring<'_>>, lsn: u64)
         let mut mixed = ring.data[start_offset..start_offset + FRAME_BYTES].to_vec();
         candidates.push(mixed.clone());
         for block in (0..segment_bytes.len()).step_by(BLOCK_BYTES) {
-            mixed[block..block + BLOCK_BYTES].copy_from_slice(&segment_bytes[block..block + BLOCK_BYTES]);
+            mixed[block..block + BLOCK_BYTES]
+                .copy_from_slice(&segment_bytes[block..block + BLOCK_BYTES]);
             candidates.push(mixed.clone());
         }
     }
@@ -270,7 +278,8 @@ fn check_all_bytes(
 ) {
     for (index, segment) in current_segments.iter().enumerate() {
         let next_base_lsn = current_segments.get(index + 1).map_or(u64::MAX, |next| next.base_lsn);
-        let expected_byte = |lsn: u64| (lsn >= start).then(|| canonical.get((lsn - start) as usize))?;
+        let expected_byte =
+            |lsn: u64| (lsn >= start).then(|| canonical.get((lsn - start) as usize))?;
         let mut live = 0;
         for (offset, byte) in segment.data.iter().enumerate() {
             let lsn = segment.base_lsn + offset as u64;

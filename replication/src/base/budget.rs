@@ -50,7 +50,8 @@ impl Charge {
     /// Grows the charge to `bytes` in total. Returns false if they do not fit.
     pub(crate) fn try_grow_to(&mut self, bytes: usize) -> bool {
         let extra_bytes = self.budget.cap_charge(bytes).saturating_sub(self.bytes);
-        let fits = extra_bytes == 0 || self.budget.used_bytes().saturating_add(extra_bytes) <= self.budget.limit_bytes;
+        let fits = extra_bytes == 0
+            || self.budget.used_bytes().saturating_add(extra_bytes) <= self.budget.limit_bytes;
         if fits {
             self.grow_to(bytes);
         }

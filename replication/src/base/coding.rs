@@ -30,7 +30,10 @@ pub fn varint_front(number: u64) -> ([u8; 8], usize) {
         return ((word | CONTINUATION_BITS).to_le_bytes(), 8);
     }
     let last_index = (word | 1).ilog2() / 8;
-    ((word | (CONTINUATION_BITS & ((1 << (8 * last_index)) - 1))).to_le_bytes(), last_index as usize + 1)
+    (
+        (word | (CONTINUATION_BITS & ((1 << (8 * last_index)) - 1))).to_le_bytes(),
+        last_index as usize + 1,
+    )
 }
 
 fn put_long_varint(bytes: &mut Vec<u8>, number: u64) {

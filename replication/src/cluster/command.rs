@@ -225,7 +225,8 @@ impl Cluster {
                 self.keyspace(*keyspace)?;
                 let nodes = self.node_list();
                 if let Some(keyspace) = self.keyspaces.get_mut(keyspace).map(Keyspace::make_mut) {
-                    let old_factor = std::mem::replace(&mut keyspace.settings.factor, factor.clone());
+                    let old_factor =
+                        std::mem::replace(&mut keyspace.settings.factor, factor.clone());
                     keyspace.old_factor.get_or_insert(old_factor);
                     keyspace.update_goal(&nodes)?;
                 }
@@ -266,7 +267,8 @@ impl Cluster {
     }
 
     fn awaits_copy(&self, id: KeyspaceId, tablet: TabletId, node: NodeId, since: Epoch) -> bool {
-        let tablet = self.keyspaces.get(&id).and_then(|keyspace| keyspace.tablets.get(tablet.0 as usize));
+        let tablet =
+            self.keyspaces.get(&id).and_then(|keyspace| keyspace.tablets.get(tablet.0 as usize));
         tablet.is_some_and(|tablet| {
             tablet.phase == Phase::Copying
                 && tablet.since == since

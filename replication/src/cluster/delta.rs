@@ -81,7 +81,8 @@ impl Cluster {
         let Some((&VERSION, body)) = body.split_first() else {
             return Err(malformed("unknown format version; upgrade this node"));
         };
-        let delta: Delta = postcard::from_bytes(body).map_err(|error| malformed(error.to_string()))?;
+        let delta: Delta =
+            postcard::from_bytes(body).map_err(|error| malformed(error.to_string()))?;
         if delta.base_epoch != self.epoch {
             let (expected, actual) = (delta.base_epoch.0, self.epoch.0);
             return Err(malformed(format!("it applies to epoch {expected}, not {actual}")));
@@ -117,8 +118,10 @@ impl Cluster {
                     keyspace.goal = goal;
                 }
                 for (tablet_id, tablet) in tablets {
-                    let slot =
-                        keyspace.tablets.get_mut(tablet_id.0 as usize).filter(|_| tablet.is_valid())?;
+                    let slot = keyspace
+                        .tablets
+                        .get_mut(tablet_id.0 as usize)
+                        .filter(|_| tablet.is_valid())?;
                     *slot = tablet;
                 }
                 keyspace.has_matching_counts()

@@ -217,20 +217,23 @@ impl Keyspace {
             Phase::Switched => &tablet.new,
         });
         let replica_counts = lists.clone().map(Vec::len);
-        let (min_count, max_count) = (replica_counts.clone().min().unwrap_or(0), replica_counts.max().unwrap_or(0));
+        let (min_count, max_count) =
+            (replica_counts.clone().min().unwrap_or(0), replica_counts.max().unwrap_or(0));
         if min_count != max_count {
             let detail = format!(
-                "the tablets of {:?} have between {min_count} and {max_count} replicas; set the factor and \
-                 wait for rebalancing to finish",
+                "the tablets of {:?} have between {min_count} and {max_count} replicas; set the \
+                 factor and wait for rebalancing to finish",
                 self.settings.name
             );
             return Err(Error::invalid_setting("cannot stop rebalancing", detail));
         }
         let lists = lists.flatten().copied().collect();
-        self.goal = Arc::new(Placement::from_lists(self.settings.tablets, max_count as u16, lists)?);
+        self.goal =
+            Arc::new(Placement::from_lists(self.settings.tablets, max_count as u16, lists)?);
         if self.settings.factor.replica_count() as usize != max_count {
             let old_factor = self.old_factor.take();
-            let old_factor = old_factor.filter(|factor| factor.replica_count() as usize == max_count);
+            let old_factor =
+                old_factor.filter(|factor| factor.replica_count() as usize == max_count);
             self.settings.factor = old_factor.unwrap_or(ReplicationFactor::Total(max_count as u16));
         }
         self.replace_removed_nodes(nodes)
@@ -252,14 +255,18 @@ impl Keyspace {
             let (mut repaired, full_placement) = (list.to_vec(), full_placement.replicas(id));
             while let Some(index) = repaired.iter().position(is_removed) {
                 let count_in_datacenter = |set: &[NodeId], node: &NodeId| {
-                    set.iter().filter(|other| datacenters.get(other) == datacenters.get(node)).count()
+                    set.iter()
+                        .filter(|other| datacenters.get(other) == datacenters.get(node))
+                        .count()
                 };
                 let candidates = || full_placement.iter().filter(|node| !repaired.contains(node));
                 // Prefer a node in a datacenter that has lost a replica.
                 let preferred = candidates().find(|node| {
                     count_in_datacenter(&repaired, node) < count_in_datacenter(full_placement, node)
                 });
-                let Some(replacement) = preferred.or_else(|| candidates().next()).copied() else { break };
+                let Some(replacement) = preferred.or_else(|| candidates().next()).copied() else {
+                    break;
+                };
                 repaired[index] = replacement;
             }
             lists.extend(repaired);
@@ -333,9 +340,11 @@ impl Keyspace {
                 }
                 Phase::Settled => {
                     let (old, new, copied) = (tablet.old.clone(), goal.to_vec(), Vec::new());
-                    let moving = Tablet { phase: Phase::Copying, old, new, copied, since: next_epoch };
-                    let is_busy =
-                        |node| copying.get(&node).is_some_and(|count| *count >= CONCURRENT_COPIES_MAX);
+                    let moving =
+                        Tablet { phase: Phase::Copying, old, new, copied, since: next_epoch };
+                    let is_busy = |node| {
+                        copying.get(&node).is_some_and(|count| *count >= CONCURRENT_COPIES_MAX)
+                    };
                     if moving.copying().any(is_busy) {
                         continue;
                     }
@@ -362,8 +371,9 @@ fn has_stale_read_quorum<'a>(
     datacenter: impl Fn(NodeId) -> Option<&'a str>,
 ) -> bool {
     let serving: Vec<NodeId> = replicas.iter().copied().filter(|node| serves(*node)).collect();
-    let count_in_datacenter =
-        |set: &[NodeId], node| set.iter().filter(|other| datacenter(**other) == datacenter(node)).count();
+    let count_in_datacenter = |set: &[NodeId], node| {
+        set.iter().filter(|other| datacenter(**other) == datacenter(node)).count()
+    };
     replicas.len() - serving.len() <= replicas.len() / 2
         || serving.iter().any(|node| {
             count_in_datacenter(&serving, *node) > count_in_datacenter(replicas, *node) / 2

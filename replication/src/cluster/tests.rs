@@ -36,9 +36,10 @@ fn random_command(cluster: &Cluster, random_below: &mut impl FnMut(usize) -> usi
         7 => Command::SetFactor { keyspace, factor },
         8 => Command::StopMoves,
         9..40 if !copies.is_empty() => copies.swap_remove(random_below(copies.len())),
-        _ => {
-            Command::Adopted { node, epoch: Epoch(cluster.epoch.0.saturating_sub(random_below(3) as u64)) }
-        }
+        _ => Command::Adopted {
+            node,
+            epoch: Epoch(cluster.epoch.0.saturating_sub(random_below(3) as u64)),
+        },
     }
 }
 

@@ -36,12 +36,12 @@ pub use request::{
     ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, VALUE_BYTES_MAX,
     WRITE_BYTES_MAX, Write,
 };
-pub use response::{ReadEntry, Page, WriteReceipt, RequestError, Response, Value};
+pub use response::{Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
 
 pub(crate) use context::put_envelope;
 
 use crate::base::ids::{Epoch, NodeId};
-use crate::store::{StoreResponse, StoreError};
+use crate::store::{StoreError, StoreResponse};
 use crate::version::RecordView;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -49,7 +49,8 @@ use std::sync::Arc;
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{
-    EngineContext as Scope, ReadTarget as What, RequestError as Refusal, Response as Answer,
+    EngineContext as Scope, ReadEntry as Found, ReadTarget as What, RequestError as Refusal,
+    Response as Answer, WriteReceipt as Receipt,
 };
 
 /// The optional features that an engine supports.
@@ -105,13 +106,7 @@ pub trait Engine: std::fmt::Debug {
 
     /// Handles a message from this keyspace's engine on another node. `epoch` is the sender's epoch
     /// at the time of sending. Messages may be lost, delayed or duplicated.
-    fn receive(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        from: NodeId,
-        epoch: Epoch,
-        message: Bytes,
-    );
+    fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes);
 
     /// Handles the response to the [`EngineContext::store`] request that was made with `token`.
     fn stored(

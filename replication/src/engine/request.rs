@@ -151,10 +151,9 @@ impl Write {
                     "all entries of a write must be in one partition",
                 ));
             }
-            let context_entry_count = entry
-                .seen
-                .as_ref()
-                .map_or(0, |causal_context| causal_context.operations.len().max(causal_context.context.last_dots().count()));
+            let context_entry_count = entry.seen.as_ref().map_or(0, |causal_context| {
+                causal_context.operations.len().max(causal_context.context.last_dots().count())
+            });
             if context_entry_count > CONTEXT_ENTRY_COUNT_MAX {
                 let detail = format!(
                     "a context has {context_entry_count} entries; the limit is \

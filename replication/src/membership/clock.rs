@@ -34,7 +34,9 @@ impl ClusterTime {
     pub fn wall_us(self, monotonic_us: u64, wall_us: u64) -> Option<u64> {
         match self {
             ClusterTime::Unknown => None,
-            ClusterTime::Offset(offset) if !offsets_agree(offset, offset_ms(monotonic_us, wall_us / 1000)) => {
+            ClusterTime::Offset(offset)
+                if !offsets_agree(offset, offset_ms(monotonic_us, wall_us / 1000)) =>
+            {
                 Some(monotonic_us.saturating_add_signed(offset.saturating_mul(1000)))
             }
             ClusterTime::Local | ClusterTime::Offset(_) => Some(wall_us),
@@ -132,7 +134,8 @@ impl Estimate {
     /// does not follow the only peer that it can reach.
     pub(super) fn next(self, mut samples: Samples) -> Estimate {
         let Some(median_offset) = median(&mut samples.clocks) else { return self };
-        let votes = samples.clocks.iter().filter(|clock| offsets_agree(**clock, median_offset)).count();
+        let votes =
+            samples.clocks.iter().filter(|clock| offsets_agree(**clock, median_offset)).count();
         if votes > samples.node_count / 2 {
             return Estimate::Confirmed(median_offset);
         }

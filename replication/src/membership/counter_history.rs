@@ -52,10 +52,9 @@ impl CounterHistory {
     pub fn record(&mut self, now_us: u64, dot: Dot) {
         let samples = self.by_node.entry(dot.incarnation.node).or_default();
         let order = |dot: &Dot| (dot.incarnation.birth, dot.counter);
-        if samples
-            .back()
-            .is_none_or(|(sampled_us, last)| sampled_us + SAMPLE_INTERVAL_US <= now_us && order(last) < order(&dot))
-        {
+        if samples.back().is_none_or(|(sampled_us, last)| {
+            sampled_us + SAMPLE_INTERVAL_US <= now_us && order(last) < order(&dot)
+        }) {
             samples.push_back((now_us, dot));
             if samples.len() > SAMPLE_COUNT_MAX {
                 samples.pop_front();

@@ -143,7 +143,8 @@ impl Peers {
     ) -> Option<u64> {
         let [current, previous] =
             self.by_node.get(&node).filter(|peer| peer.process == process)?.min_transit_us;
-        let min_transit = Some(current.min(previous)).filter(|min_transit| *min_transit != i64::MAX)?;
+        let min_transit =
+            Some(current.min(previous)).filter(|min_transit| *min_transit != i64::MAX)?;
         let transit = (monotonic_us as i64).wrapping_sub(sent_us as i64);
         Some(u64::try_from(transit.saturating_sub(min_transit)).unwrap_or(0))
     }
@@ -208,8 +209,9 @@ impl Peers {
         };
         // If the two middle clocks disagree, either could be wrong. Assume that the local clock is,
         // unless it was confirmed earlier and has not jumped since.
-        let was_verified =
-            self.verified_offset_ms.is_some_and(|verified| verified.abs_diff(local_offset_ms) <= SKEW_MAX_MS);
+        let was_verified = self
+            .verified_offset_ms
+            .is_some_and(|verified| verified.abs_diff(local_offset_ms) <= SKEW_MAX_MS);
         if low.abs_diff(high) <= SKEW_MAX_MS || was_verified { smaller_skew } else { larger_skew }
     }
 
@@ -253,7 +255,9 @@ impl Peers {
         match self.cluster_time() {
             ClusterTime::Unknown => None,
             ClusterTime::Local => Some(0),
-            ClusterTime::Offset(offset) => Some(offset_ms(monotonic_us, wall_ms).wrapping_sub(offset)),
+            ClusterTime::Offset(offset) => {
+                Some(offset_ms(monotonic_us, wall_ms).wrapping_sub(offset))
+            }
         }
     }
 
@@ -261,7 +265,8 @@ impl Peers {
     pub fn peer_clock_skew_ms(&self, node: NodeId, monotonic_us: u64) -> Option<i64> {
         let ClusterTime::Offset(offset) = self.cluster_time() else { return None };
         let peer = self.by_node.get(&node).filter(|peer| peer.has_clock())?;
-        (self.phi(peer, monotonic_us) < PHI_MAX).then(|| peer.clock.offset_ms().wrapping_sub(offset))
+        (self.phi(peer, monotonic_us) < PHI_MAX)
+            .then(|| peer.clock.offset_ms().wrapping_sub(offset))
     }
 
     fn clock_samples(&self, monotonic_us: u64, wall_ms: u64, member_count: usize) -> Samples {
@@ -293,8 +298,9 @@ impl Peers {
         }
         let reachable = self.by_node.values().filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX);
         let local_offset_ms = (wall_ms as i64).wrapping_sub((monotonic_us / 1000) as i64);
-        let agrees =
-            |peer: &&Peer| peer.has_clock() && peer.clock.offset_ms().abs_diff(local_offset_ms) <= SKEW_MAX_MS;
+        let agrees = |peer: &&Peer| {
+            peer.has_clock() && peer.clock.offset_ms().abs_diff(local_offset_ms) <= SKEW_MAX_MS
+        };
         let (mut clock_count, mut agreeing_count) = (1, 1);
         for peer in reachable {
             clock_count += 1;
@@ -474,7 +480,11 @@ mod tests {
             let (monotonic_us, wall_ms) = (received_ms * 1000, 1_000_000 + received_ms);
             peers.tick(monotonic_us);
             for node in others {
-                peers.record_heartbeat(node, monotonic_us, heartbeat(1_000_000 + sent_ms, sent_ms * 1000));
+                peers.record_heartbeat(
+                    node,
+                    monotonic_us,
+                    heartbeat(1_000_000 + sent_ms, sent_ms * 1000),
+                );
             }
             peers.check_clock(monotonic_us, wall_ms);
             assert_eq!(peers.own_clock_skew_ms(monotonic_us, wall_ms), Some(0));

@@ -99,7 +99,12 @@ impl Node {
         for node in &others {
             let (incarnation_number, monotonic_us, wall_ms) =
                 (self.identity.process(), now.steady_us, now.wall_ms());
-            let heartbeat = Heartbeat { birth: incarnation_number, wall_ms, steady_us: monotonic_us, named: last_dot };
+            let heartbeat = Heartbeat {
+                birth: incarnation_number,
+                wall_ms,
+                steady_us: monotonic_us,
+                named: last_dot,
+            };
             self.send_control(*node, &Control::Heartbeat(heartbeat), actions);
         }
         self.report_epoch(actions);

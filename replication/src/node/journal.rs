@@ -10,7 +10,7 @@
 //! proportional to the changes.
 
 use crate::cluster::Cluster;
-use crate::store::{StoreRequest, Change, Span, ColumnFamily};
+use crate::store::{Change, ColumnFamily, Span, StoreRequest};
 use bytes::Bytes;
 
 const CHECKPOINT_KEY: &[u8] = b"cluster";
@@ -53,11 +53,17 @@ impl Journal {
         let base = self.written_state.replace(cluster.clone());
         if let Some(base) = base.filter(|base| base.epoch() < cluster.epoch()) {
             let delta = cluster.encode_delta(&base);
-            if let Some(remaining_bytes) = self.budget_bytes.checked_sub(delta.len() + ENTRY_OVERHEAD_BYTES) {
+            if let Some(remaining_bytes) =
+                self.budget_bytes.checked_sub(delta.len() + ENTRY_OVERHEAD_BYTES)
+            {
                 self.budget_bytes = remaining_bytes;
                 self.may_have_deltas = true;
                 let key = [DELTA_PREFIX, &cluster.epoch().0.to_be_bytes()].concat();
-                return vec![Change::Put(ColumnFamily::System, Bytes::from(key), Bytes::from(delta))];
+                return vec![Change::Put(
+                    ColumnFamily::System,
+                    Bytes::from(key),
+                    Bytes::from(delta),
+                )];
             }
         }
         let checkpoint = Bytes::from(cluster.encode());

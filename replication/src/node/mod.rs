@@ -37,7 +37,7 @@ use crate::engine::{
     RequestId, Ticket, Timers, Write,
 };
 use crate::membership::{CounterHistory, Gossip, GossipTimer, HEARTBEAT_US, Peers};
-use crate::store::{StoreRequest, Change, StoreResponse, Span, StoreError, ColumnFamily};
+use crate::store::{Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResponse};
 use crate::version::Incarnation;
 use bytes::{Buf, Bytes};
 use control::Control;
@@ -293,9 +293,7 @@ impl Node {
                 self.on_store_response(now, token, reply, actions);
             }
             Event::Stored { ticket: Ticket { keyspace: Some(id), token }, reply } => {
-                self.with_engine(now, id, actions, |engine, cx| {
-                    engine.stored(cx, token, reply)
-                });
+                self.with_engine(now, id, actions, |engine, cx| engine.stored(cx, token, reply));
             }
             Event::Cluster(cluster) => self.adopt(now, cluster, actions),
             Event::Time => {}
@@ -374,7 +372,8 @@ impl Node {
             let settings = self.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
             let name = settings.map_or("", |settings| &settings.engine);
             let detail = format!(
-                "the replication engine {name:?} of this keyspace does not support {missing_feature}"
+                "the replication engine {name:?} of this keyspace does not support \
+                 {missing_feature}"
             );
             return reject(RequestError::invalid(detail));
         }
@@ -384,9 +383,7 @@ impl Node {
         // The protocol assumes that no message of a request is in flight for longer than
         // `retry_ms`.
         *timeout_ms = (*timeout_ms).min(retry_ms);
-        self.with_engine(now, keyspace, actions, |engine, cx| {
-            engine.request(cx, id, request)
-        });
+        self.with_engine(now, keyspace, actions, |engine, cx| engine.request(cx, id, request));
     }
 
     fn has_started(&self) -> bool {
@@ -439,7 +436,9 @@ impl Node {
         if epoch > self.cluster.epoch() {
             let deferred_bytes: usize =
                 self.deferred_messages.iter().map(|(_, message)| message.len()).sum();
-            if self.deferred_messages.len() < DEFERRED_COUNT_MAX && deferred_bytes < DEFERRED_BYTES_MAX {
+            if self.deferred_messages.len() < DEFERRED_COUNT_MAX
+                && deferred_bytes < DEFERRED_BYTES_MAX
+            {
                 self.deferred_messages.push_back((from, message));
             }
             return self.send_control(from, &Control::Behind, actions);
@@ -513,8 +512,12 @@ impl Node {
         for id in self.dropped_keyspaces.iter().copied() {
             let full_span = Span { start: Bytes::new(), end: None };
             // The records, the Merkle leaf digests and the tombstone index.
-            let column_families = [ColumnFamily::Records(id), ColumnFamily::Sums(id), ColumnFamily::Graves(id)];
-            changes.extend(column_families.map(|column_family| Change::DeleteSpan(column_family, full_span.clone())));
+            let column_families =
+                [ColumnFamily::Records(id), ColumnFamily::Sums(id), ColumnFamily::Graves(id)];
+            changes.extend(
+                column_families
+                    .map(|column_family| Change::DeleteSpan(column_family, full_span.clone())),
+            );
             let system_spans = crate::quorum::saved_spans(id);
             changes.extend(system_spans.map(|span| Change::DeleteSpan(ColumnFamily::System, span)));
         }
@@ -603,7 +606,9 @@ impl Node {
                     }
                 }
             }
-            (INCARNATION_TOKEN, Err(_)) => self.set_timer(now.steady_us + HEARTBEAT_US, INCARNATION_TOKEN),
+            (INCARNATION_TOKEN, Err(_)) => {
+                self.set_timer(now.steady_us + HEARTBEAT_US, INCARNATION_TOKEN)
+            }
             (SAVE_TOKEN, response) => {
                 let Some(PendingSave { epoch, is_synced, dropped_count }) =
                     self.pending_save.take()
@@ -645,8 +650,13 @@ impl Node {
 
     fn write_incarnation(&mut self, actions: &mut Vec<Action>) {
         let number = Bytes::copy_from_slice(&self.incarnation_number.to_le_bytes());
-        let changes = vec![Change::Put(ColumnFamily::System, Bytes::from_static(INCARNATION_KEY), number)];
-        self.request_store(INCARNATION_TOKEN, StoreRequest::Write { changes, is_synced: true }, actions);
+        let changes =
+            vec![Change::Put(ColumnFamily::System, Bytes::from_static(INCARNATION_KEY), number)];
+        self.request_store(
+            INCARNATION_TOKEN,
+            StoreRequest::Write { changes, is_synced: true },
+            actions,
+        );
     }
 
     fn wake(&mut self, now: Now, token: u64, actions: &mut Vec<Action>) {
@@ -654,7 +664,11 @@ impl Node {
             // A point read, because a store may keep the number elsewhere while its disk is full.
             LOAD_TOKEN => {
                 let keys = [Bytes::from_static(INCARNATION_KEY)].into_iter().collect();
-                self.request_store(LOAD_TOKEN, StoreRequest::Read(ColumnFamily::System, keys), actions);
+                self.request_store(
+                    LOAD_TOKEN,
+                    StoreRequest::Read(ColumnFamily::System, keys),
+                    actions,
+                );
             }
             INCARNATION_TOKEN => self.write_incarnation(actions),
             HEARTBEAT_TOKEN => self.on_heartbeat_timer(now, actions),

@@ -168,7 +168,8 @@ fn add_tablet(
             network.add_edge(datacenter_vertex, rack_vertex, slack(rack.bounds), 0);
             unassigned_low -= rack.bounds.low;
             for node in sorted(rack.nodes.clone(), |&node| ranks[node]) {
-                let edge = network.add_edge(rack_vertex, Vertices::FIRST_NODE + node, 1, costs[node]);
+                let edge =
+                    network.add_edge(rack_vertex, Vertices::FIRST_NODE + node, 1, costs[node]);
                 choices.push((edge, node as u16));
             }
         }

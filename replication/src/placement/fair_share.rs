@@ -111,7 +111,8 @@ impl Tree {
             match (vertex.fixed, vertex.node) {
                 (None, None) => vertex_index += 1,
                 (None, Some((node_weight, index))) => {
-                    self.shares[index] = FairShare { numerator: node_weight * unfixed_amount, denominator: weight };
+                    self.shares[index] =
+                        FairShare { numerator: node_weight * unfixed_amount, denominator: weight };
                     vertex_index += 1;
                 }
                 (Some(amount), Some((_, index))) => {

@@ -313,7 +313,8 @@ mod tests {
             }
             let total_flow = network.run(0, vertices - 1) as i64;
             let cost = edges.iter().enumerate();
-            let cost: i64 = cost.map(|(index, edge)| i64::from(edge.3) * i64::from(network.flow(index))).sum();
+            let cost: i64 =
+                cost.map(|(index, edge)| i64::from(edge.3) * i64::from(network.flow(index))).sum();
             assert_eq!((total_flow, cost), brute_force(&edges, vertices), "{edges:?}");
             flow_sum += total_flow;
         }

@@ -141,8 +141,9 @@ pub fn place(request: &Request<'_>) -> Result<Placement> {
     let tablet_count = request.tablets.count();
     let current_tablet_count = request.holders.len();
     if current_tablet_count != 0 && current_tablet_count != tablet_count as usize {
-        let detail =
-            format!("cannot change the number of tablets from {current_tablet_count} to {tablet_count}");
+        let detail = format!(
+            "cannot change the number of tablets from {current_tablet_count} to {tablet_count}"
+        );
         return Err(Error::invalid_setting("tablets", detail));
     }
     let pair_count = zones.nodes.len() as u64 * u64::from(tablet_count);

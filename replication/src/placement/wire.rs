@@ -102,7 +102,8 @@ impl Placement {
             return Err(malformed(format!("truncated at {} bytes", bytes.len())));
         };
         let u16_at = |offset: usize| u16::from_le_bytes([header[offset], header[offset + 1]]);
-        let u32_at = |offset: usize| u32::from(u16_at(offset)) | u32::from(u16_at(offset + 2)) << 16;
+        let u32_at =
+            |offset: usize| u32::from(u16_at(offset)) | u32::from(u16_at(offset + 2)) << 16;
         if header[..4] != MAGIC {
             return Err(malformed("bad magic number"));
         }
@@ -127,7 +128,8 @@ impl Placement {
         let replica_total = u64::from(tablets.count()) * u64::from(replica_count);
         if rest.len() as u64 != u64::from(node_count) * 8 + replica_total * 2 {
             return Err(malformed(format!(
-                "the length of {} bytes does not match {node_count} nodes and {replica_total} replicas",
+                "the length of {} bytes does not match {node_count} nodes and {replica_total} \
+                 replicas",
                 bytes.len()
             )));
         }
@@ -167,7 +169,10 @@ fn decode_lists(bytes: &[u8], nodes: &[NodeId]) -> Result<Vec<NodeId>> {
         replicas.push(node);
     }
     if let Some(unused_index) = used.iter().position(|used| !used) {
-        return Err(malformed(format!("node {} is listed but holds no replica", nodes[unused_index])));
+        return Err(malformed(format!(
+            "node {} is listed but holds no replica",
+            nodes[unused_index]
+        )));
     }
     Ok(replicas)
 }

@@ -145,7 +145,8 @@ impl Zones {
         for (mut nodes, bounds) in racks.into_values().zip(even_bounds(&sizes, bounds)) {
             nodes.sort_by_key(|node| node.id);
             let first = self.nodes.len();
-            self.nodes.extend(nodes.iter().map(|node| WeightedNode { id: node.id, weight: node.weight }));
+            self.nodes
+                .extend(nodes.iter().map(|node| WeightedNode { id: node.id, weight: node.weight }));
             self.racks.push(Rack { nodes: first..self.nodes.len(), bounds });
         }
         self.datacenters.push(Datacenter { racks: first_rack..self.racks.len(), bounds });
@@ -178,7 +179,11 @@ fn total_factor_bounds(count: u16, tree: &Tree<'_>) -> Result<Vec<Bounds>> {
     let sizes: Vec<u32> = tree.values().map(node_count).collect();
     let (required, available) = (u32::from(count), sizes.iter().sum());
     if available < required {
-        return Err(Error::TooFewNodes { place: "the cluster".to_owned(), wanted: required, found: available });
+        return Err(Error::TooFewNodes {
+            place: "the cluster".to_owned(),
+            wanted: required,
+            found: available,
+        });
     }
     Ok(even_bounds(&sizes, Bounds { low: required, high: required }))
 }
@@ -190,9 +195,14 @@ fn per_datacenter_bounds(
     tree: &mut Tree<'_>,
 ) -> Result<Vec<Bounds>> {
     for (name, &count) in counts {
-        let (required, available) = (u32::from(count), tree.get(name.as_str()).map_or(0, node_count));
+        let (required, available) =
+            (u32::from(count), tree.get(name.as_str()).map_or(0, node_count));
         if available < required {
-            return Err(Error::TooFewNodes { place: format!("datacenter {name}"), wanted: required, found: available });
+            return Err(Error::TooFewNodes {
+                place: format!("datacenter {name}"),
+                wanted: required,
+                found: available,
+            });
         }
     }
     tree.retain(|name, _| counts.contains_key(*name));

@@ -9,7 +9,7 @@ use super::peer_requests::{PeerRequests, Requester};
 use crate::base::id_map::IdMap;
 use crate::base::ids::NodeId;
 use crate::engine::EngineContext;
-use crate::store::{StoreRequest, Change, StoreResponse, StoreError};
+use crate::store::{Change, StoreError, StoreRequest, StoreResponse};
 
 /// The store's reply to a call.
 pub(crate) type StoreResult = Result<StoreResponse, StoreError>;

@@ -45,9 +45,12 @@ pub(crate) fn is_reached<'a>(
             None => removed_count += 1,
         }
     }
-    let has_quorum = |counts: &(usize, usize)| counts.1 >= required_count(level, counts.0 + removed_count);
+    let has_quorum =
+        |counts: &(usize, usize)| counts.1 >= required_count(level, counts.0 + removed_count);
     match level {
-        Level::LocalQuorum => local_datacenter.and_then(|local_datacenter| counts_by_datacenter.get(local_datacenter)).is_some_and(has_quorum),
+        Level::LocalQuorum => local_datacenter
+            .and_then(|local_datacenter| counts_by_datacenter.get(local_datacenter))
+            .is_some_and(has_quorum),
         _ => !counts_by_datacenter.is_empty() && counts_by_datacenter.values().all(has_quorum),
     }
 }
@@ -117,7 +120,9 @@ mod tests {
         let replicas: Vec<NodeId> = (0..6).map(NodeId).collect();
         let datacenter = |node: NodeId| Some(if node.0 < 3 { "east" } else { "west" });
         let reached = |level, local_datacenter, matching: &[u64]| {
-            is_reached(level, &replicas, datacenter, Some(local_datacenter), |node| matching.contains(&node.0))
+            is_reached(level, &replicas, datacenter, Some(local_datacenter), |node| {
+                matching.contains(&node.0)
+            })
         };
         assert!(reached(Level::LocalQuorum, "east", &[0, 1]));
         assert!(!reached(Level::LocalQuorum, "west", &[0, 1, 2]));

@@ -88,7 +88,8 @@ impl Transition {
     }
 
     fn compute_checksum(&self, (key, record): &(Bytes, Bytes)) -> u64 {
-        let tombstone_flags = u64::from(self.tombstone_flags.0) * 2 + u64::from(self.tombstone_flags.1);
+        let tombstone_flags =
+            u64::from(self.tombstone_flags.0) * 2 + u64::from(self.tombstone_flags.1);
         let seed = self.old_hash ^ self.digest_delta.rotate_left(17) ^ tombstone_flags;
         xxh3_64_with_seed(record, xxh3_64_with_seed(key, seed))
     }
@@ -226,7 +227,8 @@ impl Message {
                 put_varint(bytes, *id);
                 bytes.push((u8::from(*is_synced) * IS_SYNCED) | (u8::from(*is_blind) * IS_BLIND));
                 put_records(bytes, records);
-                for Transition { old_hash, digest_delta, tombstone_flags, checksum } in transitions {
+                for Transition { old_hash, digest_delta, tombstone_flags, checksum } in transitions
+                {
                     let words = [*old_hash, *digest_delta].map(u64::to_le_bytes);
                     bytes.extend_from_slice(words.as_flattened());
                     bytes.push(
@@ -312,9 +314,10 @@ fn take_replicate_if(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let mut transitions = Transitions::with_capacity(records.len());
     for _ in &records {
         let (old_hash, digest_delta) = (take_u64(rest)?, take_u64(rest)?);
+        let tombstone_flags = take_u8(rest)
+            .filter(|tombstone_flags| *tombstone_flags <= WAS_TOMBSTONE | IS_TOMBSTONE)?;
         let tombstone_flags =
-            take_u8(rest).filter(|tombstone_flags| *tombstone_flags <= WAS_TOMBSTONE | IS_TOMBSTONE)?;
-        let tombstone_flags = (tombstone_flags & WAS_TOMBSTONE != 0, tombstone_flags & IS_TOMBSTONE != 0);
+            (tombstone_flags & WAS_TOMBSTONE != 0, tombstone_flags & IS_TOMBSTONE != 0);
         transitions.push(Transition {
             old_hash,
             digest_delta,
@@ -391,8 +394,9 @@ mod tests {
         }
         for tombstone_flags in [(false, true), (true, false)] {
             let records = vec![record(b"one", b"first"), record(b"two", b"")];
-            let transition =
-                |old_hash| Transition::new(old_hash, u64::MAX - old_hash, tombstone_flags, &records[0]);
+            let transition = |old_hash| {
+                Transition::new(old_hash, u64::MAX - old_hash, tombstone_flags, &records[0])
+            };
             let transitions = [7, 8].map(transition).into_iter().collect();
             let (is_synced, is_blind) = tombstone_flags;
             messages.push(Message::ReplicateIf {

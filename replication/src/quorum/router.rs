@@ -15,7 +15,7 @@ use super::transfer::{Copies, Handoffs};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{Capabilities, DirectReads, Engine, EngineContext, Request, RequestId};
-use crate::store::{StoreResponse, StoreError};
+use crate::store::{StoreError, StoreResponse};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -72,7 +72,8 @@ impl Quorum {
         let Quorum { io, replica, coordinator, repair, .. } = self;
         match message {
             Message::Forward { id, incarnation, sent_us, write, receiver_incarnation } => {
-                let forwarded = ForwardedWrite { from, id, incarnation, sent_us, write, receiver_incarnation };
+                let forwarded =
+                    ForwardedWrite { from, id, incarnation, sent_us, write, receiver_incarnation };
                 coordinator.on_forward(cx, io, replica, forwarded);
             }
             Message::Forwarded { id, response } => {
@@ -80,12 +81,14 @@ impl Quorum {
             }
             Message::Replicate { id, records, is_synced, watermark, is_blind } => {
                 let transitions = None;
-                let request = IncomingRecords { id, records, transitions, watermark, is_synced, is_blind };
+                let request =
+                    IncomingRecords { id, records, transitions, watermark, is_synced, is_blind };
                 incoming::accept(cx, io, replica, from, epoch, request);
             }
             Message::ReplicateIf { id, records, transitions, is_synced, is_blind } => {
                 let (transitions, watermark) = (Some(transitions), None);
-                let request = IncomingRecords { id, records, transitions, watermark, is_synced, is_blind };
+                let request =
+                    IncomingRecords { id, records, transitions, watermark, is_synced, is_blind };
                 incoming::accept(cx, io, replica, from, epoch, request);
             }
             Message::Replicated { id, status, siblings } if coordinator.has_write(id) => {
@@ -125,11 +128,7 @@ impl Quorum {
             }
             Message::BeginRound { id, tablet, watermark, expired_before_ms } => {
                 let (request, waiter) = (PurgeRequest::new(tablet, watermark), Some((from, id)));
-                self.on_watermark(
-                    cx,
-                    epoch,
-                    PurgeRequest { expired_before_ms, waiter, ..request },
-                );
+                self.on_watermark(cx, epoch, PurgeRequest { expired_before_ms, waiter, ..request });
             }
             Message::RoundBegun { id, last_dots, wall_ms, has_tombstones } => {
                 let report = RoundReport { last_dots, wall_ms, has_tombstones };
@@ -205,9 +204,7 @@ impl Quorum {
                 JobOwner::ReadRepair(id) => {
                     coordinator.on_read_repaired(cx, io, replica, id, cx.node, status)
                 }
-                JobOwner::DiskProbe(id) => {
-                    coordinator.full_disks().on_local_probe(cx, id, status)
-                }
+                JobOwner::DiskProbe(id) => coordinator.full_disks().on_local_probe(cx, id, status),
                 JobOwner::CopyPage(id) => {
                     let request = copies.on_page_stored(cx, io, replica, id, status);
                     repair.exchanges.start(cx, io, request);
@@ -221,14 +218,8 @@ impl Quorum {
                     copy.report(cx);
                 }
                 _ => {
-                    let outcome = repair.on_job_finished(
-                        cx,
-                        io,
-                        replica,
-                        (job.id, owner),
-                        status,
-                        records,
-                    );
+                    let outcome =
+                        repair.on_job_finished(cx, io, replica, (job.id, owner), status, records);
                     self.on_repair_outcome(cx, outcome);
                 }
             },
@@ -358,20 +349,12 @@ impl Engine for Quorum {
             return cx.respond_error(id, OVERLOADED);
         }
         match request {
-            Request::Write(write) => {
-                coordinator.write(cx, io, replica, Origin::Client(id), write)
-            }
+            Request::Write(write) => coordinator.write(cx, io, replica, Origin::Client(id), write),
             Request::Read(read) => coordinator.read(cx, io, replica, id, read),
         }
     }
 
-    fn receive(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        from: NodeId,
-        epoch: Epoch,
-        message: Bytes,
-    ) {
+    fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // Undecodable messages are corrupt or from a newer version. The sender will time out.
         let Ok(message) = Message::decode(&message) else { return };
         let should_shed = message.is_request() && self.backlog_count() >= BACKLOG_COUNT_MAX;

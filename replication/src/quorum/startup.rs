@@ -8,7 +8,7 @@ use super::io::{Io, StoreCalls, StoreResult};
 use super::system_keys;
 use crate::base::ids::{NodeId, TabletId};
 use crate::engine::EngineContext;
-use crate::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
+use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
 use crate::version::Watermark;
 
 const PAGE_BYTES: usize = 1 << 20;
@@ -70,7 +70,8 @@ impl Startup {
             Section::HintedNodes => (system_keys::hints(cx.id), 0),
             Section::RebuildMarkers => (system_keys::rebuild_markers(cx.id), PAGE_BYTES),
         };
-        let call = StoreRequest::Scan(ColumnFamily::System, remaining_span.unwrap_or(span), bytes_max);
+        let call =
+            StoreRequest::Scan(ColumnFamily::System, remaining_span.unwrap_or(span), bytes_max);
         self.calls.issue(cx, io, section, call);
     }
 
@@ -98,7 +99,8 @@ impl Startup {
             Section::HintedNodes => {
                 let node = last_key.and_then(system_keys::parse_hint).map(|(node, ..)| node);
                 let start = node.and_then(|node| system_keys::hints_for(cx.id, node).end);
-                let remaining_span = start.map(|start| Span { start, end: system_keys::hints(cx.id).end });
+                let remaining_span =
+                    start.map(|start| Span { start, end: system_keys::hints(cx.id).end });
                 (node.map(LoadedState::HintedNode), remaining_span)
             }
             Section::RebuildMarkers => {

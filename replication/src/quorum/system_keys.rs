@@ -14,7 +14,7 @@
 //! yet. Numbers are big-endian so that related keys are adjacent.
 
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
-use crate::store::{Change, Span, ColumnFamily};
+use crate::store::{Change, ColumnFamily, Span};
 use crate::version::{OperationId, Watermark};
 use bytes::Bytes;
 

@@ -37,7 +37,8 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
             WorkloadKind::Bag | WorkloadKind::Brief => Ok(()),
         });
         if let Err(violation) = result {
-            let lines: Vec<String> = operations.iter().map(|operation| format_operation(operation)).collect();
+            let lines: Vec<String> =
+                operations.iter().map(|operation| format_operation(operation)).collect();
             return Err(format!("{workload:?} {key}: {violation}\n{}", lines.join("\n")));
         }
     }
@@ -122,7 +123,8 @@ fn visibility_times(read: &Operation, operations: &[&Operation]) -> BTreeMap<Wri
 /// # Errors
 /// Describes a read that returned a replaced value or missed a value.
 pub fn values(operations: &[&Operation]) -> Result<(), String> {
-    let writes: Vec<&&Operation> = operations.iter().filter(|operation| operation.write.is_some()).collect();
+    let writes: Vec<&&Operation> =
+        operations.iter().filter(|operation| operation.write.is_some()).collect();
     // A cache of `visibility_times`, which depends only on the read's level and datacenter.
     let mut visibility: Vec<((Level, usize), BTreeMap<WriteId, u64>)> = Vec::new();
     for read in operations {
@@ -135,15 +137,19 @@ pub fn values(operations: &[&Operation]) -> Result<(), String> {
             if let Some(replacing_id) = replacing_write.and_then(|write| write.write) {
                 let at = read.begin_us / 1000;
                 return Err(format!(
-                    "the read at {at} ms returned value {value}, which write {replacing_id} had replaced"
+                    "the read at {at} ms returned value {value}, which write {replacing_id} had \
+                     replaced"
                 ));
             }
         }
         let kind = (read.level, read.datacenter);
-        let at = visibility.iter().position(|(cached_kind, _)| *cached_kind == kind).unwrap_or_else(|| {
-            visibility.push((kind, visibility_times(read, operations)));
-            visibility.len() - 1
-        });
+        let at = visibility
+            .iter()
+            .position(|(cached_kind, _)| *cached_kind == kind)
+            .unwrap_or_else(|| {
+                visibility.push((kind, visibility_times(read, operations)));
+                visibility.len() - 1
+            });
         let visibility = &visibility[at].1;
         for write in &writes {
             let Some(value) = write.write.filter(|_| !write.is_deletion) else { continue };
@@ -202,7 +208,9 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
     for operation in operations {
         let value = match (&operation.outcome, operation.write) {
             (Outcome::Read(values_read), _) if values_read.len() > 1 => {
-                return Err(format!("a read of a register returned several values: {values_read:?}"));
+                return Err(format!(
+                    "a read of a register returned several values: {values_read:?}"
+                ));
             }
             (Outcome::Read(values_read), _) => values_read.first().copied().unwrap_or(0),
             (Outcome::Refused(_), _) | (_, None) => continue,
@@ -226,7 +234,8 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
         }
     }
     for zone in zones.iter().filter(|zone| !zone.is_forward()) {
-        let enclosing = forward.iter().find(|other| other.low() < zone.low() && zone.high() < other.high());
+        let enclosing =
+            forward.iter().find(|other| other.low() < zone.low() && zone.high() < other.high());
         if let Some(enclosing) = enclosing {
             let (a, b) = (zone.value, enclosing.value);
             return Err(format!(
@@ -244,10 +253,14 @@ pub fn register(operations: &[&Operation]) -> Result<(), String> {
 /// # Errors
 /// Describes a later read that still returned such a value.
 pub fn session_order(operations: &[&Operation]) -> Result<(), String> {
-    let writes = operations.iter().filter(|operation| operation.write.is_some() && operation.is_acknowledged());
+    let writes = operations
+        .iter()
+        .filter(|operation| operation.write.is_some() && operation.is_acknowledged());
     for write in writes {
         let earlier_operations = operations.iter().filter(|operation| {
-            operation.client == write.client && operation.end_us <= write.begin_us && operation.write != write.write
+            operation.client == write.client
+                && operation.end_us <= write.begin_us
+                && operation.write != write.write
         });
         let observed_values: BTreeSet<WriteId> = earlier_operations
             .flat_map(|operation| {
@@ -257,10 +270,13 @@ pub fn session_order(operations: &[&Operation]) -> Result<(), String> {
             .collect();
         for read in operations.iter().filter(|operation| operation.begin_us > write.end_us) {
             let values_read = read.found().into_iter().flatten();
-            if let Some(stale_value) = values_read.copied().find(|value| observed_values.contains(value)) {
+            if let Some(stale_value) =
+                values_read.copied().find(|value| observed_values.contains(value))
+            {
                 let (read_ms, replacing_id) = (read.begin_us / 1000, write.write.unwrap_or(0));
                 return Err(format!(
-                    "the read at {read_ms} ms returned value {stale_value}, which write {replacing_id} had replaced"
+                    "the read at {read_ms} ms returned value {stale_value}, which write \
+                     {replacing_id} had replaced"
                 ));
             }
         }
@@ -274,10 +290,12 @@ pub fn session_order(operations: &[&Operation]) -> Result<(), String> {
 /// # Errors
 /// Describes a read that missed such a value.
 pub fn overwrites(operations: &[&Operation]) -> Result<(), String> {
-    let writes: Vec<&&Operation> = operations.iter().filter(|operation| operation.write.is_some()).collect();
+    let writes: Vec<&&Operation> =
+        operations.iter().filter(|operation| operation.write.is_some()).collect();
     for read in operations {
         let Some(values_read) = read.found() else { continue };
-        let values = writes.iter().filter(|operation| operation.is_acknowledged() && !operation.is_deletion);
+        let values =
+            writes.iter().filter(|operation| operation.is_acknowledged() && !operation.is_deletion);
         for value in values.filter(|operation| operation.end_us < read.begin_us) {
             let may_replace = |other: &&&&Operation| {
                 other.write != value.write
@@ -313,18 +331,25 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
         let Some(values_read) = read.found() else { continue };
         let Some(value) = values_read.first() else {
             // This workload has no deletions.
-            match writes.iter().find(|write| write.end_us < read.begin_us).and_then(|operation| operation.write) {
+            match writes
+                .iter()
+                .find(|write| write.end_us < read.begin_us)
+                .and_then(|operation| operation.write)
+            {
                 Some(lost) => {
                     let read_ms = read.begin_us / 1000;
                     return Err(format!(
-                        "the read at {read_ms} ms returned no value, although write {lost} had been \
-                         acknowledged"
+                        "the read at {read_ms} ms returned no value, although write {lost} had \
+                         been acknowledged"
                     ));
                 }
                 None => continue,
             }
         };
-        let Some(returned_write) = writes.iter().find(|operation| operation.write == Some(*value)) else { continue };
+        let Some(returned_write) = writes.iter().find(|operation| operation.write == Some(*value))
+        else {
+            continue;
+        };
         let later = writes.iter().find(|operation| {
             operation.begin_us > returned_write.end_us.saturating_add(CLOCK_DIFFERENCE_MAX_US)
                 && operation.end_us < read.begin_us
@@ -332,8 +357,8 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
         if let Some(later) = later.and_then(|operation| operation.write) {
             let read_ms = read.begin_us / 1000;
             return Err(format!(
-                "the read at {read_ms} ms returned value {value}, although the later write {later} had \
-                 been acknowledged"
+                "the read at {read_ms} ms returned value {value}, although the later write {later} \
+                 had been acknowledged"
             ));
         }
     }
@@ -345,9 +370,13 @@ pub fn last_writer_wins(operations: &[&Operation]) -> Result<(), String> {
 ///
 /// # Errors
 /// Describes the lost write.
-pub fn bags(history: &[Operation], final_values: &BTreeMap<u64, BTreeSet<WriteId>>) -> Result<(), String> {
-    let adds =
-        history.iter().filter(|operation| operation.discipline == WorkloadKind::Bag && operation.is_acknowledged());
+pub fn bags(
+    history: &[Operation],
+    final_values: &BTreeMap<u64, BTreeSet<WriteId>>,
+) -> Result<(), String> {
+    let adds = history.iter().filter(|operation| {
+        operation.discipline == WorkloadKind::Bag && operation.is_acknowledged()
+    });
     for operation in adds {
         let Some(value) = operation.write else { continue };
         if !final_values.get(&operation.key).is_some_and(|values| values.contains(&value)) {
@@ -459,19 +488,29 @@ mod tests {
 
     #[test]
     fn values_check_applies_only_to_intersecting_quorums() {
-        let with_level = |level, datacenter, operation| Operation { level, datacenter, ..operation };
+        let with_level =
+            |level, datacenter, operation| Operation { level, datacenter, ..operation };
         let (local, each) = (Level::LocalQuorum, Level::EachQuorum);
         let first = write(1, 10, 20, &[]);
         let local_write = with_level(local, 0, first.clone());
-        assert!(!passes_values_check(&[local_write.clone(), with_level(local, 0, read(&[], 30, 40))]), "lost");
+        assert!(
+            !passes_values_check(&[local_write.clone(), with_level(local, 0, read(&[], 30, 40))]),
+            "lost"
+        );
         assert!(
             passes_values_check(&[local_write.clone(), with_level(local, 1, read(&[], 30, 40))]),
             "the other datacenter may lag"
         );
-        assert!(passes_values_check(&[local_write.clone(), with_level(Level::Quorum, 0, read(&[], 30, 40))]));
+        assert!(passes_values_check(&[
+            local_write.clone(),
+            with_level(Level::Quorum, 0, read(&[], 30, 40))
+        ]));
         assert!(!passes_values_check(&[local_write, with_level(each, 1, read(&[], 30, 40))]));
         let each_quorum_write = with_level(each, 0, first);
-        assert!(!passes_values_check(&[each_quorum_write.clone(), with_level(local, 1, read(&[], 30, 40))]));
+        assert!(!passes_values_check(&[
+            each_quorum_write.clone(),
+            with_level(local, 1, read(&[], 30, 40))
+        ]));
         let local_read = with_level(local, 0, read(&[3], 20, 30));
         let unknown = with_level(each, 0, write(3, 10, u64::MAX, &[]));
         let remote_read = with_level(local, 1, read(&[], 40, 50));

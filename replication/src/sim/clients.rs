@@ -160,7 +160,12 @@ impl Simulation<'_> {
         self.write(client, operation, causal_context);
     }
 
-    fn write(&mut self, client: usize, mut operation: Operation, causal_context: Option<CausalContext>) {
+    fn write(
+        &mut self,
+        client: usize,
+        mut operation: Operation,
+        causal_context: Option<CausalContext>,
+    ) {
         self.last_write += 1;
         let id: WriteId = self.last_write;
         operation.write = Some(id);
@@ -206,8 +211,11 @@ impl Simulation<'_> {
         let id = RequestId(self.last_request);
         self.requests.insert(id, client);
         // Each key of the `Local` workload is accessed through only one datacenter.
-        let required_datacenter = (operation.discipline == WorkloadKind::Local).then_some(operation.key % 2);
-        let is_eligible = |node: &NodeId| required_datacenter.is_none_or(|candidate| candidate == self.datacenter(*node) as u64);
+        let required_datacenter =
+            (operation.discipline == WorkloadKind::Local).then_some(operation.key % 2);
+        let is_eligible = |node: &NodeId| {
+            required_datacenter.is_none_or(|candidate| candidate == self.datacenter(*node) as u64)
+        };
         let nodes: Vec<NodeId> = self.machines.keys().copied().filter(is_eligible).collect();
         let preferred = std::mem::take(&mut self.next_targets);
         let preferred: Vec<NodeId> =
@@ -275,7 +283,8 @@ impl Simulation<'_> {
             }
             _ => None,
         };
-        let causal_context = causal_context.filter(|_| is_inspected && self.plan.ambushes > 0).cloned();
+        let causal_context =
+            causal_context.filter(|_| is_inspected && self.plan.ambushes > 0).cloned();
         let mut outcome = match response {
             Response::Written(receipt) => Outcome::Written { is_deferred: receipt.is_deferred },
             Response::Read(page) => {
@@ -286,7 +295,8 @@ impl Simulation<'_> {
                 };
                 // A bag value counts as present only if both keys have it, which checks that the
                 // write was atomic.
-                let value_sets = page.entries.iter().map(|entry| entry.values.iter().map(id).collect());
+                let value_sets =
+                    page.entries.iter().map(|entry| entry.values.iter().map(id).collect());
                 let has_only_one_key =
                     pending.operation.discipline == WorkloadKind::Bag && value_sets.len() == 1;
                 let values: Option<BTreeSet<WriteId>> =

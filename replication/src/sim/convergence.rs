@@ -7,7 +7,7 @@ use super::history::{Operation, Outcome, WorkloadKind};
 use super::run::Simulation;
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::cluster::Phase;
-use crate::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
+use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -59,14 +59,22 @@ impl Simulation<'_> {
             }
         }
         // The keys of hints start with 'h'.
-        let hint_span = Span { start: Bytes::from_static(b"h"), end: Some(Bytes::from_static(b"i")) };
-        let node_with_hints =
-            self.machines.keys().find(|node| !self.scan_store(**node, ColumnFamily::System, &hint_span).is_empty());
+        let hint_span =
+            Span { start: Bytes::from_static(b"h"), end: Some(Bytes::from_static(b"i")) };
+        let node_with_hints = self
+            .machines
+            .keys()
+            .find(|node| !self.scan_store(**node, ColumnFamily::System, &hint_span).is_empty());
         node_with_hints.map(|node| format!("{node} still has hints"))
     }
 
     /// Returns the entries of `column_family` within `span` in the store of `node`.
-    pub(super) fn scan_store(&self, node: NodeId, column_family: ColumnFamily, span: &Span) -> Entries {
+    pub(super) fn scan_store(
+        &self,
+        node: NodeId,
+        column_family: ColumnFamily,
+        span: &Span,
+    ) -> Entries {
         let request = StoreRequest::Scan(column_family, span.clone(), usize::MAX);
         let Some(machine) = self.machines.get(&node) else { return Vec::new() };
         let Some(store) = &machine.store else { return Vec::new() };
@@ -142,11 +150,13 @@ impl Simulation<'_> {
                 let Ok(record) = Record::decode(&record) else {
                     return Some(format!("{node} has a record that cannot be decoded"));
                 };
-                let digest = expected_digests.entry(Leaf::of(tablets, token_of(&key)).stored()).or_default();
+                let digest =
+                    expected_digests.entry(Leaf::of(tablets, token_of(&key)).stored()).or_default();
                 *digest = digest.wrapping_add(record.version_hash(&key));
             }
             expected_digests.retain(|_, digest| *digest != 0);
-            let stored_digests = self.scan_store(node, ColumnFamily::Sums(id), &full_span).into_iter();
+            let stored_digests =
+                self.scan_store(node, ColumnFamily::Sums(id), &full_span).into_iter();
             let stored_digests = stored_digests.filter_map(|(key, value)| {
                 let digest = u64::from_le_bytes(value[..].try_into().ok()?);
                 (digest != 0).then_some((key, digest))

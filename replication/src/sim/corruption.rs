@@ -1,7 +1,9 @@
 //! Simulates corrupt records on top of any store.
 
 use super::SimRandom;
-use crate::store::{StoreRequest, Change, Key, StoreResponse, Span, Store, StoreError, ColumnFamily};
+use crate::store::{
+    Change, ColumnFamily, Key, Span, Store, StoreError, StoreRequest, StoreResponse,
+};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -40,13 +42,19 @@ impl CorruptRecords {
     }
 
     /// Executes `request` on `store`, or fails it if it would read a corrupt record.
-    pub(super) fn execute(&mut self, store: &dyn Store, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
+    pub(super) fn execute(
+        &mut self,
+        store: &dyn Store,
+        request: &StoreRequest,
+    ) -> Result<StoreResponse, StoreError> {
         if self.reads_corrupt_record(request) {
             return Err(StoreError::Damaged);
         }
         let response = store.carry_out(request)?;
-        if let (StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. }, StoreResponse::Written) =
-            (request, &response)
+        if let (
+            StoreRequest::Write { changes, .. } | StoreRequest::WriteIf { changes, .. },
+            StoreResponse::Written,
+        ) = (request, &response)
         {
             changes.iter().for_each(|change| self.clear_overwritten(change));
         }
@@ -56,12 +64,14 @@ impl CorruptRecords {
     /// Returns true if `request` would read a corrupt record.
     pub(super) fn reads_corrupt_record(&self, request: &StoreRequest) -> bool {
         match request {
-            StoreRequest::Read(column_family, keys) | StoreRequest::WriteIf { table: column_family, keys, .. } => {
+            StoreRequest::Read(column_family, keys)
+            | StoreRequest::WriteIf { table: column_family, keys, .. } => {
                 keys.iter().any(|key| self.records.contains(&(*column_family, key.clone())))
             }
-            StoreRequest::Scan(column_family, span, _) => {
-                self.records.iter().any(|(family, key)| family == column_family && span.contains(key))
-            }
+            StoreRequest::Scan(column_family, span, _) => self
+                .records
+                .iter()
+                .any(|(family, key)| family == column_family && span.contains(key)),
             StoreRequest::Write { .. } => false,
         }
     }

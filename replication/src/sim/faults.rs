@@ -4,8 +4,8 @@ use super::network::NetworkConditions;
 use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
 use crate::cluster::Command;
-use crate::placement::Node as Place;
-use crate::store::{Key, Span, ColumnFamily};
+use crate::placement::Node as NodeSpec;
+use crate::store::{ColumnFamily, Key, Span};
 use bytes::Bytes;
 
 /// A kind of fault that the simulator can inject.
@@ -101,11 +101,13 @@ impl Simulation<'_> {
         let was_injected = match fault {
             Fault::Partition => {
                 let splits_datacenters = self.random.per_mille(500);
-                let is_on_first_side = |node: &NodeId| match splits_datacenters && self.plan.datacenters > 1 {
-                    true => self.datacenter(*node) == 0,
-                    false => self.random.below(2) == node.0 % 2,
-                };
-                let (one, other): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(is_on_first_side);
+                let is_on_first_side =
+                    |node: &NodeId| match splits_datacenters && self.plan.datacenters > 1 {
+                        true => self.datacenter(*node) == 0,
+                        false => self.random.below(2) == node.0 % 2,
+                    };
+                let (one, other): (Vec<NodeId>, Vec<NodeId>) =
+                    nodes.into_iter().partition(is_on_first_side);
                 self.network.partition(&one, &other, false); // In both directions.
                 if self.random.per_mille(500) {
                     // This side also loses access to the metadata log.
@@ -115,7 +117,8 @@ impl Simulation<'_> {
                 !one.is_empty() && !other.is_empty()
             }
             Fault::OneWay => {
-                let others: Vec<NodeId> = nodes.into_iter().filter(|other| *other != node).collect();
+                let others: Vec<NodeId> =
+                    nodes.into_iter().filter(|other| *other != node).collect();
                 match self.random.below(2) {
                     0 => self.network.partition(&[node], &others, true),
                     _ => self.network.partition(&others, &[node], true),
@@ -155,11 +158,13 @@ impl Simulation<'_> {
                 let offset_ms = self.random.below(2 * hour_ms as u64) as i64 - hour_ms;
                 self.log_event(|| {
                     format!(
-                        "the clock of {node} jumps by {offset_ms} ms, or is corrected if it was wrong"
+                        "the clock of {node} jumps by {offset_ms} ms, or is corrected if it was \
+                         wrong"
                     )
                 });
                 self.machines.get_mut(&node).is_some_and(|machine| {
-                    machine.wall_offset_ms = if machine.wall_offset_ms == 0 { offset_ms } else { 0 };
+                    machine.wall_offset_ms =
+                        if machine.wall_offset_ms == 0 { offset_ms } else { 0 };
                     true
                 })
             }
@@ -209,7 +214,7 @@ impl Simulation<'_> {
 
     fn change_weight(&mut self, node: NodeId, weight: u32) -> bool {
         let Some(node_info) = self.cluster.node(node).cloned() else { return false };
-        self.apply_command(&Command::ChangeNode(Place { weight, ..node_info }))
+        self.apply_command(&Command::ChangeNode(NodeSpec { weight, ..node_info }))
     }
 
     /// Corrupts a record on `node`: that of `key` if given, otherwise a random one. Returns whether
@@ -228,10 +233,15 @@ impl Simulation<'_> {
         }
         self.corrupted_node = Some(node);
         self.log_event(|| format!("{node} has a corrupt record"));
-        let column_families = [ColumnFamily::Records(self.siblings_keyspace), ColumnFamily::Records(self.lww_keyspace)];
+        let column_families = [
+            ColumnFamily::Records(self.siblings_keyspace),
+            ColumnFamily::Records(self.lww_keyspace),
+        ];
         let seed = self.random.next_u64();
         self.machines.get_mut(&node).is_some_and(|machine| match machine.store.as_deref() {
-            Some(store) => machine.corrupt_records.corrupt_random_record(store, &column_families, key, seed),
+            Some(store) => {
+                machine.corrupt_records.corrupt_random_record(store, &column_families, key, seed)
+            }
             None => false,
         })
     }
@@ -239,14 +249,15 @@ impl Simulation<'_> {
     /// Returns true if the node is rebuilding a tablet after corruption.
     fn is_recovering(&self, node: NodeId) -> bool {
         // The keys of the markers for incomplete tablets start with 'r'.
-        let marker_span = Span { start: Bytes::from_static(b"r"), end: Some(Bytes::from_static(b"s")) };
+        let marker_span =
+            Span { start: Bytes::from_static(b"r"), end: Some(Bytes::from_static(b"s")) };
         !self.scan_store(node, ColumnFamily::System, &marker_span).is_empty()
     }
 
     /// Destroys `node` and adds a replacement. Does nothing during rebalancing, because nothing is
     /// guaranteed if 2 replicas are lost at once.
     fn replace_node(&mut self, node: NodeId) -> bool {
-        let has_weight = |node_info: &&Place| node_info.weight > 0;
+        let has_weight = |node_info: &&NodeSpec| node_info.weight > 0;
         let has_spare_node = self.cluster.nodes().filter(has_weight).count() > 3;
         if self.cluster.is_moving()
             || !has_spare_node
@@ -273,7 +284,8 @@ impl Simulation<'_> {
         if !self.apply_command(&command) {
             return None;
         }
-        let new_node = self.cluster.nodes().map(|node| node.id).find(|id| !old_nodes.contains(id))?;
+        let new_node =
+            self.cluster.nodes().map(|node| node.id).find(|id| !old_nodes.contains(id))?;
         self.add_machine(new_node);
         Some(new_node)
     }

@@ -7,7 +7,7 @@ use super::run::Simulation;
 use crate::base::ids::NodeId;
 use crate::cluster::Command;
 use crate::engine::{Request, Response, Write};
-use crate::store::{StoreRequest, Change, Key, ColumnFamily};
+use crate::store::{Change, ColumnFamily, Key, StoreRequest};
 use crate::version::Record;
 
 impl Simulation<'_> {
@@ -41,7 +41,8 @@ impl Simulation<'_> {
         response: &Response,
     ) {
         if self.plan.watch == Some((operation.discipline, operation.key)) {
-            let description = operation.write.map_or("a read".to_owned(), |write| format!("write {write}"));
+            let description =
+                operation.write.map_or("a read".to_owned(), |write| format!("write {write}"));
             let response = match response {
                 Response::Written(receipt) => {
                     format!("acknowledged by {} replicas", receipt.replica_count)
@@ -72,21 +73,30 @@ impl Simulation<'_> {
         };
         for change in changes {
             match change {
-                Change::Put(ColumnFamily::Records(id), changed_key, value) if changed_key == key.stored() => {
+                Change::Put(ColumnFamily::Records(id), changed_key, value)
+                    if changed_key == key.stored() =>
+                {
                     let record = Record::decode(value);
                     let dots = record.map(|record| {
                         let dots = record.siblings().iter();
                         dots.map(|sibling| {
-                            format!("{} (operation {}, time {})", sibling.dot, sibling.operation.0, sibling.time)
+                            format!(
+                                "{} (operation {}, time {})",
+                                sibling.dot, sibling.operation.0, sibling.time
+                            )
                         })
                         .collect::<Vec<_>>()
                     });
                     self.log_event(|| format!("{node} stores {dots:?} in {id}{suffix}"));
                 }
-                Change::Delete(ColumnFamily::Records(id), changed_key) if changed_key == key.stored() => {
+                Change::Delete(ColumnFamily::Records(id), changed_key)
+                    if changed_key == key.stored() =>
+                {
                     self.log_event(|| format!("{node} purges the key in {id}{suffix}"));
                 }
-                Change::DeleteSpan(ColumnFamily::Records(id), span) if span.contains(key.stored()) => {
+                Change::DeleteSpan(ColumnFamily::Records(id), span)
+                    if span.contains(key.stored()) =>
+                {
                     self.log_event(|| format!("{node} drops the tablet in {id}{suffix}"));
                 }
                 _ => {}

@@ -3,7 +3,9 @@
 
 use super::{SimRandom, Stores};
 use crate::base::ids::NodeId;
-use crate::store::{StoreRequest, Change, StoreResponse, Span, Store, StoreError, ColumnFamily, matches_hashes};
+use crate::store::{
+    Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse, matches_hashes,
+};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -41,8 +43,11 @@ impl Stores for MemoryStores {
         let writes = std::mem::take(&mut contents.unsynced);
         if loses_power {
             let surviving_count = SimRandom::new(seed).below(writes.len() as u64 + 1) as usize;
-            for (column_family, key, old_value) in
-                writes.into_iter().skip(surviving_count).rev().flat_map(|undo| undo.into_iter().rev())
+            for (column_family, key, old_value) in writes
+                .into_iter()
+                .skip(surviving_count)
+                .rev()
+                .flat_map(|undo| undo.into_iter().rev())
             {
                 set(&mut contents.maps, column_family, key, old_value);
             }
@@ -50,7 +55,12 @@ impl Stores for MemoryStores {
     }
 }
 
-fn set(maps: &mut Maps, column_family: ColumnFamily, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
+fn set(
+    maps: &mut Maps,
+    column_family: ColumnFamily,
+    key: Bytes,
+    value: Option<Bytes>,
+) -> Option<Bytes> {
     let map = maps.entry(column_family).or_default();
     match value {
         Some(value) => map.insert(key, value),
@@ -83,7 +93,8 @@ impl Contents {
                 let old = old.and_then(|value| value[..].try_into().ok());
                 let digest = old.map_or(0, i64::from_le_bytes).wrapping_add(*delta);
                 let digest = Bytes::copy_from_slice(&digest.to_le_bytes());
-                let old_value = self.maps.entry(column_family).or_default().insert(key.clone(), digest);
+                let old_value =
+                    self.maps.entry(column_family).or_default().insert(key.clone(), digest);
                 undo.push((column_family, key, old_value));
             }
             Change::DeleteSpan(column_family, span) if !is_empty(span) => {
@@ -114,10 +125,13 @@ impl Store for MemoryStore {
     fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
         let mut contents = self.0.borrow_mut();
         Ok(match request {
-            StoreRequest::Read(column_family, keys) => StoreResponse::Values(contents.read(*column_family, keys)),
+            StoreRequest::Read(column_family, keys) => {
+                StoreResponse::Values(contents.read(*column_family, keys))
+            }
             StoreRequest::Scan(column_family, span, bytes_max) => {
                 let map = contents.maps.get(column_family).filter(|_| !is_empty(span));
-                let mut entries_in_span = map.into_iter().flat_map(|map| map.range(range(span))).peekable();
+                let mut entries_in_span =
+                    map.into_iter().flat_map(|map| map.range(range(span))).peekable();
                 let (mut entries, mut bytes) = (Vec::new(), 0);
                 while let Some((key, value)) = entries_in_span.peek() {
                     if !entries.is_empty() && bytes >= *bytes_max {

@@ -9,10 +9,10 @@ use super::{MemoryStores, Stores};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
-use crate::engine::{Action, ReadEntry, Now, Page, Read, Request, RequestId, Response, Value};
+use crate::engine::{Action, Now, Page, Read, ReadEntry, Request, RequestId, Response, Value};
 use crate::node::{EngineFactory, Event, Node};
 use crate::placement::ReplicationFactor;
-use crate::store::{StoreRequest, StoreResponse, Store, StoreError, ColumnFamily};
+use crate::store::{ColumnFamily, Store, StoreError, StoreRequest, StoreResponse};
 use crate::version::{Conflict, RecordView};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -246,8 +246,12 @@ impl MiniCluster {
         let reads = self.nodes.get(&node)?.0.direct_reads().remove(&keyspace)?;
         let key = read.only_key()?.clone();
         let token = reads.begin(key.stored(), read.level)?;
-        let request = StoreRequest::Read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
-        let StoreResponse::Values(stored) = self.execute_store_request(node, &request)?.ok()? else { return None };
+        let request =
+            StoreRequest::Read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
+        let StoreResponse::Values(stored) = self.execute_store_request(node, &request)?.ok()?
+        else {
+            return None;
+        };
         let stored = stored.first()?.as_deref();
         let now_ms = self.cluster_time_ms(node);
         let view = reads.end(token, key.stored(), read.level, stored, now_ms.unwrap_or(0))?;
@@ -255,17 +259,28 @@ impl MiniCluster {
             return None;
         }
         let RecordView { value, time, expires, .. } = view;
-        let value = value.map(|bytes| Value { value: Bytes::copy_from_slice(bytes), time, expires });
+        let value =
+            value.map(|bytes| Value { value: Bytes::copy_from_slice(bytes), time, expires });
         let mut causal_context = Vec::new();
         view.put_causal_context(&mut causal_context);
-        let causal_context = postcard::from_bytes(&causal_context).expect("an encoded causal context must decode");
-        let entries = vec![ReadEntry { key, values: value.into_iter().collect(), seen: causal_context, time }];
+        let causal_context =
+            postcard::from_bytes(&causal_context).expect("an encoded causal context must decode");
+        let entries = vec![ReadEntry {
+            key,
+            values: value.into_iter().collect(),
+            seen: causal_context,
+            time,
+        }];
         Some(Page { entries, next: None, replica_count: 1 })
     }
 
     /// Executes a store request, applying any configured fault. Returns `None` if it hangs or
     /// the node is down.
-    fn execute_store_request(&self, id: NodeId, request: &StoreRequest) -> Option<Result<StoreResponse, StoreError>> {
+    fn execute_store_request(
+        &self,
+        id: NodeId,
+        request: &StoreRequest,
+    ) -> Option<Result<StoreResponse, StoreError>> {
         if self.stuck.get(&id).is_some_and(|stuck| stuck(request)) {
             return None;
         }

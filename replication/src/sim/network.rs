@@ -54,8 +54,9 @@ pub(super) struct Network {
 /// variant.
 fn message_kind(message: &[u8]) -> Option<(bool, u8)> {
     // Returns the offset that follows the varint.
-    let skip_varint =
-        |offset: usize| Some(offset + message.get(offset..)?.iter().position(|byte| *byte < 0x80)? + 1);
+    let skip_varint = |offset: usize| {
+        Some(offset + message.get(offset..)?.iter().position(|byte| *byte < 0x80)? + 1)
+    };
     let keyspace_offset = skip_varint(0)?;
     let body_offset = skip_varint(keyspace_offset)?;
     let is_engine_message = message[keyspace_offset] != 0;
@@ -64,7 +65,8 @@ fn message_kind(message: &[u8]) -> Option<(bool, u8)> {
 
 impl Network {
     pub(super) fn new(conditions: NetworkConditions, message_age_max_us: u64) -> Network {
-        let (cut_links, slow_links, cut_from_log) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
+        let (cut_links, slow_links, cut_from_log) =
+            (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
         Network {
             conditions,
             message_age_max_us,
@@ -86,8 +88,10 @@ impl Network {
     ) {
         let Some((is_engine_message, variant)) = message_kind(message) else { return };
         let sample_key = (to, is_engine_message, variant);
-        let is_old =
-            self.samples.get(&sample_key).is_none_or(|sample| sample.0 + self.message_age_max_us / 2 < now_us);
+        let is_old = self
+            .samples
+            .get(&sample_key)
+            .is_none_or(|sample| sample.0 + self.message_age_max_us / 2 < now_us);
         let is_request = (is_engine_message, variant) == FORWARDED_REQUEST_KIND;
         if is_old || is_request || random.per_mille(100) {
             self.samples.insert(sample_key, (now_us, (from, to, message.clone())));
@@ -95,12 +99,17 @@ impl Network {
     }
 
     /// Chooses random sampled messages to replay, each with its delay in microseconds.
-    pub(super) fn random_replays(&self, now_us: u64, random: &mut SimRandom) -> Vec<(u64, Message)> {
+    pub(super) fn random_replays(
+        &self,
+        now_us: u64,
+        random: &mut SimRandom,
+    ) -> Vec<(u64, Message)> {
         let sent: Vec<&(u64, Message)> = self.samples.values().collect();
         let chosen: Vec<&(u64, Message)> =
             (0..REPLAY_COUNT).filter_map(|_| random.pick(&sent).copied()).collect();
         let time_left_us = |sent_us: u64| (sent_us + self.message_age_max_us).checked_sub(now_us);
-        let chosen = chosen.into_iter().filter_map(|(sent_us, sent)| Some((time_left_us(*sent_us)?, sent)));
+        let chosen =
+            chosen.into_iter().filter_map(|(sent_us, sent)| Some((time_left_us(*sent_us)?, sent)));
         chosen.map(|(delay_max_us, sent)| (random.below(delay_max_us), sent.clone())).collect()
     }
 
@@ -113,7 +122,8 @@ impl Network {
     ) -> Vec<(u64, Message)> {
         let sent = self.samples.range((node, false, 0)..=(node, true, u8::MAX));
         let sent = sent.map(|(_, (sent_us, sent))| (*sent_us, 2000 << random.below(8), sent));
-        let sent = sent.filter(|(sent_us, delay_us, _)| now_us + delay_us < sent_us + self.message_age_max_us);
+        let sent = sent
+            .filter(|(sent_us, delay_us, _)| now_us + delay_us < sent_us + self.message_age_max_us);
         sent.map(|(_, delay_us, sent)| (delay_us, sent.clone())).collect()
     }
 
@@ -124,10 +134,14 @@ impl Network {
         now_us: u64,
         random: &mut SimRandom,
     ) -> Vec<(u64, Message)> {
-        let sent = self.samples.iter().filter(|(sample_key, _)| (sample_key.1, sample_key.2) == FORWARDED_REQUEST_KIND);
+        let sent = self
+            .samples
+            .iter()
+            .filter(|(sample_key, _)| (sample_key.1, sample_key.2) == FORWARDED_REQUEST_KIND);
         let sent = sent.filter(|(_, (_, sent))| sent.0 == node);
         let sent = sent.map(|(_, (sent_us, sent))| (*sent_us, 1000 << random.below(12), sent));
-        let sent = sent.filter(|(sent_us, delay_us, _)| now_us + delay_us < sent_us + self.message_age_max_us);
+        let sent = sent
+            .filter(|(sent_us, delay_us, _)| now_us + delay_us < sent_us + self.message_age_max_us);
         sent.map(|(_, delay_us, sent)| (delay_us, sent.clone())).collect()
     }
 
@@ -143,7 +157,8 @@ impl Network {
             return Vec::new();
         }
         let base_us = 100 + random.below(900);
-        let mut first_delay_us = base_us + random.below(self.slow_links.get(&(from, to)).copied().unwrap_or(0));
+        let mut first_delay_us =
+            base_us + random.below(self.slow_links.get(&(from, to)).copied().unwrap_or(0));
         if random.per_mille(self.conditions.late) {
             first_delay_us += random.below(700_000);
         }

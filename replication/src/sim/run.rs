@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, Command, Settings};
 use crate::engine::{Action, Now, RequestId, Ticket};
 use crate::node::{Event, Node, create_engine};
 use crate::placement::ReplicationFactor;
-use crate::store::{StoreRequest, StoreResponse, Store, StoreError, matches_hashes};
+use crate::store::{Store, StoreError, StoreRequest, StoreResponse, matches_hashes};
 use crate::version::Conflict;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +74,11 @@ impl Plan {
         let uses_subset = random.per_mille(700);
         faults.retain(|_| !uses_subset || random.per_mille(350));
         let mut random_rate = |max| if random.per_mille(500) { random.below(max) } else { 0 };
-        let conditions = NetworkConditions { lost: random_rate(300), doubled: random_rate(100), late: random_rate(100) };
+        let conditions = NetworkConditions {
+            lost: random_rate(300),
+            doubled: random_rate(100),
+            late: random_rate(100),
+        };
         // Choose between high and low contention per key.
         let pause_us = if random.per_mille(300) { 10_000 } else { 150_000 };
         let fault_phase_us = if pause_us < 100_000 { fault_phase_us / 3 } else { fault_phase_us };
@@ -512,7 +516,8 @@ impl<'a> Simulation<'a> {
                 let is_lost = self.random.per_mille(self.network.conditions.lost);
                 if !is_lost && !self.network.cut_from_log.contains(&node) {
                     let is_late = self.is_fault_phase && self.random.per_mille(200);
-                    let delay_us = 100 + self.random.below(if is_late { 3_000_000 } else { 30_000 });
+                    let delay_us =
+                        100 + self.random.below(if is_late { 3_000_000 } else { 30_000 });
                     let cluster = Box::new(self.cluster.clone());
                     self.schedule(delay_us, SimEvent::Announce(node, cluster));
                 }
@@ -578,7 +583,10 @@ impl<'a> Simulation<'a> {
         for (name, value) in nodes.flat_map(|node| node.gauges()).flat_map(|(_, list)| list) {
             *gauges.entry(name).or_default() += value;
         }
-        let succeeded = self.history.iter().filter(|operation| operation.is_acknowledged() || operation.found().is_some());
+        let succeeded = self
+            .history
+            .iter()
+            .filter(|operation| operation.is_acknowledged() || operation.found().is_some());
         Report {
             operations: self.history.len() as u64,
             done: succeeded.count() as u64,

@@ -22,7 +22,7 @@ use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
 use crate::cluster::{Cluster, Phase};
 use crate::quorum::level::is_reached;
-use crate::store::{StoreRequest, StoreResponse, ColumnFamily};
+use crate::store::{ColumnFamily, StoreRequest, StoreResponse};
 use crate::version::{CausalContext, Record};
 use std::collections::BTreeSet;
 
@@ -51,7 +51,11 @@ impl Simulation<'_> {
     /// Determines which replicas have all writes in `causal_context`, and records a violation if
     /// they are too few for the operation's consistency level. A replica that is down or corrupt
     /// cannot be inspected, so it counts toward the level.
-    fn check_replicas(&mut self, completed: &mut CompletedOperation, causal_context: &CausalContext) {
+    fn check_replicas(
+        &mut self,
+        completed: &mut CompletedOperation,
+        causal_context: &CausalContext,
+    ) {
         let (workload, number) = (completed.operation.discipline, completed.operation.key);
         let key = super::clients::key(workload, number);
         let keyspace = self.siblings_keyspace;
@@ -60,10 +64,12 @@ impl Simulation<'_> {
         for node in replicas.all() {
             let store = self.machines.get(&node).and_then(|machine| machine.store.as_deref());
             let Some(store) = store.filter(|_| self.corrupted_node != Some(node)) else { continue };
-            let request = StoreRequest::Read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
+            let request =
+                StoreRequest::Read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
             let Ok(StoreResponse::Values(values)) = store.carry_out(&request) else { continue };
             let record = values[0].as_ref().and_then(|value| Record::decode(value).ok());
-            match record.is_some_and(|record| record.context().covers_all(&causal_context.context)) {
+            match record.is_some_and(|record| record.context().covers_all(&causal_context.context))
+            {
                 true => completed.up_to_date_replicas.push(node),
                 false => completed.stale_replicas.push(node),
             }
@@ -84,7 +90,9 @@ impl Simulation<'_> {
         let (level, local_datacenter) = (completed.operation.level, datacenter(completed.node));
         let mut violation = None;
         for set in replicas.write_sets().filter(|_| is_epoch_agreed) {
-            if !is_reached(level, set, datacenter, local_datacenter, |node| !completed.stale_replicas.contains(&node)) {
+            if !is_reached(level, set, datacenter, local_datacenter, |node| {
+                !completed.stale_replicas.contains(&node)
+            }) {
                 let now_ms = self.now_us / 1000;
                 let message = format!(
                     "{workload:?} {number}: the response of {} at {now_ms} ms ({:?}) is backed by \
@@ -133,7 +141,8 @@ impl Simulation<'_> {
             if self.clients[witness].is_none() {
                 let others = self.machines.keys().copied().filter(|node| *node != completed.node);
                 let others: Vec<NodeId> = others.collect();
-                let is_cut = |node: &NodeId| self.network.cut_links.contains(&(completed.node, *node));
+                let is_cut =
+                    |node: &NodeId| self.network.cut_links.contains(&(completed.node, *node));
                 let cut: Vec<NodeId> = others.iter().copied().filter(is_cut).collect();
                 self.next_targets = if cut.is_empty() { others } else { cut };
                 let level = self.read_level(workload);
@@ -152,7 +161,8 @@ impl Simulation<'_> {
         let Some(&node) = self.random.pick(holding) else { return false };
         let duration_us = 5000 + self.random.below(self.plan.fault_us / 2);
         self.drop_in_flight_messages(completed.node);
-        let stale_replica = completed.stale_replicas.first().copied().filter(|_| self.random.per_mille(500));
+        let stale_replica =
+            completed.stale_replicas.first().copied().filter(|_| self.random.per_mille(500));
         if let (Fault::Kill | Fault::PowerLoss, Some(stale_replica)) = (fault, stale_replica) {
             // Keep a replica that missed the write down until tombstones can be purged. Also
             // restart the coordinator, so that it loses its in-memory record of what that replica
@@ -195,9 +205,8 @@ impl Simulation<'_> {
     fn drop_in_flight_messages(&mut self, node: NodeId) {
         let until = (self.now_us + IN_FLIGHT_US, 0);
         let lost = self.queue.range(..until);
-        let lost = lost.filter(
-            |(_, event)| matches!(event, SimEvent::Deliver(from, ..) if *from == node),
-        );
+        let lost =
+            lost.filter(|(_, event)| matches!(event, SimEvent::Deliver(from, ..) if *from == node));
         let lost: Vec<(u64, u64)> = lost.map(|(queue_key, _)| *queue_key).collect();
         lost.iter().for_each(|queue_key| drop(self.queue.remove(queue_key)));
     }

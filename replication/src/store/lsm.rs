@@ -7,7 +7,10 @@
 //!
 //! Point reads do not copy values. A returned value pins its block or memtable until it is dropped.
 
-use super::{StoreRequest, Change, StoreResponse, Span, Store, StoreError, ColumnFamily, hash_of, matches_hashes};
+use super::{
+    Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse, hash_of,
+    matches_hashes,
+};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -52,10 +55,16 @@ enum BatchKind {
 impl BatchKind {
     fn of(request: &StoreRequest) -> Option<BatchKind> {
         let kind = match request {
-            StoreRequest::Read(column_family, keys) if reads_incarnation(*column_family, keys) => return None,
-            StoreRequest::Read(column_family, keys) if keys.len() == 1 => BatchKind::Read(*column_family),
+            StoreRequest::Read(column_family, keys) if reads_incarnation(*column_family, keys) => {
+                return None;
+            }
+            StoreRequest::Read(column_family, keys) if keys.len() == 1 => {
+                BatchKind::Read(*column_family)
+            }
             StoreRequest::Write { is_synced: false, .. } => BatchKind::Write,
-            StoreRequest::WriteIf { table: column_family, keys, .. } if keys.len() == 1 => BatchKind::WriteIf(*column_family),
+            StoreRequest::WriteIf { table: column_family, keys, .. } if keys.len() == 1 => {
+                BatchKind::WriteIf(*column_family)
+            }
             _ => return None,
         };
         let bytes = changes_of(request).iter().map(|change| match change {
@@ -64,7 +73,8 @@ impl BatchKind {
             Change::Add(_, leaf, number) => Some(size_of_val(leaf) + size_of_val(number)),
             Change::DeleteSpan(..) => None,
         });
-        let bytes = bytes.sum::<Option<usize>>()? + changes_of(request).len() * CHANGE_OVERHEAD_BYTES;
+        let bytes =
+            bytes.sum::<Option<usize>>()? + changes_of(request).len() * CHANGE_OVERHEAD_BYTES;
         (bytes <= BATCHED_REQUEST_BYTES_MAX).then_some(kind)
     }
 }
@@ -116,7 +126,8 @@ impl LsmStore {
 
     /// Returns the keyspace that stores a column family, and creates it on first use.
     fn keyspace(&self, column_family: ColumnFamily) -> Result<Keyspace, Error> {
-        let lookup = |keyspaces: &BTreeMap<ColumnFamily, Keyspace>| keyspaces.get(&column_family).cloned();
+        let lookup =
+            |keyspaces: &BTreeMap<ColumnFamily, Keyspace>| keyspaces.get(&column_family).cloned();
         let keyspaces = self.keyspaces.read().unwrap_or_else(|poisoned| poisoned.into_inner());
         if let Some(keyspace) = lookup(&keyspaces) {
             return Ok(keyspace);
@@ -131,7 +142,8 @@ impl LsmStore {
             options.compression.fill(Compression::None);
             options.level0_tables = DIGEST_LEVEL0_TABLES;
         }
-        let keyspace = self.db.open_or_create_keyspace(&LsmStore::keyspace_name(column_family), options)?;
+        let keyspace =
+            self.db.open_or_create_keyspace(&LsmStore::keyspace_name(column_family), options)?;
         let mut keyspaces = self.keyspaces.write().unwrap_or_else(|poisoned| poisoned.into_inner());
         Ok(keyspaces.entry(column_family).or_insert(keyspace).clone())
     }
@@ -169,7 +181,8 @@ impl LsmStore {
     /// Reads system keys, one of which is [`INCARNATION_KEY`].
     fn read_with_incarnation(&self, keys: &[Bytes]) -> Result<StoreResponse, Error> {
         self.first_incarnation.store(0, Ordering::Relaxed);
-        let (keyspace, high_water_mark) = (self.keyspace_to_read(ColumnFamily::System)?, self.db.high_water_mark()?);
+        let (keyspace, high_water_mark) =
+            (self.keyspace_to_read(ColumnFamily::System)?, self.db.high_water_mark()?);
         let read = |key: &Bytes| {
             let stored = keyspace.as_ref().map(|keyspace| keyspace.get(key)).transpose()?.flatten();
             let incarnation = stored.as_deref().and_then(decode_incarnation).unwrap_or(0);
@@ -191,14 +204,17 @@ impl LsmStore {
     ) {
         // The error can be ignored: the caller reads the skipped keys with `StoreRequest::Read`,
         // which reports it.
-        let _ =
-            self.keyspace(column_family).and_then(|keyspace| keyspace.visit_cached(keys, &ReadOptions::default(), visit));
+        let _ = self
+            .keyspace(column_family)
+            .and_then(|keyspace| keyspace.visit_cached(keys, &ReadOptions::default(), visit));
     }
 
     /// Looks up `keys` in memory only, and returns the results in the same order. An error yields
     /// `Cached::Unknown`, and the [`StoreRequest::Read`] that follows reports it.
     fn read_cached(&self, column_family: ColumnFamily, keys: &[&[u8]]) -> Vec<Cached> {
-        let Ok(keyspace) = self.keyspace(column_family) else { return vec![Cached::Unknown; keys.len()] };
+        let Ok(keyspace) = self.keyspace(column_family) else {
+            return vec![Cached::Unknown; keys.len()];
+        };
         let result = keyspace.multi_get_cached(keys, &ReadOptions::default());
         result.into_iter().map(|result| result.unwrap_or(Cached::Unknown)).collect()
     }
@@ -214,7 +230,9 @@ impl LsmStore {
         }
         let progress = match request {
             StoreRequest::Read(column_family, keys) => self.begin_read(*column_family, keys),
-            StoreRequest::Scan(column_family, span, bytes_max) => self.begin_scan(*column_family, span, *bytes_max),
+            StoreRequest::Scan(column_family, span, bytes_max) => {
+                self.begin_scan(*column_family, span, *bytes_max)
+            }
             StoreRequest::Write { changes, is_synced: true } if changes.is_empty() => {
                 Ok(Progress::Unsynced)
             }
@@ -222,7 +240,9 @@ impl LsmStore {
                 Ok(_) if *is_synced => Ok(Progress::Unsynced),
                 result => result.map(|to_response| Progress::Done(Ok(to_response))),
             },
-            StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => match self.begin_read(*column_family, keys) {
+            StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => match self
+                .begin_read(*column_family, keys)
+            {
                 Ok(Progress::Done(Ok(StoreResponse::Values(values))))
                     if matches_hashes(&values, hashes) =>
                 {
@@ -259,7 +279,12 @@ impl LsmStore {
 
     /// Starts a batch of single-key reads or single-key conditional writes. The caller must ensure
     /// that no request in the batch changes the key of another.
-    fn begin_single_key_batch(&self, column_family: ColumnFamily, batch: &[StoreRequest], progress: &mut Vec<Progress>) {
+    fn begin_single_key_batch(
+        &self,
+        column_family: ColumnFamily,
+        batch: &[StoreRequest],
+        progress: &mut Vec<Progress>,
+    ) {
         let keys: Vec<&[u8]> = batch.iter().flat_map(keys_of).map(|key| &key[..]).collect();
         // The conditional writes whose condition holds, as (index in `progress`, request).
         let mut matched = Vec::new();
@@ -282,7 +307,8 @@ impl LsmStore {
             });
         }
         if !matched.is_empty()
-            && let Err(error) = self.write(matched.iter().flat_map(|entry| changes_of(entry.1)), false)
+            && let Err(error) =
+                self.write(matched.iter().flat_map(|entry| changes_of(entry.1)), false)
         {
             matched.iter().for_each(|(index, _)| progress[*index] = failed_progress(error.clone()));
         }
@@ -299,13 +325,16 @@ impl LsmStore {
         let task_context = &mut Context::from_waker(Waker::noop());
         if let [key] = keys {
             let mut value = keyspace.get_async(key, &options);
-            let to_response = |value: Result<Option<treering_lsm::PinnedSlice>, Error>| match value {
+            let to_response = |value: Result<Option<treering_lsm::PinnedSlice>, Error>| match value
+            {
                 Ok(value) => Ok(StoreResponse::Values(vec![value.map(Bytes::from_owner)])),
                 Err(error) => Err(store_error(error)),
             };
             return Ok(match Pin::new(&mut value).poll(task_context) {
                 Poll::Ready(value) => Progress::Done(to_response(value)),
-                Poll::Pending => Progress::Reading(Box::pin(async move { to_response(value.await) })),
+                Poll::Pending => {
+                    Progress::Reading(Box::pin(async move { to_response(value.await) }))
+                }
             });
         }
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
@@ -320,7 +349,12 @@ impl LsmStore {
         })
     }
 
-    fn begin_scan(&self, column_family: ColumnFamily, span: &Span, bytes_max: usize) -> Result<Progress, Error> {
+    fn begin_scan(
+        &self,
+        column_family: ColumnFamily,
+        span: &Span,
+        bytes_max: usize,
+    ) -> Result<Progress, Error> {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
             return Ok(Progress::Done(Ok(EMPTY_PAGE)));
         };
@@ -347,7 +381,12 @@ impl LsmStore {
         Ok(StoreResponse::Values(values?))
     }
 
-    fn scan(&self, column_family: ColumnFamily, span: &Span, bytes_max: usize) -> Result<StoreResponse, Error> {
+    fn scan(
+        &self,
+        column_family: ColumnFamily,
+        span: &Span,
+        bytes_max: usize,
+    ) -> Result<StoreResponse, Error> {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else { return Ok(EMPTY_PAGE) };
         scan_page(&keyspace, span, bytes_max, &ReadOptions::default())
     }
@@ -456,16 +495,20 @@ impl Store for LsmStore {
     fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
         let response = match request {
             StoreRequest::Read(column_family, keys) => self.read(*column_family, keys),
-            StoreRequest::Scan(column_family, span, bytes_max) => self.scan(*column_family, span, *bytes_max),
+            StoreRequest::Scan(column_family, span, bytes_max) => {
+                self.scan(*column_family, span, *bytes_max)
+            }
             StoreRequest::Write { changes, is_synced } => self
                 .write_first_incarnation(changes)
                 .unwrap_or_else(|| self.write(changes, *is_synced)),
-            StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => match self.read(*column_family, keys) {
-                Ok(StoreResponse::Values(values)) if matches_hashes(&values, hashes) => {
-                    self.write(changes, false)
+            StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => {
+                match self.read(*column_family, keys) {
+                    Ok(StoreResponse::Values(values)) if matches_hashes(&values, hashes) => {
+                        self.write(changes, false)
+                    }
+                    read_result => read_result,
                 }
-                read_result => read_result,
-            },
+            }
         };
         response.map_err(store_error)
     }

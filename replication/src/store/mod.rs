@@ -31,7 +31,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
-pub use self::matches_hashes as are_held;
+pub use self::{
+    ColumnFamily as Table, StoreRequest as Call, StoreResponse as Reply, matches_hashes as are_held,
+};
 
 /// Names a sorted key-value map within the store.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]

@@ -1,7 +1,7 @@
 //! Computes the roots of a store's Merkle trees, so that replicas can be compared without reading
 //! their records.
 
-use super::{StoreRequest, Leaf, StoreResponse, Span, Store, StoreError, ColumnFamily};
+use super::{ColumnFamily, Leaf, Span, Store, StoreError, StoreRequest, StoreResponse};
 use crate::base::ids::KeyspaceId;
 use crate::base::token::Tablets;
 

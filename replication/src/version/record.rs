@@ -189,12 +189,16 @@ impl Record {
         causal_context.operations.push(operation);
         // The write superseded the context's other operations and the record tracks them, so only
         // the most recent are needed.
-        causal_context.operations.drain(..causal_context.operations.len().saturating_sub(SUPERSEDED_COUNT_MAX));
-        if let Some(written) = self.siblings.iter().find(|sibling| sibling.operation.is(operation)) {
+        causal_context
+            .operations
+            .drain(..causal_context.operations.len().saturating_sub(SUPERSEDED_COUNT_MAX));
+        if let Some(written) = self.siblings.iter().find(|sibling| sibling.operation.is(operation))
+        {
             // A dot covers all earlier dots of its incarnation, so add it only if that covers no
             // unread sibling.
             let covers_survivor = |sibling: &Sibling| {
-                sibling.dot.incarnation == written.dot.incarnation && sibling.dot.counter < written.dot.counter
+                sibling.dot.incarnation == written.dot.incarnation
+                    && sibling.dot.counter < written.dot.counter
             };
             if !self.siblings.iter().any(covers_survivor) {
                 causal_context.context.add(written.dot);
@@ -297,7 +301,9 @@ impl Record {
             Some(causal_context) => {
                 self.context.merge(&causal_context.context);
                 let Sibling { time, dot, operation: superseded_by, .. } = put.sibling;
-                for &operation in causal_context.operations.iter().filter(|it| !it.is(superseded_by)) {
+                for &operation in
+                    causal_context.operations.iter().filter(|it| !it.is(superseded_by))
+                {
                     self.insert_superseded(Superseded {
                         time,
                         operation,
@@ -331,12 +337,15 @@ impl Record {
     /// other. Nothing is replaced unless `operation` is still a sibling in both records.
     pub fn replace_earlier(&mut self, operation: OperationId, remote: &Record) -> bool {
         let is_blind_write = |sibling: &&Sibling| sibling.operation.is(operation);
-        let Some(blind_write) = self.siblings.iter().find(is_blind_write).cloned() else { return false };
+        let Some(blind_write) = self.siblings.iter().find(is_blind_write).cloned() else {
+            return false;
+        };
         if !remote.siblings.iter().any(|sibling| is_blind_write(&sibling)) {
             return false;
         }
-        let should_remove =
-            |sibling: &Sibling| !sibling.operation.is(operation) && sibling.write_order() < blind_write.write_order();
+        let should_remove = |sibling: &Sibling| {
+            !sibling.operation.is(operation) && sibling.write_order() < blind_write.write_order()
+        };
         // A dot covers all earlier dots of its incarnation, so skip a dot that would also cover a
         // surviving sibling.
         let covers_survivor = |sibling: &Sibling| {
@@ -371,12 +380,14 @@ impl Record {
         let both_have_siblings = !self.siblings.is_empty() && !other.siblings.is_empty();
         let other_holds = |dot: Dot| other.siblings.iter().any(|sibling| sibling.dot == dot);
         let other_has_seen = |dot: Dot| other.context.covers(dot) || remote_watermark.covers(dot);
-        let mut removed =
-            self.remove_siblings(|sibling| other_has_seen(sibling.dot) && !other_holds(sibling.dot));
+        let mut removed = self
+            .remove_siblings(|sibling| other_has_seen(sibling.dot) && !other_holds(sibling.dot));
         for sibling in &other.siblings {
             if !self.context.covers(sibling.dot) && !local_watermark.covers(sibling.dot) {
                 self.insert(sibling.clone());
-            } else if let Some(local_sibling) = self.siblings.iter_mut().find(|entry| entry.dot == sibling.dot) {
+            } else if let Some(local_sibling) =
+                self.siblings.iter_mut().find(|entry| entry.dot == sibling.dot)
+            {
                 local_sibling.is_again |= sibling.is_again;
             } else {
                 removed.push(sibling.clone());
@@ -485,8 +496,10 @@ impl Record {
         let mut latest = None;
         for sibling in candidates {
             if self.was_replaced(sibling.operation) {
-                let entries =
-                    self.superseded.iter_mut().filter(|entry| entry.operation.is(sibling.operation));
+                let entries = self
+                    .superseded
+                    .iter_mut()
+                    .filter(|entry| entry.operation.is(sibling.operation));
                 entries.for_each(|entry| entry.is_retried |= sibling.is_again);
                 latest.get_or_insert(sibling);
             } else {
@@ -528,14 +541,22 @@ impl Record {
     /// the same operation is still a sibling. `superseded_by` is the write that replaced them, if
     /// known.
     fn record_superseded(&mut self, removed: &[Sibling], superseded_by: Option<&Sibling>) {
-        let superseded_by = superseded_by.map_or(OperationId::NONE, |superseded_by| superseded_by.operation);
+        let superseded_by =
+            superseded_by.map_or(OperationId::NONE, |superseded_by| superseded_by.operation);
         for sibling in removed {
             let Sibling { time, operation, dot, is_again: is_retried, .. } = *sibling;
-            let is_sibling = self.siblings.iter().any(|local_sibling| local_sibling.operation.is(operation));
+            let is_sibling =
+                self.siblings.iter().any(|local_sibling| local_sibling.operation.is(operation));
             let is_known = self.superseded.iter().any(|entry| entry.operation.is(operation));
             let is_redundant = is_known && superseded_by == OperationId::NONE;
             if !is_sibling && !is_redundant {
-                self.insert_superseded(Superseded { time, operation, superseded_by, dot, is_retried });
+                self.insert_superseded(Superseded {
+                    time,
+                    operation,
+                    superseded_by,
+                    dot,
+                    is_retried,
+                });
             }
         }
     }
@@ -544,7 +565,9 @@ impl Record {
         if new_entry.operation == OperationId::NONE {
             return;
         }
-        let is_same = |entry: &&mut Superseded| entry.operation == new_entry.operation && entry.superseded_by == new_entry.superseded_by;
+        let is_same = |entry: &&mut Superseded| {
+            entry.operation == new_entry.operation && entry.superseded_by == new_entry.superseded_by
+        };
         if let Some(existing) = self.superseded.iter_mut().find(is_same) {
             existing.is_retried |= new_entry.is_retried;
             return;

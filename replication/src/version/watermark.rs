@@ -45,7 +45,9 @@ impl Watermark {
     #[inline]
     pub fn covers(&self, dot: Dot) -> bool {
         let position = (dot.incarnation.birth, dot.counter);
-        self.entries.iter().any(|&(node, covered_position)| node == dot.incarnation.node && position <= covered_position)
+        self.entries.iter().any(|&(node, covered_position)| {
+            node == dot.incarnation.node && position <= covered_position
+        })
     }
 
     /// Raises the entry of the dot's node to `dot`, unless it is already higher.

@@ -131,7 +131,8 @@ impl Watermark {
 impl Record {
     /// Encodes the record.
     pub fn encode(&self) -> Vec<u8> {
-        let values = self.siblings.iter().map(|sibling| sibling.value.as_ref().map_or(0, Bytes::len));
+        let values =
+            self.siblings.iter().map(|sibling| sibling.value.as_ref().map_or(0, Bytes::len));
         let values: usize = values.map(|length| length + 40).sum();
         let length = 8 + values + 28 * self.context.entries.len() + 20 * self.superseded.len();
         let mut bytes = Vec::with_capacity(length);
@@ -152,8 +153,8 @@ impl Record {
         let mut previous = self.superseded_base();
         for entry in self.superseded.iter().rev() {
             let has_superseded_by = entry.superseded_by != previous.1;
-            let flags =
-                (u8::from(entry.is_retried) * IS_RETRIED) | (u8::from(has_superseded_by) * HAS_SUPERSEDED_BY);
+            let flags = (u8::from(entry.is_retried) * IS_RETRIED)
+                | (u8::from(has_superseded_by) * HAS_SUPERSEDED_BY);
             bytes.push(flags);
             self.put_dot(entry.dot, bytes);
             put_varint(bytes, previous.0.0.wrapping_sub(entry.time.0));
@@ -347,7 +348,8 @@ impl<'a> SiblingFields<'a> {
 
 #[inline(always)]
 fn take_dot(context: &VersionVector, rest: &mut &[u8]) -> Option<Dot> {
-    let (incarnation, last_counter) = *context.entries.get(usize::try_from(take_varint(rest)?).ok()?)?;
+    let (incarnation, last_counter) =
+        *context.entries.get(usize::try_from(take_varint(rest)?).ok()?)?;
     let counter = last_counter.checked_sub(take_varint(rest)?).filter(|counter| *counter > 0)?;
     Some(Dot { incarnation, counter })
 }

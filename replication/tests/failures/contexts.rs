@@ -103,11 +103,13 @@ fn forged_context_does_not_hide_later_writes() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree_key = key("tree", "");
-    let mut causal_context = receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All))).seen.remove(0);
+    let mut causal_context =
+        receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All))).seen.remove(0);
     let dots: Vec<Dot> = causal_context.context.last_dots().collect();
     dots.iter().for_each(|dot| causal_context.context.add(Dot { counter: 1 << 60, ..*dot }));
     for node in [2, 1] {
-        let entry = Entry { seen: Some(causal_context.clone()), ..entry(&tree_key, Some("forged")) };
+        let entry =
+            Entry { seen: Some(causal_context.clone()), ..entry(&tree_key, Some("forged")) };
         mini.execute(node, keyspace, write(vec![entry], Level::All, true));
     }
     for value in ["elm", "ash"] {

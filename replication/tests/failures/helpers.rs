@@ -7,8 +7,8 @@ use crate::common::{MiniCluster, entry, key, page, read, write};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
-use treering_replication::engine::{Level, ReadTarget, WriteReceipt, Request, Response, Write};
-use treering_replication::store::{StoreRequest, Key, StoreResponse, Span, ColumnFamily};
+use treering_replication::engine::{Level, ReadTarget, Request, Response, Write, WriteReceipt};
+use treering_replication::store::{ColumnFamily, Key, Span, StoreRequest, StoreResponse};
 use treering_replication::version::OperationId;
 
 pub(crate) fn receipt(response: Response) -> WriteReceipt {
@@ -42,7 +42,11 @@ pub(crate) fn all_values(response: Response) -> Vec<Bytes> {
 
 /// Returns the sum of a gauge or counter over all running nodes.
 pub(crate) fn gauge(mini: &MiniCluster, name: &str) -> u64 {
-    let gauges = mini.nodes.values().flat_map(|(node, _)| node.gauges()).flat_map(|keyspace_gauges| keyspace_gauges.1);
+    let gauges = mini
+        .nodes
+        .values()
+        .flat_map(|(node, _)| node.gauges())
+        .flat_map(|keyspace_gauges| keyspace_gauges.1);
     gauges.filter(|gauge| gauge.0 == name).map(|gauge| gauge.1).sum()
 }
 

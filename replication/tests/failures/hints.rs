@@ -4,14 +4,14 @@
 //! argument of `write` is `is_synced`.
 
 use crate::common::{MiniCluster, entry, key, page, write};
-use crate::helpers::{scan_store, get, keys_by_node, replica_ids, put, receipt};
+use crate::helpers::{get, keys_by_node, put, receipt, replica_ids, scan_store};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Settings;
 use treering_replication::engine::{Entry, Level, Request, RequestError, Response, Write};
 use treering_replication::node::create_engine;
 use treering_replication::sim::Stores;
-use treering_replication::store::{StoreRequest, Change, Span, ColumnFamily};
+use treering_replication::store::{Change, ColumnFamily, Span, StoreRequest};
 use treering_replication::version::{Conflict, OperationId};
 
 #[test]
@@ -67,7 +67,9 @@ fn deferred_writes_for_a_dead_node_do_not_block_other_nodes() {
     let dead_node_keys = keys[&2].iter().take(20).zip(1..);
     for (key, operation) in dead_node_keys.chain([(&keys[&3][0], u64::MAX)]) {
         let entry = Entry { value: value.clone(), ..entry(key, None) };
-        let Request::Write(deferred_write) = write(vec![entry], Level::Any, true) else { unreachable!() };
+        let Request::Write(deferred_write) = write(vec![entry], Level::Any, true) else {
+            unreachable!()
+        };
         let deferred_write = Write { operation: OperationId(operation), ..deferred_write };
         assert!(receipt(mini.execute(1, keyspace, Request::Write(deferred_write))).is_deferred);
     }

@@ -4,14 +4,14 @@
 //! argument of `write` is `is_synced`. `held` collects the messages sent over links that are down.
 
 use crate::common::{MiniCluster, entry, key, page, values, write};
-use crate::helpers::{scan_store, get, replica_ids, put, receipt};
+use crate::helpers::{get, put, receipt, replica_ids, scan_store};
 use bytes::Bytes;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 use treering_replication::engine::{Level, RequestId};
 use treering_replication::node::create_engine;
-use treering_replication::placement::Node as Place;
-use treering_replication::store::{StoreRequest, Span, StoreError, ColumnFamily};
+use treering_replication::placement::Node as NodeSpec;
+use treering_replication::store::{ColumnFamily, Span, StoreError, StoreRequest};
 
 #[test]
 fn late_responses_to_a_previous_process_acknowledge_no_write() {
@@ -51,7 +51,7 @@ fn acknowledgement_from_before_a_replica_set_change_is_ignored() {
     let request = mini.submit(coordinator, keyspace, put(&key("tree", ""), "oak", Level::All));
     let late_messages = std::mem::take(&mut mini.held);
     mini.partition(&[coordinator], &[silent]);
-    mini.command(&Command::ChangeNode(Place::new(NodeId(leaving), 0, "east", "a")));
+    mini.command(&Command::ChangeNode(NodeSpec::new(NodeId(leaving), 0, "east", "a")));
     mini.broadcast_state();
     for (from, to, message) in late_messages {
         mini.deliver(from, to, message);
@@ -75,9 +75,13 @@ fn write_held_only_by_a_former_replica_survives_tombstone_purging() {
     receipt(mini.execute(leaving_node, keyspace, put(&unreplicated_key, "oak", Level::ONE)));
     mini.cut.clear();
     mini.held.clear();
-    receipt(mini.execute(leaving_node, keyspace, write(vec![entry(&deleted_key, None)], Level::All, true)));
+    receipt(mini.execute(
+        leaving_node,
+        keyspace,
+        write(vec![entry(&deleted_key, None)], Level::All, true),
+    ));
     mini.stop(NodeId(leaving_node), false, 0);
-    mini.command(&Command::ChangeNode(Place::new(NodeId(leaving_node), 0, "east", "a")));
+    mini.command(&Command::ChangeNode(NodeSpec::new(NodeId(leaving_node), 0, "east", "a")));
     mini.broadcast_state();
     mini.advance_time(200_000_000);
     assert!(!replica_ids(&mini, keyspace, 0).contains(&leaving_node));
@@ -90,7 +94,8 @@ fn write_held_only_by_a_former_replica_survives_tombstone_purging() {
         [],
         "the former replica must have handed over its records"
     );
-    let result = page(mini.execute(old_replicas[1], keyspace, get(&unreplicated_key, Level::Quorum)));
+    let result =
+        page(mini.execute(old_replicas[1], keyspace, get(&unreplicated_key, Level::Quorum)));
     assert_eq!(values(&result), [Some("oak")]);
     // After the handover, the tombstone can be purged.
     mini.advance_time(200_000_000);
@@ -146,7 +151,9 @@ fn dropped_keyspace_is_removed_from_every_store() {
         prefix_range(ColumnFamily::Sums(keyspace), b""),
         prefix_range(ColumnFamily::Graves(keyspace), b""),
     ];
-    ranges.extend(b"fhrw".map(|kind| prefix_range(ColumnFamily::System, &[&[kind], &id[..]].concat())));
+    ranges.extend(
+        b"fhrw".map(|kind| prefix_range(ColumnFamily::System, &[&[kind], &id[..]].concat())),
+    );
     let remaining = |mini: &MiniCluster| -> Vec<(u64, ColumnFamily, usize)> {
         let all = mini.nodes.keys().flat_map(|node| ranges.iter().map(|range| (node.0, range)));
         let count = |(node, (column_family, span)): (u64, &(ColumnFamily, Span))| {
@@ -159,7 +166,8 @@ fn dropped_keyspace_is_removed_from_every_store() {
         "the setup must create hints"
     );
     let fails = |request: &StoreRequest| {
-        matches!(request, StoreRequest::Write { .. } | StoreRequest::WriteIf { .. }).then_some(StoreError::NoSpace)
+        matches!(request, StoreRequest::Write { .. } | StoreRequest::WriteIf { .. })
+            .then_some(StoreError::NoSpace)
     };
     mini.failing.insert(NodeId(1), fails);
     mini.command(&Command::DropKeyspace(keyspace));

@@ -8,7 +8,7 @@
 //! The field `seen` is the causal context.
 
 use crate::common::{MiniCluster, entry, key, page, write};
-use crate::helpers::{all_values, gauge, get, replica_ids, put, put_with_id, receipt};
+use crate::helpers::{all_values, gauge, get, put, put_with_id, receipt, replica_ids};
 use treering_replication::base::ids::NodeId;
 use treering_replication::engine::{Entry, Level, Request, RequestError, Response, Write};
 use treering_replication::node::create_engine;
@@ -119,8 +119,8 @@ fn one_of_two_retried_writes_that_replace_each_other_survives() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let tree_key = key("tree", "");
-    let [one, other] =
-        [("one", 7), ("other", 8)].map(|(value, id)| put_with_id(&tree_key, value, Level::Quorum, id));
+    let [one, other] = [("one", 7), ("other", 8)]
+        .map(|(value, id)| put_with_id(&tree_key, value, Level::Quorum, id));
     mini.partition(&[3], &[1, 2]);
     for write in [&one, &other] {
         mini.submit(3, keyspace, Request::Write(write.clone()));
@@ -222,7 +222,8 @@ fn many_retried_writes_are_not_resurrected() {
     }
     let result = page(mini.execute(2, keyspace, get(&tree_key, Level::Quorum)));
     assert_eq!(result.entries[0].values.len(), 12);
-    let entry = Entry { seen: Some(result.entries[0].seen.clone()), ..entry(&tree_key, Some("new")) };
+    let entry =
+        Entry { seen: Some(result.entries[0].seen.clone()), ..entry(&tree_key, Some("new")) };
     receipt(mini.execute(1, keyspace, write(vec![entry], Level::Quorum, true)));
     mini.cut.clear();
     mini.advance_time(30_000_000);

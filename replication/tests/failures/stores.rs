@@ -10,7 +10,7 @@ use crate::helpers::{all_values, gauge, get, put, receipt};
 use treering_replication::base::ids::NodeId;
 use treering_replication::engine::{Level, RequestError, Response};
 use treering_replication::node::create_engine;
-use treering_replication::store::{StoreRequest, StoreError, ColumnFamily};
+use treering_replication::store::{ColumnFamily, StoreError, StoreRequest};
 
 #[test]
 fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
@@ -24,8 +24,11 @@ fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
     mini.held.clear();
     mini.partition(&[2], &[1, 3]);
     mini.failing.insert(NodeId(3), |request| {
-        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. })
-            .then_some(StoreError::Damaged)
+        matches!(
+            request,
+            StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. }
+        )
+        .then_some(StoreError::Damaged)
     });
     mini.execute(3, keyspace, get(&tree_key, Level::ONE));
     mini.failing.clear();
@@ -46,7 +49,8 @@ fn anti_entropy_resumes_after_a_store_failure() {
     mini.create("quorum", 3, 4);
     mini.advance_time(5_000_000);
     let fails = |request: &StoreRequest| {
-        matches!(request, StoreRequest::Scan(ColumnFamily::Graves(_), ..)).then_some(StoreError::Failed)
+        matches!(request, StoreRequest::Scan(ColumnFamily::Graves(_), ..))
+            .then_some(StoreError::Failed)
     };
     mini.failing = [1, 2, 3].map(|node| (NodeId(node), fails as fn(&StoreRequest) -> _)).into();
     mini.advance_time(5_000_000);
@@ -65,8 +69,11 @@ fn failing_replicas_do_not_cause_a_retry_storm() {
     let mut mini = MiniCluster::new(create_engine, 3);
     let keyspace = mini.create("quorum", 3, 1);
     let fails = |request: &StoreRequest| {
-        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. })
-            .then_some(StoreError::Failed)
+        matches!(
+            request,
+            StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. }
+        )
+        .then_some(StoreError::Failed)
     };
     mini.failing = [2, 3].map(|node| (NodeId(node), fails as fn(&StoreRequest) -> _)).into();
     let count_at_start = mini.message_count;
@@ -104,7 +111,8 @@ fn quorum_read_does_not_return_an_unsynced_value() {
         receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
         // Only the first replica receives the next value, and its disk is hung or full.
         if is_full {
-            mini.failing.insert(NodeId(1), |request| is_sync(request).then_some(StoreError::NoSpace));
+            mini.failing
+                .insert(NodeId(1), |request| is_sync(request).then_some(StoreError::NoSpace));
         } else {
             mini.stuck.insert(NodeId(1), is_sync);
         }
@@ -141,8 +149,11 @@ fn another_replica_coordinates_a_write_if_the_local_read_fails() {
     let tree_key = key("tree", "");
     receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
     mini.failing.insert(NodeId(1), |request| {
-        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. })
-            .then_some(StoreError::Failed)
+        matches!(
+            request,
+            StoreRequest::Read(ColumnFamily::Records(_), _) | StoreRequest::WriteIf { .. }
+        )
+        .then_some(StoreError::Failed)
     });
     receipt(mini.execute(1, keyspace, put(&tree_key, "elm", Level::Quorum)));
     mini.advance_time(5_000_000);
@@ -153,8 +164,14 @@ fn another_replica_coordinates_a_write_if_the_local_read_fails() {
 #[test]
 fn corrupt_digests_or_tombstone_index_trigger_a_rebuild() {
     let fails: [fn(&StoreRequest) -> Option<StoreError>; 2] = [
-        |request| matches!(request, StoreRequest::Scan(ColumnFamily::Graves(_), ..)).then_some(StoreError::Damaged),
-        |request| matches!(request, StoreRequest::Scan(ColumnFamily::Sums(_), ..)).then_some(StoreError::Damaged),
+        |request| {
+            matches!(request, StoreRequest::Scan(ColumnFamily::Graves(_), ..))
+                .then_some(StoreError::Damaged)
+        },
+        |request| {
+            matches!(request, StoreRequest::Scan(ColumnFamily::Sums(_), ..))
+                .then_some(StoreError::Damaged)
+        },
     ];
     for fails in fails {
         let mut mini = MiniCluster::new(create_engine, 3);
@@ -177,7 +194,8 @@ fn node_with_a_full_disk_serves_reads_and_forwards_writes() {
     let tree_key = key("tree", "");
     receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
     let fails = |request: &StoreRequest| {
-        matches!(request, StoreRequest::Write { .. } | StoreRequest::WriteIf { .. }).then_some(StoreError::NoSpace)
+        matches!(request, StoreRequest::Write { .. } | StoreRequest::WriteIf { .. })
+            .then_some(StoreError::NoSpace)
     };
     mini.failing.insert(NodeId(1), fails);
     mini.execute(1, keyspace, put(&key("the last straw", ""), "", Level::Quorum));
@@ -195,8 +213,10 @@ fn failed_store_read_at_startup_is_retried() {
     let tree_key = key("tree", "");
     receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::ONE)));
     mini.stop(NodeId(1), false, 0);
-    let fails =
-        |request: &StoreRequest| matches!(request, StoreRequest::Scan(ColumnFamily::System, ..)).then_some(StoreError::Failed);
+    let fails = |request: &StoreRequest| {
+        matches!(request, StoreRequest::Scan(ColumnFamily::System, ..))
+            .then_some(StoreError::Failed)
+    };
     mini.failing.insert(NodeId(1), fails);
     mini.start(NodeId(1));
     mini.advance_time(1_000_000);

@@ -116,7 +116,8 @@ fn newer_version_and_huge_node_count_are_rejected() {
     let mut newer = bytes.clone();
     newer[4] = 2;
     assert!(
-        expect_malformed(&newer).contains("unsupported format version 2, expected 1; upgrade this node")
+        expect_malformed(&newer)
+            .contains("unsupported format version 2, expected 1; upgrade this node")
     );
     let mut huge = bytes;
     huge[12..16].fill(0xff);

@@ -43,7 +43,10 @@ fn random_changes_copy_the_minimum_number_of_replicas() {
             check_placement(&cluster, &next);
             let copy_count = copies(&placement, &next);
             let has_cheaper_placement = could_copy_fewer(&cluster, &placement, &next);
-            assert!(!has_cheaper_placement, "cluster {number}, event {event}: {copy_count} copies; {cluster:?}");
+            assert!(
+                !has_cheaper_placement,
+                "cluster {number}, event {event}: {copy_count} copies; {cluster:?}"
+            );
             lower_bound += u64::from(copies_lower_bound(&cluster, &placement));
             copied += u64::from(copy_count);
             changes += 1;
@@ -59,9 +62,11 @@ fn random_changes_copy_the_minimum_number_of_replicas() {
 /// shares, or the replicas on removed and drained nodes, whichever is larger.
 fn copies_lower_bound(cluster: &Cluster, previous: &Placement) -> u32 {
     let shares = cluster.shares(previous);
-    let lacking = shares.iter().map(|share| (share.ideal.floor() as u32).saturating_sub(share.replicas));
+    let lacking =
+        shares.iter().map(|share| (share.ideal.floor() as u32).saturating_sub(share.replicas));
     let stranded = shares.iter().filter(|share| share.ideal == 0.0).map(|share| share.replicas);
-    let factor_did_not_shrink = u32::from(previous.replica_count()) <= cluster.factor.replica_count();
+    let factor_did_not_shrink =
+        u32::from(previous.replica_count()) <= cluster.factor.replica_count();
     lacking.sum::<u32>().max(if factor_did_not_shrink { stranded.sum() } else { 0 })
 }
 
@@ -129,7 +134,10 @@ fn minimum_copies(cluster: &Cluster, previous: &Placement) -> u32 {
     let sets: Vec<Vec<NodeId>> = (0u32..1 << eligible.len())
         .filter(|set| set.count_ones() == width)
         .map(|set| {
-            (0..eligible.len()).filter(|index| set >> index & 1 == 1).map(|index| eligible[index]).collect()
+            (0..eligible.len())
+                .filter(|index| set >> index & 1 == 1)
+                .map(|index| eligible[index])
+                .collect()
         })
         .filter(|set: &Vec<NodeId>| zones.is_spread(&zones.count(set)))
         .collect();
@@ -180,7 +188,10 @@ fn shares_deviate_from_weights_only_as_zones_require() {
         }
         constrained_pairs += pairs;
     }
-    println!("{constrained_pairs} node pairs constrained by zones; {unconstrained} unconstrained clusters");
+    println!(
+        "{constrained_pairs} node pairs constrained by zones; {unconstrained} unconstrained \
+         clusters"
+    );
     assert!(constrained_pairs > 1000 && unconstrained > 50);
 }
 

@@ -23,8 +23,12 @@ impl Zones {
     pub(crate) fn new(cluster: &Cluster) -> Zones {
         let mut datacenters: Vec<&str> = Vec::new();
         let mut names: Vec<(&str, &str)> = Vec::new();
-        let mut zones =
-            Zones { node_zones: HashMap::new(), datacenter_sizes: vec![], racks: vec![], required_counts: None };
+        let mut zones = Zones {
+            node_zones: HashMap::new(),
+            datacenter_sizes: vec![],
+            racks: vec![],
+            required_counts: None,
+        };
         for node in cluster.nodes.iter().filter(|node| node.weight > 0) {
             if let ReplicationFactor::PerDatacenter(counts) = &cluster.factor
                 && !counts.contains_key(&node.datacenter)
@@ -48,7 +52,8 @@ impl Zones {
             zones.node_zones.insert(node.id, (datacenter, rack));
         }
         if let ReplicationFactor::PerDatacenter(counts) = &cluster.factor {
-            zones.required_counts = Some(datacenters.iter().map(|name| usize::from(counts[*name])).collect());
+            zones.required_counts =
+                Some(datacenters.iter().map(|name| usize::from(counts[*name])).collect());
         }
         zones
     }
@@ -93,7 +98,10 @@ pub(crate) fn check_placement(cluster: &Cluster, placement: &Placement) {
     let zones = Zones::new(cluster);
     for (tablet, list) in placement.lists() {
         assert_eq!(list.len() as u32, cluster.factor.replica_count());
-        assert!((1..list.len()).all(|position| !list[..position].contains(&list[position])), "{tablet}: {list:?}");
+        assert!(
+            (1..list.len()).all(|position| !list[..position].contains(&list[position])),
+            "{tablet}: {list:?}"
+        );
         assert!(list.iter().all(|node| zones.node_zones.contains_key(node)), "{tablet}: {list:?}");
         assert!(zones.is_spread(&zones.count(list)), "{tablet}: {list:?}");
     }
@@ -132,8 +140,12 @@ pub(crate) fn copies(previous: &Placement, next: &Placement) -> u32 {
 /// (Klein, 1967).
 pub(crate) fn could_copy_fewer(cluster: &Cluster, previous: &Placement, next: &Placement) -> bool {
     let zones = Zones::new(cluster);
-    let nodes: Vec<NodeId> =
-        cluster.nodes.iter().map(|node| node.id).filter(|id| zones.node_zones.contains_key(id)).collect();
+    let nodes: Vec<NodeId> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.id)
+        .filter(|id| zones.node_zones.contains_key(id))
+        .collect();
     let index: HashMap<NodeId, usize> = nodes.iter().copied().zip(0..).collect();
     let rounding = nodes.len();
     let no_edge = i32::MAX / 2;
@@ -146,18 +158,19 @@ pub(crate) fn could_copy_fewer(cluster: &Cluster, previous: &Placement, next: &P
             for &to in nodes.iter().filter(|node| !list.contains(node)) {
                 let (from_zone, to_zone) = (zones.node_zones[&from], zones.node_zones[&to]);
                 let allowed = from_zone.1 == to_zone.1
-                    || *spread_cache.entry((counts.1.clone(), from_zone.1, to_zone.1)).or_insert_with(
-                        || {
+                    || *spread_cache
+                        .entry((counts.1.clone(), from_zone.1, to_zone.1))
+                        .or_insert_with(|| {
                             let mut counts = counts.clone();
                             counts.0[from_zone.0] -= 1;
                             counts.1[from_zone.1] -= 1;
                             counts.0[to_zone.0] += 1;
                             counts.1[to_zone.1] += 1;
                             zones.is_spread(&counts)
-                        },
-                    );
+                        });
                 if allowed {
-                    let cost = i32::from(old_replicas.contains(&from)) - i32::from(old_replicas.contains(&to));
+                    let cost = i32::from(old_replicas.contains(&from))
+                        - i32::from(old_replicas.contains(&to));
                     let edge = &mut costs[index[&from]][index[&to]];
                     *edge = cost.min(*edge);
                 }
@@ -277,7 +290,8 @@ pub(crate) fn check_fair(cluster: &Cluster, shares: &[Share]) -> usize {
             if level(receiver) + 1e-9 * level(donor) >= level(donor) {
                 continue;
             }
-            let (to, from) = (zones.node_zones[&receiver.node.id], zones.node_zones[&donor.node.id]);
+            let (to, from) =
+                (zones.node_zones[&receiver.node.id], zones.node_zones[&donor.node.id]);
             let by_datacenter = to.0 != from.0 && (datacenters[to.0].1 || datacenters[from.0].0);
             let by_rack = to.1 != from.1 && (racks[to.1].1 || racks[from.1].0);
             let holds_all = receiver.ideal > tablets - 1e-6;

@@ -69,12 +69,20 @@ fn factor_out_of_range_is_rejected() {
             .contains("0 for datacenter west")
     );
     let no_datacenters = ReplicationFactor::PerDatacenter(BTreeMap::new());
-    assert!(setting_error(&nodes(30), &no_datacenters).starts_with("replication factor: must be 1 to 16, got 0"));
+    assert!(
+        setting_error(&nodes(30), &no_datacenters)
+            .starts_with("replication factor: must be 1 to 16, got 0")
+    );
     // A total that overflows 16 bits must not bypass the limit.
     let many = (0..5).map(|index| (format!("dc{index}"), u16::MAX)).collect();
-    assert!(setting_error(&nodes(30), &ReplicationFactor::PerDatacenter(many)).contains("got 327675"));
+    assert!(
+        setting_error(&nodes(30), &ReplicationFactor::PerDatacenter(many)).contains("got 327675")
+    );
     let all = (0..1 << 17).map(|index| (format!("dc{index}"), u16::MAX)).collect();
-    assert!(setting_error(&nodes(30), &ReplicationFactor::PerDatacenter(all)).contains("got 4294967295"));
+    assert!(
+        setting_error(&nodes(30), &ReplicationFactor::PerDatacenter(all))
+            .contains("got 4294967295")
+    );
 }
 
 #[test]
@@ -94,7 +102,9 @@ fn invalid_node_list_is_rejected() {
     );
     let mut empty = nodes(3);
     empty.iter_mut().for_each(|node| node.weight = 0);
-    assert!(setting_error(&empty, &ReplicationFactor::Total(2)).contains("all 3 nodes have weight 0"));
+    assert!(
+        setting_error(&empty, &ReplicationFactor::Total(2)).contains("all 3 nodes have weight 0")
+    );
     let too_many = nodes(NODE_COUNT_MAX as u64 + 1);
     assert!(
         setting_error(&too_many, &ReplicationFactor::Total(2))

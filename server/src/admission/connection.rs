@@ -65,7 +65,10 @@ impl ResponseMemory {
     /// Reserves memory regardless of the limit, for a response that must be sent, such as the
     /// acknowledgement of a write.
     pub(crate) fn reserve(&self, bytes: usize) -> Reservation {
-        Reservation { node: self.node.force_acquire(bytes), connection: self.connection.force_acquire(bytes) }
+        Reservation {
+            node: self.node.force_acquire(bytes),
+            connection: self.connection.force_acquire(bytes),
+        }
     }
 
     /// Returns true if more than half of the node's response memory is in use.
@@ -172,7 +175,8 @@ impl<C: AsyncRead + Unpin> AsyncRead for MeteredConnection<C> {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let (filled_before, read_bytes) = (buffer.filled().len(), std::mem::take(&mut this.read_bytes));
+        let (filled_before, read_bytes) =
+            (buffer.filled().len(), std::mem::take(&mut this.read_bytes));
         ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
         this.read_bytes = read_bytes + buffer.filled().len() - filled_before;
         Poll::Ready(Ok(()))

@@ -53,7 +53,8 @@ impl MemoryPlan {
         let scale_bytes = total_bytes.min(SCALE_BYTES_MAX);
         let buffer_bytes = (112 * MIB + scale_bytes / 16) as u64;
         MemoryPlan {
-            engine_bytes: (memory_bytes - buffer_bytes.min(memory_bytes / 2)).max(memory_bytes.min(ENGINE_BYTES_MIN)),
+            engine_bytes: (memory_bytes - buffer_bytes.min(memory_bytes / 2))
+                .max(memory_bytes.min(ENGINE_BYTES_MIN)),
             connection_count: total_bytes / (128 * KIB),
             stream_window_bytes: (scale_bytes / 1024).min(MIB),
             frame_bytes: (scale_bytes / (16 * KIB)).min(128 * KIB),

@@ -134,7 +134,8 @@ impl Window {
         *start = now;
         let completed_bytes = self.completed_bytes.swap(0, Relaxed) as f64;
         let ideal_bytes = (completed_bytes * TARGET_LATENCY.div_duration_f64(elapsed)) as usize;
-        let limit = self.small.limit().midpoint(ideal_bytes).clamp(WINDOW_BYTES_MIN, self.bytes_max);
+        let limit =
+            self.small.limit().midpoint(ideal_bytes).clamp(WINDOW_BYTES_MIN, self.bytes_max);
         self.small.set_limit(limit);
         self.large.set_limit(limit);
     }
@@ -143,7 +144,8 @@ impl Window {
 /// Returns the size of the keys and values of a page.
 pub(crate) fn page_bytes(page: &Page) -> usize {
     let entries = page.entries.iter().map(|entry| {
-        entry.key.stored().len() + entry.values.iter().map(|sibling| sibling.value.len()).sum::<usize>()
+        entry.key.stored().len()
+            + entry.values.iter().map(|sibling| sibling.value.len()).sum::<usize>()
     });
     entries.sum()
 }

@@ -70,7 +70,10 @@ impl ByteSemaphore {
     }
 
     /// Like [`ByteSemaphore::acquire`], for a size that can change during the wait.
-    pub(crate) async fn acquire_with(self: &Arc<ByteSemaphore>, bytes: impl Fn() -> usize) -> Permit {
+    pub(crate) async fn acquire_with(
+        self: &Arc<ByteSemaphore>,
+        bytes: impl Fn() -> usize,
+    ) -> Permit {
         if let Some(permit) = self.try_acquire(bytes()) {
             return permit;
         }
@@ -136,7 +139,10 @@ impl Drop for Permit {
 }
 
 /// Returns `data` as a buffer that keeps `guard` alive until its last slice is dropped.
-pub(crate) fn attach_guard(data: impl AsRef<[u8]> + Send + 'static, guard: impl Send + 'static) -> Bytes {
+pub(crate) fn attach_guard(
+    data: impl AsRef<[u8]> + Send + 'static,
+    guard: impl Send + 'static,
+) -> Bytes {
     struct Guarded<D, G>(D, G);
 
     impl<D: AsRef<[u8]>, G> AsRef<[u8]> for Guarded<D, G> {

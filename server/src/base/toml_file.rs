@@ -45,7 +45,8 @@ fn undecodable_offset(text: &str) -> Option<usize> {
     // A character is in a comment if the document means the same without it.
     text.match_indices(REPLACEMENT_CHARACTER).find_map(|(offset, matched)| {
         let text_without_character = [&text[..offset], &text[offset + matched.len()..]].concat();
-        (text_without_character.parse::<toml::Table>().ok().as_ref() != Some(&original)).then_some(offset)
+        (text_without_character.parse::<toml::Table>().ok().as_ref() != Some(&original))
+            .then_some(offset)
     })
 }
 

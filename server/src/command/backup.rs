@@ -50,16 +50,24 @@ impl BackupWriter {
         let partial_directory = directory.with_file_name(name);
         std::fs::DirBuilder::new().mode(0o700).create(&partial_directory).map_err(|error| {
             match error.kind() {
-                ErrorKind::AlreadyExists => {
-                    already_exists(&partial_directory, "remove it, unless another backup is writing to it")
-                }
+                ErrorKind::AlreadyExists => already_exists(
+                    &partial_directory,
+                    "remove it, unless another backup is writing to it",
+                ),
                 _ => Error::file(&partial_directory)(error),
             }
         })?;
         let progress = if shows_progress { ProgressBar::new(0) } else { ProgressBar::hidden() };
         let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
         progress.set_style(style.expect("the progress template is valid"));
-        Ok(BackupWriter { directory, partial_directory, open_file: None, received_bytes: 0, total_bytes: 0, progress })
+        Ok(BackupWriter {
+            directory,
+            partial_directory,
+            open_file: None,
+            received_bytes: 0,
+            total_bytes: 0,
+            progress,
+        })
     }
 
     /// Validates and writes the next chunk.
@@ -76,8 +84,12 @@ impl BackupWriter {
             let file = File::create_new(&path).map_err(Error::file(&path))?;
             self.open_file = Some((path.clone(), file, 0));
         }
-        let open_file = self.open_file.as_mut().filter(|open_file| open_file.0 == path && open_file.2 == chunk.offset);
-        let (_, file, written_bytes) = open_file.ok_or_else(|| corrupt_backup("a chunk is missing"))?;
+        let open_file = self
+            .open_file
+            .as_mut()
+            .filter(|open_file| open_file.0 == path && open_file.2 == chunk.offset);
+        let (_, file, written_bytes) =
+            open_file.ok_or_else(|| corrupt_backup("a chunk is missing"))?;
         file.write_all(&chunk.bytes).map_err(Error::file(&path))?;
         *written_bytes += chunk.bytes.len() as u64;
         self.received_bytes += chunk.bytes.len() as u64;
@@ -89,12 +101,14 @@ impl BackupWriter {
 
     /// Syncs the backup, durably renames it to its final name, and returns its size in bytes.
     pub(super) fn finish(mut self) -> Result<u64> {
-        if self.received_bytes != self.total_bytes || !self.partial_directory.join(CURRENT).exists() {
+        if self.received_bytes != self.total_bytes || !self.partial_directory.join(CURRENT).exists()
+        {
             return Err(corrupt_backup("the stream ended early"));
         }
         self.sync_open_file()?;
         sync_directory(&self.partial_directory)?;
-        std::fs::rename(&self.partial_directory, &self.directory).map_err(Error::file(&self.directory))?;
+        std::fs::rename(&self.partial_directory, &self.directory)
+            .map_err(Error::file(&self.directory))?;
         self.directory.parent().map_or(Ok(()), sync_directory)?;
         Ok(self.received_bytes)
     }
@@ -133,8 +147,13 @@ mod tests {
             writer.finish()
         };
         let corrupt_chunk = BackupResponse { bytes: "ac".into(), ..chunk("table", 2) };
-        let invalid_chunks =
-            [corrupt_chunk, chunk("table", 3), chunk("table", 0), chunk("other", 2), chunk("../out", 0)];
+        let invalid_chunks = [
+            corrupt_chunk,
+            chunk("table", 3),
+            chunk("table", 0),
+            chunk("other", 2),
+            chunk("../out", 0),
+        ];
         for second in invalid_chunks.map(Some).into_iter().chain([None]) {
             assert!(receive(second.clone()).is_err(), "{second:?}");
             assert_eq!(parent.path().read_dir().unwrap().count(), 0, "{second:?}");

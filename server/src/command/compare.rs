@@ -62,7 +62,9 @@ impl Comparison {
             };
             let (name, tablets) = (&keyspace.name, keyspace.tablet_count);
             let (mismatched, unreachable): (Vec<_>, Vec<_>) = (list(true), list(false));
-            json!({ "keyspace": name, "tablets": tablets, "differ": mismatched, "silent": unreachable })
+            json!({
+                "keyspace": name, "tablets": tablets, "differ": mismatched, "silent": unreachable
+            })
         });
         json!({ "is_equal": self.is_equal(), "keyspaces": keyspaces.collect::<Vec<_>>() })
     }
@@ -103,7 +105,8 @@ impl fmt::Display for Comparison {
                 writeln!(f, "{name}: the replicas of all {tablet_count} tablets are equal")?;
                 continue;
             }
-            let mismatch_count = differences.iter().filter(|difference| difference.has_mismatch()).count();
+            let mismatch_count =
+                differences.iter().filter(|difference| difference.has_mismatch()).count();
             write!(f, "{name}: {mismatch_count} of {tablet_count} tablets differ")?;
             match differences.len() - mismatch_count {
                 0 => writeln!(f)?,

@@ -24,8 +24,9 @@ pub(super) fn table(keyspaces: &[KeyspaceStatus]) -> String {
 
 fn row(keyspace: &KeyspaceStatus) -> [String; 5] {
     let datacenters = keyspace.datacenters.iter();
-    let mut factors: Vec<_> =
-        datacenters.map(|(name, replica_count)| format!("{}={replica_count}", escape(name))).collect();
+    let mut factors: Vec<_> = datacenters
+        .map(|(name, replica_count)| format!("{}={replica_count}", escape(name)))
+        .collect();
     factors.sort();
     [
         escape(&keyspace.name).to_string(),

@@ -120,7 +120,8 @@ impl KvCommand {
         match self {
             KvCommand::Get { common, key, sort, raw } => get(&common, key, sort, raw).await,
             KvCommand::Put { common, key, value, sort, ttl, context } => {
-                let (key, sort) = (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
+                let (key, sort) =
+                    (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
                 let ttl = ttl.map(Duration::try_from_secs_f64).transpose();
                 let ttl = ttl.map_err(|error| Error::setting("ttl", error.to_string()))?;
                 if ttl.is_some_and(|ttl| ttl.as_millis() == 0) {
@@ -196,7 +197,12 @@ impl KvOptions {
     fn write_options(&self) -> Result<WriteOptions> {
         let Consistency { level, replicas } = self.level;
         let operation_id = crate::node::identity::random_id()?;
-        Ok(WriteOptions { level: level.into(), replicas, operation: operation_id, ..WriteOptions::default() })
+        Ok(WriteOptions {
+            level: level.into(),
+            replicas,
+            operation: operation_id,
+            ..WriteOptions::default()
+        })
     }
 
     fn print_write_result(&self, response: WriteResponse) -> Result<()> {
@@ -259,7 +265,10 @@ async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) ->
     if common.target.json {
         let siblings = response.values.iter().map(|sibling| {
             let written_field = ("written_ms".to_owned(), sibling.written_ms.into());
-            serde_json::Value::from_iter([values.json_field("value", &sibling.value), written_field])
+            serde_json::Value::from_iter([
+                values.json_field("value", &sibling.value),
+                written_field,
+            ])
         });
         return output::print_json(&serde_json::Value::from_iter([
             keys.json_field("key", &key),
@@ -268,7 +277,9 @@ async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) ->
         ]));
     }
     let Some(newest) = response.values.first() else {
-        return Err(Exit::Negative.with_message(format!("key \"{}\" has no value", keys.display(&key))));
+        return Err(
+            Exit::Negative.with_message(format!("key \"{}\" has no value", keys.display(&key)))
+        );
     };
     let printed = match (is_raw, std::io::stdout().is_terminal()) {
         (true, _) => values.raw(&newest.value),
@@ -300,11 +311,13 @@ async fn scan(common: &KvOptions, key: Option<OsString>, limit: u64, is_raw: boo
     };
     let (mut next_page, mut pages) = common.target.call(Effect::Read, request, open).await?;
     while let Some(page) = next_page {
-        let lines: Vec<_> = page.entries.iter().map(|entry| common.scan_line(entry, is_raw)).collect();
+        let lines: Vec<_> =
+            page.entries.iter().map(|entry| common.scan_line(entry, is_raw)).collect();
         if !output::write(&lines.concat())? {
             break;
         }
-        next_page = pages.message().await.map_err(|status| classify_status(&status, Effect::Read))?;
+        next_page =
+            pages.message().await.map_err(|status| classify_status(&status, Effect::Read))?;
     }
     Ok(())
 }

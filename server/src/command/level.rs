@@ -35,7 +35,11 @@ mod tests {
 
     #[test]
     fn levels_are_names_in_any_case_or_replica_counts() {
-        let parse = |text: &str| text.parse().map(|consistency: Consistency| (consistency.level, consistency.replicas)).ok();
+        let parse = |text: &str| {
+            text.parse()
+                .map(|consistency: Consistency| (consistency.level, consistency.replicas))
+                .ok()
+        };
         for name in ["local-quorum", "LOCAL_QUORUM", "Local_Quorum"] {
             assert_eq!(parse(name), Some((Level::LocalQuorum, 0)));
         }

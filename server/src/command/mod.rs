@@ -20,7 +20,7 @@ use crate::base::text::escape_message;
 use crate::serve;
 use crate::settings::{PartialSettings, Settings, available_memory_bytes};
 use clap::{Args, Parser, Subcommand};
-use exit::{Exit, CommandError, Result};
+use exit::{CommandError, Exit, Result};
 use std::path::PathBuf;
 use std::process::ExitCode;
 

@@ -15,7 +15,9 @@ pub(super) fn write(bytes: &[u8]) -> Result<bool> {
     match output.write_all(bytes).and_then(|()| output.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Exit::Failed.with_message(format!("cannot write to standard output: {error}"))),
+        Err(error) => {
+            Err(Exit::Failed.with_message(format!("cannot write to standard output: {error}")))
+        }
     }
 }
 

@@ -61,7 +61,8 @@ fn voters(status: &StatusResponse) -> impl Iterator<Item = u64> {
 /// Summarizes the faults of the cluster. The result is empty if the cluster is healthy.
 fn faults(status: &StatusResponse) -> Vec<String> {
     let down_count = status.nodes.iter().filter(|node| node.is_down).count();
-    let degraded_count = status.nodes.iter().filter(|node| !node.is_down && is_degraded(node)).count();
+    let degraded_count =
+        status.nodes.iter().filter(|node| !node.is_down && is_degraded(node)).count();
     let faults = [
         (down_count > 0).then(|| format!("{down_count} DOWN")),
         (degraded_count > 0).then(|| format!("{degraded_count} DEGRADED")),
@@ -121,7 +122,8 @@ fn node_table(status: &StatusResponse) -> String {
 }
 
 fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
-    let node_replica_count: usize = status.keyspaces.iter().map(|it| count_replicas(it, node.id)).sum();
+    let node_replica_count: usize =
+        status.keyspaces.iter().map(|it| count_replicas(it, node.id)).sum();
     let tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
     let total_replica_count: usize = tablets.map(|it| it.members.len()).sum();
     let state = match (node.weight, node_replica_count) {
@@ -172,7 +174,9 @@ fn keyspace_line(keyspace: &KeyspaceStatus) -> String {
     let rebalancing = match (keyspace.moves_left, keyspace.moves_left_s.map(format_duration)) {
         (0, _) => "no pending moves".to_owned(),
         (count, None) => format!("rebalancing ({count} to move)"),
-        (count, Some(time_left)) => format!("rebalancing ({count} to move, about {time_left} left)"),
+        (count, Some(time_left)) => {
+            format!("rebalancing ({count} to move, about {time_left} left)")
+        }
     };
     format!(
         "  keyspace \"{}\": replication factor {factor}, engine {}{}, {}, {rebalancing}\n",
@@ -201,9 +205,9 @@ pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
             .map(|tablets| {
                 let replica_count =
                     tablets.iter().filter(|tablet| tablet.members.contains(&node.id)).count();
-                let is_incoming = tablets
-                    .iter()
-                    .any(|tablet| tablet.moves_to.contains(&node.id) && !tablet.members.contains(&node.id));
+                let is_incoming = tablets.iter().any(|tablet| {
+                    tablet.moves_to.contains(&node.id) && !tablet.members.contains(&node.id)
+                });
                 match (replica_count, is_incoming) {
                     (_, true) => '+',
                     (0, _) => '·',
@@ -212,7 +216,12 @@ pub(super) fn ring(status: &StatusResponse, keyspace: &KeyspaceStatus) -> String
                 }
             })
             .collect();
-        let _ = writeln!(text, "  {:>3} {row} {:>5} tablets", node.id, count_replicas(keyspace, node.id));
+        let _ = writeln!(
+            text,
+            "  {:>3} {row} {:>5} tablets",
+            node.id,
+            count_replicas(keyspace, node.id)
+        );
     }
     let _ = writeln!(text, "\n  █ replica of all tablets   ▄ of some   · of none   + incoming");
     text
@@ -237,8 +246,8 @@ pub(super) fn keyspace_json(keyspace: &KeyspaceStatus) -> Value {
 
 fn node_json(node: &NodeStatus) -> Value {
     let gauges = node.gauges.iter();
-    let gauges =
-        gauges.map(|gauge| json!({"keyspace": gauge.keyspace, "name": gauge.name, "value": gauge.value}));
+    let gauges = gauges
+        .map(|gauge| json!({"keyspace": gauge.keyspace, "name": gauge.name, "value": gauge.value}));
     json!({
         "id": node.id,
         "address": node.address,
@@ -303,9 +312,18 @@ mod tests {
         );
         for (text, expected) in [
             (render_with(|response| response.nodes[0].is_down = true), "3 nodes, 1 DOWN;"),
-            (render_with(|response| response.nodes[0].trouble = "disk full".to_owned()), "3 nodes, 1 DEGRADED;"),
-            (render_with(|response| response.nodes[0].clock_skew_ms = -501), "3 nodes, 1 DEGRADED;"),
-            (render_with(|response| response.leader = 0), "3 nodes, NO LEADER; epoch 0\nmetadata leader: none"),
+            (
+                render_with(|response| response.nodes[0].trouble = "disk full".to_owned()),
+                "3 nodes, 1 DEGRADED;",
+            ),
+            (
+                render_with(|response| response.nodes[0].clock_skew_ms = -501),
+                "3 nodes, 1 DEGRADED;",
+            ),
+            (
+                render_with(|response| response.leader = 0),
+                "3 nodes, NO LEADER; epoch 0\nmetadata leader: none",
+            ),
         ] {
             assert!(text.contains(expected), "{text}");
         }

@@ -1,6 +1,6 @@
 //! The connection of a command to the cluster: addresses, credentials and failover.
 
-use super::exit::{Exit, CommandError, Result};
+use super::exit::{CommandError, Exit, Result};
 use crate::base::error::Error;
 use crate::net::dial::Dialer;
 use clap::Args;
@@ -201,7 +201,8 @@ pub(super) fn classify_status(status: &Status, effect: Effect) -> CommandError {
         let message = format!("the connection to the node was lost ({})", cause(status));
         return match effect {
             Effect::Read => Exit::Unreachable.with_message(message),
-            _ => Exit::UnknownOutcome.with_message(format!("{message}: the request may have been applied")),
+            _ => Exit::UnknownOutcome
+                .with_message(format!("{message}: the request may have been applied")),
         };
     }
     let reason = status.get_details_error_info().map(|info| info.reason);

@@ -86,7 +86,10 @@ impl Driver {
                 true => peers.own_clock_skew_ms(now.steady_us, now.wall_ms()),
                 false => peers.peer_clock_skew_ms(id, now.steady_us),
             };
-            node.cluster().nodes().filter_map(|member| Some((member.id, skew_ms(member.id)?))).collect()
+            node.cluster()
+                .nodes()
+                .filter_map(|member| Some((member.id, skew_ms(member.id)?)))
+                .collect()
         })
     }
 }

@@ -140,7 +140,11 @@ mod tests {
         let shared_sender = Arc::clone(&sender);
         let lock = CombiningLock::new([0_usize; 2], move || {
             // If the channel is full, the pending wake-up covers this one too.
-            let _ = shared_sender.lock().as_ref().expect("the wake-up channel is still open").try_send(());
+            let _ = shared_sender
+                .lock()
+                .as_ref()
+                .expect("the wake-up channel is still open")
+                .try_send(());
         });
         let process = |counter_index: usize| {
             move |processed: &mut [usize; 2], inputs: &mut VecDeque<()>| {
@@ -183,7 +187,8 @@ mod tests {
         });
         let [by_combiners, by_worker] = lock.inspect(|processed| *processed);
         let burst_count = ROUND_COUNT.div_ceil(8);
-        let enqueued_count = THREAD_COUNT * (ROUND_COUNT - burst_count + burst_count * (COMBINE_COUNT_MAX + 1));
+        let enqueued_count =
+            THREAD_COUNT * (ROUND_COUNT - burst_count + burst_count * (COMBINE_COUNT_MAX + 1));
         assert_eq!(by_combiners + by_worker, enqueued_count + COMBINE_COUNT_MAX + 1);
         assert!(by_worker > 0, "the worker processed no inputs, so the hand-off was not tested");
         assert_eq!(lock.inbox_len(), 0);

@@ -7,7 +7,7 @@
 use super::Driver;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::Level;
-use treering_replication::store::{Key, ColumnFamily};
+use treering_replication::store::{ColumnFamily, Key};
 use treering_replication::version::RecordView;
 
 /// Maximum size of a record that is read directly. A direct read copies the record, so larger
@@ -53,7 +53,8 @@ impl Driver {
             return;
         }
         let now_ms = self.cluster_time_ms();
-        let keys: Vec<&[u8]> = started_reads.iter().map(|(key, ..)| &key_buffer[key.clone()]).collect();
+        let keys: Vec<&[u8]> =
+            started_reads.iter().map(|(key, ..)| &key_buffer[key.clone()]).collect();
         self.store.visit_cached(ColumnFamily::Records(keyspace), &keys, |position, record| {
             let (_, index, level, token) = started_reads[position];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)

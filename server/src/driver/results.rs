@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use treering_replication::engine::Ticket;
 use treering_replication::node::Event;
-use treering_replication::store::{StoreResponse, StoreError};
+use treering_replication::store::{StoreError, StoreResponse};
 
 /// Reading pauses while the results in the inbox exceed this size.
 const WAITING_BYTES_MAX: usize = 8 << 20;

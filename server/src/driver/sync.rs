@@ -12,7 +12,7 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 use treering_replication::engine::Ticket;
 use treering_replication::node::Event;
-use treering_replication::store::{StoreRequest, Store};
+use treering_replication::store::{Store, StoreRequest};
 
 /// The longest time that a sync waits for more writes to join its group.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
@@ -26,14 +26,16 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Vec<Ticket>>) {
         let deadline = driver.clock.elapsed() + GROUP_WAIT_MAX;
         let target_size = last_group_sizes[0].max(last_group_sizes[1]) / 2;
         while request_ids.len() < target_size
-            && let Ok(more_ids) = unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
+            && let Ok(more_ids) =
+                unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
         {
             request_ids.extend(more_ids);
         }
         request_ids.extend(unsynced.try_iter().flatten());
         last_group_sizes = [request_ids.len(), last_group_sizes[0]];
         // An empty synced write makes all earlier writes in the WAL durable.
-        let response = driver.store.carry_out(&StoreRequest::Write { changes: Vec::new(), is_synced: true });
+        let response =
+            driver.store.carry_out(&StoreRequest::Write { changes: Vec::new(), is_synced: true });
         let completion = |id| Input::Event(Event::Stored { ticket: id, reply: response.clone() });
         driver.submit(request_ids.into_iter().map(completion));
     }

@@ -32,8 +32,13 @@ impl Meta {
     pub(crate) async fn await_served(&self, epoch: Epoch) -> Epoch {
         let mut served = self.served_epoch.subscribe();
         // After a timeout, the older epoch is returned.
-        let _ =
-            timeout(EPOCH_WAIT_MAX, served.wait_for(|served_epoch| served_epoch.is_none_or(|served_epoch| served_epoch >= epoch))).await;
+        let _ = timeout(
+            EPOCH_WAIT_MAX,
+            served.wait_for(|served_epoch| {
+                served_epoch.is_none_or(|served_epoch| served_epoch >= epoch)
+            }),
+        )
+        .await;
         let served = *served.borrow();
         served.unwrap_or_else(|| self.state().cluster.epoch())
     }

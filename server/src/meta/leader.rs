@@ -53,9 +53,18 @@ impl Leader {
         if self.peers.take_rejected_batch() {
             // An older node cannot decode a batched entry. Purging the log makes it catch up from a
             // snapshot instead.
-            let applied_index = self.raft.metrics().borrow().last_applied.map_or(0, |last_log_id| last_log_id.index);
+            let applied_index = self
+                .raft
+                .metrics()
+                .borrow()
+                .last_applied
+                .map_or(0, |last_log_id| last_log_id.index);
             self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
-            self.raft.trigger().purge_log(applied_index).await.map_err(|error| error.to_string())?;
+            self.raft
+                .trigger()
+                .purge_log(applied_index)
+                .await
+                .map_err(|error| error.to_string())?;
         }
         let _guard = self.change_lock.lock().await;
         let state = self.state.borrow().clone();
@@ -80,7 +89,10 @@ impl Leader {
         let vote = leadership().await?;
         let last_log_id = self.log.last_log_id().map_err(|_| MetaError::NoLeader)?;
         let wait = self.raft.wait(None);
-        let applied = wait.metrics(|metrics| metrics.last_applied >= last_log_id || metrics.vote != vote, "log applied");
+        let applied = wait.metrics(
+            |metrics| metrics.last_applied >= last_log_id || metrics.vote != vote,
+            "log applied",
+        );
         applied.await.map_err(|_| MetaError::NoLeader)?;
         match leadership().await? == vote {
             true => Ok(self.state.borrow().clone()),
@@ -100,7 +112,8 @@ impl Leader {
             return Ok(());
         }
         let (mut next_state, removal) = (state.clone(), removal.clone());
-        let trial = tokio::task::spawn_blocking(move || (next_state.apply(&removal), next_state)).await;
+        let trial =
+            tokio::task::spawn_blocking(move || (next_state.apply(&removal), next_state)).await;
         let (outcome, next_state) = trial.map_err(|_| MetaError::NoLeader)?;
         outcome.into_result()?;
         if let Err(error) = self.voters().reconfigure(&next_state).await {

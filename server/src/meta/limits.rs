@@ -68,7 +68,8 @@ pub(super) fn check(state: &MetaState, change: &Change) -> Result<(), String> {
             // Applying the command reports an unknown keyspace.
             let Ok(keyspace) = cluster.keyspace(*keyspace) else { return Ok(()) };
             let settings = keyspace.settings();
-            let added_count = factor.replica_count().saturating_sub(settings.factor.replica_count());
+            let added_count =
+                factor.replica_count().saturating_sub(settings.factor.replica_count());
             check_replicas(cluster, settings, added_count)
         }
         Change::Command(_) => Ok(()),
@@ -100,15 +101,26 @@ fn check_new_keyspace(cluster: &Cluster, settings: &Settings) -> Result<(), Stri
 /// Checks that each tablet of a keyspace can have `added_count` more replicas.
 fn check_replicas(cluster: &Cluster, settings: &Settings, added_count: u32) -> Result<(), String> {
     // Applying the command rejects an impossible factor with a more precise error.
-    if added_count == 0 || added_count > u32::from(treering_replication::placement::REPLICA_COUNT_MAX) {
+    if added_count == 0
+        || added_count > u32::from(treering_replication::placement::REPLICA_COUNT_MAX)
+    {
         return Ok(());
     }
     let replicas =
         |settings: &Settings, factor: u32| u64::from(settings.tablets.count()) * u64::from(factor);
     let existing = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
-    let existing: u64 = existing.map(|keyspace_settings| replicas(keyspace_settings, keyspace_settings.factor.replica_count())).sum();
+    let existing: u64 = existing
+        .map(|keyspace_settings| {
+            replicas(keyspace_settings, keyspace_settings.factor.replica_count())
+        })
+        .sum();
     let remedy = "use a lower replication factor or drop a keyspace";
-    check_count("tablet replicas", existing + replicas(settings, added_count), REPLICA_COUNT_MAX, remedy)
+    check_count(
+        "tablet replicas",
+        existing + replicas(settings, added_count),
+        REPLICA_COUNT_MAX,
+        remedy,
+    )
 }
 
 fn check_new_node(cluster: &Cluster) -> Result<(), String> {
@@ -117,7 +129,9 @@ fn check_new_node(cluster: &Cluster) -> Result<(), String> {
     // A keyspace that an earlier release allowed to exceed the limit must not stop the cluster from
     // growing.
     let all_settings = cluster.keyspaces().map(|(_, keyspace)| keyspace.settings());
-    all_settings.filter(|keyspace_settings| check_pairs(keyspace_settings, count - 1).is_ok()).try_for_each(|keyspace_settings| check_pairs(keyspace_settings, count))
+    all_settings
+        .filter(|keyspace_settings| check_pairs(keyspace_settings, count - 1).is_ok())
+        .try_for_each(|keyspace_settings| check_pairs(keyspace_settings, count))
 }
 
 fn check_pairs(settings: &Settings, node_count: u64) -> Result<(), String> {

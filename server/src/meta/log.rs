@@ -99,7 +99,10 @@ impl Log {
         Log { db, keyspace, disk_retry }
     }
 
-    fn read<T: serde::de::DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, RaftStorageError> {
+    fn read<T: serde::de::DeserializeOwned>(
+        &self,
+        key: &[u8],
+    ) -> Result<Option<T>, RaftStorageError> {
         let encoded = self.keyspace.get(key).map_err(read_error)?;
         encoded.map(|bytes| decode(&bytes).ok_or_else(|| decode_error("vote"))).transpose()
     }
@@ -191,7 +194,11 @@ impl RaftLogStorage<LogTypes> for Log {
         self.read(VOTE_KEY)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<LogTypes>) -> Result<(), RaftStorageError>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: LogFlushed<LogTypes>,
+    ) -> Result<(), RaftStorageError>
     where
         I: IntoIterator<Item = Entry<LogTypes>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -199,7 +206,9 @@ impl RaftLogStorage<LogTypes> for Log {
         let mut batch = WriteBatch::new();
         for entry in entries {
             let bytes = encode(&entry);
-            batch.put(&self.keyspace, &entry_key(entry.log_id.index), &bytes).map_err(write_error)?;
+            batch
+                .put(&self.keyspace, &entry_key(entry.log_id.index), &bytes)
+                .map_err(write_error)?;
         }
         let write = || self.db.write(&batch, &WriteOptions::sync());
         self.disk_retry.write(write).await.map_err(write_error)?;

@@ -412,12 +412,13 @@ impl Meta {
             limits::check(&self.state(), change).map_err(MetaError::Refused)?;
         }
         let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
-        let initial_address = membership.membership().get_node(&leader.0).map(|member| &member.addr[..]);
+        let initial_address =
+            membership.membership().get_node(&leader.0).map(|member| &member.addr[..]);
         let change = Bytes::from(encode(&payload));
         let request = ProposeRequest { cluster: self.cluster, change, hops: hops + 1 };
-        let call = self
-            .peers
-            .call(leader, initial_address, |mut client| async move { client.propose(request).await });
+        let call = self.peers.call(leader, initial_address, |mut client| async move {
+            client.propose(request).await
+        });
         let response = call.await.map_err(|_| MetaError::NoLeader)?;
         let outcome = decode::<Outcome>(&response.outcome).ok_or(MetaError::NoLeader)?;
         outcome.into_result().map(|outcome| (outcome, response.index))
@@ -456,7 +457,7 @@ impl Meta {
         if let Payload::Change(Change::Join { replaces: Some(dead_node), address, .. }) = &payload
             && request.hops == 0
             // If the new node has the old node's address, the old node cannot be running there.
-            && self.addresses.get(*dead_node).is_some_and(|dead_address| dead_address.peer != address.peer)
+            && self.addresses.get(*dead_node).is_some_and(|dead| dead.peer != address.peer)
             && let Err(MetaError::Refused(reason)) = self.check_dead(*dead_node).await
         {
             let outcome = Bytes::from(encode(&Outcome::Refused(reason)));

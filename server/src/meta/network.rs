@@ -228,7 +228,8 @@ impl RaftNetwork<LogTypes> for RaftClient {
         &mut self,
         request: InstallSnapshotRequest<LogTypes>,
         _: RPCOption,
-    ) -> Result<InstallSnapshotResponse<u64>, RaftRpcError<RaftError<u64, InstallSnapshotError>>> {
+    ) -> Result<InstallSnapshotResponse<u64>, RaftRpcError<RaftError<u64, InstallSnapshotError>>>
+    {
         let response = self.sender.send(Request::Snapshot(Bytes::from(encode(&request)))).await;
         self.sender.parse_response(response)
     }

@@ -74,7 +74,9 @@ impl Peers {
             .ok_or_else(|| Status::unavailable("the address of the target node is unknown"))?;
         let mut peers = self.peers.lock();
         let connection = &mut peers.entry(node).or_default().connection;
-        if let Some((_, channel)) = connection.as_ref().filter(|(connected_address, _)| *connected_address == address) {
+        if let Some((_, channel)) =
+            connection.as_ref().filter(|(connected_address, _)| *connected_address == address)
+        {
             return Ok(channel.clone());
         }
         let _entered = self.runtime.enter();

@@ -120,11 +120,16 @@ mod cluster_bytes {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use treering_replication::cluster::Cluster;
 
-    pub(super) fn serialize<S: Serializer>(cluster: &Cluster, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        cluster: &Cluster,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         cluster.encode().serialize(serializer)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Cluster, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Cluster, D::Error> {
         Cluster::decode(&Vec::<u8>::deserialize(deserializer)?).map_err(serde::de::Error::custom)
     }
 }
@@ -252,7 +257,8 @@ impl MetaState {
         let factor = self.cluster.keyspace(id).map(|keyspace| keyspace.settings().factor.clone());
         let factor = factor.map_err(|error| error.to_string())?;
         let target = data_node_count.min(DEFAULT_FACTOR);
-        if factor == ReplicationFactor::Total(target.saturating_sub(1)) && target == data_node_count {
+        if factor == ReplicationFactor::Total(target.saturating_sub(1)) && target == data_node_count
+        {
             let factor = ReplicationFactor::Total(target);
             self.apply_command(&Command::SetFactor { keyspace: id, factor })?;
         }

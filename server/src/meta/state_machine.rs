@@ -100,7 +100,9 @@ impl RaftSnapshotBuilder<LogTypes> for SnapshotMarker {
 impl RaftStateMachine<LogTypes> for StateMachine {
     type SnapshotBuilder = SnapshotMarker;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId<u64>>, Membership), RaftStorageError> {
+    async fn applied_state(
+        &mut self,
+    ) -> Result<(Option<LogId<u64>>, Membership), RaftStorageError> {
         Ok((self.applied.last, self.applied.membership.clone()))
     }
 
@@ -140,7 +142,9 @@ impl RaftStateMachine<LogTypes> for StateMachine {
     }
 
     /// Returns the state as JSON, which every version can install.
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<LogTypes>>, RaftStorageError> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<Snapshot<LogTypes>>, RaftStorageError> {
         if self.applied.last.is_none() {
             return Ok(None);
         }

@@ -170,7 +170,11 @@ fn apply_record(
     let directory = header.directory.unwrap_or_else(|| Directory::of(&base.state));
     let cluster = read_cluster(Arc::unwrap_or_clone(base.state).cluster, cluster)?;
     let membership = header.membership.unwrap_or(base.membership);
-    Some(AppliedState { last: header.last, membership, state: Arc::new(directory.into_state(cluster)) })
+    Some(AppliedState {
+        last: header.last,
+        membership,
+        state: Arc::new(directory.into_state(cluster)),
+    })
 }
 
 #[cfg(test)]
@@ -203,8 +207,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let db = Db::open(directory.path(), Options::default()).unwrap();
         let (mut store, mut applied) = open(&db);
-        let creates =
-            (0..100).map(|number| Command::CreateKeyspace(default_settings(&number.to_string(), 1)));
+        let creates = (0..100)
+            .map(|number| Command::CreateKeyspace(default_settings(&number.to_string(), 1)));
         let mut bytes = 0;
         for (step, command) in [add_node("r".to_owned())].into_iter().chain(creates).enumerate() {
             let next = apply_command(&applied, command);

@@ -26,7 +26,8 @@ const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Returns the voters that `nodes` should have, or an empty set if no choice has a live majority.
 /// Only live nodes are promoted. Dead voters stay only if no live node can take their place.
 fn choose(nodes: &[&Node], current_voters: &BTreeSet<u64>, live: &BTreeSet<u64>) -> BTreeSet<u64> {
-    let is_eligible = |node: &&Node| current_voters.contains(&node.id.0) || live.contains(&node.id.0);
+    let is_eligible =
+        |node: &&Node| current_voters.contains(&node.id.0) || live.contains(&node.id.0);
     let nodes: Vec<&Node> = nodes.iter().copied().filter(is_eligible).collect();
     let live_count = nodes.iter().filter(|node| live.contains(&node.id.0)).count();
     // The count is odd, because one more voter would not tolerate any more failures.
@@ -42,7 +43,8 @@ fn choose(nodes: &[&Node], current_voters: &BTreeSet<u64>, live: &BTreeSet<u64>)
             };
             let same_datacenter_count = count_chosen_in(|node| (&node.datacenter, ""));
             let same_rack_count = count_chosen_in(|node| (&node.datacenter, &node.rack));
-            let (is_dead, is_learner) = (!live.contains(&node.id.0), !current_voters.contains(&node.id.0));
+            let (is_dead, is_learner) =
+                (!live.contains(&node.id.0), !current_voters.contains(&node.id.0));
             // Avoid draining nodes (weight 0): a node must not be the only voter when its own
             // removal is committed.
             (is_dead, node.weight == 0, same_datacenter_count, same_rack_count, is_learner, node.id)
@@ -74,7 +76,8 @@ impl Voters<'_> {
         if leader != Some(self.local_node.0) || state.addresses.is_empty() {
             return Ok(());
         }
-        for (node, address) in state.addresses.iter().filter(|(node, _)| !members.contains(&node.0)) {
+        for (node, address) in state.addresses.iter().filter(|(node, _)| !members.contains(&node.0))
+        {
             let added = self.raft.add_learner(node.0, BasicNode::new(&address.peer), false).await;
             added.map_err(|error| error.to_string())?;
         }

@@ -145,7 +145,8 @@ impl Links {
     pub fn send(&self, to: NodeId, message: Bytes) {
         let links = self.links.read();
         let Some(link) = links.get(&to) else { return };
-        let queue_bytes_max = (self.memory_bytes / links.len()).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
+        let queue_bytes_max =
+            (self.memory_bytes / links.len()).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
         let sender = if message.len() <= SMALL_BYTES_MAX { &link.small } else { &link.bulk };
         sender.send(message, queue_bytes_max);
     }
@@ -158,7 +159,8 @@ impl Links {
             let link = match old_links.remove(&node) {
                 Some(link) if link.address == address => link,
                 _ => {
-                    let [small, bulk] = [false, true].map(|is_bulk| self.open(node, &address, is_bulk));
+                    let [small, bulk] =
+                        [false, true].map(|is_bulk| self.open(node, &address, is_bulk));
                     Link { address, small, bulk }
                 }
             };

@@ -105,7 +105,11 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
 }
 
-fn build_acceptor(certificate: &Path, key: &Path, callers: Option<&Callers>) -> Result<LoadedConfig> {
+fn build_acceptor(
+    certificate: &Path,
+    key: &Path,
+    callers: Option<&Callers>,
+) -> Result<LoadedConfig> {
     let invalid = |path: &Path, detail: String| Error::setting(path.display().to_string(), detail);
     let mut file_contents = read(certificate)?;
     let chain = parse_certificates(certificate, &file_contents)?;
@@ -195,7 +199,8 @@ impl ClientCertVerifier for NameVerifier {
 }
 
 fn parse_certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
-    let certificates = CertificateDer::pem_slice_iter(bytes).collect::<std::result::Result<Vec<_>, _>>();
+    let certificates =
+        CertificateDer::pem_slice_iter(bytes).collect::<std::result::Result<Vec<_>, _>>();
     let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),

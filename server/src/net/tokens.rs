@@ -94,10 +94,12 @@ fn parse(path: &Path) -> Result<HashMap<[u8; 32], Arc<Token>>> {
     let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
     let file: TokenFile = crate::base::toml_file::parse(path, &read(path)?)?;
     let entries = file.token.into_iter().map(|token| {
-        let hex_byte = |offset: usize| u8::from_str_radix(token.sha256.get(offset..offset + 2)?, 16).ok();
+        let hex_byte =
+            |offset: usize| u8::from_str_radix(token.sha256.get(offset..offset + 2)?, 16).ok();
         let bytes: Option<Vec<u8>> = (0..32).map(|byte| hex_byte(2 * byte)).collect();
-        let hash =
-            bytes.filter(|_| token.sha256.len() == 64).and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
+        let hash = bytes
+            .filter(|_| token.sha256.len() == 64)
+            .and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
         let hash = hash.ok_or_else(|| {
             invalid(format!(
                 "the sha256 of token {:?} must be 64 hexadecimal digits; generate it with \
@@ -143,7 +145,10 @@ impl Tokens {
     }
 
     /// Runs `check` now and after every reload, until it fails.
-    async fn wait_until_denied(&self, check: impl Fn() -> std::result::Result<(), Denial>) -> Denial {
+    async fn wait_until_denied(
+        &self,
+        check: impl Fn() -> std::result::Result<(), Denial>,
+    ) -> Denial {
         loop {
             // Created before the check, so that a reload in between is not missed.
             let reloaded = self.reloaded.notified();

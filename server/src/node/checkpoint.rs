@@ -57,7 +57,8 @@ pub fn create_atomically(db: &Db, directory: &Path, is_alone: bool) -> Result<()
     let mut partial_directory = directory.to_owned();
     partial_directory.as_mut_os_string().push(".partial");
     create(db, &partial_directory, is_alone)?;
-    let renamed = std::fs::rename(&partial_directory, directory).inspect_err(|_| discard(&partial_directory));
+    let renamed =
+        std::fs::rename(&partial_directory, directory).inspect_err(|_| discard(&partial_directory));
     renamed
         .and_then(|()| File::open(directory.join(".."))?.sync_all())
         .map_err(Error::file(directory))

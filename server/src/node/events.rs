@@ -169,7 +169,12 @@ fn membership_changes(old: &MetaState, new: &MetaState, lines: &mut Vec<String>)
     let removed: Vec<&Node> =
         old.cluster.nodes().filter(|node| new.cluster.node(node.id).is_none()).collect();
     let details = |node: &Node| {
-        format!("at {} in {} with weight {}", format_address(new, node.id), format_location(node), node.weight)
+        format!(
+            "at {} in {} with weight {}",
+            format_address(new, node.id),
+            format_location(node),
+            node.weight
+        )
     };
     if let ([node], [replaced]) = (&added[..], &removed[..]) {
         return lines.push(format!(
@@ -196,11 +201,13 @@ fn keyspace_changes(old: &Cluster, new: &Cluster, lines: &mut Vec<String>) {
                 format_factor(&settings.factor),
                 keyspace.tablets().count()
             )),
-            Ok(old_keyspace) if old_keyspace.settings().factor != settings.factor => lines.push(format!(
-                "keyspace \"{name}\" changed its replication factor from {} to {}",
-                format_factor(&old_keyspace.settings().factor),
-                format_factor(&settings.factor)
-            )),
+            Ok(old_keyspace) if old_keyspace.settings().factor != settings.factor => {
+                lines.push(format!(
+                    "keyspace \"{name}\" changed its replication factor from {} to {}",
+                    format_factor(&old_keyspace.settings().factor),
+                    format_factor(&settings.factor)
+                ))
+            }
             Ok(_) => {}
         }
     }
@@ -384,7 +391,9 @@ mod tests {
             let storage = error.map(|error| StorageFault::Background(error.to_owned()));
             log.observe(Health { storage, ..health.clone() }, Duration::ZERO)
         };
-        assert!(matches!(&observe(Some("a\nb"))[..], [Event::Error(line)] if line.ends_with(r"a\nb")));
+        assert!(
+            matches!(&observe(Some("a\nb"))[..], [Event::Error(line)] if line.ends_with(r"a\nb"))
+        );
         assert_eq!(observe(Some("another file")), []);
         assert!(matches!(observe(None)[..], [Event::Info(_)]));
     }

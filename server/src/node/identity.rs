@@ -108,7 +108,8 @@ pub async fn identify(
     };
     let old_address = keyspace.get(ADDRESS_KEY).map_err(database_error)?;
     let old_address: Address = old_address.and_then(|bytes| decode(&bytes)).unwrap_or_default();
-    let has_address_changed = (&old_address.peer, &old_address.client) != (&address.peer, &address.client);
+    let has_address_changed =
+        (&old_address.peer, &old_address.client) != (&address.peer, &address.client);
     address.moves = old_address.moves + u64::from(has_address_changed);
     let save_address = || match has_address_changed {
         // Persist the address before advertising it. Otherwise a crash could give two different

@@ -151,7 +151,9 @@ impl Metrics {
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(16e-6, 2.0, 20)));
         let histogram =
             |name, outcome| family.get_or_create(&[("method", name), ("outcome", outcome)]).clone();
-        let latencies = METHODS.map(|(_, name)| ["ok", "error"].map(|outcome| histogram(name, outcome))).to_vec();
+        let latencies = METHODS
+            .map(|(_, name)| ["ok", "error"].map(|outcome| histogram(name, outcome)))
+            .to_vec();
         registry.register_with_unit(
             "call",
             "Latency of client requests in seconds, by method and outcome; scans are timed per \
@@ -210,8 +212,10 @@ fn describe_counter_samples(open_metrics: &str) -> String {
     let mut page = String::with_capacity(open_metrics.len());
     let mut lines = open_metrics.split_inclusive('\n').peekable();
     while let Some(line) = lines.next() {
-        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|text| text.split_once(' '))
-            && let Some(type_line) = lines.next_if(|text| *text == format!("# TYPE {name} counter\n"))
+        if let Some((name, help)) =
+            line.strip_prefix("# HELP ").and_then(|text| text.split_once(' '))
+            && let Some(type_line) =
+                lines.next_if(|text| *text == format!("# TYPE {name} counter\n"))
         {
             page += type_line;
             page += &format!("# HELP {name}_total {help}# TYPE {name}_total counter\n");
@@ -404,7 +408,10 @@ mod tests {
     #[test]
     fn every_engine_label_is_exported_with_its_type() {
         let kind = |label: &str| {
-            REPLICATION_METRICS.iter().find(|metric| metric.label == label).map(|metric| metric.kind)
+            REPLICATION_METRICS
+                .iter()
+                .find(|metric| metric.label == label)
+                .map(|metric| metric.kind)
         };
         let mut label_count = 0;
         for name in ["quorum", "local"] {

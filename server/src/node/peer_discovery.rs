@@ -54,13 +54,15 @@ impl PeerDiscovery {
     /// that respond.
     pub(crate) async fn poll_peers(&self) -> Result<Epoch, Removed> {
         let known_addresses = self.meta.addresses().into_values().map(|address| address.peer);
-        let mut addresses: BTreeSet<String> = known_addresses.chain(self.seeds.iter().cloned()).collect();
+        let mut addresses: BTreeSet<String> =
+            known_addresses.chain(self.seeds.iter().cloned()).collect();
         addresses.remove(&self.own);
         let mut requests: JoinSet<_> = addresses
             .into_iter()
             .map(|address| {
                 let (cluster, gossip) = (self.meta.cluster(), self.meta.gossip_addresses());
-                let request = HelloRequest { cluster, places: gossip, node: self.node.0, await_epoch: 0 };
+                let request =
+                    HelloRequest { cluster, places: gossip, node: self.node.0, await_epoch: 0 };
                 let dialer = self.dialer.clone();
                 async move { hello(&dialer, &address, request).await }
             })

@@ -26,14 +26,26 @@ pub struct RebalanceProgress(Mutex<BTreeMap<KeyspaceId, KeyspaceProgress>>);
 impl RebalanceProgress {
     /// Records the number of pending moves of every keyspace. Keyspaces that are not in
     /// `pending_counts` are no longer tracked.
-    pub fn record(&self, now: Duration, pending_counts: impl IntoIterator<Item = (KeyspaceId, usize)>) {
+    pub fn record(
+        &self,
+        now: Duration,
+        pending_counts: impl IntoIterator<Item = (KeyspaceId, usize)>,
+    ) {
         let mut by_keyspace = self.0.lock();
-        let next = pending_counts.into_iter().map(|(id, pending_count)| match by_keyspace.get(&id) {
-            Some(progress) if pending_count <= progress.pending_count => {
-                (id, KeyspaceProgress { pending_count, ..*progress })
-            }
-            _ => (id, KeyspaceProgress { started_at: now, initial_count: pending_count, pending_count }),
-        });
+        let next =
+            pending_counts.into_iter().map(|(id, pending_count)| match by_keyspace.get(&id) {
+                Some(progress) if pending_count <= progress.pending_count => {
+                    (id, KeyspaceProgress { pending_count, ..*progress })
+                }
+                _ => (
+                    id,
+                    KeyspaceProgress {
+                        started_at: now,
+                        initial_count: pending_count,
+                        pending_count,
+                    },
+                ),
+            });
         *by_keyspace = next.collect();
     }
 
@@ -59,7 +71,10 @@ mod tests {
             progress.record(Duration::from_secs(now_s), [(id, count)]);
             progress.time_left(Duration::from_secs(now_s), id).map(|time_left| time_left.as_secs())
         };
-        assert_eq!([time_left_s(0, 0), time_left_s(100, 30), time_left_s(110, 20)], [None, None, Some(20)]);
+        assert_eq!(
+            [time_left_s(0, 0), time_left_s(100, 30), time_left_s(110, 20)],
+            [None, None, Some(20)]
+        );
         assert_eq!(time_left_s(120, 20), Some(40), "the estimate grows while moves are stalled");
         assert_eq!([time_left_s(130, 50), time_left_s(131, 25)], [None, Some(1)]);
     }

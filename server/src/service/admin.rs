@@ -89,7 +89,8 @@ fn parse_factor(
         (0, true) => Ok(None),
         (replicas, true) => Ok(Some(ReplicationFactor::Total(count(replicas)))),
         (0, false) => {
-            let per_datacenter = datacenters.into_iter().map(|(name, replicas)| (name, count(replicas)));
+            let per_datacenter =
+                datacenters.into_iter().map(|(name, replicas)| (name, count(replicas)));
             Ok(Some(ReplicationFactor::PerDatacenter(per_datacenter.collect())))
         }
         _ => Err(invalid_argument(
@@ -139,13 +140,17 @@ impl AdminService {
                 Err(to_status(error))
             }
             Err(cause @ MetaError::NoLeader) => {
-                let error = new_error(Code::Unavailable, ErrorReason::Unavailable, cause.to_string());
+                let error =
+                    new_error(Code::Unavailable, ErrorReason::Unavailable, cause.to_string());
                 Err(to_status(error))
             }
         }
     }
 
-    fn find_keyspace(&self, name: &str) -> Result<treering_replication::base::ids::KeyspaceId, Status> {
+    fn find_keyspace(
+        &self,
+        name: &str,
+    ) -> Result<treering_replication::base::ids::KeyspaceId, Status> {
         self.meta.state().cluster.find_keyspace(name).map_err(|cause| {
             to_status(new_error(Code::NotFound, ErrorReason::NoSuchKeyspace, cause.to_string()))
         })
@@ -170,7 +175,12 @@ impl AdminService {
         NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: self.clock.elapsed().as_secs(),
-            bytes: stats.keyspaces.iter().flat_map(|keyspace| &keyspace.levels).map(|level| level.bytes).sum(),
+            bytes: stats
+                .keyspaces
+                .iter()
+                .flat_map(|keyspace| &keyspace.levels)
+                .map(|level| level.bytes)
+                .sum(),
             trouble: fault_message,
             gauges: gauges.collect(),
             ..self.status_from_metadata(&state, self.node)
@@ -252,14 +262,20 @@ impl AdminService {
             let reported = task.await.ok().flatten();
             let is_down = reported.is_none() || down.contains(&id);
             let is_voter = from_metadata.is_voter;
-            response.nodes.push(NodeStatus { is_down, is_voter, ..reported.unwrap_or(from_metadata) });
+            response.nodes.push(NodeStatus {
+                is_down,
+                is_voter,
+                ..reported.unwrap_or(from_metadata)
+            });
         }
         self.set_clock_skews(&mut response.nodes);
         response.nodes.sort_by_key(|node| node.id);
         response.keyspaces = state
             .cluster
             .keyspaces()
-            .map(|(id, keyspace)| keyspace_status(keyspace, self.moves.time_left(self.clock.elapsed(), id)))
+            .map(|(id, keyspace)| {
+                keyspace_status(keyspace, self.moves.time_left(self.clock.elapsed(), id))
+            })
             .collect();
         Ok(response)
     }
@@ -293,9 +309,10 @@ fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> Keyspace
     let settings = keyspace.settings();
     let (replicas, datacenters) = match &settings.factor {
         ReplicationFactor::Total(replicas) => (u32::from(*replicas), HashMap::new()),
-        ReplicationFactor::PerDatacenter(per_datacenter) => {
-            (0, per_datacenter.iter().map(|(name, count)| (name.clone(), u32::from(*count))).collect())
-        }
+        ReplicationFactor::PerDatacenter(per_datacenter) => (
+            0,
+            per_datacenter.iter().map(|(name, count)| (name.clone(), u32::from(*count))).collect(),
+        ),
     };
     let tablets = keyspace.tablets().map(|(_, tablet)| {
         let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
@@ -353,8 +370,8 @@ impl Admin for AdminService {
             settings.engine = request.engine;
         }
         if request.tablets > 0 {
-            settings.tablets =
-                Tablets::new(request.tablets).map_err(|error| invalid_argument(error.to_string()))?;
+            settings.tablets = Tablets::new(request.tablets)
+                .map_err(|error| invalid_argument(error.to_string()))?;
         }
         if request.last_writer_wins {
             settings.conflict = Conflict::LastWriterWins;
@@ -381,7 +398,8 @@ impl Admin for AdminService {
         let request = request.into_inner();
         let keyspace = self.find_keyspace(&request.name)?;
         let factor = parse_factor(request.replicas, request.datacenters)?;
-        let factor = factor.ok_or_else(|| invalid_argument("the replication factor must be at least 1"))?;
+        let factor =
+            factor.ok_or_else(|| invalid_argument("the replication factor must be at least 1"))?;
         self.change(Command::SetFactor { keyspace, factor }).await?;
         Ok(Response::new(SetFactorResponse {}))
     }
@@ -396,7 +414,11 @@ impl Admin for AdminService {
         let state = self.meta.state();
         let Some(mut node) = state.cluster.node(id).cloned() else {
             let cause = treering_replication::Error::NoSuchNode { node: id };
-            return Err(to_status(new_error(Code::NotFound, ErrorReason::Invalid, cause.to_string())));
+            return Err(to_status(new_error(
+                Code::NotFound,
+                ErrorReason::Invalid,
+                cause.to_string(),
+            )));
         };
         node.weight = request.weight.unwrap_or(node.weight);
         node.datacenter = request.datacenter.unwrap_or(node.datacenter);
@@ -432,7 +454,9 @@ impl Admin for AdminService {
         let name = request.into_inner().name;
         let is_valid = !name.is_empty()
             && name.len() <= 100
-            && name.chars().all(|character| character.is_ascii_alphanumeric() || "-_.".contains(character))
+            && name
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric() || "-_.".contains(character))
             && !name.starts_with('.');
         if !is_valid {
             return Err(invalid_argument(format!(

@@ -5,7 +5,7 @@
 //! memory for both the request and the response.
 
 use super::framing::{self, MessageReader, ReadItem};
-use super::kv::{CallState, KvService, ADMISSION_WAIT_MAX};
+use super::kv::{ADMISSION_WAIT_MAX, CallState, KvService};
 use super::outbox::Outbox;
 use super::pipe::PIPE_PATH;
 use super::response::{denial_error, reject_overloaded, to_status};
@@ -103,7 +103,8 @@ impl KvService {
         let headers = MetadataMap::from_headers(head.headers);
         let mut reader = MessageReader::new(body, SMALL_BYTES_MAX);
         let (mut permit, mut waited) = (None, Duration::ZERO);
-        let wrong_message_count = || Status::internal("this call requires exactly one request message");
+        let wrong_message_count =
+            || Status::internal("this call requires exactly one request message");
         let message = match reader.next_with_timeout().await? {
             ReadItem::End => return Err(wrong_message_count()),
             ReadItem::Burst(burst) if framing::messages(&burst).count() > 1 => {
@@ -122,7 +123,11 @@ impl KvService {
         }
         check(&message).map_err(to_status)?;
         let message = T::decode(message).map_err(|error| Status::internal(error.to_string()))?;
-        let state = Arc::new(CallState::new(response_memory, request::parse_grpc_timeout(&headers), waited));
+        let state = Arc::new(CallState::new(
+            response_memory,
+            request::parse_grpc_timeout(&headers),
+            waited,
+        ));
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(&state));
         let request = Request::from_parts(headers, extensions, message);
@@ -141,7 +146,10 @@ impl KvService {
         }
         let admission = self.admission();
         if bytes > admission.plan.request_bytes_max {
-            return Err(to_status(operation::too_large_error(bytes, admission.plan.request_bytes_max)));
+            return Err(to_status(operation::too_large_error(
+                bytes,
+                admission.plan.request_bytes_max,
+            )));
         }
         let pool = admission.client_messages.for_size(bytes);
         if let Some(permit) = pool.try_acquire(bytes) {
@@ -149,7 +157,8 @@ impl KvService {
         }
         let rejected = || to_status(reject_overloaded(admission, "request memory"));
         let _waiting = admission.reserve_for_waiting(bytes).ok_or_else(rejected)?;
-        let max_wait = request::parse_grpc_timeout(headers).map_or(ADMISSION_WAIT_MAX, |timeout| ADMISSION_WAIT_MAX.min(timeout / 2));
+        let max_wait = request::parse_grpc_timeout(headers)
+            .map_or(ADMISSION_WAIT_MAX, |timeout| ADMISSION_WAIT_MAX.min(timeout / 2));
         let started_at = self.clock.elapsed();
         let permit = tokio::time::timeout(max_wait, pool.acquire(bytes)).await;
         Ok((permit.map_err(|_| rejected())?, self.clock.elapsed() - started_at))
@@ -165,7 +174,10 @@ impl KvService {
             // A long-running scan must not hold memory from the message pool, which writes need.
             // Charge its key bounds to the call instead.
             let bounds = self.admission().calls.try_acquire(request.get_ref().encoded_len());
-            slot.merge(bounds.ok_or_else(|| to_status(reject_overloaded(self.admission(), "open calls")))?);
+            slot.merge(
+                bounds
+                    .ok_or_else(|| to_status(reject_overloaded(self.admission(), "open calls")))?,
+            );
         }
         let (scanner, abort_conditions) = self.open_scan(request).await?;
         let (outbox, response) =

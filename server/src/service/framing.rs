@@ -101,7 +101,10 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
     }
 
     /// Waits for the next message. An error is returned after all messages that precede it.
-    pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<ReadItem, Status>> {
+    pub(super) fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<ReadItem, Status>> {
         loop {
             let length = self.front_length()?;
             if let Some(length) = length.filter(|it| *it > self.small_bytes_max) {
@@ -135,7 +138,8 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
 
     /// Like [`MessageReader::poll_next`], but fails after [`PROGRESS_TIMEOUT`].
     pub(super) async fn next_with_timeout(&mut self) -> Result<ReadItem, Status> {
-        let next = tokio::time::timeout(PROGRESS_TIMEOUT, poll_fn(|context| self.poll_next(context)));
+        let next =
+            tokio::time::timeout(PROGRESS_TIMEOUT, poll_fn(|context| self.poll_next(context)));
         next.await.unwrap_or_else(|_| Err(too_slow_error()))
     }
 
@@ -159,7 +163,8 @@ impl<B: http_body::Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B>
             let step = poll_fn(|context| {
                 while remaining > remaining_target {
                     if data.is_empty() {
-                        data = ready!(self.poll_data(context)).ok_or_else(|| self.truncation_error())?;
+                        data = ready!(self.poll_data(context))
+                            .ok_or_else(|| self.truncation_error())?;
                     }
                     let part = data.split_to(data.len().min(remaining));
                     output.extend_from_slice(&part[..part.len().min(output_length - output.len())]);

@@ -292,9 +292,14 @@ mod tests {
     #[test]
     fn keyspace_comparison_checks_every_byte() {
         let get = PipeGet::parse(&[2 << 3 | DELIMITED, 3, 2 << 3 | DELIMITED, 1, b'k']).unwrap();
-        let name = |length, differing_index| (0..length).map(|index| b'a' + u8::from(index == differing_index)).collect();
-        let names: Vec<Vec<u8>> =
-            (0..12).flat_map(|length| (0..=length).map(move |differing_index| name(length, differing_index))).collect();
+        let name = |length, differing_index| {
+            (0..length).map(|index| b'a' + u8::from(index == differing_index)).collect()
+        };
+        let names: Vec<Vec<u8>> = (0..12)
+            .flat_map(|length| {
+                (0..=length).map(move |differing_index| name(length, differing_index))
+            })
+            .collect();
         for (one, other) in names.iter().flat_map(|one| names.iter().map(move |it| (one, it))) {
             let [first, second] = [one, other].map(|keyspace| PipeGet { keyspace, ..get });
             assert_eq!(first.has_same_keyspace(&second), one == other);

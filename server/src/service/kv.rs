@@ -99,7 +99,8 @@ impl CallState {
             });
         }
         let reservation = self.response_memory.try_reserve(bytes);
-        let reservation = reservation.ok_or_else(|| reject_overloaded(admission, "unsent responses"))?;
+        let reservation =
+            reservation.ok_or_else(|| reject_overloaded(admission, "unsent responses"))?;
         match &mut *reserved {
             Some(reserved) => reserved.merge(reservation),
             empty => *empty = Some(reservation),
@@ -173,12 +174,19 @@ impl KvService {
         // The state is missing if the call did not come through `KvService::routes`.
         let call = request.extensions().get().cloned().unwrap_or_else(|| {
             let timeout = request::parse_grpc_timeout(request.metadata());
-            Arc::new(CallState::new(self.admission().new_response_memory(), timeout, Duration::ZERO))
+            Arc::new(CallState::new(
+                self.admission().new_response_memory(),
+                timeout,
+                Duration::ZERO,
+            ))
         });
         Ok((request.into_inner(), call))
     }
 
-    pub(super) async fn resolve_keyspace(&self, name: &str) -> Result<(KeyspaceId, Tablets), Error> {
+    pub(super) async fn resolve_keyspace(
+        &self,
+        name: &str,
+    ) -> Result<(KeyspaceId, Tablets), Error> {
         if let Some(keyspace) = self.names.find(name) {
             return Ok(keyspace);
         }
@@ -209,7 +217,8 @@ impl KvService {
         let level = request::read_level(request.options)?;
         let get = std::iter::once(Get { key: &request.key, sort: &request.sort, level });
         let mut response = None;
-        let on_result = |_, view: &RecordView<'_>| response = Some(response::direct_get_response(view));
+        let on_result =
+            |_, view: &RecordView<'_>| response = Some(response::direct_get_response(view));
         self.driver.read_directly(self.direct_read_keyspace(&request.keyspace)?, get, on_result);
         response.inspect(|_| self.metrics.end(Method::Get, started_at, true))
     }
@@ -259,7 +268,9 @@ impl KvService {
         bytes_max: usize,
     ) -> impl FnOnce(engine::Response) -> Result<GetResponse, Error> + Send + 'static {
         let (call, admission) = (Arc::clone(call), Arc::clone(self.admission()));
-        move |response| call.reserve_result(response::into_get_response(response)?, bytes_max, &admission)
+        move |response| {
+            call.reserve_result(response::into_get_response(response)?, bytes_max, &admission)
+        }
     }
 }
 

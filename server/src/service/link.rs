@@ -55,7 +55,9 @@ impl PeerService {
                 ReadItem::Large(bytes) => {
                     let pool = self.driver.admission().peer_messages.for_size(bytes);
                     match tokio::time::timeout(MEMORY_WAIT_MAX, pool.acquire(bytes)).await {
-                        Ok(permit) => deliver(attach_guard(reader.read_large(bytes).await?, permit))?,
+                        Ok(permit) => {
+                            deliver(attach_guard(reader.read_large(bytes).await?, permit))?
+                        }
                         Err(_) => drop(reader.skip_large(bytes).await?),
                     }
                 }

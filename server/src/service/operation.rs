@@ -83,7 +83,8 @@ pub(super) fn check_multi_get(message: &[u8]) -> Result<(), Error> {
 /// id.
 pub(super) fn check_pipe_request(message: &[u8]) -> Result<(), (u64, Error)> {
     let PipeOutline { id, write } = outline(message);
-    check_count(write.map_or(0, |outline| outline.mutations.len()), "entries").map_err(|error| (id, error))
+    check_count(write.map_or(0, |outline| outline.mutations.len()), "entries")
+        .map_err(|error| (id, error))
 }
 
 /// Returns the error for a request that exceeds the limit derived from the `memory` setting.
@@ -118,7 +119,8 @@ impl OperationExt for Operation {
     }
 
     fn timeout_ms(&self) -> u32 {
-        let write_timeout_ms = |options: Option<WriteOptions>| options.map_or(0, |options| options.timeout_ms);
+        let write_timeout_ms =
+            |options: Option<WriteOptions>| options.map_or(0, |options| options.timeout_ms);
         match self {
             Operation::Get(get) => get.options.map_or(0, |options| options.timeout_ms),
             Operation::Put(put) => write_timeout_ms(put.options),
@@ -176,7 +178,8 @@ impl Drop for DeferredProcessing<'_> {
 impl KvService {
     /// Returns the cost of an operation in the in-flight window. Fails if a write is too large.
     pub(super) fn cost(&self, operation: &Operation) -> Result<Cost, Error> {
-        let context_bytes = |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
+        let context_bytes =
+            |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
         let bytes = match operation {
             Operation::Get(it) => return Ok(Cost::Get(it.key.len() + it.sort.len())),
             Operation::Put(it) => {
@@ -187,13 +190,21 @@ impl KvService {
                 // Every entry gets a copy of the partition key.
                 let entries = write.mutations.iter().map(|it| {
                     let value_bytes = it.value.as_ref().map_or(0, Bytes::len);
-                    ENTRY_BYTES + write.key.len() + it.sort.len() + value_bytes + context_bytes(&it.context)
+                    ENTRY_BYTES
+                        + write.key.len()
+                        + it.sort.len()
+                        + value_bytes
+                        + context_bytes(&it.context)
                 });
                 entries.sum()
             }
         };
         let bytes_max = self.admission().plan.request_bytes_max;
-        if bytes > bytes_max { Err(too_large_error(bytes, bytes_max)) } else { Ok(Cost::Write(bytes)) }
+        if bytes > bytes_max {
+            Err(too_large_error(bytes, bytes_max))
+        } else {
+            Ok(Cost::Write(bytes))
+        }
     }
 
     /// Waits up to `max_wait` for capacity in the in-flight window. Returns the permit and the time

@@ -56,7 +56,8 @@ impl Outbox {
         let (items, receiver) = mpsc::unbounded_channel();
         let status = Some(Status::internal("internal error: the stream ended without a status"));
         let body = OutboxBody { receiver, status, _slot: slot };
-        let outbox = Outbox { items, unsent: ByteSemaphore::new(0), unsent_bytes_max, response_memory };
+        let outbox =
+            Outbox { items, unsent: ByteSemaphore::new(0), unsent_bytes_max, response_memory };
         (outbox, framing::response(Body::new(body)))
     }
 

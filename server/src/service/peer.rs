@@ -69,7 +69,8 @@ impl Peer for PeerService {
         if !self.meta.accepts(request.get_ref()) {
             return Err(Status::unavailable("this node is not the target, or its disk is full"));
         }
-        let result = self.meta.handle_raft(request.into_inner()).await.ok_or_else(undecodable_error)?;
+        let result =
+            self.meta.handle_raft(request.into_inner()).await.ok_or_else(undecodable_error)?;
         Ok(Response::new(RaftResponse { result, protocol: PROTOCOL }))
     }
 

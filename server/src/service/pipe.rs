@@ -109,7 +109,8 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
     service.check_cluster(&headers)?;
     let caller = Caller::new(service.tokens.clone(), &headers);
     let caller = caller.map_err(|denial| to_status(response::denial_error(&denial)))?;
-    let deadline = request::parse_grpc_timeout(&headers).map(|timeout| service.clock.elapsed().saturating_add(timeout));
+    let deadline = request::parse_grpc_timeout(&headers)
+        .map(|timeout| service.clock.elapsed().saturating_add(timeout));
     let unsent_bytes_max = UNSENT_BYTES_MAX.min(service.admission().plan.response_bytes / 4);
     let (outbox, response) = Outbox::open(response_memory, unsent_bytes_max, slot);
     let stream = Arc::new(Stream { service, outbox, deadline });
@@ -124,7 +125,9 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
         // However the stream ends, operations in flight still complete and get a response.
         tokio::select! {
             biased;
-            denial = token_removed => outbox.finish(Err(to_status(response::denial_error(&denial)))),
+            denial = token_removed => {
+                outbox.finish(Err(to_status(response::denial_error(&denial))))
+            }
             expired = service.await_deadline(deadline) => outbox.finish(Err(expired)),
             () = outbox.closed() => {}
             result = reader.read(MessageReader::new(body, SMALL_BYTES_MAX)) => {
@@ -187,8 +190,10 @@ impl PendingOperation {
         let (service, now) = (&stream.service, stream.service.clock.elapsed());
         // The stream's deadline shortens the timeout of an operation, but never extends it.
         let requested_ms = request::timeout_ms(operation.timeout_ms(), None);
-        let timeout_ms =
-            request::timeout_ms(requested_ms, stream.deadline.map(|deadline| deadline.saturating_sub(now)));
+        let timeout_ms = request::timeout_ms(
+            requested_ms,
+            stream.deadline.map(|deadline| deadline.saturating_sub(now)),
+        );
         let timing = Timing { waited: now.saturating_sub(self.started_at), timeout_ms };
         let request = match service.driver.is_draining() {
             true => Err(draining_error()),
@@ -392,7 +397,9 @@ impl Reader<'_> {
         let is_read = operation.as_ref().is_some_and(Operation::is_read);
         let pending = self.new_pending(id, is_read, started_at, memory);
         let checked = operation.ok_or_else(unknown_operation).and_then(|operation| {
-            self.caller.check(is_read, operation.keyspace()).map_err(|denial| response::denial_error(&denial))?;
+            self.caller
+                .check(is_read, operation.keyspace())
+                .map_err(|denial| response::denial_error(&denial))?;
             Ok((service.cost(&operation)?, operation))
         });
         match checked {
@@ -404,9 +411,10 @@ impl Reader<'_> {
                         self.deferred.has_queued |=
                             pending.submit(keyspace, operation, (cost, permit));
                     }
-                    None => {
-                        pending.complete(Err(reject_overloaded(service.admission(), "requests in flight")))
-                    }
+                    None => pending.complete(Err(reject_overloaded(
+                        service.admission(),
+                        "requests in flight",
+                    ))),
                 },
             },
         }

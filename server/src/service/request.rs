@@ -52,7 +52,8 @@ pub(super) fn parse_grpc_timeout(headers: &MetadataMap) -> Option<Duration> {
 
 /// Returns the timeout of an operation from its options and the deadline of its call.
 pub(super) fn timeout_ms(requested_timeout: u32, deadline: Option<Duration>) -> u32 {
-    let requested_timeout = (requested_timeout > 0).then(|| Duration::from_millis(requested_timeout.into()));
+    let requested_timeout =
+        (requested_timeout > 0).then(|| Duration::from_millis(requested_timeout.into()));
     // Leave 10% of the deadline for the response to reach the client.
     let deadline = deadline.map(|deadline| deadline.mul_f64(0.9));
     let timeout = requested_timeout.into_iter().chain(deadline).min().unwrap_or(DEFAULT_TIMEOUT);
@@ -79,7 +80,9 @@ fn parse_level(level: i32, replicas: u32) -> Option<Level> {
 fn require_level(level: i32, replicas: u32) -> Result<Level, Error> {
     parse_level(level, replicas).ok_or_else(|| match replicas {
         0 => invalid_argument(format!("unknown consistency level {level}")),
-        _ => invalid_argument(format!("the request asks for {replicas} replicas; the maximum is 255")),
+        _ => invalid_argument(format!(
+            "the request asks for {replicas} replicas; the maximum is 255"
+        )),
     })
 }
 
@@ -91,7 +94,9 @@ fn decode_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Erro
     let decode = |bytes: &Bytes| match bytes.is_empty() {
         true => Ok(CausalContext::EMPTY),
         false => postcard::from_bytes(bytes).map_err(|_| {
-            invalid_argument("invalid causal context; pass back the context bytes of a read unchanged")
+            invalid_argument(
+                "invalid causal context; pass back the context bytes of a read unchanged",
+            )
         }),
     };
     context.map(decode).transpose()
@@ -153,7 +158,11 @@ pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
 }
 
 /// Converts a put.
-pub(super) fn from_put(request: PutRequest, driver: &Driver, timeout_ms: u32) -> Result<Request, Error> {
+pub(super) fn from_put(
+    request: PutRequest,
+    driver: &Driver,
+    timeout_ms: u32,
+) -> Result<Request, Error> {
     let entry = Entry {
         key: build_key(&request.key, &request.sort)?,
         value: Some(request.value),
@@ -200,7 +209,8 @@ pub(super) fn scan_spans(
         }
         return Ok(Box::new(tablets.all().map(move |tablet| Span::tablet(tablets, tablet))));
     }
-    let partition = Span::partition(build_key(&request.key, b"")?.parts().map_or(&[][..], |parts| parts.0));
+    let partition =
+        Span::partition(build_key(&request.key, b"")?.parts().map_or(&[][..], |parts| parts.0));
     // No stored key is as long as a truncated bound, so truncation changes no comparison.
     let bound = |sort: &[u8]| {
         Bytes::from([&partition.start[..], &sort[..sort.len().min(BOUND_BYTES_MAX)]].concat())

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
-use treering_replication::engine::{self, ReadEntry, Page, WriteReceipt, RequestError, Response};
+use treering_replication::engine::{self, Page, ReadEntry, RequestError, Response, WriteReceipt};
 use treering_replication::version::{CausalContext, RecordView};
 
 /// The `domain` of the `google.rpc.ErrorInfo` that is attached to errors.
@@ -128,7 +128,9 @@ fn to_get_response(entry: ReadEntry, replica_count: u8) -> GetResponse {
 /// Builds the response to a direct read, which the local replica served from memory on its own.
 pub(super) fn direct_get_response(view: &RecordView<'_>) -> GetResponse {
     let RecordView { time, expires, .. } = *view;
-    let copy_value = |bytes| to_proto_value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires });
+    let copy_value = |bytes| {
+        to_proto_value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires })
+    };
     let mut context = Vec::with_capacity(ESTIMATED_CONTEXT_BYTES);
     view.put_causal_context(&mut context);
     GetResponse {

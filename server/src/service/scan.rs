@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{ReadEntry, Page, Response};
+use treering_replication::engine::{Page, ReadEntry, Response};
 use treering_replication::store::Span;
 
 /// A scan reads its next page only while at most this many bytes are unsent: about one page.
@@ -73,7 +73,8 @@ impl KvService {
     ) -> Result<(Scanner, AbortConditions), Status> {
         let headers = request.metadata().clone();
         let (request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
-        let (keyspace, tablets) = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
+        let (keyspace, tablets) =
+            self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
         let scanner = Scanner {
             service: self.clone(),
             keyspace,
@@ -88,14 +89,23 @@ impl KvService {
             .map(|it| self.clock.elapsed().saturating_add(it.saturating_sub(call.waited)));
         Ok((
             scanner,
-            AbortConditions { service: self.clone(), headers, keyspace: request.keyspace, deadline },
+            AbortConditions {
+                service: self.clone(),
+                headers,
+                keyspace: request.keyspace,
+                deadline,
+            },
         ))
     }
 }
 
 impl Scanner {
     /// Sends all pages to a client.
-    pub(super) async fn send_to_outbox(mut self, abort_conditions: AbortConditions, outbox: Outbox) {
+    pub(super) async fn send_to_outbox(
+        mut self,
+        abort_conditions: AbortConditions,
+        outbox: Outbox,
+    ) {
         let sending = async {
             while let Some((page, reservation)) = self.next_page().await? {
                 let mut encoded = Vec::new();
@@ -139,7 +149,8 @@ impl Scanner {
         let result = loop {
             match self.read_page(span.clone()).await {
                 Err(error)
-                    if error.reason() == ErrorReason::Overloaded && retry_count < RETRY_COUNT_MAX =>
+                    if error.reason() == ErrorReason::Overloaded
+                        && retry_count < RETRY_COUNT_MAX =>
                 {
                     retry_count += 1;
                     tokio::time::sleep(Duration::from_millis(error.retry_after_ms.into())).await;
@@ -165,12 +176,16 @@ impl Scanner {
         let request = request::for_scan_page(span, self.options)?;
         let (permit, _) = service.admit(Cost::Scan, Duration::MAX).await?;
         let (sender, result) = oneshot::channel();
-        let (response_memory, admission) = (Arc::clone(&self.response_memory), Arc::clone(service.admission()));
+        let (response_memory, admission) =
+            (Arc::clone(&self.response_memory), Arc::clone(service.admission()));
         let callback = move |response: Response| {
             let reserved = response::into_page(response).and_then(|page| {
                 let bytes = page_bytes(&page) + (page.entries.len() + 1) * ENTRY_BYTES;
                 let reservation = response_memory.try_reserve_for_stream(bytes);
-                Ok((page, reservation.ok_or_else(|| reject_overloaded(&admission, "unsent responses"))?))
+                Ok((
+                    page,
+                    reservation.ok_or_else(|| reject_overloaded(&admission, "unsent responses"))?,
+                ))
             });
             // Fails only if the client has gone.
             drop(sender.send(reserved));

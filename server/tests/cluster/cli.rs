@@ -197,7 +197,9 @@ fn commands_fail_over_to_the_next_node() {
     let mut create = command(&node, &["keyspace", "create", "forest"]);
     create.env("TREERING_NODE", format!("{dead_address}, {}", node.client_address));
     assert!(create.status().unwrap().success());
-    assert!(node.cli_err(&["checkpoint", "monday", "--node", &dead_address]).contains("choose one"));
+    assert!(
+        node.cli_err(&["checkpoint", "monday", "--node", &dead_address]).contains("choose one")
+    );
 
     let other_dead_address = closed_address();
     let output = run(&["status", "--node", &dead_address, "--node", &other_dead_address]);

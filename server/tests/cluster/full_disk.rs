@@ -64,7 +64,8 @@ fn restart_with_full_disk((volume, node): &mut (Volume, Node)) {
 fn put_once(node: &Node, keyspace: &str, key: &str) -> Result<(), (String, String)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let mut client = KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
+        let mut client =
+            KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
         let (keyspace, key, value) = (keyspace.to_owned(), key.to_owned().into(), vec![7; 60_000]);
         let put = PutRequest { keyspace, key, value: value.into(), ..PutRequest::default() };
         client.put(put).await.map(drop).map_err(|status| {

@@ -8,8 +8,14 @@ use tonic::codegen::http::uri::PathAndQuery;
 use treering_server::net::dial::Dialer;
 
 /// Sends an HTTP/1.1 request, and returns the status code and the body.
-fn request(address: &str, request_line: &str, content_type: Option<&str>, body: &[u8]) -> (u16, String) {
-    let content_type = content_type.map(|value| format!("Content-Type: {value}\r\n")).unwrap_or_default();
+fn request(
+    address: &str,
+    request_line: &str,
+    content_type: Option<&str>,
+    body: &[u8],
+) -> (u16, String) {
+    let content_type =
+        content_type.map(|value| format!("Content-Type: {value}\r\n")).unwrap_or_default();
     let head = format!(
         "{request_line} HTTP/1.1\r\nHost: node\r\nConnection: close\r\nContent-Length: {}\r\n\
          {content_type}\r\n",
@@ -55,7 +61,8 @@ fn grpc_routes_reject_other_content_types() {
         }
     }
     let grpc = Some("application/grpc+proto");
-    let get_response = request(&node.client_address, "GET /treering.v1.Admin/DropKeyspace", grpc, drop_forest);
+    let get_response =
+        request(&node.client_address, "GET /treering.v1.Admin/DropKeyspace", grpc, drop_forest);
     assert_eq!(get_response.0, 405);
     assert!(node.cli_ok(&["keyspace", "list"]).contains("forest"));
 

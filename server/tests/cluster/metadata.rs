@@ -158,7 +158,9 @@ fn invalid_names_are_rejected_before_the_commit() {
     let error = DirectClient::connect(&node).create_keyspace("a\u{1b}[2J", 1).unwrap_err();
     assert!(error.message().contains("control character"), "{error}");
     let long_name = "r".repeat(129);
-    assert!(node.cli_err(&["node", "place", "1", "--rack", &long_name]).contains("the limit is 128"));
+    assert!(
+        node.cli_err(&["node", "place", "1", "--rack", &long_name]).contains("the limit is 128")
+    );
     let joining = Node::new(&["--join", &node.peer_address, "--datacenter", "a\tb"]);
     assert!(joining.launch_expecting_failure().contains("control character"));
     assert_eq!(DirectClient::connect(&node).status(false).nodes.len(), 1);
@@ -183,9 +185,13 @@ fn distant_node_installs_the_largest_state() {
     };
     let names = ["a", "b", "c", "d"];
     let results = client.runtime.block_on(futures_util::future::join_all(names.map(create)));
-    let errors: Vec<&Status> = results.iter().filter_map(|response| response.as_ref().err()).collect();
+    let errors: Vec<&Status> =
+        results.iter().filter_map(|response| response.as_ref().err()).collect();
     assert_eq!(errors.len(), 2, "{errors:?}");
-    assert!(errors.iter().all(|response| response.message().contains("the limit is 131072")), "{errors:?}");
+    assert!(
+        errors.iter().all(|response| response.message().contains("the limit is 131072")),
+        "{errors:?}"
+    );
     let name = names[results.iter().position(Result::is_ok).unwrap()];
 
     let seed = near.peer_address.replace("127.0.0.1", delay::HOST);

@@ -62,7 +62,8 @@ impl Node {
     /// Starts a node in its own network namespace.
     pub(crate) fn start_on(machine: &Machine, flags: &[&str]) -> Node {
         let mut node = Node::new(&[flags, &["--insecure"]].concat());
-        [node.client_address, node.peer_address] = [4200, 4201].map(|port| format!("{}:{port}", machine.address));
+        [node.client_address, node.peer_address] =
+            [4200, 4201].map(|port| format!("{}:{port}", machine.address));
         node.namespace = Some(machine.namespace.clone());
         node.launch();
         node

@@ -295,7 +295,8 @@ fn skewed_clock_is_reported_and_does_not_affect_ttls() {
         let status = wait_for_status(&first, "3 nodes, 1 DEGRADED");
         assert!(status.contains(&skew_text), "{status}");
         let reported_skew_ms = status_json(&third)["nodes"][2]["clock_skew_ms"].as_f64().unwrap();
-        for measured_s in [reported_skew_ms / 1000.0, metric(&third, "treering_clock_skew_seconds")] {
+        for measured_s in [reported_skew_ms / 1000.0, metric(&third, "treering_clock_skew_seconds")]
+        {
             assert!((measured_s - f64::from(skew_s)).abs() < 60.0, "{measured_s}");
         }
     }
@@ -398,11 +399,12 @@ fn waiting_status_call_ends_when_its_token_is_revoked() {
         // `at_rest` delays the response until no rebalancing is in progress.
         let waiting_request = StatusRequest { at_rest: true, ..StatusRequest::default() };
         let local_request = StatusRequest { is_local: true, ..StatusRequest::default() };
-        let (wait_result, ()) = tokio::join!(admin.status(with_token("watcher", waiting_request)), async {
-            // The earlier call has been admitted when this one returns.
-            same_connection.status(with_token("watcher", local_request)).await.unwrap();
-            tokens.replace(&first, &[]);
-        });
+        let (wait_result, ()) =
+            tokio::join!(admin.status(with_token("watcher", waiting_request)), async {
+                // The earlier call has been admitted when this one returns.
+                same_connection.status(with_token("watcher", local_request)).await.unwrap();
+                tokens.replace(&first, &[]);
+            });
         assert_eq!(wait_result.unwrap_err().code(), Code::Unauthenticated);
     });
 }

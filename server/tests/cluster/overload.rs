@@ -141,9 +141,10 @@ fn many_connections_writing_and_reading_the_largest_values_stay_within_memory() 
         }
         let gets = (0..240).map(|number| {
             let mut client = clients[number % clients.len()].clone();
-            let check_length = |response: tonic::Response<treering_server::base::wire::v1::GetResponse>| {
-                assert_eq!(response.get_ref().values[0].value.len(), 16 * MIB);
-            };
+            let check_length =
+                |response: tonic::Response<treering_server::base::wire::v1::GetResponse>| {
+                    assert_eq!(response.get_ref().values[0].value.len(), 16 * MIB);
+                };
             async move { client.get(get(number % 12)).await.map(check_length) }
         });
         let counts = count_by_code(join_all(gets).await);
@@ -178,13 +179,14 @@ fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
             assert!(status.message().contains(cause), "{status}");
 
             // On a stream, only this operation fails.
-            let requests = [pipe_request(0, Operation::Write(request)), pipe_request(8, Operation::Get(get(1)))];
+            let requests = [
+                pipe_request(0, Operation::Write(request)),
+                pipe_request(8, Operation::Get(get(1))),
+            ];
             let mut responses =
                 client.pipe(tokio_stream::iter(requests)).await.unwrap().into_inner();
             let first = responses.message().await.unwrap().unwrap();
-            assert!(
-                matches!(first.outcome, Some(Outcome::Error(error)) if error.message.contains(cause))
-            );
+            assert!(matches!(first.outcome, Some(Outcome::Error(e)) if e.message.contains(cause)));
             assert_eq!((first.id, responses.message().await.unwrap().unwrap().id), (0, 8));
         }
         let keys = vec![KeyRef::default(); 1_000_000];
@@ -192,7 +194,11 @@ fn requests_that_expand_when_decoded_are_rejected_before_they_cost_memory() {
         assert!(status.unwrap_err().message().contains("1000000 keys"));
         client.write(batch(1000, 1024)).await.unwrap();
     });
-    assert!(peak_rss_mib(&node) < initial_peak_mib + 48, "from {initial_peak_mib} to {} MiB", peak_rss_mib(&node));
+    assert!(
+        peak_rss_mib(&node) < initial_peak_mib + 48,
+        "from {initial_peak_mib} to {} MiB",
+        peak_rss_mib(&node)
+    );
 }
 
 #[test]

@@ -25,7 +25,8 @@ fn unknown_keyspace_does_not_block_later_requests() {
     let node = Node::start(&[]);
     node.cli_ok(&["put", "oak", "600 years"]);
     block_on(async {
-        let mut client = KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
+        let mut client =
+            KvClient::connect(format!("http://{}", node.client_address)).await.unwrap();
         let get = |id, keyspace: &str| {
             let (key, keyspace) = ("oak".into(), keyspace.to_owned());
             let get = GetRequest { keyspace, key, ..GetRequest::default() };
@@ -202,7 +203,8 @@ fn batched_reads_each_get_their_own_response() {
         let value = |number: usize| {
             (!number.is_multiple_of(7)).then(|| vec![number as u8; number % 100 * 100])
         };
-        let puts = (0..600).filter_map(|number| Some(locate(number).0.put(locate(number).1, value(number)?)));
+        let puts = (0..600)
+            .filter_map(|number| Some(locate(number).0.put(locate(number).1, value(number)?)));
         assert!(join_all(puts).await.iter().all(Result::is_ok));
         let found = join_all((0..600).map(locate).map(|(keyspace, key)| keyspace.get(key))).await;
         for (number, found) in found.iter().enumerate() {

@@ -57,7 +57,8 @@ fn cluster_recovers_through_one_seed_after_all_addresses_change() {
         wait_until("the metadata has the new addresses", || {
             let status = status(node);
             let nodes = status["nodes"].as_array().unwrap().iter();
-            let known_addresses = nodes.map(|entry| entry["peer_address"].as_str().unwrap().to_owned());
+            let known_addresses =
+                nodes.map(|entry| entry["peer_address"].as_str().unwrap().to_owned());
             known_addresses.collect::<BTreeSet<_>>() == addresses
         });
         wait_until("the data is readable", || {

@@ -46,7 +46,8 @@ async fn scans_and_pipes_end_when_their_permission_is_revoked() {
     let idle_request = with_token("removed", tokio_stream::pending::<PipeRequest>());
     let mut pipe = client.pipe(idle_request).await.unwrap().into_inner();
 
-    std::fs::write(&file, token_entry("kept", "default") + &token_entry("narrowed", "other")).unwrap();
+    std::fs::write(&file, token_entry("kept", "default") + &token_entry("narrowed", "other"))
+        .unwrap();
     let process_id = node.process_id().to_string();
     assert!(Command::new("kill").args(["-HUP", &process_id]).status().unwrap().success());
 

@@ -23,14 +23,17 @@ fn adding_a_node_rebalances_without_client_errors() {
     let client = runtime.block_on(Client::connect(addresses)).unwrap();
     let should_stop = Arc::new(AtomicBool::new(false));
     let run_client = |number: u64| {
-        let (keyspace, should_stop) = (client.keyspace("default").unsynced(), Arc::clone(&should_stop));
+        let (keyspace, should_stop) =
+            (client.keyspace("default").unsynced(), Arc::clone(&should_stop));
         async move {
             let (mut random, mut write_counts) = (Random::new(number), vec![0; KEY_COUNT as usize]);
             while !should_stop.load(Ordering::Relaxed) || write_counts.contains(&0) {
                 let index = random.below(KEY_COUNT) as usize;
                 let key = format!("{number}/{index}");
                 // 50% reads and 50% updates, as in YCSB workload A.
-                if write_counts[index] == 0 || random.below(2) == 0 && write_counts[index] < WRITES_PER_KEY {
+                if write_counts[index] == 0
+                    || random.below(2) == 0 && write_counts[index] < WRITES_PER_KEY
+                {
                     write_counts[index] += 1;
                     keyspace.put(key, write_counts[index].to_string()).await.unwrap();
                 } else {
@@ -44,11 +47,16 @@ fn adding_a_node_rebalances_without_client_errors() {
             }
             for (index, write_counts) in write_counts.iter().enumerate() {
                 let response = keyspace.get(format!("{number}/{index}")).await.unwrap();
-                assert_eq!(response.value(), Some(write_counts.to_string().as_bytes()), "{number}/{index}");
+                assert_eq!(
+                    response.value(),
+                    Some(write_counts.to_string().as_bytes()),
+                    "{number}/{index}"
+                );
             }
         }
     };
-    let clients: Vec<_> = (0..CLIENT_COUNT).map(|number| runtime.spawn(run_client(number))).collect();
+    let clients: Vec<_> =
+        (0..CLIENT_COUNT).map(|number| runtime.spawn(run_client(number))).collect();
 
     let fourth = Node::start(&["--join", &nodes[1].peer_address]);
     let status = fourth.wait_for_rebalancing();

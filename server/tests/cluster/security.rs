@@ -153,7 +153,8 @@ fn peer_port_rejects_a_client_certificate_from_the_same_ca() {
     let [ca, certificate, key] =
         ["ca.crt", "node.crt", "node.key"].map(|name| path_string(directory_path.join(name)));
     let can_get_status = |tls_flags: &[&str]| {
-        let output = run(&[&["status", "--node", &node.peer_address, "--ca", &ca], tls_flags].concat());
+        let output =
+            run(&[&["status", "--node", &node.peer_address, "--ca", &ca], tls_flags].concat());
         output.status.success()
     };
     assert!(can_get_status(&["--certificate", &certificate, "--key-file", &key]));
@@ -208,7 +209,10 @@ fn metrics_require_read_permission_on_all_keyspaces() {
         "{metrics}"
     );
     for name_and_type in ["read_repairs counter", "requests_in_work gauge"] {
-        assert!(metrics.contains(&format!("# TYPE treering_replication_{name_and_type}")), "{metrics}");
+        assert!(
+            metrics.contains(&format!("# TYPE treering_replication_{name_and_type}")),
+            "{metrics}"
+        );
     }
     for header in ["", "Authorization: Bearer guess\r\n", shop] {
         let response = page(header);

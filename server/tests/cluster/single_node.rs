@@ -44,7 +44,10 @@ fn invalid_commands_fail_with_a_helpful_message() {
     let data = node.data_path().to_str().unwrap();
     let second_output = run(&["serve", "--data", data, "--listen", &node.client_address]);
     let error = String::from_utf8(second_output.stderr).unwrap();
-    assert!(!second_output.status.success() && error.contains("another node may be running"), "{error}");
+    assert!(
+        !second_output.status.success() && error.contains("another node may be running"),
+        "{error}"
+    );
     let second_output =
         run(&["serve", "--data", data, "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.2:0"]);
     let error = String::from_utf8(second_output.stderr).unwrap();

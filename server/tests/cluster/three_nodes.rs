@@ -114,7 +114,8 @@ fn acknowledged_writes_survive_a_node_crash_and_a_lost_disk() {
     // `silent` lists tablets with an unreachable replica, and `differ` those that have diverged.
     let mut keyspaces = output["keyspaces"].as_array().unwrap().iter();
     assert!(
-        keyspaces.any(|keyspace_report| keyspace_report["silent"][0].is_object() && keyspace_report["differ"][0].is_null()),
+        keyspaces.any(|keyspace_report| keyspace_report["silent"][0].is_object()
+            && keyspace_report["differ"][0].is_null()),
         "{output}"
     );
     block_on(read_all(addresses, count));

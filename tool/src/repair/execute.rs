@@ -15,7 +15,7 @@
 //! ([`restore_old_wal`]) and starts over.
 
 use super::Plan;
-use super::placement::{PlannedMerge, MergingIterator};
+use super::placement::{MergingIterator, PlannedMerge};
 use super::wal_plan::WalAction;
 use crate::database::Database;
 use crate::error::CommandError;
@@ -48,7 +48,8 @@ pub(super) fn execute_plan(
     mut plan: Plan,
 ) -> std::result::Result<PathBuf, CommandError> {
     let lost_directory = create_lost_directory(database)?;
-    let mut removed_names: Vec<String> = plan.lost_files.iter().map(|(name, _)| name.clone()).collect();
+    let mut removed_names: Vec<String> =
+        plan.lost_files.iter().map(|(name, _)| name.clone()).collect();
     let is_wal_rewritten = matches!(plan.wal.action, WalAction::Rewrite { .. });
     if is_wal_rewritten {
         removed_names.extend(plan.wal.files.iter().cloned());
@@ -64,7 +65,9 @@ pub(super) fn execute_plan(
         let record = &plan.edit.keyspaces[merge.keyspace.0 as usize];
         let outputs = write_merged(database, merge, &record.options, &mut next_file)?;
         let last_level = (LEVEL_COUNT - 1) as u8;
-        plan.edit.added_tables.extend(outputs.into_iter().map(|info| (merge.keyspace, last_level, info)));
+        plan.edit
+            .added_tables
+            .extend(outputs.into_iter().map(|info| (merge.keyspace, last_level, info)));
     }
     plan.edit.next_file_number = Some(next_file);
     sync(database, &database.path)?;
@@ -73,7 +76,9 @@ pub(super) fn execute_plan(
     }
     ManifestWriter::create(&database.disk, &database.path, plan.manifest_number, &plan.edit)?;
     if is_wal_rewritten {
-        remove_directory(&lost_directory.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest_number.0)))?;
+        remove_directory(
+            &lost_directory.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest_number.0)),
+        )?;
     }
     for name in &removed_names {
         // These names may now refer to the new `CURRENT` and the new WAL, which must stay.
@@ -101,10 +106,15 @@ pub(crate) fn find_interrupted_repair(database: &Database) -> Result<Option<(Pat
         walk_manifest::read_current(&database.disk, &database.path).ok().flatten();
     for entry in database.entries()?.iter().filter(|entry| entry.name.starts_with("lost-")) {
         let lost_directory = database.path.join(&entry.name);
-        let names = database.disk.list(&lost_directory).map_err(|error| Error::io("list", &lost_directory, error))?;
+        let names = database
+            .disk
+            .list(&lost_directory)
+            .map_err(|error| Error::io("list", &lost_directory, error))?;
         let staging_directory = names.iter().find_map(|name| {
             let number: u64 = name.strip_prefix(WAL_STAGING_PREFIX)?.parse().ok()?;
-            current_manifest.is_none_or(|(current, _)| current.0 < number).then(|| lost_directory.join(name))
+            current_manifest
+                .is_none_or(|(current, _)| current.0 < number)
+                .then(|| lost_directory.join(name))
         });
         if let Some(staging_directory) = staging_directory {
             return Ok(Some((lost_directory, staging_directory)));
@@ -115,10 +125,15 @@ pub(crate) fn find_interrupted_repair(database: &Database) -> Result<Option<(Pat
 
 /// Restores the old WAL from `lost_directory` after an interrupted repair. It is safe to run again
 /// if it is itself interrupted.
-pub(super) fn restore_old_wal(database: &Database, lost_directory: &Path, staging_directory: &Path) -> Result<()> {
+pub(super) fn restore_old_wal(
+    database: &Database,
+    lost_directory: &Path,
+    staging_directory: &Path,
+) -> Result<()> {
     let disk = &database.disk;
     let list_wal_files = |directory: &Path| -> Result<Vec<String>> {
-        let mut names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
+        let mut names =
+            disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
         names.retain(|name| matches!(name::parse(name), Some(FileKind::Wal(_) | FileKind::Ring)));
         Ok(names)
     };
@@ -189,7 +204,9 @@ fn write_merged(
         if table_merge.values.is_empty() {
             continue;
         }
-        if let Some(full_writer) = writer.take_if(|writer| writer.file_bytes() >= options.table_bytes) {
+        if let Some(full_writer) =
+            writer.take_if(|writer| writer.file_bytes() >= options.table_bytes)
+        {
             outputs.push(full_writer.finish()?);
         }
         let open_writer = match &mut writer {
@@ -224,9 +241,18 @@ fn write_merged(
 
 /// Copies the readable WAL records to a new WAL in a staging directory, syncs it, and moves it into
 /// the database in place of the old files. Those are already linked in `lost_directory`.
-fn rewrite_wal(database: &Database, plan: &Plan, from: WalStart, lost_directory: &Path) -> Result<()> {
-    let staging_directory = lost_directory.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest_number.0));
-    database.disk.create_directory(&staging_directory).map_err(|error| Error::io("create", &staging_directory, error))?;
+fn rewrite_wal(
+    database: &Database,
+    plan: &Plan,
+    from: WalStart,
+    lost_directory: &Path,
+) -> Result<()> {
+    let staging_directory =
+        lost_directory.join(format!("{WAL_STAGING_PREFIX}{}", plan.manifest_number.0));
+    database
+        .disk
+        .create_directory(&staging_directory)
+        .map_err(|error| Error::io("create", &staging_directory, error))?;
     sync(database, lost_directory)?;
     let start = WalStart { epoch: plan.wal.start.epoch, lsn: plan.wal.start.lsn };
     let options = WalOptions::for_write_buffer(WRITE_BUFFER_BYTES, Arc::new(SystemClock::new()));
@@ -253,7 +279,10 @@ fn rewrite_wal(database: &Database, plan: &Plan, from: WalStart, lost_directory:
         let path = database.path.join(name);
         database.disk.remove(&path).map_err(|error| Error::io("remove", &path, error))?;
     }
-    let names = database.disk.list(&staging_directory).map_err(|error| Error::io("list", &staging_directory, error))?;
+    let names = database
+        .disk
+        .list(&staging_directory)
+        .map_err(|error| Error::io("list", &staging_directory, error))?;
     for name in names {
         if let Some(FileKind::Wal(_) | FileKind::Ring) = name::parse(&name) {
             let (from, to) = (staging_directory.join(&name), database.path.join(&name));

@@ -92,7 +92,9 @@ impl Inventory {
                     inventory.file_number_max = inventory.file_number_max.max(number.0);
                     table_numbers.push(number);
                 }
-                Some(FileKind::Changes(first_sequence)) => change_files.push((first_sequence, entry.name)),
+                Some(FileKind::Changes(first_sequence)) => {
+                    change_files.push((first_sequence, entry.name))
+                }
                 Some(FileKind::Current | FileKind::Temporary) => {
                     inventory.replaced_files.push(entry.name)
                 }
@@ -111,7 +113,9 @@ impl Inventory {
     fn read_changes(&mut self, database: &Database, files: Vec<(u64, String)>) -> Result<()> {
         let base = self.base.as_ref().filter(|_| self.base_is_complete);
         let live_sequence_max = base.map_or(0, |base| base.state.change_log_sequence);
-        for (first_sequence, name) in files.into_iter().filter(|(first_sequence, _)| *first_sequence <= live_sequence_max) {
+        for (first_sequence, name) in
+            files.into_iter().filter(|(first_sequence, _)| *first_sequence <= live_sequence_max)
+        {
             match read_changes(database, first_sequence) {
                 Err(error @ Error::NewerFormat { .. }) => return Err(error),
                 Err(error) => self.corrupt_change_files.push((name, error)),

@@ -54,11 +54,16 @@ struct Plan {
 }
 
 /// Runs the `repair` command.
-pub(crate) fn run(arguments: &Repair, json: bool, out: &mut dyn Write) -> Result<Verdict, CommandError> {
+pub(crate) fn run(
+    arguments: &Repair,
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<Verdict, CommandError> {
     let mut database = Database::from_directory(&arguments.directory)?;
     database.require_database_files()?;
     database.lock()?;
-    if let Some((lost_directory, staging_directory)) = execute::find_interrupted_repair(&database)? {
+    if let Some((lost_directory, staging_directory)) = execute::find_interrupted_repair(&database)?
+    {
         if arguments.dry_run {
             return CommandError::usage(format!(
                 "an earlier repair was interrupted; run without --dry-run to restore the WAL from \
@@ -123,7 +128,10 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Comma
         // Time marks, which drive TTL expiry, stay valid even if the manifest is incomplete.
         edit.time_marks = base.state.time_marks.clone();
         for keyspace in &base.state.keyspaces {
-            let ranges = keyspace.range_tombstones.iter_tombstones().map(|range| (keyspace.record.id, range));
+            let ranges = keyspace
+                .range_tombstones
+                .iter_tombstones()
+                .map(|range| (keyspace.record.id, range));
             edit.range_deletes.extend(ranges);
             if keyspace.expiry_sequence > 0 {
                 edit.expiry_sequences.push((keyspace.record.id, keyspace.expiry_sequence));
@@ -209,7 +217,8 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
     }
     for record in &edit.keyspaces {
         writeln!(out, "keyspace {} \"{}\"", record.id.0, record.name.escape_debug())?;
-        for (_, level, info) in edit.added_tables.iter().filter(|(keyspace, _, _)| *keyspace == record.id)
+        for (_, level, info) in
+            edit.added_tables.iter().filter(|(keyspace, _, _)| *keyspace == record.id)
         {
             writeln!(out, "  L{level} {}", report::table_line(info))?;
         }

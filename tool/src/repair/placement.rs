@@ -135,7 +135,8 @@ fn compare_tables(database: &Database, group: &[&IntactTable]) -> Result<(TableP
     while let Some(key) = merge.next_key(&mut versions)? {
         debug_assert!(!key.is_empty());
         let Some(&(newest_tag, _)) = versions.first() else { continue };
-        let newest_tables = versions.iter().filter(|(tag, _)| *tag == newest_tag).map(|(_, table)| *table);
+        let newest_tables =
+            versions.iter().filter(|(tag, _)| *tag == newest_tag).map(|(_, table)| *table);
         let newest_tables: BTreeSet<usize> = newest_tables.collect();
         for &(_, lower) in versions.iter().filter(|(_, table)| !newest_tables.contains(table)) {
             order_constraints.extend(newest_tables.iter().map(|&upper| (upper, lower)));
@@ -144,7 +145,8 @@ fn compare_tables(database: &Database, group: &[&IntactTable]) -> Result<(TableP
         // order.
         if newest_tag.kind() == Kind::Merge {
             let pairs = versions.windows(2).filter(|pair| pair[0].0 != pair[1].0);
-            order_constraints.extend(pairs.map(|pair| (pair[0].1, pair[1].1)).filter(|(a, b)| a != b));
+            order_constraints
+                .extend(pairs.map(|pair| (pair[0].1, pair[1].1)).filter(|(a, b)| a != b));
         }
         if newest_tag.sequence() > 0 && newest_tables.len() > 1 {
             let table_indexes: Vec<usize> = newest_tables.into_iter().collect();
@@ -153,7 +155,10 @@ fn compare_tables(database: &Database, group: &[&IntactTable]) -> Result<(TableP
         unreported_entries += versions.len() as u64;
         if unreported_entries >= 4096 {
             let total_entries: u64 = group.iter().map(|table| table.info.entry_count).sum();
-            progress.add((total_bytes as f64 * unreported_entries as f64 / total_entries.max(1) as f64) as u64);
+            progress.add(
+                (total_bytes as f64 * unreported_entries as f64 / total_entries.max(1) as f64)
+                    as u64,
+            );
             unreported_entries = 0;
         }
     }
@@ -181,7 +186,10 @@ fn levels(group: &[&IntactTable], order_constraints: &TablePairs) -> Option<Vec<
         let overlapping = levels.iter().enumerate().filter(|(i, _)| overlaps(&group[*i].info));
         let top_level = overlapping.filter_map(|(_, level)| *level).min().unwrap_or(LEVEL_COUNT);
         levels[next_index] = Some(top_level.saturating_sub(1));
-        order_constraints.iter().filter(|(_, lower)| *lower == next_index).for_each(|(i, _)| blocker_counts[*i] -= 1);
+        order_constraints
+            .iter()
+            .filter(|(_, lower)| *lower == next_index)
+            .for_each(|(i, _)| blocker_counts[*i] -= 1);
     }
     let levels: Vec<usize> = levels.into_iter().collect::<Option<_>>()?;
     let in_l0 = |index: usize| levels[index] == 0;
@@ -192,8 +200,8 @@ fn levels(group: &[&IntactTable], order_constraints: &TablePairs) -> Option<Vec<
     let is_satisfied = |&(upper, lower): &(usize, usize)| {
         !in_l0(upper) || !in_l0(lower) || recency(upper) > recency(lower)
     };
-    let is_valid =
-        (0..group.len()).all(|i| !in_l0(i) || is_flush_output(i)) && order_constraints.iter().all(is_satisfied);
+    let is_valid = (0..group.len()).all(|i| !in_l0(i) || is_flush_output(i))
+        && order_constraints.iter().all(is_satisfied);
     is_valid.then(|| levels.into_iter().map(|level| level as u8).collect())
 }
 

@@ -79,7 +79,8 @@ impl WalPlan {
         let lowest_lsn = inventory.wal_files.lowest_lsn(epoch).unwrap_or(0);
         // Even in a truncated manifest, the WAL start was once valid: all earlier records are
         // flushed.
-        let lsn = manifest_start.map_or(lowest_lsn, |position| frame_ceil(position.lsn).max(position.lsn));
+        let lsn = manifest_start
+            .map_or(lowest_lsn, |position| frame_ceil(position.lsn).max(position.lsn));
         let from = WalStart { epoch, lsn };
         let durable_lsn = inventory.base.as_ref().filter(|_| manifest_start.is_some());
         let durable_lsn = durable_lsn.map_or(0, |base| base.state.durable_lsn);
@@ -104,20 +105,24 @@ impl WalPlan {
             for (operation, sequence) in operations.zip(record.sequence..) {
                 let id = operation.keyspace.0;
                 plan.keyspace_count = plan.keyspace_count.max(id + 1);
-                all_flushed &= flushed_sequences.get(&id).is_some_and(|&flushed| sequence <= flushed);
+                all_flushed &=
+                    flushed_sequences.get(&id).is_some_and(|&flushed| sequence <= flushed);
             }
             summaries.push(RecordSummary { lsn: record.lsn, is_flushed: all_flushed });
             Ok(())
         })?;
-        let recycled_end = walk_result.holes.iter().filter(|hole| is_recycled(inventory, epoch, hole));
+        let recycled_end =
+            walk_result.holes.iter().filter(|hole| is_recycled(inventory, epoch, hole));
         let recycled_end = recycled_end.map(|hole| hole.lsns.end).max().unwrap_or(from.lsn);
         let from = WalStart { epoch, lsn: recycled_end };
-        let skipped_count =
-            summaries.iter().filter(|record| record.lsn < recycled_end && !record.is_flushed).count();
+        let skipped_count = summaries
+            .iter()
+            .filter(|record| record.lsn < recycled_end && !record.is_flushed)
+            .count();
         if skipped_count > 0 {
             notes.push(format!(
-                "skipping {} before LSN {recycled_end}: a later WAL segment was recycled, so they are \
-                 assumed to have been flushed",
+                "skipping {} before LSN {recycled_end}: a later WAL segment was recycled, so they \
+                 are assumed to have been flushed",
                 format_count(skipped_count as u64, "record")
             ));
         }
@@ -131,7 +136,8 @@ impl WalPlan {
                 order_check.map_err(|detail| Error::corruption(&database.path, 0, detail))
             };
             let recovered = wal::recover(&database.disk, &database.path, start, durable_lsn, apply);
-            let expected_count = summaries.iter().filter(|record| record.lsn >= start.lsn).count() as u64;
+            let expected_count =
+                summaries.iter().filter(|record| record.lsn >= start.lsn).count() as u64;
             if recovered.is_ok_and(|recovered| recovered.records == expected_count) {
                 plan.start.lsn = start.lsn;
                 plan.records = expected_count;
@@ -141,7 +147,8 @@ impl WalPlan {
         plan.action = WalAction::Rewrite { from };
         plan.records = summaries.len() as u64;
         let end = walk_result.end.lsns.start;
-        plan.start = WalPosition { epoch: epoch + 1, lsn: frame_ceil(end.max(walk_result.durable_lsn)) };
+        plan.start =
+            WalPosition { epoch: epoch + 1, lsn: frame_ceil(end.max(walk_result.durable_lsn)) };
         let holes = walk_result.holes.iter().filter(|hole| hole.lsns.start >= recycled_end);
         for gap in holes.chain([&walk_result.end]) {
             notes.push(format!(
@@ -201,10 +208,15 @@ fn is_recycled(inventory: &Inventory, epoch: u64, hole: &Gap) -> bool {
 
 /// Returns the candidate LSNs for the start of replay, best first: the last segment boundary before
 /// which everything is flushed, then the earlier ones.
-fn start_candidates(inventory: &Inventory, from: WalStart, summaries: &[RecordSummary]) -> Vec<u64> {
+fn start_candidates(
+    inventory: &Inventory,
+    from: WalStart,
+    summaries: &[RecordSummary],
+) -> Vec<u64> {
     let mut start_candidates = vec![from.lsn];
     if !inventory.base_is_complete {
-        let first_unflushed_lsn = summaries.iter().find(|record| !record.is_flushed).map(|record| record.lsn);
+        let first_unflushed_lsn =
+            summaries.iter().find(|record| !record.is_flushed).map(|record| record.lsn);
         let lsn_max = first_unflushed_lsn.unwrap_or(u64::MAX);
         let bases = inventory.wal_files.base_lsns(from.epoch);
         start_candidates

@@ -67,7 +67,8 @@ fn run_suite(arguments: &SuiteArguments) -> Result<ExitCode, String> {
     let run_result = run(suite, &budget, &progress);
     progress.finish();
     if arguments.record {
-        results::record(&run_result.to_string()).map_err(|error| format!("fuzz/results.txt: {error}"))?;
+        results::record(&run_result.to_string())
+            .map_err(|error| format!("fuzz/results.txt: {error}"))?;
     }
     print_result(suite, &run_result, arguments.json)
 }
@@ -136,7 +137,8 @@ fn record_stdin() -> Result<ExitCode, String> {
 fn write_report(check: bool) -> Result<ExitCode, String> {
     let text = report::page_text().map_err(|error| format!("fuzz/results.txt: {error}"))?;
     if check {
-        let is_current = report::is_current(&text).map_err(|error| format!("{PAGE_PATH}: {error}"))?;
+        let is_current =
+            report::is_current(&text).map_err(|error| format!("{PAGE_PATH}: {error}"))?;
         return if is_current {
             Ok(ExitCode::SUCCESS)
         } else {

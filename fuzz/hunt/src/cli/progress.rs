@@ -34,6 +34,10 @@ impl Progress {
 impl ProgressObserver for Progress {
     fn progress(&self, units_checked: u64, failed_cases: u64, elapsed: Duration) {
         self.bar.set_position(if self.measures_time { elapsed.as_secs() } else { units_checked });
-        self.bar.set_message(format!("{units_checked} {}, {failed_cases} failed, {} s", self.unit, elapsed.as_secs()));
+        self.bar.set_message(format!(
+            "{units_checked} {}, {failed_cases} failed, {} s",
+            self.unit,
+            elapsed.as_secs()
+        ));
     }
 }

@@ -19,7 +19,8 @@ pub fn catch_panic<T>(body: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(|| {
         std::panic::set_hook(Box::new(|info| {
             PANIC_COUNT.fetch_add(1, Ordering::SeqCst);
-            let location_text = info.location().map_or(String::new(), |location| location.to_string());
+            let location_text =
+                info.location().map_or(String::new(), |location| location.to_string());
             let _ignored = LOCATION.try_with(|cell| cell.replace(location_text));
         }));
     });

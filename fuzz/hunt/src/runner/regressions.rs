@@ -11,7 +11,7 @@
     reason = "the test runner's own files do not go through the engine's `Disk`"
 )]
 
-use super::suite::{TestFailure, Suite};
+use super::suite::{Suite, TestFailure};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,11 @@ fn directory() -> PathBuf {
 ///
 /// # Errors
 /// Returns an I/O error if the file cannot be written.
-pub fn save_regression_seed(suite: &Suite, seed: u64, failure: &TestFailure) -> io::Result<PathBuf> {
+pub fn save_regression_seed(
+    suite: &Suite,
+    seed: u64,
+    failure: &TestFailure,
+) -> io::Result<PathBuf> {
     fs::create_dir_all(directory())?;
     let path = directory().join(format!("{:02}-{seed}.txt", suite.number));
     if !path.exists() {

@@ -8,8 +8,8 @@
 //! of units checked, `bad` the number of failed cases and `fired` the number of faults that
 //! occurred. `complete=yes` means that the suite is finite and all of its cases ran.
 
-use super::suite::TestFailure;
 use super::counters::Counters;
+use super::suite::TestFailure;
 use std::fmt;
 
 /// The overall outcome of a run.
@@ -72,9 +72,13 @@ impl RunResult {
             fields.push(("complete".to_owned(), "yes".to_owned()));
         }
         let to_key = |text: &str| text.replace([' ', '='], "_");
-        let faults =
-            self.counters.faults.iter().map(|(kind, count)| (format!("fired_{}", to_key(kind)), count));
-        let named_counters = self.counters.by_name.iter().map(|(name, count)| (to_key(name), count));
+        let faults = self
+            .counters
+            .faults
+            .iter()
+            .map(|(kind, count)| (format!("fired_{}", to_key(kind)), count));
+        let named_counters =
+            self.counters.by_name.iter().map(|(name, count)| (to_key(name), count));
         fields.extend(faults.chain(named_counters).map(|(key, count)| (key, count.to_string())));
         fields
     }

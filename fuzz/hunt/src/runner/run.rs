@@ -1,9 +1,9 @@
 //! Runs the cases of a suite with consecutive seeds, until the budget or the suite is exhausted.
 
+use super::counters::{Counters, RemainingBudget};
 use super::panics::{catch_panic, count as panic_count};
 use super::result::{RunResult, Verdict};
-use super::suite::{CaseStatus, TestFailure, Suite};
-use super::counters::{RemainingBudget, Counters};
+use super::suite::{CaseStatus, Suite, TestFailure};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -57,8 +57,12 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
     // The lowest index for which the suite had no case.
     let first_exhausted_index = AtomicU64::new(u64::MAX);
     let unsupported = AtomicBool::new(false);
-    let totals =
-        Mutex::new(Totals { counters: Counters::default(), cases: 0, failed_cases: 0, failures: Vec::new() });
+    let totals = Mutex::new(Totals {
+        counters: Counters::default(),
+        cases: 0,
+        failed_cases: 0,
+        failures: Vec::new(),
+    });
     let run_cases = || {
         loop {
             let stop = first_exhausted_index.load(Ordering::Relaxed) < u64::MAX
@@ -77,7 +81,9 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
             let seed = budget.seed.wrapping_add(index);
             let remaining_budget = RemainingBudget {
                 time: budget.time.map(|time| time.saturating_sub(clock.now())),
-                units: budget.units.map(|units| units.saturating_sub(lock(&totals).counters.units_checked)),
+                units: budget
+                    .units
+                    .map(|units| units.saturating_sub(lock(&totals).counters.units_checked)),
             };
             let mut counters = Counters { remaining_budget, ..Counters::default() };
             let result = run_case(suite, seed, &mut counters);
@@ -112,12 +118,13 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
         run_cases();
     });
     let totals = totals.into_inner().unwrap_or_else(|poison| poison.into_inner());
-    let verdict = match (totals.failed_cases, totals.counters.fault_count(), unsupported.into_inner()) {
-        (1.., _, _) => Verdict::Failed,
-        (0, _, true) => Verdict::Unsupported,
-        (0, 0, false) => Verdict::Inconclusive,
-        (0, _, false) => Verdict::Passed,
-    };
+    let verdict =
+        match (totals.failed_cases, totals.counters.fault_count(), unsupported.into_inner()) {
+            (1.., _, _) => Verdict::Failed,
+            (0, _, true) => Verdict::Unsupported,
+            (0, 0, false) => Verdict::Inconclusive,
+            (0, _, false) => Verdict::Passed,
+        };
     RunResult {
         suite: suite.number,
         name: suite.name.to_owned(),
@@ -125,7 +132,8 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
         verdict,
         cases: totals.cases,
         failed_cases: totals.failed_cases,
-        is_complete: budget.seed == FIRST_SEED && first_exhausted_index.into_inner() == totals.cases,
+        is_complete: budget.seed == FIRST_SEED
+            && first_exhausted_index.into_inner() == totals.cases,
         seconds: clock.now().as_secs_f64(),
         seed: budget.seed,
         counters: totals.counters,
@@ -135,7 +143,11 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
 
 /// Runs one case. A panic on this thread fails the case. In a sequential suite, so does a panic on
 /// any other thread.
-pub(super) fn run_case(suite: &Suite, seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
+pub(super) fn run_case(
+    suite: &Suite,
+    seed: u64,
+    counters: &mut Counters,
+) -> Result<CaseStatus, TestFailure> {
     let panics_before = panic_count();
     let result = catch_panic(|| (suite.run)(seed, counters)).and_then(|result| result);
     // When cases run in parallel, a panic on another thread may belong to a different case.
@@ -175,7 +187,14 @@ mod tests {
             Ok(CaseStatus::Passed)
         });
         let run_result = run(&suite, &Budget { seed: 1, jobs: 4, ..Budget::default() }, &());
-        assert_eq!((run_result.counters.units_checked, run_result.cases, run_result.counters.fault_count()), (200, 100, 100));
+        assert_eq!(
+            (
+                run_result.counters.units_checked,
+                run_result.cases,
+                run_result.counters.fault_count()
+            ),
+            (200, 100, 100)
+        );
         assert!(run_result.is_complete && run_result.verdict == Verdict::Passed);
         let second_half = run(&suite, &Budget { seed: 50, jobs: 4, ..Budget::default() }, &());
         assert!(!second_half.is_complete, "a run that starts at seed 50 skips half of the cases");

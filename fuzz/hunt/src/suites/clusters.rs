@@ -5,7 +5,7 @@
 //! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
 //! converge. `treering_replication::sim` documents the checks.
 
-use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::{DIRECTORY, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,7 @@ use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::sim::{Plan, SimRandom, Stores, WorkloadKind, run as run_plan};
-use treering_replication::store::{StoreRequest, LsmStore, StoreResponse, Store, StoreError};
+use treering_replication::store::{LsmStore, Store, StoreError, StoreRequest, StoreResponse};
 
 pub(super) const SUITE: Suite = Suite {
     number: 14,

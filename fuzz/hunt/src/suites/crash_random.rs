@@ -12,11 +12,11 @@
 //! keyspace that has a TTL, a compaction filter and guard keys (keys at which tables are split).
 //! That keyspace is occasionally dropped and recreated.
 
-use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use crate::workload::{
-    Change, ChangeKind, ExpiringKeyspace, History, KEYSPACE_NAMES, Contents, ScratchDir, WritePath,
-    contents, random_keyspace_options, ingestible_changes, open, other_keyspace_options, random_commit,
-    tiny_options,
+    Change, ChangeKind, Contents, ExpiringKeyspace, History, KEYSPACE_NAMES, ScratchDir, WritePath,
+    contents, ingestible_changes, open, other_keyspace_options, random_commit,
+    random_keyspace_options, tiny_options,
 };
 use std::sync::Arc;
 use treering_lsm::io::sim::{LossModel, SimDisk};
@@ -206,9 +206,9 @@ impl Cycle<'_> {
             OperationKind::LargeBatch => self.write(WritePath::LargeBatch).map_err(to_failure),
             OperationKind::IndexedBatch => self.write(WritePath::IndexedBatch).map_err(to_failure),
             OperationKind::Transaction => self.write(WritePath::Transaction).map_err(to_failure),
-            OperationKind::Ingest => {
-                self.write(WritePath::Ingest(&ScratchDir::on_sim_disk(self.disk))).map_err(to_failure)
-            }
+            OperationKind::Ingest => self
+                .write(WritePath::Ingest(&ScratchDir::on_sim_disk(self.disk)))
+                .map_err(to_failure),
         }
     }
 
@@ -248,8 +248,11 @@ impl Cycle<'_> {
     fn checkpoint(&mut self) -> Result<(), TestFailure> {
         let environment = Environment::manual(Arc::new(self.disk.clone()));
         let scratch = ScratchDir::on_sim_disk(self.disk);
-        let checkpoint_contents = scratch.checkpoint(self.db, environment, &tiny_options(), contents);
-        let checkpoint_contents = checkpoint_contents.and_then(|checkpoint_contents| checkpoint_contents).map_err(|error| error.to_string())?;
+        let checkpoint_contents =
+            scratch.checkpoint(self.db, environment, &tiny_options(), contents);
+        let checkpoint_contents = checkpoint_contents
+            .and_then(|checkpoint_contents| checkpoint_contents)
+            .map_err(|error| error.to_string())?;
         self.history.check_prefix(&checkpoint_contents, self.history.acknowledged)?;
         Ok(())
     }
@@ -305,7 +308,10 @@ fn recover(
     Ok((disk, surviving_commits))
 }
 
-fn recovered_contents(disk: &SimDisk, expiring: &ExpiringKeyspace) -> Result<Contents, TestFailure> {
+fn recovered_contents(
+    disk: &SimDisk,
+    expiring: &ExpiringKeyspace,
+) -> Result<Contents, TestFailure> {
     let db = expiring.open(disk).map_err(|error| format!("recovery failed: {error}"))?;
     contents(&db).map_err(|error| format!("scan failed: {error}"))
 }

@@ -16,7 +16,7 @@
 //! calls of a round: round, round + stride, round + 2 * stride, ...
 //! ```
 
-use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use crate::workload::{
     CrashKind, FaultProbe, Injection, InjectionKind, PreparedWorkload, ScriptRunner, VARIANT_COUNT,
     WORKLOADS, check_reopened, fault_count, workloads_of_variant,
@@ -149,8 +149,14 @@ fn run_with_fault(
     tracker.copy_visibility_from(&runner.tracker);
     check_reopened(&kill_image, &prepared.options, &tracker, CrashKind::Kill, random.one_in(4))
         .map_err(|failure| format!("after a process crash: {failure}"))?;
-    check_reopened(&power_cut_image, &prepared.options, &tracker, CrashKind::PowerCut, random.one_in(4))
-        .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
+    check_reopened(
+        &power_cut_image,
+        &prepared.options,
+        &tracker,
+        CrashKind::PowerCut,
+        random.one_in(4),
+    )
+    .map_err(|failure| format!("after a power failure ({model:?}): {failure}"))?;
     if random.one_in(4) {
         let image = disk.after_power_cut(random.next_u64(), LossModel::DropAll);
         check_reopened(&image, &prepared.options, &runner.tracker, CrashKind::PowerCut, false)
@@ -192,7 +198,9 @@ mod tests {
         }
         let fault_count =
             |call| InjectionKind::ALL.iter().filter(|kind| kind.applies_to(call)).count() * 2;
-        let all_workloads = (0..VARIANT_COUNT).flat_map(|variant_number| workloads_of_variant(variant_number).expect("fault-free run"));
+        let all_workloads = (0..VARIANT_COUNT).flat_map(|variant_number| {
+            workloads_of_variant(variant_number).expect("fault-free run")
+        });
         let calls = all_workloads.flat_map(|prepared| prepared.trace.iter());
         assert_eq!(covered.len(), calls.map(|(call, _)| fault_count(*call)).sum::<usize>());
         println!("{} faults in {} cases", covered.len(), seed - 1);

@@ -4,7 +4,7 @@
 //! `treering_lsm::io::uring::contract` defines the scenarios, the fake ring and the checks. A
 //! scenario takes only microseconds, so each case runs [`SCENARIOS_PER_CASE`] of them.
 
-use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use treering_lsm::io::uring::contract::{self, EventCounts};
 
 pub(super) const SUITE: Suite = Suite {

@@ -18,7 +18,7 @@ mod power_cut;
 mod soak;
 mod threads;
 
-use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::{CHILD_ARGUMENT, init_child};
 use std::process::ExitCode;
 
@@ -54,7 +54,7 @@ pub const CANARY: Suite = Suite {
 
 fn canary(_: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     counters.record_checked(1);
-    counters.record_fault("lie", 1);
+    counters.record_fault("canary", 1);
     Err("the canary failed as intended".to_owned())
 }
 

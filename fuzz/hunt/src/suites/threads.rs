@@ -9,7 +9,7 @@
 //! ```
 
 use crate::results::fields;
-use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::PLANTED_VARIABLE;
 use std::path::Path;
 use std::process::Command;
@@ -31,7 +31,8 @@ pub(super) const SUITE: Suite = Suite {
 const SCHEDULES_PER_CASE: u64 = 5_000;
 
 fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
-    if seed == 1 { run_loom(counters) } else { run_shuttle(seed, counters) }.map(|()| CaseStatus::Passed)
+    if seed == 1 { run_loom(counters) } else { run_shuttle(seed, counters) }
+        .map(|()| CaseStatus::Passed)
 }
 
 fn run_loom(counters: &mut Counters) -> Result<(), TestFailure> {
@@ -42,7 +43,9 @@ fn run_loom(counters: &mut Counters) -> Result<(), TestFailure> {
     let model_count = summary_line.and_then(|line| parse_field(line, "loom_models")).unwrap_or(0);
     let completed_count = summary_line.and_then(|line| parse_field(line, "complete")).unwrap_or(0);
     if model_count == 0 || model_count != completed_count {
-        return Err(format!("only {completed_count} of {model_count} loom models ran to completion"));
+        return Err(format!(
+            "only {completed_count} of {model_count} loom models ran to completion"
+        ));
     }
     counters.record_checked(executions);
     counters.record_fault("loom_execution", executions);
@@ -51,8 +54,10 @@ fn run_loom(counters: &mut Counters) -> Result<(), TestFailure> {
 }
 
 fn run_shuttle(seed: u64, counters: &mut Counters) -> Result<(), TestFailure> {
-    let variables =
-        [("TREERING_SCHEDULES", SCHEDULES_PER_CASE.to_string()), ("TREERING_SEED", seed.to_string())];
+    let variables = [
+        ("TREERING_SCHEDULES", SCHEDULES_PER_CASE.to_string()),
+        ("TREERING_SEED", seed.to_string()),
+    ];
     let output = run_cargo_test("shuttle", &["--test", "shuttle"], &variables)?;
     let summary_line = output.lines().rfind(|line| line.starts_with("schedules="));
     let schedules = summary_line.and_then(|line| parse_field(line, "schedules")).unwrap_or(0);
@@ -70,7 +75,11 @@ fn parse_field(line: &str, name: &str) -> Option<u64> {
 
 /// Builds the engine for `checker` and runs the given tests. Returns their standard output, or the
 /// last 30 lines of all output if they fail.
-fn run_cargo_test(checker: &str, tests: &[&str], variables: &[(&str, String)]) -> Result<String, TestFailure> {
+fn run_cargo_test(
+    checker: &str,
+    tests: &[&str],
+    variables: &[(&str, String)],
+) -> Result<String, TestFailure> {
     let has_planted_bug = std::env::var_os(PLANTED_VARIABLE).is_some();
     let profile = if checker == "loom" { "models" } else { "hunt" };
     let (flags, target) = match has_planted_bug {

@@ -11,7 +11,7 @@ use super::options::tiny_options;
 use super::probe::{FaultProbe, MAP_UNSUPPORTED_ERRNO};
 use super::script::{ScriptBuilder, Step};
 use super::script_runner::ScriptRunner;
-use crate::runner::{TestFailure, Random};
+use crate::runner::{Random, TestFailure};
 use std::fmt;
 use std::sync::OnceLock;
 use treering_lsm::io::sim::{Call, Fault, LossModel, SimDisk};
@@ -397,7 +397,11 @@ impl PreparedWorkload {
     /// probe.
     pub fn restrict_disk(&self, disk: &SimDisk) {
         if self.no_shared_maps {
-            disk.fail_matching(|call, _| call == Call::Map, Fault::Error(MAP_UNSUPPORTED_ERRNO), false);
+            disk.fail_matching(
+                |call, _| call == Call::Map,
+                Fault::Error(MAP_UNSUPPORTED_ERRNO),
+                false,
+            );
         }
     }
 

@@ -113,8 +113,9 @@ impl Change {
             }
             ChangeKind::DeleteRangeTo(_) => {
                 let covered_keys = map.range(full_key..).map(|(full_key, _)| *full_key);
-                let covered_keys: Vec<_> =
-                    covered_keys.take_while(|(keyspace, key)| self.affects(*keyspace, key)).collect();
+                let covered_keys: Vec<_> = covered_keys
+                    .take_while(|(keyspace, key)| self.affects(*keyspace, key))
+                    .collect();
                 for full_key in covered_keys {
                     map.remove(&full_key);
                 }

@@ -186,8 +186,10 @@ impl CommitTracker {
         {
             return Err(format!("commit {} had to survive but is lost", marker_name(lost)));
         }
-        let gap = indexed_entries().find(|(_, (entry, present))| entry.is_in_commit_order() && !**present);
-        let last = indexed_entries().rfind(|(_, (entry, present))| entry.is_in_commit_order() && **present);
+        let gap = indexed_entries()
+            .find(|(_, (entry, present))| entry.is_in_commit_order() && !**present);
+        let last = indexed_entries()
+            .rfind(|(_, (entry, present))| entry.is_in_commit_order() && **present);
         if let (Some((gap, _)), Some((last, _))) = (gap, last)
             && gap < last
         {
@@ -293,7 +295,8 @@ impl CommitTracker {
     /// tables, so these contents are durable, and all other commits are permanently lost.
     pub fn rebase(&mut self, actual: Contents, keyspaces: Vec<String>) {
         let single_candidate = |value: &Vec<u8>| vec![Some(value.clone())];
-        self.allowed_values = actual.iter().map(|(key, value)| (key.clone(), single_candidate(value))).collect();
+        self.allowed_values =
+            actual.iter().map(|(key, value)| (key.clone(), single_candidate(value))).collect();
         self.entries.clear();
         self.base = Arc::new(actual);
         self.keyspaces = keyspaces;

@@ -107,7 +107,9 @@ pub fn examine_open_db(
     let keyspaces: Vec<(u8, Keyspace)> = expectations
         .keyspaces
         .iter()
-        .map(|&keyspace_number| Ok((keyspace_number, db.keyspace(KEYSPACE_NAMES[usize::from(keyspace_number)])?)))
+        .map(|&keyspace_number| {
+            Ok((keyspace_number, db.keyspace(KEYSPACE_NAMES[usize::from(keyspace_number)])?))
+        })
         .collect::<treering_lsm::Result<_>>()
         .map_err(|error| format!("a keyspace is missing: {error}"))?;
     // Do not fill the block cache, so that every kind of read goes to the disk.
@@ -143,11 +145,14 @@ pub fn examine_open_db(
         let required = expectations.commits_min;
         return Err(format!("found {commits} commits, expected {required} to {total}"));
     }
-    let model =
-        fixture.state_after(commits).ok_or("the fixture has no state for this number of commits")?;
+    let model = fixture
+        .state_after(commits)
+        .ok_or("the fixture has no state for this number of commits")?;
     let is_subset = |map: &Contents| map.iter().all(|(key, value)| model.get(key) == Some(value));
     let is_equal = |map: &Contents| {
-        let expected_entries = model.iter().filter(|((keyspace_number, _), _)| expectations.keyspaces.contains(keyspace_number));
+        let expected_entries = model
+            .iter()
+            .filter(|((keyspace_number, _), _)| expectations.keyspaces.contains(keyspace_number));
         expected_entries.eq(map.iter())
     };
     let is_correct = match errors.first_error {
@@ -222,7 +227,9 @@ fn scan(
 /// Returns the number of commits that a complete scan contains, according to its counter key.
 fn commits_in(map: &Contents, expectations: &Expectations<'_>) -> Result<usize, TestFailure> {
     let keyspace_number = expectations.keyspaces.first().copied().unwrap_or(0);
-    let Some(value) = map.get(&(keyspace_number, COMMIT_COUNTER_KEY.to_vec())) else { return Ok(0) };
+    let Some(value) = map.get(&(keyspace_number, COMMIT_COUNTER_KEY.to_vec())) else {
+        return Ok(0);
+    };
     let text = String::from_utf8_lossy(value);
     let count: usize =
         text.parse().map_err(|_| format!("the commit counter is not a number: {text:?}"))?;

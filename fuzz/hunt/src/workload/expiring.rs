@@ -14,7 +14,7 @@ use std::time::Duration;
 use treering_lsm::base::clock::{Clock, ManualClock};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{
-    CompactionFilter, Db, Environment, Error, FilterEntry, FilterDecision, Options, ReadOptions,
+    CompactionFilter, Db, Environment, Error, FilterDecision, FilterEntry, Options, ReadOptions,
 };
 
 /// The keyspace's name.
@@ -134,8 +134,11 @@ impl ExpiringKeyspace {
         let to_failure = |error: Error| format!("scan of {NAME:?}: {error}");
         let actual = keyspace.range(.., &ReadOptions::default()).map_err(to_failure)?;
         let actual: Result<Vec<_>, Error> = actual.collect();
-        let actual: BTreeMap<Vec<u8>, Vec<u8>> =
-            actual.map_err(to_failure)?.into_iter().map(|(key, value)| (key, value.to_vec())).collect();
+        let actual: BTreeMap<Vec<u8>, Vec<u8>> = actual
+            .map_err(to_failure)?
+            .into_iter()
+            .map(|(key, value)| (key, value.to_vec()))
+            .collect();
         let now = self.clock.now();
         for (key, value) in &actual {
             let key_text = key.escape_ascii();

@@ -138,8 +138,12 @@ impl Ext4Image {
             return Err(io::Error::other(format!("mkfs.ext4 failed: {status}")));
         }
         drop(device);
-        let mut image =
-            Ext4Image { create_memory_file: backing_file, device: None, mount_point: mount_point.to_owned(), is_stopped: false };
+        let mut image = Ext4Image {
+            create_memory_file: backing_file,
+            device: None,
+            mount_point: mount_point.to_owned(),
+            is_stopped: false,
+        };
         image.mount()?;
         Ok(image)
     }
@@ -208,7 +212,9 @@ impl Ext4Image {
                 let seal = libc::F_SEAL_FUTURE_WRITE;
                 // SAFETY: the call takes only integers, and `self.backing_file` owns the
                 // descriptor.
-                check_errno(unsafe { libc::fcntl(self.create_memory_file.as_raw_fd(), libc::F_ADD_SEALS, seal) })?;
+                check_errno(unsafe {
+                    libc::fcntl(self.create_memory_file.as_raw_fd(), libc::F_ADD_SEALS, seal)
+                })?;
                 self.is_stopped = true;
                 return Ok(());
             }

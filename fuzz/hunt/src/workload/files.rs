@@ -50,5 +50,8 @@ pub fn create_disk(files: &Files) -> io::Result<SimDisk> {
 /// Returns any disk error.
 pub fn first_changed_file(files: &Files, disk: &SimDisk) -> io::Result<Option<String>> {
     let current_files = read_files(disk)?;
-    Ok(files.iter().find(|(name, bytes)| current_files.get(*name) != Some(bytes)).map(|(name, _)| name.clone()))
+    Ok(files
+        .iter()
+        .find(|(name, bytes)| current_files.get(*name) != Some(bytes))
+        .map(|(name, _)| name.clone()))
 }

@@ -3,10 +3,10 @@
 
 use super::change::Change;
 use super::files::{Files, read_files};
-use super::history::{COMMIT_COUNTER_KEY, Commit, History, Contents};
+use super::history::{COMMIT_COUNTER_KEY, Commit, Contents, History};
 use super::options::{KEYSPACE_NAMES, open};
 use super::write_path::WritePath;
-use crate::runner::{TestFailure, Random};
+use crate::runner::{Random, TestFailure};
 use std::collections::BTreeSet;
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Db, Durability, KeyspaceOptions, Options};
@@ -87,12 +87,14 @@ impl Fixture {
         for run in 0..runs {
             let db = open(&disk, &spec.options).map_err(to_failure)?;
             if run == 0 {
-                db.create_keyspace(KEYSPACE_NAMES[1], spec.other_keyspace.clone()).map_err(to_failure)?;
+                db.create_keyspace(KEYSPACE_NAMES[1], spec.other_keyspace.clone())
+                    .map_err(to_failure)?;
             }
             save_files(&disk)?;
             for half in [1, 2] {
                 let target_count = spec.commit_count * (2 * run + half) / (2 * runs);
-                write_commits(&db, spec, &mut random, &mut history, target_count).map_err(to_failure)?;
+                write_commits(&db, spec, &mut random, &mut history, target_count)
+                    .map_err(to_failure)?;
                 save_files(&disk)?;
             }
             if run + 1 < runs || spec.shutdown != Shutdown::Killed {
@@ -175,7 +177,13 @@ fn small_commit(spec: &FixtureSpec, random: &mut Random, number: usize) -> Commi
         commit.push(Change::put(keyspace, COMMIT_COUNTER_KEY, number.to_string()));
         let key_name = |number: u64| format!("key{number:03}").into_bytes();
         if random.one_in(RANGE_DELETE_ONE_IN) {
-            commit.push(Change::random_range_delete(random, keyspace, spec.key_count, key_name, COMMIT_COUNTER_KEY));
+            commit.push(Change::random_range_delete(
+                random,
+                keyspace,
+                spec.key_count,
+                key_name,
+                COMMIT_COUNTER_KEY,
+            ));
             continue;
         }
         let key = key_name(random.below(spec.key_count));

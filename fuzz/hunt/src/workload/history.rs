@@ -7,7 +7,7 @@
 use super::change::{Batch, Change, MapView};
 use super::expiring::EXPIRING_KEYSPACE;
 use super::options::KEYSPACE_NAMES;
-use crate::runner::{TestFailure, Random};
+use crate::runner::{Random, TestFailure};
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Error, ReadOptions};
 
@@ -42,10 +42,14 @@ impl History {
     /// [`ExpiringKeyspace`](super::ExpiringKeyspace).
     pub fn state_after(&self, count: usize) -> Contents {
         let mut map = MapView::new();
-        let persistent =
-            self.commits[..count].iter().flatten().filter(|change| change.keyspace != EXPIRING_KEYSPACE);
+        let persistent = self.commits[..count]
+            .iter()
+            .flatten()
+            .filter(|change| change.keyspace != EXPIRING_KEYSPACE);
         persistent.for_each(|change| change.apply(&mut map));
-        map.into_iter().map(|((keyspace, key), value)| ((keyspace, key.to_vec()), value.into_owned())).collect()
+        map.into_iter()
+            .map(|((keyspace, key), value)| ((keyspace, key.to_vec()), value.into_owned()))
+            .collect()
     }
 
     /// Checks that `actual` is the state after a prefix of at least `required` commits, and returns
@@ -57,7 +61,9 @@ impl History {
     pub fn check_prefix(&self, actual: &Contents, required: usize) -> Result<usize, TestFailure> {
         let surviving_count = commits_in(actual)?;
         if surviving_count < required {
-            return Err(format!("only {surviving_count} commits survived, expected at least {required}"));
+            return Err(format!(
+                "only {surviving_count} commits survived, expected at least {required}"
+            ));
         }
         if surviving_count > self.commits.len() {
             return Err(format!("found {surviving_count} commits, more than were attempted"));
@@ -68,8 +74,8 @@ impl History {
             let wrong = expected.iter().find(|(key, value)| actual.get(*key) != Some(*value));
             let extra = actual.iter().find(|(key, _)| !expected.contains_key(*key));
             return Err(format!(
-                "contents do not match the state after {surviving_count} commits: first wrong or missing \
-                 key {:?}, first extra key {:?}",
+                "contents do not match the state after {surviving_count} commits: first wrong or \
+                 missing key {:?}, first extra key {:?}",
                 wrong.map(|(key, _)| format_key(key)),
                 extra.map(|(key, _)| format_key(key)),
             ));

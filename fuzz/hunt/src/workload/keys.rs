@@ -29,8 +29,11 @@ impl KeyGenerator {
     /// Replaces the contents of `key` with a random key.
     pub fn random_key(&self, random: &mut Random, key: &mut Vec<u8>) {
         key.clear();
-        let number =
-            if random.one_in(4) { random.below(HOT_KEY_COUNT) } else { random.below(self.key_count) };
+        let number = if random.one_in(4) {
+            random.below(HOT_KEY_COUNT)
+        } else {
+            random.below(self.key_count)
+        };
         let bits = random.next_u64();
         match number % 8 {
             _ if bits.is_multiple_of(8192) => longest_key(number % 4, key),

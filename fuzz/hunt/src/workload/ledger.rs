@@ -189,8 +189,9 @@ impl Ledger {
         keyspace_number: usize,
         outcomes: &mut [WriteOutcome],
     ) -> Result<u64, TestFailure> {
-        let error =
-            |error: treering_lsm::Error| format!("scan of {}: {error}", KEYSPACE_NAMES[keyspace_number]);
+        let error = |error: treering_lsm::Error| {
+            format!("scan of {}: {error}", KEYSPACE_NAMES[keyspace_number])
+        };
         let mut range = keyspace.range(.., &ReadOptions::default()).map_err(error)?;
         let mut entry = range.next().transpose().map_err(error)?;
         let mut key_count = 0;
@@ -231,11 +232,12 @@ impl Ledger {
                 false => Err(self.describe_mismatch(key_id, actual)),
             };
         }
-        let (matches_committed, matches_pending) = match self.phase(key_id.thread).load(Ordering::Acquire) {
-            IDLE => (has_version(committed), false),
-            ACKNOWLEDGED => (false, has_version(pending)),
-            _ => (has_version(committed), has_version(pending)),
-        };
+        let (matches_committed, matches_pending) =
+            match self.phase(key_id.thread).load(Ordering::Acquire) {
+                IDLE => (has_version(committed), false),
+                ACKNOWLEDGED => (false, has_version(pending)),
+                _ => (has_version(committed), has_version(pending)),
+            };
         match (matches_committed, matches_pending) {
             (true, true) => Ok(WriteOutcome::Unknown),
             (true, false) => Ok(WriteOutcome::NotApplied),

@@ -3,7 +3,7 @@
 
 use super::ledger::{KeyId, Ledger, LedgerLayout};
 use super::options::KEYSPACE_NAMES;
-use crate::runner::{TestFailure, Random};
+use crate::runner::{Random, TestFailure};
 use treering_lsm::{Db, Durability, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 
 /// The maximum number of operations in a batch.
@@ -82,8 +82,13 @@ impl<'a> LoadGenerator<'a> {
                 keyspace,
                 key,
             });
-            let key_versions = key_ids.map(|key_id| (key_id, self.next_put_version(key_id))).collect();
-            self.write(Operation { key_versions, is_range_delete: false, durability: Durability::Buffered })?;
+            let key_versions =
+                key_ids.map(|key_id| (key_id, self.next_put_version(key_id))).collect();
+            self.write(Operation {
+                key_versions,
+                is_range_delete: false,
+                durability: Durability::Buffered,
+            })?;
         }
         Ok(())
     }
@@ -145,7 +150,8 @@ impl<'a> LoadGenerator<'a> {
         let end = first.key + 1 + self.random.below(RANGE_KEYS_MAX) as usize;
         let key_ids =
             (first.key..end.min(self.ledger.layout().keys)).map(|key| KeyId { key, ..first });
-        let key_versions = key_ids.map(|key_id| (key_id, self.next_put_version(key_id) + 1)).collect();
+        let key_versions =
+            key_ids.map(|key_id| (key_id, self.next_put_version(key_id) + 1)).collect();
         Operation { key_versions, is_range_delete: true, durability: self.random_durability() }
     }
 
@@ -181,7 +187,9 @@ impl<'a> LoadGenerator<'a> {
     fn issue(&self, operation: &Operation) -> Result<(), Error> {
         let options = WriteOptions { durability: Some(operation.durability) };
         let layout = self.ledger.layout();
-        if let (true, [(first, _), .., (last, _)]) = (operation.is_range_delete, &operation.key_versions[..]) {
+        if let (true, [(first, _), .., (last, _)]) =
+            (operation.is_range_delete, &operation.key_versions[..])
+        {
             let (start, end) = (LedgerLayout::key(*first), LedgerLayout::key(*last));
             return self.keyspaces[first.keyspace]
                 .delete_range_with(&start[..]..=&end[..], &options);
@@ -253,7 +261,11 @@ impl<'a> LoadGenerator<'a> {
         let options = ReadOptions { snapshot: Some(self.db.snapshot()), ..ReadOptions::default() };
         let old_version = self.ledger.versions(key_id).committed;
         let key_versions = vec![(key_id, self.next_put_version(key_id))];
-        self.write(Operation { key_versions, is_range_delete: false, durability: Durability::Buffered })?;
+        self.write(Operation {
+            key_versions,
+            is_range_delete: false,
+            durability: Durability::Buffered,
+        })?;
         let actual = self.keyspaces[key_id.keyspace].get_with(&LedgerLayout::key(key_id), &options);
         let actual = actual.map_err(StepError::from_read)?;
         match self.ledger.layout().value(key_id, old_version).as_deref() == actual.as_deref() {

@@ -39,18 +39,19 @@ pub use examine::{
 };
 pub use expiring::ExpiringKeyspace;
 pub use ext4_image::{Ext4Image, PowerCutMethod, external_temp_dir, in_private_mounts};
-pub use files::{Files, create_disk, read_files, first_changed_file};
+pub use files::{Files, create_disk, first_changed_file, read_files};
 pub use fixture::{Fixture, FixtureSpec, Shutdown};
 pub use history::{
-    COMMIT_COUNTER_KEY, Commit, History, Contents, contents, fill_batch, random_commit, scan, scan_named,
+    COMMIT_COUNTER_KEY, Commit, Contents, History, contents, fill_batch, random_commit, scan,
+    scan_named,
 };
 pub use injection::{Injection, InjectionKind};
 pub use keys::KeyGenerator;
 pub use ledger::{KeyId, KeyVersions, Ledger, LedgerLayout};
 pub use load::{LoadGenerator, StepError};
 pub use options::{
-    DIRECTORY, KEYSPACE_NAMES, random_keyspace_options, keyspace_name, open, other_keyspace_options,
-    tiny_options,
+    DIRECTORY, KEYSPACE_NAMES, keyspace_name, open, other_keyspace_options,
+    random_keyspace_options, tiny_options,
 };
 pub use orphans::check_directory;
 pub use probe::{FaultProbe, fault_count};

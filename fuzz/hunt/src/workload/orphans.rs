@@ -52,8 +52,8 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailu
     let listed_bytes: u64 = levels().map(|level| level.bytes).sum();
     if count("table") as u64 != listed_tables || table_bytes != listed_bytes {
         return Err(format!(
-            "the manifest lists {listed_tables} tables with {listed_bytes} bytes, but the directory has \
-             {} with {table_bytes} bytes",
+            "the manifest lists {listed_tables} tables with {listed_bytes} bytes, but the \
+             directory has {} with {table_bytes} bytes",
             count("table")
         ));
     }

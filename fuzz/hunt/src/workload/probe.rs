@@ -57,7 +57,8 @@ impl FaultProbe {
             }
             injected
         };
-        let fault = injection.map_or(Fault::Error(libc::EIO), |injection| injection.kind.to_fault());
+        let fault =
+            injection.map_or(Fault::Error(libc::EIO), |injection| injection.kind.to_fault());
         disk.fail_matching(matcher, fault, false);
         probe
     }

@@ -15,9 +15,11 @@ pub(super) fn check_range(
     is_complete: bool,
 ) -> Result<(), TestFailure> {
     let lower = options.lower_bound.clone().unwrap_or_default();
-    let in_range = allowed_values.range((keyspace, lower)..).take_while(|((entry_keyspace, key), _)| {
-        *entry_keyspace == keyspace && options.upper_bound.as_ref().is_none_or(|upper| key < upper)
-    });
+    let in_range =
+        allowed_values.range((keyspace, lower)..).take_while(|((entry_keyspace, key), _)| {
+            *entry_keyspace == keyspace
+                && options.upper_bound.as_ref().is_none_or(|upper| key < upper)
+        });
     let mut in_range: Vec<_> = in_range.map(|((_, key), candidates)| (key, candidates)).collect();
     if reverse {
         in_range.reverse();

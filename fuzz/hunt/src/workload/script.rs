@@ -94,7 +94,14 @@ impl ScriptBuilder {
     /// Starts an empty script whose first marker key has this number.
     pub fn starting_at(random: Random, number: usize) -> ScriptBuilder {
         let (keyspace_count, key_count) = (2, 200);
-        ScriptBuilder { random, keyspace_count, key_count, key_prefix: vec![], number, steps: vec![] }
+        ScriptBuilder {
+            random,
+            keyspace_count,
+            key_count,
+            key_prefix: vec![],
+            number,
+            steps: vec![],
+        }
     }
 
     /// Returns the number of the next marker key.
@@ -125,7 +132,13 @@ impl ScriptBuilder {
 
     /// Appends a commit of `count` random operations and a marker key. One in `delete_one_in` point
     /// operations is a delete. Each value is padded by fewer than `value_bytes` bytes.
-    pub fn write(&mut self, durability: Durability, count: u64, delete_one_in: u64, value_bytes: u64) {
+    pub fn write(
+        &mut self,
+        durability: Durability,
+        count: u64,
+        delete_one_in: u64,
+        value_bytes: u64,
+    ) {
         let number = self.number;
         self.number += 1;
         let mut commit: Commit =
@@ -165,7 +178,9 @@ impl ScriptBuilder {
     /// Appends `count` point reads.
     pub fn get(&mut self, count: u64) {
         let keyspace_count = u64::from(self.keyspace_count);
-        let keys = (0..count).map(|_| (self.random.below(keyspace_count) as u8, self.random_key())).collect();
+        let keys = (0..count)
+            .map(|_| (self.random.below(keyspace_count) as u8, self.random_key()))
+            .collect();
         self.add(Step::Get(keys));
     }
 

@@ -288,7 +288,10 @@ impl<'a> ScriptRunner<'a> {
     }
 
     /// Runs a call whose success makes all acknowledged commits durable.
-    fn call_and_mark_durable(&mut self, body: impl FnOnce(&Db) -> Result<(), Error>) -> Result<(), TestFailure> {
+    fn call_and_mark_durable(
+        &mut self,
+        body: impl FnOnce(&Db) -> Result<(), Error>,
+    ) -> Result<(), TestFailure> {
         if self.call(body)?.is_some() {
             self.tracker.record_durable();
         }
@@ -314,7 +317,9 @@ impl<'a> ScriptRunner<'a> {
     ) -> Result<(), TestFailure> {
         let candidates = self.tracker.allowed_values().get(&(keyspace, key.to_vec()));
         let is_allowed = match candidates {
-            Some(candidates) => candidates.iter().any(|candidate| candidate.as_deref() == actual.as_deref()),
+            Some(candidates) => {
+                candidates.iter().any(|candidate| candidate.as_deref() == actual.as_deref())
+            }
             None => actual.is_none(),
         };
         if is_allowed {
@@ -345,7 +350,12 @@ impl<'a> ScriptRunner<'a> {
     }
 
     /// Checks a scan. Entries returned before an error must also be correct.
-    fn scan(&mut self, keyspace: u8, options: ReadOptions, reverse: bool) -> Result<(), TestFailure> {
+    fn scan(
+        &mut self,
+        keyspace: u8,
+        options: ReadOptions,
+        reverse: bool,
+    ) -> Result<(), TestFailure> {
         let mut actual = Vec::new();
         let completed = self.call(|db| {
             let Some(handle) = keyspace_of(db, keyspace) else { return Ok(()) };
@@ -429,7 +439,8 @@ impl<'a> ScriptRunner<'a> {
                 return Ok(());
             }
             let disk_before = self.disk.after_kill();
-            let (calls_before, injected_before) = (self.probe.call_count(), self.probe.injected_count());
+            let (calls_before, injected_before) =
+                (self.probe.call_count(), self.probe.injected_count());
             let opened = open(self.disk, self.options);
             let opened = self
                 .check_result(injected_before, opened)
@@ -514,8 +525,11 @@ impl<'a> ScriptRunner<'a> {
         let consequence = self.probe.consequence();
         let mut last_error = None;
         for _ in 0..RESUME_ATTEMPTS {
-            let commit =
-                Arc::new(vec![Change::put(0, marker_key(marker_number), marker_number.to_string())]);
+            let commit = Arc::new(vec![Change::put(
+                0,
+                marker_key(marker_number),
+                marker_number.to_string(),
+            )]);
             let mut batch = WriteBatch::new();
             for change in commit.iter() {
                 let added = change.add_to(&mut batch, db.default_keyspace());

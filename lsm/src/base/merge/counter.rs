@@ -83,7 +83,10 @@ mod tests {
         for split in 1..slices.len() {
             let combined_tail = Counter.combine(b"k", &slices[split..]).unwrap();
             let merged_head = Counter.merge(b"k", Some(slices[0]), &slices[1..split]).unwrap();
-            assert_eq!(Counter.merge(b"k", Some(&merged_head), &[&combined_tail]).unwrap(), expected_sum);
+            assert_eq!(
+                Counter.merge(b"k", Some(&merged_head), &[&combined_tail]).unwrap(),
+                expected_sum
+            );
         }
         assert_eq!(Counter::value(&expected_sum), Some(-2));
         assert!(Counter.merge(b"k", Some(b"12"), &slices).unwrap_err().contains("has 2"));

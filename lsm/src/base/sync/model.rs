@@ -187,7 +187,7 @@ impl<T> Deref for LoadGuard<T> {
 /// reproduces that ordering.
 impl<T> Drop for LoadGuard<T> {
     fn drop(&mut self) {
-        release(&self.last_release);
+        release(&self.releases);
     }
 }
 
@@ -206,7 +206,7 @@ impl<T> ArcSwap<T> {
 
     /// Returns a guard for the current value.
     pub fn load(&self) -> LoadGuard<T> {
-        LoadGuard { value: self.load_full(), releases: Arc::clone(&self.last_release) }
+        LoadGuard { value: self.load_full(), releases: Arc::clone(&self.releases) }
     }
 
     /// Returns a new reference to the current value.
@@ -217,7 +217,7 @@ impl<T> ArcSwap<T> {
     /// Replaces the value. The old value is dropped with its last reference.
     pub fn store(&self, value: Arc<T>) {
         let old = std::mem::replace(&mut *self.current.lock(), value);
-        release(&self.last_release);
+        release(&self.releases);
         drop(old);
     }
 }

@@ -38,7 +38,10 @@ impl DbInner {
                 return Err(Error::invalid_option("name", detail));
             }
             let edit = VersionEdit { dropped_keyspaces: vec![id], ..VersionEdit::default() };
-            let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState { versions: keyspace_versions, ..read_state.clone() };
+            let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
+                versions: keyspace_versions,
+                ..read_state.clone()
+            };
             let install_result = self.install_locked(&mut versions, &edit, build_read_state);
             // Check before returning an error: the edit may have been applied even though a later
             // step failed.

@@ -35,13 +35,20 @@ impl DbInner {
             let path = name::mark(directory, value);
             let created = disk.open(&path, OpenMode { exclusive: false, ..OpenMode::CREATE });
             // Fall back to a hard link to the empty lock file, which needs no new inode.
-            let link_fallback = |error| disk.hard_link(&directory.join(name::LOCK), &path).or(Err(error));
-            created.map(drop).or_else(link_fallback).map_err(|error| Error::io("create", &path, error))?;
+            let link_fallback =
+                |error| disk.hard_link(&directory.join(name::LOCK), &path).or(Err(error));
+            created
+                .map(drop)
+                .or_else(link_fallback)
+                .map_err(|error| Error::io("create", &path, error))?;
         }
         // Sync even if a large enough mark exists: the call that created it may not have synced it.
         disk.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;
         let older_marks = marks.into_iter().filter(|mark| *mark < value);
-        remove_files(&**disk, &older_marks.map(|mark| name::mark(directory, mark)).collect::<Vec<_>>());
+        remove_files(
+            &**disk,
+            &older_marks.map(|mark| name::mark(directory, mark)).collect::<Vec<_>>(),
+        );
         Ok(())
     }
 

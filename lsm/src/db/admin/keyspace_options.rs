@@ -30,7 +30,8 @@ impl DbInner {
     /// Implements [`Keyspace::options`](crate::Keyspace::options).
     pub(crate) fn keyspace_options(&self, id: KeyspaceId) -> Result<KeyspaceOptions> {
         self.check_process()?;
-        let options = self.versions.lock().live_keyspace(id).map(|keyspace| keyspace.record.options.clone());
+        let options =
+            self.versions.lock().live_keyspace(id).map(|keyspace| keyspace.record.options.clone());
         options.ok_or_else(|| self.keyspace_dropped_error(id))
     }
 
@@ -54,7 +55,8 @@ impl DbInner {
         };
         self.check_writable()?;
         let mut versions = self.versions.lock();
-        let Some(old_record) = versions.live_keyspace(id).map(|keyspace| keyspace.record.clone()) else {
+        let Some(old_record) = versions.live_keyspace(id).map(|keyspace| keyspace.record.clone())
+        else {
             drop(versions);
             return Err(self.keyspace_dropped_error(id));
         };
@@ -88,7 +90,10 @@ impl DbInner {
             });
             self.install_with_sequence(expires_from, commit, versions, edit)?;
         } else {
-            let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState { versions: keyspace_versions, ..read_state.clone() };
+            let build_read_state = |read_state: &ReadState, keyspace_versions| ReadState {
+                versions: keyspace_versions,
+                ..read_state.clone()
+            };
             self.install_locked(&mut versions, &edit, build_read_state)?;
             drop(versions);
             drop(commit);
@@ -104,7 +109,8 @@ impl DbInner {
         if self.current.state().version(keyspace).is_none() {
             return Err(self.keyspace_dropped_error(keyspace));
         }
-        let edit = VersionEdit { guard_keys: vec![(keyspace, guard_keys)], ..VersionEdit::default() };
+        let edit =
+            VersionEdit { guard_keys: vec![(keyspace, guard_keys)], ..VersionEdit::default() };
         self.install(&edit, |read_state, versions| ReadState { versions, ..read_state.clone() })?;
         let is_dropped = self.current.state().version(keyspace).is_none();
         if is_dropped { Err(self.keyspace_dropped_error(keyspace)) } else { Ok(()) }

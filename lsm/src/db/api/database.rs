@@ -371,7 +371,8 @@ impl Db {
         self.inner().check_process()?;
         let ids: Vec<KeyspaceId> = {
             let versions = self.inner().versions.lock();
-            let live_keyspaces = versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
+            let live_keyspaces =
+                versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
             live_keyspaces.map(|keyspace| keyspace.record.id).collect()
         };
         ids.into_iter().try_for_each(|id| match self.inner().compact_range(id, None) {

@@ -109,7 +109,9 @@ impl Keyspace {
     #[inline]
     pub fn delete_with(&self, key: &[u8], options: &WriteOptions) -> Result<()> {
         let (db, durability) = (&self.handle.inner, self.durability(options));
-        db.timed(TimedOperation::Write, || db.write_one(Kind::Delete, self.id, key, &[], durability))
+        db.timed(TimedOperation::Write, || {
+            db.write_one(Kind::Delete, self.id, key, &[], durability)
+        })
     }
 
     /// Returns the approximate file size and entry count of the data in `range`.
@@ -331,7 +333,9 @@ impl Keyspace {
     /// Returns the guard keys in ascending order. See [`Keyspace::set_guard_keys`].
     pub fn guard_keys(&self) -> Vec<Vec<u8>> {
         let read_state = self.handle.inner.current.state();
-        read_state.version(self.id).map_or_else(Vec::new, |version| version.guard_keys().keys().to_vec())
+        read_state
+            .version(self.id)
+            .map_or_else(Vec::new, |version| version.guard_keys().keys().to_vec())
     }
 
     /// Exports `range` to SST files in `directory`, for use with [`ingest`](Keyspace::ingest).
@@ -379,7 +383,11 @@ impl Keyspace {
     ) -> Result<Vec<SstFile>> {
         let db = &self.handle.inner;
         let directory = db.absolute_path(directory.as_ref())?;
-        db.export(self.id, &directory, &options.clone().with_narrowed_bounds(half_open_bounds(&range)))
+        db.export(
+            self.id,
+            &directory,
+            &options.clone().with_narrowed_bounds(half_open_bounds(&range)),
+        )
     }
 
     /// Atomically adds SST files to the keyspace, as if all their entries had been written in one

@@ -156,7 +156,10 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn prefix(&self, prefix: &[u8], options: &ReadOptions) -> Result<Range> {
-        Range::new(self, options.clone().with_narrowed_bounds((Some(prefix.to_vec()), prefix_end(prefix))))
+        Range::new(
+            self,
+            options.clone().with_narrowed_bounds((Some(prefix.to_vec()), prefix_end(prefix))),
+        )
     }
 }
 

@@ -112,9 +112,7 @@ impl WriteBatch {
 
     pub(crate) fn check_owner(&self, db: &DbInner) -> Result<()> {
         match &self.owner {
-            Some(owner) if !Arc::ptr_eq(owner, &db.identity) => {
-                Err(wrong_database_error("batch"))
-            }
+            Some(owner) if !Arc::ptr_eq(owner, &db.identity) => Err(wrong_database_error("batch")),
             _ => Ok(()),
         }
     }

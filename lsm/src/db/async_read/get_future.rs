@@ -155,7 +155,9 @@ impl Future for GetFuture {
             }
             match ready!(self.poll_response(context)) {
                 GetResponse::Finished(result, _reservation) => return Poll::Ready(result),
-                GetResponse::Deferred(get) => self.state = State::Deferred(LargeReadHandle::new(vec![*get])),
+                GetResponse::Deferred(get) => {
+                    self.state = State::Deferred(LargeReadHandle::new(vec![*get]))
+                }
             }
         }
     }

@@ -192,8 +192,10 @@ impl LargeReads {
         let waker = {
             let state = &mut *self.state.lock();
             let Some(request) = state.requests.get_mut(&id) else { return };
-            let existing_doublings = if state.unclaimed_bytes == 0 { 0 } else { state.grace_period_doublings };
-            state.grace_period_doublings = existing_doublings.max(request.discard_count.min(DOUBLINGS_MAX));
+            let existing_doublings =
+                if state.unclaimed_bytes == 0 { 0 } else { state.grace_period_doublings };
+            state.grace_period_doublings =
+                existing_doublings.max(request.discard_count.min(DOUBLINGS_MAX));
             state.unclaimed_bytes += total_bytes(&results);
             request.stage = Stage::Ready(results);
             request.waker.take()

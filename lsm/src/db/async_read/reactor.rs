@@ -130,14 +130,23 @@ impl Admission {
     fn defer(&mut self, get: PendingGet) {
         let PendingGet { key, fill_cache, read_state, search, reader, handle, promise, .. } = get;
         let is_same_as_last = self.last_read_state.0.as_ptr() == Arc::as_ptr(&read_state);
-        let tables_only_state = self.last_read_state.1.upgrade().filter(|_| is_same_as_last).unwrap_or_else(|| {
-            let (active, keyspace_versions) =
-                (Arc::clone(&self.empty_generation), read_state.versions.clone());
-            Arc::new(ReadState { active, frozen: Vec::new(), versions: keyspace_versions })
-        });
+        let tables_only_state =
+            self.last_read_state.1.upgrade().filter(|_| is_same_as_last).unwrap_or_else(|| {
+                let (active, keyspace_versions) =
+                    (Arc::clone(&self.empty_generation), read_state.versions.clone());
+                Arc::new(ReadState { active, frozen: Vec::new(), versions: keyspace_versions })
+            });
         self.last_read_state = (Arc::downgrade(&read_state), Arc::downgrade(&tables_only_state));
         let (read_state, large_reads) = (tables_only_state, Arc::clone(&self.large_reads));
-        promise.defer(DeferredGet { key, fill_cache, read_state, search, reader, handle, large_reads });
+        promise.defer(DeferredGet {
+            key,
+            fill_cache,
+            read_state,
+            search,
+            reader,
+            handle,
+            large_reads,
+        });
     }
 }
 
@@ -323,7 +332,8 @@ impl InFlightReads {
     fn take_submitted_gets(&self, shared: &Shared, ready_gets: &mut VecDeque<PendingGet>) -> bool {
         let mut inbox = shared.inbox.lock();
         let is_idle = ready_gets.is_empty() && self.reads_in_flight() == 0;
-        while is_idle && self.doorbell.is_none() && inbox.submitted_gets.is_empty() && !inbox.closed {
+        while is_idle && self.doorbell.is_none() && inbox.submitted_gets.is_empty() && !inbox.closed
+        {
             inbox.waiting = true;
             shared.get_submitted.wait(&mut inbox);
         }

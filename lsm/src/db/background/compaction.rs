@@ -15,7 +15,7 @@ use crate::format::table_info::TableInfo;
 use crate::job::compact::{CompactionResult, compact};
 use crate::job::counters::JobStats;
 use crate::job::output::remove_files;
-use crate::job::pick::{self, CompactionAction, PickContext, CompactionPlan};
+use crate::job::pick::{self, CompactionAction, CompactionPlan, PickContext};
 use crate::version::keyspace::KeyspaceState;
 use crate::version::read_state::ReadState;
 use crate::version::set::VersionSet;
@@ -91,7 +91,8 @@ impl DbInner {
     /// Returns true if non-urgent compactions may run: the database is idle or a caller is waiting
     /// for compactions, and the disk has room for a second copy of all tables.
     fn allows_idle_compaction(&self, versions: &VersionSet, state: &mut ScheduleState) -> bool {
-        let (visible_sequence, now) = (self.current.visible_sequence(), self.environment.clock.now());
+        let (visible_sequence, now) =
+            (self.current.visible_sequence(), self.environment.clock.now());
         // The tuple is (sequence number, time at which it was first observed).
         if state.last_observed_commit.0 != visible_sequence {
             state.last_observed_commit = (visible_sequence, now);
@@ -101,7 +102,8 @@ impl DbInner {
             return false;
         }
         let keyspace_versions = versions.keyspaces().iter().map(|keyspace| &keyspace.version);
-        let table_bytes = keyspace_versions.flat_map(|version| pick::level_bytes(version)).sum::<u64>();
+        let table_bytes =
+            keyspace_versions.flat_map(|version| pick::level_bytes(version)).sum::<u64>();
         let free_bytes = self.environment.disk.free_bytes(&self.directory);
         free_bytes.is_ok_and(|free_bytes| free_bytes >= table_bytes)
     }
@@ -160,16 +162,22 @@ impl DbInner {
 
     /// Merges the inputs of a plan. If a compaction filter changed any entry, also returns a guard
     /// that blocks new snapshots. The caller must hold it until the outputs are installed.
-    fn merge_inputs(&self, plan: &CompactionPlan) -> Result<(CompactionResult, Option<MutexGuard<'_, ()>>)> {
+    fn merge_inputs(
+        &self,
+        plan: &CompactionPlan,
+    ) -> Result<(CompactionResult, Option<MutexGuard<'_, ()>>)> {
         let ignore_snapshots = planted(Bug::SnapshotsIgnored);
         let snapshots = || if ignore_snapshots { Vec::new() } else { self.snapshots.list() };
-        let compacted = compact(&self.jobs, plan, snapshots(), plan.version.compaction_filter().cloned())?;
+        let compacted =
+            compact(&self.jobs, plan, snapshots(), plan.version.compaction_filter().cloned())?;
         let Some(first_filtered_sequence) = compacted.oldest_filtered else {
             return Ok((compacted, None));
         };
         let snapshot_guard = self.snapshots.block_creation();
-        let no_snapshot_affected =
-            self.snapshots.newest().is_none_or(|newest_snapshot| newest_snapshot < first_filtered_sequence);
+        let no_snapshot_affected = self
+            .snapshots
+            .newest()
+            .is_none_or(|newest_snapshot| newest_snapshot < first_filtered_sequence);
         if no_snapshot_affected || planted(Bug::FilterIgnoresSnapshots) {
             return Ok((compacted, Some(snapshot_guard)));
         }
@@ -193,7 +201,8 @@ impl DbInner {
         let (added_tables, mut job_stats): (Vec<TableInfo>, JobStats) = match plan.action {
             CompactionAction::TrivialMove => {
                 let moved_bytes = input_infos().map(|info| info.file_bytes).sum();
-                let job_stats = JobStats { jobs: 1, trivial_moves: 1, moved_bytes, ..JobStats::default() };
+                let job_stats =
+                    JobStats { jobs: 1, trivial_moves: 1, moved_bytes, ..JobStats::default() };
                 (input_infos().cloned().collect(), job_stats)
             }
             CompactionAction::Drop => {
@@ -213,7 +222,9 @@ impl DbInner {
         let edit = VersionEdit {
             next_file_number: Some(self.jobs.next_file_number.load(Ordering::Relaxed)),
             added_tables: added_tables.into_iter().map(|info| (id, output_level, info)).collect(),
-            removed_tables: inputs.map(|(level, table)| (id, *level as u8, table.number())).collect(),
+            removed_tables: inputs
+                .map(|(level, table)| (id, *level as u8, table.number()))
+                .collect(),
             ..VersionEdit::default()
         };
         if planted(Bug::InputsRemovedEarly) && plan.action == CompactionAction::Merge {

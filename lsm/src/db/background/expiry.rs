@@ -64,7 +64,8 @@ struct ExpiryPlan {
 }
 
 fn interval(versions: &VersionSet) -> Option<Duration> {
-    let shortest_ttl = versions.keyspaces().iter().filter_map(|keyspace| keyspace.record.options.ttl).min()?;
+    let shortest_ttl =
+        versions.keyspaces().iter().filter_map(|keyspace| keyspace.record.options.ttl).min()?;
     Some((shortest_ttl / INTERVALS_PER_TTL).clamp(INTERVAL_MIN, INTERVAL_MAX))
 }
 
@@ -111,7 +112,9 @@ impl DbInner {
         };
         let tombstone_sequence = edit.range_deletes.iter().map(|(_, range)| range.sequence).max();
         let commit = self.commit.lock();
-        let Some(sequence) = tombstone_sequence.filter(|&tombstone_sequence| tombstone_sequence > commit.last_sequence) else {
+        let Some(sequence) = tombstone_sequence
+            .filter(|&tombstone_sequence| tombstone_sequence > commit.last_sequence)
+        else {
             drop(commit);
             return self.install(&edit, build_read_state);
         };
@@ -149,7 +152,11 @@ impl DbInner {
     /// Returns the sequence number up to which all entries have been flushed to tables.
     fn flushed_sequence(&self) -> SequenceNumber {
         let commit = self.commit.lock();
-        let active_base_sequence = if commit.active.is_empty() { commit.last_sequence } else { commit.active_base_sequence };
+        let active_base_sequence = if commit.active.is_empty() {
+            commit.last_sequence
+        } else {
+            commit.active_base_sequence
+        };
         let state = self.schedule.state.lock();
         state.frozen.front().map_or(active_base_sequence, |frozen| frozen.base_sequence)
     }
@@ -159,7 +166,8 @@ impl DbInner {
     /// froze the generation.
     fn freeze_expired(&self, expired_sequence: SequenceNumber) -> Result<bool> {
         let mut commit = self.commit.lock();
-        let holds_expired = !commit.active.is_empty() && commit.active_base_sequence < expired_sequence;
+        let holds_expired =
+            !commit.active.is_empty() && commit.active_base_sequence < expired_sequence;
         let can_freeze = (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1;
         if holds_expired && can_freeze {
             self.freeze(&mut commit, 0, 0)?;
@@ -200,12 +208,14 @@ impl DbInner {
             let cutoff_millis = now_millis.saturating_sub(ttl.as_millis() as u64);
             oldest_needed_millis = oldest_needed_millis.min(cutoff_millis);
             let ignore_ttl = planted(Bug::TtlExpiresEarly);
-            let sequence = versions.last_sequence_before(if ignore_ttl { now_millis } else { cutoff_millis });
+            let sequence =
+                versions.last_sequence_before(if ignore_ttl { now_millis } else { cutoff_millis });
             expired_sequence = expired_sequence.max(sequence);
             let sequence = sequence.min(flushed_sequence);
             let (version, tombstones) = (&keyspace.version, keyspace.version.range_tombstones());
             let is_covered = |info: &TableInfo| {
-                let covering_sequence = || tombstones.fully_covered_since(&info.smallest, &info.largest, sequence);
+                let covering_sequence =
+                    || tombstones.fully_covered_since(&info.smallest, &info.largest, sequence);
                 !tombstones.is_empty() && covering_sequence().is_some()
             };
             // Do not rely on `TableInfo::applied`, the sequence number up to which range tombstones
@@ -219,8 +229,11 @@ impl DbInner {
                 // include the entry at the mark. The range covers all keys: `[0]` is the smallest
                 // key, and an empty end is unbounded.
                 let tombstone_sequence = sequence + 1;
-                let range =
-                    RangeTombstone { start: vec![0], end: Vec::new(), sequence: tombstone_sequence };
+                let range = RangeTombstone {
+                    start: vec![0],
+                    end: Vec::new(),
+                    sequence: tombstone_sequence,
+                };
                 edit.range_deletes.push((keyspace.record.id, range));
             }
         }
@@ -231,7 +244,8 @@ impl DbInner {
                 versions.live_keyspace(*id).map_or(0, |keyspace| keyspace.record.expires_from);
             range.sequence > expires_from
         });
-        edit.expiry_sequences = edit.range_deletes.iter().map(|(id, range)| (*id, range.sequence)).collect();
+        edit.expiry_sequences =
+            edit.range_deletes.iter().map(|(id, range)| (*id, range.sequence)).collect();
         ExpiryPlan { edit, oldest_needed_millis, expired_sequence }
     }
 }

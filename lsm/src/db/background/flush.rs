@@ -155,7 +155,8 @@ impl DbInner {
             None => None,
         };
         let logged = changes.map(|(_, logged)| logged.last_sequence);
-        edit.valid_changes_sequence = logged.or_else(|| self.disabled_change_log_sequence(&self.versions.lock()));
+        edit.valid_changes_sequence =
+            logged.or_else(|| self.disabled_change_log_sequence(&self.versions.lock()));
         let skip_unflushed_wal = planted(Bug::WalStartsTooLate);
         let lsn = if skip_unflushed_wal { self.wal.appended_lsn() } else { frozen.lsn };
         edit.wal_start = Some(WalPosition { epoch: self.epoch, lsn });

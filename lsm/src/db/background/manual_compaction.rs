@@ -100,7 +100,12 @@ impl DbInner {
                 drop(versions);
                 return Err(self.keyspace_dropped_error(keyspace));
             };
-            let plan = pick::pick_manual_compaction(keyspace, &keyspace_state.version, &keyspace_state.record.options, range);
+            let plan = pick::pick_manual_compaction(
+                keyspace,
+                &keyspace_state.version,
+                &keyspace_state.record.options,
+                range,
+            );
             let Some(plan) = plan else { return Ok(()) };
             // Reserve under the `versions` lock, because code that adds tables checks the
             // reservations under that lock.

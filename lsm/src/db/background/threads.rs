@@ -66,9 +66,11 @@ impl DbInner {
             .spawn("treering-flush", Priority::Low, move || db.run_worker(DbInner::flush_step))?;
         for index in 1..thread_count.max(2) {
             let db = Arc::clone(self);
-            self.thread_pool.spawn(&format!("treering-compact-{index}"), Priority::Lowest, move || {
-                db.run_worker(DbInner::compaction_step)
-            })?;
+            self.thread_pool.spawn(
+                &format!("treering-compact-{index}"),
+                Priority::Lowest,
+                move || db.run_worker(DbInner::compaction_step),
+            )?;
         }
         let db = Arc::clone(self);
         self.thread_pool.spawn("treering-wal", Priority::Normal, move || db.run_wal_thread())
@@ -101,7 +103,9 @@ impl DbInner {
                         }
                         continue;
                     }
-                    if state.wake_count == observed_wake_count && !state.closing && !self.health.is_disk_full()
+                    if state.wake_count == observed_wake_count
+                        && !state.closing
+                        && !self.health.is_disk_full()
                     {
                         // Use a timeout, because two things send no notification: the last reader
                         // releasing an obsolete table, and new reads that make a postponed L0

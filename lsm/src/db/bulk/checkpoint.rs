@@ -59,7 +59,8 @@ impl DbInner {
         let link_result = tables.map(|table| table.number()).try_for_each(|file_number| {
             let source_path = name::table(&self.directory, file_number);
             let target_path = name::table(directory, file_number);
-            disk.hard_link(&source_path, &target_path).map_err(|error| link_error(&target_path, error))?;
+            disk.hard_link(&source_path, &target_path)
+                .map_err(|error| link_error(&target_path, error))?;
             created_paths.push(target_path);
             // Stop if the database is closing.
             self.jobs.check_open()
@@ -76,8 +77,9 @@ impl DbInner {
             file.map(drop).map_err(|error| Error::io("create", &lock_path, error))
         });
         // `ManifestWriter::create` syncs the directory before it writes `CURRENT`.
-        let manifest_result = lock_file_result
-            .and_then(|()| ManifestWriter::create(disk, directory, file_number, &manifest_edit).map(drop));
+        let manifest_result = lock_file_result.and_then(|()| {
+            ManifestWriter::create(disk, directory, file_number, &manifest_edit).map(drop)
+        });
         match manifest_result {
             Ok(()) => Ok(sequence),
             Err(error) => {
@@ -104,9 +106,12 @@ impl DbInner {
         // the captured state if all older generations have been flushed.
         let try_capture = || {
             let versions = self.versions.lock();
-            let (ingest_generation, schedule_state) = (versions.ingest_generation(), self.schedule.state.lock());
-            let has_older_unflushed =
-                schedule_state.frozen.iter().any(|frozen| frozen.generation.number() < ingest_generation);
+            let (ingest_generation, schedule_state) =
+                (versions.ingest_generation(), self.schedule.state.lock());
+            let has_older_unflushed = schedule_state
+                .frozen
+                .iter()
+                .any(|frozen| frozen.generation.number() < ingest_generation);
             drop(schedule_state);
             let captured =
                 (!has_older_unflushed).then(|| (versions.checkpoint(), versions.versions()));

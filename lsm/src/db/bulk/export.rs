@@ -40,11 +40,16 @@ impl DbInner {
         };
         let disk = &self.environment.disk;
         disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
-        let mut writer =
-            ExportWriter { db: self, directory, keyspace_options: &keyspace_options, finished_files: Vec::new() };
+        let mut writer = ExportWriter {
+            db: self,
+            directory,
+            keyspace_options: &keyspace_options,
+            finished_files: Vec::new(),
+        };
         let write_result = writer.write(keyspace, version.guard_keys(), options);
         if write_result.is_err() {
-            let paths: Vec<&PathBuf> = writer.finished_files.iter().map(|file| &file.path).collect();
+            let paths: Vec<&PathBuf> =
+                writer.finished_files.iter().map(|file| &file.path).collect();
             remove_files(&**disk, &paths);
         }
         write_result.map(|()| writer.finished_files)
@@ -93,7 +98,8 @@ impl ExportWriter<'_> {
     fn create_next_file(&self) -> Result<SstFileWriter> {
         let name = format!("{:06}.sst", self.finished_files.len() + 1);
         let path = self.directory.join(&name);
-        let create_result = SstFileWriter::create_on(&self.db.environment.disk, &path, self.keyspace_options);
+        let create_result =
+            SstFileWriter::create_on(&self.db.environment.disk, &path, self.keyspace_options);
         create_result.map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == ErrorKind::AlreadyExists => {
                 let detail = format!(

@@ -87,14 +87,15 @@ impl DbInner {
             sources.iter().try_for_each(|source| self.verify_source(source))?;
         }
         let mut created_paths = Vec::new();
-        let tables = self.link_or_copy_sources(&sources, options.copy, &mut created_paths).inspect_err(
-            |error| {
+        let tables = self
+            .link_or_copy_sources(&sources, options.copy, &mut created_paths)
+            .inspect_err(|error| {
                 remove_files(&*self.environment.disk, &created_paths);
                 self.record_job_error(error);
-            },
-        )?;
+            })?;
         let tables = tables.into_iter().map(|info| (keyspace, info)).collect();
-        let external = ExternalTables { tables, range_tombstones: Vec::new(), created_paths: created_paths };
+        let external =
+            ExternalTables { tables, range_tombstones: Vec::new(), created_paths: created_paths };
         let edit = self.install_external_tables(external, || Ok::<(), Error>(()))?;
         let bytes = edit.added_tables.iter().map(|(_, _, info)| info.file_bytes).sum();
         self.write_counters.record_ingest(edit.added_tables.len() as u64, bytes);

@@ -88,7 +88,8 @@ impl ChangeSet {
         let mut batch = is_batch.then(|| BatchReader::new(&self.payload, self.header.count));
         let mut ingest_records: &[u8] = if is_batch { &[] } else { &self.payload };
         let mut is_finished = false;
-        let corruption_error = |detail: String| Error::corruption("the change log".as_ref(), 0, detail);
+        let corruption_error =
+            |detail: String| Error::corruption("the change log".as_ref(), 0, detail);
         std::iter::from_fn(move || {
             if is_finished {
                 return None;

@@ -44,7 +44,8 @@ impl ChangeFeed {
         change_log: Arc<ChangeLog>,
         after: u64,
     ) -> Result<ChangeFeed> {
-        let mut feed = ChangeFeed { handle, change_log, next: after.saturating_add(1), reader: None };
+        let mut feed =
+            ChangeFeed { handle, change_log, next: after.saturating_add(1), reader: None };
         let visible_sequence = feed.handle.inner.current.visible_sequence();
         if after > visible_sequence {
             return Err(Error::ChangesGone {
@@ -55,7 +56,9 @@ impl ChangeFeed {
         // `lookup` returns (commit, gap marker, next available sequence number).
         let oldest_valid = match feed.lookup(after)? {
             // The last commit that the consumer saw was lost in a crash.
-            (None, Some(header), _) if header.kind == FrameKind::Lost => Some(header.last_sequence() + 1),
+            (None, Some(header), _) if header.kind == FrameKind::Lost => {
+                Some(header.last_sequence() + 1)
+            }
             // The commit survived, but an earlier one, which the consumer also saw, may not have.
             // Recovery writes a `Lost` frame and the recovered commits that follow it to the same
             // file, so checking this file is enough.
@@ -66,7 +69,10 @@ impl ChangeFeed {
             _ => None,
         };
         if let Some(oldest_available) = oldest_valid {
-            return Err(Error::ChangesGone { wanted: after.saturating_add(1), oldest: oldest_available });
+            return Err(Error::ChangesGone {
+                wanted: after.saturating_add(1),
+                oldest: oldest_available,
+            });
         }
         feed.reader = None;
         // Report an unavailable position now rather than from the first `next`. Reset the reader
@@ -105,7 +111,8 @@ impl ChangeFeed {
             return Ok(Some(change_set));
         }
         let (db, next_sequence) = (&self.handle.inner, self.next);
-        let is_idle = || next_sequence > db.current.visible_sequence() && db.health.check_open().is_ok();
+        let is_idle =
+            || next_sequence > db.current.visible_sequence() && db.health.check_open().is_ok();
         self.change_log.wait(timeout, is_idle);
         self.next()
     }
@@ -134,7 +141,8 @@ impl ChangeFeed {
                 oldest_available = Some(header.last_sequence() + 1);
             }
             let visible_sequence = self.handle.inner.current.visible_sequence();
-            let oldest_available = oldest_available.into_iter().chain(self.change_log.first_after(target)).min();
+            let oldest_available =
+                oldest_available.into_iter().chain(self.change_log.first_after(target)).min();
             return Err(Error::ChangesGone {
                 wanted: target,
                 oldest: oldest_available.unwrap_or(visible_sequence + 1),
@@ -151,7 +159,10 @@ impl ChangeFeed {
                 ScanResult::Commit(change_set) => return Ok(Some(change_set)),
                 ScanResult::Gap(header) => gap = Some(header),
                 ScanResult::SkipsTo(first_sequence) => {
-                    oldest_available = Some(oldest_available.map_or(first_sequence, |oldest_so_far: u64| oldest_so_far.min(first_sequence)))
+                    oldest_available =
+                        Some(oldest_available.map_or(first_sequence, |oldest_so_far: u64| {
+                            oldest_so_far.min(first_sequence)
+                        }))
                 }
                 ScanResult::NotFound => {}
             }
@@ -177,7 +188,10 @@ impl ChangeFeed {
             };
             // Between two lookups, a flush can replace a buffer with a file and an old file can be
             // deleted. Therefore fetch the list of files again on each iteration.
-            let Some(first_sequence) = file_starts.into_iter().find(|first_sequence| !scanned_files.contains(first_sequence)) else {
+            let Some(first_sequence) = file_starts
+                .into_iter()
+                .find(|first_sequence| !scanned_files.contains(first_sequence))
+            else {
                 break;
             };
             scanned_files.push(first_sequence);

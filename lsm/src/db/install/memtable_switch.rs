@@ -34,8 +34,10 @@ impl DbInner {
             }
         });
         self.events.raise(|| LogSegmentStarted { lsn }.into());
-        self.schedule
-            .add_frozen(FrozenGeneration { generation: old_generation, lsn, base_sequence }, &self.write_controller);
+        self.schedule.add_frozen(
+            FrozenGeneration { generation: old_generation, lsn, base_sequence },
+            &self.write_controller,
+        );
         self.notify_write_throttle();
         Ok(())
     }
@@ -50,7 +52,9 @@ impl DbInner {
     ) -> Result<()> {
         debug_assert!(commit.active.is_empty());
         let next_generation = self.new_generation(commit, cost, memtable_count_min)?;
-        self.change_log.iter().for_each(|change_log| change_log.reassign_active_buffer(next_generation.number()));
+        self.change_log
+            .iter()
+            .for_each(|change_log| change_log.reassign_active_buffer(next_generation.number()));
         commit.active = Arc::clone(&next_generation);
         commit.active_base_sequence = commit.last_sequence;
         self.current.update(|read_state| crate::version::read_state::ReadState {
@@ -67,7 +71,8 @@ impl DbInner {
         cost: usize,
         memtable_count_min: usize,
     ) -> Result<Arc<Generation>> {
-        let arena_bytes = (self.options.write_buffer_bytes() as usize).max(cost + Memtable::insert_cost(0, 0));
+        let arena_bytes =
+            (self.options.write_buffer_bytes() as usize).max(cost + Memtable::insert_cost(0, 0));
         let arena = self.arenas.take(arena_bytes)?;
         let mut prefixes = commit.active.prefixes();
         prefixes.resize(prefixes.len().max(memtable_count_min), Vec::new());

@@ -37,7 +37,8 @@ impl DbInner {
             Some((edit, discarded_tables)) => (edit, &discarded_tables[..]),
             None => (edit, &[][..]),
         };
-        let discarded_tables = discarded_tables.iter().map(|number| name::table(&self.directory, *number));
+        let discarded_tables =
+            discarded_tables.iter().map(|number| name::table(&self.directory, *number));
         remove_files(&*self.environment.disk, &discarded_tables.collect::<Vec<_>>());
         let mut apply_result = versions.apply(edit);
         if let Err(Error::NoSpace { .. }) = apply_result {
@@ -83,14 +84,16 @@ impl DbInner {
             }
             Err(error) => return Err(self.record_failure(error)),
         };
-        let obsolete_manifest = obsolete_manifest.map(|number| name::manifest(&self.directory, number));
+        let obsolete_manifest =
+            obsolete_manifest.map(|number| name::manifest(&self.directory, number));
         remove_files(&*self.environment.disk, obsolete_manifest.as_slice());
         Ok(())
     }
 
     /// Deletes the files of the tables that a failed `edit` created. Keeps trivially moved tables.
     pub(crate) fn remove_new_tables(&self, edit: &VersionEdit) {
-        let is_moved = |number: u64| edit.removed_tables.iter().any(|(_, _, removed)| removed.0 == number);
+        let is_moved =
+            |number: u64| edit.removed_tables.iter().any(|(_, _, removed)| removed.0 == number);
         let new_tables = edit.added_tables.iter().filter(|(_, _, info)| !is_moved(info.table_id));
         let paths: Vec<_> = new_tables
             .map(|(_, _, info)| name::table(&self.directory, FileNumber(info.table_id)))
@@ -125,11 +128,12 @@ impl DbInner {
     ) -> Result<()> {
         commit.last_sequence = sequence;
         edit.last_sequence = edit.last_sequence.max(Some(sequence));
-        let mark_void =
-            |_: &Error| self.change_log.iter().for_each(|change_log| change_log.append_void(sequence));
+        let mark_void = |_: &Error| {
+            self.change_log.iter().for_each(|change_log| change_log.append_void(sequence))
+        };
         let change_file = self.change_log.as_ref();
-        let change_file =
-            change_file.map(|change_log| change_log.write_standalone(FrameKind::Void, sequence, &[]));
+        let change_file = change_file
+            .map(|change_log| change_log.write_standalone(FrameKind::Void, sequence, &[]));
         let change_file = change_file.transpose().inspect_err(mark_void);
         let change_file = change_file.inspect_err(|error| self.record_job_error(error))?;
         edit.valid_changes_sequence = change_file.map(|(_, info)| info.last_sequence);
@@ -138,9 +142,14 @@ impl DbInner {
             ..read_state.clone()
         };
         let install_result = self.install_locked(&mut versions, &edit, build_read_state);
-        if let (Err(Error::NoSpace { .. }), Some((first_sequence, _))) = (&install_result, change_file) {
+        if let (Err(Error::NoSpace { .. }), Some((first_sequence, _))) =
+            (&install_result, change_file)
+        {
             // The manifest was not updated, so the change file is not live.
-            remove_files(&*self.environment.disk, &[name::changes(&self.directory, first_sequence)]);
+            remove_files(
+                &*self.environment.disk,
+                &[name::changes(&self.directory, first_sequence)],
+            );
         }
         install_result.inspect_err(mark_void)?;
         self.change_log

@@ -36,7 +36,10 @@ pub(crate) type BaseValue = Option<PinnedSlice>;
 impl MergeContext {
     /// Creates the context for a read at `snapshot`.
     #[inline]
-    pub(crate) fn new(snapshot: SequenceNumber, covering_tombstone_sequence: SequenceNumber) -> MergeContext {
+    pub(crate) fn new(
+        snapshot: SequenceNumber,
+        covering_tombstone_sequence: SequenceNumber,
+    ) -> MergeContext {
         MergeContext { sequence_max: snapshot, covering_tombstone_sequence, operands: Vec::new() }
     }
 

@@ -89,8 +89,10 @@ impl KeySearch {
         let merge_context = match &mut self.merge_context {
             Some(merge_context) => merge_context,
             empty_context => {
-                let covering_tombstone_sequence = read_state.covering_tombstone_sequence(keyspace, key, self.sequence);
-                let merge_context = empty_context.insert(MergeContext::new(self.sequence, covering_tombstone_sequence));
+                let covering_tombstone_sequence =
+                    read_state.covering_tombstone_sequence(keyspace, key, self.sequence);
+                let merge_context = empty_context
+                    .insert(MergeContext::new(self.sequence, covering_tombstone_sequence));
                 if let Some(base) =
                     search_memtables(read_state, keyspace, key, hash, merge_context)?
                 {
@@ -101,8 +103,10 @@ impl KeySearch {
                 merge_context
             }
         };
-        let (level, index, covering_tombstone_sequence) = (self.level, self.index, merge_context.covering_tombstone_sequence());
-        let mut candidates = CandidateTables { version, key, level, index, covering_tombstone_sequence };
+        let (level, index, covering_tombstone_sequence) =
+            (self.level, self.index, merge_context.covering_tombstone_sequence());
+        let mut candidates =
+            CandidateTables { version, key, level, index, covering_tombstone_sequence };
         loop {
             let Some(reader) = candidates.next()? else {
                 return merge_context
@@ -117,8 +121,8 @@ impl KeySearch {
             let Some(block) = reader.cached_block(handle) else {
                 return Ok(SearchOutcome::NeedsBlock(Arc::clone(reader), handle));
             };
-            if let Some(base) =
-                merge_context.search_source(|sequence_max| TableReader::find(&block, key, hash, sequence_max))?
+            if let Some(base) = merge_context
+                .search_source(|sequence_max| TableReader::find(&block, key, hash, sequence_max))?
             {
                 return merge_context
                     .finish(version.merge_operator(), key, base)
@@ -138,10 +142,12 @@ impl KeySearch {
         key: &[u8],
     ) -> Result<SearchOutcome> {
         if let Some(merge_context) = &mut self.merge_context
-            && let Some(base) = merge_context
-                .search_source(|sequence_max| TableReader::find(block, key, self.hash, sequence_max))?
+            && let Some(base) = merge_context.search_source(|sequence_max| {
+                TableReader::find(block, key, self.hash, sequence_max)
+            })?
         {
-            let operator = read_state.version(self.keyspace).and_then(|version| version.merge_operator());
+            let operator =
+                read_state.version(self.keyspace).and_then(|version| version.merge_operator());
             return merge_context.finish(operator, key, base).map(SearchOutcome::Done);
         }
         self.advance(read_state, key)
@@ -194,7 +200,9 @@ impl<'a> CandidateTables<'a> {
             match self.version.level(0).tables().get(self.index) {
                 Some(table) => {
                     self.index += 1;
-                    if table.covers(self.key) && table.info().sequence_max >= self.covering_tombstone_sequence {
+                    if table.covers(self.key)
+                        && table.info().sequence_max >= self.covering_tombstone_sequence
+                    {
                         return table.reader().map(Some);
                     }
                 }

@@ -126,7 +126,8 @@ pub(super) fn lock_shared(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Opti
 pub(crate) fn destroy(directory: &Path) -> Result<()> {
     let environment = Environment::system(IoBackend::Posix)?;
     let disk = environment.disk;
-    let directory = &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
+    let directory =
+        &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
     let require_database = || match inspect(&disk, directory)? {
         DirectoryContents::Database => Ok(()),
         DirectoryContents::Empty => {
@@ -152,7 +153,8 @@ pub(crate) fn destroy(directory: &Path) -> Result<()> {
     }
     // Remove CURRENT and then the lock file last. A crash partway through leaves a database that
     // reports missing tables when it is opened.
-    let removal_order = |name: &&String| (name.as_str() == name::LOCK, name.as_str() == name::CURRENT);
+    let removal_order =
+        |name: &&String| (name.as_str() == name::LOCK, name.as_str() == name::CURRENT);
     let mut names: Vec<&String> = names.iter().collect();
     names.sort_by_key(removal_order);
     for file in names {

@@ -81,7 +81,8 @@ pub(crate) fn open(
     let is_manual = environment.background == Background::Manual;
     let events = EventQueue::new(environment.listener.take(), is_manual);
     let disk = Arc::clone(&environment.disk);
-    let directory = &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
+    let directory =
+        &disk.resolve(directory).map_err(|error| Error::io("resolve", directory, error))?;
     if !database_exists(&disk, directory, &options, mode)? {
         operators.find(options.default_keyspace.merge_operator.as_deref())?;
         disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
@@ -129,7 +130,9 @@ pub(crate) fn open(
         cache: Arc::clone(&table_context.cache),
         read_activity: ReadActivity::default(),
         cpu_throttle: CpuThrottle::new(Arc::clone(&environment.clock), core_count()),
-        next_file_number: AtomicU64::new(versions.next_file_number().max(highest_existing_number + 1)),
+        next_file_number: AtomicU64::new(
+            versions.next_file_number().max(highest_existing_number + 1),
+        ),
         closing: AtomicBool::new(false),
     };
     let write_buffer_bytes = options.write_buffer_bytes() as usize;
@@ -151,14 +154,17 @@ pub(crate) fn open(
             }
         }
     };
-    let RecoveredState { wal, ring_bytes, epoch, last_sequence, replayed_records, frozen } = started;
+    let RecoveredState { wal, ring_bytes, epoch, last_sequence, replayed_records, frozen } =
+        started;
 
     // Simplify the range tombstones that WAL replay added.
     versions.prune_range_tombstones(&[]);
     let histograms_enabled = options.histograms;
     let histograms =
         histograms_enabled.then(|| Arc::new(Histograms::new(Arc::clone(&environment.clock))));
-    histograms.iter().for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
+    histograms
+        .iter()
+        .for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
 
     let dropped_states = versions.keyspaces().iter().filter(|keyspace| keyspace.is_dropped);
     let dropped_keyspaces = dropped_states.map(|keyspace| keyspace.record.id).collect();

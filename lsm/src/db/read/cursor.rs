@@ -56,8 +56,9 @@ impl DbInner {
         let (lower, upper) =
             (origin.options.lower_bound.clone(), origin.options.upper_bound.clone());
         let inner = VisibleCursor::new(MergeCursor::new(sources), sequence, lower, upper);
-        let inner =
-            ProcessLocal::new(inner.with_range_tombstones(range_tombstones).with_merge_operator(operator));
+        let inner = ProcessLocal::new(
+            inner.with_range_tombstones(range_tombstones).with_merge_operator(operator),
+        );
         Ok(Cursor { inner, _tables: ProcessLocal::new(Arc::clone(version)), origin })
     }
 }
@@ -85,10 +86,14 @@ fn sources(
         }
     }
     let Some(version) = read_state.version(keyspace) else { return Ok(sources) };
-    let is_below_lower_bound = |key: &[u8]| options.lower_bound.as_deref().is_some_and(|bound| key < bound);
-    let is_above_upper_bound = |key: &[u8]| options.upper_bound.as_deref().is_some_and(|bound| key >= bound);
+    let is_below_lower_bound =
+        |key: &[u8]| options.lower_bound.as_deref().is_some_and(|bound| key < bound);
+    let is_above_upper_bound =
+        |key: &[u8]| options.upper_bound.as_deref().is_some_and(|bound| key >= bound);
     for table in version.level(0).tables() {
-        if !is_below_lower_bound(&table.info().largest) && !is_above_upper_bound(&table.info().smallest) {
+        if !is_below_lower_bound(&table.info().largest)
+            && !is_above_upper_bound(&table.info().smallest)
+        {
             let mut cursor = table.reader()?.cursor(table_options);
             bounds.iter().for_each(|bounds| cursor.set_bounds(Arc::clone(bounds)));
             if !cursor.is_filtered_out() {

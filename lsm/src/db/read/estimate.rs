@@ -35,7 +35,8 @@ impl DbInner {
             // The data blocks end where the table's tail (its metadata) starts.
             let data_bytes = table.info().tail_offset;
             let end_offset = upper.map_or(Ok(data_bytes), |key| bytes_below(table, key))?;
-            let fraction = end_offset.saturating_sub(start_offset) as f64 / data_bytes.max(1) as f64;
+            let fraction =
+                end_offset.saturating_sub(start_offset) as f64 / data_bytes.max(1) as f64;
             estimate.file_bytes += (table.info().file_bytes as f64 * fraction) as u64;
             estimate.entries += (table.info().entry_count as f64 * fraction) as u64;
         }

@@ -50,13 +50,16 @@ impl DbInner {
         let Some(version) = read_state.version(keyspace) else {
             return Err(self.keyspace_dropped_error(keyspace));
         };
-        let mut merge_context =
-            MergeContext::new(sequence, read_state.covering_tombstone_sequence(keyspace, key, sequence));
+        let mut merge_context = MergeContext::new(
+            sequence,
+            read_state.covering_tombstone_sequence(keyspace, key, sequence),
+        );
         if let Some(base) = search_memtables(&read_state, keyspace, key, hash, &mut merge_context)?
         {
             return merge_context.finish(version.merge_operator(), key, base);
         }
-        let mut candidates = CandidateTables::new(version, key, merge_context.covering_tombstone_sequence());
+        let mut candidates =
+            CandidateTables::new(version, key, merge_context.covering_tombstone_sequence());
         loop {
             let readers = candidates.next_group(hash)?;
             for reader in readers.iter() {
@@ -65,8 +68,8 @@ impl DbInner {
                     perf::count(|counts| counts.filter_negatives += 1);
                     continue;
                 }
-                if let Some(base) =
-                    merge_context.search_source(|sequence_max| reader.get(key, hash, sequence_max, fill_cache))?
+                if let Some(base) = merge_context
+                    .search_source(|sequence_max| reader.get(key, hash, sequence_max, fill_cache))?
                 {
                     return merge_context.finish(version.merge_operator(), key, base);
                 }
@@ -91,9 +94,11 @@ impl DbInner {
         let Some(version) = read_state.version(keyspace) else {
             return Err(self.keyspace_dropped_error(keyspace));
         };
-        let covering_tombstone_sequence = read_state.covering_tombstone_sequence(keyspace, key, sequence);
+        let covering_tombstone_sequence =
+            read_state.covering_tombstone_sequence(keyspace, key, sequence);
         for (generation_index, generation) in read_state.generations().enumerate() {
-            let newest = generation.memtable(keyspace).and_then(|memtable| memtable.get(key, sequence));
+            let newest =
+                generation.memtable(keyspace).and_then(|memtable| memtable.get(key, sequence));
             if newest.is_some_and(|(tag, _)| tag.sequence() >= covering_tombstone_sequence) {
                 return Ok(Some(if generation_index == 0 {
                     KeyLocation::Memtable

@@ -86,7 +86,12 @@ impl DbInner {
             reservation: None,
             _snapshot: options.snapshot.clone(),
         };
-        self.reactor.submit(&self.environment.disk, &self.thread_pool, self.options.memory_limit, get);
+        self.reactor.submit(
+            &self.environment.disk,
+            &self.thread_pool,
+            self.options.memory_limit,
+            get,
+        );
         Ok(future)
     }
 }

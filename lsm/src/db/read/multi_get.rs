@@ -129,11 +129,13 @@ impl DbInner {
             group.filter_map(|&(hash, generation)| Some((hash, generation?)))
         };
         let prefetch_slots = |first_index| {
-            group(first_index).for_each(|(hash, generation)| generation.prefetch_bucket(keyspace, hash))
+            group(first_index)
+                .for_each(|(hash, generation)| generation.prefetch_bucket(keyspace, hash))
         };
         let prefetch = |first_index| {
             prefetch_slots(first_index + PREFETCH_GROUP);
-            group(first_index).for_each(|(hash, generation)| generation.prefetch_entry(keyspace, hash));
+            group(first_index)
+                .for_each(|(hash, generation)| generation.prefetch_entry(keyspace, hash));
         };
         prefetch_slots(0);
         prefetch(0);
@@ -143,8 +145,11 @@ impl DbInner {
             if index.is_multiple_of(PREFETCH_GROUP) {
                 prefetch(index + PREFETCH_GROUP);
             }
-            let covering_tombstone_sequence =
-                if has_range_tombstones { read_state.covering_tombstone_sequence(keyspace, key, sequence) } else { 0 };
+            let covering_tombstone_sequence = if has_range_tombstones {
+                read_state.covering_tombstone_sequence(keyspace, key, sequence)
+            } else {
+                0
+            };
             if let Some(generation) = generation
                 && let Some((tag, value)) = generation.get_indexed(keyspace, key, hash, sequence)
                 && tag.kind() == Kind::Put
@@ -407,7 +412,8 @@ impl<'a> Search<'a> {
     fn search_block(&mut self, block: Result<&Arc<Block>>) {
         let (key, hash, merge_context) = (self.key, self.hash, &mut self.merge_context);
         let result = block.and_then(|block| {
-            merge_context.search_source(|sequence_max| TableReader::find(block, key, hash, sequence_max))
+            merge_context
+                .search_source(|sequence_max| TableReader::find(block, key, hash, sequence_max))
         });
         self.handle_result(result);
     }

@@ -33,7 +33,10 @@ impl Default for ReadOptions {
 
 impl ReadOptions {
     /// Narrows the bounds to their intersection with `lower..upper`.
-    pub(crate) fn with_narrowed_bounds(mut self, (lower, upper): (Option<Vec<u8>>, Option<Vec<u8>>)) -> Self {
+    pub(crate) fn with_narrowed_bounds(
+        mut self,
+        (lower, upper): (Option<Vec<u8>>, Option<Vec<u8>>),
+    ) -> Self {
         // `None` sorts first, so `max` works for the lower bound. The upper bound must skip `None`.
         self.lower_bound = self.lower_bound.max(lower);
         self.upper_bound = self.upper_bound.into_iter().chain(upper).min();

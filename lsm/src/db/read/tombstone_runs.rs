@@ -62,13 +62,18 @@ impl DbInner {
         let Some(memtable) = commit.active.memtable(keyspace) else { return };
         let end = (!run.end.is_empty()).then_some(run.end);
         let is_covered = memtable.first_covered_key(Some(run.start), end, scan_sequence).is_some();
-        let is_unchanged = commit.active_base_sequence <= scan_sequence && memtable.newest_sequence() <= scan_sequence;
+        let is_unchanged = commit.active_base_sequence <= scan_sequence
+            && memtable.newest_sequence() <= scan_sequence;
         let can_write = self.check_writable().is_ok()
             && commit.active.has_room(0)
             && !commit.dropped_keyspaces.contains(&keyspace)
             && commit.last_sequence < SEQUENCE_MAX
             && OperationHeader::delete_range(keyspace, run.start, run.end).is_ok();
-        if is_covered || !is_unchanged || !can_write || self.snapshots.count() > run.scan_snapshot_count {
+        if is_covered
+            || !is_unchanged
+            || !can_write
+            || self.snapshots.count() > run.scan_snapshot_count
+        {
             return;
         }
         let sequence = commit.last_sequence + 1;
@@ -91,7 +96,8 @@ impl DbInner {
         let did_freeze = self.commit.try_lock().is_some_and(|mut commit| {
             let memtable = commit.active.memtable(keyspace);
             let slows_scans = memtable.is_some_and(|memtable| {
-                memtable.tombstone_count() * 2 > memtable.len() || memtable.range_tombstone_bytes() > 0
+                memtable.tombstone_count() * 2 > memtable.len()
+                    || memtable.range_tombstone_bytes() > 0
             });
             // A failure here can be ignored: the next writer gets it from the health state or by
             // retrying the switch.

@@ -36,7 +36,9 @@ pub(crate) fn start(
     sync_existing_files(&*jobs.disk, &jobs.directory)?;
     let mut state = match replay_into_memory(jobs, arenas, options, versions, clock) {
         // The WAL does not fit in memory either.
-        Err(Error::InvalidOption { .. }) => return Err(Error::NoSpace { path: no_space_path.into() }),
+        Err(Error::InvalidOption { .. }) => {
+            return Err(Error::NoSpace { path: no_space_path.into() });
+        }
         state => state?,
     };
     // Report the ring buffer size and the epoch of the WAL that recovery will create later.

@@ -23,7 +23,8 @@ pub(super) fn list_change_files(
         Some(FileKind::Changes(first_sequence)) => Some(first_sequence),
         _ => None,
     };
-    let mut first_sequences: Vec<SequenceNumber> = names.iter().filter_map(first_sequence).collect();
+    let mut first_sequences: Vec<SequenceNumber> =
+        names.iter().filter_map(first_sequence).collect();
     first_sequences.sort_unstable();
     Ok(first_sequences)
 }
@@ -34,9 +35,11 @@ pub(super) fn remove_change_files_after(
     directory: &Path,
     live_through: SequenceNumber,
 ) -> Result<()> {
-    let obsolete =
-        list_change_files(disk, directory)?.into_iter().filter(|first_sequence| *first_sequence > live_through);
-    let paths: Vec<PathBuf> = obsolete.map(|first_sequence| name::changes(directory, first_sequence)).collect();
+    let obsolete = list_change_files(disk, directory)?
+        .into_iter()
+        .filter(|first_sequence| *first_sequence > live_through);
+    let paths: Vec<PathBuf> =
+        obsolete.map(|first_sequence| name::changes(directory, first_sequence)).collect();
     remove_files(&**disk, &paths);
     Ok(())
 }

@@ -62,18 +62,19 @@ pub(crate) fn recover(
             clean_up_failed_attempt(error, disk, directory, highest_file_number, live_through)
         })
     };
-    let ReplayResult { manifest_number, wal_start, last_sequence, wal_slots, replayed_records } = match attempt(versions) {
-        Err(error @ Error::NoSpace { .. }) => {
-            // Delete the ballast (a reserve file) and any unfinished tables, then retry once.
-            let had_ballast = disk.remove(&directory.join(name::BALLAST)).is_ok();
-            let had_orphans = !is_new && remove_unfinished_tables(disk, directory)?;
-            if !had_ballast && !had_orphans {
-                return Err(error);
+    let ReplayResult { manifest_number, wal_start, last_sequence, wal_slots, replayed_records } =
+        match attempt(versions) {
+            Err(error @ Error::NoSpace { .. }) => {
+                // Delete the ballast (a reserve file) and any unfinished tables, then retry once.
+                let had_ballast = disk.remove(&directory.join(name::BALLAST)).is_ok();
+                let had_orphans = !is_new && remove_unfinished_tables(disk, directory)?;
+                if !had_ballast && !had_orphans {
+                    return Err(error);
+                }
+                attempt(versions)?
             }
-            attempt(versions)?
-        }
-        other => other?,
-    };
+            other => other?,
+        };
     let wal_options = WalOptions::for_write_buffer(options.write_buffer_bytes(), Arc::clone(clock));
     let ring_bytes = wal_options.ring_bytes;
     // Do this before creating the WAL, so that repeated failed opens do not accumulate files.
@@ -102,7 +103,8 @@ pub(crate) fn intact_change_files(
     let first_sequences = list_change_files(disk, directory)?;
     let files =
         scan_change_files(disk, directory, &first_sequences, versions.change_log_sequence())?;
-    let corrupt_paths = files.corrupt.iter().map(|first_sequence| name::changes(directory, *first_sequence));
+    let corrupt_paths =
+        files.corrupt.iter().map(|first_sequence| name::changes(directory, *first_sequence));
     remove_files(&**disk, &corrupt_paths.collect::<Vec<_>>());
     Ok(files.live)
 }
@@ -159,15 +161,16 @@ fn replay_into_tables(
     if replay.change_buffer.is_some() {
         replay.logged_through = logged_through(disk, directory, versions, is_new)?;
     }
-    replay.sequence_skip = match replay.change_buffer.is_some() || versions.change_log_sequence() > 0 {
-        // A new database has not published any changes. Skipping 1 number writes a change file, so
-        // the manifest records from its first edit that the change log is in use.
-        true if is_new => 1,
-        // Skip even if the change log is now disabled. This run must not reuse sequence numbers
-        // that the previous run delivered to a change feed.
-        true => SEQUENCE_SKIP,
-        false => 0,
-    };
+    replay.sequence_skip =
+        match replay.change_buffer.is_some() || versions.change_log_sequence() > 0 {
+            // A new database has not published any changes. Skipping 1 number writes a change file,
+            // so the manifest records from its first edit that the change log is in use.
+            true if is_new => 1,
+            // Skip even if the change log is now disabled. This run must not reuse sequence numbers
+            // that the previous run delivered to a change feed.
+            true => SEQUENCE_SKIP,
+            false => 0,
+        };
     let old_start = versions.wal_start();
     let recovered = if is_new {
         Recovered::default()
@@ -189,7 +192,8 @@ fn replay_into_tables(
     let last_sequence = edit.last_sequence.unwrap_or(0).max(versions.last_sequence());
     let start = WalStart { epoch: old_start.epoch + 1, lsn: recovered.max_lsn.max(old_start.lsn) };
     let reuse_epoch = planted(Bug::WalEpochReused) && !is_new;
-    let wal_start = if reuse_epoch { WalStart { epoch: old_start.epoch, lsn: old_start.lsn } } else { start };
+    let wal_start =
+        if reuse_epoch { WalStart { epoch: old_start.epoch, lsn: old_start.lsn } } else { start };
     edit.wal_start = Some(WalPosition { epoch: wal_start.epoch, lsn: wal_start.lsn });
     edit.last_sequence = Some(last_sequence);
     if options.change_log_bytes == 0 && versions.change_log_sequence() > 0 {
@@ -201,7 +205,13 @@ fn replay_into_tables(
     let manifest_number = jobs.new_file_number();
     edit.next_file_number = Some(jobs.next_file_number.load(Ordering::Relaxed));
     versions.rewrite(manifest_number, &edit)?;
-    Ok(ReplayResult { manifest_number, wal_start, last_sequence, wal_slots: recovered.slots, replayed_records })
+    Ok(ReplayResult {
+        manifest_number,
+        wal_start,
+        last_sequence,
+        wal_slots: recovered.slots,
+        replayed_records,
+    })
 }
 
 /// Removes the files that a recovery attempt created before the disk filled up, to free their

@@ -97,7 +97,10 @@ impl<'a> Replay<'a> {
         batch: &[u8],
     ) -> Result<()> {
         self.validate(sequence, count, batch)?;
-        if self.replayed_records == 0 && self.change_buffer.is_some() && sequence <= self.live_through {
+        if self.replayed_records == 0
+            && self.change_buffer.is_some()
+            && sequence <= self.live_through
+        {
             self.remove_suspect_change_files(sequence)?;
         }
         let count =
@@ -109,8 +112,9 @@ impl<'a> Replay<'a> {
         let generation = match &self.generation {
             Some(generation) => generation,
             None => {
-                let arena =
-                    self.arenas.take(self.memtable_bytes.max(cost + Memtable::insert_cost(0, 0)))?;
+                let arena = self
+                    .arenas
+                    .take(self.memtable_bytes.max(cost + Memtable::insert_cost(0, 0)))?;
                 let prefixes = vec![Vec::new(); self.keyspaces.len()];
                 let number = self.in_memory_generations.len() as u64 + 1;
                 self.generation.insert(Generation::new(number, arena, &prefixes))
@@ -169,9 +173,11 @@ impl<'a> Replay<'a> {
             &list_change_files(disk, directory)?,
             self.live_through,
         )?;
-        let suspect_files = files.live.iter().filter(|(_, info)| info.last_sequence >= first_sequence);
-        let paths: Vec<PathBuf> =
-            suspect_files.map(|(first_sequence, _)| name::changes(directory, *first_sequence)).collect();
+        let suspect_files =
+            files.live.iter().filter(|(_, info)| info.last_sequence >= first_sequence);
+        let paths: Vec<PathBuf> = suspect_files
+            .map(|(first_sequence, _)| name::changes(directory, *first_sequence))
+            .collect();
         remove_files(&**disk, &paths);
         self.logged_through = None;
         Ok(())
@@ -187,7 +193,8 @@ impl<'a> Replay<'a> {
         let Some(generation) = generation else { return Ok(()) };
         if let Some(bytes_max) = self.in_memory_bytes_max {
             self.in_memory_generations.push(Arc::new(generation));
-            let bytes: u64 = self.in_memory_generations.iter().map(|kept| kept.used_bytes() as u64).sum();
+            let bytes: u64 =
+                self.in_memory_generations.iter().map(|kept| kept.used_bytes() as u64).sum();
             if bytes > bytes_max {
                 let detail = format!(
                     "{bytes_max} bytes is too small to hold the unflushed contents of the WAL; \
@@ -214,7 +221,8 @@ impl<'a> Replay<'a> {
     /// Records any sequence numbers between the end of the change log and `next_sequence` as lost
     /// in a crash.
     fn record_gap(&mut self, next_sequence: SequenceNumber) {
-        if let (Some(change_buffer), Some(logged_through)) = (&mut self.change_buffer, self.logged_through)
+        if let (Some(change_buffer), Some(logged_through)) =
+            (&mut self.change_buffer, self.logged_through)
             && next_sequence > logged_through + 1
         {
             change_buffer.push_lost(logged_through + 1, next_sequence - 1);
@@ -226,10 +234,13 @@ impl<'a> Replay<'a> {
     /// Writes the buffered commits to a change file. As in a flush, the file must be durable before
     /// the manifest releases the WAL.
     fn write_changes(&mut self) -> Result<()> {
-        if let Some(change_buffer) = self.change_buffer.as_mut().filter(|change_buffer| !change_buffer.is_empty()) {
+        if let Some(change_buffer) =
+            self.change_buffer.as_mut().filter(|change_buffer| !change_buffer.is_empty())
+        {
             let change_buffer = std::mem::take(change_buffer);
             change_buffer.write_file(&self.jobs.disk, &self.jobs.directory)?;
-            self.edit.valid_changes_sequence = self.edit.valid_changes_sequence.max(change_buffer.last_sequence());
+            self.edit.valid_changes_sequence =
+                self.edit.valid_changes_sequence.max(change_buffer.last_sequence());
         }
         Ok(())
     }

@@ -193,7 +193,10 @@ impl ChangeLog {
     /// Starts a buffer for the new active generation. The previous buffer is kept until its
     /// generation is flushed.
     pub(crate) fn freeze(&self, next_generation: u64) {
-        self.state.lock().buffers.push_back(Arc::new(ChangeBuffer::for_generation(next_generation)));
+        self.state
+            .lock()
+            .buffers
+            .push_back(Arc::new(ChangeBuffer::for_generation(next_generation)));
     }
 
     /// Reassigns the active buffer to `next_generation`, which replaces an empty generation that is
@@ -216,8 +219,14 @@ impl ChangeLog {
             let state = self.state.lock();
             state.buffers.iter().find(|buffer| buffer.generation == generation).map(Arc::clone)
         };
-        let Some(frozen_buffer) = frozen_buffer.filter(|buffer| !buffer.is_empty()) else { return Ok(None) };
-        let (Some(first), Some(last_sequence)) = (frozen_buffer.first_sequence(), frozen_buffer.last_sequence()) else { return Ok(None) };
+        let Some(frozen_buffer) = frozen_buffer.filter(|buffer| !buffer.is_empty()) else {
+            return Ok(None);
+        };
+        let (Some(first), Some(last_sequence)) =
+            (frozen_buffer.first_sequence(), frozen_buffer.last_sequence())
+        else {
+            return Ok(None);
+        };
         let bytes = frozen_buffer.write_file(&self.disk, &self.directory)?;
         Ok(Some((first, ChangeFileInfo { last_sequence, bytes })))
     }
@@ -248,7 +257,12 @@ impl ChangeLog {
         let mut buffer = ChangeBuffer::default();
         // Include the pending void markers. Once this file is live, earlier sequence numbers are
         // never written to a file.
-        let void_sequences = self.state.lock().buffers.back().map_or(Vec::new(), |active_buffer| active_buffer.void_sequences());
+        let void_sequences = self
+            .state
+            .lock()
+            .buffers
+            .back()
+            .map_or(Vec::new(), |active_buffer| active_buffer.void_sequences());
         void_sequences.into_iter().for_each(|void| buffer.push_void(void));
         buffer.push(kind, sequence, 1, &[payload]);
         let first = buffer.first_sequence().unwrap_or(sequence);
@@ -308,7 +322,8 @@ impl ChangeLog {
     pub(crate) fn find(&self, sequence: SequenceNumber) -> ChangeLookup {
         let state = self.state.lock();
         for buffer in &state.buffers {
-            let index = buffer.frames.partition_point(|(header, _)| header.last_sequence() < sequence);
+            let index =
+                buffer.frames.partition_point(|(header, _)| header.last_sequence() < sequence);
             if let Some((header, payload)) = buffer.frame(index)
                 && header.sequence <= sequence
             {
@@ -369,7 +384,10 @@ pub(crate) fn scan_change_files(
     for &first in first_sequences.iter().filter(|first| **first <= live_through) {
         match change_file::ChangeReader::open(disk, directory, first) {
             Ok(reader) => {
-                let info = ChangeFileInfo { last_sequence: reader.last_sequence(), bytes: reader.file_bytes() };
+                let info = ChangeFileInfo {
+                    last_sequence: reader.last_sequence(),
+                    bytes: reader.file_bytes(),
+                };
                 files.live.insert(first, info);
             }
             // This does not affect the database's data. A feed that requests the file's changes

@@ -163,6 +163,9 @@ impl DbInner {
             return String::new();
         }
         let versions = self.versions.lock();
-        versions.keyspaces().get(id.0 as usize).map_or_else(String::new, |keyspace| keyspace.record.name.clone())
+        versions
+            .keyspaces()
+            .get(id.0 as usize)
+            .map_or_else(String::new, |keyspace| keyspace.record.name.clone())
     }
 }

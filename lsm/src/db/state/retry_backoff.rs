@@ -51,8 +51,11 @@ impl RetryBackoff {
         let candidates = candidates
             .map(|(urgency, keyspace, plan)| ((!is_backing_off(keyspace), urgency), plan));
         // Compare by (not backing off, urgency).
-        let ((is_eligible, _), plan) =
-            candidates.max_by(|((left_is_eligible, left_urgency), _), ((right_is_eligible, right_urgency), _)| left_is_eligible.cmp(right_is_eligible).then(left_urgency.total_cmp(right_urgency)))?;
+        let ((is_eligible, _), plan) = candidates.max_by(
+            |((left_is_eligible, left_urgency), _), ((right_is_eligible, right_urgency), _)| {
+                left_is_eligible.cmp(right_is_eligible).then(left_urgency.total_cmp(right_urgency))
+            },
+        )?;
         if is_eligible {
             self.0
                 .iter_mut()

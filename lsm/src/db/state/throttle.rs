@@ -49,7 +49,8 @@ impl DbInner {
                 backlog.level0_tables = waiting_tables;
                 backlog.level0_trigger = u64::from(options.level0_tables);
                 let is_unfiltered = options.filter == FilterPolicy::None;
-                backlog.unfiltered_compacting = is_unfiltered.then(|| level0.len() as u64 - waiting_tables);
+                backlog.unfiltered_compacting =
+                    is_unfiltered.then(|| level0.len() as u64 - waiting_tables);
             }
             backlog.debt_bytes += pick::compaction_debt(&keyspace.version, options);
             backlog.debt_soft_bytes =

@@ -112,7 +112,9 @@ impl DbInner {
         let debt_bytes = {
             let versions = self.versions.lock();
             let keyspaces = versions.keyspaces().iter();
-            keyspaces.map(|keyspace| pick::compaction_debt(&keyspace.version, &keyspace.record.options)).sum()
+            keyspaces
+                .map(|keyspace| pick::compaction_debt(&keyspace.version, &keyspace.record.options))
+                .sum()
         };
         let memtables_free =
             (MEMTABLE_COUNT_MAX - 1).saturating_sub(self.schedule.frozen_count() as u64);
@@ -133,9 +135,11 @@ impl DbInner {
         // A full disk also fails flushes and compactions. Report it only once, as `DiskFull`.
         let is_not_disk_full = |error: &Error| !matches!(error, Error::NoSpace { .. });
         let (flush_failure, compaction_failure) = self.schedule.errors();
-        let flush_failure = flush_failure.filter(is_not_disk_full).map(|error| Degradation::FlushFailing { error });
+        let flush_failure =
+            flush_failure.filter(is_not_disk_full).map(|error| Degradation::FlushFailing { error });
         let compaction_failure = compaction_failure.filter(is_not_disk_full);
-        let compaction_failure = compaction_failure.map(|error| Degradation::CompactionFailing { error });
+        let compaction_failure =
+            compaction_failure.map(|error| Degradation::CompactionFailing { error });
         reasons.extend(flush_failure.into_iter().chain(compaction_failure));
         if memtables_free == 0 {
             reasons.push(Degradation::LastMemtable);

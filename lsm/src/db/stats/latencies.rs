@@ -55,8 +55,11 @@ impl fmt::Display for Latencies {
         }
         for (name, latency) in self.rows().into_iter().filter(|(_, latency)| latency.count > 0) {
             write!(f, "\n{name:<10} {:>10}", latency.count)?;
-            let percentiles = [latency.p50, latency.p90, latency.p99, latency.p99_9, latency.p99_99];
-            for time in [latency.min, latency.mean].into_iter().chain(percentiles).chain([latency.max]) {
+            let percentiles =
+                [latency.p50, latency.p90, latency.p99, latency.p99_9, latency.p99_99];
+            for time in
+                [latency.min, latency.mean].into_iter().chain(percentiles).chain([latency.max])
+            {
                 write!(f, " {:>9.1}", time.as_nanos() as f64 / 1000.0)?;
             }
         }

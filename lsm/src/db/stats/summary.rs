@@ -174,17 +174,23 @@ impl DbInner {
                 }
             })
             .collect();
-        let job_stats =
-            versions.keyspaces().iter().flat_map(|keyspace| self.job_counters.for_keyspace(keyspace.record.id));
+        let job_stats = versions
+            .keyspaces()
+            .iter()
+            .flat_map(|keyspace| self.job_counters.for_keyspace(keyspace.record.id));
         let (filter_failures, filter_redone) = job_stats.fold((0, 0), |totals, level| {
             (totals.0 + level.filter_failures, totals.1 + level.filter_reruns)
         });
-        let debt_bytes =
-            versions.keyspaces().iter().map(|keyspace| pick::compaction_debt(&keyspace.version, &keyspace.record.options)).sum();
+        let debt_bytes = versions
+            .keyspaces()
+            .iter()
+            .map(|keyspace| pick::compaction_debt(&keyspace.version, &keyspace.record.options))
+            .sum();
         drop(versions);
         let flushes = keyspaces.iter().map(|keyspace| &keyspace.levels[0]);
-        let (flush_bytes, flush_count) = flushes
-            .fold((0, 0), |totals, level| (totals.0 + level.write_bytes, totals.1 + level.compactions));
+        let (flush_bytes, flush_count) = flushes.fold((0, 0), |totals, level| {
+            (totals.0 + level.write_bytes, totals.1 + level.compactions)
+        });
         let compacted_levels = || keyspaces.iter().flat_map(|keyspace| &keyspace.levels[1..]);
         let wal = self.wal.stats();
         let (throttle_time, throttle_count) = self.write_controller.sleep_stats();
@@ -242,7 +248,13 @@ impl DbInner {
     }
 }
 
-fn level_stats(level: usize, files: u64, bytes: u64, score: f64, job_stats: &JobStats) -> LevelStats {
+fn level_stats(
+    level: usize,
+    files: u64,
+    bytes: u64,
+    score: f64,
+    job_stats: &JobStats,
+) -> LevelStats {
     LevelStats {
         level,
         files,

@@ -33,7 +33,11 @@ pub(crate) struct ConflictChecker {
 impl ConflictChecker {
     /// Creates a checker over the current read state.
     pub(crate) fn new(snapshot_sequence: SequenceNumber, db: &DbInner) -> ConflictChecker {
-        ConflictChecker { read_state: db.current.state_full(), snapshot_sequence, newer_tables: BTreeMap::new() }
+        ConflictChecker {
+            read_state: db.current.state_full(),
+            snapshot_sequence,
+            newer_tables: BTreeMap::new(),
+        }
     }
 
     /// Returns `true` if a commit after the snapshot wrote or deleted `key`.
@@ -42,7 +46,10 @@ impl ConflictChecker {
     /// Fails if a table cannot be read.
     pub(crate) fn is_modified(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
         let is_dropped = self.read_state.version(keyspace).is_none();
-        if is_dropped || self.read_state.covering_tombstone_sequence(keyspace, key, SEQUENCE_MAX) > self.snapshot_sequence {
+        if is_dropped
+            || self.read_state.covering_tombstone_sequence(keyspace, key, SEQUENCE_MAX)
+                > self.snapshot_sequence
+        {
             return Ok(true);
         }
         let hash = key_hash(key);
@@ -83,14 +90,16 @@ impl ConflictChecker {
         if self.read_state.version(keyspace).is_none() {
             return Ok(Some(lower.unwrap_or_default().to_vec()));
         }
-        let deleted_key = self.read_state.find_range_deleted_key(keyspace, lower, upper, snapshot_sequence);
+        let deleted_key =
+            self.read_state.find_range_deleted_key(keyspace, lower, upper, snapshot_sequence);
         if deleted_key.is_some() {
             return Ok(deleted_key);
         }
         for generation in self.read_state.generations() {
             let memtable = generation.memtable(keyspace);
             let Some(memtable) = memtable.filter(|memtable| !memtable.is_empty()) else { continue };
-            let modified_key = first_modified_key(&mut memtable.cursor(), lower, upper, snapshot_sequence)?;
+            let modified_key =
+                first_modified_key(&mut memtable.cursor(), lower, upper, snapshot_sequence)?;
             if modified_key.is_some() {
                 return Ok(modified_key);
             }
@@ -102,7 +111,12 @@ impl ConflictChecker {
             if is_below || upper.is_some_and(|upper| &info.smallest[..] >= upper) {
                 continue;
             }
-            let modified_key = first_modified_key(&mut table.reader()?.cursor(options), lower, upper, snapshot_sequence)?;
+            let modified_key = first_modified_key(
+                &mut table.reader()?.cursor(options),
+                lower,
+                upper,
+                snapshot_sequence,
+            )?;
             if modified_key.is_some() {
                 return Ok(modified_key);
             }
@@ -113,7 +127,8 @@ impl ConflictChecker {
     fn newer_tables(&mut self, keyspace: KeyspaceId) -> &[Arc<Table>] {
         let (read_state, snapshot_sequence) = (&self.read_state, self.snapshot_sequence);
         self.newer_tables.entry(keyspace).or_insert_with(|| {
-            let levels = read_state.version(keyspace).into_iter().flat_map(|version| version.levels());
+            let levels =
+                read_state.version(keyspace).into_iter().flat_map(|version| version.levels());
             let tables = levels.flat_map(|level| level.tables());
             tables.filter(|table| table.info().sequence_max > snapshot_sequence).cloned().collect()
         })

@@ -279,10 +279,7 @@ impl Transaction {
             return Ok(());
         }
         let _commit_guard = db.commit.lock();
-        check_keys(
-            &mut ConflictChecker::new(self.snapshot.sequence(), db),
-            &self.keys_for_update,
-        )
+        check_keys(&mut ConflictChecker::new(self.snapshot.sequence(), db), &self.keys_for_update)
     }
 
     /// Validates the read and write sets. The caller must hold the commit lock.

@@ -72,7 +72,8 @@ struct KeyspaceWrites {
 impl KeyspaceWrites {
     /// Returns `true` if a buffered range delete covers `key`.
     fn is_range_deleted(&self, key: &[u8]) -> bool {
-        let mut earlier_ranges = self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        let mut earlier_ranges =
+            self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         earlier_ranges.next_back().is_some_and(|(_, end)| end.is_empty() || key < &end[..])
     }
 
@@ -158,7 +159,10 @@ impl Overlay {
     /// database need not be read.
     pub(crate) fn shadows(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
         let Some(buffered) = self.keyspaces.get(&keyspace) else { return false };
-        buffered.keys.get(key).map_or_else(|| buffered.is_range_deleted(key), |key| key.base.is_some())
+        buffered
+            .keys
+            .get(key)
+            .map_or_else(|| buffered.is_range_deleted(key), |key| key.base.is_some())
     }
 
     /// Returns the result of applying the buffered writes to `db_value`, the key's value in the
@@ -193,8 +197,9 @@ impl Overlay {
         let writes = self.keyspaces.get(&keyspace.id()).filter(|_| !is_empty);
         let start_bound = lower.as_deref().map_or(Bound::Unbounded, Bound::Included);
         let end_bound = upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let buffered = writes
-            .map(|writes| (writes, PeekableEnds::new(writes.keys.range::<[u8], _>((start_bound, end_bound)))));
+        let buffered = writes.map(|writes| {
+            (writes, PeekableEnds::new(writes.keys.range::<[u8], _>((start_bound, end_bound))))
+        });
         let operator = merge_operator(keyspace)?;
         Ok(OverlayRange { db_entries, buffered, operator, is_finished: false })
     }
@@ -255,8 +260,9 @@ impl Overlay {
 fn merge_operator(keyspace: &Keyspace) -> Result<Option<Arc<dyn MergeOperator>>> {
     let db = &keyspace.handle.inner;
     let read_state = db.current.state();
-    let version =
-        read_state.version(keyspace.id()).ok_or_else(|| db.keyspace_dropped_error(keyspace.id()))?;
+    let version = read_state
+        .version(keyspace.id())
+        .ok_or_else(|| db.keyspace_dropped_error(keyspace.id()))?;
     Ok(version.merge_operator().cloned())
 }
 
@@ -325,7 +331,9 @@ impl fmt::Debug for OverlayRange<'_> {
 impl OverlayRange<'_> {
     fn step(&mut self, end: End) -> Option<Result<(Vec<u8>, PinnedSlice)>> {
         loop {
-            let Some((writes, buffered)) = &mut self.buffered else { return self.db_entries.take(end) };
+            let Some((writes, buffered)) = &mut self.buffered else {
+                return self.db_entries.take(end);
+            };
             let db_key = match self.db_entries.peek(end) {
                 Some(Err(_)) => return self.db_entries.take(end),
                 Some(Ok((key, _))) => Some(key),

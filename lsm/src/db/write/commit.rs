@@ -22,7 +22,7 @@ use crate::base::options::{Durability, MEMTABLE_COUNT_MAX};
 use crate::base::perf;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
-use crate::db::install::{apply_entry, apply_batch, apply_range_delete, batch_cost};
+use crate::db::install::{apply_batch, apply_entry, apply_range_delete, batch_cost};
 use crate::db::observability::TimedOperation;
 use crate::db::state::{CommitState, DbInner};
 use crate::db::write::large_batch::is_large_batch;
@@ -89,7 +89,8 @@ impl DbInner {
     ) -> Result<()> {
         let header = OperationHeader::delete_range(keyspace, start, end)?;
         let parts = [header.bytes(), start, end];
-        let check_keyspace = |commit: &CommitState| self.check_not_dropped(commit, |id| *id == keyspace);
+        let check_keyspace =
+            |commit: &CommitState| self.check_not_dropped(commit, |id| *id == keyspace);
         self.commit(&parts, 1, 0, durability, check_keyspace, |generation, sequence| {
             apply_range_delete(generation, keyspace, (start, end), sequence, sequence)
         })
@@ -123,7 +124,8 @@ impl DbInner {
             return self.write_large_batch(operations, check);
         }
         let writes_to = |id: &KeyspaceId| {
-            BatchReader::new(bytes, count).any(|item| item.is_ok_and(|operation| operation.keyspace == *id))
+            BatchReader::new(bytes, count)
+                .any(|item| item.is_ok_and(|operation| operation.keyspace == *id))
         };
         let check_all = |commit: &CommitState| {
             self.check_not_dropped(commit, writes_to)?;

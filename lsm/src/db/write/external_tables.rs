@@ -102,7 +102,8 @@ impl DbInner {
             Ok((commit, next_generation))
         });
         let (mut commit, next_generation) = prepare_result.inspect_err(|_| remove())?;
-        let mut written = tables.iter().map(|(id, _)| id).chain(range_tombstones.iter().map(|(id, _)| id));
+        let mut written =
+            tables.iter().map(|(id, _)| id).chain(range_tombstones.iter().map(|(id, _)| id));
         if let Some(id) = written.find(|id| commit.dropped_keyspaces.contains(id)) {
             remove();
             return Err(self.keyspace_dropped_error(*id).into());
@@ -128,9 +129,12 @@ impl DbInner {
             });
             edit.added_tables.push((*id, level as u8, info.clone().with_global_sequence(sequence)));
         }
-        let with_sequence =
-            |range: &RangeTombstone| RangeTombstone { sequence: tombstone_sequence, ..range.clone() };
-        edit.range_deletes.extend(range_tombstones.iter().map(|(id, range)| (*id, with_sequence(range))));
+        let with_sequence = |range: &RangeTombstone| RangeTombstone {
+            sequence: tombstone_sequence,
+            ..range.clone()
+        };
+        edit.range_deletes
+            .extend(range_tombstones.iter().map(|(id, range)| (*id, with_sequence(range))));
         versions.record_ingest(next_generation.number());
         let change_file = match &self.change_log {
             Some(change_log) => {
@@ -145,8 +149,9 @@ impl DbInner {
             None => None,
         };
         let disabled_sequence = || self.disabled_change_log_sequence(&versions).map(|_| sequence);
-        edit.valid_changes_sequence =
-            change_file.map(|(_, change_file)| change_file.last_sequence).or_else(disabled_sequence);
+        edit.valid_changes_sequence = change_file
+            .map(|(_, change_file)| change_file.last_sequence)
+            .or_else(disabled_sequence);
         let install_result =
             self.install_locked(&mut versions, &edit, |read_state, keyspace_versions| ReadState {
                 active: Arc::clone(&next_generation),
@@ -155,7 +160,8 @@ impl DbInner {
             });
         if let Err(error @ Error::NoSpace { .. }) = install_result {
             // The manifest does not record this commit, so the change log must not either.
-            let path = change_file.map(|(first_sequence, _)| name::changes(&self.directory, first_sequence));
+            let path = change_file
+                .map(|(first_sequence, _)| name::changes(&self.directory, first_sequence));
             remove_files(&*self.environment.disk, path.as_slice());
             self.change_log.iter().for_each(|change_log| change_log.append_void(sequence));
             return Err(error.into());
@@ -164,7 +170,9 @@ impl DbInner {
         if let (Some(change_log), Some(change_file)) = (&self.change_log, change_file) {
             change_log.finish_standalone(change_file);
         }
-        self.change_log.iter().for_each(|change_log| change_log.reassign_active_buffer(next_generation.number()));
+        self.change_log
+            .iter()
+            .for_each(|change_log| change_log.reassign_active_buffer(next_generation.number()));
         commit.active = next_generation;
         commit.active_base_sequence = sequence;
         self.current.publish(sequence);
@@ -181,7 +189,9 @@ impl DbInner {
     fn overlaps_memtables(&self, external: &ExternalTables) -> Result<bool> {
         let read_state = self.current.state_full();
         let mut generations = read_state.generations();
-        generations.try_fold(false, |has_overlap, generation| Ok(has_overlap || external.overlaps(generation)?))
+        generations.try_fold(false, |has_overlap, generation| {
+            Ok(has_overlap || external.overlaps(generation)?)
+        })
     }
 
     /// Freezes the active generation and waits until no memtable overlaps `external`. Returns with

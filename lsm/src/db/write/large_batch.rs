@@ -47,7 +47,11 @@ struct NumberedOperation<'b> {
 
 /// Returns true if a batch should bypass the memtables. `cost` is the memtable space that it would
 /// need.
-pub(crate) fn is_large_batch(operations: &BatchBuilder, cost: usize, write_buffer_bytes: u64) -> bool {
+pub(crate) fn is_large_batch(
+    operations: &BatchBuilder,
+    cost: usize,
+    write_buffer_bytes: u64,
+) -> bool {
     cost as u64 > write_buffer_bytes
         && !read_operations(operations).any(|operation| operation.kind == Kind::Merge)
 }
@@ -70,16 +74,21 @@ impl DbInner {
         let _file_operation = self.begin_file_operation()?;
         self.throttle_write(operations.bytes().len());
         let (last_writes, ranges) = last_operations(operations);
-        let new_tables =
-            self.write_batch_tables(&last_writes).inspect_err(|error| self.record_job_error(error))?;
+        let new_tables = self
+            .write_batch_tables(&last_writes)
+            .inspect_err(|error| self.record_job_error(error))?;
         drop(last_writes);
         let created_paths = self.table_paths(&new_tables);
-        let tables = new_tables.into_iter().map(|(id, info)| (id, mark_as_ingested(info))).collect();
-        let ranges =
-            ranges.iter().flat_map(|(id, ranges)| ranges.iter_tombstones().map(|range| (*id, range)));
+        let tables =
+            new_tables.into_iter().map(|(id, info)| (id, mark_as_ingested(info))).collect();
+        let ranges = ranges
+            .iter()
+            .flat_map(|(id, ranges)| ranges.iter_tombstones().map(|range| (*id, range)));
         let range_tombstones: Vec<(KeyspaceId, RangeTombstone)> = ranges.collect();
-        let edit =
-            self.install_external_tables(ExternalTables { tables, range_tombstones, created_paths }, check)?;
+        let edit = self.install_external_tables(
+            ExternalTables { tables, range_tombstones, created_paths },
+            check,
+        )?;
         self.write_counters
             .record_write(u64::from(operations.len()), operations.bytes().len() as u64);
         self.notify_large_batch_written(&edit);
@@ -116,7 +125,8 @@ impl DbInner {
         let mut output = Output::new(&self.jobs, keyspace.record.id, 0, options);
         let mut guard_tracker = keyspace.version.guard_keys().tracker();
         for entry in entries {
-            if guard_tracker.crosses_guard(entry.key) || output.table_bytes() >= options.table_bytes {
+            if guard_tracker.crosses_guard(entry.key) || output.table_bytes() >= options.table_bytes
+            {
                 output.finish_table()?;
                 self.jobs.check_open()?;
             }
@@ -164,7 +174,8 @@ fn last_operations(operations: &BatchBuilder) -> (Vec<NumberedOperation<'_>>, Ba
     last_writes.dedup_by(|later, first| (later.keyspace, later.key) == (first.keyspace, first.key));
     last_writes.retain(|entry| {
         let covering = ranges.get(&entry.keyspace).map(|ranges| ranges.fragment_at(entry.key));
-        covering.is_none_or(|fragment| fragment.newest_visible(SequenceNumber::MAX) < entry.position)
+        covering
+            .is_none_or(|fragment| fragment.newest_visible(SequenceNumber::MAX) < entry.position)
     });
     (last_writes, ranges)
 }

@@ -78,7 +78,8 @@ impl ReadAheadBuffer {
         // If the scan got here through cached blocks, a longer read would mostly be wasted, so
         // restart at the minimum size.
         let previous_bytes = if self.adjoins(handle) { self.read_ahead_bytes } else { 0 };
-        self.read_ahead_bytes = (previous_bytes * 2).clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES_MAX);
+        self.read_ahead_bytes =
+            (previous_bytes * 2).clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES_MAX);
         let (mut start, mut end) = (u64::from(handle.offset), handle.end());
         if backward {
             start = start.min(end.saturating_sub(self.read_ahead_bytes).max(limits.start));

@@ -51,7 +51,9 @@ impl TableCursor {
         let (key, tag, entry) = match target {
             SeekTarget::First => first,
             SeekTarget::At(key, _) if key < &info.smallest[..] => first,
-            SeekTarget::At(key, tag) if key == info.smallest && tag >= Tag::seek(info.sequence_max) => {
+            SeekTarget::At(key, tag)
+                if key == info.smallest && tag >= Tag::seek(info.sequence_max) =>
+            {
                 first
             }
             SeekTarget::Last => last,

@@ -146,7 +146,9 @@ impl Stream {
             self.chunks.front().and_then(|chunk| Some((chunk.offset, chunk.buffer.as_ref()?)));
         let Some((offset, buffer)) = chunk else { return Err(table.truncation_error(handle)) };
         let offset_in_chunk = (start - offset) as usize;
-        buffer.get(offset_in_chunk..offset_in_chunk + handle.bytes as usize).ok_or_else(|| table.truncation_error(handle))
+        buffer
+            .get(offset_in_chunk..offset_in_chunk + handle.bytes as usize)
+            .ok_or_else(|| table.truncation_error(handle))
     }
 
     /// Submits requests up to offset `needed_end`, plus read-ahead.

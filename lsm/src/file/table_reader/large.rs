@@ -8,7 +8,7 @@ use super::{BlockHandle, TableReader};
 use crate::base::error::Result;
 use crate::base::options::Compression;
 use crate::format::block::{Block, frame};
-use crate::format::compression::{decompress, declared_bytes};
+use crate::format::compression::{declared_bytes, decompress};
 use crate::io::{AlignedBuffer, read_full};
 use crate::mem::budget::{Charge, MemoryCategory};
 use crate::mem::large::{LargeBlockLease, free};
@@ -56,8 +56,11 @@ impl TableReader {
             for span_offset in (0..span_bytes).step_by(DIRECT_READ_BYTES) {
                 let read_length = DIRECT_READ_BYTES.min(span_bytes - span_offset);
                 let bytes_read = read(start + span_offset as u64, &mut buffer[..read_length])?;
-                let block_start = if span_offset == 0 { self.offset_in_read(handle).min(bytes_read) } else { 0 };
-                stored.extend_from_slice(&buffer[block_start..bytes_read.min(block_start + length - stored.len())]);
+                let block_start =
+                    if span_offset == 0 { self.offset_in_read(handle).min(bytes_read) } else { 0 };
+                stored.extend_from_slice(
+                    &buffer[block_start..bytes_read.min(block_start + length - stored.len())],
+                );
                 if bytes_read < read_length {
                     break;
                 }

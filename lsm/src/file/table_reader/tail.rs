@@ -27,8 +27,10 @@ impl Tail {
         let bytes_read = read_full(file, buffer_offset, &mut bytes)
             .map_err(|error| Error::io("read", file.path(), error))?;
         if bytes_read < length {
-            let detail =
-                format!("the file ends at offset {}, expected {file_bytes}", buffer_offset + bytes_read as u64);
+            let detail = format!(
+                "the file ends at offset {}, expected {file_bytes}",
+                buffer_offset + bytes_read as u64
+            );
             return Err(Error::corruption(file.path(), buffer_offset + bytes_read as u64, detail));
         }
         bytes.set_length(length);
@@ -40,9 +42,11 @@ impl Tail {
         let bytes = &self.bytes[(offset - self.buffer_offset) as usize..];
         Footer::decode(bytes, offset).map_err(|error| match error {
             FooterError::Corrupt(detail) => Error::corruption(path, offset, detail),
-            FooterError::NewerFormat(version) => {
-                Error::NewerFormat { path: path.to_owned(), found: version, supported: FORMAT_VERSION }
-            }
+            FooterError::NewerFormat(version) => Error::NewerFormat {
+                path: path.to_owned(),
+                found: version,
+                supported: FORMAT_VERSION,
+            },
         })
     }
 
@@ -56,7 +60,8 @@ impl Tail {
     ) -> Result<Range<usize>> {
         let corrupt = |detail: String| Error::corruption(path, block_range.start, detail);
         let start = block_range.start.checked_sub(self.buffer_offset).map(|start| start as usize);
-        let range = start.map(|start| start..start + (block_range.end - block_range.start) as usize);
+        let range =
+            start.map(|start| start..start + (block_range.end - block_range.start) as usize);
         let stored = range.clone().and_then(|range| self.bytes.get(range));
         let (Some(range), Some(stored)) = (range, stored) else {
             return Err(corrupt("a metadata block is outside the table's tail".into()));

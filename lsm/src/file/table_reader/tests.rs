@@ -239,7 +239,10 @@ fn table_truncated_at_any_offset_is_rejected() {
     let intact_bytes = fixture.bytes();
     for length in 0..intact_bytes.len() {
         let truncated = fixture.with_bytes(&intact_bytes[..length]);
-        assert!(matches!(truncated.open(false), Err(Error::Corruption { .. })), "truncated at {length}");
+        assert!(
+            matches!(truncated.open(false), Err(Error::Corruption { .. })),
+            "truncated at {length}"
+        );
         assert!(TableReader::info_from_file(&truncated.disk, path()).is_err());
         // Opening must also fail if the manifest has the truncated size.
         let mut matching_manifest = fixture.with_bytes(&intact_bytes[..length]);

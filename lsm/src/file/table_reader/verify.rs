@@ -150,13 +150,19 @@ impl Verifier<'_> {
             if is_first_entry && key != table.properties.info.smallest {
                 return corrupt("first key differs from the smallest key in the properties");
             }
-            if !is_first_entry && (key < &self.last_key[..] || is_same_key && tag >= self.last_tag) {
+            if !is_first_entry && (key < &self.last_key[..] || is_same_key && tag >= self.last_tag)
+            {
                 return corrupt("out of order");
             }
             if is_same_key && position.index() == 0 {
                 return corrupt("versions of the key span two blocks");
             }
-            if key > separator || self.last_separator.as_ref().is_some_and(|previous_separator| key <= previous_separator) {
+            if key > separator
+                || self
+                    .last_separator
+                    .as_ref()
+                    .is_some_and(|previous_separator| key <= previous_separator)
+            {
                 return corrupt("key is outside the block's range in the index");
             }
             let prefix = table.properties.prefix_bytes.and_then(|n| key.get(..usize::from(n)));

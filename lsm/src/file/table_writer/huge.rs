@@ -63,7 +63,8 @@ impl TableWriter {
         }
         let offset = self.output.offset();
         let crc = context_seed(self.spec.table_id, offset);
-        let streamed = self.streamed_block.get_or_insert(StreamedBlock { offset, crc, written_bytes: 0 });
+        let streamed =
+            self.streamed_block.get_or_insert(StreamedBlock { offset, crc, written_bytes: 0 });
         let buffer = self.block.add_without_value(key, self.last_hash, tag, value.len());
         streamed.write(&mut self.output, buffer, value)
     }

@@ -102,7 +102,8 @@ impl Output {
         // Buffered writes complete immediately, so two buffers are enough for them.
         let depth = if self.file.direct() { DEPTH } else { 1 };
         let recycled_buffer = if self.in_flight() < depth { None } else { self.wait()? };
-        let next_buffer = recycled_buffer.unwrap_or_else(|| AlignedBuffer::with_capacity(BUFFER_BYTES));
+        let next_buffer =
+            recycled_buffer.unwrap_or_else(|| AlignedBuffer::with_capacity(BUFFER_BYTES));
         let offset = self.buffer_offset;
         let buffer = std::mem::replace(&mut self.buffer, next_buffer);
         self.buffer_offset += buffer.len() as u64;

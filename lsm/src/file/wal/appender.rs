@@ -182,20 +182,24 @@ impl Wal {
             if !is_reserved {
                 // Allow for frame padding and a header twice: for this fragment, and for a Cancel
                 // after it.
-                let needed_bytes = remaining_bytes.min(super::FRAME_BYTES) + 4 * FRAGMENT_HEADER_BYTES;
+                let needed_bytes =
+                    remaining_bytes.min(super::FRAME_BYTES) + 4 * FRAGMENT_HEADER_BYTES;
                 self.make_room(appender, needed_bytes as u64)?;
             }
             if frame_remaining(appender.lsn) < FRAGMENT_HEADER_BYTES {
                 self.pad_frame(appender);
             }
-            let payload_bytes = remaining_bytes.min(frame_remaining(appender.lsn) - FRAGMENT_HEADER_BYTES);
+            let payload_bytes =
+                remaining_bytes.min(frame_remaining(appender.lsn) - FRAGMENT_HEADER_BYTES);
             let kind = match (remaining_bytes == length, remaining_bytes == payload_bytes) {
                 (true, true) => FragmentKind::Full,
                 (true, false) => FragmentKind::First,
                 (false, false) => FragmentKind::Middle,
                 (false, true) => FragmentKind::Last,
             };
-            self.put_fragment(appender, kind, payload_bytes, |payload| record_parts.copy_to(payload));
+            self.put_fragment(appender, kind, payload_bytes, |payload| {
+                record_parts.copy_to(payload)
+            });
             remaining_bytes -= payload_bytes;
             if remaining_bytes == 0 {
                 return Ok(());

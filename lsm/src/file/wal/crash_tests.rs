@@ -81,7 +81,12 @@ fn random_length(random: &mut Random) -> usize {
 }
 
 /// Runs up to `steps` random WAL operations. Stops at the first error other than a full disk.
-fn run_workload(disk: &SimDisk, oracle: &mut Oracle, random: &mut Random, steps: u32) -> Result<()> {
+fn run_workload(
+    disk: &SimDisk,
+    oracle: &mut Oracle,
+    random: &mut Random,
+    steps: u32,
+) -> Result<()> {
     let mut last_rotation = (oracle.start.lsn, oracle.first);
     let wal = Wal::create(&as_dyn_disk(disk), directory(), options(), oracle.start, &oracle.slots)?;
     let mut end = oracle.start.lsn;
@@ -143,13 +148,22 @@ fn check_recovery(disk: &SimDisk, oracle: &Oracle, required_end: u64) -> Result<
         &mut |sequence, count, batch| {
             assert_eq!(sequence, next_sequence, "a record is missing or duplicated");
             assert_eq!(count as usize, batch.len());
-            assert!(batch == batch_contents(sequence, batch.len()), "wrong contents in record {sequence}");
+            assert!(
+                batch == batch_contents(sequence, batch.len()),
+                "wrong contents in record {sequence}"
+            );
             next_sequence += 1;
             Ok(())
         },
     )?;
-    assert!(next_sequence >= required_end, "acknowledged records {next_sequence}..{required_end} were lost: {oracle:?}");
-    assert!(next_sequence <= oracle.attempted.max(oracle.first), "record {next_sequence} was never written");
+    assert!(
+        next_sequence >= required_end,
+        "acknowledged records {next_sequence}..{required_end} were lost: {oracle:?}"
+    );
+    assert!(
+        next_sequence <= oracle.attempted.max(oracle.first),
+        "record {next_sequence} was never written"
+    );
     assert!(recovered.end_lsn <= recovered.max_lsn);
     Ok((next_sequence, recovered))
 }
@@ -215,7 +229,8 @@ fn random_workloads_survive_power_loss_and_kills() {
             }
             if !cuts_power {
                 let image = disk.after_kill();
-                let (next_sequence, recovered) = check_recovery(&image, &oracle, oracle.appended).unwrap();
+                let (next_sequence, recovered) =
+                    check_recovery(&image, &oracle, oracle.appended).unwrap();
                 images += 1;
                 if random.one_in(2) {
                     survivor = Some((image, next_sequence, recovered));
@@ -227,7 +242,8 @@ fn random_workloads_survive_power_loss_and_kills() {
         }
     }
     println!(
-        "{images} images, {lost} lost unsynced records, {torn} torn tails, {power_cuts} power losses"
+        "{images} images, {lost} lost unsynced records, {torn} torn tails, {power_cuts} power \
+         losses"
     );
     assert!(
         images > 5000 && lost > 500 && torn > 100 && power_cuts > 50,
@@ -258,7 +274,10 @@ fn full_disk_neither_poisons_nor_loses_records() {
             check_recovery(&image, &oracle, oracle.synced).unwrap();
         }
     }
-    assert!(rejected > 100 && fault_count > 100, "{rejected} appends rejected, {fault_count} faults fired");
+    assert!(
+        rejected > 100 && fault_count > 100,
+        "{rejected} appends rejected, {fault_count} faults fired"
+    );
 }
 
 #[test]

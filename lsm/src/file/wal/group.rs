@@ -61,7 +61,12 @@ enum Role {
 impl SyncGroup {
     pub(super) fn new() -> SyncGroup {
         SyncGroup {
-            state: Mutex::new(GroupState { open_group: 2, member_count: 0, has_leader: false, last_group_size: 0 }),
+            state: Mutex::new(GroupState {
+                open_group: 2,
+                member_count: 0,
+                has_leader: false,
+                last_group_size: 0,
+            }),
             member_count: AtomicU32::new(0),
             finished: [Futex::new(0), Futex::new(1)],
             next_to_lead: Futex::new(0),
@@ -102,7 +107,8 @@ impl SyncGroup {
         let target_size = self.state.lock().last_group_size;
         if target_size > 1 {
             let deadline = clock.now() + REGROUP_WAIT;
-            while self.member_count.load(Ordering::Relaxed) < target_size && clock.now() < deadline {
+            while self.member_count.load(Ordering::Relaxed) < target_size && clock.now() < deadline
+            {
                 thread::yield_now();
             }
         }

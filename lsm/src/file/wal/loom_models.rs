@@ -23,7 +23,7 @@ impl Clock for FastClock {
     fn sleep(&self, _: Duration) {}
 }
 
-struct DiskError {
+struct MockDevice {
     group: SyncGroup,
     clock: FastClock,
     appended: AtomicU64,
@@ -31,7 +31,7 @@ struct DiskError {
     busy: AtomicBool,
 }
 
-impl DiskError {
+impl MockDevice {
     /// Simulates a commit: appends, then syncs.
     fn commit(&self) {
         let mine = self.appended.fetch_add(1, Ordering::Relaxed) + 1;
@@ -52,7 +52,7 @@ impl DiskError {
 #[test]
 fn loom_group_sync_waits_for_a_write_started_after_the_call() {
     check("group", 3, || {
-        let device = Arc::new(DiskError {
+        let device = Arc::new(MockDevice {
             group: SyncGroup::new(),
             clock: FastClock::default(),
             appended: AtomicU64::new(0),

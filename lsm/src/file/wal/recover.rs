@@ -89,7 +89,8 @@ pub fn recover(
 ) -> Result<Recovered> {
     let mut reader = FragmentReader::open(&**disk, directory, start.epoch, OpenMode::READ_DIRECT)?;
     let mut lsn = frame_ceil(start.lsn);
-    let mut recovered = Recovered { end_lsn: lsn, slots: reader.slots.clone(), ..Default::default() };
+    let mut recovered =
+        Recovered { end_lsn: lsn, slots: reader.slots.clone(), ..Default::default() };
     let mut durable_lsn = durable_lsn.max(reader.durable_lsn);
     let mut assembler = Assembler::default();
     // A segment starts at the start of the WAL and after each Seal.
@@ -254,7 +255,9 @@ impl FragmentReader {
             }
         }
         reader.segments.sort_by_key(|segment| segment.header.base);
-        if let Some(capacity_max) = reader.segments.iter().map(|segment| segment.header.capacity).max() {
+        if let Some(capacity_max) =
+            reader.segments.iter().map(|segment| segment.header.capacity).max()
+        {
             reader.window = AlignedBuffer::zeroed(capacity_max.min(WINDOW_BYTES as u64) as usize);
         }
         Ok(reader)
@@ -466,7 +469,8 @@ impl FragmentReader {
         for offset in (0..self.ring.len() as u64).step_by(FRAME_BYTES) {
             let lap_bytes = self.ring.len() as u64;
             let start = first + (offset + lap_bytes - first % lap_bytes) % lap_bytes;
-            let frames = (0..LAPS_MAX).map(|n| start + n * lap_bytes).take_while(|&lsn| lsn < bound);
+            let frames =
+                (0..LAPS_MAX).map(|n| start + n * lap_bytes).take_while(|&lsn| lsn < bound);
             let frames: Vec<Lsn> = frames.collect();
             self.search_frame(self.ring_frame(offset), &frames, end, &mut tail);
         }

@@ -189,7 +189,11 @@ fn space_is_preallocated_after_the_first_sync() {
     assert_eq!((size(1), size(2)), (full_size, 0));
     wal.sync(wal.append(2, 1, &[&[7; 100_000]]).unwrap()).unwrap();
     wal.drain().unwrap();
-    assert_eq!((size(1), size(2)), (full_size, full_size), "a spare is ready before the segment is full");
+    assert_eq!(
+        (size(1), size(2)),
+        (full_size, full_size),
+        "a spare is ready before the segment is full"
+    );
     assert!(!wal.needs_drain());
 
     // Closing keeps only the blocks that hold records, and frees the preallocated space.

@@ -173,7 +173,8 @@ impl Wal {
         unsafe { self.ring.store_durable_lsn(target) };
         self.syncs.fetch_add(1, Ordering::Relaxed);
         if writer.segments.back().is_some_and(|segment| !segment.segment_file.direct)
-            && let Some(Segment { ordinal, base, segment_file, unsynced }) = writer.segments.pop_back()
+            && let Some(Segment { ordinal, base, segment_file, unsynced }) =
+                writer.segments.pop_back()
         {
             // The segment has no dirty pages now, so it can switch to direct I/O.
             let segment_file = self.reopen_with_mode(segment_file, true);
@@ -227,7 +228,10 @@ impl Wal {
     /// which could otherwise receive the error instead.
     fn check_writeback_errors(&self, writer: &Writer) -> Result<()> {
         let unsynced_segments = writer.segments.iter().filter(|segment| segment.unsynced);
-        for file in unsynced_segments.map(|segment| &segment.segment_file.file).filter(|file| !file.direct()) {
+        for file in unsynced_segments
+            .map(|segment| &segment.segment_file.file)
+            .filter(|file| !file.direct())
+        {
             file.check_writeback().map_err(|error| self.poison_sync(file.path(), error))?;
         }
         Ok(())
@@ -265,7 +269,8 @@ impl Wal {
         if segment_file.direct == direct {
             return segment_file;
         }
-        SegmentFile::reuse(&*self.disk, &self.directory, segment_file.number, direct).unwrap_or(segment_file)
+        SegmentFile::reuse(&*self.disk, &self.directory, segment_file.number, direct)
+            .unwrap_or(segment_file)
     }
 
     /// Frees the drained segments below the largest `before` passed so far.
@@ -300,7 +305,9 @@ impl Wal {
         let mut end = self.appended_lsn();
         for segment in writer.segments.iter_mut().rev() {
             let used_bytes = segment.offset(end).next_multiple_of(IO_ALIGN as u64);
-            if segment.segment_file.size > used_bytes && segment.segment_file.file.set_size(used_bytes).is_ok() {
+            if segment.segment_file.size > used_bytes
+                && segment.segment_file.file.set_size(used_bytes).is_ok()
+            {
                 segment.segment_file.size = used_bytes;
             }
             end = segment.base;

@@ -2,7 +2,7 @@
 
 use super::{FOOTER_BYTES, KIND_BITS, RESTART_INTERVAL, RESTART_SHIFT, fingerprint};
 use crate::base::coding::{VARINT32_BYTES_MAX, write_varint};
-use crate::base::key::{Tag, common_prefix_len, abbreviated_key};
+use crate::base::key::{Tag, abbreviated_key, common_prefix_len};
 use crate::format::compression::BLOCK_BYTES_MAX;
 use std::ops::Range;
 

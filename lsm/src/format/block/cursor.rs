@@ -76,8 +76,10 @@ impl BlockPosition {
             let copied_prefix_bytes = self.copied_prefix_bytes.min(entry.shared);
             self.key.truncate(copied_prefix_bytes as usize);
             if copied_prefix_bytes < entry.shared {
-                self.key
-                    .extend_from_slice(block.slice(self.restart_offset + copied_prefix_bytes, entry.shared - copied_prefix_bytes));
+                self.key.extend_from_slice(block.slice(
+                    self.restart_offset + copied_prefix_bytes,
+                    entry.shared - copied_prefix_bytes,
+                ));
             }
             self.key.extend_from_slice(block.slice(entry.suffix_offset, entry.suffix_length));
             self.copied_prefix_bytes = entry.shared;

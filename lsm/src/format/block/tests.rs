@@ -31,7 +31,8 @@ fn random_entries(random: &mut Random, count: usize, versions: u64) -> Entries {
     let has_wide_sequences = random.one_in(2);
     let mut entries = Entries::new();
     for key in keys {
-        let mut sequence = if has_wide_sequences { random.below(SEQUENCE_MAX - 100) + 100 } else { 50 };
+        let mut sequence =
+            if has_wide_sequences { random.below(SEQUENCE_MAX - 100) + 100 } else { 50 };
         for _ in 0..1 + random.below(versions) {
             let kind = if random.one_in(4) { Kind::Delete } else { Kind::Put };
             let length_max = if random.one_in(30) { 5000 } else { 40 };

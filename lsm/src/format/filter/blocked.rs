@@ -181,7 +181,10 @@ unsafe fn probe_avx2(line: *const u8, mut mixed: u32, probes: u8) -> bool {
         let mut mask = _mm256_sllv_epi32(_mm256_set1_epi32(1), bit);
         if remaining_probes < 8 {
             let lanes = _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7);
-            mask = _mm256_and_si256(mask, _mm256_cmpgt_epi32(_mm256_set1_epi32(remaining_probes), lanes));
+            mask = _mm256_and_si256(
+                mask,
+                _mm256_cmpgt_epi32(_mm256_set1_epi32(remaining_probes), lanes),
+            );
         }
         // `testc` returns 1 if every bit of `mask` is set in `words`.
         if _mm256_testc_si256(words, mask) == 0 {

@@ -1,7 +1,7 @@
 //! Collects separators and block offsets while a table is written, and encodes them.
 
 use super::{FOOTER_BYTES, PARTITION_BYTES};
-use crate::base::key::{common_prefix_len, abbreviated_key};
+use crate::base::key::{abbreviated_key, common_prefix_len};
 
 /// Encoded size of an index entry, excluding its separator.
 const ENTRY_BYTES: usize = 16;
@@ -71,7 +71,8 @@ impl IndexBuilder {
         while first < self.separator_ends.len() {
             let mut next = first + 1;
             let bytes = |next: usize| {
-                (next - first) * ENTRY_BYTES + self.separator_ends[next - 1] - self.separator_start(first)
+                (next - first) * ENTRY_BYTES + self.separator_ends[next - 1]
+                    - self.separator_start(first)
             };
             while next < self.separator_ends.len() && bytes(next + 1) <= partition_bytes {
                 next += 1;

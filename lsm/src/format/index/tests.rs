@@ -44,7 +44,8 @@ fn search_matches_a_sorted_list() {
     for seed in 0..300 {
         let mut random = Random::new(seed);
         let keys = random_separators(&mut random);
-        let index = parse(&encode_flat(&keys), keys.len() as u64 * 100).expect("a built index parses");
+        let index =
+            parse(&encode_flat(&keys), keys.len() as u64 * 100).expect("a built index parses");
         with_model += usize::from(index.model.is_some());
         for _ in 0..300 {
             let mut key = keys[random.below(keys.len() as u64) as usize].clone();

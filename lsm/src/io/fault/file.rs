@@ -1,6 +1,6 @@
 //! A [`File`] wrapper that applies the fault rules of its `FaultDisk` to each call.
 
-use super::rule::{Call, Fault, CallTarget, flip_bit};
+use super::rule::{Call, CallTarget, Fault, flip_bit};
 use super::{Shared, State};
 use crate::base::limits::IO_ALIGN;
 use crate::io::{Advice, AlignedBuffer, File, transfer_unit};

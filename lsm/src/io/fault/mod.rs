@@ -38,8 +38,8 @@ mod rule;
 #[cfg(test)]
 mod tests;
 
-pub use rule::{Call, Fault, FaultKind, FaultCounts};
-pub(in crate::io) use rule::{FaultRules, CallTarget, flip_bit};
+pub use rule::{Call, Fault, FaultCounts, FaultKind};
+pub(in crate::io) use rule::{CallTarget, FaultRules, flip_bit};
 
 use super::{Disk, File, Lock, OpenMode, Queue, SharedMap};
 use crate::base::clock::{Clock, SystemClock};

@@ -136,12 +136,18 @@ impl FaultCounts {
 
     /// Returns the number of fired faults of one kind.
     pub fn of_kind(&self, kind: FaultKind) -> u64 {
-        self.iter().filter(|(_, fault_kind, _)| *fault_kind == kind).map(|(_, _, count)| count).sum()
+        self.iter()
+            .filter(|(_, fault_kind, _)| *fault_kind == kind)
+            .map(|(_, _, count)| count)
+            .sum()
     }
 
     /// Returns the number of faults that fired on one kind of call.
     pub fn of_call(&self, call: Call) -> u64 {
-        self.iter().filter(|(fault_call, _, _)| *fault_call == call).map(|(_, _, count)| count).sum()
+        self.iter()
+            .filter(|(fault_call, _, _)| *fault_call == call)
+            .map(|(_, _, count)| count)
+            .sum()
     }
 
     /// Iterates over each fired (call, kind) pair and its count, in a fixed order.
@@ -236,7 +242,11 @@ impl FaultRules {
 
     /// Returns the fault for the call with this index, if any, and counts it as fired. A one-shot
     /// rule is removed when it fires.
-    pub(in crate::io) fn next_fault(&mut self, index: u64, target: &CallTarget<'_>) -> Option<Fault> {
+    pub(in crate::io) fn next_fault(
+        &mut self,
+        index: u64,
+        target: &CallTarget<'_>,
+    ) -> Option<Fault> {
         let position = self.rules.iter().position(|rule| {
             let is_match = match &rule.trigger {
                 Trigger::At(rule_index) if rule.once => *rule_index == index,

@@ -203,7 +203,8 @@ fn ignored_sync_is_not_counted_as_failed_sync() {
     let (sim, disk) = disks();
     let file = disk.open(path(), OpenMode::CREATE).unwrap();
     disk.sync_directory(Path::new("/")).unwrap();
-    let durable_contents = || read_whole(&sim.after_power_cut(1, LossModel::DropAll), path(), 99).unwrap();
+    let durable_contents =
+        || read_whole(&sim.after_power_cut(1, LossModel::DropAll), path(), 99).unwrap();
     disk.fail_matching(|_, _| true, Fault::SyncIgnored, false);
     write_full(&*file, 0, b"one", true).unwrap();
     file.sync_data().unwrap();

@@ -73,7 +73,8 @@ impl PosixQueue {
     fn request_workers(&self, owner_share: usize) {
         let mut state = self.shared.state.lock();
         let unassigned = state.pending.len().saturating_sub(owner_share);
-        let count = unassigned.min(WORKER_COUNT_MAX.min(self.depth).saturating_sub(state.worker_count));
+        let count =
+            unassigned.min(WORKER_COUNT_MAX.min(self.depth).saturating_sub(state.worker_count));
         state.worker_count += count;
         drop(state);
         if count > 0 {

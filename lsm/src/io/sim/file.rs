@@ -2,7 +2,7 @@
 
 use super::inode::SyncState;
 use super::names::FileId;
-use super::state::{CallOutcome, CallInfo, State, errno};
+use super::state::{CallInfo, CallOutcome, State, errno};
 use crate::base::limits::IO_ALIGN;
 use crate::base::sync::DeviceMutex;
 use crate::io::fault::{Call, CallTarget, flip_bit};
@@ -42,7 +42,11 @@ impl SimFile {
 
     fn transfer_info(&self, call: Call, offset: u64, bytes: &[u8], checksum: u32) -> CallInfo<'_> {
         let unit = transfer_unit(self, call.operation());
-        let target = CallTarget { length: bytes.len(), unit, ..CallTarget::new(call, &self.normalized_path) };
+        let target = CallTarget {
+            length: bytes.len(),
+            unit,
+            ..CallTarget::new(call, &self.normalized_path)
+        };
         CallInfo { target, offset, checksum }
     }
 
@@ -88,7 +92,8 @@ impl SimFile {
         if state.reserve_space(growth) {
             return Ok(length);
         }
-        let available_bytes = size.saturating_add(state.free_bytes.unwrap_or(0)).saturating_sub(offset);
+        let available_bytes =
+            size.saturating_add(state.free_bytes.unwrap_or(0)).saturating_sub(offset);
         let unit = if self.mode.direct { IO_ALIGN as u64 } else { 1 };
         let length = available_bytes / unit * unit;
         if length == 0 {
@@ -127,7 +132,8 @@ impl File for SimFile {
         self.check_alignment(Operation::Write, offset, bytes)?;
         let call = if durable { Call::WriteDurable } else { Call::Write };
         let mut state = self.state.lock();
-        let outcome = state.begin_call(&self.transfer_info(call, offset, bytes, crc32c::crc32c(bytes)))?;
+        let outcome =
+            state.begin_call(&self.transfer_info(call, offset, bytes, crc32c::crc32c(bytes)))?;
         let length = match outcome {
             CallOutcome::PowerCut | CallOutcome::Fail(libc::EIO) => {
                 let is_power_cut = matches!(outcome, CallOutcome::PowerCut);
@@ -193,7 +199,8 @@ impl File for SimFile {
     fn set_size(&self, size: u64) -> io::Result<()> {
         self.check_writable()?;
         let mut state = self.state.lock();
-        let outcome = state.begin_call(&CallInfo { offset: size, ..self.call_info(Call::SetSize) })?;
+        let outcome =
+            state.begin_call(&CallInfo { offset: size, ..self.call_info(Call::SetSize) })?;
         let result = match outcome {
             CallOutcome::Fail(code) => return Err(errno(code)),
             CallOutcome::PowerCut if state.random.one_in(2) => return Err(errno(libc::EIO)),

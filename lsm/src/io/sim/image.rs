@@ -90,8 +90,12 @@ impl PowerCut {
         let size = match model {
             _ if random.below(8) >= self.odds => SizeSurvival::Lost,
             // The size of a growing file can advance one sector at a time.
-            LossModel::Tear512 if extends_file && random.one_in(2) => SizeSurvival::Torn { sector: 512 },
-            LossModel::Tear4096 if extends_file && random.one_in(2) => SizeSurvival::Torn { sector: 4096 },
+            LossModel::Tear512 if extends_file && random.one_in(2) => {
+                SizeSurvival::Torn { sector: 512 }
+            }
+            LossModel::Tear4096 if extends_file && random.one_in(2) => {
+                SizeSurvival::Torn { sector: 4096 }
+            }
             _ => SizeSurvival::Kept,
         };
         Survival { data, size }
@@ -114,7 +118,8 @@ impl State {
         new_state.names = self.names.clone();
         new_state.durable_names = self.durable_names.clone();
         new_state.name_changes = self.name_changes.clone();
-        new_state.inodes = self.inodes.iter().map(|(id, inode)| (*id, inode.after_kill())).collect();
+        new_state.inodes =
+            self.inodes.iter().map(|(id, inode)| (*id, inode.after_kill())).collect();
         let files: Vec<FileId> = new_state.inodes.keys().copied().collect();
         for file in files {
             new_state.release_space_if_deleted(file);
@@ -223,7 +228,8 @@ impl State {
         let mut new_state = self.successor(self.random.clone().next_u64());
         for (_, file) in names.files() {
             if let Some(inode) = self.inodes.get(&file) {
-                new_state.inodes
+                new_state
+                    .inodes
                     .entry(file)
                     .or_insert_with(|| Inode::with_durable_contents(contents(inode)));
             }
@@ -231,7 +237,9 @@ impl State {
         new_state.names = names.clone();
         new_state.durable_names = names;
         // Files that reappear use space again, and lost data frees its space.
-        new_state.free_bytes = self.free_bytes.map(|free| (free + self.used_bytes()).saturating_sub(new_state.used_bytes()));
+        new_state.free_bytes = self
+            .free_bytes
+            .map(|free| (free + self.used_bytes()).saturating_sub(new_state.used_bytes()));
         new_state
     }
 

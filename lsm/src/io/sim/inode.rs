@@ -206,7 +206,14 @@ impl Inode {
     pub(super) fn with_durable_contents(bytes: Vec<u8>) -> Inode {
         let contents = Arc::new(bytes);
         let durable = contents.clone();
-        Inode { contents, durable, changes: VecDeque::new(), map: None, handle_count: 0, freed: false }
+        Inode {
+            contents,
+            durable,
+            changes: VecDeque::new(),
+            map: None,
+            handle_count: 0,
+            freed: false,
+        }
     }
 
     /// Returns the file as the next process sees it after a crash. The copy shares no mutable state
@@ -267,7 +274,8 @@ impl Inode {
                 map.memory.store(start, &bytes[..mapped_bytes]);
                 if sync_state == SyncState::Durable {
                     for snapshot in &mut map.snapshots {
-                        snapshot[start..start + mapped_bytes].copy_from_slice(&bytes[..mapped_bytes]);
+                        snapshot[start..start + mapped_bytes]
+                            .copy_from_slice(&bytes[..mapped_bytes]);
                     }
                 }
             }

@@ -44,7 +44,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use super::fault::{Call, Fault, FaultKind, FaultCounts};
+pub use super::fault::{Call, Fault, FaultCounts, FaultKind};
 pub use image::{LossModel, PendingChange};
 
 use super::fault::CallTarget;
@@ -54,7 +54,7 @@ use file::SimFile;
 use map::SimMap;
 use names::{NameChange, normalize};
 use queue::SimQueue;
-use state::{CallOutcome, CallInfo, State, errno};
+use state::{CallInfo, CallOutcome, State, errno};
 use std::fmt;
 use std::io;
 use std::path::Path;

@@ -4,7 +4,7 @@
 use super::inode::{Inode, SyncState};
 use super::map::MapMemory;
 use super::names::{FileId, NameChange, Namespace};
-use crate::io::fault::{Call, Fault, FaultKind, FaultRules, CallTarget};
+use crate::io::fault::{Call, CallTarget, Fault, FaultKind, FaultRules};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -123,9 +123,9 @@ impl State {
             // The real backends retry on EINTR, so the call proceeds. Delays are not simulated.
             None | Some(Fault::Error(libc::EINTR) | Fault::Delay(_)) => CallOutcome::Proceed,
             Some(Fault::Error(code)) => CallOutcome::Fail(code),
-            Some(Fault::Short) => {
-                CallOutcome::Short(call_info.target.short_length().unwrap_or(call_info.target.length))
-            }
+            Some(Fault::Short) => CallOutcome::Short(
+                call_info.target.short_length().unwrap_or(call_info.target.length),
+            ),
             Some(Fault::Flip) => CallOutcome::Flip,
             Some(Fault::SyncIgnored) => CallOutcome::IgnoreSync,
         })
@@ -220,7 +220,8 @@ impl State {
         if self.names.contains(file) || self.locks.contains_key(&file) {
             return;
         }
-        if let Some(inode) = self.inodes.get_mut(&file).filter(|i| i.handle_count == 0 && !i.freed) {
+        if let Some(inode) = self.inodes.get_mut(&file).filter(|i| i.handle_count == 0 && !i.freed)
+        {
             inode.freed = true;
             let bytes = inode.size();
             self.release_space(bytes);

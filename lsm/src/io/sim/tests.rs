@@ -474,7 +474,9 @@ fn ignored_sync_loses_data() {
         let full_contents = Some(b"data!".to_vec());
         assert!(images(&disk).any(|(_, image)| read(&image, "/f") != full_contents), "{call:?}");
         let counts = disk.fault_counts();
-        assert!(counts.of_kind(FaultKind::SyncIgnored) > 0 && counts.of_call(call) == counts.total());
+        assert!(
+            counts.of_kind(FaultKind::SyncIgnored) > 0 && counts.of_call(call) == counts.total()
+        );
     }
 }
 

@@ -36,6 +36,9 @@ impl OversizedBlocks {
         let mut blocks = self.blocks.lock();
         blocks.retain(|(_, block)| block.strong_count() > 0);
         self.has_blocks.store(!blocks.is_empty(), Ordering::Relaxed);
-        blocks.iter().find(|(block_key, _)| *block_key == key).and_then(|(_, block)| block.upgrade())
+        blocks
+            .iter()
+            .find(|(block_key, _)| *block_key == key)
+            .and_then(|(_, block)| block.upgrade())
     }
 }

@@ -87,6 +87,7 @@ pub(super) fn admit(
 /// Estimates the memory of a write in flight: its entries, and their encoded records.
 pub(super) fn estimate_memory_bytes(write: &Write) -> usize {
     let entries = write.entries.iter();
-    let bytes = entries.map(|entry| entry.key.stored().len() + entry.value.as_ref().map_or(0, Bytes::len));
+    let bytes =
+        entries.map(|entry| entry.key.stored().len() + entry.value.as_ref().map_or(0, Bytes::len));
     WRITE_OVERHEAD_BYTES + 2 * bytes.sum::<usize>()
 }

@@ -3,11 +3,11 @@
 //! The receipt marks the write as deferred. The write gets its dots (unique versions) when a
 //! replica accepts it, which may be hours later. Until then no read finds it.
 
-use crate::engine::{EngineContext, Level, WriteReceipt, RequestError, RequestId, Response, Write};
+use crate::engine::{EngineContext, Level, RequestError, RequestId, Response, Write, WriteReceipt};
 use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::system_keys;
 use crate::quorum::timing::{age_ms, clock_error};
-use crate::store::{StoreRequest, Change, StoreResponse, Span, ColumnFamily};
+use crate::store::{Change, ColumnFamily, Span, StoreRequest, StoreResponse};
 use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -86,7 +86,8 @@ impl DeferredWrites {
         if !self.is_known_empty && self.next_scan_us <= now_us {
             self.next_scan_us = now_us + SCAN_INTERVAL_US;
             self.has_grown = false;
-            let span = self.remaining_span.clone().unwrap_or_else(|| system_keys::deferred_writes(cx.id));
+            let span =
+                self.remaining_span.clone().unwrap_or_else(|| system_keys::deferred_writes(cx.id));
             let call = StoreRequest::Scan(ColumnFamily::System, span, PAGE_BYTES);
             self.calls.issue(cx, io, DeferredCall::Scan, call);
         }
@@ -113,7 +114,8 @@ impl DeferredWrites {
                     self.is_known_empty = entries.is_empty() && !self.has_grown;
                 }
                 let last_entry = entries.last().filter(|_| !is_last);
-                self.remaining_span = last_entry.map(|(key, _)| system_keys::deferred_writes(cx.id).after(key));
+                self.remaining_span =
+                    last_entry.map(|(key, _)| system_keys::deferred_writes(cx.id).after(key));
                 let attempt = |(_, value): &(Bytes, Bytes)| self.start_attempt(cx, value);
                 return entries.iter().filter_map(attempt).collect();
             }

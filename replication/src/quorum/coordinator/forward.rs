@@ -203,8 +203,10 @@ impl Forwards {
         responder: &mut Responder,
     ) {
         let now_us = cx.now.steady_us;
-        let due =
-            self.pending.iter().filter(|(_, forward)| forward.next_attempt_us.min(forward.deadline_us) <= now_us);
+        let due = self
+            .pending
+            .iter()
+            .filter(|(_, forward)| forward.next_attempt_us.min(forward.deadline_us) <= now_us);
         for id in due.map(|(id, _)| *id).collect::<Vec<u64>>() {
             let Some(forward) = self.pending.get_mut(&id) else { continue };
             forward.may_be_applied = true;
@@ -239,7 +241,8 @@ impl PendingForward {
         let delay_us = cap_queueing_delay_us(cx.budgets.write_delay_us(), self.write.timeout_ms);
         self.next_attempt_us = now_us + ATTEMPT_TIMEOUT_US + delay_us;
         let (incarnation, receiver_incarnation) = (cx.identity.process(), cx.peers.process(node));
-        let message = Message::Forward { id, incarnation, sent_us: now_us, write, receiver_incarnation };
+        let message =
+            Message::Forward { id, incarnation, sent_us: now_us, write, receiver_incarnation };
         cx.send_all([node], |bytes| message.encode_to(bytes));
     }
 }
@@ -268,7 +271,8 @@ impl ForwardFilter {
         cx: &EngineContext<'_>,
         forwarded: ForwardedWrite,
     ) -> Option<Result<Write, RequestError>> {
-        let ForwardedWrite { from, id, incarnation, sent_us, mut write, receiver_incarnation } = forwarded;
+        let ForwardedWrite { from, id, incarnation, sent_us, mut write, receiver_incarnation } =
+            forwarded;
         let window = self.windows.entry(from).or_insert_with(ReplayWindow::new);
         if !window.accept(incarnation, id) && !planted(Bug::DuplicateCoordinated) {
             return None;

@@ -52,12 +52,7 @@ impl FullDisks {
     }
 
     /// Sends the probes that are due.
-    pub(super) fn tick(
-        &mut self,
-        cx: &mut EngineContext<'_>,
-        io: &mut Io,
-        replica: &mut Replica,
-    ) {
+    pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &mut Replica) {
         self.next_probe_us.retain(|node, _| cx.cluster.node(*node).is_some());
         let mut due = Vec::new();
         for (node, next_us) in &mut self.next_probe_us {
@@ -78,12 +73,7 @@ impl FullDisks {
         }
     }
 
-    pub(crate) fn on_local_probe(
-        &mut self,
-        cx: &EngineContext<'_>,
-        id: u64,
-        status: StoreStatus,
-    ) {
+    pub(crate) fn on_local_probe(&mut self, cx: &EngineContext<'_>, id: u64, status: StoreStatus) {
         if self.local_probe.take_if(|probe| *probe == id).is_some() {
             self.on_probe(cx, cx.node, Some(status));
         }

@@ -211,7 +211,8 @@ impl Coordinator {
     ) -> Option<MissedWrite> {
         match result {
             JobResult::Executed { status, .. }
-                if !status.is_stored() && self.writes.get(id).is_some_and(|pending| !pending.has_dots()) =>
+                if !status.is_stored()
+                    && self.writes.get(id).is_some_and(|pending| !pending.has_dots()) =>
             {
                 // The old records could not be read. Nothing was sent, so another replica can try.
                 let detail = "the key's stored record could not be read".to_owned();
@@ -315,8 +316,7 @@ impl Coordinator {
         let now_us = cx.now.steady_us;
         self.writes.full_disks.tick(cx, io, replica);
         for id in self.writes.due_ids(now_us) {
-            if let Some(missed) = self.writes.on_timer(cx, io, replica, &mut self.responder, id)
-            {
+            if let Some(missed) = self.writes.on_timer(cx, io, replica, &mut self.responder, id) {
                 on_missed(cx, io, missed);
             }
         }

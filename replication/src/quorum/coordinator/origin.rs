@@ -42,9 +42,7 @@ impl Responder {
     ) {
         match origin {
             Origin::Client(client) => cx.respond(client, response),
-            Origin::Peer(node, id) => {
-                cx.send(node, &Message::Forwarded { id, response }.encode())
-            }
+            Origin::Peer(node, id) => cx.send(node, &Message::Forwarded { id, response }.encode()),
             Origin::Deferred(operation) => {
                 self.deferred.on_attempt_finished(cx, io, operation, &response)
             }
@@ -72,9 +70,13 @@ impl Responder {
         error: RequestError,
     ) {
         let error = match origin {
-            Origin::Client(_) if write.age_ms.is_some() && !is_final(&error) => {
-                self.unknown_outcome(origin, write.operation, 0, matches!(error, RequestError::NoSpace))
-            }
+            Origin::Client(_) if write.age_ms.is_some() && !is_final(&error) => self
+                .unknown_outcome(
+                    origin,
+                    write.operation,
+                    0,
+                    matches!(error, RequestError::NoSpace),
+                ),
             // A forwarding node needs the real error to decide whether to try another replica.
             _ => error,
         };

@@ -6,7 +6,7 @@
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, ReadEntry, Level, Page, Read, ReadTarget, RequestId, Value};
+use crate::engine::{EngineContext, Level, Page, Read, ReadEntry, ReadTarget, RequestId, Value};
 use crate::quorum::level::is_satisfied;
 use crate::quorum::message::{RecordPage, Records};
 use crate::quorum::records::{DecodedRecords, index_of_key, size_bytes};
@@ -160,7 +160,8 @@ impl PendingRead {
     /// Adds a response. Returns false if it exceeds the memory budget.
     pub(super) fn add_response(&mut self, node: NodeId, (records, until): RecordPage) -> bool {
         self.responses.push(ReplicaResponse { node, records, until });
-        self.charge.try_grow_to(self.responses.iter().map(|response| size_bytes(&response.records)).sum())
+        self.charge
+            .try_grow_to(self.responses.iter().map(|response| size_bytes(&response.records)).sum())
     }
 
     pub(super) fn has_enough_responses(&self, cx: &EngineContext<'_>) -> bool {
@@ -189,7 +190,8 @@ impl PendingRead {
             }
         }
         let is_current = |node: &NodeId| stale.iter().all(|(stale, _)| stale != node);
-        self.holders = self.responses.iter().map(|response| response.node).filter(is_current).collect();
+        self.holders =
+            self.responses.iter().map(|response| response.node).filter(is_current).collect();
         self.merged = Some(merged);
         Some(stale)
     }
@@ -211,11 +213,17 @@ impl PendingRead {
     pub(super) fn depends_on_time(&self) -> bool {
         let records = self.merged.iter().flat_map(|merged| &merged.records);
         let mut siblings = records.flat_map(|(_, record)| record.siblings());
-        matches!(self.owner, ReadOwner::Client(_)) && siblings.any(|sibling| sibling.expires.is_some())
+        matches!(self.owner, ReadOwner::Client(_))
+            && siblings.any(|sibling| sibling.expires.is_some())
     }
 
     /// Builds the client's view of `merged`, without the values that have expired by `wall_ms`.
-    pub(super) fn build_page(&self, cx: &EngineContext<'_>, merged: MergedResponses, wall_ms: u64) -> Page {
+    pub(super) fn build_page(
+        &self,
+        cx: &EngineContext<'_>,
+        merged: MergedResponses,
+        wall_ms: u64,
+    ) -> Page {
         let MergedResponses { records, until } = merged;
         let latest_only = self.read.level == Level::Linearizable
             || cx.keyspace().settings().conflict == Conflict::LastWriterWins;

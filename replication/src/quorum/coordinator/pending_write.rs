@@ -15,7 +15,7 @@ use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::time::Timestamp;
-use crate::engine::{EngineContext, Level, WriteReceipt, RequestError, Write};
+use crate::engine::{EngineContext, Level, RequestError, Write, WriteReceipt};
 use crate::quorum::level::{intersects_quorums, is_satisfied};
 use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::{index_of_key, size_bytes};
@@ -235,7 +235,9 @@ impl PendingWrite {
             || planted(Bug::WriteQuorumOfOne) && !self.acks.is_empty()
         {
             LevelStatus::Reached
-        } else if !self.failed_replicas.is_empty() && !is_reached(&|node| !self.failed_replicas.contains(&node)) {
+        } else if !self.failed_replicas.is_empty()
+            && !is_reached(&|node| !self.failed_replicas.contains(&node))
+        {
             LevelStatus::Impossible
         } else {
             LevelStatus::Undecided
@@ -252,7 +254,9 @@ impl PendingWrite {
         let (write, mut is_changed) = (&self.write, false);
         for (key, encoded) in &mut self.records {
             let index = write.entries.iter().position(|entry| entry.key.stored() == key);
-            let Some(index) = index.filter(|index| write.entries[*index].seen.is_none()) else { continue };
+            let Some(index) = index.filter(|index| write.entries[*index].seen.is_none()) else {
+                continue;
+            };
             let mut record = Record::decode(encoded).expect("this node encoded the record");
             let reported = siblings.iter().filter(|reported| reported.0 == *key);
             let mut has_earlier = false;
@@ -284,7 +288,9 @@ impl PendingWrite {
         let replicas = cx.members(self.tablet);
         let is_stored_here = self.is_acked_by(cx.node);
         (is_stored_here || !replicas.contains(cx.node))
-            && (replicas.all().all(|node| self.counts_toward_level(cx, node) || !cx.is_reachable(node))
+            && (replicas
+                .all()
+                .all(|node| self.counts_toward_level(cx, node) || !cx.is_reachable(node))
                 || is_stored_here && !self.keep_for_stragglers(cx))
     }
 

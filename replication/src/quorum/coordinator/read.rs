@@ -139,7 +139,10 @@ impl Reads {
             ReadCall::Read { id, keys } => match page_of(&keys, reply) {
                 // Above level `ONE`, a value that was read must survive a power failure.
                 Some(page)
-                    if self.pending.get(&id).is_none_or(|pending| pending.read.level != Level::ONE)
+                    if self
+                        .pending
+                        .get(&id)
+                        .is_none_or(|pending| pending.read.level != Level::ONE)
                         && replica.has_unsynced(&page.0) =>
                 {
                     self.calls.issue(cx, io, ReadCall::Sync { id, page }, sync_call());
@@ -328,7 +331,9 @@ impl Reads {
         io: &mut Io,
         replica: &Replica,
     ) {
-        for old_id in self.matching_ids(|pending| cx.members(pending.tablet).since != pending.replica_set_epoch) {
+        for old_id in self
+            .matching_ids(|pending| cx.members(pending.tablet).since != pending.replica_set_epoch)
+        {
             let Some(mut pending) = self.pending.remove(&old_id) else { continue };
             pending.reset(cx);
             // A new id keeps late responses of the old replicas from counting.
@@ -347,19 +352,14 @@ impl Reads {
 }
 
 /// Returns the tablet of a read, or an error if the read is invalid or cannot reach its level.
-fn admit(
-    cx: &EngineContext<'_>,
-    replica: &Replica,
-    read: &Read,
-) -> Result<TabletId, RequestError> {
+fn admit(cx: &EngineContext<'_>, replica: &Replica, read: &Read) -> Result<TabletId, RequestError> {
     let tablet = single_tablet(cx, &read.what).ok_or_else(|| {
         RequestError::invalid("a read must target keys or a span within one tablet")
     })?;
     let replicas = cx.members(tablet).read;
     level::check(read.level, replicas)?;
     let is_complete = !replica.tablets.is_rebuilding(tablet);
-    let can_respond =
-        |node| if node == cx.node { is_complete } else { cx.is_reachable(node) };
+    let can_respond = |node| if node == cx.node { is_complete } else { cx.is_reachable(node) };
     if !is_satisfied(cx, read.level, replicas, can_respond) {
         let reachable = replicas.iter().filter(|node| can_respond(**node)).count() as u8;
         return Err(RequestError::Unavailable { reachable, members: replicas.len() as u8 });

@@ -13,7 +13,7 @@
 use super::forward::ForwardRequest;
 use super::full_disks::FullDisks;
 use super::origin::Responder;
-use super::pending_write::{Ack, PendingWrite, LevelStatus};
+use super::pending_write::{Ack, LevelStatus, PendingWrite};
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -144,12 +144,7 @@ impl Writes {
         let Some(mut pending) = self.pending.remove(&id) else { return };
         let Some(origin) = pending.origin else { return };
         let result = pending.find_earlier_attempt(cx, records, holders);
-        responder.respond(
-            cx,
-            io,
-            origin,
-            result.map_or_else(Response::Refused, Response::Written),
-        );
+        responder.respond(cx, io, origin, result.map_or_else(Response::Refused, Response::Written));
     }
 
     /// Sends a write that now has its dots to the other replicas.
@@ -224,7 +219,12 @@ impl Writes {
                     let is_disk_full =
                         pending.failed_replicas.iter().any(|node| self.full_disks.contains(*node));
                     let (operation, ack_count) = (pending.write.operation, pending.ack_count());
-                    Response::Refused(responder.unknown_outcome(origin, operation, ack_count, is_disk_full))
+                    Response::Refused(responder.unknown_outcome(
+                        origin,
+                        operation,
+                        ack_count,
+                        is_disk_full,
+                    ))
                 }
             };
             pending.origin = None;
@@ -381,7 +381,9 @@ impl Writes {
         tablet: TabletId,
     ) {
         let node = cx.node;
-        for id in self.matching_ids(|pending| pending.tablet == tablet && pending.has_dots() && !pending.is_acked_by(node)) {
+        for id in self.matching_ids(|pending| {
+            pending.tablet == tablet && pending.has_dots() && !pending.is_acked_by(node)
+        }) {
             self.store_locally(cx, io, replica, responder, id);
         }
     }

@@ -20,7 +20,7 @@ use crate::quorum::message::{Message, Records, StoreStatus};
 use crate::quorum::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester};
 use crate::quorum::records::{self, DecodedRecords, next_page_start};
 use crate::quorum::replica::{Job, JobOwner, Replica, version_hash};
-use crate::store::{StoreRequest, LEAVES_PER_TABLET, Leaf, StoreResponse, Span, ColumnFamily};
+use crate::store::{ColumnFamily, LEAVES_PER_TABLET, Leaf, Span, StoreRequest, StoreResponse};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -157,7 +157,13 @@ impl Exchanges {
         let remaining_span = next_start.clone().map(|start| Span { start, end: leaf_end.clone() });
         let span = Span { start, end: next_start.or(leaf_end.clone()) };
         let message = |id| Message::Compare { id, span, versions };
-        self.send_request(cx, io, id, ExpectedResponse::Difference { remaining_span, leaf_end }, message)
+        self.send_request(
+            cx,
+            io,
+            id,
+            ExpectedResponse::Difference { remaining_span, leaf_end },
+            message,
+        )
     }
 
     /// Sends a request to the peer. Always returns `None`, because the exchange continues.
@@ -184,7 +190,12 @@ impl Exchanges {
         width: u16,
     ) -> Option<FinishedExchange> {
         let tablet = self.running.get(&id)?.request.tablet;
-        self.send_request(cx, io, id, expected, |id| Message::Digest { id, tablet, first_leaves, width })
+        self.send_request(cx, io, id, expected, |id| Message::Digest {
+            id,
+            tablet,
+            first_leaves,
+            width,
+        })
     }
 
     pub(super) fn on_response(
@@ -219,8 +230,9 @@ impl Exchanges {
                 let groups = exchange.digests.chunks(group_len).zip(remote).enumerate();
                 let differing = groups.filter(|(_, (local, remote))| sum(*local) != *remote);
                 let first_leaves = differing.map(|(group, _)| group as u16 * LEAVES_PER_GROUP);
-                let leaves: Vec<u16> =
-                    first_leaves.flat_map(|first_leaf| first_leaf..first_leaf + LEAVES_PER_GROUP).collect();
+                let leaves: Vec<u16> = first_leaves
+                    .flat_map(|first_leaf| first_leaf..first_leaf + LEAVES_PER_GROUP)
+                    .collect();
                 self.request_digests(
                     cx,
                     io,
@@ -246,8 +258,11 @@ impl Exchanges {
                 Some(PeerResponse::Difference(mut difference)),
             ) => {
                 // The peer may have covered less than the request did.
-                let remaining_span =
-                    difference.until.take().map(|start| Span { start, end: leaf_end }).or(remaining_span);
+                let remaining_span = difference
+                    .until
+                    .take()
+                    .map(|start| Span { start, end: leaf_end })
+                    .or(remaining_span);
                 self.merge(cx, io, replica, id, difference, remaining_span)
             }
             (
@@ -255,8 +270,10 @@ impl Exchanges {
                 Some(PeerResponse::Status(StoreStatus::Stored { .. })),
             ) => self.continue_leaf(cx, io, id, remaining_span),
             (expected, _) => {
-                let is_leaf =
-                    matches!(expected, ExpectedResponse::Difference { .. } | ExpectedResponse::PushAck { .. });
+                let is_leaf = matches!(
+                    expected,
+                    ExpectedResponse::Difference { .. } | ExpectedResponse::PushAck { .. }
+                );
                 self.fail(id, is_leaf)
             }
         }
@@ -301,7 +318,8 @@ impl Exchanges {
         status: StoreStatus,
         mut merged: DecodedRecords,
     ) -> Option<FinishedExchange> {
-        let PendingMerge { id, received, remaining_span, watermark } = self.merges.remove(&job_id)?;
+        let PendingMerge { id, received, remaining_span, watermark } =
+            self.merges.remove(&job_id)?;
         // The exchange may have been aborted during the merge.
         self.running.get(&id)?;
         if !status.is_stored() {
@@ -374,19 +392,21 @@ impl Exchanges {
 
     /// Marks the exchanges of a tablet as failed, because its local records are being dropped.
     pub(super) fn invalidate(&mut self, tablet: TabletId) {
-        let affected = self.running.values_mut().filter(|exchange| exchange.request.tablet == tablet);
+        let affected =
+            self.running.values_mut().filter(|exchange| exchange.request.tablet == tablet);
         affected.for_each(|exchange| exchange.has_failed = true);
     }
 
     /// Ends and returns the exchanges whose replica set has changed.
     pub(super) fn abort_outdated(&mut self, cx: &EngineContext<'_>) -> Vec<FinishedExchange> {
-        let outdated = self
-            .running
-            .iter()
-            .filter(|(_, exchange)| cx.members(exchange.request.tablet).since != exchange.replica_set_epoch);
+        let outdated = self.running.iter().filter(|(_, exchange)| {
+            cx.members(exchange.request.tablet).since != exchange.replica_set_epoch
+        });
         let ids: Vec<u64> = outdated.map(|(id, _)| *id).collect();
         let aborted = ids.iter().filter_map(|id| self.running.remove(id));
-        aborted.map(|exchange| FinishedExchange { request: exchange.request, watermark: None }).collect()
+        aborted
+            .map(|exchange| FinishedExchange { request: exchange.request, watermark: None })
+            .collect()
     }
 }
 

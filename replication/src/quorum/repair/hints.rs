@@ -13,7 +13,7 @@ use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::message::{Message, Records};
 use crate::quorum::peer_requests::{CompletedRequest, Requester};
 use crate::quorum::system_keys::{self, HintTarget};
-use crate::store::{StoreRequest, Change, StoreResponse, ColumnFamily};
+use crate::store::{Change, ColumnFamily, StoreRequest, StoreResponse};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,9 +101,7 @@ impl Hints {
         for (&node, backlog) in &mut self.backlogs {
             // The hints of a removed node are scanned too, in order to delete them.
             let can_drain = || cx.is_reachable(node) || cx.cluster.node(node).is_none();
-            if !backlog.is_delivering
-                && backlog.next_attempt_us <= cx.now.steady_us
-                && can_drain()
+            if !backlog.is_delivering && backlog.next_attempt_us <= cx.now.steady_us && can_drain()
             {
                 backlog.is_delivering = true;
                 let span = system_keys::hints_for(cx.id, node);
@@ -128,9 +126,7 @@ impl Hints {
             (HintCall::Records { node, hints, keys }, Ok(StoreResponse::Values(values))) => {
                 self.send(cx, io, node, hints, keys, values)
             }
-            (HintCall::Scan(node) | HintCall::Records { node, .. }, _) => {
-                self.back_off(cx, node)
-            }
+            (HintCall::Scan(node) | HintCall::Records { node, .. }, _) => self.back_off(cx, node),
         }
         None
     }
@@ -143,7 +139,9 @@ impl Hints {
         entries: Vec<(Bytes, Bytes)>,
     ) -> Option<ExchangeRequest> {
         // Hints that were stored after the scan was issued are still pending.
-        if entries.is_empty() && self.backlogs.get(&node).is_none_or(|backlog| backlog.renewed.is_empty()) {
+        if entries.is_empty()
+            && self.backlogs.get(&node).is_none_or(|backlog| backlog.renewed.is_empty())
+        {
             self.backlogs.remove(&node);
             return None;
         }
@@ -175,8 +173,11 @@ impl Hints {
             self.end_delivery(node);
             return None;
         }
-        let key_count =
-            self.backlogs.get(&node).and_then(|backlog| backlog.key_count).unwrap_or(INITIAL_KEY_COUNT);
+        let key_count = self
+            .backlogs
+            .get(&node)
+            .and_then(|backlog| backlog.key_count)
+            .unwrap_or(INITIAL_KEY_COUNT);
         keys.truncate(key_count);
         hints.truncate(key_count);
         let call = StoreRequest::Read(ColumnFamily::Records(cx.id), keys.clone().into());
@@ -256,7 +257,8 @@ impl Hints {
             hints.retain(|hint| !backlog.renewed.contains(hint));
             backlog.bytes = backlog.bytes.saturating_sub(hints.iter().map(Bytes::len).sum());
         }
-        let changes = hints.into_iter().map(|hint| Change::Delete(ColumnFamily::System, hint)).collect();
+        let changes =
+            hints.into_iter().map(|hint| Change::Delete(ColumnFamily::System, hint)).collect();
         io.write_detached(cx, changes);
     }
 

@@ -15,7 +15,7 @@ use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
 use crate::quorum::message::{Message, Records};
 use crate::quorum::records::{digest_span, next_page_start};
 use crate::quorum::replica::{TabletStates, version_hash};
-use crate::store::{StoreRequest, LEAVES_PER_TABLET, Leaf, StoreResponse, Span, ColumnFamily};
+use crate::store::{ColumnFamily, LEAVES_PER_TABLET, Leaf, Span, StoreRequest, StoreResponse};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,8 +78,14 @@ impl MerkleServer {
             return self.read_digests(cx, io, tablets, request);
         }
         // Retransmissions must not pile up syncs while the disk hangs.
-        let is_same = |pending: &DigestRequest| (pending.from, pending.tablet) == (request.from, request.tablet);
-        if !self.calls.iter().any(|call| matches!(call, MerkleCall::Sync(pending) if is_same(pending))) {
+        let is_same = |pending: &DigestRequest| {
+            (pending.from, pending.tablet) == (request.from, request.tablet)
+        };
+        if !self
+            .calls
+            .iter()
+            .any(|call| matches!(call, MerkleCall::Sync(pending) if is_same(pending)))
+        {
             self.calls.issue(cx, io, MerkleCall::Sync(request), sync_call());
         }
     }
@@ -106,8 +112,11 @@ impl MerkleServer {
         let tablet = cx.keyspace().tablet_of(request.span.first_token());
         if tablets.can_serve_repair(cx, tablet, request.epoch) {
             // Read at least as far as the requester did, if both sides hold the same records.
-            let call =
-                StoreRequest::Scan(ColumnFamily::Records(cx.id), request.span.clone(), 2 * COMPARE_BYTES);
+            let call = StoreRequest::Scan(
+                ColumnFamily::Records(cx.id),
+                request.span.clone(),
+                2 * COMPARE_BYTES,
+            );
             let continuation = MerkleCall::Compare(request, tablet, tablets.watermark(tablet));
             self.calls.issue(cx, io, continuation, call);
         }
@@ -143,11 +152,15 @@ impl MerkleServer {
             (MerkleCall::Digests(request, watermark), Ok(StoreResponse::Page { entries, .. })) => {
                 let DigestRequest { from, id, tablet, first_leaves, width, .. } = request;
                 let leaves = leaf_digests(tablet, &entries);
-                let digest = |first_leaf: u16| sum(leaves.iter().skip(first_leaf.into()).take(width.into()));
+                let digest =
+                    |first_leaf: u16| sum(leaves.iter().skip(first_leaf.into()).take(width.into()));
                 let digests = first_leaves.into_iter().map(digest).collect();
                 cx.send(from, &Message::Digests { id, digests, watermark }.encode());
             }
-            (MerkleCall::Compare(request, _, watermark), Ok(StoreResponse::Page { entries, is_last })) => {
+            (
+                MerkleCall::Compare(request, _, watermark),
+                Ok(StoreResponse::Page { entries, is_last }),
+            ) => {
                 cx.send(request.from, &compare(&request, entries, is_last, watermark).encode());
             }
             // Without a response, the requester retransmits or times out.

@@ -11,7 +11,7 @@ use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::system_keys;
-use crate::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
+use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -121,8 +121,15 @@ impl Purges {
         if walk.remaining_span.is_none() && std::mem::take(&mut walk.must_repeat) {
             (walk.remaining_span, walk.has_tombstones) = (Some(tablet_span(cx, tablet)), false);
         }
-        let Some(remaining_span) = walk.remaining_span.clone() else { return self.finish(tablet, false) };
-        self.calls.issue(cx, io, tablet, StoreRequest::Scan(ColumnFamily::Graves(cx.id), remaining_span, PAGE_BYTES));
+        let Some(remaining_span) = walk.remaining_span.clone() else {
+            return self.finish(tablet, false);
+        };
+        self.calls.issue(
+            cx,
+            io,
+            tablet,
+            StoreRequest::Scan(ColumnFamily::Graves(cx.id), remaining_span, PAGE_BYTES),
+        );
         None
     }
 
@@ -140,10 +147,13 @@ impl Purges {
         tablet: TabletId,
         reply: StoreResult,
     ) -> Option<FinishedPurge> {
-        let Ok(StoreResponse::Page { entries, is_last }) = reply else { return self.finish(tablet, true) };
+        let Ok(StoreResponse::Page { entries, is_last }) = reply else {
+            return self.finish(tablet, true);
+        };
         let walk = self.walks.get_mut(&tablet)?;
         let last_entry = entries.last().filter(|_| !is_last);
-        walk.remaining_span = last_entry.and_then(|(key, _)| Some(walk.remaining_span.as_ref()?.after(key)));
+        walk.remaining_span =
+            last_entry.and_then(|(key, _)| Some(walk.remaining_span.as_ref()?.after(key)));
         if !entries.is_empty() {
             let keys = entries.into_iter().map(|(key, _)| key).collect();
             let Walk { expired_before_ms, is_handoff_complete, .. } = *walk;

@@ -24,7 +24,7 @@ use crate::engine::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
 use crate::quorum::replica::{RebuildStage, Replica, TabletStates};
 use crate::quorum::system_keys;
-use crate::store::{StoreRequest, Change, ColumnFamily};
+use crate::store::{Change, ColumnFamily, StoreRequest};
 use bytes::Bytes;
 
 /// Pause after the store failed to drop a tablet.

@@ -98,7 +98,10 @@ impl Rounds {
 
     /// Returns the longest time since any tablet was verified to be equal on all replicas.
     pub(crate) fn oldest_unverified_ms(&self) -> u64 {
-        let ages = self.verified_us.values().map(|verified_us| self.last_tick_us.saturating_sub(*verified_us));
+        let ages = self
+            .verified_us
+            .values()
+            .map(|verified_us| self.last_tick_us.saturating_sub(*verified_us));
         ages.max().unwrap_or(0) / 1000
     }
 
@@ -126,8 +129,9 @@ impl Rounds {
                 && !replica.tablets.is_rebuilding(*id)
                 && replicas.iter().find(|node| cx.is_reachable(**node)) == Some(&cx.node)
         });
-        self.verified_us =
-            led_tablets.map(|(id, _)| (id, self.verified_us.get(&id).copied().unwrap_or(now_us))).collect();
+        self.verified_us = led_tablets
+            .map(|(id, _)| (id, self.verified_us.get(&id).copied().unwrap_or(now_us)))
+            .collect();
         let ended_us = |id: &&TabletId| self.history.get(id).map_or(0, |history| history.ended_us);
         let tablet = *self.verified_us.keys().min_by_key(ended_us)?;
         self.start(cx, io, replica, purges, tablet)
@@ -172,7 +176,8 @@ impl Rounds {
         }
         // The leader purges and reports like any other replica.
         let watermark = replica.tablets.watermark(tablet);
-        let expired_before_ms = self.history.get(&tablet).map_or(0, |history| history.expired_before_ms);
+        let expired_before_ms =
+            self.history.get(&tablet).map_or(0, |history| history.expired_before_ms);
         let waiter = Some((cx.node, id));
         let request = PurgeRequest {
             expired_before_ms,
@@ -225,7 +230,8 @@ impl Rounds {
             && !self.pending_watermarks.contains_key(&tablet)
             && self.handed_off.get(&tablet) != Some(&round.replica_set_epoch);
         let nodes = cx.cluster.nodes().map(|node| node.id);
-        let nodes = nodes.filter(|node| !replicas.contains(*node) && (asks_all || has_written(*node)));
+        let nodes =
+            nodes.filter(|node| !replicas.contains(*node) && (asks_all || has_written(*node)));
         let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) =
             nodes.partition(|node| cx.is_reachable(*node));
         round.is_handoff_complete = unreachable.is_empty();
@@ -271,7 +277,10 @@ impl Rounds {
         if let Some(peer) = round.peers.pop() {
             return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Round(id) });
         }
-        if !round.has_all_replicas || !round.has_tombstones || self.pending_watermarks.contains_key(&tablet) {
+        if !round.has_all_replicas
+            || !round.has_tombstones
+            || self.pending_watermarks.contains_key(&tablet)
+        {
             self.finish(cx, true);
             return None;
         }
@@ -339,7 +348,8 @@ impl Rounds {
             waiter: None,
         };
         let due_us = now_us + u64::from(cx.keyspace().settings().retry_ms) * 1000;
-        self.pending_watermarks.insert(tablet, PendingWatermark { replica_set_epoch, due_us, request });
+        self.pending_watermarks
+            .insert(tablet, PendingWatermark { replica_set_epoch, due_us, request });
     }
 
     /// Sends the watermarks whose delay has passed to all replicas.
@@ -350,10 +360,16 @@ impl Rounds {
         replica: &mut Replica,
         purges: &mut Purges,
     ) {
-        let due = self.pending_watermarks.iter().filter(|(_, pending)| pending.due_us <= cx.now.steady_us);
+        let due = self
+            .pending_watermarks
+            .iter()
+            .filter(|(_, pending)| pending.due_us <= cx.now.steady_us);
         for tablet in due.map(|(tablet, _)| *tablet).collect::<Vec<TabletId>>() {
             let replicas = cx.members(tablet);
-            let pending = self.pending_watermarks.remove(&tablet).filter(|it| it.replica_set_epoch == replicas.since);
+            let pending = self
+                .pending_watermarks
+                .remove(&tablet)
+                .filter(|it| it.replica_set_epoch == replicas.since);
             let Some(PendingWatermark { request, .. }) = pending else { continue };
             let PurgeRequest { expired_before_ms, is_handoff_complete, .. } = request;
             self.history.entry(tablet).or_default().expired_before_ms = expired_before_ms;
@@ -388,13 +404,11 @@ pub(super) fn report(
 ) -> RoundReport {
     let previous = |dot: Dot| Dot { counter: dot.counter - 1, ..dot };
     let local_dot = replica.last_stored_dot(cx.identity);
-    let local_dot = local_dot.map(|local_dot| first_unstored.map_or(local_dot, |dot| local_dot.min(previous(dot))));
-    let last_dots = local_dot.into_iter().chain(replica.tablets.foreign_dots(purge.tablet)).collect();
-    RoundReport {
-        last_dots,
-        wall_ms: purge_horizon_ms(cx),
-        has_tombstones: purge.has_tombstones,
-    }
+    let local_dot = local_dot
+        .map(|local_dot| first_unstored.map_or(local_dot, |dot| local_dot.min(previous(dot))));
+    let last_dots =
+        local_dot.into_iter().chain(replica.tablets.foreign_dots(purge.tablet)).collect();
+    RoundReport { last_dots, wall_ms: purge_horizon_ms(cx), has_tombstones: purge.has_tombstones }
 }
 
 /// Returns this replica's limit for purging expired values. A round uses the lowest of all.

@@ -8,7 +8,7 @@ use crate::base::ids::TabletId;
 use crate::engine::EngineContext;
 use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::records::tablet_span;
-use crate::store::{StoreRequest, StoreResponse, Span, ColumnFamily};
+use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
 
 const PAGE_BYTES: usize = 256 << 10;
 /// Pause between two pages. The rate is 1 MiB/s, or 1 TB in 12 days.
@@ -39,14 +39,22 @@ impl Scrubber {
             self.tablet = next;
         }
         let tablet = TabletId(self.tablet);
-        let remaining_span = self.remaining_span.get_or_insert_with(|| tablet_span(cx, tablet)).clone();
-        self.calls.issue(cx, io, tablet, StoreRequest::Scan(ColumnFamily::Records(cx.id), remaining_span, PAGE_BYTES));
+        let remaining_span =
+            self.remaining_span.get_or_insert_with(|| tablet_span(cx, tablet)).clone();
+        self.calls.issue(
+            cx,
+            io,
+            tablet,
+            StoreRequest::Scan(ColumnFamily::Records(cx.id), remaining_span, PAGE_BYTES),
+        );
     }
 
     pub(super) fn on_store_reply(&mut self, reply: StoreResult) {
         let remaining_span = self.remaining_span.take();
         if let Ok(StoreResponse::Page { entries, is_last: false }) = reply {
-            self.remaining_span = remaining_span.zip(entries.last()).map(|(remaining_span, (key, _))| remaining_span.after(key));
+            self.remaining_span = remaining_span
+                .zip(entries.last())
+                .map(|(remaining_span, (key, _))| remaining_span.after(key));
         }
     }
 }

@@ -51,7 +51,9 @@ impl Update {
                 }
                 // All keys of a write belong to one partition.
                 let tablet = self.records.first().map(|(key, _)| tablet_of(cx, key));
-                let watermark = tablet.and_then(|tablet| tablets.get_watermark(tablet)).unwrap_or(&no_watermark);
+                let watermark = tablet
+                    .and_then(|tablet| tablets.get_watermark(tablet))
+                    .unwrap_or(&no_watermark);
                 for (key, record) in pre_read {
                     if let Some(index) = index_of_key(&self.records, key) {
                         self.records[index].1.merge(record, conflict, watermark, &no_watermark);
@@ -64,7 +66,12 @@ impl Update {
                     let Some(index) = index_of_key(&self.records, key) else { continue };
                     let local = &mut self.records[index].1;
                     let local_watermark = tablets.get_watermark(tablet_of(cx, key));
-                    local.merge(record, conflict, local_watermark.unwrap_or(&no_watermark), watermark);
+                    local.merge(
+                        record,
+                        conflict,
+                        local_watermark.unwrap_or(&no_watermark),
+                        watermark,
+                    );
                     let latest = record.latest().map(|sibling| sibling.dot);
                     let is_kept = |dot| local.siblings().iter().any(|sibling| sibling.dot == dot);
                     self.is_superseded |= conflict == Conflict::LastWriterWins
@@ -135,7 +142,8 @@ impl Update {
                 return Err(RequestError::Overloaded { retry_after_ms: 100 });
             };
             self.dots.push(dot);
-            if entry.seen.as_ref().is_some_and(|causal_context| causal_context.context.covers(dot)) {
+            if entry.seen.as_ref().is_some_and(|causal_context| causal_context.context.covers(dot))
+            {
                 return Err(RequestError::invalid(
                     "the causal context covers future writes; pass it back unchanged",
                 ));
@@ -177,8 +185,7 @@ impl Update {
         let may_be_evicted = |(_, record): &(Bytes, Record)| {
             record.may_have_evicted(&older_dots) || record.is_at_retry_limit()
         };
-        if age_ms > cx.keyspace().settings().retry_ms || self.records.iter().any(may_be_evicted)
-        {
+        if age_ms > cx.keyspace().settings().retry_ms || self.records.iter().any(may_be_evicted) {
             return Err(RequestError::Forgotten);
         }
         Ok(())
@@ -212,7 +219,9 @@ impl Update {
         debug_assert!(fast_path::equals_merge(cx, old, &records, &transitions));
         let context = |entry: &Entry| {
             index_of_key(&self.records, entry.key.stored()).map_or(CausalContext::EMPTY, |index| {
-                self.records[index].1.causal_context_for_writer(write.operation, || entry.seen.clone())
+                self.records[index]
+                    .1
+                    .causal_context_for_writer(write.operation, || entry.seen.clone())
             })
         };
         let contexts = write.entries.iter().map(context).collect();
@@ -247,7 +256,9 @@ impl Update {
                 // Usually the received record replaces the local one, so its bytes can be reused.
                 (Job::Merge { records, encoded, .. }, _)
                     if !encoded.is_empty()
-                        && records.get(index).is_some_and(|received| received.0 == *key && received.1 == *new) =>
+                        && records
+                            .get(index)
+                            .is_some_and(|received| received.0 == *key && received.1 == *new) =>
                 {
                     encoded[index].1.clone()
                 }
@@ -267,9 +278,18 @@ impl Update {
             let skips_digest =
                 planted(Bug::MerkleUpdateSkipped) && matches!(job, Job::Merge { .. });
             if old_summary.hash != new_summary.hash && !skips_digest {
-                changes.push(digest_change(cx, key, new_summary.hash.wrapping_sub(old_summary.hash)));
+                changes.push(digest_change(
+                    cx,
+                    key,
+                    new_summary.hash.wrapping_sub(old_summary.hash),
+                ));
             }
-            changes.extend(tombstone_change(cx, key, old_summary.is_tombstone, new_summary.is_tombstone));
+            changes.extend(tombstone_change(
+                cx,
+                key,
+                old_summary.is_tombstone,
+                new_summary.is_tombstone,
+            ));
             if matches!(job, Job::Purge { .. }) && !is_kept {
                 changes.push(system_keys::put_watermark(cx.id, tablet, watermark));
             }
@@ -282,7 +302,8 @@ impl Update {
 /// several replicas accepted independently must still fit into one value of the store.
 fn check_sibling_limits(record: &Record) -> Result<(), RequestError> {
     let siblings = record.siblings();
-    let bytes: usize = siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Bytes::len).sum();
+    let bytes: usize =
+        siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Bytes::len).sum();
     if siblings.len() > SIBLING_COUNT_MAX || siblings.len() > 1 && bytes > VALUE_BYTES_MAX {
         return Err(RequestError::TooManySiblings { count: siblings.len() as u32 - 1 });
     }

@@ -94,7 +94,9 @@ impl DirectReads for DirectReadState {
         stored: Option<&'a [u8]>,
         wall_ms: u64,
     ) -> Option<RecordView<'a>> {
-        if self.load_state_word(key) != word || level != Level::ONE && self.unsynced.may_contain(key) {
+        if self.load_state_word(key) != word
+            || level != Level::ONE && self.unsynced.may_contain(key)
+        {
             return None;
         }
         let Some(record) = stored else { return Some(RecordView::unversioned(None)) };

@@ -10,7 +10,7 @@ use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};
 use crate::base::planted::{Bug, planted};
 use crate::engine::EngineContext;
 use crate::quorum::message::{Records, Transition, Transitions};
-use crate::store::{StoreRequest, Change, Keys, ColumnFamily, hash_of};
+use crate::store::{Change, ColumnFamily, Keys, StoreRequest, hash_of};
 use crate::version::{Record, Watermark};
 use bytes::Bytes;
 

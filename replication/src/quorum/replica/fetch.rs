@@ -10,7 +10,7 @@ use crate::engine::{EngineContext, PAGE_BYTES_MAX, ReadTarget};
 use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
 use crate::quorum::message::{Message, RecordPage, Records};
 use crate::quorum::records::next_page_start;
-use crate::store::{StoreRequest, Key, StoreResponse, ColumnFamily};
+use crate::store::{ColumnFamily, Key, StoreRequest, StoreResponse};
 use bytes::Bytes;
 
 /// The continuation of a store call that serves the request `id` of `peer`.
@@ -43,9 +43,7 @@ impl FetchServer {
         };
         let Some(tablet) = token.map(|token| cx.keyspace().tablet_of(token)) else { return };
         let is_complete = !replica.tablets.is_rebuilding(tablet) || planted(Bug::ReadDuringRebuild);
-        if cx.members(tablet).read.contains(&cx.node)
-            && is_complete
-            && cx.is_current(tablet, epoch)
+        if cx.members(tablet).read.contains(&cx.node) && is_complete && cx.is_current(tablet, epoch)
         {
             let (keys, call) = read_call(cx, target);
             self.calls.issue(cx, io, FetchCall::Read { peer, id, keys, tablet }, call);

@@ -30,7 +30,7 @@ use crate::quorum::io::{Io, StoreResult, sync_call};
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of, tablet_span};
-use crate::store::{StoreRequest, Keys, StoreResponse, StoreError, ColumnFamily};
+use crate::store::{ColumnFamily, Keys, StoreError, StoreRequest, StoreResponse};
 use crate::version::{Dot, Record, Watermark};
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -182,7 +182,11 @@ impl Replica {
         match reply {
             Ok(StoreResponse::Values(values)) => self.execute(cx, id, &values),
             Ok(StoreResponse::Written) => {
-                if !self.jobs.get(&id).is_some_and(|running| running.is_synced && !running.is_applied) {
+                if !self
+                    .jobs
+                    .get(&id)
+                    .is_some_and(|running| running.is_synced && !running.is_applied)
+                {
                     return (None, self.finish(cx, id, None));
                 }
                 cx.store(id, sync_call());
@@ -239,7 +243,8 @@ impl Replica {
             return (None, self.reject(cx, id, error));
         }
         let write_id = if let JobOwner::Write(id) = running.owner { Some(id) } else { None };
-        let (changes, prepared) = update.finish(cx, &self.tablets, &running.job, &old_records, write_id);
+        let (changes, prepared) =
+            update.finish(cx, &self.tablets, &running.job, &old_records, write_id);
         self.pending_dots.extend(&update.dots);
         let is_unchanged = changes.is_empty();
         if is_unchanged && !running.is_synced {

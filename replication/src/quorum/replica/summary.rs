@@ -2,7 +2,7 @@
 //! tombstone index (the `Graves` table).
 
 use crate::engine::EngineContext;
-use crate::store::{Change, Leaf, ColumnFamily, token_of};
+use crate::store::{Change, ColumnFamily, Leaf, token_of};
 use crate::version::Record;
 use bytes::Bytes;
 
@@ -19,7 +19,10 @@ impl RecordSummary {
     pub(super) fn of(key: &[u8], record: &Record) -> RecordSummary {
         let is_tombstone = !record.is_empty()
             && (record.has_unresolved_retries()
-                || record.siblings().iter().all(|sibling| sibling.value.is_none() || sibling.expires.is_some()));
+                || record
+                    .siblings()
+                    .iter()
+                    .all(|sibling| sibling.value.is_none() || sibling.expires.is_some()));
         RecordSummary { hash: version_hash(key, record), is_tombstone }
     }
 }

@@ -61,11 +61,7 @@ impl TabletStates {
 
     /// Resets a tablet's watermark and returns the changes that delete its records, its tombstone
     /// index (`Graves`) and its Merkle digests (`Sums`) from the store.
-    pub(crate) fn drop_tablet(
-        &mut self,
-        cx: &EngineContext<'_>,
-        tablet: TabletId,
-    ) -> Vec<Change> {
+    pub(crate) fn drop_tablet(&mut self, cx: &EngineContext<'_>, tablet: TabletId) -> Vec<Change> {
         self.watermarks.remove(&tablet.0.into());
         let span = tablet_span(cx, tablet);
         vec![
@@ -91,7 +87,10 @@ impl TabletStates {
     }
 
     pub(crate) fn in_stage(&self, stage: RebuildStage) -> impl Iterator<Item = TabletId> {
-        self.rebuilds.iter().filter(move |(_, current_stage)| **current_stage == stage).map(|(tablet, _)| *tablet)
+        self.rebuilds
+            .iter()
+            .filter(move |(_, current_stage)| **current_stage == stage)
+            .map(|(tablet, _)| *tablet)
     }
 
     pub(crate) fn set_rebuild_stage(
@@ -140,8 +139,7 @@ impl TabletStates {
         tablet: TabletId,
         epoch: Epoch,
     ) -> bool {
-        self.can_serve_repair(cx, tablet, epoch)
-            && cx.members(tablet).read.contains(&cx.node)
+        self.can_serve_repair(cx, tablet, epoch) && cx.members(tablet).read.contains(&cx.node)
     }
 
     pub(super) fn open_direct_reads(&mut self, cx: &EngineContext<'_>, unsynced: SharedCounts) {
@@ -165,8 +163,7 @@ impl TabletStates {
         let Some(direct) = &self.direct else { return };
         direct.update(|tablet| {
             let replicas = cx.members(tablet);
-            if !self.is_loaded || !replicas.read.contains(&cx.node) || self.is_rebuilding(tablet)
-            {
+            if !self.is_loaded || !replicas.read.contains(&cx.node) || self.is_rebuilding(tablet) {
                 Access::Denied
             } else if replicas.write_sets().all(|set| set == [cx.node]) {
                 Access::SoleReplica

@@ -119,8 +119,7 @@ impl TabletCopy {
             return None;
         }
         let failure_count = |node: &NodeId| self.failure_counts.get(node).copied().unwrap_or(0);
-        let is_candidate =
-            |node: &NodeId| cx.is_reachable(*node) && !self.verified.contains(node);
+        let is_candidate = |node: &NodeId| cx.is_reachable(*node) && !self.verified.contains(node);
         let best = self.sources.iter().copied().filter(is_candidate).min_by_key(failure_count);
         best.filter(|node| !has_enough || failure_count(node) < FAILURE_COUNT_MAX)
     }
@@ -142,7 +141,8 @@ impl Copies {
             let is_migration = tablet.copying().any(|node| node == cx.node);
             let is_rebuild = tablets.rebuild_stage(id) == Some(RebuildStage::Copying);
             if replicas.contains(cx.node) && (is_migration || is_rebuild) {
-                let running = previous.remove(&id).filter(|copy| copy.replica_set_epoch == replicas.since);
+                let running =
+                    previous.remove(&id).filter(|copy| copy.replica_set_epoch == replicas.since);
                 let copy = running.unwrap_or_else(|| {
                     let sources = if is_migration { tablet.sources() } else { replicas.read };
                     TabletCopy::new(cx, io.next_id(), id, sources, is_rebuild)
@@ -159,7 +159,8 @@ impl Copies {
 
     /// Returns the tablets whose copy is ready for [`Self::advance`].
     pub(crate) fn due_tablets(&self, now_us: u64) -> Vec<TabletId> {
-        let due = self.running.iter().filter(|(_, copy)| !copy.is_busy && copy.next_step_us <= now_us);
+        let due =
+            self.running.iter().filter(|(_, copy)| !copy.is_busy && copy.next_step_us <= now_us);
         due.map(|(tablet, _)| *tablet).collect()
     }
 
@@ -178,7 +179,8 @@ impl Copies {
         copy.is_busy = source.is_some() || has_enough;
         match (source, &copy.remaining_span) {
             (Some(source), Some(remaining_span)) => {
-                let target = ReadTarget::Span { span: remaining_span.clone(), bytes_max: PAGE_BYTES };
+                let target =
+                    ReadTarget::Span { span: remaining_span.clone(), bytes_max: PAGE_BYTES };
                 io.request(cx, source, Requester::Copy(copy.id), |id| Message::Fetch {
                     id,
                     target,
@@ -261,6 +263,8 @@ impl Copies {
 
     pub(crate) fn on_synced(&mut self, id: u64, status: StoreStatus) -> Option<FinishedCopy> {
         let (tablet, copy) = self.end_step(id)?;
-        status.is_stored().then_some(FinishedCopy { tablet, replica_set_epoch: copy.replica_set_epoch })
+        status
+            .is_stored()
+            .then_some(FinishedCopy { tablet, replica_set_epoch: copy.replica_set_epoch })
     }
 }

@@ -13,7 +13,7 @@ use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::message::{Message, StoreStatus};
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::Replica;
-use crate::store::{StoreRequest, StoreResponse, ColumnFamily};
+use crate::store::{ColumnFamily, StoreRequest, StoreResponse};
 use std::collections::BTreeSet;
 
 /// Pause after a failed step, or when no tablet needs a handoff.
@@ -109,7 +109,9 @@ impl Handoffs {
         let is_replica = replicas.contains(cx.node);
         match (call, reply) {
             (HandoffCall::Probe(_), _) if is_replica => self.is_busy = false,
-            (HandoffCall::Probe(_), Ok(StoreResponse::Page { entries, .. })) if entries.is_empty() => {
+            (HandoffCall::Probe(_), Ok(StoreResponse::Page { entries, .. }))
+                if entries.is_empty() =>
+            {
                 self.empty_tablets.insert(tablet);
                 // Most tablets are empty, so continue without waiting for the next tick.
                 self.probe_next(cx, io, replica);

@@ -24,9 +24,12 @@ impl Proxy {
         let (target, is_open) = (target.to_owned(), Arc::new(()));
         let weak_open: Weak<()> = Arc::downgrade(&is_open);
         spawn(move || {
-            for client_stream in listener.incoming().flatten().take_while(|_| weak_open.strong_count() > 0) {
+            for client_stream in
+                listener.incoming().flatten().take_while(|_| weak_open.strong_count() > 0)
+            {
                 let Ok(target_stream) = TcpStream::connect(&target) else { continue };
-                let (client_copy, target_copy) = (client_stream.try_clone().unwrap(), target_stream.try_clone().unwrap());
+                let (client_copy, target_copy) =
+                    (client_stream.try_clone().unwrap(), target_stream.try_clone().unwrap());
                 // A real TCP handshake takes one round trip before the first byte is sent.
                 let handshake_end = Instant::now() + round_trip;
                 spawn(move || forward(client_stream, target_stream, handshake_end, round_trip / 2));

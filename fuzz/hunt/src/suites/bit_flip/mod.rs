@@ -17,11 +17,11 @@
 mod detection;
 mod targets;
 
-use crate::runner::{CaseStatus, TestFailure, Suite, Counters, take_largest_allocation};
+use crate::runner::{CaseStatus, Counters, Suite, TestFailure, take_largest_allocation};
 use crate::workload::{Examination, Expectations, examine, is_corruption_of};
 use detection::must_be_detected;
 use std::sync::Arc;
-use targets::{TargetKind, Target, case_at, targets};
+use targets::{Target, TargetKind, case_at, targets};
 
 pub(super) const SUITE: Suite = Suite {
     number: 7,

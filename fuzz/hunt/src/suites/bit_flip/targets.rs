@@ -3,8 +3,8 @@
 
 use crate::runner::TestFailure;
 use crate::workload::{
-    DIRECTORY, Files, Fixture, FixtureSpec, KEYSPACE_NAMES, Contents, OpenBaseline, Shutdown, create_disk,
-    read_files, open, other_keyspace_options, tiny_options,
+    Contents, DIRECTORY, Files, Fixture, FixtureSpec, KEYSPACE_NAMES, OpenBaseline, Shutdown,
+    create_disk, open, other_keyspace_options, read_files, tiny_options,
 };
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -147,10 +147,11 @@ fn build_targets() -> Result<Vec<Target>, TestFailure> {
     let is_wal = |kind| matches!(kind, TargetKind::Segment | TargetKind::Ring);
     let is_table = |kind| kind == TargetKind::Table;
     let mut all_targets = Vec::new();
-    let mut add = |name, fixture, includes_kind: &dyn Fn(TargetKind) -> bool| -> Result<(), TestFailure> {
-        all_targets.extend(targets_of(name, fixture, includes_kind)?);
-        Ok(())
-    };
+    let mut add =
+        |name, fixture, includes_kind: &dyn Fn(TargetKind) -> bool| -> Result<(), TestFailure> {
+            all_targets.extend(targets_of(name, fixture, includes_kind)?);
+            Ok(())
+        };
     add("closed", Fixture::create(&base_spec())?, &|_| true)?;
     let killed = FixtureSpec { shutdown: Shutdown::Killed, ..base_spec() };
     add("killed", Fixture::create(&killed)?, &|_| true)?;
@@ -185,8 +186,14 @@ fn table_specs() -> Vec<(&'static str, FixtureSpec)> {
     let no_compression = Compression::None;
     let blocked = FilterPolicy::Blocked { bits: 10 };
     let standard = FilterPolicy::Standard { bits: 10 };
-    let compressed = flushed(keyspace_options(Compression::Lz4, blocked), keyspace_options(Compression::Zstd, standard));
-    let uncompressed = flushed(keyspace_options(no_compression, FilterPolicy::None), keyspace_options(no_compression, blocked));
+    let compressed = flushed(
+        keyspace_options(Compression::Lz4, blocked),
+        keyspace_options(Compression::Zstd, standard),
+    );
+    let uncompressed = flushed(
+        keyspace_options(no_compression, FilterPolicy::None),
+        keyspace_options(no_compression, blocked),
+    );
     vec![
         (
             "compressed",
@@ -224,8 +231,11 @@ fn table_specs() -> Vec<(&'static str, FixtureSpec)> {
 /// Builds a database whose default keyspace is a single table with a partitioned (two-level) index.
 /// Normally only large tables have one.
 fn partitioned_fixture() -> Result<Fixture, TestFailure> {
-    let mut fixture =
-        Fixture::create(&FixtureSpec { shutdown: Shutdown::Flushed, commit_count: 80, ..base_spec() })?;
+    let mut fixture = Fixture::create(&FixtureSpec {
+        shutdown: Shutdown::Flushed,
+        commit_count: 80,
+        ..base_spec()
+    })?;
     let disk = create_disk(&fixture.files).map_err(|error| error.to_string())?;
     let final_state = fixture
         .state_after(fixture.commit_count())
@@ -277,8 +287,10 @@ fn replace_table(
     for ((_, key), value) in state.range((0, Vec::new())..(1, Vec::new())) {
         writer.add(key, Tag::new(version_set.last_sequence(), TagKind::Put), value)?;
     }
-    let mut edit =
-        VersionEdit { added_tables: vec![(KeyspaceId(0), 1, writer.finish()?)], ..Default::default() };
+    let mut edit = VersionEdit {
+        added_tables: vec![(KeyspaceId(0), 1, writer.finish()?)],
+        ..Default::default()
+    };
     for (level, tables) in version_set.keyspaces()[0].version.levels().iter().enumerate() {
         let numbers = tables.tables().iter().map(|table| table.number());
         edit.removed_tables.extend(numbers.map(|number| (KeyspaceId(0), level as u8, number)));
@@ -315,12 +327,17 @@ fn targets_of(
     let database = Arc::new(Database { name, fixture, disk, baseline });
     let mut targets = Vec::new();
     for file in database.fixture.files.keys() {
-        let Some(kind) = TargetKind::from_file_name(file).filter(|kind| includes_kind(*kind)) else { continue };
+        let Some(kind) = TargetKind::from_file_name(file).filter(|kind| includes_kind(*kind))
+        else {
+            continue;
+        };
         let all_keyspaces = (0..KEYSPACE_NAMES.len() as u8).collect();
         let keyspaces = match kind {
-            TargetKind::Table => {
-                keyspaces.iter().filter(|(table, _)| table == file).map(|(_, keyspace)| *keyspace).collect()
-            }
+            TargetKind::Table => keyspaces
+                .iter()
+                .filter(|(table, _)| table == file)
+                .map(|(_, keyspace)| *keyspace)
+                .collect(),
             _ => all_keyspaces,
         };
         let path = Path::new(DIRECTORY).join(file);

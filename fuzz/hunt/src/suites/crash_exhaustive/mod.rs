@@ -17,7 +17,7 @@
 
 mod scenario;
 
-use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use crate::workload::{ExpiringKeyspace, contents, open, other_keyspace_options, tiny_options};
 use scenario::{ExpectedState, Scenario};
 use std::collections::HashSet;
@@ -139,12 +139,13 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
         let expected =
             run_until_power_failure(&disk, &steps, first_io_index + index).map_err(with_context)?;
         counters.record_fault("cut", u64::from(disk.power_is_cut()));
-        check_images(&disk, &expected, seed ^ (index << 32), &mut checked_images, counters).map_err(
-            |failure| with_context(format!("power failure at I/O {index} of {io_count}: {failure}")),
-        )?;
+        check_images(&disk, &expected, seed ^ (index << 32), &mut checked_images, counters)
+            .map_err(|failure| {
+                with_context(format!("power failure at I/O {index} of {io_count}: {failure}"))
+            })?;
     }
     // Count the sequences by length.
-    counters.record(&format!("worlds_of_{}", steps.len()), 1);
+    counters.record(&format!("scenarios_of_{}", steps.len()), 1);
     Ok(CaseStatus::Passed)
 }
 
@@ -155,7 +156,8 @@ fn initial_disk() -> SimDisk {
         let disk = SimDisk::new(1);
         let db =
             open(&disk, &tiny_options()).expect("opening a database on an empty disk succeeds");
-        db.create_keyspace("other", other_keyspace_options()).expect("the keyspace does not exist yet");
+        db.create_keyspace("other", other_keyspace_options())
+            .expect("the keyspace does not exist yet");
         ExpiringKeyspace::default().create(&db).expect("the keyspace does not exist yet");
         db.close().expect("no fault has been injected yet");
         disk.after_power_cut(1, LossModel::DropAll)
@@ -238,7 +240,8 @@ fn check_images(
             check(disk.after_power_cut_keeping(keep), history.synced, &|| describe(mask))?;
         }
     }
-    let sample_count = if pending.len() <= SUBSET_BITS_MAX { TORN_IMAGE_COUNT } else { RANDOM_IMAGE_COUNT };
+    let sample_count =
+        if pending.len() <= SUBSET_BITS_MAX { TORN_IMAGE_COUNT } else { RANDOM_IMAGE_COUNT };
     for sample in 0..sample_count {
         let model = if sample_count == TORN_IMAGE_COUNT && sample % 2 == 0 {
             LossModel::Tear512
@@ -291,7 +294,8 @@ mod tests {
 
     #[test]
     fn each_sequence_has_exactly_one_seed() {
-        let count = (1..=SEQUENCE_LENGTH_MAX).map(|length| (STEPS.len() as u64).pow(length)).sum::<u64>();
+        let count =
+            (1..=SEQUENCE_LENGTH_MAX).map(|length| (STEPS.len() as u64).pow(length)).sum::<u64>();
         let sequences: HashSet<String> = (1..=count)
             .map(|seed| format!("{:?}", sequence(seed).expect("the seed is in range")))
             .collect();

@@ -4,8 +4,8 @@
 use super::Step;
 use crate::runner::TestFailure;
 use crate::workload::{
-    COMMIT_COUNTER_KEY, Change, Commit, ExpiringKeyspace, History, Contents, ScratchDir, WritePath, contents, scan,
-    tiny_options,
+    COMMIT_COUNTER_KEY, Change, Commit, Contents, ExpiringKeyspace, History, ScratchDir, WritePath,
+    contents, scan, tiny_options,
 };
 use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
@@ -117,8 +117,8 @@ impl<'a> Scenario<'a> {
             }
             Step::LargePut => self.write(vec![put(0, "b", 9_000)], buffered),
             Step::Merge => {
-                let commit =
-                    (0..2).map(|keyspace| Change::merge(keyspace, "a", format!("+{commit_number}")));
+                let commit = (0..2)
+                    .map(|keyspace| Change::merge(keyspace, "a", format!("+{commit_number}")));
                 self.write_with(WritePath::IndexedBatch, commit.collect(), buffered)
             }
             Step::LargeBatch => {
@@ -146,7 +146,8 @@ impl<'a> Scenario<'a> {
                 write_path.write(&self.db, &mut self.expected.history, commit, buffered)
             }
             Step::ExpiringPut => {
-                let commit = vec![self.expected.expiring.next_change(commit_number), put(1, "b", 20)];
+                let commit =
+                    vec![self.expected.expiring.next_change(commit_number), put(1, "b", 20)];
                 self.write(commit, buffered)
             }
             Step::DropKeyspace => self.expected.expiring.recreate(&self.db),

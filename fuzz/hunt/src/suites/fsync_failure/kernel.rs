@@ -6,9 +6,9 @@
 //! ```
 
 use super::thin_disk::ThinDisk;
-use crate::runner::{TestFailure, Random, Counters};
+use crate::runner::{Counters, Random, TestFailure};
 use crate::workload::{
-    Change, Commit, CommitOutcome, CommitTracker, CrashKind, Contents, SCRIPT_KEYSPACES,
+    Change, Commit, CommitOutcome, CommitTracker, Contents, CrashKind, SCRIPT_KEYSPACES,
     in_private_mounts, marker_key, scan_named,
 };
 use std::sync::Arc;
@@ -142,7 +142,8 @@ fn run_case(disk: &mut ThinDisk, seed: u64, counters: &mut Counters) -> Result<(
     counters.record_fault("kernel_cut", 1);
     let db = open(disk, io)
         .map_err(|error| format!("recovery after the power failure failed: {error}"))?;
-    let contents = scan_all(&db).map_err(|failure| format!("after the power failure: {failure}"))?;
+    let contents =
+        scan_all(&db).map_err(|failure| format!("after the power failure: {failure}"))?;
     writer
         .tracker
         .check(&contents, CrashKind::PowerCut)

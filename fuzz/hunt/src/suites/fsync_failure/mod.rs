@@ -14,7 +14,7 @@ mod kernel;
 mod simulated;
 mod thin_disk;
 
-use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 
 pub(super) const SUITE: Suite = Suite {
     number: 6,

@@ -10,10 +10,11 @@
 //! After a process crash or a close, the second run can read data that the first run failed to
 //! sync. Any data that is visible once the database has reopened must survive the power failure.
 
-use crate::runner::{TestFailure, Random, Counters};
+use crate::runner::{Counters, Random, TestFailure};
 use crate::workload::{
     CommitTracker, CrashKind, FaultProbe, Injection, InjectionKind, PreparedWorkload,
-    ScriptBuilder, ScriptRunner, Step, TargetFile, VARIANT_COUNT, WORKLOADS, check_reopened, workloads_of_variant,
+    ScriptBuilder, ScriptRunner, Step, TargetFile, VARIANT_COUNT, WORKLOADS, check_reopened,
+    workloads_of_variant,
 };
 use treering_lsm::file::name::FileKind;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
@@ -26,7 +27,8 @@ const SECOND_RUN_COMMITS: usize = 40;
 pub(super) fn run(seed: u64, counters: &mut Counters) -> Result<(), TestFailure> {
     let mut random = Random::scrambled(seed);
     let workload_count = WORKLOADS.len() as u64;
-    let prepared = &workloads_of_variant(seed / workload_count % VARIANT_COUNT)?[(seed % workload_count) as usize];
+    let prepared = &workloads_of_variant(seed / workload_count % VARIANT_COUNT)?
+        [(seed % workload_count) as usize];
     let sync_indexes: Vec<usize> = (0..prepared.trace.len())
         .filter(|&call_index| makes_durable(prepared.trace[call_index].0))
         .collect();
@@ -34,7 +36,8 @@ pub(super) fn run(seed: u64, counters: &mut Counters) -> Result<(), TestFailure>
     let (call, file) = prepared.trace[index];
     let with_context =
         |failure| format!("{}, {call:?} of {file:?} at call {index}: {failure}", prepared.name);
-    let (disk, tracker) = first_run(prepared, index, &mut random, counters).map_err(with_context)?;
+    let (disk, tracker) =
+        first_run(prepared, index, &mut random, counters).map_err(with_context)?;
     second_run(prepared, &disk, tracker, &mut random, counters).map_err(with_context)?;
     counters.record_checked(1);
     counters.record(&format!("failed_{}", file_label(file)), 1);

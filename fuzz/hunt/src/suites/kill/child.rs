@@ -1,9 +1,11 @@
 //! The child process of the `kill` suite. It opens the database, verifies it against the [`Ledger`]
 //! of expected contents, and writes until the parent kills it.
 
-use super::{OPEN, OPENING, WRITING, io_backend_for, open_ledger, options, ledger_layout};
+use super::{OPEN, OPENING, WRITING, io_backend_for, ledger_layout, open_ledger, options};
 use crate::runner::Random;
-use crate::workload::{ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, other_keyspace_options};
+use crate::workload::{
+    ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, other_keyspace_options,
+};
 use std::convert::Infallible;
 use std::path::Path;
 use std::process::ExitCode;
@@ -32,8 +34,8 @@ fn open_and_write(arguments: &[String]) -> Result<Infallible, ChildExit> {
     let directory = Path::new(directory);
     let ledger = open_ledger(directory, ledger_layout(seed)).map_err(ChildExit::TestFailure)?;
     ledger.state().store(OPENING, Ordering::Release);
-    let db =
-        Db::open(directory.join("db"), options(seed, io_backend_for(cycle))).map_err(ChildExit::from_error)?;
+    let db = Db::open(directory.join("db"), options(seed, io_backend_for(cycle)))
+        .map_err(ChildExit::from_error)?;
     ledger.state().store(OPEN, Ordering::Release);
     create_keyspaces(&db).map_err(ChildExit::from_error)?;
     ledger.verify(&db).map_err(ChildExit::TestFailure)?;

@@ -12,7 +12,7 @@ mod child;
 
 pub(super) use child::{run as child, write_until_killed};
 
-use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use crate::workload::{Child, Ledger, LedgerLayout, check_directory};
 use std::path::Path;
 use std::sync::atomic::Ordering;

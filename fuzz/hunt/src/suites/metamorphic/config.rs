@@ -3,12 +3,14 @@
 //! setting guard keys, which are keys at which tables are split.
 
 use crate::runner::Random;
-use crate::workload::{random_keyspace_options, keyspace_name, other_keyspace_options, tiny_options};
+use crate::workload::{
+    keyspace_name, other_keyspace_options, random_keyspace_options, tiny_options,
+};
 use std::sync::Arc;
 use treering_lsm::base::options::TTL_MAX;
 use treering_lsm::{
-    CompactionFilter, Compression, Durability, FilterEntry, FilterPolicy, FilterDecision, IoBackend,
-    KeyspaceOptions, Options,
+    CompactionFilter, Compression, Durability, FilterDecision, FilterEntry, FilterPolicy,
+    IoBackend, KeyspaceOptions, Options,
 };
 
 /// Where the files are stored, and which threads do the background work.
@@ -129,28 +131,58 @@ const FIXED_VARIATIONS: [Variation; 45] = [
     ("16 MiB", |config| config.options.memory_limit = 16 << 20),
     ("write buffer 64 KiB", |config| config.options.write_buffer_bytes = Some(64 << 10)),
     ("write buffer 1 MiB", |config| config.options.write_buffer_bytes = Some(1 << 20)),
-    ("blocks of 64 KiB", |config| config.update_keyspaces(|keyspace| keyspace.block_bytes = 64 << 10)),
-    ("blocks of 1 MiB", |config| config.update_keyspaces(|keyspace| keyspace.block_bytes = 1 << 20)),
-    ("tables of 64 KiB", |config| config.update_keyspaces(|keyspace| keyspace.table_bytes = 64 << 10)),
-    ("tables of 1 MiB", |config| config.update_keyspaces(|keyspace| keyspace.table_bytes = 1 << 20)),
-    ("level base 256 KiB", |config| config.update_keyspaces(|keyspace| keyspace.level_base_bytes = 256 << 10)),
+    ("blocks of 64 KiB", |config| {
+        config.update_keyspaces(|keyspace| keyspace.block_bytes = 64 << 10)
+    }),
+    ("blocks of 1 MiB", |config| {
+        config.update_keyspaces(|keyspace| keyspace.block_bytes = 1 << 20)
+    }),
+    ("tables of 64 KiB", |config| {
+        config.update_keyspaces(|keyspace| keyspace.table_bytes = 64 << 10)
+    }),
+    ("tables of 1 MiB", |config| {
+        config.update_keyspaces(|keyspace| keyspace.table_bytes = 1 << 20)
+    }),
+    ("level base 256 KiB", |config| {
+        config.update_keyspaces(|keyspace| keyspace.level_base_bytes = 256 << 10)
+    }),
     ("fanout 10", |config| config.update_keyspaces(|keyspace| keyspace.level_fanout = 10)),
     ("fanout 100", |config| config.update_keyspaces(|keyspace| keyspace.level_fanout = 100)),
     ("one L0 table", |config| config.update_keyspaces(|keyspace| keyspace.level0_tables = 1)),
     ("64 L0 tables", |config| config.update_keyspaces(|keyspace| keyspace.level0_tables = 64)),
-    ("no compression", |config| config.update_keyspaces(|keyspace| keyspace.compression = [Compression::None; 7])),
-    ("LZ4", |config| config.update_keyspaces(|keyspace| keyspace.compression = [Compression::Lz4; 7])),
-    ("Zstandard", |config| config.update_keyspaces(|keyspace| keyspace.compression = [Compression::Zstd; 7])),
+    ("no compression", |config| {
+        config.update_keyspaces(|keyspace| keyspace.compression = [Compression::None; 7])
+    }),
+    ("LZ4", |config| {
+        config.update_keyspaces(|keyspace| keyspace.compression = [Compression::Lz4; 7])
+    }),
+    ("Zstandard", |config| {
+        config.update_keyspaces(|keyspace| keyspace.compression = [Compression::Zstd; 7])
+    }),
     ("compression by level", |config| {
         let [none, lz4, zstd] = [Compression::None, Compression::Lz4, Compression::Zstd];
-        config.update_keyspaces(|keyspace| keyspace.compression = [zstd, none, lz4, none, lz4, zstd, none]);
+        config.update_keyspaces(|keyspace| {
+            keyspace.compression = [zstd, none, lz4, none, lz4, zstd, none]
+        });
     }),
-    ("no filter", |config| config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::None)),
-    ("1-byte prefix filters", |config| config.update_keyspaces(|keyspace| keyspace.prefix_bytes = Some(1))),
-    ("4-byte prefix filters", |config| config.update_keyspaces(|keyspace| keyspace.prefix_bytes = Some(4))),
-    ("blocked filter, 1 bit", |config| config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Blocked { bits: 1 })),
-    ("blocked filter, 40 bits", |config| config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Blocked { bits: 40 })),
-    ("standard filter, 1 bit", |config| config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Standard { bits: 1 })),
+    ("no filter", |config| {
+        config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::None)
+    }),
+    ("1-byte prefix filters", |config| {
+        config.update_keyspaces(|keyspace| keyspace.prefix_bytes = Some(1))
+    }),
+    ("4-byte prefix filters", |config| {
+        config.update_keyspaces(|keyspace| keyspace.prefix_bytes = Some(4))
+    }),
+    ("blocked filter, 1 bit", |config| {
+        config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Blocked { bits: 1 })
+    }),
+    ("blocked filter, 40 bits", |config| {
+        config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Blocked { bits: 40 })
+    }),
+    ("standard filter, 1 bit", |config| {
+        config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Standard { bits: 1 })
+    }),
     ("standard filter, 20 bits", |config| {
         config.update_keyspaces(|keyspace| keyspace.filter = FilterPolicy::Standard { bits: 20 })
     }),

@@ -5,7 +5,7 @@ use super::config::Config;
 use super::operations::Step;
 use super::perturb::contents;
 use super::runner::{RunOptions, run_list};
-use crate::runner::{TestFailure, Random, Counters};
+use crate::runner::{Counters, Random, TestFailure};
 use crate::workload::open;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 
@@ -24,7 +24,8 @@ pub(super) fn check(
     let deterministic: Vec<_> = configs.iter().filter(|config| config.is_deterministic()).collect();
     for _ in 0..CONFIG_COUNT {
         let config = *random.pick(&deterministic);
-        let with_context = |failure: TestFailure| format!("with configuration {config:?}: {failure}");
+        let with_context =
+            |failure: TestFailure| format!("with configuration {config:?}: {failure}");
         let sessions = compare_two_runs(list, config, None, counters).map_err(with_context)?;
         for _ in 0..POWER_FAILURE_COUNT {
             let session = random.below(sessions.len() as u64) as usize;
@@ -52,7 +53,10 @@ fn compare_two_runs(
     power_failure: Option<PowerFailure>,
     counters: &mut Counters,
 ) -> Result<Vec<(u64, u64)>, TestFailure> {
-    let options = RunOptions { power_failure: power_failure.map(|(position, _)| position), ..RunOptions::default() };
+    let options = RunOptions {
+        power_failure: power_failure.map(|(position, _)| position),
+        ..RunOptions::default()
+    };
     let (first, second) = (run_list(list, config, options)?, run_list(list, config, options)?);
     counters.record_checked(2);
     counters.record("operations", (first.output_hashes.len() + second.output_hashes.len()) as u64);
@@ -92,6 +96,7 @@ fn recover(disk: &SimDisk, config: &Config) -> Result<(u64, u64, Vec<u8>), TestF
         db.close()?;
         Ok(recovered)
     };
-    let recovered = read().map_err(|error: treering_lsm::Error| format!("recovery failed: {error}"))?;
+    let recovered =
+        read().map_err(|error: treering_lsm::Error| format!("recovery failed: {error}"))?;
     Ok((disk.trace(), disk.io_count(), recovered))
 }

@@ -43,7 +43,9 @@ impl fmt::Display for Operation {
             Operation::Batch(writes) => {
                 write!(f, "batch {:?}", writes.iter().map(write).collect::<Vec<_>>())
             }
-            Operation::IndexedBatch(accesses) => write!(f, "indexed batch {:?}", format_accesses(accesses)),
+            Operation::IndexedBatch(accesses) => {
+                write!(f, "indexed batch {:?}", format_accesses(accesses))
+            }
             Operation::Transaction(slot, accesses) => {
                 write!(f, "transaction {slot}: {:?}", format_accesses(accesses))
             }

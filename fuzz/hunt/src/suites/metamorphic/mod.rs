@@ -22,11 +22,11 @@ mod reduce;
 mod runner;
 mod transactions;
 
-use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use config::{Backend, Config};
 use operations::{Step, generate_list};
 use reduce::reduce;
-use runner::{RunOutput, RunOptions, run_list};
+use runner::{RunOptions, RunOutput, run_list};
 use treering_lsm::{Environment, IoBackend};
 
 pub(super) const SUITE: Suite = Suite {
@@ -63,8 +63,7 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
             continue;
         }
         let output = run_list(&list, config, RunOptions::default());
-        if output.as_ref().map_or(true, |output| output.output_hashes != expected.output_hashes)
-        {
+        if output.as_ref().map_or(true, |output| output.output_hashes != expected.output_hashes) {
             return Err(describe_failure(&list, baseline, config));
         }
         let output = output?;
@@ -73,8 +72,9 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
         let is_different = output.activity != expected.activity;
         counters.record_fault("worked_differently", u64::from(is_different));
         // The number of times that the database was opened.
-        counters.record("lives", output.traces.len() as u64);
-        counters.record("databases_on_files", u64::from(matches!(config.backend, Backend::Files(_))));
+        counters.record("sessions", output.traces.len() as u64);
+        counters
+            .record("databases_on_files", u64::from(matches!(config.backend, Backend::Files(_))));
         counters.record("databases_with_threads", u64::from(!config.is_deterministic()));
     }
     determinism::check(&list, &configs, &mut random, counters)?;
@@ -133,7 +133,8 @@ fn describe_failure(list: &[Step], a: &Config, b: &Config) -> TestFailure {
     let reduced = reduce(list.to_vec(), |list| find_mismatch(list, a, b).is_some());
     let reduced_mismatch = find_mismatch(&reduced, a, b).unwrap_or_default();
     let mut text = format!(
-        "{:?} and {:?} differ at {mismatch}\nreduced from {} operations to {}: {reduced_mismatch}\n",
+        "{:?} and {:?} differ at {mismatch}\nreduced from {} operations to {}: \
+         {reduced_mismatch}\n",
         a.name,
         b.name,
         list.len(),

@@ -6,7 +6,7 @@
 
 use crate::runner::Random;
 use crate::workload::{
-    Change, ChangeKind, KeyGenerator, random_keyspace_options, ingestible_changes,
+    Change, ChangeKind, KeyGenerator, ingestible_changes, random_keyspace_options,
 };
 use std::ops::Bound;
 use treering_lsm::{Append, Counter, KeyspaceOptions};
@@ -113,9 +113,14 @@ pub(super) fn generate_list(random: &mut Random) -> Vec<Step> {
     let key_count = *random.pick(&[20, 200, 1_000, 3_000]);
     let value_bytes = *random.pick(&[30, 200]);
     let phase_length = *random.pick(&[50, 200, 1_000]);
-    let mut generator =
-        Generator { random, keys: KeyGenerator::new(key_count, value_bytes), keyspace_count: 1, phase_length };
-    let mut operations: Vec<Operation> = (0..length).map(|_| generator.random_operation()).collect();
+    let mut generator = Generator {
+        random,
+        keys: KeyGenerator::new(key_count, value_bytes),
+        keyspace_count: 1,
+        phase_length,
+    };
+    let mut operations: Vec<Operation> =
+        (0..length).map(|_| generator.random_operation()).collect();
     operations.push(Operation::EndPhase);
     let final_scans = (0..generator.keyspace_count)
         .map(|keyspace_index| Operation::FullScan(ReadTarget { keyspace_index, slot: None }));
@@ -160,12 +165,20 @@ impl Generator<'_> {
             48..=67 => Operation::Get(self.random_read_target(), self.random_key()),
             68..=73 => {
                 let count = self.random.below(20);
-                Operation::MultiGet(self.random_read_target(), (0..count).map(|_| self.random_key()).collect())
+                Operation::MultiGet(
+                    self.random_read_target(),
+                    (0..count).map(|_| self.random_key()).collect(),
+                )
             }
             74..=79 => {
                 let (low, high) = self.random_key_pair();
-                let take_from_front = (0..self.random.below(50)).map(|_| self.random.one_in(2)).collect();
-                Operation::Range(self.random_read_target(), (self.random_bound(low), self.random_bound(high)), take_from_front)
+                let take_from_front =
+                    (0..self.random.below(50)).map(|_| self.random.one_in(2)).collect();
+                Operation::Range(
+                    self.random_read_target(),
+                    (self.random_bound(low), self.random_bound(high)),
+                    take_from_front,
+                )
             }
             80..=82 => {
                 let mut prefix = Vec::new();
@@ -182,7 +195,9 @@ impl Generator<'_> {
             }
             91 | 92 => Operation::Snapshot(self.random.below(SNAPSHOT_SLOTS)),
             93 => Operation::Release(self.random.below(SNAPSHOT_SLOTS)),
-            94 | 95 => Operation::Transaction(self.random_transaction_slot(), self.random_accesses()),
+            94 | 95 => {
+                Operation::Transaction(self.random_transaction_slot(), self.random_accesses())
+            }
             96 => Operation::Commit(self.random_transaction_slot()),
             97 => Operation::IndexedBatch(self.random_accesses()),
             _ => Operation::Get(self.random_read_target(), self.random_key()),
@@ -195,8 +210,8 @@ impl Generator<'_> {
             0 | 1 => self.large_batch(),
             2..=4 => {
                 let keyspace_index = self.random_keyspace();
-                let changes =
-                    (0..self.random.below(INGESTED_CHANGES_MAX)).map(|_| self.random_write_to(keyspace_index));
+                let changes = (0..self.random.below(INGESTED_CHANGES_MAX))
+                    .map(|_| self.random_write_to(keyspace_index));
                 let is_valid = |change: &Change| !change.key.is_empty();
                 Operation::Ingest(keyspace_index, ingestible_changes(changes.filter(is_valid)))
             }
@@ -212,7 +227,10 @@ impl Generator<'_> {
             }
             _ => {
                 let options = Box::new(random_keyspace_options(self.random));
-                Operation::SetOptions(self.random_keyspace(), self.random.one_in(2).then_some(options))
+                Operation::SetOptions(
+                    self.random_keyspace(),
+                    self.random.one_in(2).then_some(options),
+                )
             }
         }
     }

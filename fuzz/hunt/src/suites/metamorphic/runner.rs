@@ -292,7 +292,9 @@ impl<'a> Runner<'a> {
                     Ok(())
                 })
             }
-            Operation::Cursor(target, bounds, moves) => self.run_cursor(*target, bounds, moves, step_id),
+            Operation::Cursor(target, bounds, moves) => {
+                self.run_cursor(*target, bounds, moves, step_id)
+            }
             Operation::FullScan(target) => {
                 let options = self.read_options(*target, step_id);
                 for entry in self.keyspace(target.keyspace_index).range(.., &options)? {

@@ -184,7 +184,8 @@ fn add_file_replacements(fixture: &Fixture, random: &mut Random, output: &mut Ve
         // does not recognize.
         for unused_name in ["000777.sst", "000777.wal", "MANIFEST-000777", "stranger"] {
             output.push(Corruption::Rename { from: (*from).clone(), file: unused_name.to_owned() });
-            output.push(Corruption::CopyFile { from: (*from).clone(), file: unused_name.to_owned() });
+            output
+                .push(Corruption::CopyFile { from: (*from).clone(), file: unused_name.to_owned() });
         }
     }
     for _ in 0..MIXED_PAIR_COUNT {

@@ -38,7 +38,8 @@ pub(super) fn table_boundaries(table: &[u8]) -> Vec<usize> {
     let mut boundaries: Vec<usize> = data_blocks(table).iter().map(|block| block.end).collect();
     if let Some(start) = table.len().checked_sub(FOOTER_BYTES) {
         let footer = &table[start..];
-        boundaries.extend([24, 32, 40, 48, 52].iter().filter_map(|&offset| read_u32(footer, offset)));
+        boundaries
+            .extend([24, 32, 40, 48, 52].iter().filter_map(|&offset| read_u32(footer, offset)));
         boundaries.push(start);
     }
     boundaries

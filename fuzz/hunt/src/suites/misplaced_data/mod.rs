@@ -17,10 +17,11 @@ mod corruption;
 mod generate;
 mod layout;
 
-use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters, take_largest_allocation};
+use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure, take_largest_allocation};
 use crate::workload::{
-    COMMIT_COUNTER_KEY, Examination, Expectations, Files, Fixture, FixtureSpec, Contents, OpenBaseline, Shutdown,
-    contents, create_disk, examine, is_corruption_of, open, other_keyspace_options, tiny_options,
+    COMMIT_COUNTER_KEY, Contents, Examination, Expectations, Files, Fixture, FixtureSpec,
+    OpenBaseline, Shutdown, contents, create_disk, examine, is_corruption_of, open,
+    other_keyspace_options, tiny_options,
 };
 use corruption::Corruption;
 use generate::corruptions;
@@ -51,7 +52,8 @@ const ALLOCATION_BYTES_MAX: u64 = 1 << 30;
 
 fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let index = seed.saturating_sub(1);
-    let (block, slice) = (index / (DATABASES_PER_BLOCK * SLICE_COUNT), index / DATABASES_PER_BLOCK % SLICE_COUNT);
+    let (block, slice) =
+        (index / (DATABASES_PER_BLOCK * SLICE_COUNT), index / DATABASES_PER_BLOCK % SLICE_COUNT);
     let database = block * DATABASES_PER_BLOCK + index % DATABASES_PER_BLOCK;
     let mut random = Random::scrambled(database);
     let spec = random_spec(database, &mut random);
@@ -70,10 +72,10 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
             counters.record("without_effect", 1);
             continue;
         }
-        let with_context = |failure| {
-            format!("{corruption} on a database in state {:?}: {failure}", spec.shutdown)
-        };
-        check(&fixture, &files, corruption, baseline, &mut random, counters).map_err(with_context)?;
+        let with_context =
+            |failure| format!("{corruption} on a database in state {:?}: {failure}", spec.shutdown);
+        check(&fixture, &files, corruption, baseline, &mut random, counters)
+            .map_err(with_context)?;
         let largest_bytes = take_largest_allocation();
         if largest_bytes > ALLOCATION_BYTES_MAX {
             return Err(with_context(format!(

@@ -8,9 +8,9 @@
 
 use super::harness::Harness;
 use super::oracle::Oracle;
-use crate::runner::{TestFailure, Random};
+use crate::runner::{Random, TestFailure};
 use std::sync::{Arc, Mutex, PoisonError};
-use treering_lsm::{CompactionFilter, FilterEntry, FilterDecision};
+use treering_lsm::{CompactionFilter, FilterDecision, FilterEntry};
 
 /// Shorter values are never marked, because they are not unique and the oracle matches by value.
 const MARKED_BYTES_MIN: usize = 8;

@@ -44,7 +44,10 @@ impl Coverage {
                     _ => self.record(&format!("merges_L{index}"), rewrites),
                 }
                 self.record("moves", level.moves);
-                self.record("versions_hidden_dropped", level.keys_dropped - level.tombstones_dropped);
+                self.record(
+                    "versions_hidden_dropped",
+                    level.keys_dropped - level.tombstones_dropped,
+                );
                 self.record("versions_kept_for_a_snapshot", level.versions_kept);
                 match index {
                     _ if index == last_level => {

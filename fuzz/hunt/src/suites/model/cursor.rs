@@ -2,7 +2,7 @@
 
 use super::harness::unexpected_error;
 use super::oracle::{Oracle, Time, format_bytes};
-use crate::runner::{TestFailure, Random};
+use crate::runner::{Random, TestFailure};
 use crate::workload::KeyGenerator;
 use std::ops::Bound;
 use treering_lsm::{Cursor, Error, Keyspace, ReadOptions};
@@ -91,7 +91,12 @@ impl CheckedCursor {
         Ok(())
     }
 
-    fn check_move(&mut self, movement: Move, target: &[u8], oracle: &Oracle) -> Result<(), TestFailure> {
+    fn check_move(
+        &mut self,
+        movement: Move,
+        target: &[u8],
+        oracle: &Oracle,
+    ) -> Result<(), TestFailure> {
         let lower = self.lower.as_deref().map_or(Bound::Unbounded, Bound::Included);
         let upper = self.upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let seek_lower = match &self.lower {
@@ -120,8 +125,8 @@ impl CheckedCursor {
         };
         if actual != expected || moved != actual.is_some() {
             return Err(format!(
-                "{movement:?} {} on a cursor at time {time} (bounds {:?}, {:?}): found {:?}, expected \
-                 {:?}",
+                "{movement:?} {} on a cursor at time {time} (bounds {:?}, {:?}): found {:?}, \
+                 expected {:?}",
                 format_bytes(target),
                 self.lower.as_deref().map(format_bytes),
                 self.upper.as_deref().map(format_bytes),

@@ -200,8 +200,11 @@ impl Harness {
     /// Records the sequence number at which the database continues after it is reopened.
     pub(super) fn update_consumer_after_open(&mut self) {
         let sequence = self.db().snapshot().sequence();
-        let lost_range = self.feed_consumer.as_mut().and_then(|consumer| consumer.lost_range.as_mut());
-        lost_range.into_iter().for_each(|(_, resume_sequence)| *resume_sequence = sequence.min(*resume_sequence));
+        let lost_range =
+            self.feed_consumer.as_mut().and_then(|consumer| consumer.lost_range.as_mut());
+        lost_range
+            .into_iter()
+            .for_each(|(_, resume_sequence)| *resume_sequence = sequence.min(*resume_sequence));
     }
 
     /// Updates the consumer after a close or a crash. Commits with `Durability::None` that it has
@@ -216,9 +219,12 @@ impl Harness {
                 first_unlogged <= consumer.time && consumer.last_sequence < resume_sequence
             };
             consumer.may_be_rejected |= consumer.lost_range.is_some_and(is_inside);
-            consumer.lost_range = first_unlogged.map(|first_unlogged| (first_unlogged, u64::MAX)).or(consumer.lost_range);
+            consumer.lost_range = first_unlogged
+                .map(|first_unlogged| (first_unlogged, u64::MAX))
+                .or(consumer.lost_range);
             consumer.feed = None;
-            consumer.is_valid &= !is_ambiguous && first_unlogged.is_none_or(|first_unlogged| consumer.time < first_unlogged);
+            consumer.is_valid &= !is_ambiguous
+                && first_unlogged.is_none_or(|first_unlogged| consumer.time < first_unlogged);
         }
     }
 }

@@ -8,9 +8,9 @@ use super::cursor::CheckedCursor;
 use super::feed_consumer::{CHANGE_LOG_SIZES, FeedConsumer};
 use super::oracle::{Entries, NOW, Oracle, Time};
 use super::transactions::TrackedTransaction;
-use crate::runner::{TestFailure, Random, Counters};
+use crate::runner::{Counters, Random, TestFailure};
 use crate::workload::{
-    DIRECTORY, KeyGenerator, ScratchDir, random_keyspace_options, read_files, keyspace_name,
+    DIRECTORY, KeyGenerator, ScratchDir, keyspace_name, random_keyspace_options, read_files,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,7 +187,8 @@ impl Harness {
         let dropped_index = self.keyspaces.len();
         self.db().drop_keyspace(&dropped.name()).map_err(unexpected_error)?;
         self.check_transactions_after_drop(dropped_index)?;
-        for cursor in self.cursors.extract_if(.., |cursor| cursor.keyspace_index() == dropped_index) {
+        for cursor in self.cursors.extract_if(.., |cursor| cursor.keyspace_index() == dropped_index)
+        {
             self.oracle.unpin(cursor.time());
         }
         self.oracle.drop_keyspace();
@@ -347,7 +348,8 @@ impl Harness {
         let mut other_key = Vec::new();
         self.keys.random_key(&mut self.random, &mut self.key);
         self.keys.random_key(&mut self.random, &mut other_key);
-        let (low, high) = (self.key.clone().min(other_key.clone()), self.key.clone().max(other_key));
+        let (low, high) =
+            (self.key.clone().min(other_key.clone()), self.key.clone().max(other_key));
         self.keyspaces[keyspace_index]
             .compact_range(Some((&low, &high)))
             .map_err(unexpected_error)?;

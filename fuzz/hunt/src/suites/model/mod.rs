@@ -24,7 +24,7 @@ mod transactions;
 mod ttl;
 mod writes;
 
-use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use harness::Harness;
 
 pub(super) const SUITE: Suite = Suite {

@@ -154,7 +154,9 @@ impl Oracle {
             let Change { keyspace, key, kind } = change;
             let keyspace_index = usize::from(keyspace);
             match kind {
-                ChangeKind::Put(value) => self.add_version(keyspace_index, key, Some(value), logged),
+                ChangeKind::Put(value) => {
+                    self.add_version(keyspace_index, key, Some(value), logged)
+                }
                 ChangeKind::Merge(operand) => self.append(keyspace_index, key, &operand, logged),
                 ChangeKind::Delete => self.add_version(keyspace_index, key, None, logged),
                 ChangeKind::DeleteRangeTo(end) => {
@@ -162,7 +164,9 @@ impl Oracle {
                     let covered_keys =
                         self.entries(keyspace_index, bounds(&key, &end)).into_iter().flatten();
                     let covered_keys: Vec<_> = covered_keys.map(|(key, _)| key.clone()).collect();
-                    covered_keys.into_iter().for_each(|key| self.add_version(keyspace_index, key, None, logged));
+                    covered_keys
+                        .into_iter()
+                        .for_each(|key| self.add_version(keyspace_index, key, None, logged));
                 }
             }
         }
@@ -177,7 +181,8 @@ impl Oracle {
         self.add_version(keyspace_index, key.clone(), Some(appended), logged);
         let last = self.maps[keyspace_index].get_mut(&key).and_then(|versions| versions.last_mut());
         if let (Some(last), Some((length, write_times))) = (last, previous) {
-            last.write_times = Some(Box::new(write_times.with_operand(length, self.ttl_model.clock.now())));
+            last.write_times =
+                Some(Box::new(write_times.with_operand(length, self.ttl_model.clock.now())));
         }
     }
 
@@ -187,11 +192,14 @@ impl Oracle {
         for FilterChange { key, value, replacement } in changes {
             for version in self.maps[keyspace_index].get_mut(key).into_iter().flatten() {
                 // Keep any operands that were appended after the filtered value.
-                let rest = version.value_at(NOW).and_then(|full_value| full_value.strip_prefix(&value[..]));
+                let rest = version
+                    .value_at(NOW)
+                    .and_then(|full_value| full_value.strip_prefix(&value[..]));
                 if let Some(rest) = rest {
                     let is_removed = replacement.is_none() && rest.is_empty();
                     let full_value = [replacement.as_deref().unwrap_or_default(), rest].concat();
-                    version.filtered = Some(Box::new((self.now, (!is_removed).then_some(full_value))));
+                    version.filtered =
+                        Some(Box::new((self.now, (!is_removed).then_some(full_value))));
                 }
             }
         }
@@ -215,7 +223,13 @@ impl Oracle {
     }
 
     /// Adds a new version of a key, as part of the current commit.
-    fn add_version(&mut self, keyspace_index: usize, key: Vec<u8>, value: Option<Vec<u8>>, logged: bool) {
+    fn add_version(
+        &mut self,
+        keyspace_index: usize,
+        key: Vec<u8>,
+        value: Option<Vec<u8>>,
+        logged: bool,
+    ) {
         if !logged {
             self.unlogged_keys.insert((keyspace_index, key.clone()));
         }
@@ -432,7 +446,13 @@ impl Oracle {
                 let state = state
                     .and_then(|state| Some((state.value_at(NOW)?, state.write_times.as_deref())));
                 let visible = |(visible, write_times)| {
-                    self.ttl_model.visible_value(*keyspace_index, visible, write_times, value, false)
+                    self.ttl_model.visible_value(
+                        *keyspace_index,
+                        visible,
+                        write_times,
+                        value,
+                        false,
+                    )
                 };
                 state.and_then(visible) == value
             };
@@ -461,8 +481,8 @@ impl Oracle {
         latest.ok_or_else(|| {
             let key_count = self.unlogged_keys.len();
             format!(
-                "{key_count} keys had unlogged writes, but no flush point is consistent with more than \
-                 {best_match_count} of them"
+                "{key_count} keys had unlogged writes, but no flush point is consistent with more \
+                 than {best_match_count} of them"
             )
         })
     }
@@ -492,7 +512,8 @@ fn visible_version(versions: &[Version], time: Time) -> Option<&Version> {
 
 /// Returns the number of versions up to and including the newest one that survives a crash.
 fn durable_count(versions: &[Version], flushed_time: Time) -> usize {
-    let durable = versions.iter().rposition(|version| version.logged || version.time <= flushed_time);
+    let durable =
+        versions.iter().rposition(|version| version.logged || version.time <= flushed_time);
     durable.map_or(0, |index| index + 1)
 }
 

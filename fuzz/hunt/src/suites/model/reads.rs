@@ -49,7 +49,13 @@ impl Harness {
         let expected =
             self.oracle.expected_value(keyspace_index, &self.key, time, actual.as_deref());
         if actual.as_deref() != expected {
-            return Err(describe_mismatch(keyspace_index, &self.key, time, actual.as_deref(), expected));
+            return Err(describe_mismatch(
+                keyspace_index,
+                &self.key,
+                time,
+                actual.as_deref(),
+                expected,
+            ));
         }
         if self.random.one_in(LOCATE_ONE_IN) {
             let location = keyspace.locate(&self.key, &options).map_err(unexpected_error)?;
@@ -78,7 +84,13 @@ impl Harness {
             let actual = actual.map_err(unexpected_error)?;
             let expected = self.oracle.expected_value(keyspace_index, key, time, actual.as_deref());
             if actual.as_deref() != expected {
-                return Err(describe_mismatch(keyspace_index, key, time, actual.as_deref(), expected));
+                return Err(describe_mismatch(
+                    keyspace_index,
+                    key,
+                    time,
+                    actual.as_deref(),
+                    expected,
+                ));
             }
         }
         self.operation_count += keys.len() as u64;
@@ -117,7 +129,12 @@ impl Harness {
         }
         let index = self.random.below(self.cursors.len() as u64) as usize;
         let move_count = self.random.below(MOVES_MAX);
-        self.cursors[index].move_randomly(move_count, &mut self.random, &self.keys, &self.oracle)?;
+        self.cursors[index].move_randomly(
+            move_count,
+            &mut self.random,
+            &self.keys,
+            &self.oracle,
+        )?;
         self.operation_count += move_count;
         self.coverage.record("cursors_held", 1);
         if self.random.one_in(8) {

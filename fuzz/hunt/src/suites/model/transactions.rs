@@ -46,10 +46,9 @@ impl TrackedTransaction {
     /// Returns true if the transaction's writes determine the value of `key`, regardless of the
     /// stored value.
     fn overwrites(&self, keyspace_index: usize, key: &[u8]) -> bool {
-        let is_merged = self
-            .merged_keys
-            .iter()
-            .any(|(merged_keyspace, merged_key)| *merged_keyspace == keyspace_index && merged_key == key);
+        let is_merged = self.merged_keys.iter().any(|(merged_keyspace, merged_key)| {
+            *merged_keyspace == keyspace_index && merged_key == key
+        });
         self.last_write_to(keyspace_index, key).is_some() && !is_merged
     }
 
@@ -242,8 +241,12 @@ impl Harness {
         let actual = actual.map_err(unexpected_error)?;
         let actual: Vec<_> = actual.into_iter().map(|(key, value)| (key, value.to_vec())).collect();
         let actual_entries: Entries = actual.iter().cloned().collect();
-        let mut expected: Entries =
-            self.oracle.expected_entries(keyspace_index, tracked.snapshot_time, range, &actual_entries);
+        let mut expected: Entries = self.oracle.expected_entries(
+            keyspace_index,
+            tracked.snapshot_time,
+            range,
+            &actual_entries,
+        );
         for change in
             tracked.writes.iter().filter(|change| usize::from(change.keyspace) == keyspace_index)
         {
@@ -293,7 +296,8 @@ impl Harness {
         let dependencies = tracked.conflict_spans();
         let is_dependency =
             |span: &&Span| dependencies.iter().any(|dependency| dependency.overlaps(span));
-        let changed_span = self.oracle.changed_after(tracked.snapshot_time).find(is_dependency).cloned();
+        let changed_span =
+            self.oracle.changed_after(tracked.snapshot_time).find(is_dependency).cloned();
         let (options, logged) = self.random_durability();
         match (tracked.transaction.commit(&options), changed_span) {
             (Ok(()), None) => {

@@ -106,15 +106,20 @@ impl TtlModel {
         actual: Option<&[u8]>,
         is_latest: bool,
     ) -> Option<&'a [u8]> {
-        let (Some(ttl), Some(write_times)) = (self.ttls[keyspace_index], write_times) else { return Some(value) };
+        let (Some(ttl), Some(write_times)) = (self.ttls[keyspace_index], write_times) else {
+            return Some(value);
+        };
         let now = self.clock.now();
         let has_elapsed = |write_time: Duration| write_time + ttl <= now;
         let expiry_delay = EXPIRY_DELAY_MIN.max(ttl / 8);
         if is_latest && (write_times.write_time + ttl).max(self.grace_until) + expiry_delay <= now {
             return None;
         }
-        let Some(actual) = actual else { return Some(value).filter(|_| !has_elapsed(write_times.write_time)) };
-        let mut expired = write_times.earlier_parts.iter().take_while(|(write_time, _)| has_elapsed(*write_time));
+        let Some(actual) = actual else {
+            return Some(value).filter(|_| !has_elapsed(write_times.write_time));
+        };
+        let mut expired =
+            write_times.earlier_parts.iter().take_while(|(write_time, _)| has_elapsed(*write_time));
         let end = expired.find(|(_, end)| &value[*end..] == actual);
         Some(end.map_or(value, |(_, end)| &value[*end..]))
     }
@@ -131,8 +136,13 @@ mod tests {
         let seconds = |second| Duration::from_secs(second);
         let write_times = WriteTimes::new(seconds(1)).with_operand(3, seconds(5));
         let visible = |model: &TtlModel, actual: Option<&str>, is_latest| {
-            let visible =
-                model.visible_value(0, b"onetwo", Some(&write_times), actual.map(str::as_bytes), is_latest);
+            let visible = model.visible_value(
+                0,
+                b"onetwo",
+                Some(&write_times),
+                actual.map(str::as_bytes),
+                is_latest,
+            );
             visible.map(|visible| String::from_utf8(visible.to_vec()).unwrap())
         };
         let full_value = Some("onetwo".to_owned());

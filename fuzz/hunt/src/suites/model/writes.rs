@@ -3,7 +3,7 @@
 
 use super::harness::{Harness, unexpected_error};
 use crate::runner::TestFailure;
-use crate::workload::{Change, ScratchDir, bounds, random_keyspace_options, ingestible_changes};
+use crate::workload::{Change, ScratchDir, bounds, ingestible_changes, random_keyspace_options};
 use treering_lsm::limits::KEY_BYTES_MAX;
 use treering_lsm::{Durability, Error, IngestOptions, WriteOptions};
 
@@ -27,7 +27,8 @@ impl Harness {
     }
 
     pub(super) fn put(&mut self) -> Result<(), TestFailure> {
-        let (keyspace_index, (options, logged)) = (self.random_keyspace(), self.random_durability());
+        let (keyspace_index, (options, logged)) =
+            (self.random_keyspace(), self.random_durability());
         self.keys.random_key(&mut self.random, &mut self.key);
         let value = self.keys.random_value(&mut self.random);
         self.keyspaces[keyspace_index]
@@ -38,7 +39,8 @@ impl Harness {
     }
 
     pub(super) fn delete(&mut self) -> Result<(), TestFailure> {
-        let (keyspace_index, (options, logged)) = (self.random_keyspace(), self.random_durability());
+        let (keyspace_index, (options, logged)) =
+            (self.random_keyspace(), self.random_durability());
         self.keys.random_key(&mut self.random, &mut self.key);
         self.keyspaces[keyspace_index]
             .delete_with(&self.key, &options)
@@ -48,7 +50,8 @@ impl Harness {
     }
 
     pub(super) fn delete_range(&mut self) -> Result<(), TestFailure> {
-        let (keyspace_index, (options, logged)) = (self.random_keyspace(), self.random_durability());
+        let (keyspace_index, (options, logged)) =
+            (self.random_keyspace(), self.random_durability());
         let (start, end) = self.keys.random_range(&mut self.random);
         self.keyspaces[keyspace_index]
             .delete_range_with(bounds(&start, &end), &options)

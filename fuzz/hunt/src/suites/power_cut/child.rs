@@ -28,17 +28,22 @@ pub(in crate::suites) fn run(arguments: &[String]) -> ExitCode {
 fn open_and_write(arguments: &[String]) -> Result<Infallible, ChildExit> {
     let invalid_arguments =
         || ChildExit::TestFailure(format!("invalid child arguments: {arguments:?}"));
-    let [external_dir, seed, cycle, writer_count, mode] = arguments else { return Err(invalid_arguments()) };
+    let [external_dir, seed, cycle, writer_count, mode] = arguments else {
+        return Err(invalid_arguments());
+    };
     let parse_number = |text: &String| text.parse::<u64>().map_err(|_| invalid_arguments());
-    let (seed, cycle, writer_count) = (parse_number(seed)?, parse_number(cycle)?, parse_number(writer_count)? as usize);
+    let (seed, cycle, writer_count) =
+        (parse_number(seed)?, parse_number(cycle)?, parse_number(writer_count)? as usize);
     let external_dir = Path::new(external_dir);
-    let shared = SharedWords::open(&external_dir.join("words"), HEADER_WORDS + word_count(writer_count))
-        .map_err(|error| ChildExit::TestFailure(error.to_string()))?;
+    let shared =
+        SharedWords::open(&external_dir.join("words"), HEADER_WORDS + word_count(writer_count))
+            .map_err(|error| ChildExit::TestFailure(error.to_string()))?;
     shared[0].store(OPENING, Ordering::Release);
     let db = Db::open(external_dir.join("mount/db"), options(seed, io_backend_for(cycle)))
         .map_err(ChildExit::from_error)?;
     if let Err(Error::KeyspaceNotFound { .. }) = db.keyspace(KEYSPACE_NAMES[1]) {
-        db.create_keyspace(KEYSPACE_NAMES[1], other_keyspace_options()).map_err(ChildExit::from_error)?;
+        db.create_keyspace(KEYSPACE_NAMES[1], other_keyspace_options())
+            .map_err(ChildExit::from_error)?;
     }
     shared[0].store(OPEN, Ordering::Release);
     if mode == "open" {

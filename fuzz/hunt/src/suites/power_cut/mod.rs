@@ -18,9 +18,9 @@ mod writers;
 
 pub(super) use child::run as child;
 
-use crate::runner::{CaseStatus, TestFailure, Random, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use crate::workload::{
-    Child, Ext4Image, Contents, PowerCutMethod, SharedWords, contents, external_temp_dir,
+    Child, Contents, Ext4Image, PowerCutMethod, SharedWords, contents, external_temp_dir,
     in_private_mounts,
 };
 use std::fs;
@@ -121,9 +121,11 @@ impl Harness<'_> {
         let mut random = Random::scrambled(seed);
         let methods = if random.one_in(3) { FILE_SYSTEM_FAILURES } else { DEVICE_FAILURES };
         let writers = Writers::new(1 + random.below(3) as usize);
-        let shared =
-            SharedWords::open(&external_dir.join("words"), HEADER_WORDS + word_count(writers.count()))
-                .map_err(|error| format!("cannot map the shared counters: {error}"))?;
+        let shared = SharedWords::open(
+            &external_dir.join("words"),
+            HEADER_WORDS + word_count(writers.count()),
+        )
+        .map_err(|error| format!("cannot map the shared counters: {error}"))?;
         Ok(Harness {
             seed,
             random,
@@ -152,7 +154,8 @@ impl Harness<'_> {
         failure: TestFailure,
         counters: &mut Counters,
     ) -> Result<CaseStatus, TestFailure> {
-        let is_ext4_fault = self.methods != DEVICE_FAILURES && self.image.is_corrupt().unwrap_or(false);
+        let is_ext4_fault =
+            self.methods != DEVICE_FAILURES && self.image.is_corrupt().unwrap_or(false);
         if !is_ext4_fault {
             return Err(failure);
         }
@@ -260,7 +263,8 @@ impl Harness<'_> {
         copied.map_err(|error| format!("cannot copy the database directory: {error}"))?;
         let opened = Db::open(&copy, options(self.seed, IoBackend::Posix));
         let recovered = opened.and_then(|db| contents(&db));
-        let recovered = recovered.map_err(|error| format!("recovery of the copy failed: {error}"))?;
+        let recovered =
+            recovered.map_err(|error| format!("recovery of the copy failed: {error}"))?;
         fs::remove_dir_all(&copy).map_err(|error| error.to_string())?;
         Ok(recovered)
     }

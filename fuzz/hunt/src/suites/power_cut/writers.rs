@@ -10,8 +10,8 @@
 //! - Every commit stores how many commits of each writer were acknowledged before it started. If it
 //!   survives, those commits must survive too, because recovery yields a prefix of a single order.
 
-use crate::runner::{TestFailure, Random, Counters};
-use crate::workload::{Change, ChangeKind, Commit, History, Contents, random_commit};
+use crate::runner::{Counters, Random, TestFailure};
+use crate::workload::{Change, ChangeKind, Commit, Contents, History, random_commit};
 use std::sync::atomic::{AtomicU64, Ordering};
 use treering_lsm::Durability;
 
@@ -61,7 +61,11 @@ pub(super) struct WriterProgress<'a> {
 }
 
 impl WriterProgress<'_> {
-    pub(super) fn new(words: &[AtomicU64], writer_count: usize, writer: usize) -> WriterProgress<'_> {
+    pub(super) fn new(
+        words: &[AtomicU64],
+        writer_count: usize,
+        writer: usize,
+    ) -> WriterProgress<'_> {
         WriterProgress { words, writer_count, writer, observed: Vec::new() }
     }
 
@@ -85,7 +89,11 @@ impl WriterProgress<'_> {
         let mut text = number.to_string();
         self.observed.iter().for_each(|count| text.push_str(&format!(" {count}")));
         let observed_put = Change::put(0, OBSERVED_KEY, text);
-        commit.into_iter().chain([observed_put]).map(|change| with_prefix(change, self.writer)).collect()
+        commit
+            .into_iter()
+            .chain([observed_put])
+            .map(|change| with_prefix(change, self.writer))
+            .collect()
     }
 
     /// Counts the last attempted commit as acknowledged and, for `Sync`, updates the durable
@@ -175,7 +183,11 @@ impl Writers {
 
     /// Checks the contents found after a recovery. The surviving commits count as durable from then
     /// on.
-    pub(super) fn check(&mut self, recovered: &Contents, counters: &mut Counters) -> Result<(), TestFailure> {
+    pub(super) fn check(
+        &mut self,
+        recovered: &Contents,
+        counters: &mut Counters,
+    ) -> Result<(), TestFailure> {
         let mut writer_maps = vec![Contents::new(); self.count()];
         for ((keyspace, key), value) in recovered {
             let writer = key[0].wrapping_sub(b'a') as usize;
@@ -184,14 +196,16 @@ impl Writers {
                 .ok_or_else(|| format!("found key {key:?}, which belongs to no writer"))?;
             writer_map.insert((*keyspace, key[1..].to_vec()), value.clone());
         }
-        let observed_values: Vec<_> =
-            writer_maps.iter_mut().map(|writer_map| writer_map.remove(&(0, OBSERVED_KEY.to_vec()))).collect();
+        let observed_values: Vec<_> = writer_maps
+            .iter_mut()
+            .map(|writer_map| writer_map.remove(&(0, OBSERVED_KEY.to_vec())))
+            .collect();
         let mut surviving_counts = Vec::new();
         for (writer, writer_map) in writer_maps.iter().enumerate() {
             let history = &mut self.histories[writer];
-            let count = history
-                .check_prefix(writer_map, history.synced)
-                .map_err(|failure| format!("writer {writer} of {}: {failure}", writer_maps.len()))?;
+            let count = history.check_prefix(writer_map, history.synced).map_err(|failure| {
+                format!("writer {writer} of {}: {failure}", writer_maps.len())
+            })?;
             surviving_counts.push(count as u64);
         }
         for (writer, observed_value) in observed_values.into_iter().enumerate() {
@@ -226,13 +240,15 @@ impl Writers {
         };
         let text = String::from_utf8_lossy(&observed_value);
         let numbers: Vec<u64> = text.split(' ').filter_map(|word| word.parse().ok()).collect();
-        if numbers.len() != 1 + surviving_counts.len() || numbers[0] + 1 != surviving_counts[writer] {
+        if numbers.len() != 1 + surviving_counts.len() || numbers[0] + 1 != surviving_counts[writer]
+        {
             return Err(format!(
-                "writer {writer}: the surviving counts {surviving_counts:?} contradict the observed counts \
-                 {text:?}"
+                "writer {writer}: the surviving counts {surviving_counts:?} contradict the \
+                 observed counts {text:?}"
             ));
         }
-        let violator = (0..surviving_counts.len()).find(|other| surviving_counts[*other] < numbers[1 + other]);
+        let violator =
+            (0..surviving_counts.len()).find(|other| surviving_counts[*other] < numbers[1 + other]);
         match violator {
             None => Ok(()),
             Some(other) => Err(format!(

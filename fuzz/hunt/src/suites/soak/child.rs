@@ -10,7 +10,7 @@ use super::filler::Filler;
 use super::resources::{MemorySamples, descriptor_count};
 use super::workers::Workers;
 use super::{KILLED_TASK, LONG_DURATION, Sizes, keyspace_options, options};
-use crate::runner::{TestFailure, Random, Counters};
+use crate::runner::{Counters, Random, TestFailure};
 use crate::suites::kill::WRITING;
 use crate::workload::{
     Child, ChildExit, KEYSPACE_NAMES, Ledger, LoadGenerator, StepError, check_directory,
@@ -134,8 +134,9 @@ impl Soak {
         };
         std::thread::scope(|scope| {
             let fill = &fill;
-            let threads: Vec<_> =
-                (0..ledger.layout().threads).map(|thread| scope.spawn(move || fill(thread))).collect();
+            let threads: Vec<_> = (0..ledger.layout().threads)
+                .map(|thread| scope.spawn(move || fill(thread)))
+                .collect();
             threads.into_iter().try_for_each(|thread| {
                 thread.join().unwrap_or_else(|_| Err("a thread panicked".to_owned()))
             })
@@ -180,7 +181,8 @@ impl Soak {
         let workers = Workers::new(ledger.layout().threads);
         let result = std::thread::scope(|scope| {
             workers.start(scope, &db, &ledger, seed);
-            let mut result = (0..cycle_count).try_for_each(|_| self.run_disk_full_cycle(&workers, counters));
+            let mut result =
+                (0..cycle_count).try_for_each(|_| self.run_disk_full_cycle(&workers, counters));
             if full_at_end {
                 result = result.and_then(|()| self.fill_disk(&workers));
             }
@@ -202,7 +204,11 @@ impl Soak {
 
     /// Runs the workload for a while, fills the disk, frees the space, and checks that writes
     /// resume.
-    fn run_disk_full_cycle(&mut self, workers: &Workers, counters: &mut Counters) -> Result<(), TestFailure> {
+    fn run_disk_full_cycle(
+        &mut self,
+        workers: &Workers,
+        counters: &mut Counters,
+    ) -> Result<(), TestFailure> {
         let max_ms = if self.is_long() { 8_000 } else { 800 };
         let deadline =
             self.clock.now() + Duration::from_millis(max_ms / 4 + self.random.below(max_ms));
@@ -227,8 +233,8 @@ impl Soak {
                 let free_bytes = self.filler.free_bytes().map_err(|error| error.to_string())?;
                 let used_bytes = self.directory_bytes()?;
                 return Err(format!(
-                    "writers did not resume within {RESUME_TIMEOUT:?}; {free_bytes} bytes are free and \
-                     the database uses {used_bytes}"
+                    "writers did not resume within {RESUME_TIMEOUT:?}; {free_bytes} bytes are free \
+                     and the database uses {used_bytes}"
                 ));
             }
             self.clock.sleep(POLL_INTERVAL);
@@ -331,8 +337,8 @@ impl Soak {
             Ok(())
         } else {
             Err(format!(
-                "{open_count} file descriptors are open after close, but {initial_count} were after the first \
-                 round"
+                "{open_count} file descriptors are open after close, but {initial_count} were \
+                 after the first round"
             ))
         }
     }
@@ -354,7 +360,11 @@ impl Soak {
 
     /// Starts a second process that writes to the database, and kills it. In half of the rounds the
     /// disk is full at that time.
-    fn run_and_kill_writer(&mut self, seed: u64, counters: &mut Counters) -> Result<(), TestFailure> {
+    fn run_and_kill_writer(
+        &mut self,
+        seed: u64,
+        counters: &mut Counters,
+    ) -> Result<(), TestFailure> {
         self.ledger.state().store(0, Ordering::Release);
         let path = self.external_dir.to_string_lossy().into_owned();
         let arguments = [path, self.duration.as_secs().to_string(), seed.to_string()];

@@ -1,7 +1,7 @@
 //! Checks backward compatibility: the golden database of every release must open and hold the
 //! contents listed in the text file next to it.
 
-use crate::runner::{TestFailure, Counters};
+use crate::runner::{Counters, TestFailure};
 use std::fs;
 use std::path::{Path, PathBuf};
 use treering_lsm::base::checksum;

@@ -20,7 +20,7 @@ mod workers;
 pub(super) use child::run as child;
 pub(super) use killed_writer::run as killed;
 
-use crate::runner::{CaseStatus, TestFailure, Suite, Counters};
+use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::{Child, Ext4Image, LedgerLayout, external_temp_dir, in_private_mounts};
 use std::fs;
 use std::path::Path;
@@ -85,7 +85,8 @@ fn keyspace_options() -> KeyspaceOptions {
 fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     golden::run(counters)?;
     let units = counters.remaining_budget.units.map(Duration::from_secs);
-    let duration = counters.remaining_budget.time.or(units).unwrap_or(DURATION_MIN).max(DURATION_MIN);
+    let duration =
+        counters.remaining_budget.time.or(units).unwrap_or(DURATION_MIN).max(DURATION_MIN);
     let external_dir = external_temp_dir()
         .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
     let result = in_private_mounts(|| {

@@ -7,7 +7,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "reads /proc")]
 
-use crate::runner::{TestFailure, Counters};
+use crate::runner::{Counters, TestFailure};
 use std::fs;
 
 /// The maximum allowed growth of resident memory.
@@ -40,7 +40,11 @@ impl MemorySamples {
     }
 
     /// Reports the initial and final memory usage. With `check_growth`, fails if it grew too much.
-    pub(super) fn finish(&self, check_growth: bool, counters: &mut Counters) -> Result<(), TestFailure> {
+    pub(super) fn finish(
+        &self,
+        check_growth: bool,
+        counters: &mut Counters,
+    ) -> Result<(), TestFailure> {
         let steady_samples = &self.samples[self.samples.len() / 10..];
         let third = steady_samples.len().div_ceil(3);
         let initial_kb = median(&steady_samples[..third]);

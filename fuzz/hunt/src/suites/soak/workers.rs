@@ -1,7 +1,7 @@
 //! The worker threads of the `soak` suite. They write to the open database and check what they
 //! read. While the disk is full, they keep reading and retrying their writes.
 
-use crate::runner::{TestFailure, Random};
+use crate::runner::{Random, TestFailure};
 use crate::workload::{Ledger, LoadGenerator, StepError};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -51,7 +51,13 @@ impl Workers {
         }
     }
 
-    fn run_worker(&self, db: &Db, ledger: &Ledger, thread: usize, random: Random) -> Result<(), TestFailure> {
+    fn run_worker(
+        &self,
+        db: &Db,
+        ledger: &Ledger,
+        thread: usize,
+        random: Random,
+    ) -> Result<(), TestFailure> {
         let load = LoadGenerator::new(db, ledger, thread, random);
         let mut load = load.map_err(|error| error.to_string())?;
         while !self.stop.load(Ordering::Acquire) {

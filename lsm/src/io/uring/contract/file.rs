@@ -70,7 +70,9 @@ impl File for FakeFile {
         let scenario = &mut *self.scenario.lock();
         let (pointer, length) = (bytes.as_ptr(), bytes.len());
         let count = self.transfer(scenario, Operation::Write, offset, pointer, length)?;
-        if durable || bytes != pattern(scenario.requests[self.request_index].pattern_offset, offset, length)
+        if durable
+            || bytes
+                != pattern(scenario.requests[self.request_index].pattern_offset, offset, length)
         {
             scenario.report_violation(format!(
                 "request {}: wrong data or durability flag in a write",

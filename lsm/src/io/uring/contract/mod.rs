@@ -170,7 +170,8 @@ impl Driver {
         let ring_entries = 1 << random.below(4);
         let depth = 1 + random.below(ring_entries + 4);
         let request_count = 1 + random.below(REQUEST_COUNT_MAX) as usize;
-        let scenario = Arc::new(Mutex::new(Scenario::new(random.next_u64(), ring_entries as usize)));
+        let scenario =
+            Arc::new(Mutex::new(Scenario::new(random.next_u64(), ring_entries as usize)));
         let queue = UringQueue::new(FakeRing::new(scenario.clone()), depth as usize);
         let files = Vec::with_capacity(request_count);
         Driver { scenario, queue: Some(queue), random, request_count, files, completed_count: 0 }
@@ -253,8 +254,15 @@ impl Driver {
         if operation == Operation::Write {
             buffer.copy_from_slice(pattern(pattern_offset, offset, length));
         }
-        let mut request =
-            RequestState::new(operation, alignment, offset, buffer.as_mut_ptr(), length, file_size, pattern_offset);
+        let mut request = RequestState::new(
+            operation,
+            alignment,
+            offset,
+            buffer.as_mut_ptr(),
+            length,
+            file_size,
+            pattern_offset,
+        );
         request.is_stuck = random.one_in(64);
         let mut scenario = self.scenario.lock();
         scenario.check_no_overlap(&request)?;
@@ -329,7 +337,9 @@ impl Driver {
                 (false, false) if request.in_ring => {
                     "still in the ring after the queue was dropped"
                 }
-                (false, false) if !is_write_settled => "the queue was dropped without executing the write",
+                (false, false) if !is_write_settled => {
+                    "the queue was dropped without executing the write"
+                }
                 _ => continue,
             };
             result = Err(format!("request {index}: {violation}"));

@@ -44,7 +44,9 @@ impl Entry {
                 let fill_bytes = [self.fill_byte(); 64];
                 self.bytes().chunks(64).all(|chunk| *chunk == fill_bytes[..chunk.len()])
             }
-            Operation::Write => self.bytes() == pattern(request.pattern_offset, self.offset, self.length),
+            Operation::Write => {
+                self.bytes() == pattern(request.pattern_offset, self.offset, self.length)
+            }
         }
     }
 }
@@ -71,15 +73,19 @@ impl Kernel for FakeRing {
         let mut scenario = self.scenario.lock();
         let Transfer { slot, operation, descriptor, offset, pointer, length } = *transfer;
         let (request_index, length) = (descriptor_to_request(descriptor), length as usize);
-        let in_flight =
-            scenario.submission_queue.len() + scenario.in_kernel.len() + scenario.completion_queue.len();
-        let mut in_use = scenario.submission_queue.iter().chain(&scenario.in_kernel).map(|entry| entry.slot);
+        let in_flight = scenario.submission_queue.len()
+            + scenario.in_kernel.len()
+            + scenario.completion_queue.len();
+        let mut in_use =
+            scenario.submission_queue.iter().chain(&scenario.in_kernel).map(|entry| entry.slot);
         let mut completed_slots = scenario.completion_queue.iter().map(|(slot, _, _)| *slot);
         let violation = if scenario.failure_errno.is_some() {
             "push into a failed ring"
         } else if in_flight >= scenario.ring_entries {
             "push into a full ring"
-        } else if in_use.any(|in_use| in_use == slot) || completed_slots.any(|in_use| in_use == slot) {
+        } else if in_use.any(|in_use| in_use == slot)
+            || completed_slots.any(|in_use| in_use == slot)
+        {
             "push with a slot that is still in flight"
         } else if length > Self::TRANSFER_BYTES_MAX || length == 0 {
             "push with an invalid transfer length"
@@ -147,7 +153,8 @@ impl Kernel for FakeRing {
             }
         }
         // `io_uring_enter` does not wait if it could not submit every entry.
-        if min_complete > 0 && scenario.completion_queue.is_empty() && submit_count == pushed_count {
+        if min_complete > 0 && scenario.completion_queue.is_empty() && submit_count == pushed_count
+        {
             if scenario.in_kernel.is_empty() {
                 scenario.report_violation("wait on an empty ring would block forever");
                 scenario.fail_ring(libc::EIO);
@@ -182,7 +189,11 @@ impl Kernel for FakeRing {
 
     fn recycle(self) {
         let mut scenario = self.scenario.lock();
-        if scenario.submission_queue.len() + scenario.in_kernel.len() + scenario.completion_queue.len() > 0 {
+        if scenario.submission_queue.len()
+            + scenario.in_kernel.len()
+            + scenario.completion_queue.len()
+            > 0
+        {
             scenario.report_violation("ring recycled with requests in flight");
         }
         if scenario.failure_errno.is_some() {

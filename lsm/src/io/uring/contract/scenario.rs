@@ -99,9 +99,13 @@ impl RequestState {
     pub(super) fn expected_result(&self) -> RequestResult {
         match (self.error, self.operation) {
             (Some(code), _) => RequestResult::Error(code),
-            (None, Operation::Read) => RequestResult::Count(self.available_bytes(self.offset, self.length)),
+            (None, Operation::Read) => {
+                RequestResult::Count(self.available_bytes(self.offset, self.length))
+            }
             // A write may succeed only if all of its bytes were transferred.
-            (None, Operation::Write) if self.transferred == self.length => RequestResult::Count(self.length),
+            (None, Operation::Write) if self.transferred == self.length => {
+                RequestResult::Count(self.length)
+            }
             (None, Operation::Write) => RequestResult::Error(-1),
         }
     }
@@ -379,7 +383,8 @@ impl Scenario {
             return false;
         };
         let start = (pointer as usize).wrapping_sub(request.pointer.0 as usize);
-        let aligned = (pointer as usize | offset as usize | length).is_multiple_of(request.alignment);
+        let aligned =
+            (pointer as usize | offset as usize | length).is_multiple_of(request.alignment);
         let violation = if request.in_ring {
             "second transfer while in the ring"
         } else if request.is_file_closed || request.is_completed {
