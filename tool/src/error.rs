@@ -1,4 +1,4 @@
-//! The outcomes of a command: a [`Verdict`] if it ran to completion, or a [`Failure`] if not.
+//! The outcomes of a command: a [`Verdict`] if it ran to completion, or a [`CommandError`] if not.
 
 use std::fmt;
 use std::io;
@@ -32,7 +32,7 @@ pub(crate) enum CommandError {
 }
 
 impl CommandError {
-    /// Returns a [`Failure::Usage`] error with the message `text`.
+    /// Returns a [`CommandError::Usage`] error with the message `text`.
     pub(crate) fn usage<T>(text: impl Into<String>) -> Result<T, CommandError> {
         Err(CommandError::Usage(text.into()))
     }

@@ -34,5 +34,5 @@ fn main() {
     #[cfg(planted)]
     treering_lsm::base::planted::wake(std::env::var("TREERING_PLANTED").ok().as_deref());
     #[cfg(shuttle)]
-    runner::run(scenarios::SCENARIOS_PER_CASE);
+    runner::run(scenarios::SCENARIOS);
 }

@@ -13,7 +13,7 @@ pub struct Scenario {
     pub run: fn(),
 }
 
-const SCHEDULES_PER_CASE: u64 = 4000;
+const SCHEDULES: u64 = 4000;
 /// The PCT bug depth: the number of priority change points in a schedule, plus 1.
 const PCT_DEPTH: usize = 4;
 /// The stack size per thread. The engine keeps sort arrays and block builders on the stack.
@@ -54,7 +54,7 @@ pub fn run(scenarios: &[Scenario]) {
         println!("schedules=1 bad=0");
         return;
     }
-    let total = env_number("TREERING_SCHEDULES").unwrap_or(SCHEDULES_PER_CASE);
+    let total = env_number("TREERING_SCHEDULES").unwrap_or(SCHEDULES);
     let seed = env_number("TREERING_SEED").unwrap_or(1);
     let (mut done, mut bad) = (0, 0);
     for (index, scenario) in chosen.iter().enumerate() {

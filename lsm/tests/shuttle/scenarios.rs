@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{Db, Durability, Error, Keyspace, PinnedSlice, ReadOptions, Result, WriteBatch};
 
-pub const SCENARIOS_PER_CASE: &[Scenario] = &[
+pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "commits", run: batches_are_atomic_and_acknowledged_writes_are_visible },
     Scenario { name: "snapshots", run: snapshot_is_stable_across_flush_and_compaction },
     Scenario { name: "memtables", run: stalled_writers_resume_after_flush },
@@ -317,7 +317,7 @@ fn failed_sync_is_never_acknowledged() {
         }));
     }
     join(threads);
-    assert!(disk.fired() > 0, "the writers finished without reaching the failing sync");
+    assert!(disk.fault_count() > 0, "the writers finished without reaching the failing sync");
     // Reads still work.
     assert_eq!(round(db.default_keyspace(), b"before").unwrap(), 1);
     let after = disk.after_power_cut(11, LossModel::DropAll);

@@ -1,4 +1,4 @@
-//! In-memory stores that give only the guarantees that [`Store`](crate::store::Store) requires. A
+//! In-memory stores that give only the guarantees that [`Store`] requires. A
 //! power failure discards a random suffix of the unsynced writes.
 
 use super::{SimRandom, Stores};

@@ -94,8 +94,7 @@ impl DbInner {
                 self.record_job_error(error);
             })?;
         let tables = tables.into_iter().map(|info| (keyspace, info)).collect();
-        let external =
-            ExternalTables { tables, range_tombstones: Vec::new(), created_paths: created_paths };
+        let external = ExternalTables { tables, range_tombstones: Vec::new(), created_paths };
         let edit = self.install_external_tables(external, || Ok::<(), Error>(()))?;
         let bytes = edit.added_tables.iter().map(|(_, _, info)| info.file_bytes).sum();
         self.write_counters.record_ingest(edit.added_tables.len() as u64, bytes);

@@ -164,7 +164,7 @@ impl Cursor {
     ///
     /// # Errors
     /// Fails like [`Keyspace::cursor`](crate::db::Keyspace::cursor), in which case the cursor is
-    /// unchanged, or like [`Cursor::seek`]. Returns [`Error::Closed`](crate::Error::Closed) if the
+    /// unchanged, or like [`Cursor::seek`]. Returns [`Error::Closed`] if the
     /// database has been closed.
     ///
     /// ```
