@@ -289,13 +289,8 @@ mod tests {
     #[test]
     fn flow_matches_brute_force_optimum() {
         // Compare the value and cost with a brute-force search on small random networks.
-        let mut state = 7u64;
-        let mut random_below = |bound: u64| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state % bound
-        };
+        let mut random = treering_random::Random::new(7);
+        let mut random_below = |bound: u64| random.below(bound);
         let mut flow_sum = 0;
         for _ in 0..1000 {
             let vertices = 4 + random_below(3) as usize;

@@ -18,23 +18,38 @@ pub fn repository() -> PathBuf {
     package.ancestors().nth(2).expect("the package is 2 levels below the root").to_owned()
 }
 
+/// Returns the repository's own files that have one of the `extensions`. Other top-level entries,
+/// such as a user's data directories and notes, are ignored.
+pub fn repository_files(extensions: &[&str]) -> Vec<PathBuf> {
+    let directories = "bench clients docs examples fuzz lsm replication server support tests tool";
+    let root = repository();
+    let top_level = ["CHANGELOG.md", "CONTRIBUTING.md", "Cargo.toml", "README.md", "clippy.toml"];
+    let top_level = top_level.iter().map(|name| root.join(name));
+    let nested = directories.split(' ').flat_map(|name| files(&root.join(name), extensions));
+    top_level.filter(|path| has_extension(path, extensions)).chain(nested).collect()
+}
+
 /// Returns the sorted paths of the files below `directory` that have one of the `extensions`.
-/// Hidden directories and build output are skipped.
+/// Hidden directories, build output and symbolic links to directories are skipped.
 pub fn files(directory: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).expect("the directory is readable") {
         let path = entry.expect("the directory is readable").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if path.is_dir() {
-            if name != "target" && !name.starts_with('.') {
+            if name != "target" && !name.starts_with('.') && !path.is_symlink() {
                 found.extend(files(&path, extensions));
             }
-        } else if extensions.iter().any(|extension| path.extension() == Some(extension.as_ref())) {
+        } else if has_extension(&path, extensions) {
             found.push(path);
         }
     }
     found.sort();
     found
+}
+
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    extensions.iter().any(|extension| path.extension() == Some(extension.as_ref()))
 }
 
 /// Reads a text file, and panics with its path if that fails.

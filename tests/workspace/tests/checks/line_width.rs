@@ -1,6 +1,6 @@
 //! Lines are at most 100 columns wide. rustfmt does not enforce this for comments or strings.
 
-use treering_workspace_tests::{files, read, repository};
+use treering_workspace_tests::{read, repository_files};
 
 /// Returns true for a line that cannot be wrapped.
 fn is_exempt(line: &str, extension: &str) -> bool {
@@ -12,7 +12,7 @@ fn is_exempt(line: &str, extension: &str) -> bool {
 
 #[test]
 fn lines_fit_in_100_columns() {
-    let paths = files(&repository(), &["rs", "proto", "md", "toml"]);
+    let paths = repository_files(&["rs", "proto", "md", "toml"]);
     assert!(paths.len() > 500, "too few files found");
     let mut wide = Vec::new();
     for path in paths {

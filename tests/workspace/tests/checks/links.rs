@@ -1,7 +1,7 @@
 //! References to the repository's documents resolve.
 
 use std::path::Path;
-use treering_workspace_tests::{files, read, repository};
+use treering_workspace_tests::{read, repository, repository_files};
 
 /// Returns true if the page has a heading with this GitHub-style anchor.
 fn has_anchor(page: &Path, anchor: &str) -> bool {
@@ -14,7 +14,7 @@ fn has_anchor(page: &Path, anchor: &str) -> bool {
 #[test]
 fn markdown_links_resolve() {
     let (mut link_count, mut broken) = (0, Vec::new());
-    for page in files(&repository(), &["md"]) {
+    for page in repository_files(&["md"]) {
         for rest in read(&page).split("](").skip(1) {
             let (link, _) = rest.split_once(')').unwrap();
             if link.contains("://") {
@@ -36,7 +36,7 @@ fn markdown_links_resolve() {
 fn documents_named_in_source_files_exist() {
     let root = repository();
     let (mut mention_count, mut missing) = (0, Vec::new());
-    for file in files(&root, &["rs", "proto", "toml", "py"]) {
+    for file in repository_files(&["rs", "proto", "toml", "py"]) {
         let text = read(&file);
         let words = text.split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c));
         for word in words.map(|word| word.trim_matches(['.', '/'])) {

@@ -1,14 +1,15 @@
 //! Runs the workspace's binaries.
 
 use std::net::TcpListener;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 /// Returns the path of a binary. `cargo test --workspace` builds them all.
 pub(crate) fn binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let path = test.ancestors().nth(2).unwrap().join(name);
-    assert!(path.exists(), "{} is missing; run the tests with --workspace", path.display());
+    assert!(path.exists(), "{} is missing; run `cargo build --workspace --bins`", path.display());
     path
 }
 
@@ -40,6 +41,8 @@ pub(crate) fn private_host(index: u8) -> String {
 pub(crate) struct Shell {
     directory: tempfile::TempDir,
     pub(crate) host: String,
+    /// Stops the nodes when its standard input closes, which also happens if the test is killed.
+    watchdog: Option<Child>,
 }
 
 impl Shell {
@@ -47,14 +50,18 @@ impl Shell {
         let directory = tempfile::tempdir().unwrap();
         let examples = treering_workspace_tests::repository().join("examples");
         std::os::unix::fs::symlink(examples, directory.path().join("examples")).unwrap();
-        Shell { directory, host: private_host(index) }
+        let mut shell = Shell { directory, host: private_host(index), watchdog: None };
+        let mut watchdog = shell.bash("read -r; examples/cluster/start stop", "0");
+        shell.watchdog = Some(watchdog.stdin(Stdio::piped()).process_group(0).spawn().unwrap());
+        shell
     }
 
-    fn bash(&self, line: &str) -> Command {
+    /// Returns a command that runs `line`. A timeout of 0 means no limit.
+    fn bash(&self, line: &str, timeout_secs: &str) -> Command {
         let treering = binary("treering");
         let path = std::env::var("PATH").unwrap();
         let mut bash = command("timeout");
-        bash.args(["300", "bash", "-c", line])
+        bash.args([timeout_secs, "bash", "-c", line])
             .current_dir(&self.directory)
             .env("PATH", format!("{}:{path}", treering.parent().unwrap().display()))
             .env("TREERING", &treering)
@@ -66,7 +73,7 @@ impl Shell {
 
     /// Runs a command line that must succeed, and returns its standard output.
     pub(crate) fn run(&self, line: &str) -> String {
-        let output = self.bash(line).output().unwrap();
+        let output = self.bash(line, "300").output().unwrap();
         let stdout = String::from_utf8(output.stdout).unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "`{line}`: {}\n{stdout}{stderr}", output.status);
@@ -76,7 +83,7 @@ impl Shell {
 
 impl Drop for Shell {
     fn drop(&mut self) {
-        // An error here would only hide the test's own result.
-        let _ = self.bash("examples/cluster/start stop").output();
+        // `wait` closes the standard input. An error here would only hide the test's own result.
+        let _ = self.watchdog.as_mut().map(Child::wait);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn assert_generated(page: &str, text: &str) {
     }
     assert!(
         current == expected,
-        "{page} is out of date; run `TREERING_UPDATE_DOCS=1 cargo test --workspace --test checks`"
+        "{page} is out of date; CONTRIBUTING.md explains how to regenerate it"
     );
 }
 
