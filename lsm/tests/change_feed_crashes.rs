@@ -1,8 +1,8 @@
 //! Tests the change feed after crashes, I/O errors, corruption and periods with the change log
 //! disabled.
 //!
-//! In every case the feed must either return every commit or fail with `Error::ChangesGone`. It
-//! must never return a commit that the database does not contain.
+//! In every case the feed must either return every surviving commit or fail with
+//! `Error::ChangesGone`. It must never return a commit that the database does not contain.
 //!
 //! The change log is the feed's history, which is stored in change files (`.chg`) and is separate
 //! from the WAL. It marks a sequence number without a commit as *lost* if a crash rolled the commit
@@ -38,7 +38,7 @@ fn feed_options() -> Options {
     options
 }
 
-fn unlogged() -> WriteOptions {
+fn without_wal() -> WriteOptions {
     WriteOptions { durability: Some(Durability::None) }
 }
 
@@ -183,7 +183,7 @@ fn feed_omits_an_unlogged_commit_whose_flush_failed() {
     let db = open(&disk, &feed_options()).unwrap();
     let paths = export_single_key(&disk, b"m");
     let resume_after = db.snapshot().sequence();
-    db.default_keyspace().put_with(b"a", b"1", &unlogged()).unwrap();
+    db.default_keyspace().put_with(b"a", b"1", &without_wal()).unwrap();
     db.put(b"b", b"1").unwrap();
     db.default_keyspace().ingest(&paths, &IngestOptions::default()).unwrap();
     let is_manifest = |path: &Path| path.to_string_lossy().contains("MANIFEST");
@@ -207,7 +207,7 @@ fn change_file_that_overlaps_the_wal_is_ignored() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &feed_options()).unwrap();
     let resume_after = db.snapshot().sequence();
-    db.default_keyspace().put_with(b"a", b"1", &unlogged()).unwrap();
+    db.default_keyspace().put_with(b"a", b"1", &without_wal()).unwrap();
     db.put(b"b", b"1").unwrap();
     let disk = disk.after_kill();
     let (shared_disk, directory): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), Path::new("/db"));
@@ -367,7 +367,7 @@ fn published_sequence_number_is_never_reused() {
     let db = open(&disk, &feed_options()).unwrap();
     db.default_keyspace().put_with(b"a", b"1", &WriteOptions::sync()).unwrap();
     let durable_sequence = db.snapshot().sequence();
-    db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
+    db.default_keyspace().put_with(b"n", b"1", &without_wal()).unwrap();
     let last_consumed = read_feed(&db, durable_sequence).unwrap()[0].1;
     db.close().unwrap();
     let db = open(&disk, &feed_options()).unwrap();
@@ -387,7 +387,7 @@ fn resuming_at_a_lost_commit_fails() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
-    db.default_keyspace().put_with(b"phantom", b"1", &unlogged()).unwrap();
+    db.default_keyspace().put_with(b"phantom", b"1", &without_wal()).unwrap();
     let last_consumed = db.snapshot().sequence();
     db.put(b"c", b"1").unwrap();
     let db = open(&disk.after_kill(), &feed_options()).unwrap();
@@ -407,7 +407,7 @@ fn resuming_after_reading_past_a_lost_commit_fails() {
         let db = open(&disk, &large_options).unwrap();
         db.put(b"a", b"1").unwrap();
         let start_sequence = db.snapshot().sequence();
-        db.default_keyspace().put_with(b"phantom", b"1", &unlogged()).unwrap();
+        db.default_keyspace().put_with(b"phantom", b"1", &without_wal()).unwrap();
         for n in 0..=extra_commits {
             db.put(&[b'c', n], &[7; 1000]).unwrap();
         }
@@ -440,7 +440,7 @@ fn published_sequence_number_is_not_reused_with_change_log_disabled() {
             db.flush().unwrap();
         }
         let durable_sequence = db.snapshot().sequence();
-        db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
+        db.default_keyspace().put_with(b"n", b"1", &without_wal()).unwrap();
         let last_consumed = read_feed(&db, durable_sequence).unwrap()[0].1;
         let disk = disk.after_kill();
         let db = open(&disk, &tiny_options()).unwrap();
@@ -469,7 +469,7 @@ fn reenabled_change_log_survives_a_crash_before_the_first_flush() {
     let db = open(&disk, &feed_options()).unwrap();
     let resume_after = db.snapshot().sequence();
     db.put(b"c", b"1").unwrap();
-    db.default_keyspace().put_with(b"n", b"1", &unlogged()).unwrap();
+    db.default_keyspace().put_with(b"n", b"1", &without_wal()).unwrap();
     db.put(b"d", b"1").unwrap();
     let db = open(&disk.after_kill(), &feed_options()).unwrap();
     assert_eq!(
@@ -526,7 +526,7 @@ fn feed_starts_from_a_checkpoint_taken_after_a_crash() {
     let disk = SimDisk::new(1);
     let db = open(&disk, &feed_options()).unwrap();
     db.put(b"a", b"1").unwrap();
-    db.default_keyspace().put_with(b"phantom", b"1", &unlogged()).unwrap();
+    db.default_keyspace().put_with(b"phantom", b"1", &without_wal()).unwrap();
     let db = open(&disk.after_kill(), &feed_options()).unwrap();
     let resume_after = db.checkpoint("/copy").unwrap();
     db.put(b"b", b"1").unwrap();

@@ -130,9 +130,9 @@ struct DriverState {
     actions: Vec<Action>,
     /// Store requests that have not been started yet, and their IDs in the same order.
     store_requests: Vec<StoreRequest>,
-    store_request_ids: Vec<Ticket>,
+    store_tickets: Vec<Ticket>,
     /// Writes that have been applied but not yet passed to the sync thread.
-    unsynced_ids: Vec<Ticket>,
+    unsynced_tickets: Vec<Ticket>,
     /// Buffered outputs for peers, clients and the metadata log. Empty between batches.
     messages: Vec<(NodeId, bytes::Bytes)>,
     responses: Vec<(ResponseCallback, Response)>,
@@ -168,8 +168,8 @@ impl DriverState {
                 }
             }
             Action::Propose(command) => self.commands.push(command),
-            Action::Store { ticket: store_request_id, call: store_request } => {
-                self.store_request_ids.push(store_request_id);
+            Action::Store { ticket, call: store_request } => {
+                self.store_tickets.push(ticket);
                 self.store_requests.push(store_request);
             }
         }
@@ -221,8 +221,8 @@ impl Driver {
             events: VecDeque::new(),
             actions: Vec::new(),
             store_requests: Vec::new(),
-            store_request_ids: Vec::new(),
-            unsynced_ids: Vec::new(),
+            store_tickets: Vec::new(),
+            unsynced_tickets: Vec::new(),
             messages: Vec::new(),
             responses: Vec::new(),
             commands: Vec::new(),
@@ -265,9 +265,9 @@ impl Driver {
         })?;
         let (results, runtime) = (driver.results.clone(), driver.runtime.clone());
         std::thread::Builder::new().name("treering-scan".to_owned()).spawn(move || {
-            while let Ok((store_request_id, scan)) = scan_receiver.recv() {
+            while let Ok((ticket, scan)) = scan_receiver.recv() {
                 runtime.block_on(results.await_capacity());
-                results.deliver(store_request_id, scan());
+                results.deliver(ticket, scan());
             }
         })?;
         let (timer_driver, alarm) = (Arc::downgrade(&driver), Arc::clone(&driver.alarm));
@@ -493,9 +493,9 @@ impl Driver {
             // long as it is needed.
             let _ = self.proposal_queue.try_send(command);
         }
-        if !state.unsynced_ids.is_empty() {
+        if !state.unsynced_tickets.is_empty() {
             // Sending cannot fail: the sync thread runs until the driver is dropped.
-            let _ = self.sync_queue.send(std::mem::take(&mut state.unsynced_ids));
+            let _ = self.sync_queue.send(std::mem::take(&mut state.unsynced_tickets));
         }
     }
 
@@ -503,16 +503,16 @@ impl Driver {
     fn start_store_requests(&self, state: &mut DriverState) {
         let started = self.store.begin_all(&state.store_requests);
         state.store_requests.clear();
-        for (store_request_id, progress) in state.store_request_ids.drain(..).zip(started) {
+        for (ticket, progress) in state.store_tickets.drain(..).zip(started) {
             match progress {
-                Progress::Done(store_response) => state
-                    .events
-                    .push_back(Event::Stored { ticket: store_request_id, reply: store_response }),
-                Progress::Reading(read) => {
-                    drop(self.runtime.spawn(self.results.clone().read(store_request_id, read)))
+                Progress::Done(store_response) => {
+                    state.events.push_back(Event::Stored { ticket, reply: store_response })
                 }
-                Progress::Scanning(scan) => drop(self.scan_queue.send((store_request_id, scan))),
-                Progress::Unsynced => state.unsynced_ids.push(store_request_id),
+                Progress::Reading(read) => {
+                    drop(self.runtime.spawn(self.results.clone().read(ticket, read)))
+                }
+                Progress::Scanning(scan) => drop(self.scan_queue.send((ticket, scan))),
+                Progress::Unsynced => state.unsynced_tickets.push(ticket),
             }
         }
     }

@@ -1,4 +1,6 @@
-//! Fuzzes the WAL encoding, in which records are split into fragments within 32 KiB frames.
+//! Fuzzes the WAL encoding, in which records are split into fragments within 32 KiB frames
+//! (RocksDB's log blocks). The epoch increases each time the database is opened, and every checksum
+//! covers it.
 //!
 //! ```text
 //! input:  mode u8 │ epoch u8 │ frame u8 │ WAL bytes, starting at that frame

@@ -5,6 +5,9 @@
 //! input:  mode u8 │ slot u8 │ leading bytes of the block        odd modes fix the checksums
 //! ```
 //!
+//! `slot` is the number in the segment's file name. If bit 2 of `mode` is set, the checksum is that
+//! of a ring buffer header.
+//!
 //! Invariant: a header is rejected as invalid or as a newer format, or else it round-trips. Memory
 //! use is one block.
 

@@ -73,7 +73,7 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Returns the last sequence number that the frame covers.
+    /// Returns the last sequence number that the frame covers. Not meaningful for an end frame.
     pub fn last_sequence(&self) -> SequenceNumber {
         self.sequence + u64::from(self.count.max(1)) - 1
     }

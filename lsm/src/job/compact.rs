@@ -81,19 +81,20 @@ pub fn compact(
     // TTL expiry adds range tombstones with sequence numbers older than existing entries. With a
     // TTL, a table's newest entry therefore does not prove that all older range tombstones are
     // known.
-    let known_up_to = match plan.options.ttl {
+    let tombstones_known_up_to = match plan.options.ttl {
         None => infos.map(|info| info.sequence_max.max(info.applied)).max().unwrap_or(0),
         Some(_) => infos.map(|info| info.applied).min().unwrap_or(0),
     };
     let output = Output::new(context, plan.keyspace, plan.output_level, &plan.options);
-    let mut output =
-        output.warm_cache(is_hot(plan)).applied_sequence(retain.applied_up_to(known_up_to));
+    let mut output = output
+        .warm_cache(is_hot(plan))
+        .applied_sequence(retain.applied_up_to(tombstones_known_up_to));
     let mut splitter = OutputSplitter::new(plan);
     let mut cursor = MergeCursor::new(sources(plan, context.direct)?);
     let hooks = Hooks {
         split_before: |key: &[u8], table_bytes| splitter.should_split(key, table_bytes),
         may_exist_below: |key: &[u8]| may_exist_below(plan, key),
-        on_pause: || plan.inputs.iter().for_each(|(_, table)| table.recache_if_read()),
+        on_tick: || plan.inputs.iter().for_each(|(_, table)| table.restore_page_cache_if_read()),
     };
     let operator = plan.version.merge_operator().cloned();
     let mut filter_runner = FilterRunner::new(filter, plan.output_level);

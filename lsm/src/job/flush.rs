@@ -50,14 +50,14 @@ pub fn flush(
         .for_each(|range| all_tombstones.add(&range.start, &range.end, range.sequence));
     // `false`: the output is not bottommost, because older versions may exist in any level.
     let mut retain = Retain::new(snapshots.clone(), false).with_range_tombstones(all_tombstones);
-    let known_up_to = if options.ttl.is_some() { 0 } else { memtable.newest_sequence() };
+    let tombstones_known_up_to = if options.ttl.is_some() { 0 } else { memtable.newest_sequence() };
     let output =
         Output::new(context, keyspace, 0, options).warm_cache(context.read_activity.is_active());
-    let mut output = output.applied_sequence(retain.applied_up_to(known_up_to));
+    let mut output = output.applied_sequence(retain.applied_up_to(tombstones_known_up_to));
     let mut cursor = memtable.cursor();
     let mut guards = version.guard_keys().tracker();
     let split_before = |key: &[u8], _| guards.crosses_guard(key);
-    let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, on_pause: || () };
+    let hooks = Hooks { split_before, may_exist_below: |_: &[u8]| true, on_tick: || () };
     let operator = version.merge_operator().cloned();
     let callbacks = UserCallbacks { operator, filter: &mut FilterRunner::default() };
     rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut stats, hooks)?;

@@ -97,8 +97,8 @@ impl Retain {
     /// Returns the sequence number up to which all range tombstones have been applied to the
     /// output.
     ///
-    /// The caller guarantees that every range tombstone up to `known_up_to` was passed to
-    /// [`Retain::with_range_tombstones`], was already applied to the input, or was discarded as
+    /// The caller guarantees that every range tombstone up to `tombstones_known_up_to` was passed
+    /// to [`Retain::with_range_tombstones`], was already applied to the input, or was discarded as
     /// unnecessary.
     ///
     /// The result can exceed the newest range tombstone that was passed in, because discarded ones
@@ -109,9 +109,12 @@ impl Retain {
     /// A range tombstone that is newer than the oldest snapshot implies nothing about earlier ones,
     /// because TTL expiry can add range tombstones that are newer than some still held in a
     /// memtable.
-    pub fn applied_up_to(&self, known_up_to: SequenceNumber) -> SequenceNumber {
+    pub fn applied_up_to(&self, tombstones_known_up_to: SequenceNumber) -> SequenceNumber {
         let oldest_snapshot = self.snapshots.first().copied().unwrap_or(SEQUENCE_MAX);
-        self.range_tombstones.newest_visible(oldest_snapshot).max(known_up_to).min(oldest_snapshot)
+        self.range_tombstones
+            .newest_visible(oldest_snapshot)
+            .max(tombstones_known_up_to)
+            .min(oldest_snapshot)
     }
 
     /// Returns the tag to write for a value merged from operands, with the sequence number zeroed

@@ -33,7 +33,7 @@ pub struct Hooks<C, B, P> {
     /// Returns true if an older version of a key may exist below the output level.
     pub may_exist_below: B,
     /// Called about once per millisecond for periodic work.
-    pub on_pause: P,
+    pub on_tick: P,
 }
 
 /// The user-supplied code that is applied to a keyspace's entries.
@@ -153,7 +153,7 @@ pub fn rewrite(
                 permit = None;
             }
             context.check_open()?;
-            (hooks.on_pause)();
+            (hooks.on_tick)();
             context.cpu_throttle.pause();
         }
         cursor.next()?;

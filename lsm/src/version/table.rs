@@ -149,7 +149,7 @@ impl Table {
 
     /// If the table has since been opened for reads, prefetches the ranges that its compaction
     /// dropped from the page cache.
-    pub(crate) fn recache_if_read(&self) {
+    pub(crate) fn restore_page_cache_if_read(&self) {
         let Some(reader) = self.reader_if_open() else { return };
         for dropped_range in self.drop_behind.undo() {
             reader.file().advise(

@@ -611,7 +611,7 @@ mod tests {
 
     #[test]
     fn tombstones_beyond_a_bound_are_not_scanned() {
-        // Guarantee 2.
+        // Checks guarantee 2 in the module documentation.
         let mut entries: Entries = (0..1000).map(|n| delete(&format!("a{n:04}"), n)).collect();
         entries.extend((0..1000).map(|n| delete(&format!("z{n:04}"), n)));
         entries.push(put("m", 5));

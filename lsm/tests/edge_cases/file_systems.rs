@@ -113,7 +113,7 @@ fn sparse_ring_file_on_a_full_disk_reports_no_space() {
 }
 
 #[test]
-fn lost_and_found_and_dotfiles_do_not_make_a_directory_foreign() {
+fn open_and_destroy_ignore_lost_and_found_and_dotfiles() {
     let directory = tempfile::tempdir().unwrap();
     let script = "for it in db copy; do mkdir -p $it/lost+found; touch $it/.gitkeep; done";
     assert!(run_script(script, directory.path()));

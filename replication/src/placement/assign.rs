@@ -1,4 +1,5 @@
-//! Assigns tablets to nodes with the fewest copies, by solving a minimum-cost flow problem.
+//! Assigns tablets (token ranges) to nodes while moving as few replicas as possible, by solving a
+//! minimum-cost flow problem.
 //!
 //! In the network below, N is the replication factor and T the number of tablets. `low` and `high`
 //! bound the replicas of one tablet in a zone (a datacenter or a rack), and `floor` is a node's
@@ -20,8 +21,8 @@
 //! source can always be saturated.
 //!
 //! The edge from a rack to a node costs 0 if the node already holds the tablet, and 1 otherwise.
-//! The cost of the flow is therefore the number of copies, and no placement with the same bounds
-//! and shares needs fewer.
+//! The cost of the flow is therefore the number of replica moves, and no placement with the same
+//! bounds and shares needs fewer.
 //!
 //! The network is based on Garage's ("Optimal partition assignment in Garage", Mendes 2022), which
 //! splits each partition into replicas that must and replicas that may share a zone. There are 3
@@ -29,12 +30,12 @@
 //!
 //! - Racks are nested in datacenters, and both have exact bounds.
 //! - Shares are exact, instead of as large as the smallest node allows.
-//! - Copies are part of the cost from the start, whereas Garage cancels negative cycles afterwards.
+//! - Moves are part of the cost from the start, whereas Garage cancels negative cycles afterwards.
 //!
 //! Tablets, zones and nodes are tried in hash order, which decorrelates the replica sets. Two nodes
 //! then have few tablets in common, so a lost node is rebuilt from many sources. Each node also
 //! holds a varied mix of tablets. With a fixed order, some nodes have no tablet that may move to a
-//! new node's rack, and a join costs up to 20% more copies.
+//! new node's rack, and a join costs up to 20% more moves.
 //!
 //! A candidate's hash is divided by its weight, as in rendezvous hashing (Thaler and Ravishankar,
 //! 1998), so that heavier nodes come early for more tablets.

@@ -32,8 +32,8 @@
 //!
 //! Three algorithms were compared on 60 random changes of each kind, with 4 to 29 nodes of weight
 //! 50 to 200, 1 to 5 racks, replication factors 1 to 5 and 256 tablets, on a machine with 2 cores.
-//! The first 4 rows show the copies as a multiple of the minimum: over all changes, and in
-//! parentheses for the worst change of more than 20 copies.
+//! The first 4 rows show the replica moves as a multiple of the minimum: over all changes, and in
+//! parentheses for the worst change of more than 20 moves.
 //!
 //! | | minimum-cost flow | greedy | rendezvous |
 //! | --- | --- | --- | --- |
@@ -47,11 +47,11 @@
 //! Weighted rendezvous hashing, with the load bounded at 1.05 x the share, needs no previous
 //! placement. But the previous placement is available here, and the load bound conflicts with zone
 //! spreading. The greedy balancer, which swaps through a third node when it is stuck, needs more
-//! copies and sometimes ends unbalanced without detecting it. The flow is optimal by construction,
+//! moves and sometimes ends unbalanced without detecting it. The flow is optimal by construction,
 //! and the tests verify that no cycle of swaps would save a copy.
 //!
-//! Tolerating a 5% error in the shares would save some copies. On 2500 random clusters, exact
-//! shares cost 4% more copies for a join, 1% for a leave, none for a replacement and 8% for a
+//! Tolerating a 5% error in the shares would save some moves. On 2500 random clusters, exact
+//! shares cost 4% more moves for a join, 1% for a leave, none for a replacement and 8% for a
 //! weight change. Shares are exact anyway, because tolerated errors would never be corrected, and a
 //! weight change of 4% should have an effect.
 //!

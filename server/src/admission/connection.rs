@@ -16,7 +16,7 @@ use tonic::transport::server::Connected;
 
 /// Bytes of unsent responses that every connection may hold, even if the node's limit is reached.
 const ALLOWANCE_BYTES: usize = 32 << 10;
-/// While response memory is scarce, a connection that holds some of it must receive
+/// While response memory is scarce, the client of a connection that holds some of it must receive
 /// [`PROGRESS_BYTES`] within this time, or it is closed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_BYTES: usize = 256 << 10;

@@ -40,8 +40,8 @@ pub(crate) enum Cost {
 #[derive(Debug)]
 pub(crate) struct Window {
     small: Arc<ByteSemaphore>,
-    /// Large operations queue separately, under the same limit, so that small ones can overtake
-    /// them.
+    /// Large operations queue separately, with their own limit of the same size, so that small ones
+    /// can overtake them.
     large: Arc<ByteSemaphore>,
     bytes_max: usize,
     clock: Clock,
@@ -67,7 +67,8 @@ impl Window {
         }
     }
 
-    /// Returns the bytes in flight and their current limit.
+    /// Returns the bytes in flight and the current limit of each queue. The bytes of both queues
+    /// are added, so they can reach twice the limit.
     pub(crate) fn usage(&self) -> (usize, usize) {
         (self.small.used() + self.large.used(), self.small.limit())
     }

@@ -14,8 +14,8 @@ use treering_replication::node::Event;
 use treering_replication::store::{StoreError, StoreResponse};
 
 /// Reading pauses while the results in the inbox exceed this size.
-const WAITING_BYTES_MAX: usize = 8 << 20;
-/// Smaller results are not counted: the in-flight window bounds their number.
+const INBOX_BYTES_MAX: usize = 8 << 20;
+/// Smaller results are not counted: admission control bounds their number.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 
 type StoreResult = Result<StoreResponse, StoreError>;
@@ -29,7 +29,7 @@ pub(super) struct ResultSink {
 
 impl ResultSink {
     pub(super) fn new(driver: Weak<Driver>) -> ResultSink {
-        ResultSink { driver, inbox_bytes: ByteSemaphore::new(WAITING_BYTES_MAX) }
+        ResultSink { driver, inbox_bytes: ByteSemaphore::new(INBOX_BYTES_MAX) }
     }
 
     /// Waits until another result may be read.
@@ -40,7 +40,7 @@ impl ResultSink {
     /// Completes an asynchronous read, polling it only while the inbox has capacity for its result.
     pub(super) async fn read(
         self,
-        store_request_id: Ticket,
+        ticket: Ticket,
         mut read: Pin<Box<dyn Future<Output = StoreResult> + Send>>,
     ) {
         loop {
@@ -52,15 +52,15 @@ impl ResultSink {
                 true => Poll::Ready(None),
             });
             if let Some(result) = polled.await {
-                return self.deliver(store_request_id, result);
+                return self.deliver(ticket, result);
             }
         }
     }
 
-    pub(super) fn deliver(&self, store_request_id: Ticket, result: StoreResult) {
+    pub(super) fn deliver(&self, ticket: Ticket, result: StoreResult) {
         let Some(driver) = self.driver.upgrade() else { return };
         let permit = self.reserve(&result);
-        let event = Input::Event(Event::Stored { ticket: store_request_id, reply: result });
+        let event = Input::Event(Event::Stored { ticket, reply: result });
         driver.submit([event].into_iter().chain(permit.map(Input::Release)));
     }
 

@@ -140,8 +140,9 @@ impl Imports {
         self.edges.iter().filter(is_upward).map(describe).collect()
     }
 
-    /// Returns the dependencies between the child modules of `parent` that are part of a cycle.
-    /// The parent depends on all its children, so a child's use of a parent's item is a cycle too.
+    /// Returns the dependencies between the child modules of `parent` that are on or between
+    /// cycles. The parent depends on all its children, so a child's use of a parent's item is a
+    /// cycle too.
     pub fn cycles(&self, parent: &[String]) -> Vec<String> {
         let child = |path: &[String]| {
             path.get(..parent.len() + 1).filter(|it| self.modules.contains(*it)).map(<[_]>::to_vec)
@@ -159,7 +160,7 @@ impl Imports {
                 _ => {}
             }
         }
-        // An edge can be on a cycle only if another edge ends at its start and starts at its end.
+        // Repeatedly remove the edges that lack a predecessor or a successor.
         loop {
             let (starts, ends): (BTreeSet<_>, BTreeSet<_>) = graph.keys().cloned().unzip();
             let before = graph.len();

@@ -144,8 +144,8 @@ fn run_cycle(
     }
     drop(db);
     let (disk, surviving_commits) = last_recovery.expect("`IMAGES_PER_CYCLE` is not zero");
-    history.rebase(surviving_commits);
-    expiring.rebase(surviving_commits);
+    history.reset_after_recovery(surviving_commits);
+    expiring.reset_after_recovery(surviving_commits);
     Ok(disk)
 }
 

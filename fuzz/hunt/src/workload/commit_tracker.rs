@@ -293,7 +293,7 @@ impl CommitTracker {
 
     /// Makes `actual`, the contents after a recovery, the new base state. Recovery flushes to
     /// tables, so these contents are durable, and all other commits are permanently lost.
-    pub fn rebase(&mut self, actual: Contents, keyspaces: Vec<String>) {
+    pub fn reset_after_recovery(&mut self, actual: Contents, keyspaces: Vec<String>) {
         let single_candidate = |value: &Vec<u8>| vec![Some(value.clone())];
         self.allowed_values =
             actual.iter().map(|(key, value)| (key.clone(), single_candidate(value))).collect();

@@ -187,7 +187,7 @@ impl ExpiringKeyspace {
 
     /// Updates the model after a recovery that found `commit_count` commits. Discards lost, dropped
     /// and long-expired entries.
-    pub fn rebase(&mut self, commit_count: usize) {
+    pub fn reset_after_recovery(&mut self, commit_count: usize) {
         let now = self.clock.now();
         self.entries.retain(|_, entry| {
             entry.commit_number < commit_count

@@ -11,7 +11,7 @@ use crate::runner::{Random, TestFailure};
 use std::collections::BTreeMap;
 use treering_lsm::{Db, Error, ReadOptions};
 
-/// The contents of all keyspaces, keyed by keyspace number and key.
+/// The contents of the keyspaces without a TTL, keyed by keyspace number and key.
 pub type Contents = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 /// The operations of one commit.
 pub type Commit = Vec<Change>;
@@ -85,7 +85,7 @@ impl History {
 
     /// Truncates the history to the `surviving_count` commits that a recovery found. Recovery
     /// flushes them to tables, so they are now durable.
-    pub fn rebase(&mut self, surviving_count: usize) {
+    pub fn reset_after_recovery(&mut self, surviving_count: usize) {
         // Collapse the surviving state into the last commit, so that long histories replay quickly.
         let state = self.state_after(surviving_count);
         self.commits.truncate(surviving_count);

@@ -477,7 +477,7 @@ impl<'a> ScriptRunner<'a> {
             .map_err(|failure| format!("after open: {failure}"))?;
         let names = self.db.as_ref().map(Db::keyspace_names).unwrap_or_default();
         self.tracker.check_keyspaces(&names)?;
-        self.tracker.rebase(actual, names);
+        self.tracker.reset_after_recovery(actual, names);
         Ok(())
     }
 

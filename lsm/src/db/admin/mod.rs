@@ -1,5 +1,5 @@
 //! Administrative operations: changing the options of a keyspace, dropping a keyspace, and storing
-//! the high-water mark.
+//! the high-water mark, an application-defined counter that can be raised even on a full disk.
 
 mod drop_keyspace;
 mod high_water_mark;

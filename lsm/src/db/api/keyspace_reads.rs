@@ -184,7 +184,7 @@ impl Keyspace {
     /// error are valid.
     ///
     /// # Cost
-    /// Recently written values are not pinned, and the next values are prefetched into the CPU
+    /// Memtable values are borrowed, not pinned, and the next values are prefetched into the CPU
     /// cache while `visit` runs.
     ///
     /// # Examples

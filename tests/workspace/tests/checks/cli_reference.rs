@@ -28,8 +28,12 @@ fn value_name(arg: &Arg) -> String {
 
 fn spelling(arg: &Arg) -> String {
     let Some(long) = arg.get_long() else { return format!("`{}`", value_name(arg)) };
-    let takes_values = arg.get_action().takes_values();
-    let value = if takes_values { format!(" {}", value_name(arg)) } else { String::new() };
+    let is_optional = arg.get_num_args().is_some_and(|count| count.min_values() == 0);
+    let value = if arg.get_action().takes_values() && !is_optional {
+        format!(" {}", value_name(arg))
+    } else {
+        String::new()
+    };
     let mut names = vec![format!("`--{long}{value}`")];
     names.extend(arg.get_short().map(|short| format!("`-{short}`")));
     names.extend(arg.get_visible_aliases().iter().flatten().map(|alias| format!("`--{alias}`")));
@@ -44,7 +48,10 @@ fn description(arg: &Arg) -> String {
         if !values.is_empty() {
             text += &format!(" [values: {}]", values.join(", "));
         }
-        if let Some(default) = arg.get_default_values().first().filter(|it| !it.is_empty()) {
+        let is_shown = !arg.is_hide_default_value_set();
+        if let Some(default) =
+            arg.get_default_values().first().filter(|it| is_shown && !it.is_empty())
+        {
             text += &format!(" [default: {}]", default.to_string_lossy());
         }
     }

@@ -179,7 +179,7 @@ fn reopen_and_write(
         .tracker
         .check(&contents, CrashKind::Kill)
         .map_err(|failure| format!("after reopening without a remount: {failure}"))?;
-    writer.tracker.rebase(contents, Vec::new());
+    writer.tracker.reset_after_recovery(contents, Vec::new());
     (writer.is_poisoned, writer.error_count) = (false, 0);
     for _ in 0..WRITES_AFTER_REOPEN {
         writer.write(&db, 3)?;

@@ -217,7 +217,7 @@ impl Writers {
             // If no buffered commit is ever lost, the device is more durable than required and the
             // suite proves less.
             counters.record("buffered_lost", history.acknowledged.saturating_sub(count) as u64);
-            history.rebase(count);
+            history.reset_after_recovery(count);
         }
         Ok(())
     }
