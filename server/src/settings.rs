@@ -63,9 +63,9 @@ pub struct PartialSettings {
     #[arg(long, env = "TREERING_WEIGHT", value_name = "NUMBER")]
     pub weight: Option<u32>,
     /// Memory budget of the process, for caches, memtables and request buffers: a whole number of
-    /// B, KiB, MiB, GiB or TiB, such as 2GiB, and at least 4MiB. From 256MiB up, peak RSS stays
-    /// within 1.5 times this value [default: 25% of physical memory or of the cgroup limit,
-    /// whichever is lower]
+    /// B, KiB, MiB, GiB or TiB, such as 2GiB, and at least 4MiB. KB, MB, GB and TB also mean powers
+    /// of 1024. From 256MiB up, peak RSS stays within 1.5 times this value [default: 25% of
+    /// physical memory or of the cgroup limit, whichever is lower]
     #[arg(long, env = "TREERING_MEMORY", value_name = "SIZE")]
     pub memory: Option<String>,
     /// Number of threads that serve connections [default: one per CPU core]

@@ -13,6 +13,7 @@
 //!
 //! The [`version`](crate::version) module decides when tables are opened and closed.
 
+mod buffer_pool;
 mod large;
 mod tail;
 mod verify;
@@ -41,6 +42,7 @@ use crate::io::{
 };
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
+use buffer_pool::{recycle_buffer, take_buffer};
 use std::cell::RefCell;
 use std::path::Path;
 use std::sync::Arc;
@@ -52,40 +54,6 @@ const SCRATCH_BYTES_MAX: usize = 1 << 20;
 thread_local! {
     /// Holds a stored block until it is decompressed into its own allocation.
     static SCRATCH: RefCell<AlignedBuffer> = RefCell::new(AlignedBuffer::with_capacity(16 << 10));
-}
-
-/// Limits of the per-thread pool of request buffers: their number, and the size of each.
-const POOLED_BUFFERS_MAX: usize = 64;
-const POOLED_BUFFER_BYTES_MAX: usize = 16 << 10;
-
-thread_local! {
-    /// Buffers of completed requests. Reusing one saves an allocation and zeroing a page.
-    static BUFFER_POOL: RefCell<Vec<AlignedBuffer>> = const { RefCell::new(Vec::new()) };
-}
-
-/// Returns a request buffer of `length` bytes with unspecified contents.
-fn take_buffer(length: usize) -> AlignedBuffer {
-    let spare = BUFFER_POOL.with_borrow_mut(|pool| {
-        let index = pool.iter().rposition(|spare| spare.capacity() >= length)?;
-        Some(pool.swap_remove(index))
-    });
-    match spare {
-        Some(mut spare) => {
-            spare.set_length(length);
-            spare
-        }
-        None => AlignedBuffer::zeroed(length),
-    }
-}
-
-fn recycle_buffer(buffer: AlignedBuffer) {
-    if buffer.capacity() <= POOLED_BUFFER_BYTES_MAX {
-        BUFFER_POOL.with_borrow_mut(|pool| {
-            if pool.len() < POOLED_BUFFERS_MAX {
-                pool.push(buffer);
-            }
-        });
-    }
 }
 
 /// Number of blocks sampled by [`TableReader::cached_fraction`].

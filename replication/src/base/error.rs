@@ -31,8 +31,8 @@ pub enum Error {
     },
     /// There are too few nodes to put each replica on a different one.
     #[error(
-        "{place} has {found} nodes with a nonzero weight, too few for {wanted} replicas; add \
-         nodes, give drained nodes a weight, or lower the replication factor"
+        "{place} would have {found} nodes with a nonzero weight, too few for {wanted} replicas; \
+         add nodes, give drained nodes a weight, or lower the replication factor"
     )]
     TooFewNodes {
         /// Where nodes are missing: the whole cluster or one datacenter.

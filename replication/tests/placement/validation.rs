@@ -49,7 +49,9 @@ fn factor_above_the_node_count_is_rejected() {
     assert_eq!(try_place(&nodes(3), &per_datacenter(4, 1)), too_few_nodes("datacenter east", 4, 3));
     let message = try_place(&nodes(2), &ReplicationFactor::Total(3)).unwrap_err().to_string();
     assert!(
-        message.contains("the cluster has 2 nodes with a nonzero weight, too few for 3 replicas"),
+        message.contains(
+            "the cluster would have 2 nodes with a nonzero weight, too few for 3 replicas"
+        ),
         "{message}"
     );
 }

@@ -150,7 +150,8 @@ impl Target {
         Err(rejection.unwrap_or_else(|| {
             Exit::Unreachable.with_message(format!(
                 "cannot reach any node: {}; start one with `treering serve`, or specify another \
-                 with --node HOST:PORT",
+                 with --node HOST:PORT. If the node uses TLS, pass --ca and connect by a name in \
+                 its certificate",
                 unreachable.join(", ")
             ))
         }))

@@ -62,7 +62,8 @@ pub enum Denial {
     Unknown,
     /// The token lacks the required permission.
     #[error(
-        "token {name:?} lacks the required permission ({wanted}); check its entry in the token file"
+        "token {name:?} lacks the required permission ({wanted}); check its permissions and its \
+         keyspaces in the token file"
     )]
     NotAllowed {
         /// The name of the token.

@@ -7,8 +7,9 @@ import sys
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
-
+from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
+    ProtoReflectionDescriptorDatabase,
+)
 from treering.v1 import kv_pb2, kv_pb2_grpc
 
 channel = grpc.insecure_channel(sys.argv[1])
@@ -37,5 +38,6 @@ services = ProtoReflectionDescriptorDatabase(channel).get_services()
 assert {"treering.v1.Kv", "treering.v1.Admin", "grpc.health.v1.Health"} <= set(services), services
 
 for service in ("treering.v1.Kv", ""):
-    health = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(service=service))
+    request = health_pb2.HealthCheckRequest(service=service)
+    health = health_pb2_grpc.HealthStub(channel).Check(request)
     assert health.status == health_pb2.HealthCheckResponse.SERVING
