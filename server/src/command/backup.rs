@@ -54,7 +54,7 @@ impl BackupWriter {
                     &partial_directory,
                     "remove it, unless another backup is writing to it",
                 ),
-                ErrorKind::NotFound => Error::file(directory.parent().unwrap_or(directory))(error),
+                ErrorKind::NotFound => Error::file(directory.parent().unwrap_or(&directory))(error),
                 _ => Error::file(&partial_directory)(error),
             }
         })?;
