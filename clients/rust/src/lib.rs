@@ -348,7 +348,7 @@ impl Keyspace {
     ) -> Result<Vec<ScannedEntry>, Error> {
         let options = Some(ReadOptions { level: self.level as i32, ..ReadOptions::default() });
         let (keyspace, key, sort_from) = (self.name.to_string(), key.into(), sort_from.into());
-        let scan = ScanRequest { keyspace, key, sort_from, sort_to: Bytes::new(), limit, options };
+        let scan = ScanRequest { keyspace, key, sort_from, limit, options, ..Default::default() };
         self.client.0.scan(&self.name, scan).await
     }
 

@@ -367,6 +367,7 @@ impl KeyspaceCommand {
                     engine,
                     tablets,
                     last_writer_wins,
+                    sloppy: false,
                 };
                 call!(target, create_keyspace, request);
             }

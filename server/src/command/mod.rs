@@ -7,12 +7,15 @@ mod cluster;
 mod compare;
 mod encoding;
 mod exit;
+mod interchange;
 mod keyspaces;
 mod kv;
 mod level;
 mod log;
 mod output;
+mod recover;
 mod render;
+mod restore;
 mod target;
 
 use crate::base::error::Error;
@@ -67,6 +70,12 @@ enum Command {
     Call(kv::KvCommand),
     #[command(flatten)]
     Cluster(cluster::ClusterCommand),
+    #[command(flatten)]
+    Restore(restore::RestoreCommand),
+    #[command(flatten)]
+    Interchange(interchange::InterchangeCommand),
+    #[command(flatten)]
+    Recover(recover::RecoverCommand),
 }
 
 #[derive(Args, Debug)]
@@ -100,6 +109,9 @@ impl Program {
             Some(Command::Token { name, rights }) => generate_token(&name, &rights),
             Some(Command::Call(command)) => block_on(command.run()),
             Some(Command::Cluster(command)) => block_on(command.run()),
+            Some(Command::Restore(command)) => block_on(command.run()),
+            Some(Command::Interchange(command)) => block_on(command.run()),
+            Some(Command::Recover(command)) => block_on(command.run()),
         };
         match result {
             Ok(()) => ExitCode::SUCCESS,

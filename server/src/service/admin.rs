@@ -330,6 +330,7 @@ fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> Keyspace
         datacenters,
         last_writer_wins: settings.conflict == Conflict::LastWriterWins,
         tablets: tablets.collect(),
+        sloppy: false,
         moves_left: keyspace.moves_left() as u32,
         moves_left_s: time_left.map(|duration| duration.as_secs_f64().ceil() as u64),
     }

@@ -42,6 +42,7 @@ impl<'a> PipeGet<'a> {
             level: options.number(1)?.try_into().ok()?,
             replicas: options.number(2)?.try_into().ok()?,
             timeout_ms: options.number(3)?.try_into().ok()?,
+            ..ReadOptions::default()
         }))?;
         let is_fully_parsed = request.0.is_empty() && get.0.is_empty() && options.0.is_empty();
         is_fully_parsed.then_some(PipeGet { id, keyspace, get: Get { key, sort, level } })
@@ -270,7 +271,8 @@ mod tests {
 
     #[test]
     fn parser_agrees_with_prost() {
-        let options = Some(ReadOptions { level: 2, replicas: 3, timeout_ms: 5000 });
+        let options =
+            Some(ReadOptions { level: 2, replicas: 3, timeout_ms: 5000, ..Default::default() });
         let minimal = GetRequest { key: "oak".into(), ..GetRequest::default() };
         let (keyspace, sort) = ("trees".to_owned(), vec![8; 130].into());
         let maximal = GetRequest { keyspace, sort, options, ..minimal.clone() };

@@ -191,7 +191,11 @@ pub(super) fn from_batch(
             key: build_key(&request.key, &mutation.sort)?,
             value: mutation.value,
             seen: decode_context(mutation.context.as_ref())?,
-            expires: expiry_ms(mutation.ttl_ms, driver)?,
+            expires: match (mutation.ttl_ms, mutation.expires_ms) {
+                (ttl_ms, 0) => expiry_ms(ttl_ms, driver)?,
+                (0, expires_ms) => Some(expires_ms),
+                _ => return Err(invalid_argument("set either ttl_ms or expires_ms, not both")),
+            },
         })
     });
     write_request(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
@@ -207,7 +211,17 @@ pub(super) fn scan_spans(
         if !request.sort_from.is_empty() || !request.sort_to.is_empty() {
             return Err(invalid_argument("sort key bounds require a partition key"));
         }
-        return Ok(Box::new(tablets.all().map(move |tablet| Span::tablet(tablets, tablet))));
+        let (only, count) = (request.tablet, tablets.count());
+        if let Some(index) = only.filter(|index| *index >= count) {
+            return Err(invalid_argument(format!(
+                "tablet {index} does not exist; the keyspace has {count} tablets"
+            )));
+        }
+        let selected = tablets.all().filter(move |tablet| only.is_none_or(|only| only == tablet.0));
+        return Ok(Box::new(selected.map(move |tablet| Span::tablet(tablets, tablet))));
+    }
+    if request.tablet.is_some() {
+        return Err(invalid_argument("a scan takes either a partition key or a tablet, not both"));
     }
     let partition =
         Span::partition(build_key(&request.key, b"")?.parts().map_or(&[][..], |parts| parts.0));

@@ -122,6 +122,7 @@ fn to_get_response(entry: ReadEntry, replica_count: u8) -> GetResponse {
         time: entry.time.0,
         values: entry.values.into_iter().map(to_proto_value).collect(),
         replicas: replica_count.into(),
+        substitutes: 0,
     }
 }
 
@@ -137,6 +138,7 @@ pub(super) fn direct_get_response(view: &RecordView<'_>) -> GetResponse {
         values: view.value.map(copy_value).into_iter().collect(),
         context: context.into(),
         replicas: 1,
+        substitutes: 0,
         has_too_many_values: false,
         time: time.0,
     }
@@ -185,5 +187,6 @@ fn to_write_response(receipt: &WriteReceipt) -> WriteResponse {
         is_deferred: receipt.is_deferred,
         is_superseded: receipt.is_superseded,
         time: receipt.time.0,
+        substitutes: 0,
     }
 }

@@ -165,7 +165,7 @@ impl Scanner {
         self.remaining_count -= count as u64;
         let time = page.entries.iter().map(|entry| entry.time.0).max().unwrap_or(0);
         let entries = page.entries.into_iter().take(count).map(to_proto_entry).collect();
-        Ok(Some((ScanResponse { entries, time }, reservation)))
+        Ok(Some((ScanResponse { entries, time, substitutes: 0 }, reservation)))
     }
 
     async fn read_page(&self, span: Span) -> Result<(Page, Reservation), Error> {

@@ -8,10 +8,12 @@
 )]
 
 mod address_reuse;
+mod backup;
 mod cli;
 mod configuration;
 mod full_disk;
 mod http;
+mod interchange;
 mod metadata;
 mod network;
 mod network_partition;
@@ -20,10 +22,13 @@ mod operations;
 mod overload;
 mod pipe;
 mod python_client;
+mod recover;
 mod rejoin;
 mod revocation;
 mod scale_out;
 mod security;
 mod shutdown;
 mod single_node;
+mod sloppy;
+mod stale_copy;
 mod three_nodes;
