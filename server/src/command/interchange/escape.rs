@@ -1,0 +1,101 @@
+//! The reversible escaping of CSV cells, for binary data and for text that a spreadsheet would
+//! evaluate or reformat.
+//!
+//! Escapes apply only in rows whose `escaped` column is `yes`, so other programs' files are read
+//! literally. In such a row, a cell is `'` and literal text, `base64:` and data, or literal text.
+
+use crate::base::text::is_unprintable;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use std::borrow::Cow;
+
+const BASE64_PREFIX: &str = "base64:";
+/// The characters that start a formula, including their full-width forms.
+const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+/// Spreadsheets show integers with more digits in scientific notation, and save them that way.
+const INTEGER_DIGIT_COUNT_MAX: usize = 11;
+
+/// Selects the cells to escape.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Escaping {
+    pub(super) is_for_spreadsheet: bool,
+    /// If true, tabs and line breaks are not written literally either.
+    pub(super) is_for_terminal: bool,
+}
+
+impl Escaping {
+    /// Returns the cells of a row, and whether the row must be marked as escaped.
+    pub(super) fn apply<const N: usize>(self, row: [&[u8]; N]) -> ([Cow<'_, str>; N], bool) {
+        let cells = row.map(|bytes| self.as_text(bytes).ok_or(bytes));
+        let is_escaped = cells.iter().any(|cell| !cell.is_ok_and(|text| !self.is_at_risk(text)));
+        let is_reserved = |text: &str| text.starts_with('\'') || text.starts_with(BASE64_PREFIX);
+        let cells = cells.map(|cell| match cell {
+            Ok(text) if is_escaped && (is_reserved(text) || self.is_at_risk(text)) => {
+                format!("'{text}").into()
+            }
+            Ok(text) => text.into(),
+            Err(bytes) => format!("{BASE64_PREFIX}{}", BASE64_STANDARD.encode(bytes)).into(),
+        });
+        (cells, is_escaped)
+    }
+
+    /// Returns `None` if the bytes must be written in Base64.
+    fn as_text(self, bytes: &[u8]) -> Option<&str> {
+        let text = std::str::from_utf8(bytes).ok()?;
+        let is_layout = |character| matches!(character, '\t' | '\n' | '\r');
+        let is_unsafe = |c| is_unprintable(c) && (self.is_for_terminal || !is_layout(c));
+        // A spreadsheet that expects semicolons ignores quotes that follow a comma, and starts a
+        // cell after each semicolon and line break.
+        let hides_formula = self.is_for_spreadsheet
+            && text.split([';', '\n', '\r']).skip(1).any(|part| part.starts_with(FORMULA_STARTS));
+        (!text.contains(is_unsafe) && !hides_formula).then_some(text)
+    }
+
+    /// Returns true if the text needs an apostrophe to be read back unchanged.
+    fn is_at_risk(self, text: &str) -> bool {
+        if !self.is_for_spreadsheet {
+            return is_rounded_number(text.trim());
+        }
+        let is_short_integer = is_digits(text)
+            && text.len() <= INTEGER_DIGIT_COUNT_MAX
+            && (text == "0" || !text.starts_with('0'));
+        let is_number_or_date = text.contains(|c: char| c.is_ascii_digit())
+            && text.bytes().all(|byte| b"0123456789.,:/+-eE%() ".contains(&byte));
+        text.starts_with(FORMULA_STARTS)
+            || text.starts_with(|c: char| c == '\'' || c.is_whitespace())
+            || (is_number_or_date && !is_short_integer)
+            || is_rounded_number(text.trim())
+    }
+}
+
+/// Returns the bytes of a cell in an escaped row.
+pub(super) fn unescape(mut cell: String) -> Result<Vec<u8>, String> {
+    if let Some(data) = cell.strip_prefix(BASE64_PREFIX) {
+        return from_base64(data);
+    }
+    if cell.starts_with('\'') {
+        cell.remove(0);
+    }
+    Ok(cell.into_bytes())
+}
+
+/// Decodes standard, padded Base64.
+pub(super) fn from_base64(text: &str) -> Result<Vec<u8>, String> {
+    BASE64_STANDARD.decode(text).map_err(|error| {
+        format!("is not Base64 ({error}); use the standard alphabet of RFC 4648, with padding")
+    })
+}
+
+/// Returns true if the text consists of one or more ASCII digits.
+pub(super) fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Returns true for the form in which spreadsheets save long numbers, such as `1.7E+12`.
+pub(super) fn is_rounded_number(text: &str) -> bool {
+    let unsigned = text.strip_prefix('-').unwrap_or(text);
+    let Some((mantissa, exponent)) = unsigned.split_once("E+") else { return false };
+    let (whole, fraction) = mantissa.split_once(['.', ',']).unwrap_or((mantissa, "0"));
+    whole.len() == 1
+        && exponent.len() >= 2
+        && [whole, fraction, exponent].into_iter().all(is_digits)
+}

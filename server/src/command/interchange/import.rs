@@ -1,0 +1,218 @@
+//! `treering import`: parses the input on one thread, and writes it in batches on another.
+
+use super::batch::{Batch, Writer};
+use super::input::{Entries, Entry, InputError, InputOptions, Tallies};
+use super::session::{Session, SessionOptions};
+use super::{Format, counted, describe_rate, progress_counter, until_interrupted};
+use crate::base::clock::Clock;
+use crate::base::error::Error;
+use crate::command::exit::{CommandError, Exit, Result};
+use crate::command::output;
+use serde_json::json;
+use std::fs::File;
+use std::io::{IsTerminal, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+/// The maximum number of entries in a batch, and of those that are read ahead of it.
+const BATCH_ENTRY_COUNT_MAX: usize = 2048;
+/// The maximum size of all entries that are in flight or read ahead. It exceeds the largest entry.
+const BUFFERED_BYTES_MAX: usize = 32 << 20;
+
+/// The arguments of `treering import`.
+#[derive(clap::Args, Debug)]
+pub(in crate::command) struct Import {
+    #[command(flatten)]
+    session: SessionOptions,
+    /// File to read; standard input if omitted or `-`
+    file: Option<PathBuf>,
+    /// Input format [default: from the file extension, or jsonl for standard input]
+    #[arg(long, ignore_case = true)]
+    format: Option<Format>,
+    /// Check the whole input without connecting to the cluster
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    input: InputOptions,
+}
+
+/// A message from the thread that reads the input.
+enum Parsed {
+    /// An entry, with its share of [`BUFFERED_BYTES_MAX`].
+    Entry(Entry, OwnedSemaphorePermit),
+    /// The end of the input, or its first error.
+    End(Tallies, Option<InputError>),
+}
+
+/// How far an import has come.
+#[derive(Default)]
+struct State {
+    /// The number of rows that were written before `next_line`.
+    row_count: u64,
+    /// All rows before this line were written or skipped.
+    next_line: u64,
+    tallies: Tallies,
+    /// The batch in flight.
+    batch: Batch,
+}
+
+impl Import {
+    pub(super) async fn run(self) -> Result<()> {
+        let clock = Clock::start();
+        let path = self.file.as_deref().filter(|path| *path != Path::new("-"));
+        let format = Format::choose(self.format, path)?;
+        format.check_csv_flags(&self.input.csv_flags())?;
+        let source: Box<dyn Read + Send> = match path {
+            Some(path) => Box::new(File::open(path).map_err(Error::file(path))?),
+            None if self.file.is_none() && std::io::stdin().is_terminal() => {
+                return Err(Exit::Usage.with_message("name the file to import, or pipe it in"));
+            }
+            None => Box::new(std::io::stdin()),
+        };
+        let writer = match self.dry_run {
+            true => None,
+            false => Some(Writer::new(Session::open(&self.session).await?)?),
+        };
+        let parsed = spawn_reader(source, format, self.input.clone(), clock);
+        let mut state = State { next_line: self.input.from_line, ..State::default() };
+        let result = until_interrupted(self.copy(parsed, writer, &mut state)).await;
+        let result = result.map_err(|error| self.explain(error, &mut state));
+        for notice in state.tallies.describe() {
+            output::print_stderr(&notice);
+        }
+        let (keyspace, State { row_count, next_line, tallies, .. }) =
+            (&self.session.keyspace, state);
+        if self.session.is_json() {
+            output::print_json(&json!({
+                "keyspace": keyspace,
+                "rows": row_count,
+                "expired_rows": tallies.expired.count,
+                "blank_rows": tallies.blank.count,
+                "duplicate_rows": tallies.duplicate.count,
+                "is_dry_run": self.dry_run,
+                "resume_line": (result.is_err() && !self.dry_run).then_some(next_line),
+                "seconds": clock.elapsed().as_secs_f64(),
+            }))?;
+        } else if result.is_ok() {
+            let (rows, rate) = (counted(row_count, "row"), describe_rate(row_count, clock));
+            output::print_line(&match self.dry_run {
+                true => format!("{rows} can be imported; nothing was written (--dry-run)"),
+                false => format!("imported {rows} into keyspace {keyspace:?} {rate}"),
+            })?;
+        }
+        result
+    }
+
+    /// Writes all entries, up to the first error in the input.
+    async fn copy(
+        &self,
+        mut parsed: mpsc::Receiver<Parsed>,
+        mut writer: Option<Writer>,
+        state: &mut State,
+    ) -> Result<()> {
+        let progress = progress_counter(!self.session.is_json());
+        let mut messages = Vec::new();
+        while parsed.recv_many(&mut messages, BATCH_ENTRY_COUNT_MAX).await > 0 {
+            let (mut entries, mut permits, mut end) = (Vec::new(), Vec::new(), None);
+            for message in messages.drain(..) {
+                match message {
+                    Parsed::Entry(entry, permit) => {
+                        entries.push(entry);
+                        permits.push(permit);
+                    }
+                    Parsed::End(tallies, error) => end = Some((tallies, error)),
+                }
+            }
+            state.batch = Batch::new(entries);
+            if let Some(writer) = &mut writer {
+                writer.write(&mut state.batch).await?;
+            }
+            std::mem::take(&mut state.batch)
+                .entries()
+                .iter()
+                .for_each(|entry| state.advance(entry));
+            progress.set_position(state.row_count);
+            if let Some((tallies, error)) = end {
+                state.tallies = tallies;
+                let Some(InputError { line, message }) = error else { return Ok(()) };
+                state.next_line = state.next_line.max(line);
+                return Err(Exit::Failed.with_message(format!("line {line}: {message}")));
+            }
+        }
+        Err(Exit::Failed.with_message("internal error: the thread that reads the input failed"))
+    }
+
+    /// Accounts for the unfinished batch, and adds to `error` what was written and how to continue.
+    fn explain(&self, error: CommandError, state: &mut State) -> CommandError {
+        let cause = error.message;
+        if self.dry_run {
+            return error.exit.with_message(format!("{cause}. Nothing was written (--dry-run)"));
+        }
+        let batch = std::mem::take(&mut state.batch);
+        let entries = batch.entries();
+        let written_count = (0..entries.len()).take_while(|index| batch.is_written(*index)).count();
+        entries[..written_count].iter().for_each(|entry| state.advance(entry));
+        if let Some(entry) = entries.get(written_count) {
+            state.next_line = entry.first_line;
+        }
+        let (line, rows) = (state.next_line, counted(state.row_count, "row"));
+        let last_touched = (written_count..entries.len()).rfind(|index| batch.is_touched(*index));
+        let written = match last_touched.map(|index| entries[index].last_line) {
+            None if state.row_count == 0 => {
+                return error.exit.with_message(format!("{cause}. Nothing was written"));
+            }
+            None => format!("Written: {rows} before line {line}, and nothing from there on"),
+            Some(last) => format!(
+                "Written: {rows} before line {line}, possibly some of lines {line} to {last}, and \
+                 nothing after them"
+            ),
+        };
+        let exit = if batch.is_uncertain() { Exit::UnknownOutcome } else { error.exit };
+        exit.with_message(format!(
+            "{cause}. {written}. To continue, repeat the command with --from-line {line}"
+        ))
+    }
+}
+
+impl State {
+    /// Records that `entry` and all entries before it are written.
+    fn advance(&mut self, entry: &Entry) {
+        self.row_count += entry.values.len() as u64;
+        self.next_line = entry.last_line + 1;
+        self.tallies = entry.tallies;
+    }
+}
+
+/// Parses `source` on a new thread, because reading a pipe can block for any length of time.
+fn spawn_reader(
+    source: Box<dyn Read + Send>,
+    format: Format,
+    options: InputOptions,
+    clock: Clock,
+) -> mpsc::Receiver<Parsed> {
+    let (sender, receiver) = mpsc::channel(BATCH_ENTRY_COUNT_MAX);
+    let (runtime, memory) = (Handle::current(), Arc::new(Semaphore::new(BUFFERED_BYTES_MAX)));
+    // A send fails only if the import has stopped, and the thread then ends too.
+    std::thread::spawn(move || {
+        let now_ms = move || clock.now().wall_us / 1000;
+        let mut entries = match Entries::open(source, format, options, &output::print_stderr) {
+            Ok(entries) => entries,
+            Err(error) => {
+                return sender.blocking_send(Parsed::End(Tallies::default(), Some(error))).ok();
+            }
+        };
+        loop {
+            match entries.next(now_ms()) {
+                Ok(Some(entry)) => {
+                    let permit = Arc::clone(&memory).acquire_many_owned(entry.bytes() as u32);
+                    let permit = runtime.block_on(permit).ok()?;
+                    sender.blocking_send(Parsed::Entry(entry, permit)).ok()?;
+                }
+                end => return sender.blocking_send(Parsed::End(entries.tallies(), end.err())).ok(),
+            }
+        }
+    });
+    receiver
+}
