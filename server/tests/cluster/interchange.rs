@@ -94,7 +94,8 @@ fn entries_survive_a_round_trip_in_both_formats() {
 
     let mut export = node.program();
     export.args(["export", "-k", "source", "--node", &node.client_address]);
-    let output = export.stdout(std::io::pipe().unwrap().1).output().unwrap();
+    let (_, closed_pipe) = std::io::pipe().unwrap();
+    let output = export.stdout(closed_pipe).output().unwrap();
     assert_eq!((output.status.code(), &output.stderr[..]), (Some(0), &b""[..]));
 }
 
@@ -131,7 +132,7 @@ fn failed_import_reports_what_was_written_and_can_continue() {
     });
     node.kill();
     let (_, error) = finish(child, 6);
-    assert!(error.contains("possibly some of") && error.contains("--from-line"), "{error}");
+    assert!(error.contains("possibly ") && error.contains("--from-line"), "{error}");
 }
 
 #[test]

@@ -164,6 +164,11 @@ impl Import {
                 return error.exit.with_message(format!("{cause}. Nothing was written"));
             }
             None => format!("Written: {rows} before line {line}, and nothing from there on"),
+            Some(last) if last == line => {
+                format!(
+                    "Written: {rows} before line {line}, possibly that line, and nothing after it"
+                )
+            }
             Some(last) => format!(
                 "Written: {rows} before line {line}, possibly some of lines {line} to {last}, and \
                  nothing after them"

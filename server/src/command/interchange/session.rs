@@ -145,6 +145,8 @@ pub(super) struct Session {
     retry_for: Duration,
     /// The time of the first failure since the last progress.
     failing_since: Option<Duration>,
+    /// The last rejection since then. It explains more than a later failure to reach another node.
+    last_rejection: Option<String>,
 }
 
 impl Session {
@@ -182,6 +184,7 @@ impl Session {
             first_address: None,
             retry_for: Duration::from_secs(options.retry_for.into()),
             failing_since: None,
+            last_rejection: None,
         };
         session.client().await?;
         Ok(session)
@@ -248,7 +251,7 @@ impl Session {
 
     /// Records that a request succeeded, which restarts the time limit for retries.
     pub(super) fn record_progress(&mut self) {
-        self.failing_since = None;
+        (self.failing_since, self.last_rejection) = (None, None);
     }
 
     /// Prepares a retry after `failure`. Fails if the failure is permanent or the time is up.
@@ -259,20 +262,27 @@ impl Session {
             Failure::Overloaded(error) => error,
             Failure::Unavailable(error) => {
                 if self.failing_since.is_none() {
-                    output::print_stderr(&format!("retrying after {address}: {}", error.message));
+                    output::print_stderr(&format!(
+                        "retrying after a failure at {address}: {}",
+                        error.message
+                    ));
                 }
                 self.client = None;
                 self.addresses.rotate_left(1);
                 error
             }
         };
+        let cause = format!("{address}: {}", error.message);
+        if error.exit == Exit::Unavailable {
+            self.last_rejection = Some(cause.clone());
+        }
         let now = self.clock.elapsed();
         if now >= *self.failing_since.get_or_insert(now) + self.retry_for {
-            return Err(error.exit.with_message(format!(
-                "no progress in {} s (--retry-for); the last error, from {address}, was: {}",
-                self.retry_for.as_secs(),
-                error.message
-            )));
+            let rejection = self.last_rejection.take().map(|cause| (Exit::Unavailable, cause));
+            let (exit, cause) = rejection.unwrap_or((error.exit, cause));
+            let seconds = self.retry_for.as_secs();
+            let message = format!("no progress in {seconds} s (--retry-for): {cause}");
+            return Err(exit.with_message(message));
         }
         tokio::time::sleep(RETRY_DELAY).await;
         Ok(())

@@ -8,6 +8,8 @@ use crate::command::interchange::{counted, parse_delimiter};
 
 /// The header must be among this many lines at the start of the input.
 const HEADER_LINE_MAX: u64 = 50;
+/// The labels of a spreadsheet's row of sums. They are also valid keys, so they are only reported.
+const TOTAL_LABELS: [&str; 4] = ["total", "totals", "subtotal", "grand total"];
 
 /// A line that names the key and value columns.
 struct Header {
@@ -266,6 +268,9 @@ impl Reader {
         }
         if cells.len() > self.columns.len() {
             tallies.extra_cells.add(line);
+        }
+        if TOTAL_LABELS.iter().any(|label| label.as_bytes().eq_ignore_ascii_case(&row.key)) {
+            tallies.total.add(line);
         }
         Ok(row)
     }

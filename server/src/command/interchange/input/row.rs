@@ -239,7 +239,7 @@ impl<'a> Fields<'a> {
         } else if is_rounded_number(text) {
             "is a number that a spreadsheet has rounded"
         } else {
-            // The parser would read a year such as 30 literally, and the row would count as expired.
+            // The parser reads a year such as 30 literally, so the row would count as expired.
             let has_full_year = text.get(..4).is_some_and(is_digits);
             match text.parse::<DateTime<FixedOffset>>() {
                 Ok(time) if has_full_year => return Ok(time.timestamp_millis().max(1) as u64),

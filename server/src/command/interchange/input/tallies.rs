@@ -28,6 +28,7 @@ pub(in crate::command::interchange) struct Tallies {
     pub(super) sibling: Tally,
     pub(super) spaces_kept: Tally,
     pub(super) extra_cells: Tally,
+    pub(super) total: Tally,
 }
 
 impl Tallies {
@@ -41,6 +42,7 @@ impl Tallies {
             (self.sibling, "with a sibling; a last-writer-wins keyspace keeps only the last one"),
             (self.spaces_kept, "with spaces around a cell, which were kept; see --spaces"),
             (self.extra_cells, "with empty cells beyond the header, which were ignored"),
+            (self.total, "with a key such as \"Total\", treated as data; remove it if it is a sum"),
         ];
         let describe = |(tally, kind): (Tally, &str)| {
             format!("{} (first on line {}) {kind}", counted(tally.count, "row"), tally.first_line)

@@ -109,6 +109,7 @@ fn foreign_csv_cells_are_literal() {
     let expected = "'a/='=1 b/=base64:AA== c/=5\" nail d/=x\\r\\n\"y \u{feff}e/=";
     assert_reads(Csv, "", input, expected, "");
     assert_reads(Csv, "", "key,value\na, 1 \n", "a/= 1 ", "spaces around a cell");
+    assert_reads(Csv, "", "key,value\nTotal,3\n", "Total/=3", "treated as data");
     assert_reads(Csv, "--spaces trim", "key,value\na, 1 \n", "a/=1", "");
     assert_reads(Csv, "--spaces keep", "key, value\na, 1\n", "a/= 1", "");
     assert_reads(Csv, "--allow-scientific", "key,value\na,1.7E+12\n", "a/=1.7E+12", "");
@@ -217,7 +218,7 @@ fn input_beyond_a_limit_is_refused() {
 #[test]
 fn exports_are_read_back_exactly() {
     let texts = "oak|=1+1|+1|-1|@x|\t=1|\r=1|'|'=1|''|base64:AA==|007|1.7E+12| |a |\"|a,b|a;=1;|\
-        a\r\nb|\n|\u{feff}|\x1b[2J|\u{202e}|\0|é🌲|key|sep=;|＝1";
+        a\n=1\n|a\r\nb|\n|\u{feff}|\x1b[2J|\u{202e}|\0|é🌲|key|sep=;|＝1";
     let mut samples: Vec<Bytes> = texts.split('|').map(Bytes::from).collect();
     samples.extend([Bytes::from_static(b"\xfb\xff"), Bytes::new()]);
     let mut exported = Vec::new();
@@ -258,9 +259,7 @@ fn exports_are_read_back_exactly() {
             {
                 let record = record.unwrap();
                 let is_formula = |cell: &str| cell.trim_start().starts_with(['=', '+', '-', '@']);
-                // The wrong delimiter also splits cells at their line breaks.
-                let is_split = delimiter == b';' && !is_for_terminal && record[0].starts_with('=');
-                assert!(is_split || !record.iter().any(is_formula), "{record:?}");
+                assert!(!record.iter().any(is_formula), "{record:?}");
             }
         }
     }
