@@ -1,10 +1,7 @@
 //! Tests the introspection API: level summaries, health reports, latency histograms and
 //! per-operation performance counters.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{Random, open, other_options, tiny_options};
+use crate::common::{Random, open, other_options, tiny_options};
 use treering_lsm::io::sim::{Call, SimDisk};
 use treering_lsm::{Db, Degradation, Error, HealthState, WriteOptions};
 

@@ -1,14 +1,7 @@
 //! Tests read-only mode. A read-only open sees the same data as a normal open and modifies no file.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests fail by panicking and use real files"
-)]
 
-mod common;
-
-use common::workload::{History, contents, run_workload};
-use common::{Random, open, other_options, tiny_options};
+use crate::common::workload::{History, contents, run_workload};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};

@@ -1,11 +1,8 @@
 //! Tests cursor seeks with a cold cache: the reads they issue, their results, and the propagation
 //! of I/O errors. A *source* is one input of the merging cursor: an L0 table or a deeper level.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::recording_disk::RecordingDisk;
-use common::{Random, tiny_options};
+use crate::common::recording_disk::RecordingDisk;
+use crate::common::{Random, tiny_options};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

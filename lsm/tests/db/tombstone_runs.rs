@@ -1,10 +1,7 @@
 //! Tests the optimization in which a scan covers a long run of point tombstones with a range
 //! tombstone. Each run is covered only once, and the range tombstone never hides a newer write.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::tiny_options;
+use crate::common::tiny_options;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use treering_lsm::io::sim::SimDisk;
@@ -20,7 +17,7 @@ fn key(number: u32) -> [u8; 4] {
 
 /// Creates a database with 120 keys and deletes the first 100.
 fn db_with_tombstone_run(disk: &SimDisk) -> Db {
-    let db = common::open(disk, &tiny_options()).unwrap();
+    let db = crate::common::open(disk, &tiny_options()).unwrap();
     (0..DELETED_COUNT + 20).for_each(|number| db.put(&key(number), b"value").unwrap());
     (0..DELETED_COUNT).for_each(|number| db.delete(&key(number)).unwrap());
     db
@@ -50,7 +47,7 @@ fn only_the_first_scan_covers_a_run() {
         assert_eq!(sequence(), sequence_before + 1);
         assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED_COUNT).to_vec(), 20));
         assert_eq!(sequence(), sequence_before + 1);
-        let db = common::open(&disk.after_kill(), &tiny_options()).unwrap();
+        let db = crate::common::open(&disk.after_kill(), &tiny_options()).unwrap();
         assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED_COUNT).to_vec(), 20));
     }
 }
@@ -99,7 +96,7 @@ fn covering_unlogged_deletes_keeps_their_batch_atomic() {
     // An unlogged batch moves keys by deleting and rewriting them, and a crash loses that batch. If
     // the range tombstone over its deletes survived, the keys would be lost from both locations.
     let disk = SimDisk::new(1);
-    let db = common::open(&disk, &tiny_options()).unwrap();
+    let db = crate::common::open(&disk, &tiny_options()).unwrap();
     (0..50).for_each(|number| db.put(&key(number), b"value").unwrap());
     db.flush().unwrap();
     let mut batch = WriteBatch::new();
@@ -111,7 +108,7 @@ fn covering_unlogged_deletes_keeps_their_batch_atomic() {
     db.write(&batch, &unlogged).unwrap();
     assert_eq!((first_key(&db), count_keys(&db)), (key(1000).to_vec(), 50));
     db.default_keyspace().put_with(&key(5000), b"value", &WriteOptions::sync()).unwrap();
-    let db = common::open(&disk.after_kill(), &tiny_options()).unwrap();
+    let db = crate::common::open(&disk.after_kill(), &tiny_options()).unwrap();
     assert_eq!(count_keys(&db), 51);
 }
 

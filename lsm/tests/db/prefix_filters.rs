@@ -1,10 +1,7 @@
 //! Tests prefix filters. A prefix scan skips tables that do not contain the prefix, and never skips
 //! a table that does.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{Random, open, tiny_options};
+use crate::common::{Random, open, tiny_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::PathBuf;

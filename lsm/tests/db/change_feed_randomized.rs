@@ -4,11 +4,8 @@
 //!
 //! The copy must always match the database, unless the feed returns `Error::ChangesGone`. The
 //! consumer then resynchronizes from a snapshot.
-#![allow(clippy::unwrap_used, reason = "test code")]
 
-mod common;
-
-use common::{Random, tiny_options};
+use crate::common::{Random, tiny_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;

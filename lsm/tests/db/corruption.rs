@@ -4,16 +4,8 @@
 //!
 //! A corrupt database must either return correct data or fail with an error that names the file. A
 //! failed open must leave the existing files unchanged.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "test code"
-)]
 
-mod common;
-
-use common::{Random, other_options, tiny_options};
+use crate::common::{Random, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -55,7 +47,7 @@ fn options() -> Options {
 }
 
 fn open(disk: &SimDisk) -> treering_lsm::Result<Db> {
-    common::open(disk, &options())
+    crate::common::open(disk, &options())
 }
 
 fn files_of(disk: &SimDisk) -> Files {

@@ -1,10 +1,7 @@
 //! Tests the read API: the I/O that `multi_get` issues, key location, size estimates and cursor
 //! refresh.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{open, tiny_options};
+use crate::common::{open, tiny_options};
 use std::path::Path;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::SimDisk;

@@ -1,11 +1,10 @@
 //! Tests batches that are larger than a memtable, which are written directly to tables. Covers a
 //! model comparison, a crash or an error at every I/O call, transactions and merges.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::workload::{COUNTER_KEY, Commit, History, Map, check_prefix, contents, run_workload};
-use common::{Random, open, other_options, tiny_options};
+use crate::common::workload::{
+    COUNTER_KEY, Commit, History, Map, check_prefix, contents, run_workload,
+};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use treering_lsm::io::Disk;
 use treering_lsm::io::sim::{LossModel, SimDisk};

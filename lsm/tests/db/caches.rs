@@ -1,10 +1,7 @@
 //! Tests the effect of compactions on the OS page cache, and of multi-gets on the block cache.
-#![allow(clippy::unwrap_used, reason = "test code")]
 
-mod common;
-
-use common::Random;
-use common::recording_disk::RecordingDisk;
+use crate::common::Random;
+use crate::common::recording_disk::RecordingDisk;
 use std::sync::Arc;
 use treering_lsm::io::Advice;
 use treering_lsm::{Db, Environment, Options, ReadOptions};

@@ -4,11 +4,8 @@
 //! The engine periodically records a *time mark*, which maps the current time to the last sequence
 //! number. It expires entries by writing an *expiry tombstone*: a range tombstone over all keys at
 //! the sequence number of a mark that is older than the TTL.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{Random, tiny_options};
+use crate::common::{Random, tiny_options};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

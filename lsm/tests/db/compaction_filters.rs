@@ -1,10 +1,7 @@
 //! Tests compaction filters against a model, and in combination with snapshots, transactions and
 //! filter panics. Also tests guard keys, which are user-defined keys at which tables are split.
-#![allow(clippy::unwrap_used, reason = "test code")]
 
-mod common;
-
-use common::{Random, open, tiny_options};
+use crate::common::{Random, open, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

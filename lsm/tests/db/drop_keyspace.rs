@@ -1,14 +1,7 @@
 //! Tests dropping a keyspace: concurrently with writers and background jobs, with power cuts during
 //! the drop, and with the name reused afterwards.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "test code that also uses real files"
-)]
 
-mod common;
-
-use common::{Random, open, other_options, tiny_options};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,15 +1,10 @@
 //! Tests the export and ingestion of SST files: against a model, with a crash or an error at every
 //! I/O call, with concurrent writers, and with invalid files.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests fail by panicking and use real files"
-)]
 
-mod common;
-
-use common::workload::{COUNTER_KEY, Commit, History, Map, check_prefix, contents, run_workload};
-use common::{Random, open, other_options, tiny_options};
+use crate::common::workload::{
+    COUNTER_KEY, Commit, History, Map, check_prefix, contents, run_workload,
+};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

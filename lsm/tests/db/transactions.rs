@@ -1,9 +1,6 @@
 //! Tests optimistic transactions: visibility, conflict detection and crash atomicity.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{Random, open, other_options, tiny_options};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
 use treering_lsm::{Db, Durability, Error, Isolation, ReadOptions, Transaction, WriteOptions};

@@ -1,10 +1,7 @@
 //! Tests idle compaction. When writes stop, the database runs compactions that it would otherwise
 //! skip, until its size is close to the size of the live data.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{Random, tiny_options};
+use crate::common::{Random, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,7 @@
 //! Tests read-your-own-writes in indexed batches and transactions. Covers gets and scans in both
 //! directions against a model, commits, conflicts and crashes.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{Random, open, tiny_options};
+use crate::common::{Random, open, tiny_options};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use treering_lsm::io::sim::{LossModel, SimDisk};

@@ -1,11 +1,8 @@
 //! Tests `EventListener`: the order of events, calls from a listener into the database, and the
 //! isolation of the database from slow or panicking listeners.
-#![allow(clippy::unwrap_used, reason = "test code")]
 
-mod common;
-
-use common::workload::{History, run_workload};
-use common::{Random, other_options, tiny_options};
+use crate::common::workload::{History, run_workload};
+use crate::common::{Random, other_options, tiny_options};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};

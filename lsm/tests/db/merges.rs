@@ -1,10 +1,7 @@
 //! Tests merge operators against a model, across flushes, compactions, snapshots, range deletes,
 //! crashes and reopens.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{Random, open, tiny_options};
+use crate::common::{Random, open, tiny_options};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -103,7 +100,7 @@ fn assert_matches_model(
     assert!(backward.iter().map(|(k, v)| (k, v)).eq(model.iter().rev()), "{context}: backward");
     let keys: Vec<Vec<u8>> = (0..40).map(|n| format!("key{n:02}").into_bytes()).collect();
     let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-    common::assert_cached_reads_match(keyspace, &slices, &options);
+    crate::common::assert_cached_reads_match(keyspace, &slices, &options);
     for (key, actual) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
         assert_eq!(actual.unwrap().as_deref(), expected, "{context}: multi_get");

@@ -3,12 +3,8 @@
 //!
 //! The `io-error` suite of `hunt`, the stress test runner, injects an error at every I/O call.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
-mod common;
-
-use common::workload::{History, check_prefix, contents, run_workload};
-use common::{Random, open, other_options, tiny_options};
+use crate::common::workload::{History, check_prefix, contents, run_workload};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::path::Path;
 use std::sync::Arc;
 use treering_lsm::io::Disk;

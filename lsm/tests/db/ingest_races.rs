@@ -1,14 +1,7 @@
 //! Tests ingests and large batches, which both bypass the memtables, against concurrent reads,
 //! checkpoints and `close`. A hook on a chosen disk call forces each interleaving.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests fail by panicking and spawn threads"
-)]
 
-mod common;
-
-use common::{open, tiny_options};
+use crate::common::{open, tiny_options};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,11 +3,8 @@
 //!
 //! A range delete is stored as a range tombstone, first in a memtable and after a flush in the
 //! manifest. Unlike in RocksDB, tables contain no range tombstones.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-mod common;
-
-use common::{Random, open, other_options, tiny_options};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Bound;
@@ -82,7 +79,7 @@ fn assert_matches_model(
     let keys: Vec<Vec<u8>> =
         (0..400).step_by(7).map(|n| format!("key{n:04}").into_bytes()).collect();
     let slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-    common::assert_cached_reads_match(keyspace, &slices, &options);
+    crate::common::assert_cached_reads_match(keyspace, &slices, &options);
     for (key, actual) in slices.iter().zip(keyspace.multi_get(&slices, &options)) {
         let expected = model.get(*key).map(Vec::as_slice);
         assert_eq!(actual.unwrap().as_deref(), expected, "{context}: multi_get");

@@ -1,8 +1,6 @@
 //! Tests asynchronous gets. Any number of them can be in flight, any thread can await them, and
 //! they return the same results as synchronous gets.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
 use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;

@@ -7,15 +7,8 @@
 //! The change log is the feed's history, which is stored in change files (`.chg`) and is separate
 //! from the WAL. It marks a sequence number without a commit as *lost* if a crash rolled the commit
 //! back, or as *void* if no commit ever used the number.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "test code that spawns its own threads"
-)]
 
-mod common;
-
-use common::{open, tiny_options};
+use crate::common::{open, tiny_options};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,14 +1,7 @@
 //! Tests changing the options of a live keyspace. A change is atomic, affects only tables written
 //! afterwards, and leaves the data and the change feed intact.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests fail by panicking and spawn threads"
-)]
 
-mod common;
-
-use common::{Random, STRONGEST_COMPRESSION, open, other_options, tiny_options};
+use crate::common::{Random, STRONGEST_COMPRESSION, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,15 +1,8 @@
 //! Tests checkpoints: their contents, the sharing of tables through hard links, and the effect of a
 //! crash or an I/O error while one is being created.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "test code that also uses real files"
-)]
 
-mod common;
-
-use common::workload::{History, check_prefix, contents, run_workload};
-use common::{Random, open, other_options, tiny_options};
+use crate::common::workload::{History, check_prefix, contents, run_workload};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

@@ -1,8 +1,6 @@
 //! Tests input validation: keys and values at and above their size limits, invalid options, and
 //! handles that belong to another database.
 
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use treering_lsm::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use treering_lsm::{Db, Durability, Error, Options, ReadOptions, WriteBatch, WriteOptions};
 

@@ -3,15 +3,8 @@
 //!
 //! The feed reads the change log: unflushed commits in memory, and flushed commits in change files
 //! (`.chg`).
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "test code that also uses real files"
-)]
 
-mod common;
-
-use common::{Random, open, other_options, tiny_options};
+use crate::common::{Random, open, other_options, tiny_options};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

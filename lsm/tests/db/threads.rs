@@ -1,15 +1,8 @@
 //! Tests a database with real background threads under concurrent writes, reads, snapshots, flushes
 //! and manual compactions, and under background failures. Tiny size limits keep the memtables and
 //! levels changing constantly.
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests fail by panicking and spawn threads"
-)]
 
-mod common;
-
-use common::{Random, open_threaded, other_options, tiny_options};
+use crate::common::{Random, open_threaded, other_options, tiny_options};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use treering_lsm::io::sim::{Call, Fault, SimDisk};
 use treering_lsm::{Durability, Error, ReadOptions, WriteBatch, WriteOptions};
