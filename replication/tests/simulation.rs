@@ -6,7 +6,9 @@
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::collections::BTreeMap;
-use treering_replication::sim::{MemoryStores, NetworkConditions, Plan, WorkloadKind, run};
+use treering_replication::sim::{
+    MemoryStores, NetworkConditions, Plan, Report, Stores, WorkloadKind, run, run_sloppy,
+};
 
 /// Returns the seed range from `TREERING_SEEDS=FIRST..END`, or `default_seeds` if it is not set.
 fn seeds(default_seeds: std::ops::Range<u64>) -> std::ops::Range<u64> {
@@ -39,6 +41,21 @@ fn all_operations_succeed_without_faults() {
 
 #[test]
 fn guarantees_hold_under_random_faults() {
+    run_seeds(0..60, Plan::from_seed, run);
+}
+
+#[test]
+fn sloppy_quorums_lose_and_revive_nothing() {
+    let counts = run_seeds(0..10, Plan::sloppy_from_seed, run_sloppy);
+    assert!(counts["responses with substitutes"] > 0 && counts["records handed back"] > 0);
+}
+
+/// Runs each seed, and returns the totals of the fault counts and gauges.
+fn run_seeds(
+    default_seeds: std::ops::Range<u64>,
+    plan_of: fn(u64) -> Plan,
+    run: fn(&Plan, &mut dyn Stores) -> Result<Report, String>,
+) -> BTreeMap<&'static str, u64> {
     #[cfg(planted)]
     if let Ok(name) = std::env::var("TREERING_PLANTED") {
         assert!(
@@ -48,12 +65,12 @@ fn guarantees_hold_under_random_faults() {
     }
     let mut fault_counts: BTreeMap<&str, u64> = BTreeMap::new();
     let mut failures = Vec::new();
-    for seed in seeds(0..60) {
-        let mut plan = Plan::from_seed(seed);
+    for seed in seeds(default_seeds) {
+        let mut plan = plan_of(seed);
         plan.watch = traced_key();
         match run(&plan, &mut MemoryStores::default()) {
             Ok(report) => {
-                for (fault, count) in report.fired {
+                for (fault, count) in report.fired.into_iter().chain(report.gauges) {
                     *fault_counts.entry(fault).or_default() += count;
                 }
             }
@@ -70,6 +87,7 @@ fn guarantees_hold_under_random_faults() {
     let count = failures.len();
     let first = failures.into_iter().next().unwrap_or_default();
     assert_eq!(count, 0, "{first}\nset TREERING_SEEDS=FIRST..END to rerun specific seeds");
+    fault_counts
 }
 
 #[test]

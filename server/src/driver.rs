@@ -54,7 +54,7 @@ use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
 use treering_replication::engine::{
-    Action, DirectReads, Request, RequestError, RequestId, Response, Ticket,
+    Action, DirectReads, QuorumMode, Request, RequestError, RequestId, Response, Ticket,
 };
 use treering_replication::node::{Event, Node};
 use treering_replication::store::{LsmStore, Progress, StoreError, StoreRequest, StoreResponse};
@@ -85,8 +85,17 @@ const RETRY_AFTER_MS: u32 = 100;
 /// A callback that receives the response to a client request.
 pub type ResponseCallback = Box<dyn FnOnce(Response) + Send>;
 
+/// A response, and the number of substitutes that it counts in place of replicas.
+#[derive(Debug)]
+pub(crate) struct Completion {
+    pub(crate) response: Response,
+    pub(crate) substitute_count: u8,
+}
+
+type CompletionCallback = Box<dyn FnOnce(Completion) + Send>;
+
 enum Input {
-    Request(KeyspaceId, Request, ResponseCallback),
+    Request(KeyspaceId, Request, QuorumMode, CompletionCallback),
     Event(Event),
     /// The memory permit of the preceding event. It is released once that event has been processed.
     Release(Permit),
@@ -124,8 +133,9 @@ struct DriverState {
     /// The epoch at which `Driver::direct_reads` was last refreshed.
     epoch: Epoch,
     last_request_id: u64,
-    callbacks: IdMap<ResponseCallback>,
-    events: VecDeque<Event>,
+    callbacks: IdMap<CompletionCallback>,
+    /// The mode applies to requests only.
+    events: VecDeque<(Event, QuorumMode)>,
     /// Reusable buffer for the state machine's actions. Empty between steps.
     actions: Vec<Action>,
     /// Store requests that have not been started yet, and their IDs in the same order.
@@ -135,7 +145,7 @@ struct DriverState {
     unsynced_tickets: Vec<Ticket>,
     /// Buffered outputs for peers, clients and the metadata log. Empty between batches.
     messages: Vec<(NodeId, bytes::Bytes)>,
-    responses: Vec<(ResponseCallback, Response)>,
+    responses: Vec<(CompletionCallback, Completion)>,
     commands: Vec<Command>,
     /// Total size of the large messages in `messages`.
     message_bytes: usize,
@@ -164,7 +174,8 @@ impl DriverState {
             }
             Action::Answer { request: request_id, answer: response } => {
                 if let Some(callback) = self.callbacks.remove(&request_id.0) {
-                    self.responses.push((callback, response));
+                    let substitute_count = self.node.substitute_count(request_id);
+                    self.responses.push((callback, Completion { response, substitute_count }));
                 }
             }
             Action::Propose(command) => self.commands.push(command),
@@ -306,20 +317,34 @@ impl Driver {
         request: Request,
         callback: impl FnOnce(Response) + Send + 'static,
     ) -> bool {
+        let request = (request, QuorumMode::Default);
+        self.enqueue_in_mode(keyspace, request, |completion| callback(completion.response))
+    }
+
+    /// Like [`Driver::enqueue_request`], for a request that may be sloppy.
+    #[must_use]
+    pub(crate) fn enqueue_in_mode(
+        &self,
+        keyspace: KeyspaceId,
+        (request, mode): (Request, QuorumMode),
+        callback: impl FnOnce(Completion) + Send + 'static,
+    ) -> bool {
+        let overloaded = |retry_after_ms| {
+            let response = Response::Refused(RequestError::Overloaded { retry_after_ms });
+            Completion { response, substitute_count: 0 }
+        };
         if self.is_draining.load(Ordering::Relaxed) {
-            callback(Response::Refused(RequestError::Overloaded { retry_after_ms: 0 }));
+            callback(overloaded(0));
             return false;
         }
         let inbox_count_max = match self.is_write_throttled() {
             true => THROTTLED_INBOX_COUNT_MAX,
             false => INBOX_COUNT_MAX,
         };
-        let input = Input::Request(keyspace, request, Box::new(callback));
+        let input = Input::Request(keyspace, request, mode, Box::new(callback));
         match self.node_lock.try_enqueue(inbox_count_max, input) {
             Err(Input::Request(.., callback)) => {
-                callback(Response::Refused(RequestError::Overloaded {
-                    retry_after_ms: RETRY_AFTER_MS,
-                }));
+                callback(overloaded(RETRY_AFTER_MS));
                 false
             }
             _ => true,
@@ -424,17 +449,17 @@ impl Driver {
                     if let Event::Message { message, .. } = &event {
                         self.received_bytes.fetch_sub(message.len(), Ordering::Relaxed);
                     }
-                    event
+                    (event, QuorumMode::Default)
                 }
                 Input::Release(permit) => {
                     state.permits.push(permit);
                     continue;
                 }
-                Input::Request(keyspace, request, callback) => {
+                Input::Request(keyspace, request, mode, callback) => {
                     state.last_request_id += 1;
                     let id = RequestId(state.last_request_id);
                     state.callbacks.insert(id.0, callback);
-                    Event::Request { id, keyspace, request }
+                    (Event::Request { id, keyspace, request }, mode)
                 }
             };
             state.events.push_back(event);
@@ -463,8 +488,8 @@ impl Driver {
         let mut actions = std::mem::take(&mut state.actions);
         while !state.events.is_empty() {
             let now = self.clock.now();
-            while let Some(event) = state.events.pop_front() {
-                state.node.step_into(now, event, &mut actions);
+            while let Some((event, mode)) = state.events.pop_front() {
+                state.node.step_in_mode(now, event, mode, &mut actions);
                 actions
                     .drain(..)
                     .for_each(|action| state.buffer_action(action, self.admission.plan.link_bytes));
@@ -506,7 +531,8 @@ impl Driver {
         for (ticket, progress) in state.store_tickets.drain(..).zip(started) {
             match progress {
                 Progress::Done(store_response) => {
-                    state.events.push_back(Event::Stored { ticket, reply: store_response })
+                    let event = Event::Stored { ticket, reply: store_response };
+                    state.events.push_back((event, QuorumMode::Default));
                 }
                 Progress::Reading(read) => {
                     drop(self.runtime.spawn(self.results.clone().read(ticket, read)))

@@ -40,7 +40,7 @@ use treering_lsm::{Db, KeyspaceOptions, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::local::Local;
 use treering_replication::node::{Node, create_engine};
-use treering_replication::quorum::Quorum;
+use treering_replication::quorum::{Quorum, SLOPPY_QUORUM};
 use treering_replication::store::LsmStore;
 
 /// How long in-flight requests may take to finish during shutdown.
@@ -99,11 +99,12 @@ pub async fn serve(
     let admission = Admission::new(MemoryPlan::new(settings.memory), clock);
     let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtime);
     let links = Arc::new(links.with_plan(&admission.plan));
-    let node = Node::new(identity.node, incarnation, |name| match name {
-        "quorum" => Some(Box::new(Quorum::new().reporting_full_disks())),
+    let mut node = Node::new(identity.node, incarnation, |name| match name {
+        "quorum" | SLOPPY_QUORUM => Some(Box::new(Quorum::new().reporting_full_disks())),
         "local" => Some(Box::new(Local::new().reporting_full_disks())),
         _ => create_engine(name),
     });
+    node.limit_substitute_space(crate::node::substitute_space::limit_bytes(&settings.data)?);
     let store = Arc::new(LsmStore::new(db.clone(), KeyspaceOptions::default()));
     let (driver, proposals) = Driver::start_with(node, store, Arc::clone(&links), admission)
         .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;

@@ -197,7 +197,13 @@ impl Client {
     /// This sends no request. If the keyspace does not exist, operations fail with
     /// [`ErrorReason::NoSuchKeyspace`].
     pub fn keyspace(&self, name: &str) -> Keyspace {
-        Keyspace { client: self.clone(), name: name.into(), level: Level::Quorum, is_synced: true }
+        Keyspace {
+            client: self.clone(),
+            name: name.into(),
+            level: Level::Quorum,
+            is_sloppy: None,
+            is_synced: true,
+        }
     }
 }
 
@@ -208,6 +214,8 @@ pub struct Keyspace {
     client: Client,
     name: Arc<str>,
     level: Level,
+    /// `None` for the default of the keyspace.
+    is_sloppy: Option<bool>,
     is_synced: bool,
 }
 
@@ -225,6 +233,12 @@ impl Entry {
     /// Returns all values, newest first. There are several (siblings) after concurrent writes.
     pub fn values(&self) -> &[Value] {
         &self.0.values
+    }
+
+    /// Returns the number of substitutes that responded in place of replicas. If it is not 0, the
+    /// entry may lack acknowledged writes.
+    pub fn substitutes(&self) -> u32 {
+        self.0.substitutes
     }
 
     /// Returns the opaque causal context, which identifies the values that were read. A write that
@@ -249,6 +263,15 @@ impl Keyspace {
         Keyspace { is_synced: false, ..self.clone() }
     }
 
+    /// Returns a handle that uses sloppy quorums, or strict ones if `is_sloppy` is false. The
+    /// default is that of the keyspace.
+    ///
+    /// With a sloppy quorum, other nodes substitute for unavailable replicas. Requests then succeed
+    /// during more failures, but a read can miss acknowledged writes.
+    pub fn sloppy(&self, is_sloppy: bool) -> Keyspace {
+        Keyspace { is_sloppy: Some(is_sloppy), ..self.clone() }
+    }
+
     /// Reads the entry of `key` that has an empty sort key. A missing entry is not an error: the
     /// result has no values.
     ///
@@ -268,7 +291,7 @@ impl Keyspace {
         sort: impl Into<Bytes>,
     ) -> Result<Entry, Error> {
         let (key, keyspace) = (key.into(), self.name.to_string());
-        let options = Some(ReadOptions { level: self.level as i32, ..ReadOptions::default() });
+        let options = self.read_options();
         let get = GetRequest { keyspace, key: key.clone(), sort: sort.into(), options };
         match self.client.0.call(&self.name, &key, Operation::Get(get)).await? {
             Outcome::Found(response) => Ok(Entry(response)),
@@ -346,7 +369,7 @@ impl Keyspace {
         sort_from: impl Into<Bytes>,
         limit: u64,
     ) -> Result<Vec<ScannedEntry>, Error> {
-        let options = Some(ReadOptions { level: self.level as i32, ..ReadOptions::default() });
+        let options = self.read_options();
         let (keyspace, key, sort_from) = (self.name.to_string(), key.into(), sort_from.into());
         let scan = ScanRequest { keyspace, key, sort_from, limit, options, ..Default::default() };
         self.client.0.scan(&self.name, scan).await
@@ -382,7 +405,13 @@ impl Keyspace {
 
     fn write_options(&self) -> Option<WriteOptions> {
         let (level, unsynced) = (self.level as i32, !self.is_synced);
-        Some(WriteOptions { level, unsynced, ..WriteOptions::default() })
+        let (sloppy, strict) = (self.is_sloppy == Some(true), self.is_sloppy == Some(false));
+        Some(WriteOptions { level, unsynced, sloppy, strict, ..WriteOptions::default() })
+    }
+
+    fn read_options(&self) -> Option<ReadOptions> {
+        let (sloppy, strict) = (self.is_sloppy == Some(true), self.is_sloppy == Some(false));
+        Some(ReadOptions { level: self.level as i32, sloppy, strict, ..ReadOptions::default() })
     }
 }
 

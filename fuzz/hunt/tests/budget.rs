@@ -54,6 +54,11 @@ fn suite_14_clusters() {
 }
 
 #[test]
+fn suite_18_sloppy_clusters() {
+    run_with_ci_budget("sloppy-clusters");
+}
+
+#[test]
 fn suite_17_soak() {
     run_with_ci_budget("soak");
 }

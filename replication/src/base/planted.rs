@@ -66,6 +66,16 @@ bugs! {
         "a blind write replaces only the siblings that its coordinator has";
     MerkleUpdateSkipped = "merkle-update-skipped":
         "the Merkle tree is not updated for records received from other replicas";
+    SubstituteNotSynced = "substitute-not-synced":
+        "a substitute acknowledges a synced write without syncing it";
+    HeldRecordsIgnored = "held-records-ignored":
+        "a watermark covers sloppy writes although substitutes still hold them";
+    ReleasedUndelivered = "released-undelivered":
+        "a substitute deletes its records after a handback that the replicas did not acknowledge";
+    ReleaseKeepsIncarnation = "release-keeps-incarnation":
+        "a substitute that handed back its own writes keeps assigning dots of that incarnation";
+    SubstituteSharesActor = "substitute-shares-actor":
+        "a substitute assigns dots under the same name as it does as a replica";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.

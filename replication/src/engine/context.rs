@@ -159,6 +159,25 @@ impl Timers {
     }
 }
 
+/// The state of sloppy quorums that all keyspaces of a node share.
+#[derive(Debug)]
+pub(crate) struct SloppyState {
+    /// All nodes understand sloppy quorums.
+    pub(crate) is_allowed: bool,
+    /// The size of the records that this node holds as a substitute, and its limit.
+    pub(crate) held_bytes: u64,
+    pub(crate) held_bytes_max: u64,
+    /// The responses of the current step that counted substitutes, and how many.
+    pub(crate) substitute_counts: Vec<(RequestId, u8)>,
+}
+
+impl Default for SloppyState {
+    fn default() -> SloppyState {
+        let substitute_counts = Vec::new();
+        SloppyState { is_allowed: false, held_bytes: 0, held_bytes_max: 4 << 30, substitute_counts }
+    }
+}
+
 /// The environment of one step of an engine: the node's state, and methods that queue [`Action`]s.
 #[derive(Debug)]
 pub struct EngineContext<'a> {
@@ -186,6 +205,7 @@ pub struct EngineContext<'a> {
     pub(crate) synced_epoch: Epoch,
     pub(crate) timers: &'a mut Timers,
     pub(crate) budgets: &'a Budgets,
+    pub(crate) sloppy: &'a mut SloppyState,
     pub(crate) arena: &'a mut BytesArena,
     pub(crate) actions: &'a mut Vec<Action>,
 }
@@ -304,6 +324,19 @@ impl<'a> EngineContext<'a> {
     /// Sends the response to a client request.
     pub fn respond(&mut self, request: RequestId, response: Response) {
         self.actions.push(Action::Answer { request, answer: response });
+    }
+
+    /// Sends a response for which `substitute_count` substitutes were counted.
+    pub(crate) fn respond_counting(
+        &mut self,
+        request: RequestId,
+        response: Response,
+        substitute_count: u8,
+    ) {
+        if substitute_count > 0 {
+            self.sloppy.substitute_counts.push((request, substitute_count));
+        }
+        self.respond(request, response);
     }
 
     /// Responds to a client request with an error.

@@ -33,12 +33,12 @@ mod response;
 
 pub use context::{Action, EngineContext, Identity, Now, RequestId, Ticket, Timers};
 pub use request::{
-    ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, Read, ReadTarget, Request, VALUE_BYTES_MAX,
-    WRITE_BYTES_MAX, Write,
+    ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, QuorumMode, Read, ReadTarget, Request,
+    VALUE_BYTES_MAX, WRITE_BYTES_MAX, Write,
 };
 pub use response::{Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
 
-pub(crate) use context::put_envelope;
+pub(crate) use context::{SloppyState, put_envelope};
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::store::{StoreError, StoreResponse};
@@ -103,6 +103,21 @@ pub trait Engine: std::fmt::Debug {
     /// Handles a client request. The engine must call [`EngineContext::respond`] for it exactly
     /// once.
     fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request);
+
+    /// Like [`Engine::request`], with an explicit mode. The default rejects sloppy requests.
+    fn request_in_mode(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        id: RequestId,
+        request: Request,
+        mode: QuorumMode,
+    ) {
+        if mode == QuorumMode::Sloppy {
+            let detail = "the replication engine of this keyspace does not support sloppy quorums";
+            return cx.respond_error(id, RequestError::invalid(detail));
+        }
+        self.request(cx, id, request);
+    }
 
     /// Handles a message from this keyspace's engine on another node. `epoch` is the sender's epoch
     /// at the time of sending. Messages may be lost, delayed or duplicated.

@@ -53,6 +53,21 @@ impl Level {
     pub const TWO: Level = Level::Count(2);
 }
 
+/// Whether substitutes may count towards a request's [`Level`].
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum QuorumMode {
+    /// The keyspace's default, which is strict unless its engine is
+    /// [`SLOPPY_QUORUM`](crate::quorum::SLOPPY_QUORUM). [`Level::Linearizable`] is always strict.
+    #[default]
+    Default,
+    /// Only replicas count.
+    Strict,
+    /// Other nodes substitute for unavailable replicas, as in Dynamo's sloppy quorum. A read can
+    /// then miss acknowledged writes. Not allowed at [`Level::Linearizable`].
+    Sloppy,
+}
+
 /// A put or delete of one key within a [`Write`].
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Entry {

@@ -8,7 +8,7 @@
 //! serve the same purpose.
 
 use crate::base::ids::NodeId;
-use crate::version::{Dot, Watermark};
+use crate::version::{Actor, Dot, Watermark};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of samples kept per node.
@@ -50,6 +50,7 @@ impl CounterHistory {
 
     /// Records that `dot`, and therefore every earlier dot of its node, was assigned by `now_us`.
     pub fn record(&mut self, now_us: u64, dot: Dot) {
+        let dot = dot.with_actor(Actor::Strict);
         let samples = self.by_node.entry(dot.incarnation.node).or_default();
         let order = |dot: &Dot| (dot.incarnation.birth, dot.counter);
         if samples.back().is_none_or(|(sampled_us, last)| {
@@ -75,7 +76,10 @@ impl CounterHistory {
         for samples in self.by_node.values() {
             let count = samples.partition_point(|(at, _)| *at < request_start_us);
             if let Some((_, dot)) = count.checked_sub(1).and_then(|at| samples.get(at)) {
-                watermark.raise(*dot);
+                // All actors of a node share its counter.
+                for actor in [Actor::Strict, Actor::Sloppy, Actor::Substitute] {
+                    watermark.raise(dot.with_actor(actor));
+                }
             }
         }
         watermark

@@ -1,11 +1,13 @@
 //! Control messages, which nodes exchange independently of any keyspace: heartbeats, gossip and the
 //! cluster state.
 
-use super::{GOSSIP_TOKEN_BASE, HEARTBEAT_TOKEN, Node};
+use super::features::SLOPPY_KEY;
+use super::{FEATURES_TOKEN, GOSSIP_TOKEN_BASE, HEARTBEAT_TOKEN, Node};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{Action, Now, put_envelope};
 use crate::membership::{GossipAction, HEARTBEAT_US, Heartbeat};
+use crate::store::{Change, ColumnFamily, StoreRequest};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +31,7 @@ impl Node {
             postcard::to_extend(control, bytes).expect("encoding into memory cannot fail");
         if matches!(control, Control::Heartbeat(_)) {
             self.peers.put_trailer(&mut message);
+            message.push(self.features.trailer());
         }
         actions.push(Action::Send { to, message: Bytes::from(message) });
     }
@@ -45,6 +48,7 @@ impl Node {
         match control {
             Control::Heartbeat(heartbeat) => {
                 self.peers.record_heartbeat_with_trailer(from, now.steady_us, heartbeat, trailer);
+                self.features.record(from, trailer);
                 // `named` is the last dot (write id) that the sender has assigned.
                 if let Some(dot) = heartbeat.named.filter(|dot| dot.incarnation.node == from) {
                     self.counter_history.record(now.steady_us, dot);
@@ -108,12 +112,23 @@ impl Node {
             self.send_control(*node, &Control::Heartbeat(heartbeat), actions);
         }
         self.report_epoch(actions);
+        self.update_features(actions);
         if let Some(gossip) = &mut self.gossip
             && gossip.is_alone()
         {
             let gossip_actions = others.iter().flat_map(|node| gossip.announce(*node)).collect();
             self.apply_gossip_actions(now, gossip_actions, actions);
         }
+    }
+
+    pub(super) fn update_features(&mut self, actions: &mut Vec<Action>) {
+        if self.features.update(self.id, &self.cluster) {
+            // If this write is lost, the node learns the decision from its peers again.
+            let put = Change::Put(ColumnFamily::System, SLOPPY_KEY.into(), Bytes::new());
+            let request = StoreRequest::Write { changes: vec![put], is_synced: false };
+            self.request_store(FEATURES_TOKEN, request, actions);
+        }
+        self.sloppy.is_allowed = self.features.allows_sloppy();
     }
 
     pub(super) fn apply_gossip_actions(

@@ -23,6 +23,7 @@
 //! ```
 
 mod control;
+mod features;
 mod journal;
 mod lagging_peers;
 
@@ -33,14 +34,15 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::{Cluster, Command, Phase};
 use crate::engine::{
-    Action, DirectReads, Engine, EngineContext, Identity, Level, Now, Read, Request, RequestError,
-    RequestId, Ticket, Timers, Write,
+    Action, DirectReads, Engine, EngineContext, Identity, Level, Now, QuorumMode, Read, Request,
+    RequestError, RequestId, SloppyState, Ticket, Timers, Write,
 };
 use crate::membership::{CounterHistory, Gossip, GossipTimer, HEARTBEAT_US, Peers};
 use crate::store::{Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResponse};
 use crate::version::Incarnation;
 use bytes::{Buf, Bytes};
 use control::Control;
+use features::{Features, SLOPPY_KEY};
 use journal::Journal;
 use lagging_peers::LaggingPeers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -66,6 +68,7 @@ const LOAD_TOKEN: u64 = 1;
 const INCARNATION_TOKEN: u64 = 2;
 const HEARTBEAT_TOKEN: u64 = 3;
 const SAVE_TOKEN: u64 = 4;
+const FEATURES_TOKEN: u64 = 5;
 const GOSSIP_TOKEN_BASE: u64 = 1 << 32;
 
 /// An input to [`Node::step`].
@@ -103,10 +106,11 @@ pub enum Event {
 /// A function that creates a replication engine by name. It returns `None` for an unknown name.
 pub type EngineFactory = fn(&str) -> Option<Box<dyn Engine + Send>>;
 
-/// Creates one of the built-in engines, `quorum` or `local`. Returns `None` for any other name.
+/// Creates one of the built-in engines: `quorum`, `sloppy-quorum` or `local`. Returns `None` for
+/// any other name.
 pub fn create_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
-        "quorum" => Some(Box::new(crate::quorum::Quorum::new())),
+        "quorum" | crate::quorum::SLOPPY_QUORUM => Some(Box::new(crate::quorum::Quorum::new())),
         "local" => Some(Box::new(crate::local::Local::new())),
         _ => None,
     }
@@ -154,6 +158,8 @@ pub struct Node {
     is_starting_incarnation: bool,
     arena: BytesArena,
     budgets: Budgets,
+    features: Features,
+    sloppy: SloppyState,
 }
 
 /// A write of the cluster state that is in flight.
@@ -209,6 +215,8 @@ impl Node {
             is_starting_incarnation: false,
             arena: BytesArena::default(),
             budgets: Budgets::default(),
+            features: Features::default(),
+            sloppy: SloppyState::default(),
         }
     }
 
@@ -216,6 +224,29 @@ impl Node {
     /// beyond the limit fail with [`RequestError::Overloaded`]. By default there is no limit.
     pub fn limit_request_memory(&mut self, bytes: usize) {
         self.budgets = Budgets::new(bytes);
+    }
+
+    /// Limits the total size of the records that this node holds as a substitute for other nodes.
+    /// Beyond it, the node refuses to substitute. The default is 4 GiB.
+    pub fn limit_substitute_space(&mut self, bytes: u64) {
+        self.sloppy.held_bytes_max = bytes;
+    }
+
+    /// Returns the size of the records that this node holds as a substitute, and its limit.
+    pub fn substitute_space(&self) -> (u64, u64) {
+        (self.sloppy.held_bytes, self.sloppy.held_bytes_max)
+    }
+
+    /// Returns whether all nodes have reported that they understand sloppy quorums.
+    pub fn allows_sloppy_quorums(&self) -> bool {
+        self.sloppy.is_allowed
+    }
+
+    /// Returns how many of the nodes that a response counts were substitutes. The response must
+    /// come from the latest step.
+    pub fn substitute_count(&self, request: RequestId) -> u8 {
+        let mut counts = self.sloppy.substitute_counts.iter();
+        counts.find(|(id, _)| *id == request).map_or(0, |(_, count)| *count)
     }
 
     /// Returns the node's id.
@@ -284,9 +315,21 @@ impl Node {
     /// Like [`Node::step`], but appends the actions to `actions`, so that a busy driver can reuse
     /// the allocation.
     pub fn step_into(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
+        self.step_in_mode(now, event, QuorumMode::Default, actions);
+    }
+
+    /// Like [`Node::step_into`], and serves an [`Event::Request`] in the given mode.
+    pub fn step_in_mode(
+        &mut self,
+        now: Now,
+        event: Event,
+        mode: QuorumMode,
+        actions: &mut Vec<Action>,
+    ) {
+        self.sloppy.substitute_counts.clear();
         match event {
             Event::Request { id, keyspace, request } => {
-                self.request(now, id, keyspace, request, actions);
+                self.request(now, id, keyspace, request, mode, actions);
             }
             Event::Message { from, message } => self.receive(now, from, message, actions),
             Event::Stored { ticket: Ticket { keyspace: None, token }, reply } => {
@@ -319,6 +362,7 @@ impl Node {
         id: RequestId,
         keyspace: KeyspaceId,
         mut request: Request,
+        mode: QuorumMode,
         actions: &mut Vec<Action>,
     ) {
         let mut reject = |error| {
@@ -383,7 +427,9 @@ impl Node {
         // The protocol assumes that no message of a request is in flight for longer than
         // `retry_ms`.
         *timeout_ms = (*timeout_ms).min(retry_ms);
-        self.with_engine(now, keyspace, actions, |engine, cx| engine.request(cx, id, request));
+        self.with_engine(now, keyspace, actions, |engine, cx| {
+            engine.request_in_mode(cx, id, request, mode)
+        });
     }
 
     fn has_started(&self) -> bool {
@@ -414,6 +460,7 @@ impl Node {
             synced_epoch: self.synced_epoch,
             timers: &mut self.timers,
             budgets: &self.budgets,
+            sloppy: &mut self.sloppy,
             arena: &mut self.arena,
             actions,
         };
@@ -484,6 +531,7 @@ impl Node {
         for node in self.cluster.nodes().filter(|node| node.id != self.id) {
             self.peers.expect(node.id, now.steady_us);
         }
+        self.update_features(actions);
         self.start_new_engines(now, actions);
         let ids: Vec<KeyspaceId> = self.engines.keys().copied().collect();
         let previous = std::mem::replace(&mut self.announced_cluster, self.cluster.clone());
@@ -585,6 +633,7 @@ impl Node {
                 let decode_u64 =
                     |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
                 self.incarnation_number = values.iter().flatten().find_map(decode_u64).unwrap_or(0);
+                self.features.is_enabled = values.get(1).is_some_and(Option::is_some);
                 self.request_store(LOAD_TOKEN, Journal::load_request(), actions);
             }
             (LOAD_TOKEN, Ok(StoreResponse::Page { entries, .. })) => {
@@ -663,7 +712,8 @@ impl Node {
         match token {
             // A point read, because a store may keep the number elsewhere while its disk is full.
             LOAD_TOKEN => {
-                let keys = [Bytes::from_static(INCARNATION_KEY)].into_iter().collect();
+                let keys =
+                    [INCARNATION_KEY, SLOPPY_KEY].map(Bytes::from_static).into_iter().collect();
                 self.request_store(
                     LOAD_TOKEN,
                     StoreRequest::Read(ColumnFamily::System, keys),

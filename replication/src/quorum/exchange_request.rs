@@ -21,6 +21,8 @@ pub(crate) enum ExchangeOwner {
     Copy(u64),
     /// The handoff of a tablet that this node no longer replicates.
     Handoff,
+    /// The adoption of a peer's watermark, which needs proof that this replica has its writes.
+    CatchUp,
     /// The delivery of the tablet hint stored under this key.
     Hint(Bytes),
 }

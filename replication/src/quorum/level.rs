@@ -4,8 +4,35 @@
 //! token range) migrates, a write must satisfy its level in both the old and the new replica set.
 
 use crate::base::ids::NodeId;
-use crate::engine::{EngineContext, Level, RequestError};
+use crate::engine::{EngineContext, Level, QuorumMode, Read, Request, RequestError, Write};
 use std::collections::BTreeMap;
+
+/// The engine name for a quorum keyspace whose requests are sloppy by default. See [`QuorumMode`].
+pub const SLOPPY_QUORUM: &str = "sloppy-quorum";
+
+/// Returns whether substitutes count towards the level of `request`, or an error if the client
+/// asked for that and it is impossible.
+pub(crate) fn is_sloppy(
+    cx: &EngineContext<'_>,
+    request: &Request,
+    mode: QuorumMode,
+) -> Result<bool, RequestError> {
+    let (Request::Write(Write { level, .. }) | Request::Read(Read { level, .. })) = request;
+    let obstacle = if *level == Level::Linearizable {
+        Some("a sloppy quorum cannot be LINEARIZABLE; use another level, or a strict quorum")
+    } else if !cx.sloppy.is_allowed {
+        Some("sloppy quorums are unavailable until every node has run a version later than 0.1.0")
+    } else {
+        None
+    };
+    match mode {
+        QuorumMode::Default => {
+            Ok(obstacle.is_none() && cx.keyspace().settings().engine == SLOPPY_QUORUM)
+        }
+        QuorumMode::Strict => Ok(false),
+        QuorumMode::Sloppy => obstacle.map_or(Ok(true), |it| Err(RequestError::invalid(it))),
+    }
+}
 
 /// Returns how many of `count` replicas the level requires.
 pub(crate) fn required_count(level: Level, count: usize) -> usize {

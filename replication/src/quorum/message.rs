@@ -23,9 +23,10 @@
 
 use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
 use crate::base::error::{Error, Result};
-use crate::base::ids::TabletId;
+use crate::base::ids::{NodeId, TabletId};
+use crate::base::time::Timestamp;
 use crate::engine::{ReadTarget, Response, Write};
-use crate::store::Span;
+use crate::store::{Span, StoreError};
 use crate::version::{Dot, Watermark};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -114,6 +115,17 @@ pub(crate) enum StoreStatus {
     Failed,
 }
 
+/// What a substitute needs to know to hand the records of a write back.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub(crate) struct HoldTerms {
+    /// The replica that the substitute stands in for.
+    pub(crate) replica: NodeId,
+    /// The keys that were written without a causal context, in key order.
+    pub(crate) blind_keys: Vec<Bytes>,
+    /// Those writes replace the values from before this time.
+    pub(crate) replaces_before: Timestamp,
+}
+
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(crate) enum Message {
     /// Asks a replica to coordinate a client's write. `incarnation` and `receiver_incarnation`
@@ -181,12 +193,42 @@ pub(crate) enum Message {
         is_synced: bool,
         is_blind: bool,
     },
+    /// Like `Forward`, for a sloppy write. If `as_substitute` is set, the sender found no replica
+    /// to coordinate it, and the receiver is a substitute.
+    ForwardSloppy {
+        id: u64,
+        incarnation: u64,
+        sent_us: u64,
+        write: Write,
+        receiver_incarnation: u64,
+        as_substitute: bool,
+    },
+    /// Like `Forwarded`, for a write that counted substitutes.
+    ForwardedSloppy { id: u64, response: Response, substitute_count: u8 },
+    /// Like `Replicate`, to a substitute.
+    Hold { id: u64, records: Records, terms: HoldTerms, is_synced: bool, is_blind: bool },
+    /// The response to `Hold`. It differs from `Replicated`, so that it is never mistaken for the
+    /// acknowledgement of a node that has become a replica since.
+    Held { id: u64, status: StoreStatus, siblings: Records },
+    /// Like `Fetch`, to a substitute.
+    FetchHeld { id: u64, target: ReadTarget },
+    /// Returns held entries to a replica, which responds with `Replicated` once they are synced.
+    HandBack { id: u64, tablet: TabletId, entries: Records },
+    /// Asks any node to confirm, with `Replicated`, that the replicas have all its sloppy writes of
+    /// the tablet up to `watermark`.
+    CheckHeld { id: u64, tablet: TabletId, watermark: Watermark },
 }
 
 impl Message {
     /// Returns a `Replicate` that is acknowledged once `records` and all earlier writes are synced.
     pub(crate) fn replicate_synced(id: u64, records: Records) -> Message {
         Message::Replicate { id, records, is_synced: true, watermark: None, is_blind: false }
+    }
+
+    /// Returns the `Replicated` response to a request that succeeds or fails without a write.
+    pub(crate) fn confirmation(id: u64, is_confirmed: bool) -> Message {
+        let status = StoreStatus::of((!is_confirmed).then_some(StoreError::Failed), false, false);
+        Message::Replicated { id, status, siblings: None }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -205,6 +247,8 @@ impl Message {
                 | Message::Digests { .. }
                 | Message::Compared { .. }
                 | Message::RoundBegun { .. }
+                | Message::ForwardedSloppy { .. }
+                | Message::Held { .. }
         )
     }
 
@@ -345,6 +389,15 @@ fn take_replicated(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
 }
 
 impl StoreStatus {
+    /// Returns the status of a write that failed with `error`, or succeeded for `None`.
+    pub(crate) fn of(error: Option<StoreError>, is_synced: bool, is_superseded: bool) -> Self {
+        match error {
+            None => StoreStatus::Stored { is_synced, is_superseded },
+            Some(StoreError::NoSpace) => StoreStatus::NoSpace,
+            Some(StoreError::Damaged | StoreError::Failed) => StoreStatus::Failed,
+        }
+    }
+
     pub(crate) fn is_stored(self) -> bool {
         matches!(self, StoreStatus::Stored { .. })
     }

@@ -11,6 +11,10 @@ pub const RECORDS_IN_FLIGHT: &str = "records in work";
 /// Gauge: the longest time, in milliseconds, since a repair round found a tablet equal on all
 /// replicas, among the tablets whose rounds this node leads.
 pub const OLDEST_UNVERIFIED_MS: &str = "oldest tablet not verified, ms";
+/// Gauge: records that this node holds as a substitute and has not handed back yet.
+pub const HELD_RECORDS: &str = "records held as substitute";
+/// Gauge: the size of those records, in bytes.
+pub const HELD_BYTES: &str = "bytes held as substitute";
 
 /// Counter: reads that wrote their merged result back to replicas.
 pub const READ_REPAIRS: &str = "read repairs";
@@ -30,3 +34,7 @@ pub const TOMBSTONES_PURGED: &str = "keys forgotten";
 pub const TABLETS_COPIED: &str = "tablets copied";
 /// Counter: rebuilds of a local tablet that were started because it was corrupt.
 pub const TABLETS_REBUILT: &str = "tablets begun anew after damage";
+/// Counter: held records that were deleted after the replicas had acknowledged them.
+pub const RECORDS_HANDED_BACK: &str = "records handed back";
+/// Counter: writes that this node refused to hold, because its space for them was full.
+pub const HOLDS_REFUSED: &str = "writes refused as substitute";

@@ -15,7 +15,8 @@
 //! | `coordinator` | client reads and writes, forwarding, deferred writes | `replica` |
 //! | `repair` | hints, Merkle exchanges, rounds, tombstone purge, scrub, rebuild | `replica` |
 //! | `transfer` | copies arriving tablets and hands off departing ones | `replica` |
-//! | `replica` | changes and serves the local records | |
+//! | `substitute` | hands back the records held for sloppy quorums | `replica` |
+//! | `replica` | changes and serves the local records, including the held ones | |
 //! | `startup` | loads persistent state | |
 //!
 //! The other modules are shared by all parts and depend on none of them.
@@ -33,9 +34,11 @@ mod repair;
 mod replica;
 mod router;
 mod startup;
+mod substitute;
 mod system_keys;
 mod timing;
 mod transfer;
 
+pub use level::SLOPPY_QUORUM;
 pub use router::Quorum;
 pub(crate) use system_keys::all as saved_spans;

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 /// A request times out if no response arrives within this time.
 const TIMEOUT_US: u64 = 3_000_000;
 
-/// The activity that receives the response. Numbers are the ids of rounds and copies.
+/// The activity that receives the response. Numbers are the ids of those activities.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Requester {
     Exchange,
@@ -23,6 +23,8 @@ pub(crate) enum Requester {
     RoundSync(u64),
     Copy(u64),
     DiskProbe,
+    HeldCheck(u64),
+    Handback(u64),
 }
 
 /// The payload of a response message.

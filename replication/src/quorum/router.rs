@@ -1,7 +1,8 @@
 //! The top level of the quorum engine: routes events to its parts, and their outcomes onward.
 
 use super::coordinator::{Ack, Coordinator, ForwardedWrite, MissedWrite, Origin};
-use super::io::{Io, StoreResult};
+use super::io::{Io, StoreCalls, StoreResult};
+use super::level;
 use super::limits::{BACKLOG_COUNT_MAX, OVERLOADED, REQUEST_COUNT_MAX};
 use super::message::Message;
 use super::metrics;
@@ -11,11 +12,16 @@ use super::replica::fetch::FetchServer;
 use super::replica::incoming::{self, IncomingRecords};
 use super::replica::{FinishedJob, JobOwner, JobResult, Replica};
 use super::startup::{LoadedState, Section, Startup};
+use super::substitute::Handbacks;
+use super::substitute::requests::{self, HeldFetch, HoldRequest};
 use super::transfer::{Copies, Handoffs};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{Capabilities, DirectReads, Engine, EngineContext, Request, RequestId};
+use crate::engine::{
+    Capabilities, DirectReads, Engine, EngineContext, QuorumMode, Request, RequestId,
+};
 use crate::store::{StoreError, StoreResponse};
+use crate::version::{Actor, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -35,6 +41,8 @@ pub struct Quorum {
     repair: Repair,
     copies: Copies,
     handoffs: Handoffs,
+    handbacks: Handbacks,
+    held_fetches: StoreCalls<HeldFetch>,
 }
 
 impl Quorum {
@@ -60,6 +68,8 @@ impl Quorum {
             + self.coordinator.store_call_count()
             + self.repair.store_call_count()
             + self.handoffs.calls.len()
+            + self.replica.held.job_count()
+            + self.held_fetches.len()
     }
 
     fn on_message(
@@ -72,12 +82,43 @@ impl Quorum {
         let Quorum { io, replica, coordinator, repair, .. } = self;
         match message {
             Message::Forward { id, incarnation, sent_us, write, receiver_incarnation } => {
-                let forwarded =
-                    ForwardedWrite { from, id, incarnation, sent_us, write, receiver_incarnation };
+                let actor = Actor::Strict;
+                let forwarded = ForwardedWrite {
+                    from,
+                    id,
+                    incarnation,
+                    sent_us,
+                    write,
+                    receiver_incarnation,
+                    actor,
+                };
+                coordinator.on_forward(cx, io, replica, forwarded);
+            }
+            Message::ForwardSloppy {
+                id,
+                incarnation,
+                sent_us,
+                write,
+                receiver_incarnation,
+                as_substitute,
+            } => {
+                let actor = if as_substitute { Actor::Substitute } else { Actor::Sloppy };
+                let forwarded = ForwardedWrite {
+                    from,
+                    id,
+                    incarnation,
+                    sent_us,
+                    write,
+                    receiver_incarnation,
+                    actor,
+                };
                 coordinator.on_forward(cx, io, replica, forwarded);
             }
             Message::Forwarded { id, response } => {
-                coordinator.on_forward_response(cx, io, from, id, response)
+                coordinator.on_forward_response(cx, io, replica, (from, id), response, 0)
+            }
+            Message::ForwardedSloppy { id, response, substitute_count: count } => {
+                coordinator.on_forward_response(cx, io, replica, (from, id), response, count)
             }
             Message::Replicate { id, records, is_synced, watermark, is_blind } => {
                 let transitions = None;
@@ -92,7 +133,7 @@ impl Quorum {
                 incoming::accept(cx, io, replica, from, epoch, request);
             }
             Message::Replicated { id, status, siblings } if coordinator.has_write(id) => {
-                let ack = Ack { node: from, status, siblings };
+                let ack = Ack { node: from, status, siblings, is_held: false };
                 let missed = coordinator.on_write_ack(cx, io, replica, id, epoch, ack);
                 self.store_hints(cx, missed);
             }
@@ -128,7 +169,11 @@ impl Quorum {
             }
             Message::BeginRound { id, tablet, watermark, expired_before_ms } => {
                 let (request, waiter) = (PurgeRequest::new(tablet, watermark), Some((from, id)));
-                self.on_watermark(cx, epoch, PurgeRequest { expired_before_ms, waiter, ..request });
+                self.on_watermark(
+                    cx,
+                    (from, epoch),
+                    PurgeRequest { expired_before_ms, waiter, ..request },
+                );
             }
             Message::RoundBegun { id, last_dots, wall_ms, has_tombstones } => {
                 let report = RoundReport { last_dots, wall_ms, has_tombstones };
@@ -142,17 +187,47 @@ impl Quorum {
             } => {
                 let request = PurgeRequest::new(tablet, watermark);
                 let request = PurgeRequest { expired_before_ms, is_handoff_complete, ..request };
-                self.on_watermark(cx, epoch, request);
+                self.on_watermark(cx, (from, epoch), request);
             }
             Message::CheckHandoff { id, tablet } => {
                 self.handoffs.on_check(cx, from, epoch, id, tablet)
             }
+            Message::Hold { id, records, terms, is_synced, is_blind } => {
+                let request = HoldRequest { id, records, terms, is_synced, is_blind };
+                requests::on_hold(cx, io, replica, from, request);
+            }
+            Message::Held { id, status, siblings } => {
+                let ack = Ack { node: from, status, siblings: Some(siblings), is_held: true };
+                let missed = coordinator.on_write_ack(cx, io, replica, id, epoch, ack);
+                self.store_hints(cx, missed);
+            }
+            Message::FetchHeld { id, target } => {
+                HeldFetch::start(cx, io, &mut self.held_fetches, (from, id), &target)
+            }
+            Message::HandBack { id, tablet, entries } => {
+                let owner = JobOwner::HandBack { peer: from, id };
+                if !requests::accept_handback(cx, io, replica, owner, (tablet, epoch), &entries) {
+                    cx.send(from, &Message::confirmation(id, false).encode());
+                }
+            }
+            Message::CheckHeld { id, tablet, watermark } => {
+                let is_clear = cx.keyspace().has_tablet(tablet)
+                    && cx.is_current(tablet, epoch)
+                    && self.handoffs.is_complete(cx, tablet)
+                    && has_no_sloppy_writes(replica, coordinator, tablet, &watermark);
+                cx.send(from, &Message::confirmation(id, is_clear).encode());
+            }
         }
     }
 
-    fn on_watermark(&mut self, cx: &mut EngineContext<'_>, epoch: Epoch, request: PurgeRequest) {
+    fn on_watermark(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        (leader, epoch): (NodeId, Epoch),
+        request: PurgeRequest,
+    ) {
         if self.replica.tablets.can_adopt_watermark(cx, request.tablet, epoch) {
-            self.repair.purges.request(cx, &mut self.io, &mut self.replica, request);
+            self.repair.on_watermark(cx, &mut self.io, &mut self.replica, leader, request);
         }
     }
 
@@ -176,7 +251,12 @@ impl Quorum {
                 coordinator.full_disks().on_probe(cx, completed.peer, completed.status())
             }
             Requester::Copy(id) => copies.on_page(cx, io, replica, id, completed.response),
+            Requester::Handback(id) => {
+                let is_stored = completed.is_acknowledged();
+                self.handbacks.on_response(cx, io, replica, (id, completed.peer), is_stored)
+            }
             Requester::Exchange
+            | Requester::HeldCheck(_)
             | Requester::Hints
             | Requester::RoundBegin(_)
             | Requester::RoundHandoffCheck(_)
@@ -205,6 +285,19 @@ impl Quorum {
                     coordinator.on_read_repaired(cx, io, replica, id, cx.node, status)
                 }
                 JobOwner::DiskProbe(id) => coordinator.full_disks().on_local_probe(cx, id, status),
+                JobOwner::Hold { peer, id, is_blind } => {
+                    let records = if is_blind { &records[..] } else { &[] };
+                    requests::acknowledge_hold(cx, peer, id, status, records)
+                }
+                JobOwner::HandBack { peer, id } => {
+                    cx.send(peer, &Message::confirmation(id, status.is_stored()).encode())
+                }
+                JobOwner::LocalHandBack(id) => {
+                    self.handbacks.on_response(cx, io, replica, (id, cx.node), status.is_stored())
+                }
+                JobOwner::Release(id) => {
+                    self.handbacks.on_page_done(cx, io, replica, id, status.is_stored())
+                }
                 JobOwner::CopyPage(id) => {
                     let request = copies.on_page_stored(cx, io, replica, id, status);
                     repair.exchanges.start(cx, io, request);
@@ -273,6 +366,11 @@ impl Quorum {
                 self.replica.tablets.restore_rebuilds(tablets);
                 self.plan_transfers(cx);
             }
+            Some(LoadedState::HeldTablets(tablets)) => {
+                for (id, tablet) in tablets {
+                    self.replica.held.restore(cx, id, tablet);
+                }
+            }
             None => {}
         }
         if self.startup.is_done() {
@@ -326,8 +424,23 @@ impl Quorum {
             repair.exchanges.start(cx, io, request);
         }
         handoffs.tick(cx, io, replica);
+        self.handbacks.tick(cx, io, replica);
+        repair.rounds.sloppy_dots.tick(cx, io, |tablet, watermark| {
+            has_no_sloppy_writes(replica, coordinator, tablet, watermark)
+        });
         repair.tick_rounds(cx, io, replica);
     }
+}
+
+/// Returns true if this node holds no record of the tablet as a substitute, and coordinates no
+/// sloppy write below `watermark`.
+fn has_no_sloppy_writes(
+    replica: &Replica,
+    coordinator: &Coordinator,
+    tablet: TabletId,
+    watermark: &Watermark,
+) -> bool {
+    replica.held.is_empty(tablet) && !coordinator.has_sloppy_write(tablet, watermark)
 }
 
 impl Engine for Quorum {
@@ -344,13 +457,29 @@ impl Engine for Quorum {
     }
 
     fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request) {
+        self.request_in_mode(cx, id, request, QuorumMode::Default);
+    }
+
+    fn request_in_mode(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        id: RequestId,
+        request: Request,
+        mode: QuorumMode,
+    ) {
         let Quorum { io, startup, replica, coordinator, .. } = self;
         if !startup.is_done() || coordinator.request_count() >= REQUEST_COUNT_MAX {
             return cx.respond_error(id, OVERLOADED);
         }
-        match request {
-            Request::Write(write) => coordinator.write(cx, io, replica, Origin::Client(id), write),
-            Request::Read(read) => coordinator.read(cx, io, replica, id, read),
+        match (level::is_sloppy(cx, &request, mode), request) {
+            (Err(error), _) => cx.respond_error(id, error),
+            (Ok(is_sloppy), Request::Write(write)) => {
+                let actor = if is_sloppy { Actor::Sloppy } else { Actor::Strict };
+                coordinator.write(cx, io, replica, Origin::Client(id), write, actor)
+            }
+            (Ok(is_sloppy), Request::Read(read)) => {
+                coordinator.read(cx, io, replica, id, read, is_sloppy)
+            }
         }
     }
 
@@ -374,8 +503,12 @@ impl Engine for Quorum {
         }
         // Each token belongs to one part. The parts on the read and write paths come first.
         let Quorum { io, replica, coordinator, repair, .. } = self;
-        if replica.has_job(token) {
-            let (prepared, finished) = replica.on_store_reply(cx, token, reply);
+        let is_replica_job = replica.has_job(token);
+        if is_replica_job || replica.held.has_job(token) {
+            let (prepared, finished) = match is_replica_job {
+                true => replica.on_store_reply(cx, token, reply),
+                false => replica.held.on_store_reply(cx, token, reply),
+            };
             if let Some(prepared) = prepared {
                 coordinator.on_write_prepared(cx, io, replica, prepared);
             }
@@ -389,6 +522,10 @@ impl Engine for Quorum {
         } else if let Some(call) = self.handoffs.calls.take(token) {
             let request = self.handoffs.on_store_reply(cx, io, replica, call, reply);
             repair.exchanges.start(cx, io, request);
+        } else if let Some(fetch) = self.held_fetches.take(token) {
+            fetch.respond(cx, reply);
+        } else if let Some(id) = self.handbacks.calls.take(token) {
+            self.handbacks.on_store_reply(cx, io, replica, id, reply);
         } else if let Some(section) = self.startup.calls.take(token) {
             self.on_startup_reply(cx, section, reply);
         } else if io.detached_writes.take(token).is_none() {
@@ -430,6 +567,7 @@ impl Engine for Quorum {
     fn dropped(&mut self, cx: &mut EngineContext<'_>) {
         self.replica.tablets.close_direct_reads();
         self.coordinator.on_keyspace_dropped(cx);
+        cx.sloppy.held_bytes -= self.replica.held.bytes();
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
@@ -437,6 +575,8 @@ impl Engine for Quorum {
             (metrics::REQUESTS_IN_FLIGHT, self.coordinator.request_count() as u64),
             (metrics::RECORDS_IN_FLIGHT, self.replica.job_count() as u64),
             (metrics::OLDEST_UNVERIFIED_MS, self.repair.rounds.oldest_unverified_ms()),
+            (metrics::HELD_RECORDS, self.replica.held.record_count()),
+            (metrics::HELD_BYTES, self.replica.held.bytes()),
         ]
     }
 
@@ -452,6 +592,8 @@ impl Engine for Quorum {
             (metrics::TOMBSTONES_PURGED, repair.purges.purged_count),
             (metrics::TABLETS_COPIED, self.copies.copied_count),
             (metrics::TABLETS_REBUILT, repair.rebuilds.started_count),
+            (metrics::RECORDS_HANDED_BACK, self.replica.held.released_count),
+            (metrics::HOLDS_REFUSED, self.replica.held.refused_count),
         ]
     }
 }

@@ -5,6 +5,7 @@
 //! value from a new one. Failed scans are restarted.
 
 use super::io::{Io, StoreCalls, StoreResult};
+use super::replica::held_format::HeldTablet;
 use super::system_keys;
 use crate::base::ids::{NodeId, TabletId};
 use crate::engine::EngineContext;
@@ -19,6 +20,7 @@ pub(super) enum Section {
     Watermarks,
     HintedNodes,
     RebuildMarkers,
+    HeldTablets,
 }
 
 /// The contents of one loaded page.
@@ -29,6 +31,8 @@ pub(super) enum LoadedState {
     HintedNode(NodeId),
     /// The tablets whose rebuild was interrupted.
     Rebuilds(Vec<TabletId>),
+    /// The tablets of which this node holds records as a substitute.
+    HeldTablets(Vec<(TabletId, HeldTablet)>),
 }
 
 /// The progress of loading.
@@ -41,7 +45,12 @@ pub(super) struct Startup {
 
 impl Startup {
     pub(super) fn start(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
-        let sections = [Section::Watermarks, Section::HintedNodes, Section::RebuildMarkers];
+        let sections = [
+            Section::Watermarks,
+            Section::HintedNodes,
+            Section::RebuildMarkers,
+            Section::HeldTablets,
+        ];
         self.remaining_count = sections.len();
         sections.into_iter().for_each(|section| self.scan(cx, io, section, None));
     }
@@ -69,6 +78,7 @@ impl Startup {
             // One hint per node is enough.
             Section::HintedNodes => (system_keys::hints(cx.id), 0),
             Section::RebuildMarkers => (system_keys::rebuild_markers(cx.id), PAGE_BYTES),
+            Section::HeldTablets => (system_keys::held_tablets(cx.id), PAGE_BYTES),
         };
         let call =
             StoreRequest::Scan(ColumnFamily::System, remaining_span.unwrap_or(span), bytes_max);
@@ -106,6 +116,14 @@ impl Startup {
             Section::RebuildMarkers => {
                 let tablets = entries.iter().filter_map(|(key, _)| system_keys::tablet_of(key));
                 (Some(LoadedState::Rebuilds(tablets.collect())), None)
+            }
+            Section::HeldTablets => {
+                let tablets = entries.iter().filter_map(|(key, value)| {
+                    Some((system_keys::tablet_of(key)?, HeldTablet::decode(value)))
+                });
+                let remaining_span =
+                    last_key.map(|key| system_keys::held_tablets(cx.id).after(key));
+                (Some(LoadedState::HeldTablets(tablets.collect())), remaining_span)
             }
         };
         match remaining_span.filter(|_| !is_last) {

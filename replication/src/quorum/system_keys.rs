@@ -6,12 +6,15 @@
 //! key hint:       'h' | keyspace u32 | node u64 | tablet u32 | 'k' | key -> empty
 //! tablet hint:    'h' | keyspace u32 | node u64 | tablet u32 | 't'       -> empty
 //! deferred write: 'w' | keyspace u32 | operation u64                     -> the client's write
+//! held record:    'x' | keyspace u32 | key                               -> see `HeldEntry`
+//! held tablet:    'u' | keyspace u32 | tablet u32                        -> see `HeldTablet`
 //! ```
 //!
 //! A tablet is a token range, and its watermark covers the writes that all its replicas have
 //! received. A rebuild marker means that the tablet's local records are incomplete. A tablet hint
 //! replaces key hints once their size limit is reached. A deferred write is one that no replica has
-//! yet. Numbers are big-endian so that related keys are adjacent.
+//! yet. A held record is one that this node stores as a substitute. Numbers are big-endian so that
+//! related keys are adjacent.
 
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
 use crate::store::{Change, ColumnFamily, Span};
@@ -22,13 +25,15 @@ const WATERMARK: u8 = b'f';
 const REBUILD: u8 = b'r';
 const HINT: u8 = b'h';
 const DEFERRED_WRITE: u8 = b'w';
+const HELD_RECORD: u8 = b'x';
+const HELD_TABLET: u8 = b'u';
 const KEY: u8 = b'k';
 const TABLET: u8 = b't';
 
 /// Returns the spans that cover all system keys of a keyspace.
-pub(crate) fn all(keyspace: KeyspaceId) -> [Span; 4] {
+pub(crate) fn all(keyspace: KeyspaceId) -> [Span; 6] {
     let span = |kind| Span::prefix(&[&[kind], &keyspace.0.to_be_bytes()[..]].concat());
-    [WATERMARK, REBUILD, HINT, DEFERRED_WRITE].map(span)
+    [WATERMARK, REBUILD, HINT, DEFERRED_WRITE, HELD_RECORD, HELD_TABLET].map(span)
 }
 
 /// The data that a replica has missed.
@@ -55,7 +60,7 @@ pub(crate) fn watermarks(keyspace: KeyspaceId) -> Span {
     Span::prefix(&[&[WATERMARK], &keyspace.0.to_be_bytes()[..]].concat())
 }
 
-/// Parses the tablet from the key of a watermark or a rebuild marker.
+/// Parses the tablet from the key of a watermark, a rebuild marker or a held tablet.
 pub(crate) fn tablet_of(key: &[u8]) -> Option<TabletId> {
     Some(TabletId(u32::from_be_bytes(key.get(5..)?.try_into().ok()?)))
 }
@@ -126,4 +131,31 @@ pub(crate) fn deferred_write(keyspace: KeyspaceId, operation: OperationId) -> By
 
 pub(crate) fn deferred_writes(keyspace: KeyspaceId) -> Span {
     Span::prefix(&[&[DEFERRED_WRITE], &keyspace.0.to_be_bytes()[..]].concat())
+}
+
+/// Returns the system key under which a substitute holds the record of `key`.
+pub(crate) fn held_record(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
+    Bytes::from([&[HELD_RECORD], &keyspace.0.to_be_bytes()[..], key].concat())
+}
+
+/// Returns the record key within the result of [`held_record`].
+pub(crate) fn key_of_held_record(system_key: &Bytes) -> Bytes {
+    system_key.slice(system_key.len().min(5)..)
+}
+
+/// Returns the system keys of the held records whose keys are in `span`.
+pub(crate) fn held_records(keyspace: KeyspaceId, span: &Span) -> Span {
+    let end = match &span.end {
+        Some(end) => Some(held_record(keyspace, end)),
+        None => Span::prefix(&held_record(keyspace, &[])).end,
+    };
+    Span { start: held_record(keyspace, &span.start), end }
+}
+
+pub(crate) fn held_tablet(keyspace: KeyspaceId, tablet: TabletId) -> Bytes {
+    Bytes::from([&held_tablets(keyspace).start[..], &tablet.0.to_be_bytes()].concat())
+}
+
+pub(crate) fn held_tablets(keyspace: KeyspaceId) -> Span {
+    Span::prefix(&[&[HELD_TABLET], &keyspace.0.to_be_bytes()[..]].concat())
 }

@@ -22,20 +22,27 @@ pub use self::{last_writer_wins as last, overwrites as over, session_order as in
 /// # Errors
 /// Describes the first violation, with the key and its history.
 pub fn check(history: &[Operation]) -> Result<(), String> {
+    check_each_key(history, |workload, operations| match workload {
+        WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => values(operations),
+        WorkloadKind::Register => register(operations),
+        WorkloadKind::Last => session_order(operations).and_then(|()| last_writer_wins(operations)),
+        WorkloadKind::Over => session_order(operations).and_then(|()| overwrites(operations)),
+        WorkloadKind::Bag | WorkloadKind::Brief => Ok(()),
+    })
+}
+
+/// Checks that no key returned an invented value, and applies `check_key` to each.
+pub(super) fn check_each_key(
+    history: &[Operation],
+    check_key: impl Fn(WorkloadKind, &[&Operation]) -> Result<(), String>,
+) -> Result<(), String> {
     let mut keys: BTreeMap<(WorkloadKind, u64), Vec<&Operation>> = BTreeMap::new();
     for operation in history {
         keys.entry((operation.discipline, operation.key)).or_default().push(operation);
     }
     for ((workload, key), operations) in &keys {
-        let result = check_values_were_written(operations).and_then(|()| match workload {
-            WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => values(operations),
-            WorkloadKind::Register => register(operations),
-            WorkloadKind::Last => {
-                session_order(operations).and_then(|()| last_writer_wins(operations))
-            }
-            WorkloadKind::Over => session_order(operations).and_then(|()| overwrites(operations)),
-            WorkloadKind::Bag | WorkloadKind::Brief => Ok(()),
-        });
+        let result =
+            check_values_were_written(operations).and_then(|()| check_key(*workload, operations));
         if let Err(violation) = result {
             let lines: Vec<String> =
                 operations.iter().map(|operation| format_operation(operation)).collect();

@@ -6,6 +6,7 @@
 
 use super::history::{Operation, Outcome, WorkloadKind, WriteId};
 use super::run::{SimEvent, Simulation};
+use super::sloppy::is_sloppy_key;
 use super::targeted_faults::CompletedOperation;
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
@@ -84,6 +85,7 @@ impl Simulation<'_> {
             _ => (WorkloadKind::Last, 2),
         };
         let key = self.random.below(key_count);
+        let key = self.choose_key(workload, key);
         let now_us = self.now_us;
         let begin = |level| Operation::begin(workload, key, level, now_us);
         match workload {
@@ -225,7 +227,8 @@ impl Simulation<'_> {
         (operation.datacenter, operation.client) = (self.datacenter(node), client);
         let keyspace = self.keyspace_of(operation.discipline);
         self.log_request(node, operation, &request);
-        self.step(node, Event::Request { id, keyspace, request });
+        let mode = self.quorum_mode(operation);
+        self.step_in_mode(node, Event::Request { id, keyspace, request }, mode);
         self.schedule(CLIENT_TIMEOUT_US, SimEvent::ClientTimeout(client, id));
         (id, node)
     }
@@ -269,6 +272,7 @@ impl Simulation<'_> {
             WorkloadKind::Bag => pending.write.is_some(),
             WorkloadKind::Brief | WorkloadKind::Last | WorkloadKind::Over => false,
         };
+        let is_inspected = is_inspected && !is_sloppy_key(&pending.operation);
         // The causal context of the value that was written or read, to check against the replicas.
         // Deletions are not checked, because tombstones may be purged at any time.
         let causal_context = match &response {

@@ -58,6 +58,9 @@ impl Simulation<'_> {
                 }
             }
         }
+        if let Some(node) = self.machines.keys().find(|node| self.holds_records(**node)) {
+            return Some(format!("{node} still holds records as a substitute"));
+        }
         // The keys of hints start with 'h'.
         let hint_span =
             Span { start: Bytes::from_static(b"h"), end: Some(Bytes::from_static(b"i")) };

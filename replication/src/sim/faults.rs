@@ -156,6 +156,8 @@ impl Simulation<'_> {
             Fault::ClockJump => {
                 let hour_ms = 3_600_000i64;
                 let offset_ms = self.random.below(2 * hour_ms as u64) as i64 - hour_ms;
+                // The cluster time corrects large jumps, but tolerated ones reach the timestamps.
+                let offset_ms = if offset_ms % 2 == 0 { offset_ms % 480 } else { offset_ms };
                 self.log_event(|| {
                     format!(
                         "the clock of {node} jumps by {offset_ms} ms, or is corrected if it was \
@@ -226,6 +228,7 @@ impl Simulation<'_> {
             *id == node || machine.store.is_some() && !self.is_recovering(*id)
         });
         if !is_cluster_stable
+            || self.awaits_handback()
             || !others_are_healthy
             || self.corrupted_node.is_some_and(|corrupted| corrupted != node)
         {
@@ -256,12 +259,13 @@ impl Simulation<'_> {
 
     /// Destroys `node` and adds a replacement. Does nothing during rebalancing, because nothing is
     /// guaranteed if 2 replicas are lost at once.
-    fn replace_node(&mut self, node: NodeId) -> bool {
+    pub(super) fn replace_node(&mut self, node: NodeId) -> bool {
         let has_weight = |node_info: &&NodeSpec| node_info.weight > 0;
         let has_spare_node = self.cluster.nodes().filter(has_weight).count() > 3;
         if self.cluster.is_moving()
             || !has_spare_node
             || self.lost_node.is_some()
+            || self.awaits_handback()
             || self.corrupted_node.is_some()
         {
             return false;

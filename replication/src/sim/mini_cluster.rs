@@ -9,7 +9,9 @@ use super::{MemoryStores, Stores};
 use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
-use crate::engine::{Action, Now, Page, Read, ReadEntry, Request, RequestId, Response, Value};
+use crate::engine::{
+    Action, Now, Page, QuorumMode, Read, ReadEntry, Request, RequestId, Response, Value,
+};
 use crate::node::{EngineFactory, Event, Node};
 use crate::placement::ReplicationFactor;
 use crate::store::{ColumnFamily, Store, StoreError, StoreRequest, StoreResponse};
@@ -67,6 +69,7 @@ pub struct MiniCluster {
     pub message_bytes_max: usize,
     pending_actions: VecDeque<(NodeId, Action)>,
     responses: BTreeMap<RequestId, Response>,
+    substitute_counts: BTreeMap<RequestId, u8>,
     last_request: u64,
 }
 
@@ -105,6 +108,7 @@ impl MiniCluster {
             message_bytes_max: 0,
             pending_actions: VecDeque::new(),
             responses: BTreeMap::new(),
+            substitute_counts: BTreeMap::new(),
             last_request: 0,
         };
         for datacenter in datacenters {
@@ -241,6 +245,22 @@ impl MiniCluster {
         id
     }
 
+    /// Like [`MiniCluster::execute`], in the given mode. Also returns the number of substitutes that
+    /// the response counts.
+    pub fn execute_in_mode(
+        &mut self,
+        node: impl Into<NodeId>,
+        keyspace: KeyspaceId,
+        request: impl Into<Request>,
+        mode: QuorumMode,
+    ) -> (Response, u8) {
+        self.last_request += 1;
+        let (id, request) = (RequestId(self.last_request), request.into());
+        self.step_in_mode(node.into(), Event::Request { id, keyspace, request }, mode);
+        self.run_until_idle();
+        (self.wait(id), self.substitute_counts.remove(&id).unwrap_or(0))
+    }
+
     /// Tries to serve a read directly from the store, without stepping the node.
     fn read_directly(&self, node: NodeId, keyspace: KeyspaceId, read: &Read) -> Option<Page> {
         let reads = self.nodes.get(&node)?.0.direct_reads().remove(&keyspace)?;
@@ -339,10 +359,23 @@ impl MiniCluster {
     }
 
     fn step(&mut self, id: NodeId, event: Event) {
+        self.step_in_mode(id, event, QuorumMode::Default);
+    }
+
+    fn step_in_mode(&mut self, id: NodeId, event: Event, mode: QuorumMode) {
         let now = self.now(id);
         // Events for a node that is down are dropped.
         let Some((node, _)) = self.nodes.get_mut(&id) else { return };
-        self.pending_actions.extend(node.step(now, event).into_iter().map(|action| (id, action)));
+        let mut actions = Vec::new();
+        node.step_in_mode(now, event, mode, &mut actions);
+        for action in actions {
+            if let Action::Answer { request, .. } = action
+                && let count @ 1.. = node.substitute_count(request)
+            {
+                self.substitute_counts.insert(request, count);
+            }
+            self.pending_actions.push_back((id, action));
+        }
     }
 
     /// Executes the nodes' actions until the queue is empty.

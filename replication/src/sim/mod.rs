@@ -29,6 +29,7 @@ mod memory;
 mod mini_cluster;
 mod network;
 mod run;
+mod sloppy;
 mod targeted_faults;
 
 pub use faults::Fault;
@@ -36,7 +37,7 @@ pub use history::{Operation, Outcome, WorkloadKind, WriteId};
 pub use memory::MemoryStores;
 pub use mini_cluster::{MiniCluster, Sent};
 pub use network::NetworkConditions;
-pub use run::{Plan, Report, run};
+pub use run::{Plan, Report, run, run_sloppy};
 
 use crate::base::ids::NodeId;
 use crate::store::Store;

@@ -11,7 +11,7 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Settings};
-use crate::engine::{Action, Now, RequestId, Ticket};
+use crate::engine::{Action, Now, QuorumMode, RequestId, Ticket};
 use crate::node::{Event, Node, create_engine};
 use crate::placement::ReplicationFactor;
 use crate::store::{Store, StoreError, StoreRequest, StoreResponse, matches_hashes};
@@ -145,6 +145,9 @@ pub(super) enum SimEvent {
     Probe((WorkloadKind, u64), Vec<NodeId>, bool),
     ClientTimeout(usize, RequestId),
     InjectFault,
+    StartOutage,
+    /// An outage is about to end. Holds a replica that was not part of it.
+    EndOutage(Option<NodeId>),
     RestoreNetwork,
     Start(NodeId),
     Propose(Command),
@@ -175,6 +178,8 @@ pub(super) struct Machine {
 /// The state of one run.
 pub(super) struct Simulation<'a> {
     pub(super) plan: Plan,
+    /// The run uses sloppy quorums too.
+    pub(super) is_sloppy: bool,
     stores: &'a mut dyn Stores,
     pub(super) random: SimRandom,
     pub(super) now_us: u64,
@@ -213,6 +218,8 @@ pub(super) struct Simulation<'a> {
     pub(super) violation: Option<String>,
     /// The event log of the key in [`Plan::watch`].
     pub(super) key_log: Vec<String>,
+    /// The number of responses that counted substitutes.
+    substituted_count: u64,
     message_count: u64,
     message_bytes: u64,
     trace_hash: u64,
@@ -223,7 +230,21 @@ pub(super) struct Simulation<'a> {
 /// # Errors
 /// Describes the guarantee that was violated, with the history of the affected key.
 pub fn run(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
-    let mut simulation = Simulation::new(plan, stores)?;
+    run_simulation(Simulation::new(plan, stores, false)?)
+}
+
+/// Like [`run`], with sloppy requests beside the strict ones, and outages of several replicas at
+/// once. See [`Plan::sloppy_from_seed`].
+///
+/// # Errors
+/// As for [`run`].
+pub fn run_sloppy(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
+    let mut simulation = Simulation::new(plan, stores, true)?;
+    simulation.schedule(1_200_000, SimEvent::StartOutage);
+    run_simulation(simulation)
+}
+
+fn run_simulation(mut simulation: Simulation<'_>) -> Result<Report, String> {
     let result = run_and_check(&mut simulation);
     result.map_err(|failure| match simulation.key_log.is_empty() {
         true => failure,
@@ -263,7 +284,7 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
     {
         return Err(mismatch);
     }
-    check::check(&simulation.history)?;
+    simulation.check_history(healed_us + convergence_us)?;
     check::bags(&simulation.history, &simulation.final_bag_values)?;
     Ok(simulation.report(convergence_us))
 }
@@ -273,9 +294,14 @@ fn wall_ms(now_us: u64) -> u64 {
 }
 
 impl<'a> Simulation<'a> {
-    fn new(plan: &Plan, stores: &'a mut dyn Stores) -> Result<Simulation<'a>, String> {
+    fn new(
+        plan: &Plan,
+        stores: &'a mut dyn Stores,
+        is_sloppy: bool,
+    ) -> Result<Simulation<'a>, String> {
         let mut simulation = Simulation {
             plan: plan.clone(),
+            is_sloppy,
             stores,
             random: SimRandom::new(plan.seed ^ 0x5eed),
             now_us: 1_000_000,
@@ -302,6 +328,7 @@ impl<'a> Simulation<'a> {
             agreed_epoch: None,
             violation: None,
             key_log: Vec::new(),
+            substituted_count: 0,
             message_count: 0,
             message_bytes: 0,
             trace_hash: 0,
@@ -377,6 +404,8 @@ impl<'a> Simulation<'a> {
             SimEvent::Probe(key, nodes, writes) => self.probe(key, nodes, writes),
             SimEvent::ClientTimeout(client, request) => self.on_client_timeout(client, request),
             SimEvent::InjectFault => self.inject_random_fault(),
+            SimEvent::StartOutage => self.start_outage(),
+            SimEvent::EndOutage(survivor) => self.end_outage(survivor),
             SimEvent::RestoreNetwork => self.network.restore(),
             SimEvent::Start(node) => self.start(node),
             SimEvent::Propose(command) => {
@@ -390,6 +419,10 @@ impl<'a> Simulation<'a> {
     /// Steps a node, if it is running. A paused node receives the event when it resumes, except
     /// that client requests are dropped.
     pub(super) fn step(&mut self, id: NodeId, event: Event) {
+        self.step_in_mode(id, event, QuorumMode::Default);
+    }
+
+    pub(super) fn step_in_mode(&mut self, id: NodeId, event: Event, mode: QuorumMode) {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         if machine.paused_until_us > self.now_us {
             let delay_us = machine.paused_until_us - self.now_us;
@@ -410,7 +443,13 @@ impl<'a> Simulation<'a> {
         let offset_us = machine.monotonic_offset_us;
         let wall_us = wall_ms * 1000 + self.now_us % 1000;
         let now = Now { steady_us: self.now_us + offset_us, wall_us };
-        let actions = node.step(now, event);
+        let mut actions = Vec::new();
+        node.step_in_mode(now, event, mode, &mut actions);
+        for action in &actions {
+            if let Action::Answer { request, .. } = action {
+                self.substituted_count += u64::from(node.substitute_count(*request) > 0);
+            }
+        }
         let next_us = node.next_us().map(|next_us| next_us.saturating_sub(offset_us));
         let process_number = machine.process_number;
         if let Some(next_us) = next_us.filter(|next_us| *next_us < machine.wake_us) {
@@ -558,7 +597,12 @@ impl<'a> Simulation<'a> {
         machine.paused_until_us = 0;
         machine.monotonic_offset_us = self.random.below(1 << 40);
         machine.store = Some(self.stores.open(id));
-        machine.node = Some(Node::new(id, self.random.next_u64(), create_engine));
+        let mut node = Node::new(id, self.random.next_u64(), create_engine);
+        if self.is_sloppy && self.random.per_mille(100) {
+            // Room for a few records.
+            node.limit_substitute_space(1000);
+        }
+        machine.node = Some(node);
         let cluster = Box::new(self.cluster.clone());
         self.step(id, Event::Time);
         self.schedule(20_000, SimEvent::Announce(id, cluster));
@@ -582,6 +626,9 @@ impl<'a> Simulation<'a> {
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         for (name, value) in nodes.flat_map(|node| node.gauges()).flat_map(|(_, list)| list) {
             *gauges.entry(name).or_default() += value;
+        }
+        if self.is_sloppy {
+            gauges.insert("responses with substitutes", self.substituted_count);
         }
         let succeeded = self
             .history

@@ -13,6 +13,8 @@
 //! - [`Watermark`]s allow tombstones to be purged without relying on clocks.
 //! - [`OperationId`]s make retries idempotent.
 
+mod actor;
+mod blind;
 mod dot;
 mod record;
 mod record_view;
@@ -28,6 +30,9 @@ pub use record::{
 pub use record_view::RecordView;
 pub use version_vector::VersionVector;
 pub use watermark::Watermark;
+
+pub(crate) use actor::Actor;
+pub(crate) use blind::CLOCK_MARGIN_MS;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

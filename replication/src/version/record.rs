@@ -450,7 +450,10 @@ impl Record {
         self.siblings.insert(index, sibling);
     }
 
-    fn remove_siblings(&mut self, mut should_remove: impl FnMut(&Sibling) -> bool) -> Siblings {
+    pub(super) fn remove_siblings(
+        &mut self,
+        mut should_remove: impl FnMut(&Sibling) -> bool,
+    ) -> Siblings {
         if !self.siblings.iter().any(&mut should_remove) {
             return Siblings::new();
         }
@@ -540,7 +543,11 @@ impl Record {
     /// Records the operations of the `removed` siblings as superseded, unless another attempt of
     /// the same operation is still a sibling. `superseded_by` is the write that replaced them, if
     /// known.
-    fn record_superseded(&mut self, removed: &[Sibling], superseded_by: Option<&Sibling>) {
+    pub(super) fn record_superseded(
+        &mut self,
+        removed: &[Sibling],
+        superseded_by: Option<&Sibling>,
+    ) {
         let superseded_by =
             superseded_by.map_or(OperationId::NONE, |superseded_by| superseded_by.operation);
         for sibling in removed {

@@ -50,6 +50,11 @@ impl Watermark {
         })
     }
 
+    /// Returns whether this watermark covers every write that `other` covers.
+    pub(crate) fn covers_all(&self, other: &Watermark) -> bool {
+        other.dots().all(|dot| self.covers(dot))
+    }
+
     /// Raises the entry of the dot's node to `dot`, unless it is already higher.
     pub fn raise(&mut self, dot: Dot) {
         let (node, position) = (dot.incarnation.node, (dot.incarnation.birth, dot.counter));

@@ -10,4 +10,6 @@ mod helpers;
 mod hints;
 mod lifecycle;
 mod retries;
+mod rollback;
+mod sloppy;
 mod stores;

@@ -123,6 +123,10 @@ pub(super) enum KeyspaceCommand {
         /// them as siblings
         #[arg(long)]
         last_writer_wins: bool,
+        /// Use sloppy quorums by default: other nodes substitute for unavailable replicas, and
+        /// reads can miss acknowledged writes
+        #[arg(long)]
+        sloppy: bool,
     },
     /// Drop a keyspace and delete all its data
     Drop {
@@ -357,6 +361,7 @@ impl KeyspaceCommand {
                 engine,
                 tablets,
                 last_writer_wins,
+                sloppy,
             } => {
                 let (replicas, datacenters) =
                     text.as_deref().map(factor).transpose()?.unwrap_or_default();
@@ -367,7 +372,7 @@ impl KeyspaceCommand {
                     engine,
                     tablets,
                     last_writer_wins,
-                    sloppy: false,
+                    sloppy,
                 };
                 call!(target, create_keyspace, request);
             }

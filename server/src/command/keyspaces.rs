@@ -31,7 +31,7 @@ fn row(keyspace: &KeyspaceStatus) -> [String; 5] {
     [
         escape(&keyspace.name).to_string(),
         if factors.is_empty() { keyspace.replicas.to_string() } else { factors.join(",") },
-        escape(&keyspace.engine).to_string(),
+        format!("{}{}", escape(&keyspace.engine), if keyspace.sloppy { " (sloppy)" } else { "" }),
         keyspace.tablets.len().to_string(),
         if keyspace.last_writer_wins { "last-writer-wins" } else { "siblings" }.to_owned(),
     ]
@@ -46,6 +46,7 @@ pub(super) fn json_lines(keyspaces: &[KeyspaceStatus]) -> String {
             "replicas": keyspace.replicas,
             "datacenters": keyspace.datacenters,
             "last_writer_wins": keyspace.last_writer_wins,
+            "sloppy": keyspace.sloppy,
             "tablet_count": keyspace.tablets.len(),
             "moves_left": keyspace.moves_left,
         }))

@@ -25,6 +25,9 @@ use treering_replication::engine::VALUE_BYTES_MAX;
 /// The limit on standard input: the largest value in hexadecimal, with room for whitespace.
 const INPUT_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
+const SUBSTITUTES_WARNING: &str =
+    "substitutes responded for unavailable replicas, so the result may be stale or incomplete";
+
 /// The options shared by all key-value commands.
 #[derive(Args, Clone, Debug)]
 pub(super) struct KvOptions {
@@ -37,6 +40,13 @@ pub(super) struct KvOptions {
     /// each-quorum, all, linearizable, or a number of replicas from 1 to 255
     #[arg(long, default_value = "quorum")]
     level: Consistency,
+    /// Let other nodes substitute for unavailable replicas (a sloppy quorum). A read can then miss
+    /// acknowledged writes
+    #[arg(long)]
+    sloppy: bool,
+    /// Count only replicas, even if the keyspace uses sloppy quorums by default
+    #[arg(long, conflicts_with = "sloppy")]
+    strict: bool,
     #[command(flatten)]
     encoding: HexOptions,
 }
@@ -191,7 +201,8 @@ impl KvOptions {
 
     fn read_options(&self) -> ReadOptions {
         let Consistency { level, replicas } = self.level;
-        ReadOptions { level: level.into(), replicas, ..ReadOptions::default() }
+        let KvOptions { sloppy, strict, .. } = *self;
+        ReadOptions { level: level.into(), replicas, sloppy, strict, ..ReadOptions::default() }
     }
 
     fn write_options(&self) -> Result<WriteOptions> {
@@ -201,6 +212,8 @@ impl KvOptions {
             level: level.into(),
             replicas,
             operation: operation_id,
+            sloppy: self.sloppy,
+            strict: self.strict,
             ..WriteOptions::default()
         })
     }
@@ -211,6 +224,7 @@ impl KvOptions {
                 "replicas": response.replicas,
                 "racks": response.racks,
                 "synced": response.synced,
+                "substitutes": response.substitutes,
                 "is_deferred": response.is_deferred,
                 "is_superseded": response.is_superseded,
             }))?;
@@ -222,6 +236,12 @@ impl KvOptions {
             output::print_stderr(
                 "the write was accepted, but a write with a later timestamp supersedes it",
             );
+        } else if response.substitutes > 0 {
+            output::print_stderr(&format!(
+                "{} of the {} nodes that stored the write are substitutes; they will hand it back \
+                 to the replicas",
+                response.substitutes, response.replicas
+            ));
         }
         Ok(())
     }
@@ -274,7 +294,11 @@ async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) ->
             keys.json_field("key", &key),
             ("values".to_owned(), siblings.collect()),
             ("context".to_owned(), hex::encode(&response.context).into()),
+            ("substitutes".to_owned(), response.substitutes.into()),
         ]));
+    }
+    if response.substitutes > 0 {
+        output::print_stderr(SUBSTITUTES_WARNING);
     }
     let Some(newest) = response.values.first() else {
         return Err(
@@ -310,7 +334,11 @@ async fn scan(common: &KvOptions, key: Option<OsString>, limit: u64, is_raw: boo
         Ok((pages.message().await?, pages))
     };
     let (mut next_page, mut pages) = common.target.call(Effect::Read, request, open).await?;
+    let mut has_warned = false;
     while let Some(page) = next_page {
+        if page.substitutes > 0 && !std::mem::replace(&mut has_warned, true) {
+            output::print_stderr(SUBSTITUTES_WARNING);
+        }
         let lines: Vec<_> =
             page.entries.iter().map(|entry| common.scan_line(entry, is_raw)).collect();
         if !output::write(&lines.concat())? {

@@ -12,7 +12,9 @@ use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
 use crate::node::health::{describe_skew, is_skewed};
 use serde_json::{Value, json};
 use std::fmt::Write;
-use treering_replication::quorum::metrics::{HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS};
+use treering_replication::quorum::metrics::{
+    HELD_BYTES, HELD_RECORDS, HINTS_DELIVERED, HINTS_STORED, OLDEST_UNVERIFIED_MS,
+};
 
 /// The maximum number of columns in the diagram of `treering ring`.
 const RING_COLUMN_COUNT_MAX: usize = 64;
@@ -129,7 +131,7 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
     let state = match (node.weight, node_replica_count) {
         _ if node.is_down => "DOWN",
         _ if is_degraded(node) => "DEGRADED",
-        (0, 0) => "drained",
+        (0, 0) if fold_gauge(node, HELD_RECORDS, u64::max) == 0 => "drained",
         (0, _) => "draining",
         _ => "up",
     };
@@ -151,10 +153,16 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
 fn node_notes(node: &NodeStatus) -> Vec<String> {
     let [stored, delivered] =
         [HINTS_STORED, HINTS_DELIVERED].map(|name| fold_gauge(node, name, u64::saturating_add));
+    let [held_count, held_bytes] =
+        [HELD_RECORDS, HELD_BYTES].map(|name| fold_gauge(node, name, u64::saturating_add));
     let skew = is_skewed(node.clock_skew_ms).then(|| describe_skew(node.clock_skew_ms));
     let notes = [
         (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
         skew.map(|skew| format!("clock is {skew}: check its time synchronization")),
+        (held_count > 0).then(|| {
+            let records = pluralize(held_count as usize, "record");
+            format!("holds {records} ({}) as a substitute", format_bytes(held_bytes))
+        }),
         (stored > 0).then(|| {
             format!("hints since startup: {stored} stored, {delivered} delivered (one per key)")
         }),
@@ -179,9 +187,10 @@ fn keyspace_line(keyspace: &KeyspaceStatus) -> String {
         }
     };
     format!(
-        "  keyspace \"{}\": replication factor {factor}, engine {}{}, {}, {rebalancing}\n",
+        "  keyspace \"{}\": replication factor {factor}, engine {}{}{}, {}, {rebalancing}\n",
         escape(&keyspace.name),
         escape(&keyspace.engine),
+        if keyspace.sloppy { ", sloppy" } else { "" },
         if keyspace.last_writer_wins { ", last writer wins" } else { "" },
         pluralize(keyspace.tablets.len(), "tablet")
     )
@@ -238,6 +247,7 @@ pub(super) fn keyspace_json(keyspace: &KeyspaceStatus) -> Value {
         "replicas": keyspace.replicas,
         "datacenters": keyspace.datacenters,
         "last_writer_wins": keyspace.last_writer_wins,
+        "sloppy": keyspace.sloppy,
         "tablets": tablets.collect::<Value>(),
         "moves_left": keyspace.moves_left,
         "moves_left_s": keyspace.moves_left_s,

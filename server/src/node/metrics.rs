@@ -75,6 +75,30 @@ static REPLICATION_METRICS: [ReplicationMetric; 12] = [
         kind: MetricType::Gauge,
     },
     ReplicationMetric {
+        label: quorum::HELD_RECORDS,
+        name: "replication_substitute_records",
+        help: "Records that this node holds as a substitute and has not handed back yet",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::HELD_BYTES,
+        name: "replication_substitute_bytes",
+        help: "Size of the records that this node holds as a substitute",
+        kind: MetricType::Gauge,
+    },
+    ReplicationMetric {
+        label: quorum::RECORDS_HANDED_BACK,
+        name: "replication_substitute_records_handed_back",
+        help: "Held records that were deleted after the replicas had acknowledged them",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HOLDS_REFUSED,
+        name: "replication_substitute_refusals",
+        help: "Writes that this node refused to hold, because its space for them was full",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
         label: quorum::READ_REPAIRS,
         name: "replication_read_repairs",
         help: "Reads that triggered a read repair",

@@ -22,6 +22,7 @@ pub mod keyspace_names;
 pub mod metrics;
 pub mod peer_discovery;
 pub mod rebalance_progress;
+pub(crate) mod substitute_space;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

@@ -37,6 +37,7 @@ use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{Command, Keyspace, Phase};
 use treering_replication::placement::ReplicationFactor;
+use treering_replication::quorum::{SLOPPY_QUORUM, metrics::HELD_RECORDS};
 use treering_replication::store::roots;
 use treering_replication::version::Conflict;
 use until_revoked::UntilRevoked;
@@ -130,6 +131,9 @@ impl AdminService {
             if let Command::RemoveNode { node, is_dead: true } = command {
                 self.meta.check_dead(node).await?;
             }
+            if let Command::RemoveNode { node, is_dead: false } = command {
+                self.check_handed_back(node).await?;
+            }
             self.meta.change(Change::Command(command)).await
         };
         match changing.await {
@@ -147,6 +151,28 @@ impl AdminService {
         }
     }
 
+    /// Checks that a drained node holds no records as a substitute. It accepts no new ones.
+    async fn check_handed_back(&self, node: NodeId) -> Result<(), MetaError> {
+        let state = self.meta.state();
+        if state.cluster.keyspaces().any(|(_, keyspace)| keyspace.is_held_by(node)) {
+            // The command itself reports that the node is not drained.
+            return Ok(());
+        }
+        let status = match self.meta.addresses().remove(&node) {
+            Some(address) => self.fetch_status(address.peer, false).await,
+            None => None,
+        };
+        let gauges = status.into_iter().filter(|it| it.id == node.0).flat_map(|it| it.gauges);
+        match gauges.filter(|gauge| gauge.name == HELD_RECORDS).map(|it| it.value).sum::<u64>() {
+            0 => Ok(()),
+            count => Err(MetaError::Refused(format!(
+                "node {} holds {count} records as a substitute for unavailable replicas; bring \
+                 those nodes back or remove them first, so that it can hand the records back",
+                node.0
+            ))),
+        }
+    }
+
     fn find_keyspace(
         &self,
         name: &str,
@@ -161,8 +187,15 @@ impl AdminService {
         let state = self.meta.state();
         let stats = self.driver.store().db().stats();
         let fault = StorageFault::of(&self.driver.store().db().health());
-        let fault_message = fault.map(|fault| fault.to_string()).unwrap_or_default();
-        let gauges = self.driver.inspect(|node| node.gauges());
+        let (gauges, (held_bytes, held_bytes_max)) =
+            self.driver.inspect(|node| (node.gauges(), node.substitute_space()));
+        let substitute_fault = (held_bytes >= held_bytes_max).then(|| {
+            "the space for records held as a substitute is full; bring back or remove the nodes \
+             that are down"
+                .to_owned()
+        });
+        let fault_message =
+            fault.map(|fault| fault.to_string()).or(substitute_fault).unwrap_or_default();
         let gauges = gauges.into_iter().flat_map(|(id, gauges)| {
             let name = state.cluster.keyspace(id).map(|keyspace| keyspace.settings().name.clone());
             let keyspace = name.unwrap_or_else(|_| id.to_string());
@@ -323,14 +356,15 @@ fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> Keyspace
             is_switched: tablet.phase() == Phase::Switched,
         }
     });
+    let sloppy = settings.engine == SLOPPY_QUORUM;
     KeyspaceStatus {
         name: settings.name.clone(),
-        engine: settings.engine.clone(),
+        engine: if sloppy { "quorum".to_owned() } else { settings.engine.clone() },
         replicas,
         datacenters,
         last_writer_wins: settings.conflict == Conflict::LastWriterWins,
         tablets: tablets.collect(),
-        sloppy: false,
+        sloppy,
         moves_left: keyspace.moves_left() as u32,
         moves_left_s: time_left.map(|duration| duration.as_secs_f64().ceil() as u64),
     }
@@ -369,6 +403,18 @@ impl Admin for AdminService {
                 return Err(invalid_argument(message));
             }
             settings.engine = request.engine;
+        }
+        if request.sloppy || settings.engine == SLOPPY_QUORUM {
+            if !["quorum", SLOPPY_QUORUM].contains(&&*settings.engine) {
+                return Err(invalid_argument("sloppy quorums require the quorum engine"));
+            }
+            if !self.driver.inspect(|node| node.allows_sloppy_quorums()) {
+                return Err(invalid_argument(
+                    "sloppy quorums are unavailable until every node has run a version later than \
+                     0.1.0",
+                ));
+            }
+            settings.engine = SLOPPY_QUORUM.to_owned();
         }
         if request.tablets > 0 {
             settings.tablets = Tablets::new(request.tablets)

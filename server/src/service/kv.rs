@@ -19,7 +19,7 @@ use crate::base::wire::v1::{
     multi_get_response::{Outcome, outcome},
     route_response,
 };
-use crate::driver::{Driver, Get};
+use crate::driver::{Completion, Driver, Get};
 use crate::meta::keyspace_name;
 use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Right, Tokens};
@@ -228,7 +228,7 @@ impl KvService {
         &self,
         operation: Operation,
         call: &CallState,
-        convert: impl FnOnce(engine::Response) -> Result<T, Error> + Send + 'static,
+        convert: impl FnOnce(Completion) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let method = if operation.is_read() { Method::Get } else { Method::Write };
         let started_at = self.metrics.begin();
@@ -266,7 +266,7 @@ impl KvService {
         &self,
         call: &Arc<CallState>,
         bytes_max: usize,
-    ) -> impl FnOnce(engine::Response) -> Result<GetResponse, Error> + Send + 'static {
+    ) -> impl FnOnce(Completion) -> Result<GetResponse, Error> + Send + 'static {
         let (call, admission) = (Arc::clone(call), Arc::clone(self.admission()));
         move |response| {
             call.reserve_result(response::into_get_response(response)?, bytes_max, &admission)

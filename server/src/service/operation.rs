@@ -11,7 +11,7 @@ use crate::admission::Cost;
 use crate::base::semaphore::Permit;
 use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::{Error, ErrorReason, WriteOptions};
-use crate::driver::Driver;
+use crate::driver::{Completion, Driver};
 use bytes::Bytes;
 use prost::Message;
 use std::future::poll_fn;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{ENTRY_COUNT_MAX, Request, Response};
+use treering_replication::engine::{ENTRY_COUNT_MAX, QuorumMode, Request};
 
 /// A decoded context takes up to this many times its encoded size.
 const CONTEXT_EXPANSION: usize = 8;
@@ -230,7 +230,13 @@ impl KvService {
         &self,
         operation: Operation,
         timing: Timing,
-    ) -> Result<Request, Error> {
+    ) -> Result<(Request, QuorumMode), Error> {
+        let mode = match &operation {
+            Operation::Get(get) => request::read_mode(get.options),
+            Operation::Put(put) => request::write_mode(put.options),
+            Operation::Delete(delete) => request::write_mode(delete.options),
+            Operation::Write(write) => request::write_mode(write.options),
+        }?;
         let mut request = match operation {
             Operation::Get(get) => request::from_get(&get, timing.timeout_ms),
             Operation::Put(put) => request::from_put(put, &self.driver, timing.timeout_ms),
@@ -243,7 +249,7 @@ impl KvService {
         {
             *age_ms = age_ms.saturating_add(timing.waited.as_millis() as u32);
         }
-        Ok(request)
+        Ok((request, mode))
     }
 
     /// Queues an admitted request. It holds its window permit until it completes, even if the
@@ -253,14 +259,14 @@ impl KvService {
     pub(super) fn submit(
         &self,
         keyspace: KeyspaceId,
-        request: Request,
+        request: (Request, QuorumMode),
         (cost, permit): (Cost, Permit),
-        callback: impl FnOnce(Response) + Send + 'static,
+        callback: impl FnOnce(Completion) + Send + 'static,
     ) -> bool {
         let admission = Arc::clone(self.admission());
-        self.driver.enqueue_request(keyspace, request, move |response| {
-            admission.window.complete(cost, permit, &response);
-            callback(response);
+        self.driver.enqueue_in_mode(keyspace, request, move |completion| {
+            admission.window.complete(cost, permit, &completion.response);
+            callback(completion);
         })
     }
 }

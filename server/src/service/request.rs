@@ -16,7 +16,7 @@ use tonic::Code;
 use tonic::metadata::MetadataMap;
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
-use treering_replication::engine::{Entry, Level, Read, ReadTarget, Request, Write};
+use treering_replication::engine::{Entry, Level, QuorumMode, Read, ReadTarget, Request, Write};
 use treering_replication::store::{Key, Span};
 use treering_replication::version::{CausalContext, OperationId};
 
@@ -84,6 +84,23 @@ fn require_level(level: i32, replicas: u32) -> Result<Level, Error> {
             "the request asks for {replicas} replicas; the maximum is 255"
         )),
     })
+}
+
+fn parse_mode(is_sloppy: bool, is_strict: bool) -> Result<QuorumMode, Error> {
+    match (is_sloppy, is_strict) {
+        (false, false) => Ok(QuorumMode::Default),
+        (true, false) => Ok(QuorumMode::Sloppy),
+        (false, true) => Ok(QuorumMode::Strict),
+        (true, true) => Err(invalid_argument("set either sloppy or strict, not both")),
+    }
+}
+
+pub(super) fn read_mode(options: Option<ReadOptions>) -> Result<QuorumMode, Error> {
+    options.map_or(Ok(QuorumMode::Default), |options| parse_mode(options.sloppy, options.strict))
+}
+
+pub(super) fn write_mode(options: Option<WriteOptions>) -> Result<QuorumMode, Error> {
+    options.map_or(Ok(QuorumMode::Default), |options| parse_mode(options.sloppy, options.strict))
 }
 
 fn build_key(key: &[u8], sort: &[u8]) -> Result<Key, Error> {
@@ -154,7 +171,7 @@ pub(super) fn from_get(request: &GetRequest, timeout_ms: u32) -> Result<Request,
 #[inline]
 pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
     let options = options.unwrap_or_default();
-    parse_level(options.level, options.replicas)
+    parse_level(options.level, options.replicas).filter(|_| !(options.sloppy && options.strict))
 }
 
 /// Converts a put.

@@ -11,6 +11,7 @@
 
 use crate::admission::Admission;
 use crate::base::wire::v1::{Error, ErrorReason, GetResponse, Value, WriteResponse};
+use crate::driver::Completion;
 use crate::net::tokens::Denial;
 use bytes::Bytes;
 use std::time::Duration;
@@ -115,14 +116,14 @@ pub(super) fn to_proto_value(value: engine::Value) -> Value {
 }
 
 /// Converts an entry that was read from `replica_count` replicas.
-fn to_get_response(entry: ReadEntry, replica_count: u8) -> GetResponse {
+fn to_get_response(entry: ReadEntry, replica_count: u8, substitute_count: u8) -> GetResponse {
     GetResponse {
         has_too_many_values: entry.has_too_many_values(),
         context: encode_context(&entry.seen),
         time: entry.time.0,
         values: entry.values.into_iter().map(to_proto_value).collect(),
         replicas: replica_count.into(),
-        substitutes: 0,
+        substitutes: substitute_count.into(),
     }
 }
 
@@ -153,10 +154,10 @@ fn mismatched_response_error() -> Error {
 }
 
 /// Converts the response to a point read, which is a page with one entry.
-pub(super) fn into_get_response(response: Response) -> Result<GetResponse, Error> {
-    let page = into_page(response)?;
+pub(super) fn into_get_response(completion: Completion) -> Result<GetResponse, Error> {
+    let page = into_page(completion.response)?;
     let entry = page.entries.into_iter().next().ok_or_else(mismatched_response_error)?;
-    Ok(to_get_response(entry, page.replica_count))
+    Ok(to_get_response(entry, page.replica_count, completion.substitute_count))
 }
 
 /// Extracts the page of entries from the response to a point read or a scan.
@@ -169,16 +170,16 @@ pub(super) fn into_page(response: Response) -> Result<Page, Error> {
 }
 
 /// Converts the response to a write.
-pub(super) fn into_write_response(response: Response) -> Result<WriteResponse, Error> {
-    match response {
-        Response::Written(receipt) => Ok(to_write_response(&receipt)),
+pub(super) fn into_write_response(completion: Completion) -> Result<WriteResponse, Error> {
+    match completion.response {
+        Response::Written(receipt) => Ok(to_write_response(&receipt, completion.substitute_count)),
         Response::Refused(cause) => Err(from_request_error(&cause)),
         Response::Read(_) => Err(mismatched_response_error()),
     }
 }
 
 /// Converts the receipt of a successful write, which has one causal context per written entry.
-fn to_write_response(receipt: &WriteReceipt) -> WriteResponse {
+fn to_write_response(receipt: &WriteReceipt, substitute_count: u8) -> WriteResponse {
     WriteResponse {
         contexts: receipt.seen.iter().map(encode_context).collect(),
         replicas: receipt.replica_count.into(),
@@ -187,6 +188,6 @@ fn to_write_response(receipt: &WriteReceipt) -> WriteResponse {
         is_deferred: receipt.is_deferred,
         is_superseded: receipt.is_superseded,
         time: receipt.time.0,
-        substitutes: 0,
+        substitutes: substitute_count.into(),
     }
 }

@@ -9,6 +9,7 @@ use crate::admission::{Cost, Reservation, ResponseMemory, page_bytes};
 use crate::base::wire::v1::{
     Error, ErrorReason, ReadOptions, ScanRequest, ScanResponse, scan_response,
 };
+use crate::driver::Completion;
 use crate::meta::keyspace_name;
 use crate::net::tokens::Right;
 use crate::node::metrics::Method;
@@ -18,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{Page, ReadEntry, Response};
+use treering_replication::engine::{Page, ReadEntry};
 use treering_replication::store::Span;
 
 /// A scan reads its next page only while at most this many bytes are unsent: about one page.
@@ -159,31 +160,34 @@ impl Scanner {
             }
         };
         self.service.metrics.end(Method::Scan, started_at, result.is_ok());
-        let (page, reservation) = result?;
+        let (page, substitutes, reservation) = result?;
         self.current_span = page.next.map(|start| Span { start, end: span.end });
         let count = page.entries.len().min(self.remaining_count.try_into().unwrap_or(usize::MAX));
         self.remaining_count -= count as u64;
         let time = page.entries.iter().map(|entry| entry.time.0).max().unwrap_or(0);
         let entries = page.entries.into_iter().take(count).map(to_proto_entry).collect();
-        Ok(Some((ScanResponse { entries, time, substitutes: 0 }, reservation)))
+        Ok(Some((ScanResponse { entries, time, substitutes }, reservation)))
     }
 
-    async fn read_page(&self, span: Span) -> Result<(Page, Reservation), Error> {
+    /// Returns a page, the number of substitutes that responded, and the page's memory.
+    async fn read_page(&self, span: Span) -> Result<(Page, u32, Reservation), Error> {
         let service = &self.service;
         if service.driver.is_draining() {
             return Err(draining_error());
         }
-        let request = request::for_scan_page(span, self.options)?;
+        let request =
+            (request::for_scan_page(span, self.options)?, request::read_mode(self.options)?);
         let (permit, _) = service.admit(Cost::Scan, Duration::MAX).await?;
         let (sender, result) = oneshot::channel();
         let (response_memory, admission) =
             (Arc::clone(&self.response_memory), Arc::clone(service.admission()));
-        let callback = move |response: Response| {
+        let callback = move |Completion { response, substitute_count }| {
             let reserved = response::into_page(response).and_then(|page| {
                 let bytes = page_bytes(&page) + (page.entries.len() + 1) * ENTRY_BYTES;
                 let reservation = response_memory.try_reserve_for_stream(bytes);
                 Ok((
                     page,
+                    substitute_count.into(),
                     reservation.ok_or_else(|| reject_overloaded(&admission, "unsent responses"))?,
                 ))
             });

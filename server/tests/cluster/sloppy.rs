@@ -1,1 +1,118 @@
+//! Sloppy quorums on five real nodes, following the runbook in `docs/operations.md`.
 
+use super::node::{Node, wait_until};
+use serde_json::Value;
+
+const KEY_COUNT: usize = 30;
+
+fn json(node: &Node, arguments: &[&str]) -> Value {
+    serde_json::from_str(&node.cli_ok(&[arguments, &["--json"]].concat())).unwrap()
+}
+
+/// Returns the number of records that the running nodes hold as substitutes.
+fn held_count(node: &Node) -> u64 {
+    let status = json(node, &["status"]);
+    let nodes = status["nodes"].as_array().unwrap().iter();
+    let gauges = nodes.flat_map(|node| node["gauges"].as_array().unwrap());
+    let held = gauges.filter(|gauge| gauge["name"] == "records held as substitute");
+    held.map(|gauge| gauge["value"].as_u64().unwrap()).sum()
+}
+
+#[test]
+fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
+    let mut nodes = vec![Node::start(&[])];
+    // A smaller default keyspace moves faster.
+    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
+    let seed = nodes[0].peer_address.clone();
+    nodes.extend((1..5).map(|_| Node::start(&["--join", &seed])));
+    nodes[4].cli_ok(&["keyspace", "create", "trees", "--tablets", "1"]);
+    nodes[4].cli_ok(&["keyspace", "create", "carts", "--tablets", "8", "--sloppy"]);
+    let status = nodes[4].wait_for_rebalancing();
+    assert_eq!(status["keyspaces"][1]["sloppy"], true);
+    let members = status["keyspaces"][0]["tablets"][0]["members"].as_array().unwrap();
+    let replicas: Vec<usize> = members.iter().map(|id| id.as_u64().unwrap() as usize - 1).collect();
+    let others: Vec<usize> = (0..5).filter(|index| !replicas.contains(index)).collect();
+    let up = [replicas[0], others[0], others[1]];
+    let key = |number: usize| format!("tree {number}");
+
+    // The first write starts before the failure detector has noticed.
+    replicas[1..].iter().for_each(|index| nodes[*index].kill());
+    let options = ["-k", "trees", "--level", "two", "--sloppy"];
+    for number in 0..KEY_COUNT {
+        let (writer, reader) = (&nodes[up[number % 3]], &nodes[up[(number + 1) % 3]]);
+        let written = json(writer, &[&["put", &key(number), "leaf"], &options[..]].concat());
+        assert!(written["substitutes"].as_u64().unwrap() >= 1, "{written}");
+        let read = json(reader, &[&["get", &key(number)], &options[..]].concat());
+        assert_eq!(read["values"][0]["value"], "leaf", "{read}");
+        assert!(read["substitutes"].as_u64().unwrap() >= 1, "{read}");
+    }
+    let node = &nodes[others[0]];
+    assert!(node.cli_err(&["put", "oak", "1", "-k", "trees"]).contains("replicas are reachable"));
+    let error = node.cli_err(&["get", "oak", "-k", "trees", "--sloppy", "--level", "linearizable"]);
+    assert!(error.contains("cannot be LINEARIZABLE"), "{error}");
+    assert_eq!(node.cli_ok(&["scan", "-k", "trees", "--sloppy"]).lines().count(), KEY_COUNT);
+    wait_until("both substitutes hold all keys", || held_count(node) == 2 * KEY_COUNT as u64);
+    assert!(node.cli_ok(&["status"]).contains("holds 30 records ("));
+
+    // Without any replica, through a keyspace's default too.
+    nodes[replicas[0]].kill();
+    let node = &nodes[others[0]];
+    node.cli_ok(&["put", "oak", "acorn", "-k", "trees", "--sloppy"]);
+    for number in 0..8 {
+        node.cli_ok(&["put", &key(number), "tea", "-k", "carts"]);
+        assert_eq!(nodes[others[1]].cli_ok(&["get", &key(number), "-k", "carts"]), "tea\n");
+    }
+
+    // The two replicas return, and the third stays dead.
+    replicas[1..].iter().for_each(|index| nodes[*index].launch());
+    let returned = &nodes[replicas[1]];
+    wait_until("the replicas have all keys", || {
+        let output = returned.cli(&["scan", "-k", "trees", "--strict"]);
+        String::from_utf8(output.stdout).unwrap().lines().count() == KEY_COUNT + 1
+    });
+    let dead_id = (replicas[0] + 1).to_string();
+    wait_until("the dead node is removed", || {
+        returned.cli(&["node", "remove", &dead_id, "--dead"]).status.success()
+    });
+    wait_until("everything is handed back", || held_count(returned) == 0);
+    assert_eq!(returned.cli_ok(&["scan", "-k", "carts", "--strict"]).lines().count(), 8);
+    assert_eq!(returned.cli_ok(&["get", "oak", "-k", "trees", "--level", "all"]), "acorn\n");
+}
+
+#[test]
+fn drained_node_is_not_removed_while_it_holds_records() {
+    let mut nodes = vec![Node::start(&[])];
+    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
+    let seed = nodes[0].peer_address.clone();
+    nodes.extend((1..3).map(|_| Node::start(&["--join", &seed])));
+    nodes[2].cli_ok(&[
+        "keyspace",
+        "create",
+        "trees",
+        "--tablets",
+        "1",
+        "--factor",
+        "1",
+        "--sloppy",
+    ]);
+    let status = nodes[2].wait_for_rebalancing();
+    let replica = status["keyspaces"][0]["tablets"][0]["members"][0].as_u64().unwrap() as usize - 1;
+    wait_until("all nodes vote", || json(&nodes[0], &["status"])["voters"][2].is_u64());
+    nodes[replica].kill();
+    let survivor = (replica + 1) % 3;
+    nodes[survivor].cli_ok(&["put", "oak", "leaf", "-k", "trees"]);
+    let status = json(&nodes[survivor], &["status"]);
+    let holds = |node: &&Value| {
+        let mut gauges = node["gauges"].as_array().unwrap().iter();
+        gauges.any(|gauge| gauge["name"] == "records held as substitute" && gauge["value"] == 1)
+    };
+    let holder = status["nodes"].as_array().unwrap().iter().find(holds).unwrap()["id"].to_string();
+    wait_until("it drains", || nodes[survivor].cli(&["node", "drain", &holder]).status.success());
+    let error = nodes[survivor].cli_err(&["node", "remove", &holder]);
+    assert!(error.contains("as a substitute"), "{error}");
+    nodes[replica].launch();
+    wait_until("it is removed", || {
+        nodes[replica].cli(&["node", "remove", &holder]).status.success()
+    });
+    assert_eq!(nodes[replica].cli_ok(&["get", "oak", "-k", "trees", "--strict"]), "leaf\n");
+}

@@ -52,8 +52,9 @@ mod instrumented {
     /// The `threads` suite, and its first shuttle seed. Seed 1 runs the loom models.
     const THREADS_SUITE: u8 = 11;
     const SHUTTLE_SEED: u64 = 2;
-    /// The suite that catches the replication bugs.
+    /// The suites that catch the replication bugs.
     const CLUSTERS_SUITE: u8 = 14;
+    const SLOPPY_CLUSTERS_SUITE: u8 = 18;
     /// The number of clusters to simulate per replication bug. The rarest bugs need several
     /// hundred.
     const CLUSTERS_MAX: u64 = 2000;
@@ -121,12 +122,12 @@ mod instrumented {
             .spawn()
             .map_err(|error| format!("cannot start a process for {name}: {error}"))?;
         let lines = stdout_lines(&mut child);
-        let (threads, clusters) =
-            (format!("row={THREADS_SUITE} "), format!("row={CLUSTERS_SUITE} "));
+        let long_suites = [THREADS_SUITE, CLUSTERS_SUITE, SLOPPY_CLUSTERS_SUITE];
         let mut running = "nothing".to_owned();
         loop {
-            // These two suites can run well past the time budget.
-            let is_long = running.starts_with(&threads) || running.starts_with(&clusters);
+            // These suites can run well past the time budget.
+            let is_long =
+                long_suites.iter().any(|suite| running.starts_with(&format!("row={suite} ")));
             let silence = match is_long {
                 true => LONG_SILENCE_MAX,
                 false => SILENCE_MAX,
@@ -239,6 +240,9 @@ mod instrumented {
     /// shows the numbers. For most bugs, a wrong guess only costs time.
     fn expected_suite(name: &str) -> Option<u8> {
         Some(match name {
+            "substitute-not-synced" | "substitute-shares-actor" => SLOPPY_CLUSTERS_SUITE,
+            "held-records-ignored" | "released-undelivered" => SLOPPY_CLUSTERS_SUITE,
+            "release-keeps-incarnation" => SLOPPY_CLUSTERS_SUITE,
             _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,
             "failed-sync-retried" => 6,
             "wal-error-ignored" | "manifest-error-ignored" | "no-space-poisons" => 5,

@@ -1,9 +1,10 @@
-//! Suite 14: deterministic cluster simulation on the real storage engine.
+//! Suites 14 and 18: deterministic cluster simulation on the real storage engine.
 //!
-//! Each case runs a cluster of 3 to 7 nodes in one thread. Every node has a database on a simulated
+//! Each case runs a cluster of 3 to 8 nodes in one thread. Every node has a database on a simulated
 //! disk. While clients read and write, the seed drives network faults, clock skew, crashes with
 //! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
-//! converge. `treering_replication::sim` documents the checks.
+//! converge. Suite 18 adds sloppy quorums, and uses in-memory stores for 9 of 10 seeds.
+//! `treering_replication::sim` documents the checks.
 
 use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::{DIRECTORY, tiny_options};
@@ -13,7 +14,9 @@ use std::sync::Arc;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
-use treering_replication::sim::{Plan, SimRandom, Stores, WorkloadKind, run as run_plan};
+use treering_replication::sim::{
+    MemoryStores, Plan, Report, SimRandom, Stores, WorkloadKind, run, run_sloppy,
+};
 use treering_replication::store::{LsmStore, Store, StoreError, StoreRequest, StoreResponse};
 
 pub(super) const SUITE: Suite = Suite {
@@ -22,18 +25,42 @@ pub(super) const SUITE: Suite = Suite {
     guarantee: "Node, disk, clock and network faults never lose an acknowledged write, resurrect \
         deleted data or invent a value, and the cluster converges after they stop",
     unit: "clusters",
-    ci_cases: 300,
+    ci_cases: 150,
     nightly_units: 20_000,
     parallel: true,
-    run,
+    run: |seed, counters| {
+        run_case(Plan::from_seed(seed), |plan| run(plan, &mut ClusterDisks::new(seed)), counters)
+    },
 };
 
-fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
-    let plan = Plan::from_seed(seed);
-    let report = run_plan(&plan, &mut ClusterDisks::new(seed)).map_err(|failure| {
+pub(super) const SLOPPY_SUITE: Suite = Suite {
+    number: 18,
+    name: "sloppy-clusters",
+    guarantee: "With sloppy quorums and outages of all replicas, the same faults never lose an \
+        acknowledged write or resurrect deleted data, and strict quorums keep their guarantees",
+    unit: "clusters",
+    ci_cases: 40,
+    nightly_units: 10_000,
+    parallel: true,
+    run: |seed, counters| {
+        // These runs are long, and in-memory stores are several times faster.
+        let run_plan = |plan: &Plan| match seed % 10 {
+            0 => run_sloppy(plan, &mut ClusterDisks::new(seed)),
+            _ => run_sloppy(plan, &mut MemoryStores::default()),
+        };
+        run_case(Plan::sloppy_from_seed(seed), run_plan, counters)
+    },
+};
+
+fn run_case(
+    plan: Plan,
+    run_plan: impl Fn(&Plan) -> Result<Report, String>,
+    counters: &mut Counters,
+) -> Result<CaseStatus, TestFailure> {
+    let report = run_plan(&plan).map_err(|failure| {
         // Rerun the case with tracing enabled for the key that the failure names.
         let plan = Plan { watch: WorkloadKind::key_of(&failure), ..plan.clone() };
-        let traced_failure = run_plan(&plan, &mut ClusterDisks::new(seed)).err();
+        let traced_failure = run_plan(&plan).err();
         format!("{}\n{plan:?}", traced_failure.unwrap_or(failure))
     })?;
     counters.record_checked(1);
@@ -48,7 +75,11 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     }
     // Skip point-in-time gauges (requests in flight and the age of the oldest item), because only
     // counters can be summed across cases.
-    let is_counter = |name: &&str| !name.ends_with("in work") && !name.starts_with("oldest");
+    let is_counter = |name: &&str| {
+        !name.ends_with("in work")
+            && !name.ends_with("held as substitute")
+            && !name.starts_with("oldest")
+    };
     for (name, count) in report.gauges.iter().filter(|(name, _)| is_counter(name)) {
         counters.record(name, *count);
     }

@@ -38,6 +38,7 @@ pub const SUITES: &[Suite] = &[
     io_uring_contract::SUITE,
     clusters::SUITE,
     soak::SUITE,
+    clusters::SLOPPY_SUITE,
 ];
 
 /// A suite that always fails. It proves that the runner detects and reports failures.

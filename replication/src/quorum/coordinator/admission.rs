@@ -5,14 +5,18 @@
 
 use super::full_disks::FullDisks;
 use super::origin::Origin;
+use super::sloppy_write::SloppyWrite;
+use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
-use crate::base::ids::TabletId;
+use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, RequestError, Write};
+use crate::engine::{EngineContext, Level, RequestError, Write};
 use crate::quorum::level::{self, is_satisfied};
 use crate::quorum::limits::OVERLOADED;
-use crate::quorum::replica::TabletStates;
+use crate::quorum::message::StoreStatus;
+use crate::quorum::replica::Replica;
 use crate::quorum::timing::clock_error;
+use crate::version::Actor;
 use bytes::Bytes;
 
 /// Memory for the bookkeeping of one write.
@@ -21,7 +25,7 @@ pub(super) const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 #[derive(Debug)]
 pub(super) enum Admission {
     /// Coordinate the write here. The charge covers its memory.
-    Coordinate(TabletId, Charge),
+    Coordinate(TabletId, Charge, Option<Box<SloppyWrite>>),
     /// Forward the write, and report the error, if any, when no other replica is available.
     Forward(Option<RequestError>),
     /// Report the error unchanged.
@@ -30,12 +34,14 @@ pub(super) enum Admission {
     RejectAttempt(RequestError),
 }
 
+/// `actor` is the role in which this node would coordinate the write.
 pub(super) fn admit(
     cx: &EngineContext<'_>,
-    tablets: &TabletStates,
+    replica: &mut Replica,
     full_disks: &mut FullDisks,
     origin: Origin,
     write: &Write,
+    actor: Actor,
 ) -> Admission {
     let tablet = cx.keyspace().tablet_of(write.entries[0].key.token());
     let replicas = cx.members(tablet);
@@ -43,13 +49,20 @@ pub(super) fn admit(
     {
         return Admission::Fail(error);
     }
+    if actor == Actor::Substitute {
+        match replica.held.refusal(cx) {
+            None if !replicas.contains(cx.node) => {}
+            Some(StoreStatus::NoSpace) => return Admission::RejectAttempt(RequestError::NoSpace),
+            _ => return Admission::RejectAttempt(OVERLOADED),
+        }
+    }
     // The coordinator assigns each write a dot (a unique version). A replica that is still copying
     // the tablet must not, because it may lack writes that it coordinated in the past.
     let can_assign_dots = match planted(Bug::IncarnationNotRenewed) {
         true => replicas.contains(cx.node),
-        false => replicas.read.contains(&cx.node) && !tablets.is_rebuilding(tablet),
+        false => replicas.read.contains(&cx.node) && !replica.tablets.is_rebuilding(tablet),
     };
-    if !can_assign_dots {
+    if !can_assign_dots && actor != Actor::Substitute {
         return Admission::Forward(None);
     }
     let local_error = if full_disks.is_local_full(cx) {
@@ -63,25 +76,56 @@ pub(super) fn admit(
     };
     if let Some(error) = local_error {
         return match origin {
+            _ if actor == Actor::Substitute => Admission::RejectAttempt(error),
             Origin::Client(_) => Admission::Forward(Some(error)),
             _ => Admission::Fail(error),
         };
     }
-    for set in replicas.write_sets() {
-        if !is_satisfied(cx, write.level, set, |node| cx.is_reachable(node)) {
-            let reachable = set.iter().filter(|node| cx.is_reachable(**node)).count() as u8;
-            let error = RequestError::Unavailable { reachable, members: set.len() as u8 };
-            return Admission::RejectAttempt(error);
-        }
-        let has_space = |node| cx.is_reachable(node) && !full_disks.contains(node);
-        if !is_satisfied(cx, write.level, set, has_space) {
-            return Admission::RejectAttempt(RequestError::NoSpace);
-        }
+    let mut sloppy = None;
+    if actor != Actor::Strict {
+        let Some(mut state) = SloppyWrite::new(cx, tablet, write, actor) else {
+            return Admission::RejectAttempt(OVERLOADED);
+        };
+        state.assign(cx, full_disks, (tablet, write.level), |_| None);
+        sloppy = Some(Box::new(state));
+    }
+    if let Some(error) = find_shortage(cx, full_disks, tablet, write.level, sloppy.as_deref()) {
+        return Admission::RejectAttempt(error);
     }
     match cx.budgets.writes.try_charge(estimate_memory_bytes(write)) {
-        Some(charge) => Admission::Coordinate(tablet, charge),
+        Some(charge) => Admission::Coordinate(tablet, charge, sloppy),
         None => Admission::RejectAttempt(OVERLOADED),
     }
+}
+
+/// Returns the error for a write whose level cannot be reached with the nodes that are available.
+fn find_shortage(
+    cx: &EngineContext<'_>,
+    full_disks: &FullDisks,
+    tablet: TabletId,
+    level: Level,
+    sloppy: Option<&SloppyWrite>,
+) -> Option<RequestError> {
+    let can_store = |node: NodeId| match sloppy {
+        Some(sloppy) => {
+            sloppy.can_write_to(cx, full_disks, node) || sloppy.substitutes.replaces(node)
+        }
+        None => cx.is_reachable(node) && !full_disks.contains(node),
+    };
+    let replicas = cx.members(tablet);
+    let set = replicas.write_sets().find(|set| !is_satisfied(cx, level, set, can_store))?;
+    // Space is the cause if the reachable nodes would suffice.
+    let is_on_substitute = sloppy.is_some_and(|sloppy| sloppy.is_on_substitute);
+    let is_reachable = |node| cx.is_reachable(node) && !is_on_substitute;
+    let mut substitutes = Substitutes::default();
+    if sloppy.is_some() {
+        substitutes.assign(cx, tablet, level, |node| !is_reachable(node), |it| cx.is_reachable(it));
+    }
+    if is_satisfied(cx, level, set, |node| is_reachable(node) || substitutes.replaces(node)) {
+        return Some(RequestError::NoSpace);
+    }
+    let reachable = set.iter().filter(|node| cx.is_reachable(**node)).count() as u8;
+    Some(RequestError::Unavailable { reachable, members: set.len() as u8 })
 }
 
 /// Estimates the memory of a write in flight: its entries, and their encoded records.

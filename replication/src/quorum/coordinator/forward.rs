@@ -1,19 +1,22 @@
 //! Forwards writes that this node cannot coordinate, and screens the writes that peers forward.
 //!
 //! The sender tries one replica at a time and moves on after a rejection or a timeout. All attempts
-//! carry the same operation id, so the write is applied once.
+//! carry the same operation id, so the write is applied once. If no replica can coordinate a sloppy
+//! write, a substitute does.
 
 use super::admission::estimate_memory_bytes;
 use super::origin::{Origin, Responder, is_final};
 use super::replay_window::ReplayWindow;
+use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
-use crate::base::ids::NodeId;
+use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{EngineContext, Level, RequestError, RequestId, Response, Write};
 use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::Message;
 use crate::quorum::timing::{RESEND_US, age_ms, cap_queueing_delay_us};
+use crate::version::Actor;
 use std::collections::BTreeMap;
 
 /// How long to wait for a replica before trying the next one.
@@ -26,6 +29,7 @@ const LATE_THRESHOLD_US: u64 = ATTEMPT_TIMEOUT_US / 2;
 pub(super) struct ForwardRequest {
     pub(super) origin: Origin,
     pub(super) write: Write,
+    pub(super) is_sloppy: bool,
     /// Why this node cannot coordinate it. Reported if no other replica is available.
     pub(super) local_error: Option<RequestError>,
 }
@@ -34,6 +38,7 @@ pub(super) struct ForwardRequest {
 struct PendingForward {
     origin: Origin,
     write: Write,
+    is_sloppy: bool,
     tried: Vec<NodeId>,
     /// One id per attempt.
     message_ids: Vec<u64>,
@@ -51,6 +56,9 @@ pub(super) struct Forwards {
     pending: BTreeMap<u64, PendingForward>,
     /// Maps the id of a message to the id of its write.
     by_message: BTreeMap<u64, u64>,
+    /// The writes for which this node turned out to be the substitute. The caller must coordinate
+    /// them after each call.
+    pub(super) local_writes: Vec<(Origin, Write)>,
 }
 
 impl Forwards {
@@ -69,7 +77,7 @@ impl Forwards {
         responder: &mut Responder,
         request: ForwardRequest,
     ) {
-        let ForwardRequest { origin, write, local_error } = request;
+        let ForwardRequest { origin, write, is_sloppy, local_error } = request;
         if let Origin::Peer(..) = origin {
             // Writes are forwarded only once. The sender can try other replicas itself.
             return responder.fail(cx, io, origin, OVERLOADED);
@@ -80,6 +88,7 @@ impl Forwards {
         let (id, now_us) = (io.next_id(), cx.now.steady_us);
         let forward = PendingForward {
             origin,
+            is_sloppy,
             tried: Vec::new(),
             message_ids: Vec::new(),
             may_be_applied: write.age_ms.is_some(),
@@ -115,9 +124,18 @@ impl Forwards {
                 && (!is_local_quorum || cx.is_in_same_datacenter(*node))
         };
         let candidates = replicas.iter().copied().filter(is_candidate);
-        if let Some(node) = candidates.min_by_key(|node| !cx.is_in_same_datacenter(*node)) {
-            self.by_message.insert(message_id, id);
-            return forward.send(cx, node, message_id);
+        let replica = candidates.min_by_key(|node| !cx.is_in_same_datacenter(*node));
+        match replica.or_else(|| forward.next_substitute(cx, tablet, last_error.as_ref())) {
+            Some(node) if node == cx.node => {
+                let write = forward.next_attempt(cx, forward.may_be_applied);
+                let origin = self.remove(id).map(|forward| forward.origin);
+                return self.local_writes.extend(origin.map(|origin| (origin, write)));
+            }
+            Some(node) => {
+                self.by_message.insert(message_id, id);
+                return forward.send(cx, node, message_id, replica.is_none());
+            }
+            None => {}
         }
         let was_sent = !forward.tried.is_empty();
         if was_sent && last_error.is_none() {
@@ -150,9 +168,9 @@ impl Forwards {
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         responder: &mut Responder,
-        from: NodeId,
-        message_id: u64,
+        (from, message_id): (NodeId, u64),
         response: Response,
+        substitute_count: u8,
     ) {
         let Some(&id) = self.by_message.get(&message_id) else { return };
         let Some(forward) = self.pending.get_mut(&id) else { return };
@@ -191,7 +209,7 @@ impl Forwards {
             response => response,
         };
         if let Some(forward) = self.remove(id) {
-            responder.respond(cx, io, forward.origin, response);
+            responder.respond_counting(cx, io, forward.origin, response, substitute_count);
         }
     }
 
@@ -228,26 +246,66 @@ impl Forwards {
 }
 
 impl PendingForward {
-    fn send(&mut self, cx: &mut EngineContext<'_>, node: NodeId, id: u64) {
+    /// Returns the next substitute to try, if the write is sloppy and the replicas are unavailable
+    /// rather than slow or busy.
+    fn next_substitute(
+        &self,
+        cx: &EngineContext<'_>,
+        tablet: TabletId,
+        last_error: Option<&RequestError>,
+    ) -> Option<NodeId> {
+        let level = self.write.level;
+        let is_near = |node| level != Level::LocalQuorum || cx.is_in_same_datacenter(node);
+        let can_coordinate =
+            |node: &NodeId| *node != cx.node && cx.is_reachable(*node) && is_near(*node);
+        let has_failed =
+            matches!(last_error, Some(RequestError::NoSpace | RequestError::Unavailable { .. }));
+        if !self.is_sloppy || !has_failed && cx.members(tablet).read.iter().any(can_coordinate) {
+            return None;
+        }
+        let mut substitutes = Substitutes::default();
+        let is_usable =
+            |node| cx.is_reachable(node) && is_near(node) && !self.tried.contains(&node);
+        substitutes.assign(cx, tablet, level, |_| true, is_usable);
+        substitutes.pairs().first().map(|(_, substitute)| *substitute)
+    }
+
+    /// Returns the write with the time that remains, marked as a retry if `is_retry` is set.
+    fn next_attempt(&self, cx: &EngineContext<'_>, is_retry: bool) -> Write {
         let now_us = cx.now.steady_us;
         let mut write = self.write.clone();
-        if self.may_be_applied || !self.tried.is_empty() {
+        if is_retry {
             write.age_ms = Some(age_ms(write.age_ms, self.arrived_us, now_us));
         }
         let remaining_ms = self.deadline_us.saturating_sub(now_us) / 1000;
         write.timeout_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
+        write
+    }
+
+    fn send(&mut self, cx: &mut EngineContext<'_>, node: NodeId, id: u64, as_substitute: bool) {
+        let write = self.next_attempt(cx, self.may_be_applied || !self.tried.is_empty());
         self.tried.push(node);
         self.message_ids.push(id);
+        let sent_us = cx.now.steady_us;
         let delay_us = cap_queueing_delay_us(cx.budgets.write_delay_us(), self.write.timeout_ms);
-        self.next_attempt_us = now_us + ATTEMPT_TIMEOUT_US + delay_us;
+        self.next_attempt_us = sent_us + ATTEMPT_TIMEOUT_US + delay_us;
         let (incarnation, receiver_incarnation) = (cx.identity.process(), cx.peers.process(node));
-        let message =
-            Message::Forward { id, incarnation, sent_us: now_us, write, receiver_incarnation };
+        let message = match self.is_sloppy {
+            true => Message::ForwardSloppy {
+                id,
+                incarnation,
+                sent_us,
+                write,
+                receiver_incarnation,
+                as_substitute,
+            },
+            false => Message::Forward { id, incarnation, sent_us, write, receiver_incarnation },
+        };
         cx.send_all([node], |bytes| message.encode_to(bytes));
     }
 }
 
-/// The fields of a [`Message::Forward`], and its sender.
+/// The fields of a [`Message::Forward`] or a [`Message::ForwardSloppy`], and its sender.
 #[derive(Debug)]
 pub(crate) struct ForwardedWrite {
     pub(crate) from: NodeId,
@@ -256,6 +314,8 @@ pub(crate) struct ForwardedWrite {
     pub(crate) sent_us: u64,
     pub(crate) write: Write,
     pub(crate) receiver_incarnation: u64,
+    /// The role in which the receiver is to coordinate the write.
+    pub(crate) actor: Actor,
 }
 
 /// Filters duplicate and stale messages out of the writes that peers forward to this node.
@@ -271,8 +331,9 @@ impl ForwardFilter {
         cx: &EngineContext<'_>,
         forwarded: ForwardedWrite,
     ) -> Option<Result<Write, RequestError>> {
-        let ForwardedWrite { from, id, incarnation, sent_us, mut write, receiver_incarnation } =
-            forwarded;
+        let ForwardedWrite {
+            from, id, incarnation, sent_us, mut write, receiver_incarnation, ..
+        } = forwarded;
         let window = self.windows.entry(from).or_insert_with(ReplayWindow::new);
         if !window.accept(incarnation, id) && !planted(Bug::DuplicateCoordinated) {
             return None;

@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 const PROBE_INTERVAL_US: u64 = 250_000;
 /// How long this node coordinates no writes after its own disk rejected one.
 const LOCAL_BACKOFF_US: u64 = 500_000;
+/// How long a substitute without space is avoided.
+const SUBSTITUTE_BACKOFF_US: u64 = 2_000_000;
 
 /// The replicas that reported a full disk, including this one.
 #[derive(Debug, Default)]
@@ -28,6 +30,8 @@ pub(crate) struct FullDisks {
     /// The local store may be full, and the next tick probes it.
     is_local_suspect: bool,
     local_backoff_until_us: u64,
+    /// Until when each node that refused to hold a write is not chosen as a substitute.
+    refusing_until_us: BTreeMap<NodeId, u64>,
 }
 
 impl FullDisks {
@@ -43,6 +47,16 @@ impl FullDisks {
         self.next_probe_us.entry(node).or_insert(Some(cx.now.steady_us + PROBE_INTERVAL_US));
     }
 
+    /// Records that `node` has no space as a substitute. Its own replicas may still have some.
+    pub(super) fn insert_substitute(&mut self, cx: &EngineContext<'_>, node: NodeId) {
+        self.refusing_until_us.insert(node, cx.now.steady_us + SUBSTITUTE_BACKOFF_US);
+    }
+
+    pub(super) fn refuses_to_hold(&self, cx: &EngineContext<'_>, node: NodeId) -> bool {
+        self.contains(node)
+            || self.refusing_until_us.get(&node).is_some_and(|until| *until > cx.now.steady_us)
+    }
+
     pub(super) fn start_local_backoff(&mut self, cx: &EngineContext<'_>) {
         self.local_backoff_until_us = cx.now.steady_us + LOCAL_BACKOFF_US;
     }
@@ -54,6 +68,7 @@ impl FullDisks {
     /// Sends the probes that are due.
     pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &mut Replica) {
         self.next_probe_us.retain(|node, _| cx.cluster.node(*node).is_some());
+        self.refusing_until_us.retain(|_, until_us| *until_us > cx.now.steady_us);
         let mut due = Vec::new();
         for (node, next_us) in &mut self.next_probe_us {
             if next_us.take_if(|next_us| *next_us <= cx.now.steady_us).is_some() {

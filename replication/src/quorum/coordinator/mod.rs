@@ -2,6 +2,7 @@
 //!
 //! A write passes `admission`, and is then replicated by `write`, sent to a replica by `forward`,
 //! or stored for later by `deferred`. Some writes first need a quorum read from `read`.
+//! For a sloppy quorum, `substitutes` chooses the nodes that stand in for unavailable replicas.
 //! [`Coordinator`] connects these steps. Its only outcome for the rest of the engine is a
 //! [`MissedWrite`], for which hints have to be stored.
 
@@ -14,6 +15,8 @@ mod pending_read;
 mod pending_write;
 mod read;
 mod replay_window;
+mod sloppy_write;
+mod substitutes;
 mod write;
 
 pub(super) use forward::ForwardedWrite;
@@ -30,7 +33,7 @@ use crate::quorum::io::{Io, StoreResult};
 use crate::quorum::level::required_count;
 use crate::quorum::message::{RecordPage, StoreStatus};
 use crate::quorum::replica::{JobResult, PreparedWrite, Replica};
-use crate::version::{Dot, OperationId};
+use crate::version::{Actor, Dot, OperationId, Watermark};
 use admission::Admission;
 use deferred::DeferredCall;
 use forward::{ForwardFilter, ForwardRequest, Forwards};
@@ -77,15 +80,18 @@ impl Coordinator {
         replica: &mut Replica,
         client: RequestId,
         read: Read,
+        is_sloppy: bool,
     ) {
         if read.level == Level::Any {
             let detail = "level ANY is valid only for writes; read at level ONE or higher";
             return cx.respond_error(client, RequestError::invalid(detail));
         }
-        let outcome = self.reads.start(cx, io, replica, ReadOwner::Client(client), read);
+        let outcome =
+            self.reads.start(cx, io, replica, (ReadOwner::Client(client), read), is_sloppy);
         self.on_read_outcome(cx, io, replica, outcome);
     }
 
+    /// Starts a write, which this node coordinates in the role `actor` if it can.
     pub(super) fn write(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -93,17 +99,19 @@ impl Coordinator {
         replica: &mut Replica,
         origin: Origin,
         mut write: Write,
+        actor: Actor,
     ) {
         if write.operation == OperationId::NONE {
             write.operation = new_operation_id(cx, io);
         }
         let full_disks = &mut self.writes.full_disks;
-        let admission = admission::admit(cx, &replica.tablets, full_disks, origin, &write);
-        let (tablet, charge) = match admission {
-            Admission::Coordinate(tablet, charge) => (tablet, charge),
+        let admission = admission::admit(cx, replica, full_disks, origin, &write, actor);
+        let is_sloppy = actor != Actor::Strict;
+        let (tablet, charge, sloppy) = match admission {
+            Admission::Coordinate(tablet, charge, sloppy) => (tablet, charge, sloppy),
             Admission::Forward(local_error) => {
-                let request = ForwardRequest { origin, write, local_error };
-                return self.forward(cx, io, Some(request));
+                let request = ForwardRequest { origin, write, is_sloppy, local_error };
+                return self.forward(cx, io, replica, Some(request));
             }
             Admission::Fail(error) => return self.responder.fail(cx, io, origin, error),
             Admission::RejectAttempt(error) => {
@@ -112,9 +120,9 @@ impl Coordinator {
         };
         let id = io.next_id();
         let pre_read = plan_pre_read(id, &write, cx.members(tablet).read.len());
-        self.writes.insert(id, PendingWrite::new(cx, origin, write, tablet, charge));
+        self.writes.insert(id, PendingWrite::new(cx, origin, write, tablet, charge, sloppy));
         let outcome = match pre_read {
-            Some((reader, read)) => self.reads.start(cx, io, replica, reader, read),
+            Some(pre_read) => self.reads.start(cx, io, replica, pre_read, is_sloppy),
             None => Some(ReadOutcome::PreRead { write_id: id, records: Vec::new() }),
         };
         self.on_read_outcome(cx, io, replica, outcome);
@@ -132,7 +140,7 @@ impl Coordinator {
         match outcome {
             Some(ReadOutcome::PreRead { write_id, records }) => {
                 let request = writes.assign_dots(cx, io, replica, responder, write_id, records);
-                self.forward(cx, io, request);
+                self.forward(cx, io, replica, request);
             }
             Some(ReadOutcome::Lookup { write_id, records, holders }) => {
                 writes.finish_lookup(cx, io, responder, write_id, &records, &holders);
@@ -148,10 +156,24 @@ impl Coordinator {
         &mut self,
         cx: &mut EngineContext<'_>,
         io: &mut Io,
+        replica: &mut Replica,
         request: Option<ForwardRequest>,
     ) {
         if let Some(request) = request {
             self.forwards.start(cx, io, &mut self.responder, request);
+            self.coordinate_as_substitute(cx, io, replica);
+        }
+    }
+
+    /// Starts the writes whose forwarding has ended at this node.
+    fn coordinate_as_substitute(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+    ) {
+        for (origin, write) in std::mem::take(&mut self.forwards.local_writes) {
+            self.write(cx, io, replica, origin, write, Actor::Substitute);
         }
     }
 
@@ -163,9 +185,9 @@ impl Coordinator {
         replica: &mut Replica,
         forwarded: ForwardedWrite,
     ) {
-        let origin = Origin::Peer(forwarded.from, forwarded.id);
+        let (origin, actor) = (Origin::Peer(forwarded.from, forwarded.id), forwarded.actor);
         match self.forward_filter.screen(cx, forwarded) {
-            Some(Ok(write)) => self.write(cx, io, replica, origin, write),
+            Some(Ok(write)) => self.write(cx, io, replica, origin, write, actor),
             Some(Err(error)) => self.responder.fail(cx, io, origin, error),
             None => {}
         }
@@ -175,11 +197,13 @@ impl Coordinator {
         &mut self,
         cx: &mut EngineContext<'_>,
         io: &mut Io,
-        from: NodeId,
-        id: u64,
+        replica: &mut Replica,
+        message: (NodeId, u64),
         response: Response,
+        substitute_count: u8,
     ) {
-        self.forwards.on_response(cx, io, &mut self.responder, from, id, response);
+        self.forwards.on_response(cx, io, &mut self.responder, message, response, substitute_count);
+        self.coordinate_as_substitute(cx, io, replica);
     }
 
     pub(super) fn has_write(&self, id: u64) -> bool {
@@ -209,6 +233,7 @@ impl Coordinator {
         id: u64,
         result: JobResult,
     ) -> Option<MissedWrite> {
+        let is_held = self.writes.get(id).is_some_and(|it| it.actor() == Actor::Substitute);
         match result {
             JobResult::Executed { status, .. }
                 if !status.is_stored()
@@ -217,12 +242,17 @@ impl Coordinator {
                 // The old records could not be read. Nothing was sent, so another replica can try.
                 let detail = "the key's stored record could not be read".to_owned();
                 let error = RequestError::StoreFailed { detail };
+                if is_held {
+                    // Forwarding would choose this node again.
+                    self.writes.reject(cx, io, &mut self.responder, id, error);
+                    return None;
+                }
                 let request = self.writes.take_for_forwarding(cx, id, Some(error));
-                self.forward(cx, io, request);
+                self.forward(cx, io, replica, request);
                 None
             }
             JobResult::Executed { status, .. } => {
-                let ack = Ack::local(cx, status);
+                let ack = Ack::local(cx, status, is_held);
                 self.writes.on_ack(cx, io, replica, &mut self.responder, id, ack)
             }
             JobResult::Rejected(error) => {
@@ -299,7 +329,14 @@ impl Coordinator {
             }
             CoordinatorCall::Deferred(call) => {
                 for write in self.responder.deferred.on_store_reply(cx, call, reply) {
-                    self.write(cx, io, replica, Origin::Deferred(write.operation), write);
+                    self.write(
+                        cx,
+                        io,
+                        replica,
+                        Origin::Deferred(write.operation),
+                        write,
+                        Actor::Strict,
+                    );
                 }
             }
         }
@@ -321,6 +358,7 @@ impl Coordinator {
             }
         }
         self.forwards.tick(cx, io, &mut self.responder);
+        self.coordinate_as_substitute(cx, io, replica);
         self.responder.deferred.tick(cx, io);
         self.reads.finish_awaiting_time(cx);
         for id in self.reads.due_ids(now_us) {
@@ -371,6 +409,11 @@ impl Coordinator {
     /// it is not stored here.
     pub(super) fn first_unstored_dot(&self, node: NodeId) -> Option<Dot> {
         self.writes.first_unstored_dot(node)
+    }
+
+    /// Returns true if a sloppy write below `watermark` may still be acknowledged.
+    pub(super) fn has_sloppy_write(&self, tablet: TabletId, watermark: &Watermark) -> bool {
+        self.writes.has_sloppy_write(tablet, watermark)
     }
 
     pub(super) fn request_count(&self) -> usize {

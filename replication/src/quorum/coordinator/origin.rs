@@ -40,8 +40,23 @@ impl Responder {
         origin: Origin,
         response: Response,
     ) {
+        self.respond_counting(cx, io, origin, response, 0);
+    }
+
+    /// Sends a response for which `substitute_count` substitutes were counted.
+    pub(super) fn respond_counting(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        origin: Origin,
+        response: Response,
+        substitute_count: u8,
+    ) {
         match origin {
-            Origin::Client(client) => cx.respond(client, response),
+            Origin::Client(client) => cx.respond_counting(client, response, substitute_count),
+            Origin::Peer(node, id) if substitute_count > 0 => {
+                cx.send(node, &Message::ForwardedSloppy { id, response, substitute_count }.encode())
+            }
             Origin::Peer(node, id) => cx.send(node, &Message::Forwarded { id, response }.encode()),
             Origin::Deferred(operation) => {
                 self.deferred.on_attempt_finished(cx, io, operation, &response)

@@ -3,6 +3,7 @@
 //! A read stays within one tablet, a token range with its own replica set. A record may hold
 //! several siblings (concurrent values), each identified by a dot (a unique version).
 
+use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -18,6 +19,8 @@ use std::collections::BTreeMap;
 
 /// After this long without enough responses, the remaining replicas are asked too.
 const HEDGE_DELAY_US: u64 = 40_000;
+/// How long a read with substitutes waits for more responses than its level requires, at most.
+const PATIENCE_US: u64 = 1_000_000;
 
 /// The requester of a read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -62,6 +65,12 @@ pub(super) struct PendingRead {
     /// The epoch of the replica set that the responses refer to.
     pub(super) replica_set_epoch: Epoch,
     pub(super) asked: Vec<NodeId>,
+    is_sloppy: bool,
+    /// Empty unless the read is sloppy, and too few replicas are available for its level.
+    pub(super) substitutes: Substitutes,
+    /// Until this time, a read with substitutes waits for every reachable node. Any of them may
+    /// have the only copy.
+    patience_end_us: u64,
     responses: Vec<ReplicaResponse>,
     /// Set once enough replicas have responded.
     pub(super) merged: Option<MergedResponses>,
@@ -81,18 +90,23 @@ impl PendingRead {
         owner: ReadOwner,
         read: Read,
         tablet: TabletId,
+        is_sloppy: bool,
     ) -> Self {
+        let timeout_us = u64::from(read.timeout_ms) * 1000;
         let mut pending = PendingRead {
             owner,
             tablet,
             replica_set_epoch: cx.members(tablet).since,
             asked: Vec::new(),
+            is_sloppy,
+            substitutes: Substitutes::default(),
+            patience_end_us: cx.now.steady_us + PATIENCE_US.min(timeout_us / 2),
             responses: Vec::new(),
             merged: None,
             holders: Vec::new(),
             awaits_time: false,
             resend_us: 0,
-            deadline_us: cx.now.steady_us + u64::from(read.timeout_ms) * 1000,
+            deadline_us: cx.now.steady_us + timeout_us,
             charge: cx.budgets.records.empty_charge(),
             read,
         };
@@ -103,7 +117,7 @@ impl PendingRead {
     /// Discards all progress, for a new replica set.
     pub(super) fn reset(&mut self, cx: &EngineContext<'_>) {
         self.replica_set_epoch = cx.members(self.tablet).since;
-        (self.asked, self.responses, self.holders) = Default::default();
+        (self.asked, self.responses, self.holders, self.substitutes) = Default::default();
         (self.merged, self.awaits_time) = (None, false);
     }
 
@@ -113,7 +127,29 @@ impl PendingRead {
         self.resend_us = cx.now.steady_us + after_us + delay_us;
     }
 
-    /// Returns the replicas to ask, nearest first. `id` spreads the load over equally near ones.
+    /// Assigns substitutes if the read is sloppy and needs them. Returns whether the available nodes
+    /// satisfy the level. `skips_local` is set if the local replica cannot respond.
+    pub(super) fn assign_substitutes(&mut self, cx: &EngineContext<'_>, skips_local: bool) -> bool {
+        let (level, replicas) = (self.read.level, cx.members(self.tablet).read);
+        let responses = &self.responses;
+        let is_up = |node| cx.is_reachable(node) || responses.iter().any(|it| it.node == node);
+        let is_available = |node| is_up(node) && !(skips_local && node == cx.node);
+        if is_satisfied(cx, level, replicas, is_available) {
+            return true;
+        }
+        if self.is_sloppy {
+            let is_absent = |node| replicas.contains(&node) && !is_available(node);
+            self.substitutes.assign(cx, self.tablet, level, is_absent, is_up);
+        }
+        is_satisfied(cx, level, replicas, |node| self.substitutes.either(node, is_available))
+    }
+
+    /// Returns the number of substitutes that have responded.
+    pub(super) fn substitute_count(&self) -> u8 {
+        self.responses.iter().filter(|it| self.substitutes.contains(it.node)).count() as u8
+    }
+
+    /// Returns the nodes to ask, nearest first. `id` spreads the load over equally near ones.
     pub(super) fn select_targets(
         &self,
         cx: &EngineContext<'_>,
@@ -133,9 +169,12 @@ impl PendingRead {
         candidates.sort_by_key(|node| {
             (*node != cx.node, !cx.is_reachable(*node), !cx.is_in_same_datacenter(*node))
         });
+        let pairs = self.substitutes.pairs();
+        candidates.extend(pairs.iter().map(|(_, substitute)| substitute));
         let mut targets: Vec<NodeId> = Vec::new();
         for node in &candidates {
             if fanout == Fanout::Minimal
+                && pairs.is_empty()
                 && is_satisfied(cx, self.read.level, &candidates, |node| targets.contains(&node))
             {
                 break;
@@ -166,7 +205,16 @@ impl PendingRead {
 
     pub(super) fn has_enough_responses(&self, cx: &EngineContext<'_>) -> bool {
         let replicas = cx.members(self.tablet).read;
-        is_satisfied(cx, self.read.level, replicas, |node| self.has_responded(node))
+        let has_responded = |node| self.has_responded(node);
+        let is_done_waiting = || {
+            self.patience_end_us <= cx.now.steady_us
+                || self.asked.iter().all(|node| has_responded(*node) || !cx.is_reachable(*node))
+        };
+        let counts = |node| self.substitutes.either(node, has_responded);
+        is_satisfied(cx, self.read.level, replicas, has_responded)
+            || self.is_sloppy
+                && is_satisfied(cx, self.read.level, replicas, counts)
+                && is_done_waiting()
             || planted(Bug::ReadQuorumOfOne)
     }
 

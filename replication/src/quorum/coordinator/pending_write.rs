@@ -10,7 +10,9 @@
 //! least one responding replica has it.
 
 use super::admission::WRITE_OVERHEAD_BYTES;
+use super::full_disks::FullDisks;
 use super::origin::Origin;
+use super::sloppy_write::SloppyWrite;
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -21,7 +23,7 @@ use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::{index_of_key, size_bytes};
 use crate::quorum::replica::PreparedWrite;
 use crate::quorum::timing::{RESEND_US, cap_queueing_delay_us};
-use crate::version::{CausalContext, Conflict, Dot, Record};
+use crate::version::{Actor, CausalContext, Conflict, Dot, Record};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -33,11 +35,13 @@ pub(crate) struct Ack {
     pub(crate) status: StoreStatus,
     /// See [`Message::Replicated`].
     pub(crate) siblings: Option<Records>,
+    /// The node stored the records as a substitute.
+    pub(crate) is_held: bool,
 }
 
 impl Ack {
-    pub(super) fn local(cx: &EngineContext<'_>, status: StoreStatus) -> Ack {
-        Ack { node: cx.node, status, siblings: Some(Records::new()) }
+    pub(super) fn local(cx: &EngineContext<'_>, status: StoreStatus, is_held: bool) -> Ack {
+        Ack { node: cx.node, status, siblings: Some(Records::new()), is_held }
     }
 }
 
@@ -58,6 +62,8 @@ pub(super) struct PendingWrite {
     pub(super) tablet: TabletId,
     /// The epoch of the replica set that the acknowledgements refer to.
     pub(super) replica_set_epoch: Epoch,
+    /// `None` for a strict write.
+    pub(super) sloppy: Option<Box<SloppyWrite>>,
     /// Empty until the write has its dots.
     pub(super) records: Records,
     /// One per record, or none.
@@ -94,6 +100,7 @@ impl PendingWrite {
         write: Write,
         tablet: TabletId,
         charge: Charge,
+        sloppy: Option<Box<SloppyWrite>>,
     ) -> PendingWrite {
         // Last-writer-wins has no siblings, and a linearizable write reads them beforehand.
         let is_blind = cx.keyspace().settings().conflict == Conflict::Siblings
@@ -106,6 +113,7 @@ impl PendingWrite {
             origin: Some(origin),
             tablet,
             replica_set_epoch: cx.members(tablet).since,
+            sloppy,
             records: Records::new(),
             transitions: Transitions::new(),
             contexts: Vec::new(),
@@ -130,6 +138,51 @@ impl PendingWrite {
         !self.records.is_empty()
     }
 
+    /// Returns the role in which this node coordinates the write.
+    pub(super) fn actor(&self) -> Actor {
+        match &self.sloppy {
+            None => Actor::Strict,
+            Some(sloppy) if sloppy.is_on_substitute => Actor::Substitute,
+            Some(_) => Actor::Sloppy,
+        }
+    }
+
+    pub(super) fn is_substitute(&self, node: NodeId) -> bool {
+        self.sloppy.as_ref().is_some_and(|sloppy| sloppy.substitutes.contains(node))
+    }
+
+    /// Returns the number of substitutes that have acknowledged the write.
+    pub(super) fn substitute_count(&self) -> u8 {
+        self.acks.iter().filter(|ack| self.is_substitute(ack.0)).count() as u8
+    }
+
+    /// Finds substitutes for the nodes that have failed since the last call, while the client
+    /// waits. Returns true if there is a new one to send the write to.
+    pub(super) fn assign_substitutes(
+        &mut self,
+        cx: &EngineContext<'_>,
+        full_disks: &FullDisks,
+    ) -> bool {
+        let Some(sloppy) = self.sloppy.as_mut().filter(|_| self.origin.is_some()) else {
+            return false;
+        };
+        let outcome = |node| match self.acks.iter().any(|ack| ack.0 == node) {
+            true => Some(true),
+            false => self.failed_replicas.contains(&node).then_some(false),
+        };
+        sloppy.assign(cx, full_disks, (self.tablet, self.write.level), outcome)
+    }
+
+    /// Returns the replicas that the write is sent to.
+    fn replicas<'a>(&self, cx: &EngineContext<'a>) -> impl Iterator<Item = NodeId> + use<'a> {
+        let is_sent = self.actor() != Actor::Substitute;
+        cx.members(self.tablet).all().filter(move |_| is_sent)
+    }
+
+    fn substitute_pairs(&self) -> &[(NodeId, NodeId)] {
+        self.sloppy.as_ref().map_or(&[], |sloppy| sloppy.substitutes.pairs())
+    }
+
     pub(super) fn set_prepared(&mut self, prepared: PreparedWrite) {
         (self.records, self.transitions) = (prepared.records, prepared.transitions);
         (self.contexts, self.time) = (prepared.contexts, prepared.time);
@@ -138,7 +191,7 @@ impl PendingWrite {
         self.charge.grow_to(size_bytes(&self.records));
     }
 
-    /// Sends the records to the reachable replicas that have not acknowledged them.
+    /// Sends the records to the reachable replicas and substitutes that have not acknowledged them.
     pub(super) fn send(&mut self, cx: &mut EngineContext<'_>, id: u64) {
         if !self.has_dots() {
             return;
@@ -147,9 +200,20 @@ impl PendingWrite {
         let is_done = |node: NodeId| {
             self.is_acked_by(node) && !(self.is_blind && self.siblings_unknown.contains(&node))
         };
-        let targets: SmallVec<[NodeId; 4]> = cx
-            .members(self.tablet)
-            .all()
+        if let Some(sloppy) = &self.sloppy {
+            for &(replica, node) in sloppy.substitutes.pairs() {
+                if node != cx.node && !is_done(node) {
+                    let (records, terms) = (self.records.clone(), sloppy.terms(replica));
+                    let (is_synced, is_blind) = (self.write.is_synced, self.is_blind);
+                    cx.send(
+                        node,
+                        &Message::Hold { id, records, terms, is_synced, is_blind }.encode(),
+                    );
+                }
+            }
+        }
+        let targets: SmallVec<[NodeId; 4]> = self
+            .replicas(cx)
             .filter(|node| *node != cx.node && !is_done(*node) && cx.is_reachable(*node))
             .collect();
         // The records move into the message and back, which avoids a copy.
@@ -175,7 +239,11 @@ impl PendingWrite {
         self.resend_us = cx.now.steady_us + RESEND_US + delay_us;
     }
 
-    pub(super) fn record_ack(&mut self, Ack { node, status, siblings }: Ack) {
+    pub(super) fn record_ack(&mut self, Ack { node, status, siblings, is_held }: Ack) {
+        if is_held != self.is_substitute(node) {
+            // The node has had another role in this write.
+            return;
+        }
         match siblings {
             Some(siblings) if status.is_stored() => {
                 self.siblings.extend(siblings);
@@ -221,7 +289,11 @@ impl PendingWrite {
     pub(super) fn level_status(&self, cx: &EngineContext<'_>) -> LevelStatus {
         let (replicas, level) = (cx.members(self.tablet), self.write.level);
         let is_reached = |predicate: &dyn Fn(NodeId) -> bool| {
-            replicas.write_sets().all(|set| is_satisfied(cx, level, set, predicate))
+            let counts = |replica| match &self.sloppy {
+                Some(sloppy) => sloppy.substitutes.either(replica, predicate),
+                None => predicate(replica),
+            };
+            replicas.write_sets().all(|set| is_satisfied(cx, level, set, counts))
         };
         let has_reported =
             |node| self.counts_toward_level(cx, node) && !self.siblings_unknown.contains(&node);
@@ -236,7 +308,13 @@ impl PendingWrite {
         {
             LevelStatus::Reached
         } else if !self.failed_replicas.is_empty()
-            && !is_reached(&|node| !self.failed_replicas.contains(&node))
+            && !is_reached(&|node| {
+                // A sloppy write gave up on the unavailable replicas when it chose substitutes.
+                let is_awaited = self.sloppy.is_none()
+                    || self.is_substitute(node)
+                    || self.replicas(cx).any(|it| it == node && cx.is_reachable(it));
+                self.is_acked_by(node) || is_awaited && !self.failed_replicas.contains(&node)
+            })
         {
             LevelStatus::Impossible
         } else {
@@ -288,8 +366,9 @@ impl PendingWrite {
         let replicas = cx.members(self.tablet);
         let is_stored_here = self.is_acked_by(cx.node);
         (is_stored_here || !replicas.contains(cx.node))
-            && (replicas
-                .all()
+            && (self
+                .replicas(cx)
+                .chain(self.substitute_pairs().iter().map(|(_, substitute)| *substitute))
                 .all(|node| self.counts_toward_level(cx, node) || !cx.is_reachable(node))
                 || is_stored_here && !self.keep_for_stragglers(cx))
     }

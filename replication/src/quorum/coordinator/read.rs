@@ -10,17 +10,21 @@
 //! do not know of the switch, and new replicas may have copied before the value arrived. So the
 //! result must reach the level in both sets, like a write. It usually has, because the sets mostly
 //! overlap.
+//!
+//! A sloppy read asks substitutes only if too few replicas are available. It then guarantees none of
+//! this, and repairs nothing: the handback does that.
 
 use super::pending_read::{Fanout, PendingRead, ReadOwner};
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{EngineContext, Level, Read, ReadTarget, RequestError, RequestId, Response};
 use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
-use crate::quorum::level::{self, is_satisfied};
+use crate::quorum::level;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Message, RecordPage, StoreStatus};
 use crate::quorum::records::{DecodedRecords, encode};
 use crate::quorum::replica::fetch::{page_of, read_call};
+use crate::quorum::replica::held_format::{held_page_of, read_held_call};
 use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::timing::RESEND_US;
 use bytes::Bytes;
@@ -39,6 +43,8 @@ pub(super) enum ReadOutcome {
 pub(crate) enum ReadCall {
     /// Reads the local records.
     Read { id: u64, keys: Vec<Bytes> },
+    /// Reads the records that this node holds as a substitute.
+    ReadHeld { id: u64, keys: Vec<Bytes> },
     /// Waits until the records that were read are synced.
     Sync { id: u64, page: RecordPage },
 }
@@ -76,15 +82,15 @@ impl Reads {
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &Replica,
-        owner: ReadOwner,
-        read: Read,
+        (owner, read): (ReadOwner, Read),
+        is_sloppy: bool,
     ) -> Option<ReadOutcome> {
-        let tablet = match admit(cx, replica, &read) {
-            Ok(tablet) => tablet,
+        let pending = match admit(cx, replica, owner, read, is_sloppy) {
+            Ok(pending) => pending,
             Err(error) => return report_error(cx, owner, error),
         };
         let id = io.next_id();
-        self.pending.insert(id, PendingRead::new(cx, owner, read, tablet));
+        self.pending.insert(id, pending);
         self.fetch(cx, io, replica, id, Fanout::Minimal);
         None
     }
@@ -99,16 +105,28 @@ impl Reads {
         fanout: Fanout,
     ) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        let targets =
-            pending.select_targets(cx, id, fanout, replica.tablets.is_rebuilding(pending.tablet));
+        let skips_local = replica.tablets.is_rebuilding(pending.tablet);
+        if fanout != Fanout::Minimal {
+            pending.assign_substitutes(cx, skips_local);
+        }
+        let targets = pending.select_targets(cx, id, fanout, skips_local);
         let message = match targets == [cx.node] {
             true => Vec::new(),
             false => Message::Fetch { id, target: pending.read.what.clone() }.encode(),
         };
         for node in targets {
             let is_first = !pending.asked.contains(&node);
-            if node != cx.node {
+            let is_substitute = pending.substitutes.contains(node);
+            if node != cx.node && is_substitute {
+                cx.send(
+                    node,
+                    &Message::FetchHeld { id, target: pending.read.what.clone() }.encode(),
+                );
+            } else if node != cx.node {
                 cx.send(node, &message);
+            } else if is_first && is_substitute {
+                let (keys, call) = read_held_call(cx, &pending.read.what);
+                self.calls.issue(cx, io, ReadCall::ReadHeld { id, keys }, call);
             } else if is_first {
                 let (keys, call) = read_call(cx, &pending.read.what);
                 self.calls.issue(cx, io, ReadCall::Read { id, keys }, call);
@@ -123,7 +141,7 @@ impl Reads {
     pub(super) fn tablet_of_call(&self, token: u64) -> Option<TabletId> {
         match self.calls.get(token)? {
             ReadCall::Read { id, .. } => Some(self.pending.get(id)?.tablet),
-            ReadCall::Sync { .. } => None,
+            ReadCall::ReadHeld { .. } | ReadCall::Sync { .. } => None,
         }
     }
 
@@ -150,6 +168,7 @@ impl Reads {
                 }
                 page => (id, page),
             },
+            ReadCall::ReadHeld { id, keys } => (id, held_page_of(&keys, reply)),
             ReadCall::Sync { id, page } => (id, reply.is_ok().then_some(page)),
         };
         self.on_response(cx, io, replica, id, cx.node, page)
@@ -166,7 +185,9 @@ impl Reads {
         page: Option<RecordPage>,
     ) -> Option<ReadOutcome> {
         let pending = self.pending.get_mut(&id)?;
-        if pending.has_responded(node) || pending.merged.is_some() {
+        let is_expected =
+            cx.members(pending.tablet).read.contains(&node) || pending.substitutes.contains(node);
+        if !is_expected || pending.has_responded(node) || pending.merged.is_some() {
             return None;
         }
         let Some(page) = page else {
@@ -177,6 +198,18 @@ impl Reads {
         if !pending.add_response(node, page) {
             return self.fail(cx, id, OVERLOADED);
         }
+        self.merge_if_enough(cx, io, replica, id)
+    }
+
+    /// Merges the responses once there are enough, and repairs the replicas that are stale.
+    fn merge_if_enough(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+    ) -> Option<ReadOutcome> {
+        let pending = self.pending.get_mut(&id)?;
         if !pending.has_enough_responses(cx) {
             return None;
         }
@@ -186,6 +219,9 @@ impl Reads {
             return self.fail(cx, id, RequestError::StoreFailed { detail });
         };
         pending.schedule_resend(cx, RESEND_US);
+        if pending.substitute_count() > 0 {
+            return self.finish(cx, id);
+        }
         let records = &pending.merged.as_ref()?.records;
         let is_level_one = pending.read.level == Level::ONE;
         let needs_no_quorum =
@@ -259,7 +295,7 @@ impl Reads {
         match pending.owner {
             ReadOwner::Client(client) => {
                 let page = pending.build_page(cx, merged, now_ms.unwrap_or(0));
-                cx.respond(client, Response::Read(page));
+                cx.respond_counting(client, Response::Read(page), pending.substitute_count());
                 None
             }
             ReadOwner::PreRead(write_id) => {
@@ -316,7 +352,7 @@ impl Reads {
         }
         let Some(merged) = &pending.merged else {
             self.fetch(cx, io, replica, id, Fanout::Unanswered);
-            return None;
+            return self.merge_if_enough(cx, io, replica, id);
         };
         // Any replica can complete the quorum, including one that was not read.
         let stale = cx.members(pending.tablet).all().filter(|node| !pending.holders.contains(node));
@@ -351,20 +387,27 @@ impl Reads {
     }
 }
 
-/// Returns the tablet of a read, or an error if the read is invalid or cannot reach its level.
-fn admit(cx: &EngineContext<'_>, replica: &Replica, read: &Read) -> Result<TabletId, RequestError> {
+/// Returns the state of a new read, or an error if the read is invalid or cannot reach its level.
+fn admit(
+    cx: &EngineContext<'_>,
+    replica: &Replica,
+    owner: ReadOwner,
+    read: Read,
+    is_sloppy: bool,
+) -> Result<PendingRead, RequestError> {
     let tablet = single_tablet(cx, &read.what).ok_or_else(|| {
         RequestError::invalid("a read must target keys or a span within one tablet")
     })?;
     let replicas = cx.members(tablet).read;
     level::check(read.level, replicas)?;
-    let is_complete = !replica.tablets.is_rebuilding(tablet);
-    let can_respond = |node| if node == cx.node { is_complete } else { cx.is_reachable(node) };
-    if !is_satisfied(cx, read.level, replicas, can_respond) {
+    let skips_local = replica.tablets.is_rebuilding(tablet);
+    let mut pending = PendingRead::new(cx, owner, read, tablet, is_sloppy);
+    if !pending.assign_substitutes(cx, skips_local) {
+        let can_respond = |node| cx.is_reachable(node) && !(skips_local && node == cx.node);
         let reachable = replicas.iter().filter(|node| can_respond(**node)).count() as u8;
         return Err(RequestError::Unavailable { reachable, members: replicas.len() as u8 });
     }
-    Ok(tablet)
+    Ok(pending)
 }
 
 fn report_error(

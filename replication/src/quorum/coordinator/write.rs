@@ -14,6 +14,7 @@ use super::forward::ForwardRequest;
 use super::full_disks::FullDisks;
 use super::origin::Responder;
 use super::pending_write::{Ack, LevelStatus, PendingWrite};
+use super::substitutes::Substitutes;
 use crate::base::id_map::IdMap;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -22,8 +23,8 @@ use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Records, StoreStatus};
 use crate::quorum::records::{self, DecodedRecords};
-use crate::quorum::replica::{Job, JobOwner, PreparedWrite, Replica};
-use crate::version::Dot;
+use crate::quorum::replica::{HeldJob, Job, JobOwner, PreparedWrite, Replica};
+use crate::version::{Actor, Dot, Watermark};
 use std::sync::Arc;
 
 /// A replica that has not acknowledged a write after this long gets a hint.
@@ -83,7 +84,9 @@ impl Writes {
         pre_read: DecodedRecords,
     ) -> Option<ForwardRequest> {
         let pending = self.pending.get(&id)?;
+        let actor = pending.actor();
         if !cx.members(pending.tablet).read.contains(&cx.node)
+            && actor != Actor::Substitute
             && !planted(Bug::IncarnationNotRenewed)
         {
             return self.take_for_forwarding(cx, id, None);
@@ -94,8 +97,8 @@ impl Writes {
             None => pending.deadline_us,
         };
         let (write, arrived_us) = (Arc::clone(&pending.write), pending.arrived_us);
-        let job = Job::Coordinate { write, pre_read, arrived_us, deadline_us };
-        if replica.submit(cx, io, JobOwner::Write(id), job).is_err() {
+        let job = Job::Coordinate { write, actor, pre_read, arrived_us, deadline_us };
+        if !submit(cx, io, replica, id, pending, job) {
             self.reject(cx, io, responder, id, OVERLOADED);
         }
         None
@@ -109,12 +112,12 @@ impl Writes {
         local_error: Option<RequestError>,
     ) -> Option<ForwardRequest> {
         let pending = self.pending.remove(&id)?;
-        let origin = pending.origin?;
+        let (origin, is_sloppy) = (pending.origin?, pending.sloppy.is_some());
         let mut write = Arc::unwrap_or_clone(pending.write);
         let remaining_ms = pending.deadline_us.saturating_sub(cx.now.steady_us) / 1000;
         let remaining_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX).max(1);
         write.timeout_ms = write.timeout_ms.min(remaining_ms);
-        Some(ForwardRequest { origin, write, local_error })
+        Some(ForwardRequest { origin, write, is_sloppy, local_error })
     }
 
     /// Ends a write that no replica has received.
@@ -165,6 +168,7 @@ impl Writes {
 
     fn send(&mut self, cx: &mut EngineContext<'_>, id: u64) {
         if let Some(pending) = self.pending.get_mut(&id) {
+            pending.assign_substitutes(cx, &self.full_disks);
             pending.send(cx, id);
         }
     }
@@ -184,8 +188,11 @@ impl Writes {
         id: u64,
         ack: Ack,
     ) -> Option<MissedWrite> {
-        let is_disk_full = ack.status == StoreStatus::NoSpace;
-        if is_disk_full {
+        let (is_disk_full, has_failed) =
+            (ack.status == StoreStatus::NoSpace, !ack.status.is_stored());
+        if is_disk_full && ack.is_held {
+            self.full_disks.insert_substitute(cx, ack.node);
+        } else if is_disk_full {
             self.full_disks.insert(cx, ack.node);
         }
         let pending = self.pending.get_mut(&id)?;
@@ -193,6 +200,9 @@ impl Writes {
             self.full_disks.start_local_backoff(cx);
         }
         pending.record_ack(ack);
+        if has_failed && pending.assign_substitutes(cx, &self.full_disks) {
+            pending.send(cx, id);
+        }
         self.advance(cx, io, replica, responder, id)
     }
 
@@ -216,8 +226,11 @@ impl Writes {
                 }
                 LevelStatus::Reached => Response::Written(pending.take_receipt(cx)),
                 LevelStatus::Impossible => {
-                    let is_disk_full =
-                        pending.failed_replicas.iter().any(|node| self.full_disks.contains(*node));
+                    let is_full = |node: &NodeId| match cx.members(pending.tablet).contains(*node) {
+                        true => self.full_disks.contains(*node),
+                        false => self.full_disks.refuses_to_hold(cx, *node),
+                    };
+                    let is_disk_full = pending.failed_replicas.iter().any(is_full);
                     let (operation, ack_count) = (pending.write.operation, pending.ack_count());
                     Response::Refused(responder.unknown_outcome(
                         origin,
@@ -228,7 +241,7 @@ impl Writes {
                 }
             };
             pending.origin = None;
-            responder.respond(cx, io, origin, response);
+            responder.respond_counting(cx, io, origin, response, pending.substitute_count());
         }
         if pending.try_finish(cx) { self.finish(cx, id) } else { None }
     }
@@ -244,10 +257,11 @@ impl Writes {
         old_id: u64,
     ) {
         let Some(pending) = self.pending.remove(&old_id) else { return };
-        let is_replica = cx.members(pending.tablet).contains(cx.node);
+        let is_stored_here =
+            cx.members(pending.tablet).contains(cx.node) || pending.is_substitute(cx.node);
         let id = io.next_id();
         self.pending.insert(id, pending);
-        if is_replica {
+        if is_stored_here {
             self.store_locally(cx, io, replica, responder, id);
         }
         self.send(cx, id);
@@ -297,7 +311,7 @@ impl Writes {
         if is_overdue && pending.origin.is_none() && pending.has_dots() {
             self.finish(cx, id)
         } else if pending.resend_us <= now_us {
-            pending.send(cx, id);
+            self.send(cx, id);
             self.advance(cx, io, replica, responder, id)
         } else {
             None
@@ -331,15 +345,27 @@ impl Writes {
         if replicas.since == pending.replica_set_epoch {
             return;
         }
+        if pending.actor() == Actor::Substitute {
+            // Its substitutes may be replicas by now. They hand back what they have stored.
+            let error =
+                RequestError::Unknown { operation: pending.write.operation, acknowledged: 0 };
+            if let Some(origin) = self.pending.remove(&id).and_then(|pending| pending.origin) {
+                responder.fail(cx, io, origin, error);
+            }
+            return;
+        }
         pending.replica_set_epoch = replicas.since;
         pending.discard_responses();
+        if let Some(sloppy) = &mut pending.sloppy {
+            sloppy.substitutes = Substitutes::default();
+        }
         if replicas.contains(cx.node) {
             self.store_locally(cx, io, replica, responder, id);
             self.send(cx, id);
         } else if pending.origin.is_some() {
             // The write already has dots, so this node keeps coordinating it. Another coordinator
             // could only assign new ones, and might not know whether the write was applied.
-            pending.send(cx, id);
+            self.send(cx, id);
         } else {
             // An acknowledged write is handed off with the tablet.
             self.pending.remove(&id);
@@ -358,8 +384,8 @@ impl Writes {
         let Some(pending) = self.pending.get(&id) else { return };
         let records = records::decode(&pending.records).expect("this node encoded the records");
         let job = Job::merge(records, pending.write.is_synced);
-        if replica.submit(cx, io, JobOwner::Write(id), job).is_err() {
-            let ack = Ack::local(cx, StoreStatus::Failed);
+        if !submit(cx, io, replica, id, pending, job) {
+            let ack = Ack::local(cx, StoreStatus::Failed, false);
             let missed = self.on_ack(cx, io, replica, responder, id, ack);
             debug_assert!(missed.is_none(), "a write cannot finish without its local replica");
         }
@@ -394,4 +420,33 @@ impl Writes {
         let unstored = self.pending.values().filter(|pending| !pending.is_acked_by(node));
         unstored.filter_map(|pending| pending.first_dot).min()
     }
+
+    /// Returns true if a sloppy write below `watermark` may still be acknowledged.
+    pub(super) fn has_sloppy_write(&self, tablet: TabletId, watermark: &Watermark) -> bool {
+        self.pending.values().any(|pending| {
+            let dot = pending.first_dot.map(|dot| dot.with_actor(pending.actor()));
+            pending.tablet == tablet
+                && dot.is_some_and(|dot| dot.is_sloppy() && watermark.covers(dot))
+        })
+    }
+}
+
+/// Submits a job of the write `id` to the local replica, or to the held records on a substitute.
+/// Returns false if the tablet is closed.
+fn submit(
+    cx: &mut EngineContext<'_>,
+    io: &mut Io,
+    replica: &mut Replica,
+    id: u64,
+    pending: &PendingWrite,
+    job: Job,
+) -> bool {
+    let owner = JobOwner::Write(id);
+    let Some(sloppy) = pending.sloppy.as_ref().filter(|sloppy| sloppy.is_on_substitute) else {
+        return replica.submit(cx, io, owner, job).is_ok();
+    };
+    let own_pair = sloppy.substitutes.pairs().iter().find(|pair| pair.1 == cx.node);
+    let Some(&(absent, _)) = own_pair else { return false };
+    replica.held.submit(cx, io, owner, HeldJob::Store(job, sloppy.terms(absent)));
+    true
 }

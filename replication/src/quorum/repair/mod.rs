@@ -8,12 +8,15 @@
 //! | `hints` | delivers the writes that a replica missed |
 //! | `exchange`, `merkle` | the initiating and the responding side of a Merkle tree comparison |
 //! | `round` | runs exchanges among all replicas of a tablet and establishes a watermark |
+//! | `sloppy_dots` | decides when a watermark may cover sloppy writes |
+//! | `catch_up` | checks that this replica has the writes below a peer's watermark |
 //! | `purge` | removes the tombstones below a watermark |
 //! | `scrub`, `rebuild` | find corrupt tablets and replace them |
 //!
 //! [`Repair`] connects these parts, and returns a [`RepairOutcome`] for anything that concerns the
 //! rest of the engine.
 
+mod catch_up;
 mod exchange;
 mod hints;
 mod merkle;
@@ -21,6 +24,7 @@ mod purge;
 pub(super) mod rebuild;
 mod round;
 mod scrub;
+mod sloppy_dots;
 
 pub(super) use merkle::{CompareRequest, DigestRequest};
 pub(super) use purge::PurgeRequest;
@@ -34,6 +38,7 @@ use crate::quorum::peer_requests::{CompletedRequest, PeerResponse, Requester, Ro
 use crate::quorum::records::DecodedRecords;
 use crate::quorum::replica::{JobOwner, Replica, TabletStates};
 use crate::version::Dot;
+use catch_up::CatchUps;
 use exchange::{Exchanges, FinishedExchange};
 use hints::Hints;
 use merkle::MerkleServer;
@@ -65,6 +70,7 @@ pub(super) struct Repair {
     pub(super) purges: Purges,
     pub(super) scrubber: Scrubber,
     pub(super) rebuilds: Rebuilds,
+    catch_ups: CatchUps,
 }
 
 impl Repair {
@@ -145,6 +151,10 @@ impl Repair {
                 self.exchanges.start(cx, io, request);
             }
             Requester::RoundSync(id) => self.rounds.on_synced(cx, id, is_acknowledged),
+            Requester::HeldCheck(id) if is_acknowledged => {
+                self.rounds.sloppy_dots.on_confirmed(id, peer)
+            }
+            Requester::HeldCheck(_) => {}
             other => unreachable!("{other:?} is not a repair request"),
         }
         None
@@ -205,7 +215,32 @@ impl Repair {
                 Some(RepairOutcome::CopyExchanged { id, source: peer, is_equal })
             }
             ExchangeOwner::Handoff => Some(RepairOutcome::HandoffExchanged { tablet, is_equal }),
+            ExchangeOwner::CatchUp => {
+                self.catch_ups.on_finished(tablet, peer, is_equal);
+                None
+            }
         }
+    }
+
+    /// Purges a tablet for the round leader `leader`. If this replica may lack writes below the
+    /// leader's watermark, it keeps its own until an exchange has completed.
+    pub(super) fn on_watermark(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        leader: NodeId,
+        mut request: PurgeRequest,
+    ) {
+        let (tablet, own) = (request.tablet, replica.tablets.watermark(request.tablet));
+        // `BeginRound` repeats the leader's watermark, which may come from the rounds of others.
+        let is_from_own_round = request.waiter.is_none();
+        let is_proven = is_from_own_round && self.catch_ups.has_seen_rounds_of(tablet, leader);
+        if !is_proven && !own.covers_all(&request.watermark) {
+            request.watermark = own;
+            self.exchanges.start(cx, io, self.catch_ups.start(tablet, leader));
+        }
+        self.purges.request(cx, io, replica, request);
     }
 
     /// Responds to the round leaders that wait for a purge. `first_unstored` is the first dot

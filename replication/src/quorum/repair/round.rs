@@ -22,6 +22,7 @@
 //! nothing differs, a round costs 3 short messages and a read of 4096 digests per replica.
 
 use super::purge::{FinishedPurge, PurgeRequest, Purges};
+use super::sloppy_dots::SloppyDots;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::cluster::Phase;
 use crate::engine::EngineContext;
@@ -54,6 +55,10 @@ struct Round {
     is_handoff_complete: bool,
     /// The watermark that the round establishes if it succeeds.
     watermark: Watermark,
+    /// The dots of sloppy writes that it also covers.
+    confirmed_sloppy_dots: Option<Watermark>,
+    /// The dots of sloppy writes that the replicas reported, which need further proof.
+    reported_sloppy_dots: Watermark,
     /// The lowest purge horizon of all replicas.
     purge_horizon_ms: u64,
 }
@@ -85,6 +90,7 @@ pub(crate) struct Rounds {
     /// The replica set epochs for which handoff is known to be complete. It then stays complete.
     handed_off: BTreeMap<TabletId, Epoch>,
     pending_watermarks: BTreeMap<TabletId, PendingWatermark>,
+    pub(crate) sloppy_dots: SloppyDots,
     last_tick_us: u64,
     pub(crate) completed_count: u64,
 }
@@ -158,7 +164,7 @@ impl Rounds {
             peers.extend_from_slice(&others[..others.len().saturating_sub(1)]);
         }
         peers.reverse();
-        let id = io.next_id();
+        let (id, watermark) = (io.next_id(), replica.tablets.watermark(tablet));
         self.current = Some(Round {
             id,
             tablet,
@@ -169,13 +175,14 @@ impl Rounds {
             has_all_replicas,
             is_handoff_complete: true,
             watermark: Watermark::NONE,
+            confirmed_sloppy_dots: self.sloppy_dots.confirmed(cx, tablet, &watermark),
+            reported_sloppy_dots: Watermark::NONE,
             purge_horizon_ms: purge_horizon_ms(cx),
         });
         if !has_all_replicas {
             return self.next_exchange(cx, io, replica);
         }
         // The leader purges and reports like any other replica.
-        let watermark = replica.tablets.watermark(tablet);
         let expired_before_ms =
             self.history.get(&tablet).map_or(0, |history| history.expired_before_ms);
         let waiter = Some((cx.node, id));
@@ -207,11 +214,23 @@ impl Rounds {
             self.finish(cx, false);
             return None;
         };
-        report.last_dots.into_iter().for_each(|dot| round.watermark.raise(dot));
+        for dot in report.last_dots {
+            match dot.is_sloppy() {
+                true => round.reported_sloppy_dots.raise(dot),
+                false => round.watermark.raise(dot),
+            }
+        }
         round.purge_horizon_ms = round.purge_horizon_ms.min(report.wall_ms);
         round.has_tombstones |= report.has_tombstones;
         round.pending_count -= 1;
-        if round.pending_count == 0 { self.check_handoffs(cx, io, replica) } else { None }
+        if round.pending_count > 0 {
+            return None;
+        }
+        let sloppy_dots = std::mem::take(&mut round.reported_sloppy_dots);
+        if !replica.tablets.watermark(round.tablet).covers_all(&sloppy_dots) {
+            self.sloppy_dots.propose(cx, round.tablet, sloppy_dots);
+        }
+        self.check_handoffs(cx, io, replica)
     }
 
     /// Asks nodes outside the replica set whether they have handed off the tablet. A former replica
@@ -323,7 +342,8 @@ impl Rounds {
 
     fn finish(&mut self, cx: &EngineContext<'_>, has_succeeded: bool) {
         let Some(round) = self.current.take() else { return };
-        let Round { tablet, replica_set_epoch, watermark, is_handoff_complete, .. } = round;
+        let Round { tablet, replica_set_epoch, mut watermark, is_handoff_complete, .. } = round;
+        watermark.merge(&round.confirmed_sloppy_dots.unwrap_or_default());
         let now_us = cx.now.steady_us;
         self.next_round_us = now_us + PAUSE_US;
         // A failed tablet also moves to the back of the queue.

@@ -18,7 +18,7 @@ use crate::quorum::system_keys;
 use crate::quorum::timing::{age_ms, clock_error};
 use crate::store::{Change, ColumnFamily};
 use crate::version::{
-    CausalContext, Conflict, Dot, Put, Record, SIBLING_COUNT_MAX, Sibling, Watermark,
+    Actor, CausalContext, Conflict, Dot, Put, Record, SIBLING_COUNT_MAX, Sibling, Watermark,
 };
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -28,7 +28,7 @@ use smallvec::SmallVec;
 pub(super) struct Update {
     /// In key order. Read from the store, then modified in place.
     pub(super) records: DecodedRecords,
-    /// The dots that the job assigned.
+    /// The dots that the job assigned, under [`Actor::Strict`] so that they are in order.
     pub(super) dots: SmallVec<[Dot; 1]>,
     /// A merged value lost to a later one under last-writer-wins.
     pub(super) is_superseded: bool,
@@ -45,7 +45,7 @@ impl Update {
         let conflict = cx.keyspace().settings().conflict;
         let no_watermark = Watermark::NONE;
         match job {
-            Job::Coordinate { write, pre_read, arrived_us, deadline_us } => {
+            Job::Coordinate { write, actor, pre_read, arrived_us, deadline_us } => {
                 if *deadline_us < cx.now.steady_us && !planted(Bug::RetryNotDeduplicated) {
                     return Err(RequestError::TimedOut { heard: 0 });
                 }
@@ -59,7 +59,7 @@ impl Update {
                         self.records[index].1.merge(record, conflict, watermark, &no_watermark);
                     }
                 }
-                self.assign_dots(cx, write, *arrived_us, watermark)?;
+                self.assign_dots(cx, write, *actor, *arrived_us, watermark)?;
             }
             Job::Merge { records, watermark, .. } => {
                 for (key, record) in records {
@@ -76,6 +76,16 @@ impl Update {
                     let is_kept = |dot| local.siblings().iter().any(|sibling| sibling.dot == dot);
                     self.is_superseded |= conflict == Conflict::LastWriterWins
                         && latest.is_some_and(|dot| !is_kept(dot));
+                }
+            }
+            Job::HandBack { entries } => {
+                for (key, entry) in entries {
+                    let Some(index) = index_of_key(&self.records, key) else { continue };
+                    let watermark = tablets.get_watermark(tablet_of(cx, key));
+                    let local = &mut self.records[index].1;
+                    let watermark = watermark.unwrap_or(&no_watermark);
+                    local.merge(&entry.record, conflict, watermark, &no_watermark);
+                    local.order_blind_writes(&entry.record, entry.replaces_before);
                 }
             }
             Job::StoreIf { .. } => unreachable!("a failed conditional write becomes a merge"),
@@ -108,6 +118,7 @@ impl Update {
         &mut self,
         cx: &mut EngineContext<'_>,
         write: &Write,
+        actor: Actor,
         arrived_us: u64,
         watermark: &Watermark,
     ) -> Result<(), RequestError> {
@@ -142,6 +153,7 @@ impl Update {
                 return Err(RequestError::Overloaded { retry_after_ms: 100 });
             };
             self.dots.push(dot);
+            let dot = dot.with_actor(actor);
             if entry.seen.as_ref().is_some_and(|causal_context| causal_context.context.covers(dot))
             {
                 return Err(RequestError::invalid(
@@ -217,6 +229,18 @@ impl Update {
             false => Transitions::new(),
         };
         debug_assert!(fast_path::equals_merge(cx, old, &records, &transitions));
+        (changes, Some(self.prepare(write_id, write, records, transitions)))
+    }
+
+    /// Returns what the coordinator of `write` needs to replicate it. `records` holds the encoded
+    /// new records.
+    pub(super) fn prepare(
+        &self,
+        write_id: u64,
+        write: &Write,
+        records: Records,
+        transitions: Transitions,
+    ) -> PreparedWrite {
         let context = |entry: &Entry| {
             index_of_key(&self.records, entry.key.stored()).map_or(CausalContext::EMPTY, |index| {
                 self.records[index]
@@ -228,7 +252,7 @@ impl Update {
         let latest = self.records.iter().filter_map(|(_, record)| record.latest());
         let time = latest.map(|sibling| sibling.time).max().unwrap_or_default();
         let first_dot = self.dots.first().copied();
-        (changes, Some(PreparedWrite { write_id, records, transitions, contexts, time, first_dot }))
+        PreparedWrite { write_id, records, transitions, contexts, time, first_dot }
     }
 
     /// Returns the changes to records, leaf digests and the tombstone index. `encoded` holds the

@@ -87,7 +87,7 @@ pub(crate) fn acknowledge(
 }
 
 /// Returns the records that have several siblings (concurrent values), with the values removed.
-fn records_with_siblings(records: &[(Bytes, Record)]) -> Records {
+pub(crate) fn records_with_siblings(records: &[(Bytes, Record)]) -> Records {
     let conflicting = records.iter().filter(|(_, record)| record.siblings().len() > 1);
     conflicting
         .map(|(key, record)| (key.clone(), record.without_values().encode().into()))

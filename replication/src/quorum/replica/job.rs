@@ -3,13 +3,14 @@
 //! A [`Dot`] is the unique version of a write. The [`Watermark`] of a tablet (a token range) covers
 //! the writes that all its replicas have received.
 
+use super::held_format::HeldEntry;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::engine::{RequestError, Write};
 use crate::quorum::message::{Records, StoreStatus, Transitions};
 use crate::quorum::records::DecodedRecords;
 use crate::store::Keys;
-use crate::version::{CausalContext, Dot, Watermark};
+use crate::version::{Actor, CausalContext, Dot, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ pub(crate) enum Job {
     /// Assigns dots to a client's write and stores it.
     Coordinate {
         write: Arc<Write>,
+        actor: Actor,
         /// Records that the coordinator read from a quorum. They are merged first.
         pre_read: DecodedRecords,
         /// When the write arrived at this node.
@@ -32,6 +34,8 @@ pub(crate) enum Job {
     Merge { records: DecodedRecords, encoded: Records, watermark: Watermark, is_synced: bool },
     /// Stores the records as they are if the transitions apply, and merges them otherwise.
     StoreIf { records: Records, transitions: Transitions, is_synced: bool },
+    /// Merges the entries that a substitute has held, and syncs them.
+    HandBack { entries: Vec<(Bytes, HeldEntry)> },
     /// Removes deleted and expired keys that are below the tablet's watermark.
     Purge {
         keys: Vec<Bytes>,
@@ -53,6 +57,7 @@ impl Job {
             Job::Coordinate { write, .. } => write.entries.first().map(|entry| entry.key.stored()),
             Job::Merge { records, .. } => records.first().map(|record| &record.0),
             Job::StoreIf { records, .. } => records.first().map(|record| &record.0),
+            Job::HandBack { entries } => entries.first().map(|entry| &entry.0),
             Job::Purge { keys, .. } => keys.first(),
         }
     }
@@ -65,6 +70,7 @@ impl Job {
             }
             Job::Merge { records, .. } => records.iter().map(|(key, _)| key.clone()).collect(),
             Job::StoreIf { records, .. } => records.iter().map(|(key, _)| key.clone()).collect(),
+            Job::HandBack { entries } => entries.iter().map(|(key, _)| key.clone()).collect(),
             Job::Purge { keys, .. } => keys.iter().cloned().collect(),
         };
         if keys.len() > 1 {
@@ -78,6 +84,7 @@ impl Job {
         match self {
             Job::Coordinate { write, .. } => write.is_synced,
             Job::Merge { is_synced, .. } | Job::StoreIf { is_synced, .. } => *is_synced,
+            Job::HandBack { .. } => true,
             Job::Purge { .. } => false,
         }
     }
@@ -104,6 +111,14 @@ pub(crate) enum JobOwner {
     CopySync(u64),
     /// The final sync of a repair round.
     RoundSync(u64),
+    /// A coordinator that sent records to this node as a substitute, in its request `id`.
+    Hold { peer: NodeId, id: u64, is_blind: bool },
+    /// A substitute that handed records back, in its request `id`.
+    HandBack { peer: NodeId, id: u64 },
+    /// A handback of this node to its own replica.
+    LocalHandBack(u64),
+    /// The deletion of a page that a handback has delivered.
+    Release(u64),
 }
 
 /// A peer that waits for a `Replicated` response.
@@ -149,6 +164,10 @@ pub(crate) struct FinishedJob {
     pub(crate) owner: JobOwner,
     pub(crate) result: JobResult,
 }
+
+/// The outcomes of one store reply. A coordinated write is prepared first and finishes later, or
+/// does both at once if it changes nothing.
+pub(crate) type Progress = (Option<PreparedWrite>, Option<FinishedJob>);
 
 /// A job was not started because its tablet is being dropped for a rebuild.
 #[derive(Debug)]

@@ -16,7 +16,8 @@
 
 use super::apply::Update;
 use super::fast_path;
-use super::job::{FinishedJob, Job, JobOwner, JobResult, PreparedWrite, TabletClosed};
+use super::held::HeldRecords;
+use super::job::{FinishedJob, Job, JobOwner, JobResult, Progress, TabletClosed};
 use super::locks::{LockSet, LockTable, locks_of};
 use super::summary::OldRecord;
 use super::tablets::TabletStates;
@@ -35,10 +36,6 @@ use crate::version::{Dot, Record, Watermark};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
-
-/// The outcomes of one store reply. A coordinated write is prepared first and finishes later, or
-/// does both at once if it changes nothing.
-type Progress = (Option<PreparedWrite>, Option<FinishedJob>);
 
 #[derive(Debug)]
 struct RunningJob {
@@ -63,6 +60,7 @@ struct RunningJob {
 #[derive(Debug, Default)]
 pub(crate) struct Replica {
     pub(crate) tablets: TabletStates,
+    pub(crate) held: HeldRecords,
     /// Keyed by job id, which is also the token of the job's store calls.
     jobs: IdMap<RunningJob>,
     newest_job_id: u64,
@@ -293,11 +291,7 @@ impl Replica {
             self.unsynced.on_synced(id);
         }
         let Update { records, dots, is_superseded } = running.update;
-        let status = match error {
-            None => StoreStatus::Stored { is_synced: running.is_synced, is_superseded },
-            Some(StoreError::NoSpace) => StoreStatus::NoSpace,
-            Some(StoreError::Damaged | StoreError::Failed) => StoreStatus::Failed,
-        };
+        let status = StoreStatus::of(error, running.is_synced, is_superseded);
         if error.is_some() && !dots.is_empty() {
             // See invariant 2.
             cx.identity.end();

@@ -7,6 +7,8 @@ mod apply;
 mod direct;
 mod fast_path;
 pub(crate) mod fetch;
+mod held;
+pub(crate) mod held_format;
 pub(crate) mod incoming;
 mod job;
 mod local;
@@ -15,6 +17,8 @@ mod summary;
 mod tablets;
 mod unsynced;
 
+pub(crate) use held::HeldJob;
+pub(crate) use held_format::HeldEntry;
 pub(crate) use job::{FinishedJob, Job, JobOwner, JobResult, PreparedWrite};
 pub(crate) use local::Replica;
 pub(crate) use summary::version_hash;

@@ -10,7 +10,7 @@ use crate::cluster::Tablet;
 use crate::engine::EngineContext;
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};
 use crate::quorum::io::{Io, StoreCalls, StoreResult};
-use crate::quorum::message::{Message, StoreStatus};
+use crate::quorum::message::Message;
 use crate::quorum::records::tablet_span;
 use crate::quorum::replica::Replica;
 use crate::store::{ColumnFamily, StoreRequest, StoreResponse};
@@ -175,12 +175,13 @@ impl Handoffs {
             && !cx.members(tablet).contains(cx.node)
             && cx.is_current(tablet, epoch)
         {
-            let status = match self.empty_tablets.contains(&tablet) {
-                true => StoreStatus::Stored { is_synced: false, is_superseded: false },
-                false => StoreStatus::Failed,
-            };
-            cx.send(from, &Message::Replicated { id, status, siblings: None }.encode());
+            cx.send(from, &Message::confirmation(id, self.is_complete(cx, tablet)).encode());
         }
+    }
+
+    /// Returns true unless this node is a former replica that may still have records of the tablet.
+    pub(crate) fn is_complete(&self, cx: &EngineContext<'_>, tablet: TabletId) -> bool {
+        cx.members(tablet).contains(cx.node) || self.empty_tablets.contains(&tablet)
     }
 
     fn back_off(&mut self, cx: &EngineContext<'_>) {

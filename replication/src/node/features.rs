@@ -1,0 +1,54 @@
+//! Enables sloppy quorums once every node understands them.
+//!
+//! Version 0.1.0 would ignore their messages, and could purge the writes that substitutes hold. So
+//! nodes report their support in the last byte of each heartbeat, which that version ignores. The
+//! decision is stored, because it must hold after a restart while other nodes are down.
+
+use crate::base::ids::NodeId;
+use crate::cluster::Cluster;
+use std::collections::BTreeMap;
+
+/// The system key that exists once sloppy quorums are enabled.
+pub(super) const SLOPPY_KEY: &[u8] = b"sloppy";
+
+const IS_SUPPORTED: u8 = 1;
+const IS_ENABLED: u8 = 2;
+
+/// The optional protocol features of this node and its peers.
+#[derive(Debug, Default)]
+pub(super) struct Features {
+    pub(super) is_enabled: bool,
+    /// The flags in each peer's latest heartbeat.
+    flags: BTreeMap<NodeId, u8>,
+}
+
+impl Features {
+    /// Returns the byte to append to a heartbeat.
+    pub(super) fn trailer(&self) -> u8 {
+        IS_SUPPORTED | (u8::from(self.is_enabled) * IS_ENABLED)
+    }
+
+    /// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes
+    /// them and takes 8 bytes.
+    pub(super) fn record(&mut self, peer: NodeId, trailer: &[u8]) {
+        self.flags.insert(peer, trailer.get(trailer.len() / 8 * 8).copied().unwrap_or(0));
+    }
+
+    /// Returns true if this call has enabled sloppy quorums.
+    pub(super) fn update(&mut self, node: NodeId, cluster: &Cluster) -> bool {
+        self.flags.retain(|peer, _| cluster.node(*peer).is_some());
+        if self.is_enabled || cluster.node(node).is_none() {
+            return false;
+        }
+        let has = |peer, flag| self.flags.get(&peer).is_some_and(|flags| flags & flag != 0);
+        let mut peers = cluster.nodes().map(|peer| peer.id).filter(|peer| *peer != node);
+        self.is_enabled = self.flags.keys().any(|peer| has(*peer, IS_ENABLED))
+            || peers.all(|peer| has(peer, IS_SUPPORTED));
+        self.is_enabled
+    }
+
+    /// Returns whether sloppy quorums are enabled, and no older node has joined since.
+    pub(super) fn allows_sloppy(&self) -> bool {
+        self.is_enabled && self.flags.values().all(|flags| flags & IS_SUPPORTED != 0)
+    }
+}

@@ -1,0 +1,147 @@
+//! Runs with sloppy quorums: their plans, their extra faults, and their checks.
+//!
+//! In such a run, most operations use a second set of keys, which share tablets with the
+//! strict ones. Most requests for those keys are sloppy. Their reads may be stale, so only the reads
+//! after convergence are checked for lost and revived values.
+
+use super::SimRandom;
+use super::check;
+use super::faults::Fault;
+use super::history::{Operation, WorkloadKind};
+use super::run::{Plan, SimEvent, Simulation};
+use crate::base::ids::{NodeId, TabletId};
+use crate::engine::QuorumMode;
+use crate::store::{ColumnFamily, Span};
+
+/// Keys from this number on are used with sloppy quorums.
+const FIRST_SLOPPY_KEY: u64 = 100;
+
+/// The name of an outage in [`Report::fired`](super::Report::fired).
+const OUTAGE: &str = "replica outage";
+
+impl Plan {
+    /// Generates a random plan for [`run_sloppy`](super::run_sloppy). It has enough nodes for
+    /// substitutes, and lasts long enough for sloppy writes to be purged.
+    pub fn sloppy_from_seed(seed: u64) -> Plan {
+        let (plan, mut random) = (Plan::from_seed(seed), SimRandom::new(!seed));
+        let nodes = if plan.datacenters > 1 { 8 } else { 4 + random.below(3) };
+        let chaos_us = 5_000_000 + plan.chaos_us * 3 / 2;
+        Plan { nodes, chaos_us, retry_ms: 1500 + random.below(500) as u32, ..plan }
+    }
+}
+
+impl Simulation<'_> {
+    /// Chooses the key of a new operation, given its number among the strict keys.
+    pub(super) fn choose_key(&mut self, workload: WorkloadKind, key: u64) -> u64 {
+        let is_sloppy =
+            self.is_sloppy && workload != WorkloadKind::Register && self.random.per_mille(700);
+        if is_sloppy { FIRST_SLOPPY_KEY + key } else { key }
+    }
+
+    /// Chooses the mode of a request. A write keeps its mode when it is retried.
+    pub(super) fn quorum_mode(&self, operation: &Operation) -> QuorumMode {
+        let number = operation.write.unwrap_or(self.last_request);
+        match is_sloppy_key(operation) && self.is_fault_phase && !number.is_multiple_of(5) {
+            true => QuorumMode::Sloppy,
+            false => QuorumMode::Strict,
+        }
+    }
+
+    /// Takes some or all replicas of a tablet down, or cuts them off, for long enough to be noticed.
+    pub(super) fn start_outage(&mut self) {
+        let Ok(keyspace) = self.cluster.keyspace(self.siblings_keyspace) else { return };
+        if !self.is_fault_phase {
+            return;
+        }
+        let mut replicas =
+            keyspace.tablet(TabletId(self.random.below(2) as u32)).members().read.to_vec();
+        let mut survivor = None;
+        for _ in 0..self.random.below(3).min(self.random.below(3)) {
+            survivor = Some(replicas.remove(self.random.below(replicas.len() as u64) as usize));
+        }
+        let duration_us = 2_500_000 + self.random.below(2_500_000);
+        if self.random.per_mille(500) {
+            let others = self.machines.keys().filter(|node| !replicas.contains(node));
+            self.network.partition(&replicas, &others.copied().collect::<Vec<_>>(), false);
+            self.schedule(duration_us, SimEvent::RestoreNetwork);
+        } else {
+            for node in replicas {
+                let (loses_power, delay_us) =
+                    (self.random.per_mille(500), self.random.below(800_000));
+                self.crash(node, loses_power);
+                self.schedule(duration_us + delay_us, SimEvent::Start(node));
+            }
+        }
+        *self.fault_counts.entry(OUTAGE).or_default() += 1;
+        self.schedule(duration_us - 1, SimEvent::EndOutage(survivor));
+    }
+
+    /// Just before the replicas return, removes copies that sloppy writes rely on: cuts the power of
+    /// substitutes, and destroys the `survivor` among the replicas if the plan allows it.
+    pub(super) fn end_outage(&mut self, survivor: Option<NodeId>) {
+        if !self.is_fault_phase {
+            return;
+        }
+        let absence_us = self.random.below(12_000_000);
+        if self.random.per_mille(600) {
+            let holders = self.machines.keys().copied().filter(|node| self.holds_records(*node));
+            for node in holders.collect::<Vec<NodeId>>() {
+                if self.random.per_mille(800) && self.crash(node, true) {
+                    self.schedule(absence_us, SimEvent::Start(node));
+                }
+            }
+        }
+        if let Some(node) = survivor.filter(|node| self.machines.contains_key(node))
+            && self.plan.faults.contains(&Fault::Replace)
+            && self.replace_node(node)
+        {
+            *self.fault_counts.entry(Fault::Replace.name()).or_default() += 1;
+        }
+        let pause_us = 300_000 + self.random.below(8_000_000);
+        self.schedule(pause_us, SimEvent::StartOutage);
+    }
+
+    /// Returns true if the running node holds records as a substitute.
+    pub(super) fn holds_records(&self, node: NodeId) -> bool {
+        // The keys of held records and of their summaries start with 'x' and 'u'.
+        [b"x", b"u"].into_iter().any(|prefix| {
+            let span = Span::prefix(prefix);
+            !self.scan_store(node, ColumnFamily::System, &span).is_empty()
+        })
+    }
+
+    /// Returns true if a write may have only 1 copy left, because a node has lost its data and a
+    /// substitute has not handed back yet.
+    pub(super) fn awaits_handback(&self) -> bool {
+        let has_lost_data = self.fault_counts.contains_key(Fault::Replace.name());
+        let may_hold = |(id, machine): (&NodeId, &super::run::Machine)| {
+            machine.store.is_none() || self.holds_records(*id)
+        };
+        self.is_sloppy && has_lost_data && self.machines.iter().any(may_hold)
+    }
+
+    /// Checks the history. The operations from `converged_us` on are the final reads.
+    pub(super) fn check_history(&self, converged_us: u64) -> Result<(), String> {
+        let (sloppy, strict): (Vec<Operation>, Vec<Operation>) =
+            self.history.iter().cloned().partition(is_sloppy_key);
+        check::check(&strict)?;
+        let has_correct_clocks = !self.plan.faults.contains(&Fault::ClockJump);
+        check::check_each_key(&sloppy, |workload, operations| {
+            let is_final = |it: &&Operation| it.write.is_some() || it.begin_us >= converged_us;
+            let operations: Vec<&Operation> = operations.iter().copied().filter(is_final).collect();
+            match workload {
+                WorkloadKind::Values | WorkloadKind::Local | WorkloadKind::Each => {
+                    check::values(&operations)
+                }
+                // Timestamps order these writes.
+                WorkloadKind::Over if has_correct_clocks => check::overwrites(&operations),
+                WorkloadKind::Last if has_correct_clocks => check::last_writer_wins(&operations),
+                _ => Ok(()),
+            }
+        })
+    }
+}
+
+pub(super) fn is_sloppy_key(operation: &Operation) -> bool {
+    operation.key >= FIRST_SLOPPY_KEY
+}
