@@ -123,9 +123,9 @@ impl Node {
 
     pub(super) fn update_features(&mut self, actions: &mut Vec<Action>) {
         if self.features.update(self.id, &self.cluster) {
-            // If this write is lost, the node learns the decision from its peers again.
+            // If this write fails, the node learns the decision from its peers again.
             let put = Change::Put(ColumnFamily::System, SLOPPY_KEY.into(), Bytes::new());
-            let request = StoreRequest::Write { changes: vec![put], is_synced: false };
+            let request = StoreRequest::Write { changes: vec![put], is_synced: true };
             self.request_store(FEATURES_TOKEN, request, actions);
         }
         self.sloppy.is_allowed = self.features.allows_sloppy();

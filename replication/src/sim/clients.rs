@@ -219,6 +219,7 @@ impl Simulation<'_> {
             required_datacenter.is_none_or(|candidate| candidate == self.datacenter(*node) as u64)
         };
         let nodes: Vec<NodeId> = self.machines.keys().copied().filter(is_eligible).collect();
+        self.prefer_running_nodes();
         let preferred = std::mem::take(&mut self.next_targets);
         let preferred: Vec<NodeId> =
             preferred.into_iter().filter(|candidate| nodes.contains(candidate)).collect();

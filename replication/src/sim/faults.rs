@@ -93,6 +93,8 @@ impl Simulation<'_> {
             return;
         }
         let pause_us = 100_000 + self.random.below(900_000);
+        // Outages need healthy nodes as substitutes.
+        let pause_us = if self.is_sloppy { 3 * pause_us } else { pause_us };
         self.schedule(pause_us, SimEvent::InjectFault);
         let Some(&fault) = self.random.pick(&self.plan.faults) else { return };
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();

@@ -180,6 +180,8 @@ pub(super) struct Simulation<'a> {
     pub(super) plan: Plan,
     /// The run uses sloppy quorums too.
     pub(super) is_sloppy: bool,
+    /// The network is not restored before this time.
+    pub(super) outage_end_us: u64,
     stores: &'a mut dyn Stores,
     pub(super) random: SimRandom,
     pub(super) now_us: u64,
@@ -302,6 +304,7 @@ impl<'a> Simulation<'a> {
         let mut simulation = Simulation {
             plan: plan.clone(),
             is_sloppy,
+            outage_end_us: 0,
             stores,
             random: SimRandom::new(plan.seed ^ 0x5eed),
             now_us: 1_000_000,
@@ -406,6 +409,7 @@ impl<'a> Simulation<'a> {
             SimEvent::InjectFault => self.inject_random_fault(),
             SimEvent::StartOutage => self.start_outage(),
             SimEvent::EndOutage(survivor) => self.end_outage(survivor),
+            SimEvent::RestoreNetwork if self.now_us < self.outage_end_us => {}
             SimEvent::RestoreNetwork => self.network.restore(),
             SimEvent::Start(node) => self.start(node),
             SimEvent::Propose(command) => {

@@ -24,9 +24,11 @@ impl Plan {
     /// substitutes, and lasts long enough for sloppy writes to be purged.
     pub fn sloppy_from_seed(seed: u64) -> Plan {
         let (plan, mut random) = (Plan::from_seed(seed), SimRandom::new(!seed));
-        let nodes = if plan.datacenters > 1 { 8 } else { 4 + random.below(3) };
+        let nodes = if plan.datacenters > 1 { 8 } else { (5 + random.below(3)).min(6) };
         let chaos_us = 5_000_000 + plan.chaos_us * 3 / 2;
-        Plan { nodes, chaos_us, retry_ms: 1500 + random.below(500) as u32, ..plan }
+        // Clients spend much of an outage waiting for timeouts.
+        let clients = if plan.pause_us < 100_000 { plan.clients } else { 3 * plan.clients };
+        Plan { nodes, clients, chaos_us, retry_ms: 1500 + random.below(500) as u32, ..plan }
     }
 }
 
@@ -47,6 +49,14 @@ impl Simulation<'_> {
         }
     }
 
+    /// Makes the next request avoid the nodes that are down, as a client with failover would.
+    pub(super) fn prefer_running_nodes(&mut self) {
+        if self.is_sloppy && self.next_targets.is_empty() {
+            let running = self.machines.iter().filter(|(_, machine)| machine.node.is_some());
+            self.next_targets = running.map(|(id, _)| *id).collect();
+        }
+    }
+
     /// Takes some or all replicas of a tablet down, or cuts them off, for long enough to be noticed.
     pub(super) fn start_outage(&mut self) {
         let Ok(keyspace) = self.cluster.keyspace(self.siblings_keyspace) else { return };
@@ -59,11 +69,11 @@ impl Simulation<'_> {
         for _ in 0..self.random.below(3).min(self.random.below(3)) {
             survivor = Some(replicas.remove(self.random.below(replicas.len() as u64) as usize));
         }
-        let duration_us = 2_500_000 + self.random.below(2_500_000);
+        let duration_us = 3_500_000 + self.random.below(3_000_000);
+        self.outage_end_us = self.now_us + duration_us;
         if self.random.per_mille(500) {
             let others = self.machines.keys().filter(|node| !replicas.contains(node));
             self.network.partition(&replicas, &others.copied().collect::<Vec<_>>(), false);
-            self.schedule(duration_us, SimEvent::RestoreNetwork);
         } else {
             for node in replicas {
                 let (loses_power, delay_us) =
@@ -73,6 +83,7 @@ impl Simulation<'_> {
             }
         }
         *self.fault_counts.entry(OUTAGE).or_default() += 1;
+        self.schedule(duration_us, SimEvent::RestoreNetwork);
         self.schedule(duration_us - 1, SimEvent::EndOutage(survivor));
     }
 
