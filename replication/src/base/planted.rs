@@ -74,8 +74,6 @@ bugs! {
         "a substitute deletes its records after a handback that the replicas did not acknowledge";
     ReleaseKeepsIncarnation = "release-keeps-incarnation":
         "a substitute that handed back its own writes keeps assigning dots of that incarnation";
-    SubstituteSharesActor = "substitute-shares-actor":
-        "a substitute assigns dots under the same name as it does as a replica";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.

@@ -66,7 +66,7 @@ impl Simulation<'_> {
         let mut replicas =
             keyspace.tablet(TabletId(self.random.below(2) as u32)).members().read.to_vec();
         let mut survivor = None;
-        for _ in 0..self.random.below(3).min(self.random.below(3)) {
+        for _ in 0..self.random.below(2) + u64::from(self.random.per_mille(100)) {
             survivor = Some(replicas.remove(self.random.below(replicas.len() as u64) as usize));
         }
         let duration_us = 3_500_000 + self.random.below(3_000_000);
@@ -84,14 +84,21 @@ impl Simulation<'_> {
         }
         *self.fault_counts.entry(OUTAGE).or_default() += 1;
         self.schedule(duration_us, SimEvent::RestoreNetwork);
-        self.schedule(duration_us - 1, SimEvent::EndOutage(survivor));
+        self.schedule(duration_us - 600_000, SimEvent::EndOutage(survivor));
     }
 
     /// Just before the replicas return, removes copies that sloppy writes rely on: cuts the power of
-    /// substitutes, and destroys the `survivor` among the replicas if the plan allows it.
+    /// substitutes, and corrupts or destroys the `survivor` among the replicas if the plan allows.
     pub(super) fn end_outage(&mut self, survivor: Option<NodeId>) {
         if !self.is_fault_phase {
             return;
+        }
+        let survivor = survivor.filter(|node| self.machines.contains_key(node));
+        if let Some(node) = survivor
+            && self.plan.faults.contains(&Fault::Damage)
+            && (0..4).all(|_| self.corrupt_record(node, None))
+        {
+            *self.fault_counts.entry(Fault::Damage.name()).or_default() += 1;
         }
         let absence_us = self.random.below(12_000_000);
         if self.random.per_mille(600) {
@@ -102,13 +109,13 @@ impl Simulation<'_> {
                 }
             }
         }
-        if let Some(node) = survivor.filter(|node| self.machines.contains_key(node))
+        if let Some(node) = survivor
             && self.plan.faults.contains(&Fault::Replace)
             && self.replace_node(node)
         {
             *self.fault_counts.entry(Fault::Replace.name()).or_default() += 1;
         }
-        let pause_us = 300_000 + self.random.below(8_000_000);
+        let pause_us = 900_000 + self.random.below(10_000_000);
         self.schedule(pause_us, SimEvent::StartOutage);
     }
 

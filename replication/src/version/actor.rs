@@ -10,7 +10,6 @@
 
 use super::dot::{Dot, Incarnation};
 use crate::base::ids::NodeId;
-use crate::base::planted::{Bug, planted};
 
 /// The actor is stored in the bits of a node id above these. Ids are assigned in sequence.
 const NODE_BITS: u32 = 32;
@@ -30,8 +29,6 @@ impl Dot {
     /// Returns the dot with the same node, incarnation and counter under another actor.
     #[inline]
     pub(crate) fn with_actor(self, actor: Actor) -> Dot {
-        let is_shared = planted(Bug::SubstituteSharesActor) && actor == Actor::Substitute;
-        let actor = if is_shared { Actor::Strict } else { actor };
         let node = self.incarnation.node.0 & ((1 << NODE_BITS) - 1);
         let node = NodeId(node | (actor as u64) << NODE_BITS);
         Dot { incarnation: Incarnation { node, ..self.incarnation }, ..self }

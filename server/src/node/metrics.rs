@@ -55,7 +55,7 @@ struct ReplicationMetric {
 /// The replication metrics. Each has one series per keyspace whose engine reports it.
 ///
 /// Dashboards and alerts depend on the names, so they must not change.
-static REPLICATION_METRICS: [ReplicationMetric; 12] = [
+static REPLICATION_METRICS: [ReplicationMetric; 16] = [
     ReplicationMetric {
         label: quorum::REQUESTS_IN_FLIGHT,
         name: "replication_requests_in_work",

@@ -35,7 +35,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
-use treering_replication::engine::{self, RequestError};
+use treering_replication::engine::RequestError;
 use treering_replication::version::{OperationId, RecordView};
 
 /// Limit on the total size of the results of one `MultiGet`, which must fit in one message.

@@ -63,7 +63,7 @@ mod instrumented {
     const NO_BUG: &str = "none";
 
     /// The bugs that `--quick` skips. They need a separate build, or take many cases to trigger.
-    const SLOW_BUGS: [&str; 8] = [
+    const SLOW_BUGS: [&str; 9] = [
         "batch-published-early",
         "drained-before-written",
         "incarnation-not-renewed",
@@ -72,6 +72,7 @@ mod instrumented {
         "switch-not-fenced",
         "duplicate-coordinated",
         "read-during-rebuild",
+        "held-records-ignored",
     ];
 
     pub(crate) fn run(arguments: &PlantedArguments) -> Result<ExitCode, String> {
@@ -240,9 +241,8 @@ mod instrumented {
     /// shows the numbers. For most bugs, a wrong guess only costs time.
     fn expected_suite(name: &str) -> Option<u8> {
         Some(match name {
-            "substitute-not-synced" | "substitute-shares-actor" => SLOPPY_CLUSTERS_SUITE,
+            "substitute-not-synced" | "release-keeps-incarnation" => SLOPPY_CLUSTERS_SUITE,
             "held-records-ignored" | "released-undelivered" => SLOPPY_CLUSTERS_SUITE,
-            "release-keeps-incarnation" => SLOPPY_CLUSTERS_SUITE,
             _ if replication_bugs::BUGS.iter().any(|(bug, _)| *bug == name) => CLUSTERS_SUITE,
             "failed-sync-retried" => 6,
             "wal-error-ignored" | "manifest-error-ignored" | "no-space-poisons" => 5,
