@@ -28,6 +28,8 @@ pub(crate) mod level;
 mod limits;
 mod message;
 pub mod metrics;
+#[cfg(feature = "lsm")]
+pub mod offline;
 mod peer_requests;
 mod records;
 mod repair;

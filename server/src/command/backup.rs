@@ -1,8 +1,16 @@
-//! The client side of `treering backup`: writes the streamed files to a local directory.
+//! The client side of `treering backup`. This file writes the streamed files of a node backup to a
+//! local directory, and the submodules implement `--cluster`.
 //!
 //! The files are written to `DIRECTORY.partial`, which is renamed once all of them are complete and
 //! synced, and is removed after an error. The file name, offset and checksum of every chunk are
 //! validated.
+
+pub(super) mod connection;
+pub(super) mod data_file;
+pub(super) mod manifest;
+pub(super) mod online;
+mod partial;
+mod resume;
 
 use crate::base::error::{Error, Result};
 use crate::base::wire::v1::BackupResponse;
@@ -35,19 +43,25 @@ fn sync_directory(path: &Path) -> Result<()> {
     File::open(path).and_then(|directory| directory.sync_all()).map_err(Error::file(path))
 }
 
+fn already_exists(path: &Path, advice: &str) -> Error {
+    Error::setting("directory", format!("{} already exists; {advice}", path.display()))
+}
+
+/// Returns the absolute paths of `DIRECTORY`, which must not exist, and of `DIRECTORY.partial`.
+fn resolve_destination(directory: &Path) -> Result<(PathBuf, PathBuf)> {
+    let directory = std::path::absolute(directory).map_err(Error::file(directory))?;
+    let name = directory.file_name().filter(|_| directory.symlink_metadata().is_err());
+    let mut name =
+        name.ok_or_else(|| already_exists(&directory, "choose a new directory name"))?.to_owned();
+    name.push(".partial");
+    let partial_directory = directory.with_file_name(name);
+    Ok((directory, partial_directory))
+}
+
 impl BackupWriter {
     /// Creates `DIRECTORY.partial` with mode 0700. Fails if it or `directory` already exists.
     pub(super) fn create(directory: &Path, shows_progress: bool) -> Result<BackupWriter> {
-        let directory = std::path::absolute(directory).map_err(Error::file(directory))?;
-        let already_exists = |path: &Path, advice: &str| {
-            Error::setting("directory", format!("{} already exists; {advice}", path.display()))
-        };
-        let name = directory.file_name().filter(|_| directory.symlink_metadata().is_err());
-        let mut name = name
-            .ok_or_else(|| already_exists(&directory, "choose a new directory name"))?
-            .to_owned();
-        name.push(".partial");
-        let partial_directory = directory.with_file_name(name);
+        let (directory, partial_directory) = resolve_destination(directory)?;
         std::fs::DirBuilder::new().mode(0o700).create(&partial_directory).map_err(|error| {
             match error.kind() {
                 ErrorKind::AlreadyExists => already_exists(

@@ -81,16 +81,23 @@ pub(super) enum ClusterCommand {
         /// Checkpoint name: up to 100 ASCII letters, digits, "-", "_" or ".", not starting with "."
         name: String,
     },
-    /// Back up one running node to a directory on this machine
+    /// Back up a running cluster, or one of its nodes, to a directory on this machine
     ///
-    /// To restore a single-node deployment, run `treering serve --data DIRECTORY`. A node of a
-    /// multi-node cluster refuses to start from a backup. Replace it instead, by running
-    /// `treering serve` with --join and --replace on an empty data directory.
+    /// With --cluster, the backup holds one compressed copy of every keyspace, with every write
+    /// that was acknowledged at QUORUM before it began. It requires the read permission. If it is
+    /// interrupted, run the same command again to resume it.
+    ///
+    /// Without --cluster, the backup is a copy of one node's database, and requires the admin
+    /// permission. `treering restore` loads both kinds into a running cluster. A single-node
+    /// deployment can also start from its node backup, with `treering serve --data DIRECTORY`.
     Backup {
         #[command(flatten)]
         target: Target,
         /// Destination, which must not exist. It appears once the backup is complete and synced
         directory: PathBuf,
+        /// Back up the data of the whole cluster instead of one node
+        #[arg(long)]
+        cluster: bool,
     },
 }
 
@@ -244,7 +251,7 @@ async fn fetch_status(target: &Target, at_rest: bool, with_roots: bool) -> Resul
 
 /// Parses a replication factor, such as `3` or `dc1=3,dc2=2`, into the `replicas` and `datacenters`
 /// fields of a request.
-fn factor(text: &str) -> Result<(u32, HashMap<String, u32>)> {
+pub(super) fn factor(text: &str) -> Result<(u32, HashMap<String, u32>)> {
     if let Ok(replicas) = text.parse() {
         return Ok((replicas, HashMap::new()));
     }
@@ -310,7 +317,10 @@ impl ClusterCommand {
             }
             ClusterCommand::Keyspace(command) => command.run().await?,
             ClusterCommand::Node(command) => command.run().await?,
-            ClusterCommand::Backup { target, directory } => {
+            ClusterCommand::Backup { target, directory, cluster: true } => {
+                backup::online::run(&target, &directory).await?;
+            }
+            ClusterCommand::Backup { target, directory, cluster: false } => {
                 target.require_one_node("backup")?;
                 let mut writer = backup::BackupWriter::create(&directory, !target.json)?;
                 let mut chunks = call!(target, backup, BackupRequest {});

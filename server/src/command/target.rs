@@ -91,7 +91,8 @@ enum Probe {
 }
 
 impl Target {
-    fn addresses(&self) -> impl Iterator<Item = &str> {
+    /// Returns the addresses given with `--node`.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &str> {
         self.node.iter().map(|address| address.trim()).filter(|address| !address.is_empty())
     }
 
@@ -158,8 +159,7 @@ impl Target {
     }
 
     async fn probe(&self, address: &str, timeout: Duration) -> Result<Probe> {
-        let identity = self.certificate.clone().zip(self.key_file.clone());
-        let channel = Dialer { authorities: self.ca.clone(), identity }.dial(address)?;
+        let channel = self.dial(address)?;
         let mut health = HealthClient::new(channel.clone());
         let check = health.check(self.request(HealthCheckRequest::default())?);
         Ok(match tokio::time::timeout(timeout, check).await {
@@ -173,7 +173,14 @@ impl Target {
         })
     }
 
-    fn request<T>(&self, message: T) -> Result<Request<T>> {
+    /// Returns a channel to `address` that connects on first use.
+    pub(super) fn dial(&self, address: &str) -> Result<Channel> {
+        let identity = self.certificate.clone().zip(self.key_file.clone());
+        Ok(Dialer { authorities: self.ca.clone(), identity }.dial(address)?)
+    }
+
+    /// Wraps `message` in a request with the access token.
+    pub(super) fn request<T>(&self, message: T) -> Result<Request<T>> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             let bearer = MetadataValue::try_from(format!("Bearer {}", token.trim()));

@@ -1,0 +1,233 @@
+//! `treering backup --cluster`: scans every tablet at a strict `QUORUM` into compressed files.
+//!
+//! The first run fixes the keyspaces and their files in a plan. A file is the unit of parallelism
+//! and of resumption, and holds one page of a scan in memory while it is written.
+
+use super::connection::{
+    Connection, Destination, fetch_status, run_blocking, strict_quorum, timed,
+};
+use super::data_file::DataWriter;
+use super::manifest::{DataFile, Definition, KeyspaceFiles, Manifest, PLAN, Summary};
+use super::partial::Partial;
+use super::resume;
+use crate::base::wire::v1::scan_response::Entry;
+use crate::base::wire::v1::{ScanRequest, StatusResponse};
+use crate::command::exit::{CommandError, Exit, Result};
+use crate::command::output;
+use crate::command::target::Target;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use prost::Message;
+use serde_json::json;
+use std::cell::Cell;
+use std::path::Path;
+use treering_replication::base::token::Tablets;
+use treering_replication::store::Key;
+
+/// The number of files that are written in parallel.
+const PARALLEL_FILE_COUNT: usize = 8;
+/// The maximum number of files of a replicated keyspace. Like tablet counts, it is a power of 2.
+const FILE_COUNT_MAX: u32 = 64;
+
+/// Returns a progress bar on standard error, which is hidden unless that is a terminal.
+pub(crate) fn progress_bar(target: &Target, length: u64, template: &str) -> ProgressBar {
+    let bar = if target.json { ProgressBar::hidden() } else { ProgressBar::new(length) };
+    let style = ProgressStyle::with_template(template).expect("the progress template is valid");
+    bar.with_style(style).with_finish(ProgressFinish::AndClear)
+}
+
+/// Creates or resumes a backup, and prints the result.
+pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
+    let partial = Partial::open(directory)?;
+    let earlier_plan = partial.plan()?;
+    let connection = Connection::open(target).await?;
+    let (mut manifest, finished) = match earlier_plan {
+        Some(manifest) => {
+            let finished = resume::finished_files(&connection, &partial.path, &manifest).await?;
+            (manifest, finished)
+        }
+        None => {
+            let manifest = plan(&connection);
+            manifest.write(&partial.path, PLAN)?;
+            (manifest, Default::default())
+        }
+    };
+    let (resumed_count, mut summaries) = (finished.len(), finished);
+    let pending = manifest.keyspaces.iter().flat_map(|keyspace| {
+        let files = keyspace.files.iter().filter(|file| !summaries.contains_key(&file.number));
+        files.map(|file| (&keyspace.definition, file))
+    });
+    let pending: Vec<_> = pending.collect();
+    let tablet_count = pending.iter().map(|(_, file)| file.tablets.len() as u64).sum();
+    let template = "{wide_bar} {pos} of {len} tablets, {msg}, {eta} left";
+    let copier = Copier {
+        connection: &connection,
+        directory: &partial.path,
+        progress: progress_bar(target, tablet_count, template),
+        received_bytes: Cell::new(0),
+    };
+    let copies = stream::iter(pending).map(|(definition, file)| copier.copy_file(definition, file));
+    let copied: Result<Vec<_>> = copies.buffer_unordered(PARALLEL_FILE_COUNT).try_collect().await;
+    drop(copier);
+    summaries.extend(copied.map_err(|error| {
+        error.exit.with_message(format!("{}; run the same command to resume", error.message))
+    })?);
+    // The nodes in `--node` may have failed meanwhile, which is no reason to discard the backup.
+    if let Ok(status) = fetch_status(target).await {
+        resume::check_settings(&partial.path, &manifest, &status)?;
+    }
+    for file in manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.files) {
+        file.summary = summaries[&file.number];
+    }
+    partial.commit(&manifest)?;
+    report(target, directory, &manifest, resumed_count)
+}
+
+/// Divides the keyspaces into files.
+fn plan(connection: &Connection<'_>) -> Manifest {
+    let StatusResponse { cluster, epoch, nodes, keyspaces, .. } = &connection.status;
+    let mut number = 0;
+    let keyspaces = keyspaces.iter().map(Definition::of).map(|definition| {
+        let mut file = |node, tablets| {
+            number += 1;
+            DataFile { number, node, tablets, summary: Summary::default() }
+        };
+        let count = definition.tablets;
+        if definition.is_local() {
+            let ids =
+                |is_down| nodes.iter().filter(move |it| it.is_down == is_down).map(|it| it.id);
+            let files = ids(false).map(|id| file(Some(id), 0..count)).collect();
+            return KeyspaceFiles { definition, absent_nodes: ids(true).collect(), files };
+        }
+        let step = count.div_ceil(FILE_COUNT_MAX);
+        let files = (0..count).step_by(step as usize).map(|first| file(None, first..first + step));
+        KeyspaceFiles { definition, absent_nodes: Vec::new(), files: files.collect() }
+    });
+    Manifest {
+        cluster: cluster.clone(),
+        cluster_id: connection.cluster_id,
+        epoch: *epoch,
+        started_ms: connection.clock.now().wall_ms(),
+        keyspaces: keyspaces.collect(),
+    }
+}
+
+/// Copies tablets from the cluster into files.
+struct Copier<'a> {
+    connection: &'a Connection<'a>,
+    directory: &'a Path,
+    progress: ProgressBar,
+    received_bytes: Cell<u64>,
+}
+
+impl Copier<'_> {
+    async fn copy_file(&self, definition: &Definition, file: &DataFile) -> Result<(u32, Summary)> {
+        let status = self.connection.status.keyspaces.iter().find(|it| it.name == definition.name);
+        let path = self.directory.join(file.name());
+        let mut writer = run_blocking(move || DataWriter::create(&path)).await?;
+        for tablet in file.tablets.clone() {
+            let replicas = status.and_then(|keyspace| keyspace.tablets.get(tablet as usize));
+            let replicas = Destination::Prefer(replicas.map_or(&[], |it| &it.members));
+            let destination = file.node.map_or(replicas, Destination::Only);
+            writer = self.copy_tablet(definition, tablet, destination, writer).await?;
+            self.progress.inc(1);
+        }
+        Ok((file.number, run_blocking(|| writer.finish()).await?))
+    }
+
+    /// Appends a tablet's entries. A retry scans from the start and skips those already written.
+    async fn copy_tablet(
+        &self,
+        definition: &Definition,
+        tablet: u32,
+        destination: Destination<'_>,
+        mut writer: DataWriter,
+    ) -> Result<DataWriter> {
+        let (keyspace, options) = (definition.name.clone(), strict_quorum());
+        let scan = ScanRequest { keyspace, tablet: Some(tablet), options, ..Default::default() };
+        let mut attempts = self.connection.attempts(&definition.name, destination);
+        let mut last_key = None;
+        loop {
+            let mut client = attempts.next().await?;
+            let status = match timed(client.scan(self.connection.request(scan.clone())?)).await {
+                Err(status) => status,
+                Ok(mut pages) => loop {
+                    let page = match timed(pages.get_mut().message()).await {
+                        Ok(Some(page)) => page,
+                        Ok(None) => return Ok(writer),
+                        Err(status) => break status,
+                    };
+                    let entries = new_entries(page.entries, definition, tablet, &mut last_key)?;
+                    if !entries.is_empty() {
+                        attempts.progress();
+                        let bytes: usize = entries.iter().map(Entry::encoded_len).sum();
+                        self.received_bytes.set(self.received_bytes.get() + bytes as u64);
+                        self.progress
+                            .set_message(HumanBytes(self.received_bytes.get()).to_string());
+                        writer = run_blocking(|| writer.append(entries).map(|()| writer)).await?;
+                    }
+                },
+            };
+            attempts.fail(&status).await?;
+        }
+    }
+}
+
+/// Returns the entries after `last_key`, and advances it. Fails if one is not in `tablet`.
+fn new_entries(
+    entries: Vec<Entry>,
+    definition: &Definition,
+    tablet: u32,
+    last_key: &mut Option<Key>,
+) -> Result<Vec<Entry>> {
+    let foreign_key = || -> CommandError {
+        Exit::Failed.with_message(format!(
+            "a scan of tablet {tablet} of keyspace {:?} returned a key of another tablet, so the \
+             keyspace was recreated during the backup",
+            definition.name
+        ))
+    };
+    let tablets = Tablets::new(definition.tablets).map_err(|_| foreign_key())?;
+    let mut new = Vec::with_capacity(entries.len());
+    for entry in entries {
+        let key = Key::new(&entry.key, &entry.sort).ok();
+        let key = key.filter(|key| tablets.of(key.token()).0 == tablet).ok_or_else(foreign_key)?;
+        if last_key.as_ref().is_none_or(|last_key| key > *last_key) {
+            *last_key = Some(key);
+            new.push(entry);
+        }
+    }
+    Ok(new)
+}
+
+fn report(target: &Target, directory: &Path, manifest: &Manifest, resumed: usize) -> Result<()> {
+    let (mut keyspaces, mut entries, mut bytes) = (Vec::new(), 0, 0);
+    for KeyspaceFiles { definition, absent_nodes, files } in &manifest.keyspaces {
+        if !absent_nodes.is_empty() {
+            output::print_stderr(&format!(
+                "warning: keyspace {:?} is not replicated, and the backup lacks its entries on \
+                 the nodes {absent_nodes:?}, which were down",
+                definition.name
+            ));
+        }
+        let count: u64 = files.iter().map(|file| file.summary.entries).sum();
+        entries += count;
+        bytes += files.iter().map(|file| file.summary.bytes).sum::<u64>();
+        keyspaces
+            .push(json!({"name": definition.name, "entries": count, "absent_nodes": absent_nodes}));
+    }
+    let path = directory.display().to_string();
+    if target.json {
+        return output::print_json(&json!({
+            "path": path,
+            "bytes": bytes,
+            "entries": entries,
+            "started_ms": manifest.started_ms,
+            "resumed_files": resumed,
+            "keyspaces": keyspaces,
+        }));
+    }
+    let note =
+        if resumed > 0 { format!(", {resumed} files from earlier runs") } else { String::new() };
+    output::print_line(&format!("{path}: {entries} entries, {}{note}", HumanBytes(bytes)))
+}

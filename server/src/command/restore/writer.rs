@@ -1,0 +1,240 @@
+//! Writes the entries of a backup to the cluster, synced and at a strict `QUORUM`.
+//!
+//! A thread reads the backup into batches, and each batch is pipelined on a `Pipe` stream to a
+//! replica of its first key. The oldest value of an entry replaces the current values. Each later
+//! sibling is added after the previous one is acknowledged, which preserves their order.
+
+use super::keyspace::Plan;
+use super::source::{Counts, Source};
+use crate::base::clock::Clock;
+use crate::base::wire::v1::kv_client::KvClient;
+use crate::base::wire::v1::pipe_request::Operation;
+use crate::base::wire::v1::pipe_response::Outcome;
+use crate::base::wire::v1::scan_response::Entry;
+use crate::base::wire::v1::{
+    self, ErrorReason, Level, Mutation, PipeRequest, WriteOptions, WriteRequest,
+};
+use crate::command::backup::connection::{
+    Connection, Destination, OPERATION_TIMEOUT_MS, run_blocking, timed,
+};
+use crate::command::exit::{Exit, Result};
+use crate::node::identity::random_id;
+use bytes::Bytes;
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use indicatif::ProgressBar;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+use treering_replication::base::token::{Tablets, Token};
+use treering_replication::engine::ENTRY_COUNT_MAX;
+
+/// The size limit of a batch with several entries.
+const BATCH_BYTES_MAX: u64 = 1 << 20;
+/// No further batch starts while this many batches or bytes are in flight.
+const IN_FLIGHT_COUNT_MAX: usize = 8;
+const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Default)]
+struct Batch {
+    entries: Vec<Entry>,
+    bytes: u64,
+}
+
+/// A write that has not been acknowledged.
+struct Pending {
+    request: WriteRequest,
+    operation: u64,
+    /// The start of the first attempt that may have been applied.
+    sent_at: Option<Duration>,
+}
+
+/// The unacknowledged writes of a batch by request ID, and the latest timestamp of the others.
+#[derive(Default)]
+struct Writes {
+    pending: BTreeMap<u64, Pending>,
+    latest_time: u64,
+}
+
+/// Writes all entries of a keyspace, and returns their counts once they are durable.
+pub(super) async fn restore(
+    connection: &Connection<'_>,
+    source: &Arc<dyn Source>,
+    plan: &Plan,
+    progress: &ProgressBar,
+) -> Result<Counts> {
+    let replicas = connection.route(&plan.name).await?.tablets;
+    let tablets = Tablets::new(replicas.len() as u32).ok();
+    let (sender, mut batches) = mpsc::channel(1);
+    let (source, name, parts) = (Arc::clone(source), plan.source_name.clone(), plan.parts.clone());
+    let reading = run_blocking(move || {
+        let (clock, mut counts) = (Clock::start(), Counts::default());
+        for (from, to) in parts {
+            // The channel closes only if a write has failed, and that error is reported instead.
+            let send = |batch| {
+                sender.blocking_send((to, batch)).map_err(|_| Exit::Failed.with_message("aborted"))
+            };
+            let mut batch = Batch::default();
+            source.read(&name, from, &mut |mut entry| {
+                let bytes = counts.admit(&mut entry, clock.now().wall_ms());
+                if batch.entries.len() == ENTRY_COUNT_MAX || batch.bytes + bytes > BATCH_BYTES_MAX {
+                    send(std::mem::take(&mut batch))?;
+                }
+                batch.bytes += bytes;
+                batch.entries.extend((!entry.values.is_empty()).then_some(entry));
+                Ok(())
+            })?;
+            send(batch)?;
+        }
+        Ok(counts)
+    });
+    let write = async |node: Option<u64>, batch: Batch| -> Result<u64> {
+        let first = batch.entries.first().zip(tablets);
+        let tablet = first.map(|(entry, tablets)| tablets.of(Token::of(&entry.key)).0 as usize);
+        let preferred = Destination::Prefer(tablet.map_or(&[], |tablet| &replicas[tablet].members));
+        let destination = node.map_or(preferred, Destination::Only);
+        write_batch(connection, &plan.name, destination, batch.entries).await?;
+        progress.inc(batch.bytes);
+        Ok(batch.bytes)
+    };
+    let writing = async {
+        let (mut in_flight, mut bytes) = (FuturesUnordered::new(), 0);
+        loop {
+            let has_room = in_flight.len() < IN_FLIGHT_COUNT_MAX && bytes < IN_FLIGHT_BYTES_MAX;
+            tokio::select! {
+                Some((node, batch)) = batches.recv(), if has_room => {
+                    bytes += batch.bytes;
+                    in_flight.push(write(node, batch));
+                }
+                Some(written) = in_flight.next() => bytes -= written?,
+                else => return Ok(()),
+            }
+        }
+    };
+    Ok(tokio::try_join!(reading, writing)?.0)
+}
+
+async fn write_batch(
+    connection: &Connection<'_>,
+    keyspace: &str,
+    destination: Destination<'_>,
+    mut entries: Vec<Entry>,
+) -> Result<()> {
+    let mut writes = Writes::default();
+    // Without a context a write replaces all values, and with an empty one it replaces none.
+    let mut context = None;
+    while !entries.is_empty() {
+        let partitions = entries.chunk_by_mut(|one, next| one.key == next.key);
+        let first_operation = random_id()?;
+        for (id, partition) in (0..).zip(partitions) {
+            let key = partition[0].key.clone();
+            let mutations = partition.iter_mut().filter_map(|entry| {
+                let v1::Value { value, expires_ms, .. } = entry.values.pop()?;
+                let (sort, context) = (entry.sort.clone(), context.clone());
+                Some(Mutation { sort, value: Some(value), context, ttl_ms: 0, expires_ms })
+            });
+            let (keyspace, mutations) = (keyspace.to_owned(), mutations.collect());
+            let request = WriteRequest { keyspace, key, mutations, options: None };
+            let operation = first_operation.wrapping_add(id);
+            writes.pending.insert(id, Pending { request, operation, sent_at: None });
+        }
+        writes.complete(connection, keyspace, destination).await?;
+        entries.retain(|entry| !entry.values.is_empty());
+        context = Some(Bytes::new());
+    }
+    Ok(())
+}
+
+impl Writes {
+    /// Sends the pending writes until all are acknowledged.
+    async fn complete(
+        &mut self,
+        connection: &Connection<'_>,
+        keyspace: &str,
+        destination: Destination<'_>,
+    ) -> Result<()> {
+        let mut attempts = connection.attempts(keyspace, destination);
+        let after = self.latest_time;
+        loop {
+            let client = attempts.next().await?;
+            let now = connection.clock.elapsed();
+            let requests = self.pending.iter_mut().map(|(id, write)| {
+                let options = WriteOptions {
+                    level: Level::Quorum.into(),
+                    strict: true,
+                    timeout_ms: OPERATION_TIMEOUT_MS,
+                    operation: write.operation,
+                    age_ms: write.sent_at.map_or(0, |start| (now - start).as_millis() as u32 + 1),
+                    after,
+                    ..WriteOptions::default()
+                };
+                write.sent_at.get_or_insert(now);
+                let request = WriteRequest { options: Some(options), ..write.request.clone() };
+                PipeRequest { id: *id, operation: Some(Operation::Write(request)) }
+            });
+            let requests: Vec<_> = requests.collect();
+            let count = requests.len();
+            let result =
+                self.exchange(connection, client, connection.request(requests)?, now).await;
+            if self.pending.len() < count {
+                attempts.progress();
+            }
+            match result {
+                _ if self.pending.is_empty() => return Ok(()),
+                Err(status) => attempts.fail(&status).await?,
+                Ok(error) => {
+                    let exit = match error.reason() {
+                        ErrorReason::NotAllowed => Exit::Denied,
+                        reason if connection.is_permanent(reason) => Exit::Failed,
+                        _ => Exit::Unavailable,
+                    };
+                    attempts.fail_with(error.reason(), exit.with_message(error.message)).await?;
+                }
+            }
+        }
+    }
+
+    /// Makes the attempt that starts at `now`, and removes the acknowledged writes. Returns the
+    /// error of one of the others, preferring a permanent one.
+    async fn exchange(
+        &mut self,
+        connection: &Connection<'_>,
+        mut client: KvClient<Channel>,
+        requests: Request<Vec<PipeRequest>>,
+        now: Duration,
+    ) -> std::result::Result<v1::Error, Status> {
+        let count = requests.get_ref().len();
+        let mut responses = timed(client.pipe(requests.map(stream::iter))).await?.into_inner();
+        let mut last_error = v1::Error::default();
+        for _ in 0..count {
+            let response = timed(responses.message()).await?;
+            let response = response.ok_or_else(|| Status::unavailable("the stream ended early"))?;
+            match response.outcome {
+                Some(Outcome::Written(receipt)) => {
+                    self.latest_time = self.latest_time.max(receipt.time);
+                    self.pending.remove(&response.id);
+                }
+                Some(Outcome::Error(error)) if connection.is_permanent(error.reason()) => {
+                    return Ok(error);
+                }
+                Some(Outcome::Error(error)) => {
+                    let is_rejected = !matches!(
+                        error.reason(),
+                        ErrorReason::UnknownOutcome | ErrorReason::Unspecified
+                    );
+                    if let Some(write) = self.pending.get_mut(&response.id) {
+                        // A write that was certainly not applied need not be deduplicated.
+                        write.sent_at.take_if(|sent_at| is_rejected && *sent_at == now);
+                    }
+                    last_error = error;
+                }
+                _ => return Err(Status::internal("the response does not match the request")),
+            }
+        }
+        // Dropping a stream before its end would reset it. All responses have arrived either way.
+        let _ = timed(responses.message()).await;
+        Ok(last_error)
+    }
+}
