@@ -64,10 +64,11 @@ fn assert_refused_by_name(backup: &str, file: &Path) {
     assert_contains(String::from_utf8(output.stderr).unwrap(), name);
 }
 
-/// Flips bits in `file`, truncates it and removes it, and asserts that each is refused.
-fn assert_corruption_is_refused(backup: &str, file: &Path) {
+/// Flips bits in `file`, truncates it and removes it, and asserts that each is refused. The last
+/// `unused_bytes` of the file hold no data.
+fn assert_corruption_is_refused(backup: &str, file: &Path, unused_bytes: usize) {
     let original = std::fs::read(file).unwrap();
-    let last = original.len() - 1;
+    let last = original.len() - unused_bytes - 1;
     for position in [0, 5, last / 2, last] {
         let mut flipped = original.clone();
         flipped[position] ^= 0x10;
@@ -164,7 +165,7 @@ fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
     assert_contains(nodes[0].cli_err(&["backup", "--cluster", &stale]), "was recreated");
 
     for file in ["MANIFEST", "000070.zst", "000081.zst"] {
-        assert_corruption_is_refused(&backup, &Path::new(&backup).join(file));
+        assert_corruption_is_refused(&backup, &Path::new(&backup).join(file), 0);
     }
     let (last_file, moved) = (format!("{backup}/000082.zst"), path_in(&directory, "moved"));
     std::fs::rename(&last_file, &moved).unwrap();

@@ -42,8 +42,9 @@ pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
     let earlier_plan = partial.plan()?;
     let connection = Connection::open(target).await?;
     let (mut manifest, finished) = match earlier_plan {
-        Some(manifest) => {
+        Some(mut manifest) => {
             let finished = resume::finished_files(&connection, &partial.path, &manifest).await?;
+            resume::omit_absent_nodes(&mut manifest, &finished, &connection.status);
             (manifest, finished)
         }
         None => {

@@ -90,6 +90,23 @@ pub(super) async fn finished_files(
     Ok(finished)
 }
 
+/// Removes the unfinished files of `local` keyspaces whose node is down or was removed.
+pub(super) fn omit_absent_nodes(
+    plan: &mut Manifest,
+    finished: &BTreeMap<u32, Summary>,
+    status: &StatusResponse,
+) {
+    let is_absent = |id: &u64| status.nodes.iter().all(|node| node.id != *id || node.is_down);
+    for KeyspaceFiles { files, absent_nodes, .. } in &mut plan.keyspaces {
+        files.retain(|file| {
+            let absent =
+                file.node.filter(|id| is_absent(id) && !finished.contains_key(&file.number));
+            absent_nodes.extend(absent);
+            absent.is_none()
+        });
+    }
+}
+
 fn read_samples(path: &Path) -> Result<(Summary, Vec<Sample>)> {
     let mut samples = Vec::new();
     let summary = data_file::read(path, None, &mut |entry| {

@@ -145,7 +145,8 @@ fn kind_of(directory: &Path) -> Result<Kind> {
         let files = files.iter().filter(|path| path.is_file());
         files.filter_map(|path| path.file_name()?.to_str()).any(matches)
     };
-    if has(|name| name == PLAN) || directory.extension().is_some_and(|it| it == "partial") {
+    let is_partial = has(|name| name == PLAN) || directory.extension() == Some("partial".as_ref());
+    if is_partial && !has(|name| name == MANIFEST) {
         return Err(Exit::Failed.with_message(format!(
             "{} is an incomplete backup; run `treering backup` again to complete it",
             directory.display()
