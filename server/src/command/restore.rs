@@ -27,9 +27,9 @@ pub(super) enum RestoreCommand {
     /// Load a backup into a running cluster of any size
     ///
     /// Takes one cluster backup (`treering backup --cluster`), or the node backups and checkpoints
-    /// of one cluster, which are merged. The backup is verified before the first write, and is never
-    /// modified. Missing keyspaces are created, which requires the admin permission. Existing ones
-    /// must be empty. If a restore is interrupted, run it again with --overwrite.
+    /// of one cluster, which are merged. The backup is verified before the first write, and is
+    /// never modified. Missing keyspaces are created, which requires the admin permission. Existing
+    /// ones must be empty. If a restore is interrupted, run it again with --overwrite.
     Restore(Restore),
 }
 

@@ -26,7 +26,7 @@ pub(crate) const OPERATION_TIMEOUT_MS: u32 = 15_000;
 /// How long to wait for a response, including the time in the node's queues.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// An operation is abandoned once it has failed for this long without progress.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failure, other nodes are preferred for this long.
 const AVOID_TIME: Duration = Duration::from_secs(10);
 /// The delay before a retry grows by this step, up to `RETRY_DELAY_STEPS_MAX` times.

@@ -60,7 +60,7 @@ pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
     });
     let pending: Vec<_> = pending.collect();
     let tablet_count = pending.iter().map(|(_, file)| file.tablets.len() as u64).sum();
-    let template = "{wide_bar} {pos} of {len} tablets, {msg}, {eta} left";
+    let template = "{wide_bar} {pos} of {len} tablets{msg}, {eta} left";
     let copier = Copier {
         connection: &connection,
         directory: &partial.path,
@@ -164,7 +164,7 @@ impl Copier<'_> {
                         let bytes: usize = entries.iter().map(Entry::encoded_len).sum();
                         self.received_bytes.set(self.received_bytes.get() + bytes as u64);
                         self.progress
-                            .set_message(HumanBytes(self.received_bytes.get()).to_string());
+                            .set_message(format!(", {}", HumanBytes(self.received_bytes.get())));
                         writer = run_blocking(|| writer.append(entries).map(|()| writer)).await?;
                     }
                 },

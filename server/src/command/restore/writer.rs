@@ -29,13 +29,17 @@ use tokio::sync::mpsc;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 use treering_replication::base::token::{Tablets, Token};
-use treering_replication::engine::ENTRY_COUNT_MAX;
 
-/// The size limit of a batch with several entries.
-const BATCH_BYTES_MAX: u64 = 1 << 20;
-/// No further batch starts while this many batches or bytes are in flight.
-const IN_FLIGHT_COUNT_MAX: usize = 8;
+/// The limits of a batch with several entries.
+const BATCH_BYTES_MAX: u64 = 128 << 10;
+const BATCH_ENTRY_COUNT_MAX: usize = 128;
+/// No further batch starts while this many bytes are in flight.
 const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
+/// The number of batches in flight starts at 1. It grows by 1 with each batch that completes within
+/// `TARGET_LATENCY`, and is halved otherwise. A fixed number would make the writes to a slow
+/// cluster time out, and their retries would slow it further.
+const WINDOW_COUNT_MAX: usize = 64;
+const TARGET_LATENCY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Batch {
@@ -79,7 +83,9 @@ pub(super) async fn restore(
             let mut batch = Batch::default();
             source.read(&name, from, &mut |mut entry| {
                 let bytes = counts.admit(&mut entry, clock.now().wall_ms());
-                if batch.entries.len() == ENTRY_COUNT_MAX || batch.bytes + bytes > BATCH_BYTES_MAX {
+                if batch.entries.len() == BATCH_ENTRY_COUNT_MAX
+                    || batch.bytes + bytes > BATCH_BYTES_MAX
+                {
                     send(std::mem::take(&mut batch))?;
                 }
                 batch.bytes += bytes;
@@ -90,25 +96,31 @@ pub(super) async fn restore(
         }
         Ok(counts)
     });
-    let write = async |node: Option<u64>, batch: Batch| -> Result<u64> {
+    let write = async |node: Option<u64>, batch: Batch| -> Result<(u64, Duration)> {
+        let start = connection.clock.elapsed();
         let first = batch.entries.first().zip(tablets);
         let tablet = first.map(|(entry, tablets)| tablets.of(Token::of(&entry.key)).0 as usize);
         let preferred = Destination::Prefer(tablet.map_or(&[], |tablet| &replicas[tablet].members));
         let destination = node.map_or(preferred, Destination::Only);
         write_batch(connection, &plan.name, destination, batch.entries).await?;
         progress.inc(batch.bytes);
-        Ok(batch.bytes)
+        Ok((batch.bytes, connection.clock.elapsed() - start))
     };
     let writing = async {
-        let (mut in_flight, mut bytes) = (FuturesUnordered::new(), 0);
+        let (mut in_flight, mut bytes, mut window) = (FuturesUnordered::new(), 0, 1);
         loop {
-            let has_room = in_flight.len() < IN_FLIGHT_COUNT_MAX && bytes < IN_FLIGHT_BYTES_MAX;
+            let has_room = in_flight.len() < window && bytes < IN_FLIGHT_BYTES_MAX;
             tokio::select! {
                 Some((node, batch)) = batches.recv(), if has_room => {
                     bytes += batch.bytes;
                     in_flight.push(write(node, batch));
                 }
-                Some(written) = in_flight.next() => bytes -= written?,
+                Some(written) = in_flight.next() => {
+                    let (written_bytes, latency) = written?;
+                    bytes -= written_bytes;
+                    window = if latency <= TARGET_LATENCY { window + 1 } else { window / 2 };
+                    window = window.clamp(1, WINDOW_COUNT_MAX);
+                }
                 else => return Ok(()),
             }
         }
@@ -196,6 +208,15 @@ impl Writes {
         }
     }
 
+    /// Turns a write that is too old to be deduplicated into a new one. Returns false if it adds a
+    /// sibling, which a second write would duplicate.
+    fn renew(&mut self, id: u64) -> bool {
+        let Some(write) = self.pending.get_mut(&id) else { return false };
+        write.operation = write.operation.wrapping_add(BATCH_ENTRY_COUNT_MAX as u64);
+        write.sent_at = None;
+        write.request.mutations.iter().all(|mutation| mutation.context.is_none())
+    }
+
     /// Makes the attempt that starts at `now`, and removes the acknowledged writes. Returns the
     /// error of one of the others, preferring a permanent one.
     async fn exchange(
@@ -215,6 +236,11 @@ impl Writes {
                 Some(Outcome::Written(receipt)) => {
                     self.latest_time = self.latest_time.max(receipt.time);
                     self.pending.remove(&response.id);
+                }
+                Some(Outcome::Error(error))
+                    if error.reason() == ErrorReason::Forgotten && self.renew(response.id) =>
+                {
+                    last_error = v1::Error { message: error.message, ..v1::Error::default() };
                 }
                 Some(Outcome::Error(error)) if connection.is_permanent(error.reason()) => {
                     return Ok(error);
