@@ -4,7 +4,7 @@ mod large;
 mod node_backups;
 
 use super::node::{Node, run, wait_until};
-use super::three_nodes::{block_on, start_three_nodes};
+use super::three_nodes::block_on;
 use bytes::Bytes;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -39,6 +39,15 @@ fn json(node: &Node, arguments: &[&str]) -> Value {
 
 fn create(node: &Node, name: &str, flags: &[&str]) {
     node.cli_ok(&[&["keyspace", "create", name, "--tablets", "8"], flags].concat());
+}
+
+/// Starts 3 nodes whose `default` keyspace has few tablets, and needs no rebalancing.
+fn start_three_nodes() -> [Node; 3] {
+    let first = Node::start(&[]);
+    first.cli_ok(&["keyspace", "drop", "default"]);
+    let [second, third] = [(); 2].map(|()| Node::start(&["--join", &first.peer_address]));
+    create(&third, "default", &["--replication-factor", "3"]);
+    [first, second, third]
 }
 
 fn path_in(directory: &tempfile::TempDir, name: &str) -> String {
@@ -145,10 +154,10 @@ fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
     let expected = replicated.map(|name| scan(&nodes[0], name));
     assert_eq!(expected[0][&("siblings".into(), "a".into())].len(), 5);
 
-    // Without node 3, some tablets of `unreplicated` cannot be read. File 65 begins `LWW`.
+    // Without node 3, some tablets of `unreplicated` cannot be read. File 9 begins `LWW`.
     nodes[2].kill();
-    interrupt_backup(&nodes[0], &backup, "000065.zst");
-    interrupt_backup(&nodes[0], &stale, "000065.zst");
+    interrupt_backup(&nodes[0], &backup, "000009.zst");
+    interrupt_backup(&nodes[0], &stale, "000009.zst");
     assert!(!Path::new(&backup).exists());
     assert_contains(single.cli_err(&["restore", &format!("{backup}.partial")]), "incomplete");
     assert_contains(single.cli_err(&["backup", "--cluster", &backup]), "another cluster");
@@ -164,12 +173,12 @@ fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
     block_on(async { populate(&connect(&nodes[0], LWW).await).await });
     assert_contains(nodes[0].cli_err(&["backup", "--cluster", &stale]), "was recreated");
 
-    for file in ["MANIFEST", "000070.zst", "000081.zst"] {
+    for file in ["MANIFEST", "000014.zst", "000025.zst"] {
         assert_corruption_is_refused(&backup, &Path::new(&backup).join(file), 0);
     }
-    let (last_file, moved) = (format!("{backup}/000082.zst"), path_in(&directory, "moved"));
+    let (last_file, moved) = (format!("{backup}/000026.zst"), path_in(&directory, "moved"));
     std::fs::rename(&last_file, &moved).unwrap();
-    assert_contains(single.cli_err(&["restore", &backup]), "000082.zst is missing");
+    assert_contains(single.cli_err(&["restore", &backup]), "000026.zst is missing");
     assert_eq!(scan(&single, "default"), Entries::new());
     std::fs::rename(&moved, &last_file).unwrap();
 

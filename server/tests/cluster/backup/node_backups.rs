@@ -7,7 +7,7 @@ use treering_lsm::file::manifest::RECORD_HEADER_BYTES;
 use treering_replication::store::Key;
 use treering_replication::version::{Record, Watermark};
 
-/// The keyspace of these tests. It is the second that is created, so its ID is 2.
+/// The keyspace of these tests. It is the third that is created, so its ID is 3.
 const TREES: &str = "trees";
 
 /// Writes (or deletes, if `value` is `None`) 20 keys on all replicas.
@@ -43,7 +43,7 @@ fn back_up_at_different_times(wait: impl Fn(&Node)) -> ([Node; 3], tempfile::Tem
 /// Purges the tombstones in a backup as its node would have done a minute later.
 fn purge_tombstones(backup: &str) {
     let db = Db::open(backup, Default::default()).unwrap();
-    let (records, mut watermark) = (db.keyspace("k2").unwrap(), Watermark::NONE);
+    let (records, mut watermark) = (db.keyspace("k3").unwrap(), Watermark::NONE);
     let mut purged_count = 0;
     for entry in records.range(.., &Default::default()).unwrap() {
         let (key, value) = entry.unwrap();
@@ -57,7 +57,7 @@ fn purge_tombstones(backup: &str) {
     }
     assert_eq!(purged_count, 20);
     for tablet in 0..8 {
-        let key = [b'f', 0, 0, 0, 2, 0, 0, 0, tablet];
+        let key = [b'f', 0, 0, 0, 3, 0, 0, 0, tablet];
         db.keyspace("system").unwrap().put(&key, &watermark.encode()).unwrap();
     }
     db.close().unwrap();
