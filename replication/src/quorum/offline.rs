@@ -5,8 +5,10 @@
 //! has seen, so it is never applied to another. A key that is missing from a database was purged if
 //! that database's watermark covers the write, and had not arrived yet otherwise.
 
+use super::replica::HeldEntry;
 use super::system_keys;
 use crate::base::ids::{KeyspaceId, NodeId, TabletId};
+use crate::base::time::Timestamp;
 use crate::cluster::{Cluster, Settings};
 use crate::engine::Write;
 use crate::store::{Key, Span};
@@ -43,7 +45,9 @@ pub struct NodeStore {
 
 /// Records in key order, and the watermarks of the writes that they reflect. A key may repeat.
 pub struct RecordSource<'a> {
-    records: Box<dyn Iterator<Item = Result<(Key, Record)>> + 'a>,
+    records: Box<dyn Iterator<Item = Result<(Key, HeldEntry)>> + 'a>,
+    /// The records were held by a substitute. Otherwise only `HeldEntry::record` is set.
+    is_held: bool,
     watermarks: BTreeMap<TabletId, Watermark>,
 }
 
@@ -85,7 +89,7 @@ impl NodeStore {
     /// `is_latest` is false if a later copy of the node is merged too. That copy has every deferred
     /// write that is still undelivered.
     pub fn sources(&self, keyspace: KeyspaceId, is_latest: bool) -> Result<Vec<RecordSource<'_>>> {
-        let mut sources = vec![self.replica_records(keyspace)?];
+        let mut sources = vec![self.replica_records(keyspace)?, self.held_records(keyspace)?];
         if is_latest {
             sources.push(self.deferred_writes(keyspace)?);
         }
@@ -100,12 +104,25 @@ impl NodeStore {
         });
         let records = self.entries(keyspace)?.map(|entry| {
             let (key, value) = entry?;
-            Ok((key, Record::decode(&value).map_err(|error| self.error(error))?))
+            let record = Record::decode(&value).map_err(|error| self.error(error))?;
+            Ok((key, HeldEntry { replaces_before: Timestamp(0), record }))
         });
         Ok(RecordSource {
             records: Box::new(records),
+            is_held: false,
             watermarks: watermarks.collect::<Result<_>>()?,
         })
+    }
+
+    fn held_records(&self, keyspace: KeyspaceId) -> Result<RecordSource<'_>> {
+        let span = system_keys::held_records(keyspace, &Span::prefix(&[]));
+        let records = self.scan(SYSTEM, &span)?.map(|entry| {
+            let (key, value) = entry?;
+            let key = Key::from_stored(system_keys::key_of_held_record(&key));
+            let entry = HeldEntry::decode(&value).ok_or_else(|| self.error("malformed record"))?;
+            Ok((key.map_err(|error| self.error(error))?, entry))
+        });
+        Ok(RecordSource { records: Box::new(records), is_held: true, watermarks: BTreeMap::new() })
     }
 
     /// Converts each entry of a deferred write to the record that its delivery would create. The
@@ -136,9 +153,9 @@ impl NodeStore {
             };
             let mut record = Record::default();
             record.put(Put { sibling, seen: entry.seen }, Conflict::Siblings);
-            Ok((key, record))
+            Ok((key, HeldEntry { replaces_before: Timestamp(0), record }))
         });
-        Ok(RecordSource { records: Box::new(records), watermarks: BTreeMap::new() })
+        Ok(RecordSource { records: Box::new(records), is_held: false, watermarks: BTreeMap::new() })
     }
 
     /// Scans a keyspace of the database. One that was never created is empty.
@@ -186,9 +203,14 @@ pub fn merge<E: From<ReadError>>(
         let tablet = settings.tablets.of(key.token());
         // `merged` reflects the sources so far, and so has seen what any of them has seen.
         let (mut merged, mut seen) = (Record::default(), Watermark::NONE);
+        let mut handed_back = Vec::new();
         for (source, head) in sources.iter_mut().zip(&mut heads) {
             let mut held = Record::default();
-            while let Some((_, record)) = head.take_if(|(next_key, _)| *next_key == key) {
+            while let Some((_, entry)) = head.take_if(|(next_key, _)| *next_key == key) {
+                let HeldEntry { replaces_before, record } = entry;
+                if source.is_held {
+                    handed_back.push((record.clone(), replaces_before));
+                }
                 match held.is_empty() {
                     true => held = record,
                     false => held.merge(&record, settings.conflict, &no_watermark, &no_watermark),
@@ -198,6 +220,9 @@ pub fn merge<E: From<ReadError>>(
             let watermark = source.watermarks.get(&tablet).unwrap_or(&no_watermark);
             merged.merge(&held, settings.conflict, &seen, watermark);
             seen.merge(watermark);
+        }
+        for (record, replaces_before) in handed_back {
+            merged.order_blind_writes(&record, replaces_before);
         }
         visit(key, merged)?;
     }

@@ -185,6 +185,12 @@ impl Simulation<'_> {
             entries.push(Entry { key, ..entries[0].clone() });
         }
         let keyspace = self.keyspace_of(operation.discipline);
+        let mut after =
+            self.latest_timestamps.get(&(client, keyspace)).copied().unwrap_or_default();
+        if operation.discipline == WorkloadKind::Register && id.is_multiple_of(4) {
+            // A register must not depend on timestamps, so make some of them far too late.
+            after = Timestamp::from_millis(self.wall_ms() + 5000);
+        }
         let write = Write {
             entries,
             operation: OperationId(id),
@@ -193,7 +199,7 @@ impl Simulation<'_> {
             is_synced: true,
             timeout_ms: TIMEOUT_MS,
             taken: None,
-            after: self.latest_timestamps.get(&(client, keyspace)).copied().unwrap_or_default(),
+            after,
         };
         let (request, node) =
             self.send_request(client, &mut operation, Request::Write(write.clone()));
@@ -266,7 +272,9 @@ impl Simulation<'_> {
         };
         let keyspace = self.keyspace_of(pending.operation.discipline);
         let latest = self.latest_timestamps.entry((client, keyspace)).or_default();
-        *latest = time.max(*latest);
+        if pending.operation.discipline != WorkloadKind::Register {
+            *latest = time.max(*latest);
+        }
         let is_inspected = match pending.operation.discipline {
             WorkloadKind::Values | WorkloadKind::Register => true,
             WorkloadKind::Local | WorkloadKind::Each => true,

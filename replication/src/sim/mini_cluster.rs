@@ -245,8 +245,8 @@ impl MiniCluster {
         id
     }
 
-    /// Like [`MiniCluster::execute`], in the given mode. Also returns the number of substitutes that
-    /// the response counts.
+    /// Like [`MiniCluster::execute`], in the given mode. Also returns the number of substitutes
+    /// that the response counts.
     pub fn execute_in_mode(
         &mut self,
         node: impl Into<NodeId>,

@@ -1,8 +1,8 @@
 //! Runs with sloppy quorums: their plans, their extra faults, and their checks.
 //!
-//! In such a run, most operations use a second set of keys, which share tablets with the
-//! strict ones. Most requests for those keys are sloppy. Their reads may be stale, so only the reads
-//! after convergence are checked for lost and revived values.
+//! In such a run, most operations use a second set of keys, which share tablets with the strict
+//! ones. Most requests for those keys are sloppy. Their reads may be stale, so only the reads after
+//! convergence are checked for lost and revived values.
 
 use super::SimRandom;
 use super::check;
@@ -57,7 +57,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// Takes some or all replicas of a tablet down, or cuts them off, for long enough to be noticed.
+    /// Takes some or all replicas of a tablet down, or cuts them off, for long enough to be
+    /// noticed.
     pub(super) fn start_outage(&mut self) {
         let Ok(keyspace) = self.cluster.keyspace(self.siblings_keyspace) else { return };
         if !self.is_fault_phase {
@@ -87,8 +88,9 @@ impl Simulation<'_> {
         self.schedule(duration_us - 600_000, SimEvent::EndOutage(survivor));
     }
 
-    /// Just before the replicas return, removes copies that sloppy writes rely on: cuts the power of
-    /// substitutes, and corrupts or destroys the `survivor` among the replicas if the plan allows.
+    /// Just before the replicas return, removes copies that sloppy writes rely on: cuts the power
+    /// of substitutes, and corrupts or destroys the `survivor` among the replicas if the plan
+    /// allows.
     pub(super) fn end_outage(&mut self, survivor: Option<NodeId>) {
         if !self.is_fault_phase {
             return;

@@ -1,12 +1,13 @@
 //! The names under which a node assigns dots.
 //!
-//! A node has one write counter, but puts a different node id into a dot for each [`Actor`]. Version
-//! vectors and watermarks therefore track the three kinds of writes separately:
+//! A node has one write counter, but puts a different node id into a dot for each [`Actor`].
+//! Version vectors and watermarks therefore track the three kinds of writes separately:
 //!
-//! - A sloppy write may exist only on substitutes, so a watermark needs more proof to cover it. That
-//!   must not delay the purging of strict writes.
+//! - A sloppy write may exist only on substitutes, so a watermark needs more proof to cover it.
+//!   That must not delay the purging of strict writes.
 //! - A dot covers all earlier writes of its actor to the same key. A node keeps the records that it
-//!   holds as a substitute apart from those of its replicas, so neither includes the other's writes.
+//!   holds as a substitute apart from those of its replicas, so neither includes the other's
+//!   writes.
 
 use super::dot::{Dot, Incarnation};
 use crate::base::ids::NodeId;

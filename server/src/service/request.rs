@@ -14,6 +14,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
+use treering_replication::base::ids::TabletId;
 use treering_replication::base::time::Timestamp;
 use treering_replication::base::token::Tablets;
 use treering_replication::engine::{Entry, Level, QuorumMode, Read, ReadTarget, Request, Write};
@@ -234,8 +235,8 @@ pub(super) fn scan_spans(
                 "tablet {index} does not exist; the keyspace has {count} tablets"
             )));
         }
-        let selected = tablets.all().filter(move |tablet| only.is_none_or(|only| only == tablet.0));
-        return Ok(Box::new(selected.map(move |tablet| Span::tablet(tablets, tablet))));
+        let selected = only.map_or(0..count, |index| index..index + 1);
+        return Ok(Box::new(selected.map(move |index| Span::tablet(tablets, TabletId(index)))));
     }
     if request.tablet.is_some() {
         return Err(invalid_argument("a scan takes either a partition key or a tablet, not both"));

@@ -63,6 +63,17 @@ fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
         assert_eq!(nodes[others[1]].cli_ok(&["get", &key(number), "-k", "carts"]), "tea\n");
     }
 
+    // Node backups of the substitutes contain these writes.
+    let backups = tempfile::tempdir().unwrap();
+    let path = backups.path().to_str().unwrap();
+    for index in &others {
+        nodes[*index].cli_ok(&["backup", &format!("{path}/{index}")]);
+    }
+    let target = Node::start(&[]);
+    target.cli_ok(&["restore", path, "--accept-loss"]);
+    assert_eq!(target.cli_ok(&["scan", "-k", "trees"]).lines().count(), KEY_COUNT + 1);
+    assert!(target.cli_ok(&["keyspace", "list"]).contains("quorum (sloppy)"));
+
     // The two replicas return, and the third stays dead.
     replicas[1..].iter().for_each(|index| nodes[*index].launch());
     let returned = &nodes[replicas[1]];

@@ -127,8 +127,8 @@ impl PendingRead {
         self.resend_us = cx.now.steady_us + after_us + delay_us;
     }
 
-    /// Assigns substitutes if the read is sloppy and needs them. Returns whether the available nodes
-    /// satisfy the level. `skips_local` is set if the local replica cannot respond.
+    /// Assigns substitutes if the read is sloppy and needs them. Returns whether the available
+    /// nodes satisfy the level. `skips_local` is set if the local replica cannot respond.
     pub(super) fn assign_substitutes(&mut self, cx: &EngineContext<'_>, skips_local: bool) -> bool {
         let (level, replicas) = (self.read.level, cx.members(self.tablet).read);
         let responses = &self.responses;

@@ -11,8 +11,8 @@
 //! result must reach the level in both sets, like a write. It usually has, because the sets mostly
 //! overlap.
 //!
-//! A sloppy read asks substitutes only if too few replicas are available. It then guarantees none of
-//! this, and repairs nothing: the handback does that.
+//! A sloppy read asks substitutes only if too few replicas are available. It then guarantees none
+//! of this, and repairs nothing: the handback does that.
 
 use super::pending_read::{Fanout, PendingRead, ReadOwner};
 use crate::base::ids::{NodeId, TabletId};

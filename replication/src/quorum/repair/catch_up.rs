@@ -2,8 +2,8 @@
 //!
 //! A leader announces a watermark some time after its round. If this node has restarted from an
 //! older copy of its disk, it no longer has the writes that the round saw here. With the watermark,
-//! it would treat them as deleted, and anti-entropy would erase them from every replica. An exchange
-//! with the leader restores them, and then adopts the leader's watermark.
+//! it would treat them as deleted, and anti-entropy would erase them from every replica. An
+//! exchange with the leader restores them, and then adopts the leader's watermark.
 
 use crate::base::ids::{NodeId, TabletId};
 use crate::quorum::exchange_request::{ExchangeOwner, ExchangeRequest};

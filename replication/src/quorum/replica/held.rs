@@ -5,7 +5,8 @@
 //!
 //! Jobs run like those of the replica: lock the keys, read, write, then sync. The invariant for
 //! dots (write versions) is also the same. The node ends its incarnation when it loses or deletes a
-//! record with a dot that it assigned here, because a later dot would claim to have seen that write.
+//! record with a dot that it assigned here, because a later dot would claim to have seen that
+//! write.
 
 use super::apply::Update;
 use super::held_format::{HeldEntry, HeldTablet};

@@ -137,6 +137,7 @@ impl NodeBackups {
 }
 
 fn definition(settings: &Settings) -> Definition {
+    let sloppy = settings.engine == treering_replication::quorum::SLOPPY_QUORUM;
     let (replicas, datacenters) = match &settings.factor {
         ReplicationFactor::Total(count) => (u32::from(*count), Default::default()),
         ReplicationFactor::PerDatacenter(counts) => {
@@ -145,12 +146,12 @@ fn definition(settings: &Settings) -> Definition {
     };
     Definition {
         name: settings.name.clone(),
-        engine: settings.engine.clone(),
+        engine: if sloppy { "quorum".to_owned() } else { settings.engine.clone() },
         replicas,
         datacenters,
         tablets: settings.tablets.count(),
         last_writer_wins: settings.conflict == Conflict::LastWriterWins,
-        sloppy: false,
+        sloppy,
     }
 }
 
