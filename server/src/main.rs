@@ -10,5 +10,9 @@ static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> std::process::ExitCode {
     Allocator::configure();
+    #[cfg(planted)]
+    if let Some(code) = treering_server::base::planted::enable_from_environment() {
+        return code;
+    }
     treering_server::command::Program::parse().run()
 }

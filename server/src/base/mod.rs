@@ -3,6 +3,8 @@
 pub mod clock;
 pub(crate) mod directory;
 pub mod error;
+#[doc(hidden)]
+pub mod planted;
 pub(crate) mod semaphore;
 pub mod text;
 pub(crate) mod toml_file;

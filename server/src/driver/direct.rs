@@ -5,6 +5,7 @@
 //! received them, concurrently with other threads.
 
 use super::Driver;
+use crate::base::planted::{Bug, planted};
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::Level;
 use treering_replication::store::{ColumnFamily, Key};
@@ -42,6 +43,8 @@ impl Driver {
         let mut key_buffer = Vec::with_capacity(ESTIMATED_KEY_BYTES * gets.len());
         let mut started_reads = Vec::with_capacity(gets.len());
         for (index, Get { key, sort, level }) in gets.enumerate() {
+            let is_weakened = planted(Bug::DirectReadAtQuorum) && level == Level::Quorum;
+            let level = if is_weakened { Level::ONE } else { level };
             let start = key_buffer.len();
             let key = Key::put(key, sort, &mut key_buffer).ok();
             match key.and_then(|()| direct_reads.begin(&key_buffer[start..], level)) {

@@ -7,6 +7,7 @@
 //! nodes. Waiting for a full-size group costs as much as it saves.
 
 use super::{Driver, Input};
+use crate::base::planted::{Bug, planted};
 use std::sync::Weak;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
@@ -34,8 +35,9 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Vec<Ticket>>) {
         request_ids.extend(unsynced.try_iter().flatten());
         last_group_sizes = [request_ids.len(), last_group_sizes[0]];
         // An empty synced write makes all earlier writes in the WAL durable.
+        let is_synced = !planted(Bug::SyncSkipped);
         let response =
-            driver.store.carry_out(&StoreRequest::Write { changes: Vec::new(), is_synced: true });
+            driver.store.carry_out(&StoreRequest::Write { changes: Vec::new(), is_synced });
         let completion = |id| Input::Event(Event::Stored { ticket: id, reply: response.clone() });
         driver.submit(request_ids.into_iter().map(completion));
     }

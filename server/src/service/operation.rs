@@ -8,6 +8,7 @@ use super::kv::KvService;
 use super::request;
 use super::response::{new_error, reject_overloaded};
 use crate::admission::Cost;
+use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
 use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::{Error, ErrorReason, WriteOptions};
@@ -21,6 +22,7 @@ use std::time::Duration;
 use tonic::Code;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::{ENTRY_COUNT_MAX, QuorumMode, Request};
+use treering_replication::version::OperationId;
 
 /// A decoded context takes up to this many times its encoded size.
 const CONTEXT_EXPANSION: usize = 8;
@@ -243,6 +245,11 @@ impl KvService {
             Operation::Delete(delete) => request::from_delete(&delete, timing.timeout_ms),
             Operation::Write(write) => request::from_batch(write, &self.driver, timing.timeout_ms),
         }?;
+        if planted(Bug::OperationIdDropped)
+            && let Request::Write(write) = &mut request
+        {
+            (write.operation, write.age_ms) = (OperationId::NONE, None);
+        }
         // Deduplication relies on the age of a retry, so add the time spent waiting for admission.
         if let Request::Write(write) = &mut request
             && let Some(age_ms) = &mut write.age_ms

@@ -13,6 +13,7 @@ use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::request;
 use super::response::{self, new_error, reject_overloaded, to_status};
 use crate::admission::Cost;
+use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::pipe_request::Operation;
@@ -151,7 +152,8 @@ struct PendingOperation {
 impl PendingOperation {
     fn complete(self, outcome: Result<Outcome, Error>) {
         let Stream { service, outbox, .. } = &*self.stream;
-        let respond = |outcome| PipeResponse { id: self.id, outcome: Some(outcome) };
+        let id = if planted(Bug::PipeIdTruncated) { self.id & 0xff } else { self.id };
+        let respond = |outcome| PipeResponse { id, outcome: Some(outcome) };
         let mut response = respond(outcome.unwrap_or_else(Outcome::Error));
         let mut reservation = None;
         if let Some(Outcome::Found(_)) = response.outcome {

@@ -5,6 +5,7 @@
 //! keyspace.
 
 use super::response::new_error;
+use crate::base::planted::{Bug, planted};
 use crate::base::wire::v1::{
     DeleteRequest, Error, ErrorReason, GetRequest, Level as WireLevel, PutRequest, ReadOptions,
     ScanRequest, WriteOptions, WriteRequest,
@@ -67,6 +68,8 @@ fn parse_level(level: i32, replicas: u32) -> Option<Level> {
         return u8::try_from(replicas).ok().map(Level::Count);
     }
     Some(match WireLevel::try_from(level).ok()? {
+        WireLevel::Quorum if planted(Bug::QuorumParsedAsOne) => Level::ONE,
+        WireLevel::Linearizable if planted(Bug::LinearizableParsedAsQuorum) => Level::Quorum,
         WireLevel::Unspecified | WireLevel::Quorum => Level::Quorum,
         WireLevel::Any => Level::Any,
         WireLevel::One => Level::ONE,
@@ -117,6 +120,7 @@ fn decode_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Erro
             )
         }),
     };
+    let context = context.filter(|bytes| !(planted(Bug::EmptyContextDropped) && bytes.is_empty()));
     context.map(decode).transpose()
 }
 

@@ -10,6 +10,7 @@
 //! it back with a write to replace them.
 
 use crate::admission::Admission;
+use crate::base::planted::{Bug, planted};
 use crate::base::wire::v1::{Error, ErrorReason, GetResponse, Value, WriteResponse};
 use crate::driver::Completion;
 use crate::net::tokens::Denial;
@@ -70,6 +71,9 @@ pub(super) fn to_status(error: Error) -> Status {
 /// Converts an error of the replication layer, choosing its gRPC code, reason and retry delay.
 pub(super) fn from_request_error(cause: &RequestError) -> Error {
     let (code, reason, retry_after_ms) = match cause {
+        RequestError::Unknown { .. } if planted(Bug::UnknownReportedAsTimedOut) => {
+            (Code::DeadlineExceeded, ErrorReason::TimedOut, 50)
+        }
         // The write may or may not have been applied.
         RequestError::Unknown { .. } => (Code::DeadlineExceeded, ErrorReason::UnknownOutcome, 50),
         RequestError::UnknownNoSpace { .. } => {

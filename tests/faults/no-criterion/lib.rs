@@ -1,0 +1,1 @@
+//! Intentionally empty. See `[patch.crates-io]` in the manifest of the workspace.

@@ -1,0 +1,67 @@
+//! Checks the history of a key against the guarantees in `docs/consistency.md`.
+
+mod register;
+mod siblings;
+#[cfg(test)]
+mod tests;
+
+use crate::history::{Action, Id, Operation, Outcome, Workload};
+
+/// A guarantee that a history can violate.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Check {
+    /// A read returned a value that was never written, or whose write was reported as not applied.
+    Invented,
+    /// A read returned the value of one write twice.
+    Duplicated,
+    /// A read lacks an acknowledged value, and any write that could have replaced it.
+    Lost,
+    /// A read returned a value that an acknowledged write had replaced or deleted.
+    Revived,
+    /// A read returned an older state than an earlier read.
+    NotMonotonic,
+    NotLinearizable,
+}
+
+#[derive(Debug, Eq, PartialEq)]
+pub(crate) enum Verdict {
+    Valid,
+    Violated(Check, String),
+    /// The linearizability checker ran out of time.
+    Undecided,
+}
+
+/// Checks the operations on one key.
+pub(crate) fn check(workload: Workload, operations: &[Operation]) -> Verdict {
+    if let Some(description) = find_invented(operations) {
+        return Verdict::Violated(Check::Invented, description);
+    }
+    match workload {
+        Workload::Register => register::check(operations),
+        Workload::Mixed | Workload::Causal => siblings::check(operations, |_| true),
+        // A sloppy read may be stale or empty, so only the final state is guaranteed.
+        Workload::Sloppy => siblings::check(operations, |read| read.action == Action::FinalRead),
+    }
+}
+
+/// Returns the ID, the operation and the values of each successful read.
+fn reads(operations: &[Operation]) -> impl Iterator<Item = (Id, &Operation, &[Id])> {
+    operations.iter().enumerate().filter_map(|(id, read)| Some((id, read, read.values()?)))
+}
+
+fn find_invented(operations: &[Operation]) -> Option<String> {
+    reads(operations).find_map(|(id, read, values)| {
+        values.iter().find_map(|&value| {
+            let put = operations.get(value).filter(|it| matches!(it.action, Action::Put(_)));
+            let problem = match put {
+                None => "bytes that no put wrote to this key".to_owned(),
+                Some(put) if put.start > read.end => format!("{value} before it was written"),
+                Some(put) if put.outcome == Outcome::Rejected => {
+                    format!("{value}, whose put was reported as not applied")
+                }
+                Some(_) => return None,
+            };
+            Some(format!("read {id} returned {problem}"))
+        })
+    })
+}

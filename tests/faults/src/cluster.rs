@@ -1,0 +1,238 @@
+//! The cluster under test, as its operator sees it: starts it, inspects it and waits for it.
+
+use crate::clients::Clients;
+use crate::connection::channel;
+use crate::machine::{Admission, Machine, Program};
+use crate::network::MACHINE_COUNT;
+use crate::system::{PATIENCE, Result, poll};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tonic::Status;
+use tonic::transport::Channel;
+use treering_client::proto::admin_client::AdminClient;
+use treering_client::proto::kv_client::KvClient;
+use treering_client::proto::{
+    CreateKeyspaceRequest, DropKeyspaceRequest, Level, NodeStatus, ReadOptions, ScanRequest,
+    StatusRequest, StatusResponse,
+};
+
+pub(crate) const KEYSPACE: &str = "faults";
+pub(crate) const REPLICATION_FACTOR: usize = 3;
+pub(crate) const TABLET_COUNT: u32 = 8;
+const SUBSTITUTE_GAUGE: &str = "records held as substitute";
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A condition that holds, or the reason why it does not hold yet.
+pub(crate) type Progress = std::result::Result<(), String>;
+
+pub(crate) fn require(condition: bool, reason: impl Into<String>) -> Progress {
+    if condition { Ok(()) } else { Err(reason.into()) }
+}
+
+/// Returns the sum of a node's gauges with this name.
+pub(crate) fn gauge(node: &NodeStatus, name: &str) -> u64 {
+    node.gauges.iter().filter(|gauge| gauge.name == name).map(|gauge| gauge.value).sum()
+}
+
+pub(crate) struct Cluster {
+    pub(crate) machines: Vec<Machine>,
+    clients: Arc<Clients>,
+    runtime: Handle,
+    /// What happened to the cluster, for the report of a failure.
+    pub(crate) timeline: Vec<String>,
+}
+
+impl Cluster {
+    /// Creates the machines, without any nodes. Call this inside a Tokio runtime.
+    pub(crate) fn new(
+        datacenter_count: usize,
+        program: &Program,
+        clients: Arc<Clients>,
+    ) -> Result<Cluster> {
+        let machine = |index| Machine::new(index, index % datacenter_count, program.clone());
+        let machines = (0..MACHINE_COUNT).map(machine).collect::<Result<_>>()?;
+        Ok(Cluster { machines, clients, runtime: Handle::current(), timeline: Vec::new() })
+    }
+
+    /// Starts `node_count` nodes and creates the keyspace.
+    pub(crate) fn start(&mut self, node_count: usize) -> Result<()> {
+        self.machines[0].install(Admission::Found)?;
+        self.await_serving()?;
+        // Moving the many tablets of the default keyspace would take most of the run's CPU time.
+        self.wait("the default keyspace to be dropped", |cluster| {
+            let request = DropKeyspaceRequest { name: "default".to_owned() };
+            let result = cluster.admin(0, async |mut admin| admin.drop_keyspace(request).await);
+            require(cluster.status(0)?.keyspaces.is_empty(), format!("{result:?}"))
+        })?;
+        for machine in &mut self.machines[1..node_count] {
+            machine.install(Admission::Join)?;
+        }
+        self.await_serving()?;
+        self.wait("the keyspace to be created", |cluster| {
+            let request = CreateKeyspaceRequest {
+                name: KEYSPACE.to_owned(),
+                replicas: REPLICATION_FACTOR as u32,
+                tablets: TABLET_COUNT,
+                ..CreateKeyspaceRequest::default()
+            };
+            let result = cluster.admin(0, async |mut admin| admin.create_keyspace(request).await);
+            require(!cluster.status(0)?.keyspaces.is_empty(), format!("{result:?}"))
+        })?;
+        self.await_redundancy()
+    }
+
+    /// Adds an event to the timeline.
+    pub(crate) fn note(&mut self, event: impl std::fmt::Display) {
+        self.timeline.push(format!("{:8.3}  {event}", self.clients.history.now().as_secs_f64()));
+    }
+
+    /// Returns the machines whose nodes have joined the cluster.
+    pub(crate) fn members(&self) -> Vec<usize> {
+        (0..MACHINE_COUNT).filter(|index| self.machines[*index].node.is_some()).collect()
+    }
+
+    /// Directs the clients to the nodes that serve, and returns their machines.
+    ///
+    /// # Errors
+    /// Fails if a server has exited by itself.
+    pub(crate) fn supervise(&mut self) -> Result<Vec<usize>> {
+        let mut serving = Vec::new();
+        for (index, machine) in self.machines.iter_mut().enumerate() {
+            serving.extend(machine.supervise()?.then_some(index));
+        }
+        self.clients.targets.lock().clone_from(&serving);
+        Ok(serving)
+    }
+
+    /// Supervises the servers until `condition` holds. Returns false if `limit` passes first.
+    pub(crate) fn watch(
+        &mut self,
+        limit: Duration,
+        mut condition: impl FnMut(&mut Cluster) -> bool,
+    ) -> Result<bool> {
+        poll(limit, || self.supervise().map(|_| condition(self)))
+    }
+
+    /// Waits for something that a healthy cluster must achieve, and fails if it does not.
+    pub(crate) fn wait(
+        &mut self,
+        description: &str,
+        mut condition: impl FnMut(&mut Cluster) -> Progress,
+    ) -> Result<()> {
+        let mut progress = Ok(());
+        self.watch(PATIENCE, |cluster| {
+            progress = condition(cluster);
+            progress.is_ok()
+        })?;
+        progress.map_err(|why| format!("waited {PATIENCE:?} for {description}: {why}").into())
+    }
+
+    /// Waits until every node serves.
+    pub(crate) fn await_serving(&mut self) -> Result<()> {
+        self.wait("all nodes to serve", |cluster| {
+            let serving = cluster.clients.targets.lock();
+            let mut installed =
+                (0..MACHINE_COUNT).filter(|it| cluster.machines[*it].is_installed());
+            require(installed.all(|it| serving.contains(&it)), format!("only {serving:?} do"))
+        })
+    }
+
+    /// Waits until the cluster can lose another disk: it is at rest, and all replicas have read
+    /// all records, which also repairs them. The clients may keep writing.
+    pub(crate) fn await_redundancy(&mut self) -> Result<()> {
+        self.wait("the cluster to come to rest", |cluster| cluster.status_at_rest().map(drop))?;
+        for tablet in 0..TABLET_COUNT {
+            self.wait(&format!("a scan of tablet {tablet} at ALL"), |cluster| {
+                cluster.scan(cluster.members()[0], tablet, Level::All)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the cluster is at rest, and has made all replicas equal without any reads.
+    pub(crate) fn await_convergence(&mut self) -> Result<()> {
+        self.wait("the replicas to converge", |cluster| {
+            let status = cluster.status_at_rest()?;
+            let tablets = status.keyspaces.iter().flat_map(|it| it.tablets.iter().enumerate());
+            tablets.into_iter().try_for_each(|(index, tablet)| {
+                let replicas = status.nodes.iter().filter(|it| tablet.members.contains(&it.id));
+                let roots: Vec<_> =
+                    replicas.filter_map(|it| it.roots.first()?.by_tablet.get(index)).collect();
+                let is_equal = roots.first().is_some_and(|it| roots == [*it; REPLICATION_FACTOR]);
+                require(is_equal, format!("nodes {:?} differ in tablet {index}", tablet.members))
+            })
+        })
+    }
+
+    /// Returns the status if all nodes are healthy, and no data or vote is about to move.
+    fn status_at_rest(&self) -> std::result::Result<StatusResponse, String> {
+        let members = self.members();
+        let status = self.status(members[0])?;
+        let listed: Vec<u64> = status.nodes.iter().map(|node| node.id).collect();
+        let mut expected: Vec<u64> = self.machines.iter().filter_map(|it| it.node).collect();
+        expected.sort_unstable();
+        require(listed == expected, format!("the nodes are {listed:?} instead of {expected:?}"))?;
+        require(status.leader != 0, "there is no metadata leader")?;
+        let voter_count = status.nodes.iter().filter(|node| node.is_voter).count();
+        let voter_count_min = if members.len() < 5 { 3 } else { 5 };
+        require(voter_count >= voter_count_min, format!("there are {voter_count} voters"))?;
+        require(status.keyspaces.iter().all(|it| it.moves_left == 0), "tablets are moving")?;
+        for node @ NodeStatus { id, trouble, .. } in &status.nodes {
+            require(!node.is_down, format!("node {id} is down"))?;
+            require(trouble.is_empty(), format!("node {id} reports: {trouble}"))?;
+            let held_count = gauge(node, SUBSTITUTE_GAUGE);
+            require(held_count == 0, format!("node {id} has {held_count} {SUBSTITUTE_GAUGE}"))?;
+        }
+        Ok(status)
+    }
+
+    /// Returns the status of the cluster, according to the node on `machine`.
+    pub(crate) fn status(&self, machine: usize) -> std::result::Result<StatusResponse, String> {
+        let request = StatusRequest { with_roots: true, ..StatusRequest::default() };
+        self.admin(machine, async |mut admin| Ok(admin.status(request).await?.into_inner()))
+    }
+
+    /// Returns the status of the node on `machine` alone, and the ID of the leader that it knows.
+    pub(crate) fn local_status(&self, machine: usize) -> Option<(NodeStatus, u64)> {
+        let request = StatusRequest { is_local: true, ..StatusRequest::default() };
+        let response = self.admin(machine, async |mut admin| admin.status(request).await);
+        let mut status = response.ok()?.into_inner();
+        Some((status.nodes.pop()?, status.leader))
+    }
+
+    /// Reads a whole tablet through the node on `machine`.
+    pub(crate) fn scan(&self, machine: usize, tablet: u32, level: Level) -> Progress {
+        let request = ScanRequest {
+            keyspace: KEYSPACE.to_owned(),
+            tablet: Some(tablet),
+            options: Some(ReadOptions { level: level.into(), ..ReadOptions::default() }),
+            ..ScanRequest::default()
+        };
+        self.call(machine, async |channel| {
+            let mut pages = KvClient::new(channel).scan(request).await?.into_inner();
+            while pages.message().await?.is_some() {}
+            Ok(())
+        })
+    }
+
+    pub(crate) fn admin<T>(
+        &self,
+        machine: usize,
+        call: impl AsyncFnOnce(AdminClient<Channel>) -> std::result::Result<T, Status>,
+    ) -> std::result::Result<T, String> {
+        self.call(machine, async |channel| call(AdminClient::new(channel)).await)
+    }
+
+    /// Makes a call on a new connection to `machine`, and describes its failure.
+    pub(crate) fn call<T>(
+        &self,
+        machine: usize,
+        call: impl AsyncFnOnce(Channel) -> std::result::Result<T, Status>,
+    ) -> std::result::Result<T, String> {
+        match self.runtime.block_on(tokio::time::timeout(CALL_TIMEOUT, call(channel(machine)))) {
+            Ok(result) => result.map_err(|it| format!("machine {machine}: {}", it.message())),
+            Err(_) => Err(format!("machine {machine} did not respond")),
+        }
+    }
+}

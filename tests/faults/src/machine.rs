@@ -1,0 +1,232 @@
+//! A machine: a network namespace, a disk, a wall clock and the server process that uses them.
+
+use crate::ext4_image::{Ext4Image, PowerCutMethod};
+use crate::network::{CLIENT_PORT, MACHINE_COUNT, PEER_PORT, address};
+use crate::system::{self, PATIENCE, RUN_DIRECTORY, Result, poll, run};
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use treering_random::Random;
+
+const DISK_BYTES: u64 = 256 << 20;
+/// Small memtables make the node flush and compact during a short run.
+const MEMORY: &str = "8MiB";
+
+/// The server binary, and the planted bug to enable in it.
+#[derive(Clone)]
+pub(crate) struct Program {
+    pub(crate) path: PathBuf,
+    pub(crate) bug: Option<String>,
+}
+
+/// How a node becomes part of the cluster.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Admission {
+    Found,
+    Join,
+    Replace(u64),
+}
+
+pub(crate) struct Machine {
+    index: usize,
+    pub(crate) datacenter: usize,
+    program: Program,
+    directory: PathBuf,
+    disk: Option<Ext4Image>,
+    process: Option<Child>,
+    /// Set until the node has served for the first time.
+    admission: Option<Admission>,
+    /// The ID of the node, once it has served.
+    pub(crate) node: Option<u64>,
+    /// True once the node's removal has been requested, after which it exits by itself.
+    pub(crate) is_leaving: bool,
+}
+
+/// Returns the file that receives the log of every server process on a machine.
+pub(crate) fn log_path(machine: usize) -> PathBuf {
+    Path::new(RUN_DIRECTORY).join(format!("machine{machine}.log"))
+}
+
+impl Machine {
+    /// Creates a machine without a node.
+    pub(crate) fn new(index: usize, datacenter: usize, program: Program) -> Result<Machine> {
+        let directory = Path::new(RUN_DIRECTORY).join(format!("machine{index}"));
+        fs::create_dir_all(directory.join("disk"))?;
+        let machine = Machine {
+            index,
+            datacenter,
+            program,
+            directory,
+            disk: None,
+            process: None,
+            admission: None,
+            node: None,
+            is_leaving: false,
+        };
+        machine.set_clock_skew(0)?;
+        Ok(machine)
+    }
+
+    /// Starts a new node on an empty disk.
+    pub(crate) fn install(&mut self, admission: Admission) -> Result<()> {
+        self.disk = Some(Ext4Image::create(DISK_BYTES, &self.directory.join("disk"))?);
+        self.admission = Some(admission);
+        self.start()
+    }
+
+    /// Kills the node and discards its disk.
+    pub(crate) fn destroy(&mut self) -> Result<()> {
+        self.kill()?;
+        (self.disk, self.node, self.is_leaving) = (None, None, false);
+        Ok(())
+    }
+
+    /// Starts the server, without waiting until it serves.
+    pub(crate) fn start(&mut self) -> Result<()> {
+        assert!(self.process.is_none());
+        let libfaketime = system::libfaketime().ok_or("libfaketime is not installed")?;
+        // Unlike `ip netns exec`, `nsenter` does not copy the mounts, which would keep them alive.
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net=/run/netns/machine{}", self.index)).args(["env", "-i"]);
+        command.arg(format!("LD_PRELOAD={}", libfaketime.display()));
+        command.arg(format!("FAKETIME_TIMESTAMP_FILE={}/clock", self.directory.display()));
+        command.args(["FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"]);
+        command.args(self.program.bug.iter().map(|bug| format!("TREERING_PLANTED={bug}")));
+        command.arg(&self.program.path).args(["serve", "--insecure", "--threads", "1"]);
+        command.args(["--memory", MEMORY, "--data"]).arg(self.directory.join("disk/data"));
+        command.args(["--listen", &format!("{}:{CLIENT_PORT}", address(self.index))]);
+        command.args(["--datacenter", &format!("dc{}", self.datacenter)]);
+        command.args(["--rack", &format!("rack{}", self.index)]);
+        if self.admission != Some(Admission::Found) {
+            let others = (0..MACHINE_COUNT).filter(|other| *other != self.index);
+            let seeds: Vec<_> = others.map(|it| format!("{}:{PEER_PORT}", address(it))).collect();
+            command.args(["--join", &seeds.join(",")]);
+        }
+        if let Some(Admission::Replace(node)) = self.admission {
+            command.args(["--replace", &node.to_string()]);
+        }
+        command.stdin(Stdio::null()).stdout(File::create(self.directory.join("stdout"))?);
+        command.stderr(File::options().create(true).append(true).open(log_path(self.index))?);
+        self.process = Some(command.spawn()?);
+        Ok(())
+    }
+
+    /// Returns true if the running process has begun to serve.
+    ///
+    /// # Errors
+    /// Fails if the server has exited by itself. A node that could not join is restarted instead,
+    /// as an operator would do.
+    pub(crate) fn supervise(&mut self) -> Result<bool> {
+        let Some(process) = &mut self.process else { return Ok(false) };
+        if let Some(status) = process.try_wait()? {
+            self.process = None;
+            return match status.code() {
+                Some(1) if self.is_leaving => Ok(false),
+                Some(1) if self.admission.is_some() => self.start().map(|()| false),
+                _ => Err(format!("the server on machine {} exited: {status}", self.index).into()),
+            };
+        }
+        let output = fs::read_to_string(self.directory.join("stdout"))?;
+        let words = output.strip_prefix("treering node ").and_then(|it| it.split_once(' '));
+        let Some((node, _)) = words else { return Ok(false) };
+        (self.node, self.admission) = (Some(node.parse()?), None);
+        Ok(true)
+    }
+
+    pub(crate) fn is_installed(&self) -> bool {
+        self.disk.is_some()
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Sends SIGKILL and waits for the process. Returns true if that signal ended it.
+    pub(crate) fn kill(&mut self) -> Result<bool> {
+        let Some(mut process) = self.process.take() else { return Ok(false) };
+        process.kill()?;
+        Ok(process.wait()?.signal() == Some(libc::SIGKILL))
+    }
+
+    fn process_id(&self) -> Result<u32> {
+        Ok(self.process.as_ref().ok_or("the server is not running")?.id())
+    }
+
+    pub(crate) fn signal(&self, signal: libc::c_int) -> Result<()> {
+        // SAFETY: the call takes only integers. The child has not been reaped, so its ID is valid.
+        match unsafe { libc::kill(self.process_id()? as libc::pid_t, signal) } {
+            0 => Ok(()),
+            _ => Err(std::io::Error::last_os_error().into()),
+        }
+    }
+
+    /// Returns true if the kernel reports the process as stopped by a signal.
+    pub(crate) fn is_paused(&self) -> Result<bool> {
+        Ok(fs::read_to_string(format!("/proc/{}/stat", self.process_id()?))?.contains(") T "))
+    }
+
+    /// Sets the offset of the wall clock. A running server sees it within 2 s.
+    pub(crate) fn set_clock_skew(&self, skew_s: i64) -> Result<()> {
+        let draft = self.directory.join("clock.new");
+        fs::write(&draft, format!("{skew_s:+}\n"))?;
+        Ok(fs::rename(draft, self.directory.join("clock"))?)
+    }
+
+    /// Allocates all free space of the disk.
+    pub(crate) fn fill_disk(&self) {
+        // The command is expected to fail, and keeps the blocks that it could allocate.
+        let _ = run(&format!("fallocate -l {DISK_BYTES} {}/disk/filler", self.directory.display()));
+    }
+
+    pub(crate) fn free_disk(&self) -> Result<()> {
+        Ok(fs::remove_file(self.directory.join("disk/filler"))?)
+    }
+
+    /// Makes the disk reject all writes, after an unsynced write of a probe file. The caller must
+    /// kill the server next.
+    pub(crate) fn cut_power(&mut self) -> Result<()> {
+        fs::write(self.directory.join("disk/probe"), "unsynced")?;
+        let disk = self.disk.as_mut().ok_or("the machine has no disk")?;
+        Ok(disk.cut_power(PowerCutMethod::DeviceStopped)?)
+    }
+
+    /// Remounts the disk after a power cut. Returns true if the unsynced probe was lost.
+    pub(crate) fn restore_power(&mut self) -> Result<bool> {
+        let disk = self.disk.as_mut().ok_or("the machine has no disk")?;
+        // The kernel releases the files of a killed process's io_uring in the background.
+        if !poll(PATIENCE, || Ok(disk.unmount().is_ok()))? {
+            return Err(format!("cannot unmount the disk of machine {}", self.index).into());
+        }
+        disk.mount()?;
+        let probe = self.directory.join("disk/probe");
+        let is_lost = !fs::read(&probe).is_ok_and(|bytes| bytes == b"unsynced");
+        // ext4 would write a file that is overwritten in place early. The probe may not exist.
+        let _ = fs::remove_file(probe);
+        Ok(is_lost)
+    }
+
+    /// Flips one bit in each table file that contains `marker`, at one of its occurrences. Returns
+    /// the number of such files.
+    pub(crate) fn corrupt_tables(&self, marker: &[u8], random: &mut Random) -> Result<usize> {
+        let mut count = 0;
+        for entry in fs::read_dir(self.directory.join("disk/data"))? {
+            let path = entry?.path();
+            if path.extension().is_none_or(|extension| extension != "sst") {
+                continue;
+            }
+            let bytes = fs::read(&path)?;
+            let offsets: Vec<usize> =
+                (0..bytes.len()).filter(|offset| bytes[*offset..].starts_with(marker)).collect();
+            if !offsets.is_empty() {
+                let (offset, file) =
+                    (*random.pick(&offsets), File::options().write(true).open(path)?);
+                file.write_all_at(&[bytes[offset] ^ 1], offset as u64)?;
+                file.sync_all()?;
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+}

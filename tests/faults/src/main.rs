@@ -1,0 +1,193 @@
+//! Fault tests on real server processes. `README.md` in this package is the manual.
+
+mod check;
+mod clients;
+mod cluster;
+mod connection;
+#[allow(dead_code, unreachable_pub, reason = "shared with the stress tests of the engine")]
+#[path = "../../../fuzz/hunt/src/workload/ext4_image.rs"]
+mod ext4_image;
+mod history;
+mod inject;
+mod machine;
+mod network;
+mod run;
+mod schedule;
+mod system;
+
+use clap::Parser;
+use machine::Program;
+use parking_lot::Mutex;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode, Stdio};
+use system::Result;
+
+/// Runs Treering clusters under faults, and checks what their clients observed. Requires root.
+#[derive(Clone, Parser)]
+#[command(after_help = "Exit codes: 0 passed, 1 failed, 2 invalid arguments, 3 a requirement is \
+                        missing, 4 inconclusive")]
+struct Arguments {
+    /// Seed of the first run; each further run uses the next one
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Number of runs; with --planted, the limit for each bug
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    runs: u64,
+    /// Seconds of faults in each run. A run goes on until every kind of fault has fired
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(..=3600))]
+    secs: u64,
+    /// Number of runs at a time
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    jobs: u8,
+    /// Operations per second in each run
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
+    rate: u32,
+    /// The server binary [default: `treering`, beside this program]
+    #[arg(long, value_name = "FILE")]
+    server: Option<PathBuf>,
+    /// Enable each planted bug of the server in turn, or only the named ones, and require that a
+    /// check catches it. The server must be built with `--cfg planted`
+    #[arg(long, value_name = "BUG", num_args = 0..)]
+    planted: Option<Vec<String>>,
+    /// Directory for the logs of failed runs
+    #[arg(long, value_name = "DIRECTORY", default_value = "target/faults")]
+    logs: PathBuf,
+    /// Print the timeline and keep the logs of runs that pass, too
+    #[arg(long)]
+    keep_logs: bool,
+    /// Execute one run in this process, which has its own namespaces
+    #[arg(long, hide = true)]
+    isolated: bool,
+    /// The planted bug of that run
+    #[arg(long, hide = true, requires = "isolated")]
+    bug: Option<String>,
+}
+
+impl Arguments {
+    fn log_directory(&self) -> PathBuf {
+        self.logs.join(format!("{}-{}", self.bug.as_deref().unwrap_or("seed"), self.seed))
+    }
+}
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Exit {
+    Passed = 0,
+    Failed = 1,
+    MissingRequirement = 3,
+    Inconclusive = 4,
+}
+
+fn main() -> ExitCode {
+    let exit = execute(&Arguments::parse()).unwrap_or_else(|error| {
+        eprintln!("error: {error}");
+        Exit::Inconclusive
+    });
+    ExitCode::from(exit as u8)
+}
+
+fn execute(arguments: &Arguments) -> Result<Exit> {
+    let own_path = std::env::current_exe()?;
+    let server = arguments.server.clone().unwrap_or_else(|| own_path.with_file_name("treering"));
+    let server = std::path::absolute(server)?;
+    if arguments.isolated {
+        return run::run(arguments, &Program { path: server, bug: arguments.bug.clone() });
+    }
+    let mut missing = system::missing_requirements();
+    // A server without planted bugs ignores the variable, and fails for lack of a command.
+    let known_bugs = match Command::new(&server).env("TREERING_PLANTED", "list").output() {
+        Ok(output) if output.status.success() => String::from_utf8(output.stdout)?,
+        Ok(_) if arguments.planted.is_none() => String::new(),
+        Ok(_) => {
+            missing.push("planted bugs; build with RUSTFLAGS=\"--cfg planted\"".to_owned());
+            String::new()
+        }
+        Err(error) => {
+            missing.push(format!("the server {} ({error}); build it", server.display()));
+            String::new()
+        }
+    };
+    if !missing.is_empty() {
+        missing.iter().for_each(|requirement| eprintln!("missing: {requirement}"));
+        return Ok(Exit::MissingRequirement);
+    }
+    let suite = Suite { arguments, own_path, server };
+    let exits = match &arguments.planted {
+        None => suite.in_parallel(suite.seeds().collect(), |seed| {
+            let (exit, report) = suite.run(seed, None);
+            print!("{report}");
+            exit
+        }),
+        Some(named) => {
+            let mut bugs: Vec<&str> = named.iter().map(String::as_str).collect();
+            bugs.extend(known_bugs.lines().filter(|_| named.is_empty()));
+            suite.in_parallel(bugs, |bug| suite.catch(bug))
+        }
+    };
+    let passed_count = exits.iter().filter(|exit| **exit == Exit::Passed).count();
+    println!("faults: {passed_count} passed, {} failed", exits.len() - passed_count);
+    let worst = [Exit::Failed, Exit::Inconclusive].into_iter().find(|exit| exits.contains(exit));
+    Ok(worst.unwrap_or(Exit::Passed))
+}
+
+/// Starts runs, each as an isolated copy of this program.
+struct Suite<'a> {
+    arguments: &'a Arguments,
+    own_path: PathBuf,
+    server: PathBuf,
+}
+
+impl Suite<'_> {
+    fn seeds(&self) -> impl Iterator<Item = u64> {
+        (0..self.arguments.runs).map(|index| self.arguments.seed.wrapping_add(index))
+    }
+
+    fn in_parallel<T: Send>(&self, items: Vec<T>, job: impl Fn(T) -> Exit + Sync) -> Vec<Exit> {
+        let (items, exits) = (Mutex::new(items.into_iter()), Mutex::new(Vec::new()));
+        std::thread::scope(|scope| {
+            for _ in 0..self.arguments.jobs {
+                scope.spawn(|| {
+                    for exit in std::iter::from_fn(|| items.lock().next()).map(&job) {
+                        exits.lock().push(exit);
+                    }
+                });
+            }
+        });
+        exits.into_inner()
+    }
+
+    /// Executes one run, and returns its result and its report.
+    fn run(&self, seed: u64, bug: Option<&str>) -> (Exit, String) {
+        let Arguments { secs, rate, logs, keep_logs, .. } = self.arguments;
+        let mut command = system::isolated(&self.own_path);
+        command.args(format!("--isolated --seed={seed} --secs={secs} --rate={rate}").split(' '));
+        command.arg("--server").arg(&self.server).arg("--logs").arg(logs);
+        command
+            .args(bug.map(|bug| format!("--bug={bug}")))
+            .args(keep_logs.then_some("--keep-logs"));
+        match command.stderr(Stdio::inherit()).output() {
+            Ok(output) if !output.stdout.is_empty() => {
+                let mut exits = [Exit::Passed, Exit::Failed].into_iter();
+                let exit = exits.find(|exit| output.status.code() == Some(*exit as i32));
+                (exit.unwrap_or(Exit::Inconclusive), String::from_utf8_lossy(&output.stdout).into())
+            }
+            result => {
+                let cause = result.map_or_else(|it| it.to_string(), |it| it.status.to_string());
+                (Exit::Inconclusive, format!("seed {seed}: INCONCLUSIVE: no report ({cause})\n"))
+            }
+        }
+    }
+
+    /// Tries seeds until a check of the history catches `bug`. A run that is aborted does not count.
+    fn catch(&self, bug: &str) -> Exit {
+        for seed in self.seeds() {
+            let (exit, report) = self.run(seed, Some(bug));
+            let verdict = report.lines().next().unwrap_or_default();
+            if exit == Exit::Failed && !verdict.contains("FAILED: Aborted") {
+                println!("{bug}: caught in {}", verdict.replacen("FAILED:", "by", 1));
+                return Exit::Passed;
+            }
+            println!("{bug}: not caught in {verdict}");
+        }
+        Exit::Failed
+    }
+}
