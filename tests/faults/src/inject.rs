@@ -9,14 +9,16 @@ use crate::system::Result;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use treering_client::proto::kv_client::KvClient;
-use treering_client::proto::{ChangeNodeRequest, Level, PutRequest, RemoveNodeRequest};
+use treering_client::proto::{
+    ChangeNodeRequest, DeleteRequest, Level, PutRequest, RemoveNodeRequest,
+};
 use treering_random::Random;
 
 /// How long a fault may take to show its effect. After that it does not count as fired.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REBUILD_GAUGE: &str = "tablets begun anew after damage";
 /// The size of the values that use up the space that a node has preallocated.
-const FILLER_BYTES: usize = 128 << 10;
+const FILLER_BYTES: usize = 512 << 10;
 
 pub(crate) struct Injector<'a> {
     pub(crate) cluster: &'a mut Cluster,
@@ -24,20 +26,28 @@ pub(crate) struct Injector<'a> {
     pub(crate) random: Random,
     /// How often each kind of fault has verifiably fired.
     pub(crate) fired: &'a mut BTreeMap<String, u32>,
+    /// The change in progress, and the machine that it affects.
+    pub(crate) change: Option<(Change, usize)>,
 }
 
 impl Injector<'_> {
-    /// Runs one round. It destroys at most one replica of any tablet, and restores full redundancy
-    /// before it returns.
+    /// Runs one round. Its change continues during later rounds, until the next change begins or
+    /// [`Injector::finish_change`] is called. At most one replica of a tablet is thus destroyed at
+    /// any time.
     pub(crate) fn run(&mut self, round: Round) -> Result<()> {
+        if round.change.is_some() {
+            self.finish_change()?;
+        }
         if let Some(fault) = round.network {
             self.disturb_network(fault)?;
         }
-        let change = round.change.map(|change| self.begin_change(change)).transpose()?;
-        self.idle(0, 600)?;
+        if let Some(change) = round.change {
+            self.change = Some(self.begin_change(change)?);
+        }
+        self.idle(0, 400)?;
         let victims = self.break_machines(round.machine)?;
         // The failure detector takes 1.8 s, so some faults end before it reacts.
-        self.idle(1000, 2600)?;
+        self.idle(600, 2600)?;
         let is_network_effective = self.network.heal()?;
         self.cluster.note("network healed");
         if let Some(fault) = round.network.filter(|fault| *fault != NetworkFault::ClockSkew) {
@@ -47,10 +57,7 @@ impl Injector<'_> {
         self.cluster.await_serving()?;
         self.cluster.machines.iter().try_for_each(|machine| machine.set_clock_skew(0))?;
         self.cluster.note("all nodes serve");
-        if let Some((change, machine)) = change {
-            self.finish_change(change, machine)?;
-        }
-        self.idle(300, 600)
+        self.idle(200, 500)
     }
 
     fn count(&mut self, fault: impl std::fmt::Debug, has_fired: bool) {
@@ -157,14 +164,20 @@ impl Injector<'_> {
         let is_reported = self.cluster.watch(EFFECT_TIMEOUT, |cluster| {
             // The node frees space when it deletes files.
             cluster.machines[victim].fill_disk();
-            let request = PutRequest {
-                keyspace: KEYSPACE.to_owned(),
-                key: format!("filler-{}", random.below(8)).into(),
-                value: (0..FILLER_BYTES).map(|_| random.next_u64() as u8).collect(),
-                ..PutRequest::default()
+            let (keyspace, key) = (KEYSPACE.to_owned(), format!("filler-{}", random.below(64)));
+            let delete = DeleteRequest {
+                keyspace: keyspace.clone(),
+                key: key.clone().into(),
+                ..DeleteRequest::default()
             };
-            // The write is meant to fail eventually, and its key is not checked.
-            let _ = cluster.call(victim, async |it| KvClient::new(it).put(request).await);
+            let value = vec![0; FILLER_BYTES].into();
+            let put = PutRequest { keyspace, key: key.into(), value, ..PutRequest::default() };
+            // The writes are meant to fail eventually, and their keys are not checked.
+            let _ = cluster.call(victim, async |channel| {
+                let mut client = KvClient::new(channel);
+                client.put(put).await?;
+                client.delete(delete).await
+            });
             cluster.local_status(victim).is_some_and(|(node, _)| !node.trouble.is_empty())
         })?;
         self.count(MachineFault::FullDisk, is_reported);
@@ -265,7 +278,9 @@ impl Injector<'_> {
         Ok(())
     }
 
-    fn finish_change(&mut self, change: Change, index: usize) -> Result<()> {
+    /// Completes the change in progress, if any, and waits for full redundancy.
+    pub(crate) fn finish_change(&mut self) -> Result<()> {
+        let Some((change, index)) = self.change.take() else { return Ok(()) };
         if change == Change::Drain {
             self.remove(index)?;
         }

@@ -42,6 +42,9 @@ struct Arguments {
     /// Operations per second in each run
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
     rate: u32,
+    /// Leave out this change, to isolate a failure
+    #[arg(long, value_name = "CHANGE")]
+    without: Option<schedule::Change>,
     /// The server binary [default: `treering`, beside this program]
     #[arg(long, value_name = "FILE")]
     server: Option<PathBuf>,
@@ -157,13 +160,14 @@ impl Suite<'_> {
 
     /// Executes one run, and returns its result and its report.
     fn run(&self, seed: u64, bug: Option<&str>) -> (Exit, String) {
-        let Arguments { secs, rate, logs, keep_logs, .. } = self.arguments;
+        let Arguments { secs, rate, logs, keep_logs, without, .. } = self.arguments;
         let mut command = system::isolated(&self.own_path);
         command.args(format!("--isolated --seed={seed} --secs={secs} --rate={rate}").split(' '));
         command.arg("--server").arg(&self.server).arg("--logs").arg(logs);
         command
             .args(bug.map(|bug| format!("--bug={bug}")))
             .args(keep_logs.then_some("--keep-logs"));
+        command.args(without.map(|change| format!("--without={change:?}").to_lowercase()));
         match command.stderr(Stdio::inherit()).output() {
             Ok(output) if !output.stdout.is_empty() => {
                 let mut exits = [Exit::Passed, Exit::Failed].into_iter();

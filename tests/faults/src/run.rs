@@ -59,16 +59,20 @@ impl Run<'_> {
             self.runtime.spawn(Arc::clone(&self.clients).generate(self.arguments.rate, load));
         let deadline = self.clients.history.now() + Duration::from_secs(self.arguments.secs);
         let (cluster, fired) = (&mut self.cluster, &mut self.fired);
-        let mut injector = Injector { cluster, network, random: victims, fired };
+        let mut injector = Injector { cluster, network, random: victims, fired, change: None };
         let mut extra_cycle_count = 0;
         while extra_cycle_count < EXTRA_CYCLE_COUNT_MAX {
             extra_cycle_count += u32::from(self.clients.history.now() > deadline);
-            for round in draw_cycle(&mut random) {
-                let is_new = round
-                    .names()
-                    .filter(|it| *injector.fired.entry(it.clone()).or_default() == 0)
-                    .count()
-                    > 0;
+            for mut round in draw_cycle(&mut random) {
+                round.change.take_if(|change| Some(*change) == self.arguments.without);
+                if self.clients.history.now() > deadline && round.change.is_some() {
+                    // A change counts only when it is complete.
+                    injector.finish_change()?;
+                }
+                let mut is_new = false;
+                for name in round.names() {
+                    is_new |= *injector.fired.entry(name).or_default() == 0;
+                }
                 if is_new || self.clients.history.now() < deadline {
                     injector.run(round)?;
                     if self.arguments.bug.is_some() && Findings::of(&self.clients).has_violation() {
@@ -77,6 +81,7 @@ impl Run<'_> {
                 }
             }
         }
+        injector.finish_change()?;
         self.clients.stop();
         self.cluster.watch(system::PATIENCE, |_| load.is_finished())?;
         self.runtime.block_on(load)?;
@@ -91,9 +96,17 @@ impl Run<'_> {
         let mut reads: Vec<_> =
             keys.flat_map(|key| [(key, Action::FinalRead), (key, Action::Read)]).collect();
         self.cluster.wait("the final reads", |_| {
-            reads.retain(|&(key, action)| {
-                !self.runtime.block_on(self.clients.execute(key, action, None, random))
-            });
+            let tasks: Vec<_> = reads
+                .iter()
+                .map(|&(key, action)| {
+                    let (clients, mut random) =
+                        (Arc::clone(&self.clients), Random::scrambled(random.next_u64()));
+                    self.runtime
+                        .spawn(async move { clients.execute(key, action, None, &mut random).await })
+                })
+                .collect();
+            let mut results = tasks.into_iter().map(|task| self.runtime.block_on(task));
+            reads.retain(|_| !matches!(results.next(), Some(Ok(true))));
             require(reads.is_empty(), format!("{:?} failed", reads.first()))
         })
     }

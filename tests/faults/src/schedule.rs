@@ -6,7 +6,7 @@
 use treering_random::Random;
 
 /// A fault of the network or a clock, during which all processes keep running.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum NetworkFault {
     Partition,
     OneWayPartition,
@@ -15,7 +15,7 @@ pub(crate) enum NetworkFault {
 }
 
 /// A temporary fault of processes or disks, which destroys no synced data.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum MachineFault {
     Kill,
     Pause,
@@ -27,7 +27,7 @@ pub(crate) enum MachineFault {
 }
 
 /// An event after which the cluster has to copy tablets.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
 pub(crate) enum Change {
     Join,
     Drain,
@@ -74,7 +74,7 @@ pub(crate) fn draw_cycle(random: &mut Random) -> Vec<Round> {
         let rounds: Vec<Round> = rounds
             .map(|((machine, &network), change)| Round { network, change, machine })
             .collect();
-        // With one voter destroyed and another down, 3 voters could not elect a new leader.
+        // With one voter destroyed and another down, 3 voters might not elect a new leader.
         if !rounds.iter().any(|it| it.machine == LeaderLoss && it.change == Some(Replacement)) {
             return rounds;
         }
