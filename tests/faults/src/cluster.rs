@@ -20,6 +20,7 @@ use treering_client::proto::{
 pub(crate) const KEYSPACE: &str = "faults";
 pub(crate) const REPLICATION_FACTOR: usize = 3;
 pub(crate) const TABLET_COUNT: u32 = 8;
+pub(crate) const REBUILD_GAUGE: &str = "tablets begun anew after damage";
 const SUBSTITUTE_GAUGE: &str = "records held as substitute";
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -144,7 +145,12 @@ impl Cluster {
         self.wait("the cluster to come to rest", |cluster| cluster.status_at_rest().map(drop))?;
         for tablet in 0..TABLET_COUNT {
             self.wait(&format!("a scan of tablet {tablet} at ALL"), |cluster| {
-                cluster.scan(cluster.members()[0], tablet, Level::All)
+                let members = cluster.members();
+                cluster.scan(members[0], tablet, Level::All).map_err(|reason| {
+                    let count = |it| Some(gauge(&cluster.local_status(it)?.0, REBUILD_GAUGE));
+                    let count: u64 = members.into_iter().filter_map(count).sum();
+                    format!("{reason}; the nodes have started {count} rebuilds")
+                })
             })?;
         }
         Ok(())

@@ -1,7 +1,9 @@
 //! Injects the faults of a round, heals them, and verifies that each took effect.
 
 use crate::clients::VALUE_MARKER;
-use crate::cluster::{Cluster, KEYSPACE, REPLICATION_FACTOR, TABLET_COUNT, gauge, require};
+use crate::cluster::{
+    Cluster, KEYSPACE, REBUILD_GAUGE, REPLICATION_FACTOR, TABLET_COUNT, gauge, require,
+};
 use crate::machine::Admission;
 use crate::network::{MACHINE_COUNT, Network};
 use crate::schedule::{Change, MachineFault, NetworkFault, Round, name, shuffled};
@@ -16,7 +18,6 @@ use treering_random::Random;
 
 /// How long a fault may take to show its effect. After that it does not count as fired.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
-const REBUILD_GAUGE: &str = "tablets begun anew after damage";
 /// The size of the values that use up the space that a node has preallocated.
 const FILLER_BYTES: usize = 512 << 10;
 
