@@ -181,7 +181,9 @@ impl Machine {
     }
 
     pub(crate) fn free_disk(&self) -> Result<()> {
-        Ok(fs::remove_file(self.directory.join("disk/filler"))?)
+        fs::remove_file(self.directory.join("disk/filler"))?;
+        // Otherwise a power cut could bring the file back.
+        Ok(File::open(self.directory.join("disk"))?.sync_all()?)
     }
 
     /// Makes the disk reject all writes, after an unsynced write of a probe file. The caller must

@@ -36,6 +36,9 @@ struct Arguments {
     /// Seconds of faults in each run. A run goes on until every kind of fault has fired
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(..=3600))]
     secs: u64,
+    /// End each run after --secs, even if some kinds of fault have not fired
+    #[arg(long)]
+    quick: bool,
     /// Number of runs at a time
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
@@ -160,7 +163,7 @@ impl Suite<'_> {
 
     /// Executes one run, and returns its result and its report.
     fn run(&self, seed: u64, bug: Option<&str>) -> (Exit, String) {
-        let Arguments { secs, rate, logs, keep_logs, without, .. } = self.arguments;
+        let Arguments { secs, rate, logs, keep_logs, without, quick, .. } = self.arguments;
         let mut command = system::isolated(&self.own_path);
         command.args(format!("--isolated --seed={seed} --secs={secs} --rate={rate}").split(' '));
         command.arg("--server").arg(&self.server).arg("--logs").arg(logs);
@@ -168,6 +171,7 @@ impl Suite<'_> {
             .args(bug.map(|bug| format!("--bug={bug}")))
             .args(keep_logs.then_some("--keep-logs"));
         command.args(without.map(|change| format!("--without={change:?}").to_lowercase()));
+        command.args(quick.then_some("--quick"));
         match command.stderr(Stdio::inherit()).output() {
             Ok(output) if !output.stdout.is_empty() => {
                 let mut exits = [Exit::Passed, Exit::Failed].into_iter();
@@ -181,7 +185,7 @@ impl Suite<'_> {
         }
     }
 
-    /// Tries seeds until a check of the history catches `bug`. A run that is aborted does not count.
+    /// Tries seeds until a check catches `bug`. An aborted run does not count as a catch.
     fn catch(&self, bug: &str) -> Exit {
         for seed in self.seeds() {
             let (exit, report) = self.run(seed, Some(bug));

@@ -73,7 +73,7 @@ impl Run<'_> {
                 for name in round.names() {
                     is_new |= *injector.fired.entry(name).or_default() == 0;
                 }
-                if is_new || self.clients.history.now() < deadline {
+                if is_new && !self.arguments.quick || self.clients.history.now() < deadline {
                     injector.run(round)?;
                     if self.arguments.bug.is_some() && Findings::of(&self.clients).has_violation() {
                         return Ok(());
@@ -143,8 +143,10 @@ impl Run<'_> {
     /// Returns the statistics of the run, and the reasons why it would prove too little.
     fn summarize(&self, findings: &Findings) -> (String, Vec<String>) {
         let mut gaps = findings.undecided.clone();
-        let unfired = self.fired.iter().filter(|(_, count)| **count == 0);
-        gaps.extend(unfired.map(|(name, _)| format!("{name} never fired")));
+        if !self.arguments.quick || self.fired.values().all(|count| *count == 0) {
+            let unfired = self.fired.iter().filter(|(_, count)| **count == 0);
+            gaps.extend(unfired.map(|(name, _)| format!("{name} never fired")));
+        }
         let fired: Vec<_> = self.fired.iter().map(|(name, it)| format!("{name} {it}")).collect();
         let mut lines: Vec<_> =
             fired.chunks(5).map(|it| format!("  fired: {}", it.join(", "))).collect();

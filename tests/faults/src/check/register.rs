@@ -1,9 +1,16 @@
 //! Checks that a key behaves as a linearizable register, with porcupine-rs.
+//!
+//! A write with an unknown outcome returns at the end of time. The search is exponential in the
+//! number of such writes, so they are given equivalent forms that end earlier:
+//!
+//! - A put that no read returned is omitted, because it can always be ordered last.
+//! - Any other put ends with the first read that returned it, because values are unique.
+//! - A delete matters only if it takes effect just before a read. It becomes a credit, which a
+//!   later read can spend to find the register empty.
 
 use super::{Check, Verdict, reads};
 use crate::history::{Action, Id, Operation, Outcome};
 use porcupine_rs::{CheckResult, Model};
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The time limit of the search for one key. It usually takes milliseconds.
@@ -13,24 +20,28 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 enum Step {
     Read(Option<Id>),
     Write(Option<Id>),
+    UnknownDelete,
 }
 
 #[derive(Clone)]
 struct Register;
 
 impl Model for Register {
-    type State = Option<Id>;
+    /// The value, and the number of unknown deletes that may still take effect.
+    type State = (Option<Id>, usize);
     type Op = Step;
     type Metadata = ();
 
-    fn init() -> Option<Id> {
-        None
+    fn init() -> Self::State {
+        (None, 0)
     }
 
-    fn step(state: &Option<Id>, step: &Step) -> (bool, Option<Id>) {
+    fn step(&(current, credit): &Self::State, step: &Step) -> (bool, Self::State) {
         match *step {
-            Step::Read(value) => (value == *state, *state),
-            Step::Write(value) => (true, value),
+            Step::Read(None) if current.is_some() && credit > 0 => (true, (None, credit - 1)),
+            Step::Read(value) => (value == current, (current, credit)),
+            Step::Write(value) => (true, (value, credit)),
+            Step::UnknownDelete => (true, (current, credit + 1)),
         }
     }
 }
@@ -41,23 +52,23 @@ pub(super) fn check(operations: &[Operation]) -> Verdict {
     if let Some((id, ..)) = linearizable_reads().find(|(.., values)| values.len() > 1) {
         return Verdict::Violated(Check::NotLinearizable, format!("read {id} returned siblings"));
     }
-    let seen: BTreeSet<Id> = linearizable_reads().flat_map(|it| it.2).copied().collect();
     let steps = operations.iter().enumerate().filter_map(|(id, operation)| {
-        let step = match (operation.action, &operation.outcome) {
+        let Operation { action, ref outcome, start, end, .. } = *operation;
+        let (step, end) = match (action, outcome) {
             (_, Outcome::Rejected) | (Action::FinalRead, _) => return None,
-            (Action::Read, _) => Step::Read(operation.values()?.first().copied()),
-            // Such a put can always be ordered last, so omitting it only shortens the search.
-            (Action::Put(_), Outcome::Unknown) if !seen.contains(&id) => return None,
-            (Action::Put(_), _) => Step::Write(Some(id)),
-            (Action::Delete(_), _) => Step::Write(None),
+            (Action::Read, _) => (Step::Read(operation.values()?.first().copied()), end),
+            (Action::Put(_), Outcome::Unknown) => {
+                let reads = linearizable_reads().filter(|(.., values)| *values == [id]);
+                (Step::Write(Some(id)), reads.map(|(_, read, _)| read.end).min()?)
+            }
+            (Action::Put(_), _) => (Step::Write(Some(id)), end),
+            (Action::Delete(_), Outcome::Unknown) => (Step::UnknownDelete, start),
+            (Action::Delete(_), _) => (Step::Write(None), end),
         };
         Some(porcupine_rs::Operation::<Register> {
             client_id: None,
-            call_time: operation.start.as_nanos() as i64,
-            return_time: match operation.outcome {
-                Outcome::Unknown => i64::MAX,
-                _ => operation.end.as_nanos() as i64,
-            },
+            call_time: start.as_nanos() as i64,
+            return_time: end.as_nanos() as i64 + 1,
             op: step,
             metadata: None,
         })

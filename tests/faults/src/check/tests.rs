@@ -135,3 +135,12 @@ fn unknown_register_write_takes_effect_at_any_later_time_but_only_once() {
         assert_eq!(violation(Register, &prefix, read(40, &[1])), Some(Check::NotLinearizable));
     }
 }
+
+#[test]
+fn unknown_register_delete_explains_one_later_empty_state() {
+    let mut history = vec![acked(0, Put(Blind)), unknown(20, Delete(Blind))];
+    assert_eq!(violation(Register, &history, read(10, &[])), Some(Check::NotLinearizable));
+    history.extend([read(30, &[]), acked(40, Put(Blind))]);
+    assert_eq!(violation(Register, &history, read(50, &[3])), None);
+    assert_eq!(violation(Register, &history, read(50, &[])), Some(Check::NotLinearizable));
+}
