@@ -68,6 +68,7 @@ pub(super) fn check(operations: &[Operation]) -> Verdict {
         Some(porcupine_rs::Operation::<Register> {
             client_id: None,
             call_time: start.as_nanos() as i64,
+            // The return must follow the call, even for a credit.
             return_time: end.as_nanos() as i64 + 1,
             op: step,
             metadata: None,
