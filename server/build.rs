@@ -6,7 +6,12 @@ use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = ["treering/v1/kv.proto", "treering/v1/admin.proto", "treering/peer/v1/peer.proto"];
+    let files = [
+        "treering/v1/kv.proto",
+        "treering/v1/admin.proto",
+        "treering/peer/v1/peer.proto",
+        "treering/peer/v1/recovery.proto",
+    ];
     let descriptors = protox::compile(files, ["proto"])?;
     let directory = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&directory).join("descriptors.bin"), descriptors.encode_to_vec())?;

@@ -98,7 +98,8 @@ pub async fn serve(
     let runtime = threads.runtimes[0].clone();
     let admission = Admission::new(MemoryPlan::new(settings.memory), clock);
     let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtime);
-    let links = Arc::new(links.with_plan(&admission.plan));
+    let fence = Arc::clone(meta.fence());
+    let links = Arc::new(links.with_plan(&admission.plan).with_stamp(move || fence.stamp()));
     let mut node = Node::new(identity.node, incarnation, |name| match name {
         "quorum" | SLOPPY_QUORUM => Some(Box::new(Quorum::new().reporting_full_disks())),
         "local" => Some(Box::new(Local::new().reporting_full_disks())),
@@ -224,8 +225,9 @@ enum RunState {
 impl RunState {
     fn removed_error() -> Error {
         Error::Refused(
-            "this node was removed from the cluster and its data directory cannot be reused; to \
-             add it as a new node, start it with an empty data directory and --join"
+            "this node was removed from the cluster (by `treering node remove`, a replacement or \
+             `treering recover`) and its data directory cannot be reused; to add it as a new \
+             node, start it with an empty data directory and --join"
                 .to_owned(),
         )
     }

@@ -19,6 +19,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 use treering_lsm::{Db, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
 
 const VOTE_KEY: &[u8] = b"vote";
@@ -71,6 +72,8 @@ pub(super) struct Log {
     db: Db,
     keyspace: Keyspace,
     disk_retry: DiskFullRetry,
+    /// The last entry that the stored state includes.
+    stored: watch::Receiver<Option<LogId<u64>>>,
 }
 
 type RaftStorageError = StorageError<u64>;
@@ -95,8 +98,13 @@ fn decode_error(noun: &str) -> RaftStorageError {
 }
 
 impl Log {
-    pub(super) fn new(db: Db, keyspace: Keyspace, disk_retry: DiskFullRetry) -> Log {
-        Log { db, keyspace, disk_retry }
+    pub(super) fn new(
+        db: Db,
+        keyspace: Keyspace,
+        disk_retry: DiskFullRetry,
+        stored: watch::Receiver<Option<LogId<u64>>>,
+    ) -> Log {
+        Log { db, keyspace, disk_retry, stored }
     }
 
     fn read<T: serde::de::DeserializeOwned>(
@@ -222,6 +230,10 @@ impl RaftLogStorage<LogTypes> for Log {
     }
 
     async fn purge(&mut self, to: LogId<u64>) -> Result<(), RaftStorageError> {
+        // openraft purges the log while it is still installing a snapshot. After a crash between
+        // the two, the node would have neither the entries nor their result.
+        let is_stored = self.stored.wait_for(|stored| *stored >= Some(to)).await.map(drop);
+        is_stored.map_err(write_error)?;
         let mut batch = WriteBatch::new();
         batch.put(&self.keyspace, PURGED_KEY, &encode(&to)).map_err(write_error)?;
         let purged = entry_key(0)..entry_key(to.index.saturating_add(1));

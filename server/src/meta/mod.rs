@@ -8,15 +8,19 @@
 //!
 //! Raft is implemented by openraft. Its log and state are stored in a keyspace of the storage
 //! engine. The `protocol` numbers in this module are versions of the peer protocol: 0 is the first
-//! release, and 1 adds batched log entries.
+//! release, 1 adds batched log entries, and 2 adds fencing and recovery.
 
 mod addresses;
 mod epochs;
+mod fence;
+mod generation;
+mod gossip;
 mod leader;
 mod limits;
 mod log;
 mod network;
 mod peers;
+mod recovery;
 mod reports;
 mod state;
 mod state_machine;
@@ -27,11 +31,12 @@ pub use state::{
     Address, Change, DEFAULT_KEYSPACE, MetaState, Outcome, default_settings, keyspace_name,
 };
 
+pub(crate) use fence::Fence;
 pub(crate) use peers::PROTOCOL;
 
 use crate::base::clock::Clock;
 use crate::base::wire::peer::{
-    HelloRequest, Place, ProposeRequest, ProposeResponse, RaftRequest, raft_request,
+    HelloRequest, ProposeRequest, ProposeResponse, RaftRequest, raft_request,
 };
 use crate::net::dial::Dialer;
 use crate::net::hello::hello;
@@ -120,6 +125,8 @@ pub struct Meta {
     leader_contact_ms: Arc<AtomicU64>,
     clock: Clock,
     dialer: Dialer,
+    /// Held while a recovery is planned or performed.
+    recovery_lock: Arc<Mutex<()>>,
     /// The Raft thread exits when the last clone of this sender is dropped.
     _shutdown: Arc<oneshot::Sender<Infallible>>,
 }
@@ -169,13 +176,15 @@ impl Meta {
         let state_machine = StateMachine::new(store, applied);
         let state = state_machine.watch();
         let addresses = Arc::new(Addresses::new(state.clone()));
-        let log = Log::new(db.clone(), keyspace, disk_retry.clone());
+        let log = Log::new(db.clone(), keyspace, disk_retry.clone(), state_machine.watch_stored());
+        let fence = Arc::new(Fence::new(node, state.clone()));
         let (raft_sender, raft) = oneshot::channel();
         let (shutdown, shutdown_signal) = oneshot::channel::<Infallible>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let handle = runtime.handle().clone();
-        let peers = Peers::new(cluster, clock, dialer.clone(), Arc::clone(&addresses), handle);
+        let peers =
+            Peers::new(cluster, clock, dialer.clone(), Arc::clone(&addresses), fence, handle);
         let peers = Arc::new(peers);
         let (network, raft_log) = (Network(Arc::clone(&peers)), log.clone());
         // Log appends block on fsync, so Raft gets a thread of its own.
@@ -213,6 +222,7 @@ impl Meta {
             leader_contact_ms: Arc::default(),
             clock,
             dialer,
+            recovery_lock: Arc::default(),
             _shutdown: Arc::new(shutdown),
         })
     }
@@ -248,19 +258,9 @@ impl Meta {
         self.addresses.record_gossip(node, address);
     }
 
-    /// Returns [`Meta::addresses`] in the form that is gossiped to other nodes.
-    pub(crate) fn gossip_addresses(&self) -> Vec<Place> {
-        self.addresses.all().into_iter().map(|(node, address)| Place::new(node, address)).collect()
-    }
-
-    /// Merges addresses that another node of this cluster has gossiped.
-    pub(crate) fn merge_gossip(&self, addresses: Vec<Place>) {
-        for (node, address) in addresses.into_iter().map(Place::into_parts) {
-            // This node is the authority on its own address.
-            if node != self.node {
-                self.addresses.record_gossip(node, address);
-            }
-        }
+    /// Returns the fence, which decides whose messages this node accepts.
+    pub(crate) fn fence(&self) -> &Arc<Fence> {
+        &self.peers.fence
     }
 
     fn now_ms(&self) -> u64 {
@@ -415,7 +415,8 @@ impl Meta {
         let initial_address =
             membership.membership().get_node(&leader.0).map(|member| &member.addr[..]);
         let change = Bytes::from(encode(&payload));
-        let request = ProposeRequest { cluster: self.cluster, change, hops: hops + 1 };
+        let stamp = Some(self.fence().stamp());
+        let request = ProposeRequest { cluster: self.cluster, change, hops: hops + 1, stamp };
         let call = self.peers.call(leader, initial_address, |mut client| async move {
             client.propose(request).await
         });
@@ -447,10 +448,12 @@ impl Meta {
 
     /// Handles a proposal that another node forwarded, or a new node's request to join.
     ///
-    /// Returns `None` if the request is for another cluster or cannot be decoded, or if no leader
-    /// is reachable.
+    /// Returns `None` if the request is for another cluster, is from a fenced node or cannot be
+    /// decoded, or if no leader is reachable.
     pub async fn handle_proposal(&self, request: &ProposeRequest) -> Option<ProposeResponse> {
-        if request.cluster != self.cluster {
+        if request.cluster != self.cluster
+            || (request.hops > 0 && !self.fence().admit(request.stamp.as_ref()))
+        {
             return None;
         }
         let payload: Payload = decode(&request.change)?;
@@ -473,10 +476,12 @@ impl Meta {
         Some(ProposeResponse { outcome: Bytes::from(encode(&outcome)), index })
     }
 
-    /// Returns true if this node is the target of `request` and can store what it receives.
+    /// Returns true if this node is the target of `request`, admits its sender, and can store what
+    /// it receives.
     pub(crate) fn accepts(&self, request: &RaftRequest) -> bool {
         request.target == self.node.0
             && request.cluster == self.cluster
+            && self.fence().admit(request.stamp.as_ref())
             && !self.disk_retry.is_blocked()
     }
 

@@ -77,6 +77,7 @@ impl RpcSender {
             cluster: self.peers.cluster,
             target: self.node.0,
             protocol: PROTOCOL,
+            stamp: Some(self.peers.fence.stamp()),
             request: Some(request),
         });
         request.set_timeout(CALL_TIMEOUT);

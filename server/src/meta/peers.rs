@@ -5,6 +5,7 @@
 //! change. On a high-latency link, a handshake takes longer than several heartbeat intervals.
 
 use super::addresses::Addresses;
+use super::fence::Fence;
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::peer_client::PeerClient;
@@ -23,7 +24,10 @@ use treering_replication::base::ids::NodeId;
 ///
 /// - 0: the first release, which reports no version.
 /// - 1: adds batched log entries and the epochs in `Hello`.
-pub(crate) const PROTOCOL: u32 = 1;
+/// - 2: adds stamps and recovery.
+pub(crate) const PROTOCOL: u32 = 2;
+/// The first version that fences the old voters after a recovery.
+pub(super) const RECOVERY_PROTOCOL: u32 = 2;
 
 /// The protocol version and liveness of one peer. Times are readings of [`Clock::elapsed`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,6 +50,7 @@ struct Peer {
 pub(super) struct Peers {
     pub(super) cluster: u64,
     pub(super) clock: Clock,
+    pub(super) fence: Arc<Fence>,
     dialer: Dialer,
     addresses: Arc<Addresses>,
     /// Runs the connections, so that client load on a serving thread does not delay them.
@@ -60,10 +65,11 @@ impl Peers {
         clock: Clock,
         dialer: Dialer,
         addresses: Arc<Addresses>,
+        fence: Arc<Fence>,
         runtime: Handle,
     ) -> Peers {
         let (peers, has_rejected_batch) = (Mutex::default(), AtomicBool::new(false));
-        Peers { cluster, clock, dialer, addresses, runtime, peers, has_rejected_batch }
+        Peers { cluster, clock, fence, dialer, addresses, runtime, peers, has_rejected_batch }
     }
 
     /// Returns a connection to the node's current address, or to `fallback` if none is known.

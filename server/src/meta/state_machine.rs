@@ -20,6 +20,7 @@ pub(super) struct StateMachine {
     store: StateStore,
     applied: AppliedState,
     published: watch::Sender<Arc<MetaState>>,
+    stored: watch::Sender<Option<LogId<u64>>>,
 }
 
 /// Runs CPU-bound work off the Raft thread, which must keep sending heartbeats. Placing the tablets
@@ -62,7 +63,13 @@ fn apply_entries(
 impl StateMachine {
     pub(super) fn new(store: StateStore, applied: AppliedState) -> StateMachine {
         let published = watch::Sender::new(Arc::clone(&applied.state));
-        StateMachine { store, applied, published }
+        let stored = watch::Sender::new(applied.last);
+        StateMachine { store, applied, published, stored }
+    }
+
+    /// Returns a receiver of the last entry that the state in the database includes.
+    pub(super) fn watch_stored(&self) -> watch::Receiver<Option<LogId<u64>>> {
+        self.stored.subscribe()
     }
 
     pub(super) fn watch(&self) -> watch::Receiver<Arc<MetaState>> {
@@ -75,6 +82,7 @@ impl StateMachine {
         if !Arc::ptr_eq(&self.applied.state, &applied.state) {
             self.published.send_replace(Arc::clone(&applied.state));
         }
+        self.stored.send_replace(applied.last);
         self.applied = applied;
         Ok(())
     }

@@ -10,11 +10,13 @@
 //! acknowledgements do not wait behind them.
 
 use crate::admission::MemoryPlan;
+use crate::base::wire::peer::Stamp;
 use crate::net::dial::Dialer;
 use axum::http::{self, header};
 use bytes::Bytes;
 use http_body::Frame;
 use parking_lot::RwLock;
+use prost::Message;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -57,8 +59,13 @@ pub const NODE_HEADER: &str = "treering-node";
 pub const TARGET_HEADER: &str = "treering-target";
 /// The header that holds the cluster id.
 pub const CLUSTER_HEADER: &str = treering_client::wire::CLUSTER_HEADER;
+/// The header that holds the sender's encoded [`Stamp`], in hexadecimal.
+pub(crate) const STAMP_HEADER: &str = "treering-stamp";
 /// The path of the `Link` call.
 pub(crate) const LINK_PATH: &str = "/treering.peer.v1.Peer/Link";
+
+/// Returns this node's current stamp.
+type StampSource = Arc<dyn Fn() -> Stamp + Send + Sync>;
 
 /// The sending side of a queue.
 struct Sender {
@@ -125,6 +132,7 @@ pub struct Links {
     runtime: Handle,
     /// The memory budget shared by the queues of all links.
     memory_bytes: usize,
+    stamp: Option<StampSource>,
     links: RwLock<HashMap<NodeId, Link>>,
 }
 
@@ -132,7 +140,20 @@ impl Links {
     /// Creates an empty set of links for the node `from`. Their tasks will run on `runtime`.
     pub fn new(from: NodeId, cluster: u64, dialer: Dialer, runtime: Handle) -> Links {
         let memory_bytes = MemoryPlan::default().link_bytes;
-        Links { from, cluster, dialer, runtime, memory_bytes, links: RwLock::default() }
+        Links {
+            from,
+            cluster,
+            dialer,
+            runtime,
+            memory_bytes,
+            stamp: None,
+            links: RwLock::default(),
+        }
+    }
+
+    /// Sends the result of `stamp` with each new connection.
+    pub(crate) fn with_stamp(self, stamp: impl Fn() -> Stamp + Send + Sync + 'static) -> Links {
+        Links { stamp: Some(Arc::new(stamp)), ..self }
     }
 
     /// Limits the queues according to `plan`.
@@ -178,6 +199,7 @@ impl Links {
             dialer: self.dialer.clone(),
             address: address.to_owned(),
             headers,
+            stamp: self.stamp.clone(),
             is_bulk,
         };
         self.runtime.spawn(async move {
@@ -194,6 +216,7 @@ struct Connection {
     dialer: Dialer,
     address: String,
     headers: [(&'static str, u64); 3],
+    stamp: Option<StampSource>,
     is_bulk: bool,
 }
 
@@ -230,6 +253,9 @@ impl Connection {
             .header(header::TE, "trailers");
         for (name, value) in self.headers {
             request = request.header(name, value);
+        }
+        if let Some(stamp) = &self.stamp {
+            request = request.header(STAMP_HEADER, hex::encode(stamp().encode_to_vec()));
         }
         let request = request.body(Body::new(packets))?;
         poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;

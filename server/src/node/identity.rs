@@ -248,7 +248,8 @@ async fn try_join(change: Bytes, settings: &Settings, dialer: &Dialer) -> Result
                 env!("CARGO_PKG_VERSION")
             )));
         }
-        let request = ProposeRequest { cluster: other.cluster, change: change.clone(), hops: 0 };
+        let request =
+            ProposeRequest { cluster: other.cluster, change: change.clone(), hops: 0, stamp: None };
         let mut client = PeerClient::new(dialer.dial(seed)?);
         let outcome = match client.propose(request).await {
             Ok(response) => decode::<Outcome>(&response.into_inner().outcome),

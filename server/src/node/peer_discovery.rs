@@ -4,11 +4,16 @@
 //! record the new ones without a majority. A node that has no leader therefore sends `Hello` to
 //! every known address and seed, and both sides exchange the node addresses that they know. One
 //! correct address is enough to reconnect the cluster.
+//!
+//! A node that has a leader still greets a few peers every second, because that leader may be an
+//! old voter that a recovery has removed.
 
-use crate::base::wire::peer::HelloRequest;
+use crate::base::wire::peer::HelloResponse;
 use crate::meta::Meta;
 use crate::net::dial::Dialer;
 use crate::net::hello::hello;
+use futures_util::future::join_all;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -20,6 +25,8 @@ pub use self::PeerDiscovery as Neighbours;
 
 /// The interval between discovery rounds, which spans several Raft heartbeats.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of peers that a node with a leader greets in each round.
+const GREETING_COUNT: usize = 8;
 
 /// A peer reported that this node has been removed from the cluster.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -57,46 +64,59 @@ impl PeerDiscovery {
         let mut addresses: BTreeSet<String> =
             known_addresses.chain(self.seeds.iter().cloned()).collect();
         addresses.remove(&self.own);
-        let mut requests: JoinSet<_> = addresses
-            .into_iter()
-            .map(|address| {
-                let (cluster, gossip) = (self.meta.cluster(), self.meta.gossip_addresses());
-                let request =
-                    HelloRequest { cluster, places: gossip, node: self.node.0, await_epoch: 0 };
-                let dialer = self.dialer.clone();
-                async move { hello(&dialer, &address, request).await }
-            })
-            .collect();
-        let (mut newest_epoch, mut epochs) = (Epoch(0), JoinSet::new());
+        let requests = addresses.into_iter().map(|address| {
+            let (dialer, request) = (self.dialer.clone(), self.meta.hello_request());
+            async move { hello(&dialer, &address, request).await }
+        });
+        let mut requests: JoinSet<_> = requests.collect();
+        let mut responses = Vec::new();
         while let Some(response) = requests.join_next().await {
             // Ignore unreachable addresses: another peer may know the node's current one.
-            if let Ok(Ok(mut hello_response)) = response
-                && hello_response.cluster == self.meta.cluster()
+            if let Ok(Ok(mut response)) = response
+                && response.cluster == self.meta.cluster()
             {
-                if hello_response.was_removed {
-                    return Err(Removed);
-                }
-                self.meta.merge_gossip(std::mem::take(&mut hello_response.places));
-                let meta = self.meta.clone();
-                epochs.spawn(async move { meta.epoch_of(&hello_response).await });
+                let places = std::mem::take(&mut response.places);
+                self.meta.merge_gossip(NodeId(response.node), response.stamp.as_ref(), places);
+                responses.push(response);
             }
         }
-        while let Some(epoch) = epochs.join_next().await {
-            newest_epoch = newest_epoch.max(epoch.ok().flatten().unwrap_or_default());
+        // The old voters may have removed this node, but only the newest generation counts.
+        responses.sort_by_key(|response| Reverse(response.stamp.as_ref().map(|it| it.generation)));
+        responses.retain(|response| self.meta.fence().admit(response.stamp.as_ref()));
+        if responses.iter().any(|response| response.was_removed) {
+            return Err(Removed);
         }
-        Ok(newest_epoch)
+        let epochs = join_all(responses.iter().map(|response| self.meta.epoch_of(response))).await;
+        Ok(epochs.into_iter().flatten().max().unwrap_or_default())
     }
 
-    /// Exchanges addresses every second while there is no leader. Returns only if this node has
-    /// been removed from the cluster.
+    /// Exchanges addresses every second. Returns only if this node has been removed from the
+    /// cluster.
     pub async fn run(self) -> Removed {
+        let mut greetings: JoinSet<Option<HelloResponse>> = JoinSet::new();
+        let mut next_peer = 0;
         loop {
-            if !self.meta.has_leader()
-                && let Err(removed) = self.exchange_addresses().await
-            {
-                return removed;
-            }
             tokio::time::sleep(DISCOVERY_INTERVAL).await;
+            let mut must_poll = !self.meta.has_leader();
+            while let Some(response) = greetings.try_join_next() {
+                let Ok(Some(response)) = response else { continue };
+                must_poll |=
+                    response.was_removed && self.meta.fence().admit(response.stamp.as_ref());
+            }
+            if must_poll {
+                match self.exchange_addresses().await {
+                    Ok(()) => continue,
+                    Err(removed) => return removed,
+                }
+            }
+            let state = self.meta.state();
+            let peers: Vec<NodeId> =
+                state.addresses.keys().copied().filter(|node| *node != self.node).collect();
+            for _ in 0..peers.len().min(GREETING_COUNT) {
+                next_peer = (next_peer + 1) % peers.len();
+                let (meta, peer) = (self.meta.clone(), peers[next_peer]);
+                greetings.spawn(async move { meta.greet(peer).await });
+            }
         }
     }
 }

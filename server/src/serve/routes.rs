@@ -3,11 +3,12 @@
 use super::control;
 use crate::base::error::{Error, Result};
 use crate::base::wire::peer::peer_server::PeerServer;
+use crate::base::wire::peer::recovery_server::RecoveryServer;
 use crate::base::wire::v1::admin_server::AdminServer;
 use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::net::tokens::{Right, Tokens};
 use crate::node::metrics::Metrics;
-use crate::service::{AdminService, KvService, PeerService};
+use crate::service::{AdminService, KvService, PeerService, RecoveryService};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -42,8 +43,17 @@ pub(super) fn services(
     };
     let to_error = |error: tonic_reflection::server::Error| Error::Refused(error.to_string());
     let control_limit = control::REQUEST_BYTES_MAX;
+    let recovery = RecoveryService {
+        peer: peer.clone(),
+        dialer: admin.dialer.clone(),
+        tokens: tokens.clone(),
+        is_for_nodes: false,
+    };
     let control_routes =
         Routes::new(AdminServer::new(admin.clone()).max_decoding_message_size(control_limit))
+            .add_service(
+                RecoveryServer::new(recovery.clone()).max_decoding_message_size(control_limit),
+            )
             .add_service(health_service.max_decoding_message_size(control_limit))
             .add_service(
                 reflection().build_v1().map_err(to_error)?.max_decoding_message_size(control_limit),
@@ -68,6 +78,11 @@ pub(super) fn services(
             .max_encoding_message_size(2 * limit),
     )
     // Peers authenticate with certificates, not tokens.
+    .add_service(RecoveryServer::new(RecoveryService {
+        tokens: None,
+        is_for_nodes: true,
+        ..recovery
+    }))
     .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }));
     let peer_routes = grpc_only(peer_routes.into_axum_router().merge(link));
     Ok((health, [client_routes, peer_routes].map(|router| Routes::from(router).prepare())))

@@ -8,8 +8,8 @@ use super::framing::{self, MessageReader, ReadItem};
 use super::peer::PeerService;
 use crate::base::semaphore::attach_guard;
 use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::peer::Packet;
-use crate::net::links::LINK_PATH;
+use crate::base::wire::peer::{Packet, Stamp};
+use crate::net::links::{LINK_PATH, STAMP_HEADER};
 use axum::Router;
 use axum::body::Body;
 use axum::http;
@@ -18,6 +18,7 @@ use std::future::poll_fn;
 use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
+use treering_replication::base::ids::NodeId;
 
 /// Packets of up to this size need no reservation. The limits of the driver's inbox bound them.
 const SMALL_BYTES_MAX: usize = 4 << 10;
@@ -25,20 +26,35 @@ const SMALL_BYTES_MAX: usize = 4 << 10;
 /// retransmitted. Waiting longer could deadlock, because the memory may be held by messages that
 /// wait for a later packet on the same link.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The interval at which the sender of an open link is checked again.
+const FENCE_INTERVAL: Duration = Duration::from_millis(250);
 
 impl PeerService {
     /// Returns the route of the `Link` call.
     pub(crate) fn link_route(self) -> Router {
         let link = move |request: http::Request<Body>| async move {
-            let error = self.receive_packets(request).await.err();
+            let error = self.serve_link(request).await.err();
             error.unwrap_or(Status::ok("")).into_http::<Body>()
         };
         Router::new().route(LINK_PATH, axum::routing::post(link))
     }
 
-    async fn receive_packets(&self, request: http::Request<Body>) -> Result<(), Status> {
+    /// Receives packets for as long as the fence admits their sender.
+    async fn serve_link(&self, request: http::Request<Body>) -> Result<(), Status> {
         let (head, body) = request.into_parts();
+        let stamp = head.headers.get(STAMP_HEADER).and_then(|value| hex::decode(value).ok());
+        let stamp = stamp.and_then(|bytes| Stamp::decode(&bytes[..]).ok());
         let from = self.link_sender(&MetadataMap::from_headers(head.headers))?;
+        let mut receiving = std::pin::pin!(self.receive_packets(from, body));
+        while self.meta.fence().admit(stamp.as_ref()) {
+            if let Ok(ended) = tokio::time::timeout(FENCE_INTERVAL, &mut receiving).await {
+                return ended;
+            }
+        }
+        Err(Status::permission_denied("the sending process is fenced"))
+    }
+
+    async fn receive_packets(&self, from: NodeId, body: Body) -> Result<(), Status> {
         let deliver = |packet| -> Result<(), Status> {
             let packet = Packet::decode(packet).map_err(|it| Status::internal(it.to_string()))?;
             self.driver.receive(from, packet.messages);

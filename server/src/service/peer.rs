@@ -16,7 +16,7 @@ use treering_replication::base::ids::{Epoch, NodeId};
 #[derive(Clone)]
 pub struct PeerService {
     pub(super) driver: Arc<Driver>,
-    meta: Meta,
+    pub(super) meta: Meta,
     node: NodeId,
     cluster: u64,
     /// A random number, chosen at startup, that identifies this run of the process.
@@ -33,6 +33,19 @@ impl PeerService {
         incarnation: u64,
     ) -> PeerService {
         PeerService { driver, meta, node, cluster, incarnation }
+    }
+
+    /// Handles a `Hello`.
+    pub(super) async fn answer_hello(&self, request: HelloRequest) -> HelloResponse {
+        let served_epoch = self.meta.await_served(Epoch(request.await_epoch)).await.0;
+        let response = self.meta.handle_hello(request).await;
+        HelloResponse {
+            epoch: served_epoch.max(response.epoch),
+            served_epoch,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            life: self.incarnation,
+            ..response
+        }
     }
 
     /// Checks that a link is meant for this node, and returns the node that opened it.
@@ -67,7 +80,9 @@ impl Peer for PeerService {
         // Do not return INVALID_ARGUMENT here: the leader interprets it as a sign of an older
         // version.
         if !self.meta.accepts(request.get_ref()) {
-            return Err(Status::unavailable("this node is not the target, or its disk is full"));
+            return Err(Status::unavailable(
+                "this node is not the target, has fenced the sender, or has a full disk",
+            ));
         }
         let result =
             self.meta.handle_raft(request.into_inner()).await.ok_or_else(undecodable_error)?;
@@ -87,23 +102,6 @@ impl Peer for PeerService {
         &self,
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
-        let HelloRequest { cluster, places: gossip, node, await_epoch } = request.into_inner();
-        let is_same_cluster = cluster == self.cluster;
-        if is_same_cluster {
-            self.meta.merge_gossip(gossip);
-        }
-        let served_epoch = self.meta.await_served(Epoch(await_epoch)).await.0;
-        Ok(Response::new(HelloResponse {
-            protocol: PROTOCOL,
-            epoch: served_epoch.max(self.meta.state().cluster.epoch().0),
-            served_epoch,
-            cluster: self.cluster,
-            cluster_name: self.meta.state().name.clone(),
-            node: self.node.0,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            life: self.incarnation,
-            was_removed: is_same_cluster && self.meta.state().was_removed(NodeId(node)),
-            places: if is_same_cluster { self.meta.gossip_addresses() } else { Vec::new() },
-        }))
+        Ok(Response::new(self.answer_hello(request.into_inner()).await))
     }
 }

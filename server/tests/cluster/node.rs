@@ -129,6 +129,20 @@ impl Node {
         self.process = Some(process);
     }
 
+    /// Like [`Node::launch`], and keeps stderr for [`Node::wait_for_failure`].
+    pub(crate) fn launch_capturing_errors(&mut self) {
+        let mut command = self.command();
+        command.stderr(Stdio::piped());
+        self.launch_with(command);
+    }
+
+    /// Waits until the process exits, asserts that it has failed, and returns its stderr.
+    pub(crate) fn wait_for_failure(&mut self) -> String {
+        let output = self.process.take().unwrap().wait_with_output().unwrap();
+        assert!(!output.status.success(), "the node should have failed");
+        String::from_utf8(output.stderr).unwrap()
+    }
+
     pub(crate) fn process_id(&self) -> u32 {
         self.process.as_ref().unwrap().id()
     }

@@ -1,0 +1,273 @@
+//! Recovery from the permanent loss of a majority of the voters.
+//!
+//! The survivor with the newest metadata derives a state without the dead nodes, and installs it in
+//! its own Raft instance as a snapshot of a new [`Generation`] in which it is the only voter. That
+//! one write is the whole recovery. The node then elects itself, replicates the snapshot to the
+//! other nodes whenever they are reachable, and promotes voters as usual.
+
+mod state;
+
+use super::generation::Generation;
+use super::peers::RECOVERY_PROTOCOL;
+use super::{CHANGE_TIMEOUT, Meta, MetaError, MetaState, encode};
+use crate::base::wire::peer::planned_node::Fate;
+use crate::base::wire::peer::{
+    HelloRequest, HelloResponse, PlannedNode, RecoverRequest, RecoveryPlan,
+};
+use crate::net::hello::hello;
+use futures_util::future::join_all;
+use openraft::{
+    BasicNode, CommittedLeaderId, LogId, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Cursor;
+use treering_replication::base::ids::NodeId;
+use treering_replication::cluster::Cluster;
+
+/// The leader that the recovered snapshot is attributed to. No node has this ID.
+const NO_LEADER: u64 = 0;
+
+/// The nodes that respond, including this one, and their responses to `Hello`.
+pub(crate) struct Survivors(BTreeMap<NodeId, HelloResponse>);
+
+impl Survivors {
+    /// Returns the survivor with the newest metadata. The epoch counts first, because a node may
+    /// have received a committed state from a peer before its log did.
+    pub(crate) fn most_advanced(&self) -> Option<NodeId> {
+        let newest = self.0.iter().max_by_key(|(_, hello)| (hello.epoch, hello.log_index));
+        newest.map(|(node, _)| *node)
+    }
+}
+
+fn refuse<T>(reason: impl Into<String>) -> Result<T, MetaError> {
+    Err(MetaError::Refused(reason.into()))
+}
+
+impl Meta {
+    /// Contacts all nodes of `cluster`. `own` is this node's own response.
+    ///
+    /// # Errors
+    /// [`MetaError::Refused`] if a survivor runs a version that cannot fence the old voters.
+    pub(crate) async fn survey(
+        &self,
+        cluster: &Cluster,
+        own: HelloResponse,
+    ) -> Result<Survivors, MetaError> {
+        let others = cluster.nodes().map(|node| node.id).filter(|node| *node != self.node);
+        let responses = others.map(|node| async move {
+            let address = self.addresses.get(node)?.peer;
+            let response = hello(&self.dialer, &address, HelloRequest::default()).await.ok()?;
+            ((response.cluster, response.node) == (self.cluster, node.0))
+                .then_some((node, response))
+        });
+        let mut survivors: BTreeMap<_, _> =
+            join_all(responses).await.into_iter().flatten().collect();
+        if let Some(node) = survivors.values().find(|hello| hello.protocol < RECOVERY_PROTOCOL) {
+            return refuse(format!(
+                "node {} runs an older version of Treering that does not support recovery; \
+                 upgrade all surviving nodes, which needs no metadata leader, and retry",
+                node.node
+            ));
+        }
+        survivors.insert(self.node, own);
+        Ok(Survivors(survivors))
+    }
+
+    /// Plans a recovery from `cluster`, the newest state that this node has adopted, and performs
+    /// it if the request confirms the plan.
+    ///
+    /// # Errors
+    /// - [`MetaError::Refused`]: nothing was changed.
+    /// - [`MetaError::NoLeader`]: the recovery may have taken effect.
+    pub(crate) async fn recover(
+        &self,
+        cluster: Cluster,
+        survivors: &Survivors,
+        request: &RecoverRequest,
+    ) -> Result<RecoveryPlan, MetaError> {
+        let Ok(_guard) = self.recovery_lock.try_lock() else {
+            return refuse("another recovery is in progress; retry when it has finished");
+        };
+        let old = self.newest_state(cluster, survivors);
+        let dead = dead_nodes(&old, survivors, request)?;
+        let mut plan = RecoveryPlan {
+            epoch: old.cluster.epoch().0,
+            source: self.node.0,
+            nodes: self.planned_nodes(&old, survivors, &dead),
+            ..RecoveryPlan::default()
+        };
+        if let Err(error) = self.check_majority_is_lost(&old, survivors, &dead) {
+            let is_repeated = dead.is_empty() && Generation::of(old.cluster.epoch()).0 > 0;
+            return if is_repeated {
+                Ok(RecoveryPlan { is_done: true, ..plan })
+            } else {
+                Err(error)
+            };
+        }
+        if survivors.0.values().any(|hello| hello.epoch > plan.epoch)
+            || request.confirmed_epoch.is_some_and(|epoch| epoch != plan.epoch)
+        {
+            return refuse(
+                "the metadata has changed since the plan was made; run the command again",
+            );
+        }
+        plan.keyspaces = state::plan_keyspaces(&old.cluster, &dead);
+        if request.confirmed_epoch.is_some() {
+            let highest = survivors.0.values().map(|hello| hello.term).fold(plan.epoch, u64::max);
+            let generation = Generation::after(highest, self.node);
+            // Placement takes seconds in a large cluster.
+            let new = tokio::task::spawn_blocking(move || state::recovered(old, &dead, generation));
+            let new = new.await.map_err(|error| error.to_string()).and_then(|new| new);
+            self.install(&new.map_err(MetaError::Refused)?, generation).await?;
+            log_recovery(&plan);
+            // A survivor that is slow to follow receives the state later.
+            let _ = tokio::time::timeout(CHANGE_TIMEOUT, self.await_all_nodes()).await;
+        }
+        Ok(plan)
+    }
+
+    /// Returns the applied state, with `adopted` in place of its cluster if that is newer.
+    ///
+    /// Log entries that are neither applied nor adopted are discarded. They may not have been
+    /// committed, and no survivor has acted on them.
+    fn newest_state(&self, adopted: Cluster, survivors: &Survivors) -> MetaState {
+        let mut state = MetaState::clone(&self.state());
+        if adopted.epoch() > state.cluster.epoch() {
+            state.cluster = adopted;
+        }
+        // The log of a node that has just joined may still be empty.
+        state.id = self.cluster;
+        let names = survivors.0.values().map(|hello| &hello.cluster_name);
+        state.name = names.max().cloned().unwrap_or_default();
+        let nodes = state.cluster.nodes().map(|node| node.id);
+        state.addresses =
+            nodes.map(|node| (node, self.addresses.get(node).unwrap_or_default())).collect();
+        state
+    }
+
+    fn planned_nodes(
+        &self,
+        state: &MetaState,
+        survivors: &Survivors,
+        dead: &BTreeSet<NodeId>,
+    ) -> Vec<PlannedNode> {
+        let (_, voters) = self.leader_and_voters();
+        let planned = state.addresses.iter().map(|(id, address)| {
+            let hello = survivors.0.get(id);
+            let fate = match hello {
+                Some(_) => Fate::Survivor,
+                None if dead.contains(id) => Fate::Dead,
+                None => Fate::Down,
+            };
+            PlannedNode {
+                id: id.0,
+                address: address.peer.clone(),
+                fate: fate.into(),
+                is_voter: voters.contains(id),
+                epoch: hello.map_or(0, |hello| hello.epoch),
+                log_index: hello.map_or(0, |hello| hello.log_index),
+            }
+        });
+        planned.collect()
+    }
+
+    /// Checks that the nodes that stay cannot elect a leader without a recovery.
+    fn check_majority_is_lost(
+        &self,
+        state: &MetaState,
+        survivors: &Survivors,
+        dead: &BTreeSet<NodeId>,
+    ) -> Result<(), MetaError> {
+        let remedy = "remove dead nodes with `treering node remove ID --dead` instead";
+        if let Some(hello) = survivors.0.values().find(|hello| hello.leader != 0) {
+            return refuse(format!(
+                "node {} reports that node {} is the metadata leader; {remedy}, or retry if the \
+                 leader has only just failed",
+                hello.node, hello.leader
+            ));
+        }
+        let metrics = self.raft.metrics().borrow().clone();
+        let configs = metrics.membership_config.membership().get_joint_config();
+        let has_majority = |counts: &dyn Fn(NodeId) -> bool| {
+            let is_majority = |voters: &BTreeSet<u64>| {
+                2 * voters.iter().filter(|id| counts(NodeId(**id))).count() > voters.len()
+            };
+            !configs.is_empty() && configs.iter().all(is_majority)
+        };
+        if has_majority(&|node| survivors.0.contains_key(&node)) {
+            return refuse(format!(
+                "a majority of the metadata voters responds, and can elect a leader; {remedy}"
+            ));
+        }
+        if has_majority(&|node| state.addresses.contains_key(&node) && !dead.contains(&node)) {
+            return refuse(
+                "the voters that are not named in --dead are a majority; start those that are \
+                 down, or add them to --dead if they are permanently lost",
+            );
+        }
+        Ok(())
+    }
+
+    /// Makes `state` the start of `generation`, and waits until this node leads it.
+    async fn install(&self, state: &MetaState, generation: Generation) -> Result<(), MetaError> {
+        let base = generation.base();
+        let last_log_id = Some(LogId::new(CommittedLeaderId::new(base, NO_LEADER), base));
+        let members = state.addresses.iter();
+        let members: BTreeMap<u64, BasicNode> =
+            members.map(|(node, address)| (node.0, BasicNode::new(&address.peer))).collect();
+        let membership = Membership::new(vec![BTreeSet::from([self.node.0])], members);
+        let meta = SnapshotMeta {
+            last_log_id,
+            last_membership: StoredMembership::new(last_log_id, membership),
+            snapshot_id: format!("generation {}", generation.0),
+        };
+        let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(encode(state))) };
+        let installing = async {
+            let vote = Vote::new_committed(base, NO_LEADER);
+            self.raft.install_full_snapshot(vote, snapshot).await.ok()?;
+            // The first entry of the new leader is synced, and the snapshot with it.
+            let wait = self.raft.wait(None);
+            wait.applied_index_at_least(Some(base + 1), "recovery committed").await.ok()
+        };
+        let installed = tokio::time::timeout(CHANGE_TIMEOUT, installing).await;
+        installed.ok().flatten().map(drop).ok_or(MetaError::NoLeader)
+    }
+}
+
+/// Returns the members that the request removes.
+fn dead_nodes(
+    state: &MetaState,
+    survivors: &Survivors,
+    request: &RecoverRequest,
+) -> Result<BTreeSet<NodeId>, MetaError> {
+    let named = &request.dead[..];
+    for node in named.iter().copied().map(NodeId) {
+        if survivors.0.contains_key(&node) {
+            return refuse(format!(
+                "node {} is not dead: it responds; check the node IDs in --dead",
+                node.0
+            ));
+        }
+        if !state.addresses.contains_key(&node) && !state.was_removed(node) {
+            return refuse(format!("the cluster has no node {}; check --dead", node.0));
+        }
+    }
+    let is_dead = |node: &NodeId| match named {
+        [] if request.confirmed_epoch.is_none() => !survivors.0.contains_key(node),
+        _ => named.contains(&node.0),
+    };
+    Ok(state.addresses.keys().copied().filter(is_dead).collect())
+}
+
+fn log_recovery(plan: &RecoveryPlan) {
+    let dead = plan.nodes.iter().filter(|node| node.fate() == Fate::Dead);
+    let dead: Vec<u64> = dead.map(|node| node.id).collect();
+    tracing::warn!(?dead, epoch = plan.epoch, "recovered the metadata from this node's state");
+    for keyspace in plan.keyspaces.iter().filter(|keyspace| !keyspace.lost_all.is_empty()) {
+        tracing::error!(
+            keyspace = ?keyspace.name,
+            tablets = ?keyspace.lost_all,
+            "these tablets have lost all their replicas, and restart empty"
+        );
+    }
+}

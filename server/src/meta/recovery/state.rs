@@ -1,0 +1,142 @@
+//! Derives the recovered cluster state, and the losses that it implies, from the last known state.
+
+use crate::base::wire::peer::PlannedKeyspace;
+use crate::meta::MetaState;
+use crate::meta::generation::Generation;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
+use treering_replication::cluster::{Cluster, Command, Keyspace};
+use treering_replication::placement::{Node, ReplicationFactor};
+
+/// A recovery skips this many node IDs and keyspace IDs, because lost changes may have used them.
+const SKIPPED_ID_COUNT: u32 = 100;
+/// The weight that the survivors get if all of them are drained.
+const FALLBACK_WEIGHT: u32 = 100;
+
+/// The stored format of a [`Cluster`], which a recovery edits in ways that no command can.
+#[derive(Deserialize, Serialize)]
+struct StoredCluster {
+    epoch: Epoch,
+    nodes: BTreeMap<NodeId, Node>,
+    keyspaces: BTreeMap<KeyspaceId, Keyspace>,
+    adopted: BTreeMap<NodeId, Epoch>,
+    last_node: u64,
+    last_keyspace: u32,
+}
+
+fn transcode<T: serde::de::DeserializeOwned>(value: &impl Serialize) -> Result<T, String> {
+    let decoded = postcard::to_allocvec(value).and_then(|bytes| postcard::from_bytes(&bytes));
+    decoded.map_err(|error| format!("cannot convert the cluster state: {error}"))
+}
+
+/// Returns the nodes that stay. At least one of them has a weight.
+fn remaining_nodes(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> Vec<Node> {
+    let mut nodes: Vec<Node> =
+        cluster.nodes().filter(|node| !dead.contains(&node.id)).cloned().collect();
+    if nodes.iter().all(|node| node.weight == 0) {
+        nodes.iter_mut().for_each(|node| node.weight = FALLBACK_WEIGHT);
+    }
+    nodes
+}
+
+/// Lowers `factor` as far as `nodes` require.
+fn feasible_factor(factor: &ReplicationFactor, nodes: &[Node]) -> ReplicationFactor {
+    let data_nodes = || nodes.iter().filter(|node| node.weight > 0);
+    if let ReplicationFactor::PerDatacenter(counts) = factor {
+        let counts = counts.iter().map(|(name, count)| {
+            let available = data_nodes().filter(|node| node.datacenter == *name).count();
+            (name.clone(), available.min(usize::from(*count)) as u16)
+        });
+        let counts: BTreeMap<String, u16> = counts.filter(|(_, count)| *count > 0).collect();
+        if !counts.is_empty() {
+            return ReplicationFactor::PerDatacenter(counts);
+        }
+    }
+    ReplicationFactor::Total(data_nodes().count().min(factor.replica_count() as usize) as u16)
+}
+
+/// Formats a replication factor as the command line accepts it.
+fn format_factor(factor: &ReplicationFactor) -> String {
+    match factor {
+        ReplicationFactor::Total(count) => count.to_string(),
+        ReplicationFactor::PerDatacenter(counts) => {
+            let counts = counts.iter().map(|(name, count)| format!("{name}={count}"));
+            counts.collect::<Vec<_>>().join(",")
+        }
+    }
+}
+
+/// Returns what the removal of `dead` does to each keyspace.
+pub(super) fn plan_keyspaces(cluster: &Cluster, dead: &BTreeSet<NodeId>) -> Vec<PlannedKeyspace> {
+    let nodes = remaining_nodes(cluster, dead);
+    let stays = |node: &&NodeId| cluster.node(**node).is_some() && !dead.contains(node);
+    let plan = |keyspace: &Keyspace| {
+        let settings = keyspace.settings();
+        let mut planned = PlannedKeyspace {
+            name: settings.name.clone(),
+            tablet_count: settings.tablets.count(),
+            old_factor: format_factor(&settings.factor),
+            new_factor: format_factor(&feasible_factor(&settings.factor, &nodes)),
+            ..PlannedKeyspace::default()
+        };
+        for (id, tablet) in keyspace.tablets() {
+            let replicas = tablet.members().read;
+            match replicas.iter().filter(stays).count() {
+                0 => planned.lost_all.push(id.0),
+                count if 2 * count < replicas.len() => planned.lost_majority.push(id.0),
+                _ => {}
+            }
+        }
+        planned
+    };
+    cluster.keyspaces().map(|(_, keyspace)| plan(keyspace)).collect()
+}
+
+/// Returns the first state of `generation`: `state` without the `dead` nodes, with migrations that
+/// replace their replicas.
+pub(super) fn recovered(
+    mut state: MetaState,
+    dead: &BTreeSet<NodeId>,
+    generation: Generation,
+) -> Result<MetaState, String> {
+    let nodes = remaining_nodes(&state.cluster, dead);
+    // All dead nodes leave at once. If commands removed them one by one, or lowered a factor first,
+    // a tablet could move from its last live replica to a node that is about to be removed.
+    let mut stored: StoredCluster = transcode(&state.cluster)?;
+    stored.epoch = Epoch(generation.base());
+    stored.nodes = nodes.iter().map(|node| (node.id, node.clone())).collect();
+    stored.adopted.retain(|node, _| !dead.contains(node));
+    stored.last_node += u64::from(SKIPPED_ID_COUNT);
+    stored.last_keyspace += SKIPPED_ID_COUNT;
+    state.cluster = transcode(&stored)?;
+    for (id, keyspace) in &stored.keyspaces {
+        // This recomputes the placement even if the factor stays the same.
+        let factor = feasible_factor(&keyspace.settings().factor, &nodes);
+        let command = Command::SetFactor { keyspace: *id, factor };
+        state.cluster.apply(&command).map_err(|error| error.to_string())?;
+    }
+    state.last_node = stored.last_node;
+    state.addresses.retain(|node, _| stored.nodes.contains_key(node));
+    state.tickets.retain(|_, node| stored.nodes.contains_key(node));
+    Ok(state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn factor_is_lowered_only_where_nodes_are_missing() {
+        let nodes = [(1, 100, "east"), (2, 100, "east"), (3, 0, "west")]
+            .map(|(id, weight, datacenter)| Node::new(NodeId(id), weight, datacenter, "a"));
+        let lowered = |counts: &[(&str, u16)]| {
+            let counts = counts.iter().map(|(name, count)| ((*name).to_owned(), *count));
+            let factor = ReplicationFactor::PerDatacenter(counts.collect());
+            format_factor(&feasible_factor(&factor, &nodes))
+        };
+        assert_eq!(lowered(&[("east", 1)]), "east=1");
+        assert_eq!(lowered(&[("east", 3), ("west", 1)]), "east=2");
+        assert_eq!(lowered(&[("west", 3)]), "2");
+    }
+}
