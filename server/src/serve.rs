@@ -3,6 +3,7 @@
 
 mod control;
 mod routes;
+mod startup;
 mod state_sync;
 mod threads;
 
@@ -17,11 +18,10 @@ use crate::net::links::Links;
 use crate::net::tls::{Callers, Certificates};
 use crate::net::tokens::Tokens;
 use crate::node::backup_streamer::BackupStreamer;
-use crate::node::checkpoint;
 use crate::node::identity::{self, Identity};
 use crate::node::keyspace_names::KeyspaceNames;
 use crate::node::metrics::Metrics;
-use crate::node::peer_discovery::{PeerDiscovery, Removed};
+use crate::node::peer_discovery::{Eviction, PeerDiscovery};
 use crate::node::rebalance_progress::RebalanceProgress;
 use crate::service::{AdminService, KvService, PeerService};
 use crate::settings::Settings;
@@ -36,7 +36,7 @@ use tokio::sync::watch;
 use tonic::server::NamedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
-use treering_lsm::{Db, KeyspaceOptions, Options};
+use treering_lsm::KeyspaceOptions;
 use treering_replication::base::ids::NodeId;
 use treering_replication::local::Local;
 use treering_replication::node::{Node, create_engine};
@@ -71,7 +71,6 @@ pub async fn serve(
     let peer_listener = accept::listen(settings.peer_listen).await?;
     let certificates = load_certificates(&settings)?;
     let tokens = settings.tokens.as_deref().map(Tokens::load).transpose()?.map(Arc::new);
-    let db = open(&settings)?;
     let dialer = settings.dialer();
     let advertised = |port| format!("{}:{port}", settings.advertise);
     let [peer, client] = [settings.peer_listen, settings.listen]
@@ -80,10 +79,20 @@ pub async fn serve(
     let mut address = Address { peer, client, moves: 0 };
     // The incarnation identifies this run of the process.
     let incarnation = identity::random_id()?;
-    let identity = identity::identify(&db, &settings, &mut address, &dialer).await?;
-    let meta = Meta::start(&db, identity.node, identity.cluster, dialer.clone(), clock)
-        .await
-        .map_err(Error::Refused)?;
+    let (db, identity) =
+        startup::open_and_identify(&settings, &mut address, &peer_listener, clock).await?;
+    let meta = Meta::start_at(
+        &db,
+        identity.node,
+        identity.cluster,
+        address.peer.clone(),
+        dialer.clone(),
+        clock,
+    )
+    .await
+    .map_err(Error::Refused)?;
+    // The first `Hello` then tells the peers that every earlier copy of the directory is stale.
+    meta.save_marks().await;
     if identity.is_founder && meta.state().addresses.len() <= 1 {
         identity::check_cluster(identity, &settings, &dialer).await?;
     }
@@ -111,7 +120,7 @@ pub async fn serve(
         .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;
     let names = Arc::new(KeyspaceNames::new_closed(meta.watch()));
     let (run_state, mut run_state_receiver) = watch::channel(RunState::Serving);
-    let removal_sender = run_state.clone();
+    let eviction_sender = run_state.clone();
     let state_sync = StateSync {
         node: identity.node,
         meta: meta.clone(),
@@ -163,18 +172,14 @@ pub async fn serve(
     tokio::spawn(accept::accept(client_listener, threads.client_senders.clone()));
     tokio::spawn(accept::accept(peer_listener, threads.peer_senders.clone()));
     let startup = async {
-        let newest_epoch =
-            discovery.poll_peers().await.map_err(|Removed| RunState::removed_error())?;
+        let newest_epoch = discovery.poll_peers().await?;
         let background_discovery = discovery.clone();
         tokio::spawn(async move {
-            let Removed = background_discovery.run().await;
-            let _ = removal_sender.send(RunState::Removed);
+            let eviction = background_discovery.run_until_evicted().await;
+            let _ = eviction_sender.send(RunState::Evicted(eviction));
         });
         bootstrap_or_register(&meta, identity, &settings, &address).await?;
-        state_sync
-            .catch_up(&discovery, newest_epoch)
-            .await
-            .map_err(|Removed| RunState::removed_error())?;
+        state_sync.catch_up(&discovery, newest_epoch).await?;
         driver.wait_for_cluster_time().await;
         set_health(&health, ServingStatus::Serving).await;
         started(&settings, identity);
@@ -187,9 +192,10 @@ pub async fn serve(
              flight", DRAIN_TIMEOUT.as_secs()),
         _ = run_state_receiver.wait_for(|run_state| *run_state != RunState::Serving) => {}
         Err(error) = startup => startup_error = Some(error),
+        () = meta.maintain_marks() => {}
         () = reload(hangup, certificates, tokens) => {}
     }
-    let run_state = *run_state_receiver.borrow();
+    let run_state = run_state_receiver.borrow().clone();
     set_health(&health, ServingStatus::NotServing).await;
     driver.drain(DRAIN_TIMEOUT).await;
     let _ = shutdown_sender.send(true);
@@ -199,7 +205,7 @@ pub async fn serve(
     db.close().map_err(|source| Error::Database { path: settings.data, source })?;
     match run_state {
         RunState::Serving => startup_error.map_or(Ok(()), Err),
-        RunState::Removed => Err(RunState::removed_error()),
+        RunState::Evicted(eviction) => Err(eviction.into()),
         RunState::Failed => Err(Error::Refused(
             "the metadata log failed on this node; check the errors above and restart the node"
                 .to_owned(),
@@ -215,31 +221,11 @@ async fn set_health(health: &HealthReporter, status: ServingStatus) {
 }
 
 /// Whether the node can keep serving. Any state but `Serving` shuts it down.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq)]
 enum RunState {
     Serving,
-    Removed,
+    Evicted(Eviction),
     Failed,
-}
-
-impl RunState {
-    fn removed_error() -> Error {
-        Error::Refused(
-            "this node was removed from the cluster (by `treering node remove`, a replacement or \
-             `treering recover`) and its data directory cannot be reused; to add it as a new \
-             node, start it with an empty data directory and --join"
-                .to_owned(),
-        )
-    }
-}
-
-fn open(settings: &Settings) -> Result<Db> {
-    checkpoint::check_unmarked(&settings.data)?;
-    crate::base::directory::create_private(&settings.data).map_err(Error::file(&settings.data))?;
-    let mut options = Options::default();
-    options.memory_limit = MemoryPlan::new(settings.memory).engine_bytes;
-    Db::open(&settings.data, options)
-        .map_err(|source| Error::Database { path: settings.data.clone(), source })
 }
 
 /// The TLS certificates of the client port and of the peer port, in that order.

@@ -1,9 +1,16 @@
-//! Keeps processes out of the cluster that have a valid node ID but must not act under it.
+//! Keeps processes out of the cluster that have a valid node ID but must not act under it:
+//!
+//! - old voters, whose [`Generation`] a recovery has ended;
+//! - stale copies, whose disk lacks a progress mark (see [`Marks`]);
+//! - duplicates, which are not at the node's address. That address changes only after the old one
+//!   has stopped responding.
 //!
 //! Every Raft message, proposal, link and `Hello` carries a [`Stamp`] that describes the sending
 //! process. Nodes of the first release send none.
 
+use super::addresses::Addresses;
 use super::generation::Generation;
+use super::marks::Marks;
 use super::state::MetaState;
 use crate::base::wire::peer::Stamp;
 use std::sync::Arc;
@@ -14,14 +21,24 @@ use treering_replication::base::ids::NodeId;
 /// Stamps this node's messages, and checks the stamps of its peers.
 pub(crate) struct Fence {
     node: NodeId,
+    /// The peer address of this process, or empty if it is unknown.
+    address: String,
+    addresses: Arc<Addresses>,
+    pub(super) marks: Marks,
     state: watch::Receiver<Arc<MetaState>>,
     /// The highest generation of any admitted peer. It may not have reached the state yet.
     seen_generation: AtomicU64,
 }
 
 impl Fence {
-    pub(super) fn new(node: NodeId, state: watch::Receiver<Arc<MetaState>>) -> Fence {
-        Fence { node, state, seen_generation: AtomicU64::new(0) }
+    pub(super) fn new(
+        node: NodeId,
+        address: String,
+        addresses: Arc<Addresses>,
+        marks: Marks,
+        state: watch::Receiver<Arc<MetaState>>,
+    ) -> Fence {
+        Fence { node, address, addresses, marks, state, seen_generation: AtomicU64::new(0) }
     }
 
     fn generation(&self) -> u64 {
@@ -30,7 +47,13 @@ impl Fence {
 
     /// Returns the stamp for this node's next message.
     pub(crate) fn stamp(&self) -> Stamp {
-        Stamp { node: self.node.0, generation: self.generation() }
+        Stamp {
+            node: self.node.0,
+            generation: self.generation(),
+            run: self.marks.run,
+            history: self.marks.history(),
+            address: self.address.clone(),
+        }
     }
 
     /// Returns true if the sender has missed a recovery. It is either an old voter, or a survivor
@@ -40,13 +63,18 @@ impl Fence {
         generation < self.generation().max(self.seen_generation.load(Ordering::Relaxed))
     }
 
-    /// Returns true if messages with this stamp may take effect.
+    /// Returns true if messages with this stamp may take effect, and if so records its progress.
     pub(crate) fn admit(&self, stamp: Option<&Stamp>) -> bool {
-        if self.is_outdated(stamp) {
+        if self.is_outdated(stamp) || self.marks.is_stale(stamp) {
             return false;
         }
         let Some(stamp) = stamp else { return true };
+        let known = self.addresses.get(NodeId(stamp.node)).filter(|_| !stamp.address.is_empty());
+        if known.is_some_and(|known| known.peer != stamp.address) {
+            return false;
+        }
         self.seen_generation.fetch_max(stamp.generation, Ordering::Relaxed);
+        self.marks.record(stamp);
         true
     }
 }

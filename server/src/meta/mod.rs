@@ -18,6 +18,7 @@ mod gossip;
 mod leader;
 mod limits;
 mod log;
+mod marks;
 mod network;
 mod peers;
 mod recovery;
@@ -25,6 +26,7 @@ mod reports;
 mod state;
 mod state_machine;
 mod state_store;
+mod stored;
 mod voters;
 
 pub use state::{
@@ -33,6 +35,7 @@ pub use state::{
 
 pub(crate) use fence::Fence;
 pub(crate) use peers::PROTOCOL;
+pub(crate) use stored::StoredMeta;
 
 use crate::base::clock::Clock;
 use crate::base::wire::peer::{
@@ -44,6 +47,7 @@ use addresses::Addresses;
 use bytes::Bytes;
 use leader::{CommitResult, Leader};
 use log::{DiskFullRetry, Log};
+use marks::Marks;
 use network::{CALL_TIMEOUT, Network};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
@@ -127,6 +131,8 @@ pub struct Meta {
     dialer: Dialer,
     /// Held while a recovery is planned or performed.
     recovery_lock: Arc<Mutex<()>>,
+    /// Held while the old addresses of moved nodes are probed.
+    probe_lock: Arc<Mutex<()>>,
     /// The Raft thread exits when the last clone of this sender is dropped.
     _shutdown: Arc<oneshot::Sender<Infallible>>,
 }
@@ -154,6 +160,18 @@ impl Meta {
         dialer: Dialer,
         clock: Clock,
     ) -> Result<Meta, String> {
+        Meta::start_at(db, node, cluster, String::new(), dialer, clock).await
+    }
+
+    /// Like [`Meta::start`], for a process whose peer address is `address`.
+    pub(crate) async fn start_at(
+        db: &Db,
+        node: NodeId,
+        cluster: u64,
+        address: String,
+        dialer: Dialer,
+        clock: Clock,
+    ) -> Result<Meta, String> {
         let keyspace = db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default());
         let keyspace = keyspace.map_err(|error| error.to_string())?;
         let config = Config {
@@ -176,8 +194,10 @@ impl Meta {
         let state_machine = StateMachine::new(store, applied);
         let state = state_machine.watch();
         let addresses = Arc::new(Addresses::new(state.clone()));
+        let marks = Marks::load(db.clone(), keyspace.clone(), clock)?;
         let log = Log::new(db.clone(), keyspace, disk_retry.clone(), state_machine.watch_stored());
-        let fence = Arc::new(Fence::new(node, state.clone()));
+        let fence =
+            Arc::new(Fence::new(node, address, Arc::clone(&addresses), marks, state.clone()));
         let (raft_sender, raft) = oneshot::channel();
         let (shutdown, shutdown_signal) = oneshot::channel::<Infallible>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -223,6 +243,7 @@ impl Meta {
             clock,
             dialer,
             recovery_lock: Arc::default(),
+            probe_lock: Arc::default(),
             _shutdown: Arc::new(shutdown),
         })
     }

@@ -86,6 +86,10 @@ impl RpcSender {
                 client.raft(request).await
             });
         let response = call.await?;
+        // The votes and acknowledgements of a copy must not count.
+        if self.peers.fence.marks.is_stale(response.stamp.as_ref()) {
+            return Err(Status::unavailable("the node runs from an older copy of its disk"));
+        }
         self.peers.update(self.node, |contact| contact.protocol = response.protocol);
         Ok(response.result)
     }

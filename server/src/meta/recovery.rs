@@ -57,7 +57,8 @@ impl Meta {
         let responses = others.map(|node| async move {
             let address = self.addresses.get(node)?.peer;
             let response = hello(&self.dialer, &address, HelloRequest::default()).await.ok()?;
-            ((response.cluster, response.node) == (self.cluster, node.0))
+            let is_copy = self.fence().marks.is_stale(response.stamp.as_ref());
+            ((response.cluster, response.node) == (self.cluster, node.0) && !is_copy)
                 .then_some((node, response))
         });
         let mut survivors: BTreeMap<_, _> =

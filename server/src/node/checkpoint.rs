@@ -5,8 +5,8 @@
 //! cluster therefore contains the marker file `COPY`, and a node refuses to start while that file
 //! exists.
 //!
-//! The marker does not protect against copies made by other tools, or against checkpoints taken
-//! while the cluster had a single node.
+//! Copies made by other tools, and checkpoints taken while the cluster had a single node, have no
+//! marker. `copy_check` detects those with the help of the peers.
 
 use crate::base::directory::create_private;
 use crate::base::error::{Error, Result};
@@ -69,7 +69,7 @@ fn discard(directory: &Path) {
     let _ = std::fs::remove_dir_all(directory);
 }
 
-fn write_marker(directory: &Path) -> std::io::Result<()> {
+pub(super) fn write_marker(directory: &Path) -> std::io::Result<()> {
     let mut file = File::create(directory.join(MARKER_FILE))?;
     file.write_all(MARKER_TEXT.as_bytes())?;
     file.sync_all()?;
@@ -88,8 +88,8 @@ pub fn check_unmarked(directory: &Path) -> Result<()> {
     Err(Error::Refused(format!(
         "{} is a copy of one node of a multi-node cluster and lacks the writes acknowledged since \
          it was taken; start with an empty data directory, --join and --replace to rebuild the \
-         node from its peers. Only if all other nodes are lost too, delete {} to start from this \
-         copy",
+         node from its peers, or merge the copy into a running cluster with `treering restore`. \
+         Delete {} only to read the copy when all other nodes are lost",
         directory.display(),
         marker_path.display()
     )))

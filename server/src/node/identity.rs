@@ -150,6 +150,20 @@ pub async fn identify(
     }
 }
 
+/// Returns the identity and the last peer address of a node that has joined a cluster before.
+/// Writes nothing, and leaves unreadable records for [`identify`] to report.
+pub(crate) fn stored(db: &Db, settings: &Settings) -> Result<Option<(Identity, String)>> {
+    let Ok(keyspace) = db.keyspace(KEYSPACE) else { return Ok(None) };
+    let read = |key| {
+        keyspace.get(key).map_err(|source| Error::Database { path: settings.data.clone(), source })
+    };
+    let address: Address = read(ADDRESS_KEY)?.and_then(|bytes| decode(&bytes)).unwrap_or_default();
+    Ok(match read(KEY)?.and_then(|bytes| postcard::from_bytes(&bytes).ok()) {
+        Some(StoredIdentity::Known(identity)) => Some((identity, address.peer)),
+        _ => None,
+    })
+}
+
 /// Checks that the node may bootstrap a new cluster: `--replace` is not set, and the database does
 /// not hold another application's data.
 fn check_can_bootstrap(db: &Db, identity_keyspace: &Keyspace, settings: &Settings) -> Result<()> {

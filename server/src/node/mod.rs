@@ -4,6 +4,8 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`identity`] | Stores the node and cluster IDs; bootstraps or joins a cluster. |
+//! | `copy_check` | Detects at startup that the data directory is a copy. |
+//! | `rebuild` | Sets a stale copy aside, so that the node can join again. |
 //! | [`peer_discovery`] | Finds the addresses of peers while there is no metadata leader. |
 //! | [`keyspace_names`] | Resolves the keyspace names in client requests to IDs. |
 //! | [`checkpoint`] | Creates checkpoints, and prevents unsafe restores from them. |
@@ -15,6 +17,7 @@
 
 pub mod backup_streamer;
 pub mod checkpoint;
+pub(crate) mod copy_check;
 pub mod events;
 pub(crate) mod health;
 pub mod identity;
@@ -23,6 +26,7 @@ pub mod metrics;
 pub mod peer_discovery;
 pub mod rebalance_progress;
 pub(crate) mod substitute_space;
+pub(crate) mod rebuild;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

@@ -6,8 +6,9 @@
 //! correct address is enough to reconnect the cluster.
 //!
 //! A node that has a leader still greets a few peers every second, because that leader may be an
-//! old voter that a recovery has removed.
+//! old voter that a recovery has removed. The greetings also spread its progress mark.
 
+use crate::base::error::Error;
 use crate::base::wire::peer::HelloResponse;
 use crate::meta::Meta;
 use crate::net::dial::Dialer;
@@ -32,6 +33,34 @@ const GREETING_COUNT: usize = 8;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Removed;
 
+/// The reason why this process must not act as its node.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub(crate) enum Eviction {
+    #[error(
+        "this node was removed from the cluster (by `treering node remove`, a replacement or \
+         `treering recover`) and its data directory cannot be reused; to add it as a new node, \
+         start it with an empty data directory and --join"
+    )]
+    Removed,
+    #[error(
+        "this data directory is an older copy: node {0} has seen later changes of this node; \
+         start the node again to rebuild it from its peers"
+    )]
+    Stale(u64),
+    #[error(
+        "this data directory is a copy of a node that is running at {0}; to add a node, start \
+         with an empty data directory and --join, and to read the copy, use `treering restore` \
+         on a separate cluster"
+    )]
+    Duplicate(String),
+}
+
+impl From<Eviction> for Error {
+    fn from(eviction: Eviction) -> Error {
+        Error::Refused(eviction.to_string())
+    }
+}
+
 /// Discovers the current addresses of the other nodes.
 #[derive(Clone)]
 pub struct PeerDiscovery {
@@ -54,45 +83,73 @@ impl PeerDiscovery {
     /// [`Removed`] if a peer reports that this node was removed. A node that was removed while it
     /// was down no longer receives the Raft log, so it can only find out this way.
     pub async fn exchange_addresses(&self) -> Result<(), Removed> {
-        self.poll_peers().await.map(drop)
+        match self.poll_peers().await {
+            Err(Eviction::Removed) => Err(Removed),
+            _ => Ok(()),
+        }
     }
 
     /// Like [`PeerDiscovery::exchange_addresses`], and returns the latest epoch among the peers
     /// that respond.
-    pub(crate) async fn poll_peers(&self) -> Result<Epoch, Removed> {
+    pub(crate) async fn poll_peers(&self) -> Result<Epoch, Eviction> {
         let known_addresses = self.meta.addresses().into_values().map(|address| address.peer);
         let mut addresses: BTreeSet<String> =
             known_addresses.chain(self.seeds.iter().cloned()).collect();
         addresses.remove(&self.own);
         let requests = addresses.into_iter().map(|address| {
-            let (dialer, request) = (self.dialer.clone(), self.meta.hello_request());
-            async move { hello(&dialer, &address, request).await }
-        });
-        let mut requests: JoinSet<_> = requests.collect();
-        let mut responses = Vec::new();
-        while let Some(response) = requests.join_next().await {
-            // Ignore unreachable addresses: another peer may know the node's current one.
-            if let Ok(Ok(mut response)) = response
-                && response.cluster == self.meta.cluster()
-            {
+            let (dialer, meta) = (self.dialer.clone(), self.meta.clone());
+            async move {
+                // Ignore unreachable addresses: another peer may know the node's current one.
+                let response = hello(&dialer, &address, meta.hello_request()).await.ok();
+                let mut response = response.filter(|it| it.cluster == meta.cluster())?;
                 let places = std::mem::take(&mut response.places);
-                self.meta.merge_gossip(NodeId(response.node), response.stamp.as_ref(), places);
-                responses.push(response);
+                meta.merge_gossip(NodeId(response.node), response.stamp.clone(), places).await;
+                Some(response)
             }
-        }
+        });
+        let responses = requests.collect::<JoinSet<_>>().join_all().await;
+        let mut responses: Vec<HelloResponse> = responses.into_iter().flatten().collect();
         // The old voters may have removed this node, but only the newest generation counts.
         responses.sort_by_key(|response| Reverse(response.stamp.as_ref().map(|it| it.generation)));
         responses.retain(|response| self.meta.fence().admit(response.stamp.as_ref()));
-        if responses.iter().any(|response| response.was_removed) {
-            return Err(Removed);
+        if let Some(eviction) = responses.iter().find_map(|response| self.eviction(response)) {
+            return Err(eviction);
         }
         let epochs = join_all(responses.iter().map(|response| self.meta.epoch_of(response))).await;
         Ok(epochs.into_iter().flatten().max().unwrap_or_default())
     }
 
+    /// Returns the reason to stop, if any, that the response of an admitted peer gives.
+    fn eviction(&self, response: &HelloResponse) -> Option<Eviction> {
+        if response.was_removed {
+            return Some(Eviction::Removed);
+        }
+        let eviction = match &response.duplicate_address[..] {
+            "" if self.meta.lacks_seen_mark(response) => Eviction::Stale(response.node),
+            "" => return None,
+            address => Eviction::Duplicate(address.to_owned()),
+        };
+        // A copy that was started later must not be able to stop the original.
+        if self.meta.is_incumbent(response) {
+            tracing::warn!(
+                "node {} rejects this node, because it has met a process that was started later \
+                 from a copy of this node's data; stop the copies",
+                response.node
+            );
+            return None;
+        }
+        Some(eviction)
+    }
+
     /// Exchanges addresses every second. Returns only if this node has been removed from the
-    /// cluster.
+    /// cluster, or must stop because it is a copy.
     pub async fn run(self) -> Removed {
+        self.run_until_evicted().await;
+        Removed
+    }
+
+    /// Like [`PeerDiscovery::run`], and returns the reason.
+    pub(crate) async fn run_until_evicted(self) -> Eviction {
         let mut greetings: JoinSet<Option<HelloResponse>> = JoinSet::new();
         let mut next_peer = 0;
         loop {
@@ -100,13 +157,13 @@ impl PeerDiscovery {
             let mut must_poll = !self.meta.has_leader();
             while let Some(response) = greetings.try_join_next() {
                 let Ok(Some(response)) = response else { continue };
-                must_poll |=
-                    response.was_removed && self.meta.fence().admit(response.stamp.as_ref());
+                must_poll |= self.meta.fence().admit(response.stamp.as_ref())
+                    && self.eviction(&response).is_some();
             }
             if must_poll {
-                match self.exchange_addresses().await {
-                    Ok(()) => continue,
-                    Err(removed) => return removed,
+                match self.poll_peers().await {
+                    Ok(_) => continue,
+                    Err(eviction) => return eviction,
                 }
             }
             let state = self.meta.state();

@@ -6,7 +6,7 @@ use crate::driver::Driver;
 use crate::meta::Meta;
 use crate::net::links::Links;
 use crate::node::keyspace_names::KeyspaceNames;
-use crate::node::peer_discovery::{PeerDiscovery, Removed};
+use crate::node::peer_discovery::{Eviction, PeerDiscovery};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -73,7 +73,7 @@ impl StateSync {
             let is_member = cluster.node(node).is_some();
             was_member |= is_member;
             if was_member && !is_member {
-                run_state.send_replace(RunState::Removed);
+                run_state.send_replace(RunState::Evicted(Eviction::Removed));
             }
             interval = match is_ready && cluster.epoch() >= state.cluster.epoch() {
                 true => IDLE_INTERVAL,
@@ -98,7 +98,7 @@ impl StateSync {
         &self,
         discovery: &PeerDiscovery,
         mut newest_epoch: Epoch,
-    ) -> Result<(), Removed> {
+    ) -> Result<(), Eviction> {
         let log_epoch = self.meta.state().cluster.epoch();
         let epoch = || self.driver.inspect(|node| node.cluster().epoch());
         while timeout(PEER_POLL_INTERVAL, poll_until(|| epoch() >= newest_epoch.max(log_epoch)))

@@ -86,7 +86,11 @@ impl Peer for PeerService {
         }
         let result =
             self.meta.handle_raft(request.into_inner()).await.ok_or_else(undecodable_error)?;
-        Ok(Response::new(RaftResponse { result, protocol: PROTOCOL }))
+        Ok(Response::new(RaftResponse {
+            result,
+            protocol: PROTOCOL,
+            stamp: Some(self.meta.fence().stamp()),
+        }))
     }
 
     async fn propose(

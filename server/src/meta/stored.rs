@@ -1,0 +1,31 @@
+//! Reads a node's metadata from its database without starting Raft.
+
+use super::generation::Generation;
+use super::log::DiskFullRetry;
+use super::marks::Marks;
+use super::state_store::StateStore;
+use super::{KEYSPACE, MetaState};
+use crate::base::clock::Clock;
+use std::sync::Arc;
+use treering_lsm::{Db, KeyspaceOptions};
+
+/// The metadata and the progress marks as the last run left them.
+pub(crate) struct StoredMeta {
+    pub(crate) state: Arc<MetaState>,
+    pub(crate) marks: Marks,
+}
+
+impl StoredMeta {
+    pub(crate) fn load(db: &Db, clock: Clock) -> Result<StoredMeta, String> {
+        let keyspace = db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default());
+        let keyspace = keyspace.map_err(|error| error.to_string())?;
+        let (_, applied) =
+            StateStore::load(db.clone(), keyspace.clone(), DiskFullRetry::default())?;
+        Ok(StoredMeta { state: applied.state, marks: Marks::load(db.clone(), keyspace, clock)? })
+    }
+
+    /// Returns the number of the state's [`Generation`].
+    pub(crate) fn generation(&self) -> u64 {
+        Generation::of(self.state.cluster.epoch()).0
+    }
+}

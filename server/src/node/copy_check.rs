@@ -1,0 +1,173 @@
+//! Checks, before a node votes, serves or announces an address, that its data directory is not a
+//! copy of a running node, and not older than what its peers have seen.
+//!
+//! The check changes nothing on any peer. If no peer responds the node starts, and each peer checks
+//! it on first contact.
+
+use super::identity::Identity;
+use super::peer_discovery::Eviction;
+use super::rebuild::Rebuild;
+use crate::base::error::{Error, Result};
+use crate::base::wire::MESSAGE_BYTES_MAX;
+use crate::base::wire::peer::{HelloRequest, HelloResponse};
+use crate::base::wire::v1::admin_client::AdminClient;
+use crate::base::wire::v1::{StatusRequest, StatusResponse};
+use crate::meta::StoredMeta;
+use crate::net::dial::Dialer;
+use crate::net::hello::hello;
+use crate::settings::Settings;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// Once a peer has accepted this node, the check waits this long for each further response.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
+/// A stale node waits for a leader this many times, because it may have been the leader itself.
+const LEADER_ATTEMPT_COUNT: u32 = 20;
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(500);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The outcome of [`CopyCheck::run`].
+pub(crate) enum Verdict {
+    /// No reachable peer objects.
+    Start,
+    /// The directory is a stale copy, and the peers can replace its contents.
+    Rebuild(Rebuild),
+}
+
+/// The check of one data directory.
+pub(crate) struct CopyCheck<'a> {
+    pub(crate) identity: Identity,
+    pub(crate) stored: StoredMeta,
+    /// The peer address that the node had when it last ran from this directory.
+    pub(crate) last_address: String,
+    pub(crate) settings: &'a Settings,
+    pub(crate) dialer: &'a Dialer,
+}
+
+impl CopyCheck<'_> {
+    /// Asks the peers, and decides.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the node was removed, if the original is running, or if the directory
+    /// is stale and a rebuild is impossible or could lose data.
+    pub(crate) async fn run(&self) -> Result<Verdict> {
+        let mut is_stale = false;
+        for _ in 0..LEADER_ATTEMPT_COUNT {
+            let peers = self.trusted_peers().await?;
+            if peers.values().any(|peer| peer.was_removed) {
+                return Err(Eviction::Removed.into());
+            }
+            is_stale |= peers.values().any(|peer| self.objects(peer));
+            if !is_stale {
+                return Ok(Verdict::Start);
+            }
+            let own_id = self.identity.node.0;
+            let led = peers.iter().find(|(_, peer)| ![0, own_id].contains(&peer.leader));
+            if let Some((address, _)) = led
+                && let Some(status) = self.status(address).await
+            {
+                return self.plan_rebuild(&status, &peers).map(Verdict::Rebuild);
+            }
+            sleep(LEADER_RETRY_DELAY).await;
+        }
+        Err(self.cannot_rebuild("the other nodes have no metadata majority"))
+    }
+
+    fn objects(&self, peer: &HelloResponse) -> bool {
+        self.stored.marks.lacks(peer.seen_mark.as_ref())
+    }
+
+    /// Returns the responses, by address, of the peers that are not outdated or copies themselves.
+    async fn trusted_peers(&self) -> Result<BTreeMap<String, HelloResponse>> {
+        let Identity { cluster, node, .. } = self.identity;
+        let known = self.stored.state.addresses.values().map(|address| &address.peer);
+        let known = known.chain(&self.settings.join).chain([&self.last_address]);
+        let mut unasked: Vec<String> = known.cloned().collect();
+        let (mut asked, mut requests) = (BTreeSet::new(), JoinSet::new());
+        let mut peers: BTreeMap<String, HelloResponse> = BTreeMap::new();
+        loop {
+            for address in unasked.drain(..).filter(|address| asked.insert(address.clone())) {
+                let dialer = self.dialer.clone();
+                let request = HelloRequest { cluster, node: node.0, ..HelloRequest::default() };
+                requests.spawn(async move { (hello(&dialer, &address, request).await, address) });
+            }
+            let is_accepted = !peers.is_empty() && !peers.values().any(|peer| self.objects(peer));
+            let wait = if is_accepted { STRAGGLER_TIMEOUT } else { Duration::MAX };
+            let Ok(Some(joined)) = timeout(wait, requests.join_next()).await else { break };
+            let Ok((Ok(response), address)) = joined else { continue };
+            if response.cluster != cluster {
+                continue;
+            }
+            if response.node == node.0 {
+                // A copy of a single-node cluster is an independent database.
+                if response.places.len() > 1 || self.stored.state.addresses.len() > 1 {
+                    return Err(Eviction::Duplicate(address).into());
+                }
+            } else if !self.stored.marks.is_stale(response.stamp.as_ref()) {
+                unasked.extend(response.places.iter().map(|place| place.peer.clone()));
+                peers.insert(address, response);
+            }
+        }
+        let generation = |peer: &HelloResponse| peer.stamp.as_ref().map_or(0, |it| it.generation);
+        let newest = peers.values().map(generation).fold(self.stored.generation(), u64::max);
+        peers.retain(|_, peer| generation(peer) == newest);
+        Ok(peers)
+    }
+
+    async fn status(&self, address: &str) -> Option<StatusResponse> {
+        let client = AdminClient::new(self.dialer.dial(address).ok()?);
+        let mut client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let status = timeout(STATUS_TIMEOUT, client.status(StatusRequest::default())).await;
+        Some(status.ok()?.ok()?.into_inner())
+    }
+
+    /// Checks that every tablet of this node has a replica among `peers`.
+    fn plan_rebuild(
+        &self,
+        status: &StatusResponse,
+        peers: &BTreeMap<String, HelloResponse>,
+    ) -> Result<Rebuild> {
+        let own_id = self.identity.node.0;
+        let own = status.nodes.iter().find(|node| node.id == own_id);
+        // The peer may reach an original that this process cannot.
+        if let Some(original) = own.filter(|node| !node.version.is_empty()) {
+            return Err(Eviction::Duplicate(original.peer_address.clone()).into());
+        }
+        let live: BTreeSet<u64> = peers.values().map(|peer| peer.node).collect();
+        for keyspace in &status.keyspaces {
+            let replica_sets = keyspace.tablets.iter().map(|tablet| match tablet.is_switched {
+                true => &tablet.moves_to,
+                false => &tablet.members,
+            });
+            let count = replica_sets
+                .filter(|set| set.contains(&own_id) && !set.iter().any(|id| live.contains(id)))
+                .count();
+            if count > 0 {
+                return Err(self.cannot_rebuild(&format!(
+                    "no running node has a replica of {count} of its tablets in keyspace {:?}",
+                    keyspace.name
+                )));
+            }
+        }
+        let settings = self.settings;
+        Ok(Rebuild {
+            replaces: own_id,
+            seeds: peers.keys().cloned().collect(),
+            weight: own.map_or(settings.weight, |node| node.weight),
+            datacenter: own.map_or(&settings.datacenter, |node| &node.datacenter).clone(),
+            rack: own.map_or(&settings.rack, |node| &node.rack).clone(),
+        })
+    }
+
+    fn cannot_rebuild(&self, reason: &str) -> Error {
+        Error::Refused(format!(
+            "{} is an older copy of the data of node {}, and cannot be rebuilt because {reason}; \
+             start the other nodes and retry, or keep this directory and merge it into a running \
+             cluster with `treering restore`",
+            self.settings.data.display(),
+            self.identity.node.0
+        ))
+    }
+}

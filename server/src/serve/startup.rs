@@ -1,0 +1,67 @@
+//! Opens the data directory and establishes which node it belongs to.
+
+use crate::admission::MemoryPlan;
+use crate::base::clock::Clock;
+use crate::base::error::{Error, Result};
+use crate::meta::{Address, StoredMeta};
+use crate::node::checkpoint;
+use crate::node::copy_check::{CopyCheck, Verdict};
+use crate::node::identity::{self, Identity};
+use crate::node::rebuild::Rebuild;
+use crate::settings::Settings;
+use tokio::net::TcpListener;
+use treering_lsm::{Db, Options};
+
+/// Opens the database and returns the node's identity, as [`identity::identify`] does. A stale copy
+/// is first set aside, and the node joins again.
+pub(super) async fn open_and_identify(
+    settings: &Settings,
+    address: &mut Address,
+    peer_listener: &TcpListener,
+    clock: Clock,
+) -> Result<(Db, Identity)> {
+    let dialer = settings.dialer();
+    let mut rebuilding = Rebuild::resume(settings)?;
+    let mut db = open(settings)?;
+    if let Some((identity, last_address)) = identity::stored(&db, settings)? {
+        let stored = StoredMeta::load(&db, clock).map_err(Error::Refused)?;
+        let check = CopyCheck { identity, stored, last_address, settings, dialer: &dialer };
+        let verdict = tokio::select! {
+            verdict = check.run() => verdict?,
+            never = reject_connections(peer_listener) => match never {},
+        };
+        drop(check);
+        match verdict {
+            Verdict::Start => {}
+            Verdict::Rebuild(rebuild) => {
+                rebuild.begin(&settings.data)?;
+                let path = settings.data.clone();
+                db.close().map_err(|source| Error::Database { path, source })?;
+                rebuilding = Rebuild::resume(settings)?;
+                db = open(settings)?;
+            }
+        }
+    }
+    let join_settings = rebuilding.as_ref().unwrap_or(settings);
+    let identity = identity::identify(&db, join_settings, address, &dialer).await?;
+    if rebuilding.is_some() {
+        Rebuild::finish(&settings.data)?;
+    }
+    Ok((db, identity))
+}
+
+/// Closes incoming connections, so that nodes that start together do not wait for each other.
+async fn reject_connections(listener: &TcpListener) -> std::convert::Infallible {
+    while listener.accept().await.is_ok() {}
+    // The peers then run into their timeouts instead.
+    std::future::pending().await
+}
+
+fn open(settings: &Settings) -> Result<Db> {
+    checkpoint::check_unmarked(&settings.data)?;
+    crate::base::directory::create_private(&settings.data).map_err(Error::file(&settings.data))?;
+    let mut options = Options::default();
+    options.memory_limit = MemoryPlan::new(settings.memory).engine_bytes;
+    Db::open(&settings.data, options)
+        .map_err(|source| Error::Database { path: settings.data.clone(), source })
+}
