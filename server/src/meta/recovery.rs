@@ -98,7 +98,10 @@ impl Meta {
             ..RecoveryPlan::default()
         };
         if let Err(error) = self.check_majority_is_lost(&old, survivors, &dead) {
-            let is_repeated = dead.is_empty() && Generation::of(old.cluster.epoch()).0 > 0;
+            let is_working = survivors.0.values().any(|hello| hello.leader != 0)
+                || plan.nodes.iter().all(|node| !node.is_voter || node.fate() == Fate::Survivor);
+            let is_repeated =
+                is_working && dead.is_empty() && Generation::of(old.cluster.epoch()).0 > 0;
             return if is_repeated {
                 Ok(RecoveryPlan { is_done: true, ..plan })
             } else {
