@@ -2,6 +2,7 @@
 
 use super::node::{Node, wait_until};
 use super::three_nodes::block_on;
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use treering_replication::base::token::{Tablets, Token};
@@ -71,17 +72,21 @@ fn for_keys(
 ) -> Vec<String> {
     block_on(async {
         let address = format!("http://{}", node.client_address);
-        let mut client = KvClient::connect(address).await.unwrap();
-        let (mut rejected, mut failure_count) = (Vec::new(), 0);
-        for key in keys {
-            loop {
-                match call(&mut client, key.clone()).await {
-                    Ok(is_accepted) => break rejected.extend((!is_accepted).then(|| key.clone())),
-                    Err(error) => assert!(failure_count < 1000, "{key}: {error}"),
+        let client = KvClient::connect(address).await.unwrap();
+        let retry = async |key: &String| {
+            for attempt in 0.. {
+                match call(&mut client.clone(), key.clone()).await {
+                    Ok(true) => return None,
+                    Ok(false) => break,
+                    Err(error) => assert!(attempt < 200, "{key}: {error}"),
                 }
-                failure_count += 1;
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }
+            Some(key.clone())
+        };
+        let mut rejected = Vec::new();
+        for batch in keys.chunks(64) {
+            rejected.extend(join_all(batch.iter().map(&retry)).await.into_iter().flatten());
         }
         rejected
     })
