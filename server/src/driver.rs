@@ -29,6 +29,7 @@
 mod alarm;
 mod cluster_time;
 mod combining_lock;
+mod corruption;
 mod direct;
 mod results;
 mod sync;
@@ -50,6 +51,7 @@ use std::sync::mpsc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use treering_lsm::CorruptRange;
 use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
@@ -57,7 +59,9 @@ use treering_replication::engine::{
     Action, DirectReads, QuorumMode, Request, RequestError, RequestId, Response, Ticket,
 };
 use treering_replication::node::{Event, Node};
-use treering_replication::store::{LsmStore, Progress, StoreError, StoreRequest, StoreResponse};
+use treering_replication::store::{
+    ColumnFamily, LsmStore, Progress, Span, StoreError, StoreRequest, StoreResponse,
+};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -97,6 +101,7 @@ type CompletionCallback = Box<dyn FnOnce(Completion) + Send>;
 enum Input {
     Request(KeyspaceId, Request, QuorumMode, CompletionCallback),
     Event(Event),
+    Corruption(ColumnFamily, Box<CorruptRange>),
     /// The memory permit of the preceding event. It is released once that event has been processed.
     Release(Permit),
 }
@@ -274,6 +279,10 @@ impl Driver {
         std::thread::Builder::new().name("treering-sync".to_owned()).spawn(move || {
             sync::run(&sync_driver, &sync_receiver);
         })?;
+        let repair_driver = Arc::downgrade(&driver);
+        std::thread::Builder::new().name("treering-repair".to_owned()).spawn(move || {
+            corruption::run(&repair_driver);
+        })?;
         let (results, runtime) = (driver.results.clone(), driver.runtime.clone());
         std::thread::Builder::new().name("treering-scan".to_owned()).spawn(move || {
             while let Ok((ticket, scan)) = scan_receiver.recv() {
@@ -450,6 +459,18 @@ impl Driver {
                         self.received_bytes.fetch_sub(message.len(), Ordering::Relaxed);
                     }
                     (event, QuorumMode::Default)
+                }
+                Input::Corruption(family, range) => {
+                    let end = Some([&range.largest[..], &[0]].concat().into());
+                    let span = Span { start: range.smallest.into(), end };
+                    // The next step delivers these actions.
+                    state.node.report_corruption(
+                        self.clock.now(),
+                        family,
+                        &span,
+                        &mut state.actions,
+                    );
+                    (Event::Time, QuorumMode::Default)
                 }
                 Input::Release(permit) => {
                     state.permits.push(permit);

@@ -93,6 +93,8 @@ pub struct TableCursor {
     stream: Option<Box<Stream>>,
     /// Scratch buffer for the key at which the cursor left a block.
     boundary_key: Vec<u8>,
+    /// Offsets of corrupt blocks whose entries are all deleted. Only compactions skip them.
+    skipped_blocks: Vec<u64>,
     has_large_blocks: bool,
     /// Set while `block` is a placeholder for a large block that was dropped to save memory. See
     /// the `release` module.
@@ -104,8 +106,12 @@ pub struct TableCursor {
 
 impl TableCursor {
     pub(crate) fn new(table: Arc<TableReader>, options: TableCursorOptions) -> TableCursor {
+        let is_stream = matches!(options.read_ahead, ReadAhead::Full { .. });
+        let skipped_blocks = if is_stream { table.skippable_blocks() } else { Vec::new() };
         TableCursor {
-            has_large_blocks: table.properties().has_large_blocks(),
+            // A released block stands for an entry, which a skipped block does not have.
+            has_large_blocks: table.properties().has_large_blocks() && skipped_blocks.is_empty(),
+            skipped_blocks,
             released: None,
             last_release: (0, 0),
             table,
@@ -414,8 +420,14 @@ impl TableCursor {
         Ok(Arc::new(self.table.decode_block(handle, stored, spare_buffer.unwrap_or_default())?))
     }
 
-    /// Positions the cursor at the first entry of the selected block.
+    /// Positions the cursor at the first entry of the selected block, or of the next one that is
+    /// not skipped.
     fn position_at_first(&mut self) -> Result<()> {
+        while self.skipped_blocks.contains(&self.index().handle(self.block_index).offset.into()) {
+            if !self.find_next_block()? {
+                return Ok(());
+            }
+        }
         self.load_block()?;
         if let Some((_, block)) = &self.block {
             self.position.set(block, 0);
@@ -491,7 +503,7 @@ impl TableCursor {
                 return Ok(());
             }
         }
-        if self.key().cmp(key) == direction {
+        if !self.valid || self.key().cmp(key) == direction {
             return Ok(());
         }
         self.valid = false;

@@ -14,6 +14,7 @@
 //! The [`version`](crate::version) module decides when tables are opened and closed.
 
 mod buffer_pool;
+mod corrupt_blocks;
 mod large;
 mod tail;
 mod verify;
@@ -27,6 +28,7 @@ use crate::base::key::{SequenceNumber, Tag};
 use crate::base::options::Compression;
 use crate::base::perf::{self, PerfContext};
 use crate::base::slice::PinnedSlice;
+use crate::base::sync::Mutex;
 use crate::file::bounds::Bounds;
 use crate::file::drop_behind::DropBehind;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
@@ -43,6 +45,8 @@ use crate::io::{
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use buffer_pool::{recycle_buffer, take_buffer};
+use corrupt_blocks::CorruptBlocks;
+pub(crate) use corrupt_blocks::KeyBounds;
 use std::cell::RefCell;
 use std::path::Path;
 use std::sync::Arc;
@@ -88,6 +92,7 @@ pub struct TableReader {
     data_end: u64,
     properties: Properties,
     cache: Arc<BlockCache>,
+    corrupt_blocks: Mutex<CorruptBlocks>,
     charge: Charge,
 }
 
@@ -196,6 +201,7 @@ impl TableReader {
             data_end: footer.data_end,
             properties,
             cache,
+            corrupt_blocks: Mutex::new(CorruptBlocks::new()),
             charge: budget.charge(MemoryCategory::TableMetadata, bytes as u64),
         }))
     }
@@ -650,6 +656,7 @@ impl TableReader {
 
     #[cold]
     pub(crate) fn corruption(&self, handle: BlockHandle, detail: String) -> Error {
+        self.record_corruption(u64::from(handle.offset));
         Error::corruption(self.file.path(), u64::from(handle.offset), detail)
     }
 

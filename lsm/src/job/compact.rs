@@ -62,6 +62,17 @@ pub fn compact(
     snapshots: Vec<SequenceNumber>,
     filter: Option<Arc<dyn CompactionFilter>>,
 ) -> Result<CompactionResult> {
+    merge_inputs(context, plan, snapshots, filter)
+        .inspect_err(|error| plan.inputs.iter().for_each(|(_, table)| table.record_error(error)))
+}
+
+fn merge_inputs(
+    context: &JobContext,
+    plan: &CompactionPlan,
+    snapshots: Vec<SequenceNumber>,
+    filter: Option<Arc<dyn CompactionFilter>>,
+) -> Result<CompactionResult> {
+    let oldest_snapshot = snapshots.iter().copied().min().unwrap_or(SequenceNumber::MAX);
     let mut stats = JobStats { jobs: 1, ..JobStats::default() };
     for (level, table) in &plan.inputs {
         let bytes = table.info().file_bytes;
@@ -90,7 +101,7 @@ pub fn compact(
         .warm_cache(is_hot(plan))
         .applied_sequence(retain.applied_up_to(tombstones_known_up_to));
     let mut splitter = OutputSplitter::new(plan);
-    let mut cursor = MergeCursor::new(sources(plan, context.direct)?);
+    let mut cursor = MergeCursor::new(sources(plan, oldest_snapshot, context.direct)?);
     let hooks = Hooks {
         split_before: |key: &[u8], table_bytes| splitter.should_split(key, table_bytes),
         may_exist_below: |key: &[u8]| may_exist_below(plan, key),
@@ -109,7 +120,11 @@ pub fn compact(
 }
 
 /// Creates one source per L0 table, newest first, followed by one source per sorted level.
-fn sources(plan: &CompactionPlan, is_direct: bool) -> Result<Vec<Source>> {
+fn sources(
+    plan: &CompactionPlan,
+    oldest_snapshot: SequenceNumber,
+    is_direct: bool,
+) -> Result<Vec<Source>> {
     let source_count =
         plan.inputs.chunk_by(|left, right| left.0 > 0 && left.0 == right.0).count().max(1);
     let read_ahead = ReadAhead::Full { chunk_bytes: chunk_bytes(source_count as u64, is_direct) };
@@ -120,6 +135,7 @@ fn sources(plan: &CompactionPlan, is_direct: bool) -> Result<Vec<Source>> {
             .inputs
             .iter()
             .filter(|(table_level, _)| *table_level == level)
+            .filter(|(_, table)| !skip_deleted_corruption(plan, table, oldest_snapshot))
             .map(|(_, table)| Arc::clone(table))
             .collect();
         if level == 0 {
@@ -131,6 +147,29 @@ fn sources(plan: &CompactionPlan, is_direct: bool) -> Result<Vec<Source>> {
         }
     }
     Ok(sources)
+}
+
+/// Arranges to skip the corrupt blocks of `table` whose keys are deleted for every reader. Returns
+/// true if that applies to the whole table.
+fn skip_deleted_corruption(
+    plan: &CompactionPlan,
+    table: &Table,
+    oldest_snapshot: SequenceNumber,
+) -> bool {
+    let info = table.info();
+    let is_deleted = |smallest: &[u8], largest: &[u8]| {
+        let tombstones = plan.version.range_tombstones();
+        let since = tombstones.fully_covered_since(smallest, largest, info.sequence_max);
+        since.is_some_and(|since| since <= oldest_snapshot)
+    };
+    if let Some(reader) = table.reader_if_open() {
+        for (offset, (smallest, largest)) in reader.corrupt_ranges() {
+            if is_deleted(&smallest, &largest) {
+                reader.allow_skipping(offset);
+            }
+        }
+    }
+    !table.corrupt_ranges().is_empty() && is_deleted(&info.smallest, &info.largest)
 }
 
 /// Returns the read request size for the given number of sources. Larger requests use less CPU, but

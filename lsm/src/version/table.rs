@@ -15,7 +15,7 @@ use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::file::drop_behind::DropBehind;
 use crate::file::name;
 use crate::file::table_cursor::{ReadAhead, TableCursor, TableCursorOptions};
-use crate::file::table_reader::{OpenPurpose, TableReader};
+use crate::file::table_reader::{KeyBounds, OpenPurpose, TableReader};
 use crate::format::table_info::TableInfo;
 use crate::io::{Advice, Disk};
 use crate::mem::budget::MemoryBudget;
@@ -65,6 +65,8 @@ pub struct Table {
     drop_behind: Arc<DropBehind>,
     busy: AtomicBool,
     obsolete: AtomicBool,
+    /// Opening the file has failed because it is corrupt.
+    is_unreadable: AtomicBool,
 }
 
 impl Table {
@@ -78,6 +80,7 @@ impl Table {
             drop_behind: Arc::default(),
             busy: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
+            is_unreadable: AtomicBool::new(false),
         }
     }
 
@@ -181,8 +184,34 @@ impl Table {
             context.direct,
             cache,
             &context.budget,
-        )?;
+        );
+        if let Err(Error::Corruption { .. }) = reader {
+            self.is_unreadable.store(true, Ordering::Relaxed);
+        }
+        let reader = reader?;
         Ok(self.reader.get_or_init(|| reader))
+    }
+
+    /// Returns the key ranges that were found to be corrupt.
+    pub(crate) fn corrupt_ranges(&self) -> Vec<KeyBounds> {
+        match self.reader_if_open() {
+            Some(reader) => reader.corrupt_ranges().into_iter().map(|(_, range)| range).collect(),
+            None if self.is_unreadable.load(Ordering::Relaxed) => {
+                vec![(self.info.smallest.clone(), self.info.largest.clone())]
+            }
+            None => Vec::new(),
+        }
+    }
+
+    /// Remembers `error` if it reports corruption in this table. A compaction's private reader does
+    /// not outlive the failure.
+    pub(crate) fn record_error(&self, error: &Error) {
+        if let Error::Corruption { path, offset, .. } = error
+            && *path == name::table(&self.context.directory, self.number())
+            && let Ok(reader) = self.reader()
+        {
+            reader.record_corruption(*offset);
+        }
     }
 
     /// Returns true if `key` is within the table's key range.

@@ -17,6 +17,7 @@ mod change_feed_crashes;
 mod change_feed_randomized;
 mod checkpoint;
 mod compaction_filters;
+mod corrupt_ranges;
 mod corruption;
 mod drop_keyspace;
 mod events;

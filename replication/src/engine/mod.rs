@@ -41,7 +41,7 @@ pub use response::{Page, ReadEntry, RequestError, Response, Value, WriteReceipt}
 pub(crate) use context::{SloppyState, put_envelope};
 
 use crate::base::ids::{Epoch, NodeId};
-use crate::store::{StoreError, StoreResponse};
+use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
 use crate::version::RecordView;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -142,6 +142,17 @@ pub trait Engine: std::fmt::Debug {
     /// nor any node changed. The default forwards to it; most engines have nothing to do.
     fn other_keyspace_changed(&mut self, cx: &mut EngineContext<'_>) {
         self.cluster_changed(cx);
+    }
+
+    /// Handles corruption in a key range of one of the keyspace's column families. The store can
+    /// discard the corrupt data once the engine has deleted all of `span`. The default does
+    /// nothing.
+    fn corruption_found(
+        &mut self,
+        _cx: &mut EngineContext<'_>,
+        _family: ColumnFamily,
+        _span: &Span,
+    ) {
     }
 
     /// Returns whether the engine has loaded its state and accepts requests.

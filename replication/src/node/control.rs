@@ -124,11 +124,14 @@ impl Node {
     pub(super) fn update_features(&mut self, actions: &mut Vec<Action>) {
         if self.features.update(self.id, &self.cluster) {
             // If this write fails, the node learns the decision from its peers again.
-            let put = Change::Put(ColumnFamily::System, SLOPPY_KEY.into(), Bytes::new());
-            let request = StoreRequest::Write { changes: vec![put], is_synced: true };
+            let change = match self.features.is_enabled {
+                true => Change::Put(ColumnFamily::System, SLOPPY_KEY.into(), Bytes::new()),
+                false => Change::Delete(ColumnFamily::System, SLOPPY_KEY.into()),
+            };
+            let request = StoreRequest::Write { changes: vec![change], is_synced: true };
             self.request_store(FEATURES_TOKEN, request, actions);
         }
-        self.sloppy.is_allowed = self.features.allows_sloppy();
+        self.sloppy.is_allowed = self.features.is_enabled;
     }
 
     pub(super) fn apply_gossip_actions(

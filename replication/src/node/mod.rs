@@ -356,6 +356,24 @@ impl Node {
         }
     }
 
+    /// Reports that the store cannot read the keys in `span`. The node deletes them if it can copy
+    /// them from other replicas, and appends any actions to `actions`.
+    pub fn report_corruption(
+        &mut self,
+        now: Now,
+        family: ColumnFamily,
+        span: &Span,
+        actions: &mut Vec<Action>,
+    ) {
+        if let ColumnFamily::Records(id) | ColumnFamily::Sums(id) | ColumnFamily::Graves(id) =
+            family
+        {
+            self.with_engine(now, id, actions, |engine, cx| {
+                engine.corruption_found(cx, family, span)
+            });
+        }
+    }
+
     fn request(
         &mut self,
         now: Now,

@@ -20,7 +20,7 @@ use crate::base::planted::{Bug, planted};
 use crate::engine::{
     Capabilities, DirectReads, Engine, EngineContext, QuorumMode, Request, RequestId,
 };
-use crate::store::{StoreError, StoreResponse};
+use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
 use crate::version::{Actor, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -385,9 +385,13 @@ impl Quorum {
             .or_else(|| self.fetch_server.tablet_of_call(token))
             .or_else(|| self.repair.tablet_of_call(token))
             .or_else(|| self.handoffs.tablet_of_call(token));
-        if let Some(tablet) = tablet
-            && self.repair.on_corruption(cx, &mut self.replica.tablets, tablet)
-        {
+        if let Some(tablet) = tablet.filter(|it| !self.repair.rebuilds.is_recent(cx, *it)) {
+            self.rebuild(cx, tablet);
+        }
+    }
+
+    fn rebuild(&mut self, cx: &EngineContext<'_>, tablet: TabletId) {
+        if self.repair.on_corruption(cx, &mut self.replica.tablets, tablet) {
             self.copies.discard(tablet);
         }
     }
@@ -559,6 +563,14 @@ impl Engine for Quorum {
     }
 
     fn other_keyspace_changed(&mut self, _scope: &mut EngineContext<'_>) {}
+
+    fn corruption_found(&mut self, cx: &mut EngineContext<'_>, family: ColumnFamily, span: &Span) {
+        if self.startup.is_done() {
+            for tablet in self.repair.rebuilds.plan_range(cx, family, span) {
+                self.rebuild(cx, tablet);
+            }
+        }
+    }
 
     fn has_started(&self) -> bool {
         self.startup.is_done()

@@ -20,7 +20,7 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 use treering_lsm::{
-    Cached, Compression, Counter, Db, Error, FilterPolicy, Keyspace, KeyspaceOptions,
+    Cached, Compression, CorruptRange, Counter, Db, Error, FilterPolicy, Keyspace, KeyspaceOptions,
     MergeOperator, ReadOptions, WriteBatch, WriteOptions,
 };
 
@@ -113,6 +113,25 @@ impl LsmStore {
     /// Returns the underlying database.
     pub fn db(&self) -> &Db {
         &self.db
+    }
+
+    /// Returns the key ranges that reads or compactions have found to be corrupt. Pass each to
+    /// [`Node::report_corruption`](crate::node::Node::report_corruption) until it is deleted, and
+    /// then to [`LsmStore::discard`].
+    pub fn corrupt_ranges(&self) -> Vec<(ColumnFamily, CorruptRange)> {
+        let keyspaces = self.keyspaces.read().unwrap_or_else(|it| it.into_inner()).clone();
+        let ranges = |(family, keyspace): (ColumnFamily, Keyspace)| {
+            keyspace.corrupt_ranges().into_iter().map(move |range| (family, range))
+        };
+        keyspaces.into_iter().flat_map(ranges).collect()
+    }
+
+    /// Removes a corrupt range that is deleted, with a compaction on the calling thread.
+    ///
+    /// # Errors
+    /// Those of [`Keyspace::compact_range`].
+    pub fn discard(&self, family: ColumnFamily, range: &CorruptRange) -> Result<(), Error> {
+        self.keyspace(family)?.compact_range(Some((&range.smallest, &range.largest)))
     }
 
     fn keyspace_name(column_family: ColumnFamily) -> String {

@@ -1,6 +1,7 @@
 //! The public handles [`Db`] and [`Keyspace`], with write batches and range iterators. Their
 //! methods validate arguments and delegate to the lower layers of the `db` module.
 
+mod corrupt_ranges;
 mod database;
 mod database_keyspaces;
 mod database_stats;
@@ -9,6 +10,7 @@ mod keyspace_reads;
 mod range;
 mod write_batch;
 
+pub use corrupt_ranges::CorruptRange;
 pub use database::Db;
 pub use keyspace::Keyspace;
 pub use range::Range;

@@ -22,13 +22,18 @@ use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::engine::EngineContext;
 use crate::quorum::io::{Io, StoreCalls};
+use crate::quorum::records::{digest_span, tablet_span};
 use crate::quorum::replica::{RebuildStage, Replica, TabletStates};
 use crate::quorum::system_keys;
-use crate::store::{Change, ColumnFamily, StoreRequest};
+use crate::store::{Change, ColumnFamily, Span, StoreRequest};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// Pause after the store failed to drop a tablet.
 const RETRY_US: u64 = 500_000;
+/// How long the store may take to discard a corrupt block after its tablet was dropped. Reads can
+/// fail on the block until then, which is no reason to drop the tablet again.
+const DISCARD_US: u64 = 10_000_000;
 
 /// Moves corrupt tablets through the [`RebuildStage`]s, which the replica enforces.
 #[derive(Debug, Default)]
@@ -36,6 +41,8 @@ pub(crate) struct Rebuilds {
     /// The tablets that the store is dropping.
     pub(super) calls: StoreCalls<TabletId>,
     next_drop_us: u64,
+    /// When each tablet was last dropped.
+    dropped_us: BTreeMap<TabletId, u64>,
     pub(crate) started_count: u64,
 }
 
@@ -47,13 +54,40 @@ impl Rebuilds {
         tablets: &mut TabletStates,
         tablet: TabletId,
     ) -> bool {
-        let has_source = cx.members(tablet).read.iter().any(|node| *node != cx.node);
-        if !has_source || tablets.is_closed(tablet) {
+        if !has_source(cx, tablet) || tablets.is_closed(tablet) {
             return false;
         }
         tablets.set_rebuild_stage(cx, tablet, RebuildStage::Closing);
         self.started_count += 1;
         true
+    }
+
+    /// Returns true if the tablet was dropped so recently that its corrupt block may still exist.
+    pub(crate) fn is_recent(&self, cx: &EngineContext<'_>, tablet: TabletId) -> bool {
+        self.dropped_us.get(&tablet).is_some_and(|at_us| at_us + DISCARD_US > cx.now.steady_us)
+    }
+
+    /// Returns the tablets to drop so that all of `span` in `family` is deleted, or none if one of
+    /// them has no other replica. Recently dropped ones are left out.
+    pub(crate) fn plan_range(
+        &self,
+        cx: &EngineContext<'_>,
+        family: ColumnFamily,
+        span: &Span,
+    ) -> Vec<TabletId> {
+        let starts_before =
+            |one: &Span, other: &Span| other.end.as_ref().is_none_or(|end| one.start < end);
+        let overlaps = |tablet: &TabletId| {
+            let own = match family {
+                ColumnFamily::Sums(_) => digest_span(*tablet),
+                _ => tablet_span(cx, *tablet),
+            };
+            starts_before(&own, span) && starts_before(span, &own)
+        };
+        let tablets: Vec<TabletId> =
+            cx.keyspace().settings().tablets.all().filter(overlaps).collect();
+        let is_possible = tablets.iter().all(|tablet| has_source(cx, *tablet));
+        tablets.into_iter().filter(|tablet| is_possible && !self.is_recent(cx, *tablet)).collect()
     }
 
     /// Starts dropping the closed tablets that have no running jobs, and returns them.
@@ -88,12 +122,18 @@ impl Rebuilds {
         tablet: TabletId,
         has_succeeded: bool,
     ) {
-        if !has_succeeded {
+        if has_succeeded {
+            self.dropped_us.insert(tablet, cx.now.steady_us);
+        } else {
             self.next_drop_us = cx.now.steady_us + RETRY_US;
         }
         let stage = if has_succeeded { RebuildStage::Copying } else { RebuildStage::Closing };
         tablets.set_rebuild_stage(cx, tablet, stage);
     }
+}
+
+fn has_source(cx: &EngineContext<'_>, tablet: TabletId) -> bool {
+    cx.members(tablet).read.iter().any(|node| *node != cx.node)
 }
 
 /// Returns a tablet whose rebuild is pointless because this node no longer replicates it.
