@@ -34,21 +34,19 @@ impl Features {
         self.flags.insert(peer, trailer.get(trailer.len() / 8 * 8).copied().unwrap_or(0));
     }
 
-    /// Returns true if this call has enabled sloppy quorums.
+    /// Enables sloppy quorums if all nodes support them, and disables them if an older node has
+    /// joined since. Returns true if that has changed.
     pub(super) fn update(&mut self, node: NodeId, cluster: &Cluster) -> bool {
         self.flags.retain(|peer, _| cluster.node(*peer).is_some());
-        if self.is_enabled || cluster.node(node).is_none() {
+        if cluster.node(node).is_none() {
             return false;
         }
         let has = |peer, flag| self.flags.get(&peer).is_some_and(|flags| flags & flag != 0);
         let mut peers = cluster.nodes().map(|peer| peer.id).filter(|peer| *peer != node);
-        self.is_enabled = self.flags.keys().any(|peer| has(*peer, IS_ENABLED))
-            || peers.all(|peer| has(peer, IS_SUPPORTED));
-        self.is_enabled
-    }
-
-    /// Returns whether sloppy quorums are enabled, and no older node has joined since.
-    pub(super) fn allows_sloppy(&self) -> bool {
-        self.is_enabled && self.flags.values().all(|flags| flags & IS_SUPPORTED != 0)
+        let is_enabled = self.flags.keys().all(|peer| has(*peer, IS_SUPPORTED))
+            && (self.is_enabled
+                || self.flags.keys().any(|peer| has(*peer, IS_ENABLED))
+                || peers.all(|peer| has(peer, IS_SUPPORTED)));
+        std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled
     }
 }

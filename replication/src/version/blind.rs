@@ -29,11 +29,14 @@ impl Record {
     }
 
     /// Returns true for a tombstone whose causal context was certainly absent or empty.
-    /// [`Record::put`] lists the operations of a context as superseded, under the new dot.
+    /// [`Record::put`] lists the operations of a context as superseded, under the dot of the write
+    /// or of another attempt of it.
     fn is_blind_delete(&self, sibling: &Sibling) -> bool {
-        sibling.value.is_none()
-            && !sibling.is_again
-            && !self.evicted.covers(sibling.dot)
-            && !self.superseded.iter().any(|entry| entry.dot == sibling.dot)
+        let may_have_context = |attempt: &Sibling| {
+            self.evicted.covers(attempt.dot)
+                || self.superseded.iter().any(|entry| entry.dot == attempt.dot)
+        };
+        let mut attempts = self.siblings.iter().filter(|it| it.operation == sibling.operation);
+        sibling.value.is_none() && !attempts.any(may_have_context)
     }
 }

@@ -4,12 +4,14 @@ use crate::common::{MiniCluster, entry, invalid_message, key, page, set_weight, 
 use crate::helpers::{all_values, gauge, get, put, receipt, replica_ids, scan_store};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::{Command, Settings};
-use treering_replication::engine::{Entry, Level, QuorumMode, Request, RequestError, Response};
+use treering_replication::engine::{
+    Entry, Level, QuorumMode, Request, RequestError, Response, Write,
+};
 use treering_replication::node::create_engine;
 use treering_replication::placement::{Node, ReplicationFactor};
 use treering_replication::quorum::SLOPPY_QUORUM;
 use treering_replication::quorum::metrics::{HELD_BYTES, HELD_RECORDS, HOLDS_REFUSED};
-use treering_replication::store::{ColumnFamily, Key, Span};
+use treering_replication::store::{ColumnFamily, Key, Span, StoreError, StoreRequest};
 use treering_replication::version::CausalContext;
 
 const SECOND_US: u64 = 1_000_000;
@@ -182,7 +184,6 @@ fn held_write_is_not_taken_for_purged_after_its_coordinator_is_removed() {
     it.stop(&holders);
     // A later delete of the same coordinator reaches the replicas, but its earlier write does not.
     it.mini.failing.insert(NodeId(replicas[0]), |request| {
-        use treering_replication::store::{StoreError, StoreRequest};
         let oak = key("oak", "");
         match request {
             StoreRequest::Scan(..) => Some(StoreError::Failed),
@@ -228,6 +229,48 @@ fn substitutes_hand_back_to_the_nodes_that_replace_all_replicas() {
     it.mini.advance_time(5 * SECOND_US);
     assert_eq!(it.strict_values(others[1], &oak), ["leaf"]);
     assert_eq!(gauge(&it.mini, HELD_RECORDS), 0);
+}
+
+#[test]
+fn retried_blind_delete_replaces_an_older_held_value() {
+    let mut it = Fixture::new(5);
+    let (replicas, others, oak) = (it.replicas.clone(), it.others.clone(), key("oak", ""));
+    it.stop(&replicas);
+    it.write(others[0], entry(&oak, Some("leaf")));
+    it.stop(&others);
+    it.start(&replicas);
+    let Request::Write(delete) = write(vec![entry(&oak, None)], Level::Quorum, true) else {
+        unreachable!()
+    };
+    receipt(it.sloppy(replicas[0], Write { age_ms: Some(1), ..delete }.into()).0);
+    it.start(&others);
+    assert!(it.strict_values(others[0], &oak).is_empty());
+}
+
+#[test]
+fn writes_bypass_a_replica_that_cannot_finish_its_rebuild() {
+    let mut it = Fixture::new(5);
+    let (replicas, others) = (it.replicas.clone(), it.others.clone());
+    it.stop(&replicas[1..]);
+    it.mini.failing.insert(NodeId(replicas[0]), |request| {
+        matches!(request, StoreRequest::Scan(ColumnFamily::Records(_), ..))
+            .then_some(StoreError::Damaged)
+    });
+    it.mini.advance_time(SECOND_US);
+    it.mini.failing.clear();
+    assert_eq!(it.write(others[0], entry(&key("oak", ""), Some("leaf"))), 2);
+}
+
+#[test]
+fn full_substitute_passes_the_write_to_one_with_space() {
+    for index in 0..2 {
+        let mut it = Fixture::new(5);
+        let (replicas, full) = (it.replicas.clone(), it.others[index]);
+        it.mini.nodes.get_mut(&NodeId(full)).unwrap().0.limit_substitute_space(0);
+        it.stop(&replicas);
+        receipt(it.sloppy(full, put(&key("oak", ""), "leaf", Level::ONE)).0);
+        assert_eq!([it.held_on(full), it.held_on(it.others[1 - index])], [0, 1]);
+    }
 }
 
 #[test]

@@ -420,7 +420,13 @@ impl NodeCommand {
                 }
             }
             NodeCommand::Remove { target, id, dead } => {
-                call!(target, remove_node, RemoveNodeRequest { id, is_dead: dead });
+                let removed = call!(target, remove_node, RemoveNodeRequest { id, is_dead: dead });
+                if removed.was_unreachable && !dead {
+                    output::print_stderr(&format!(
+                        "removed node {id}, which did not respond; if it held records as a \
+                         substitute, those copies are lost"
+                    ));
+                }
             }
             NodeCommand::StopRebalancing { target } => {
                 call!(target, stop_moves, StopMovesRequest {});

@@ -25,8 +25,8 @@ pub mod keyspace_names;
 pub mod metrics;
 pub mod peer_discovery;
 pub mod rebalance_progress;
-pub(crate) mod substitute_space;
 pub(crate) mod rebuild;
+pub(crate) mod substitute_space;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

@@ -131,9 +131,6 @@ impl AdminService {
             if let Command::RemoveNode { node, is_dead: true } = command {
                 self.meta.check_dead(node).await?;
             }
-            if let Command::RemoveNode { node, is_dead: false } = command {
-                self.check_handed_back(node).await?;
-            }
             self.meta.change(Change::Command(command)).await
         };
         match changing.await {
@@ -152,23 +149,29 @@ impl AdminService {
     }
 
     /// Checks that a drained node holds no records as a substitute. It accepts no new ones.
-    async fn check_handed_back(&self, node: NodeId) -> Result<(), MetaError> {
+    /// Returns false if the node did not confirm that.
+    async fn check_handed_back(&self, node: NodeId) -> Result<bool, Status> {
         let state = self.meta.state();
         if state.cluster.keyspaces().any(|(_, keyspace)| keyspace.is_held_by(node)) {
             // The command itself reports that the node is not drained.
-            return Ok(());
+            return Ok(false);
         }
         let status = match self.meta.addresses().remove(&node) {
             Some(address) => self.fetch_status(address.peer, false).await,
             None => None,
         };
-        let gauges = status.into_iter().filter(|it| it.id == node.0).flat_map(|it| it.gauges);
+        let Some(status) = status.filter(|it| it.id == node.0) else { return Ok(false) };
+        let gauges = status.gauges.iter();
         match gauges.filter(|gauge| gauge.name == HELD_RECORDS).map(|it| it.value).sum::<u64>() {
-            0 => Ok(()),
-            count => Err(MetaError::Refused(format!(
-                "node {} holds {count} records as a substitute for unavailable replicas; bring \
+            0 => Ok(true),
+            count => Err(to_status(new_error(
+                Code::FailedPrecondition,
+                ErrorReason::Invalid,
+                format!(
+                    "node {} holds {count} records as a substitute for unavailable replicas; bring \
                  those nodes back or remove them first, so that it can hand the records back",
-                node.0
+                    node.0
+                ),
             ))),
         }
     }
@@ -480,8 +483,9 @@ impl Admin for AdminService {
     ) -> Result<Response<RemoveNodeResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
         let RemoveNodeRequest { id, is_dead } = request.into_inner();
+        let was_unreachable = is_dead || !self.check_handed_back(NodeId(id)).await?;
         self.change(Command::RemoveNode { node: NodeId(id), is_dead }).await?;
-        Ok(Response::new(RemoveNodeResponse {}))
+        Ok(Response::new(RemoveNodeResponse { was_unreachable }))
     }
 
     async fn stop_moves(

@@ -63,6 +63,14 @@ pub(super) fn admit(
         false => replicas.read.contains(&cx.node) && !replica.tablets.is_rebuilding(tablet),
     };
     if !can_assign_dots && actor != Actor::Substitute {
+        if actor == Actor::Sloppy
+            && matches!(origin, Origin::Peer(..))
+            && replica.tablets.is_rebuilding(tablet)
+        {
+            // This may last as long as the outage, so the sender has to turn to substitutes.
+            let members = replicas.read.len() as u8;
+            return Admission::Fail(RequestError::Unavailable { reachable: 0, members });
+        }
         return Admission::Forward(None);
     }
     let local_error = if full_disks.is_local_full(cx) {

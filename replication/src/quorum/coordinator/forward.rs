@@ -260,13 +260,23 @@ impl PendingForward {
             |node: &NodeId| *node != cx.node && cx.is_reachable(*node) && is_near(*node);
         let has_failed =
             matches!(last_error, Some(RequestError::NoSpace | RequestError::Unavailable { .. }));
-        if !self.is_sloppy || !has_failed && cx.members(tablet).read.iter().any(can_coordinate) {
+        // A write at `ANY` is deferred instead, which cannot be refused.
+        if !self.is_sloppy
+            || level == Level::Any
+            || !has_failed && cx.members(tablet).read.iter().any(can_coordinate)
+        {
             return None;
         }
         let mut substitutes = Substitutes::default();
         let is_usable =
             |node| cx.is_reachable(node) && is_near(node) && !self.tried.contains(&node);
-        substitutes.assign(cx, tablet, level, |_| true, is_usable);
+        // This node comes last if it would refuse, because its refusal is final.
+        let would_refuse =
+            cx.sloppy.held_bytes >= cx.sloppy.held_bytes_max || cx.identity.incarnation().is_none();
+        let is_preferred = |node| is_usable(node) && !(node == cx.node && would_refuse);
+        if !substitutes.assign(cx, tablet, level, |_| true, is_preferred) {
+            substitutes.assign(cx, tablet, level, |_| true, is_usable);
+        }
         substitutes.pairs().first().map(|(_, substitute)| *substitute)
     }
 

@@ -26,6 +26,10 @@ use crate::version::Actor;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
+/// The least interval between two releases that end the incarnation. Each incarnation adds an entry
+/// to the version vectors of the keys that it writes.
+const RENEWAL_INTERVAL_US: u64 = 5_000_000;
+
 /// A change to held records of one tablet.
 #[derive(Debug)]
 pub(crate) enum HeldJob {
@@ -79,6 +83,8 @@ pub(crate) struct HeldRecords {
     /// Keyed by job id, which is also the token of the job's store calls.
     jobs: IdMap<RunningJob>,
     locks: LockTable,
+    /// No release ends the incarnation before this time.
+    next_renewal_us: u64,
     pub(crate) released_count: u64,
     pub(crate) refused_count: u64,
 }
@@ -226,7 +232,7 @@ impl HeldRecords {
         };
         let mut changes = match running.job {
             HeldJob::Store(..) => store(cx, running, values, old).map_err(JobResult::Rejected)?,
-            HeldJob::Release(_) => release(cx, running, values, &old),
+            HeldJob::Release(_) => release(cx, running, values, &old, &mut self.next_renewal_us),
         };
         let summary = self.grow(cx, running.tablet, running.growth, 1);
         let mut prepared = None;
@@ -325,6 +331,7 @@ fn release(
     running: &mut RunningJob,
     values: &[Option<Bytes>],
     old: &[HeldEntry],
+    next_renewal_us: &mut u64,
 ) -> Vec<Change> {
     let RunningJob { job: HeldJob::Release(delivered), growth, .. } = running else {
         unreachable!("the caller has matched the job");
@@ -338,6 +345,10 @@ fn release(
         if old.record.context().last_dots().any(|dot| Some(dot.incarnation) == own)
             && !planted(Bug::ReleaseKeepsIncarnation)
         {
+            if cx.identity.incarnation().is_some() && *next_renewal_us > cx.now.steady_us {
+                continue;
+            }
+            *next_renewal_us = cx.now.steady_us + RENEWAL_INTERVAL_US;
             cx.identity.end();
         }
         growth.add(key, entry, -1);

@@ -30,8 +30,10 @@ const PAGE_BYTES: u32 = 256 << 10;
 const PASS_COUNT_MAX: usize = 4;
 /// The interval at which idle tablets are considered.
 const POLL_US: u64 = 100_000;
-/// Pause after a pass in which a step failed, and the least pause between two refreshes.
+/// The least pause after a pass in which a step failed, and between two refreshes.
 const RETRY_US: u64 = 1_000_000;
+/// A failed pass is followed by a pause of this many times its duration.
+const RETRY_PAUSE_FACTOR: u64 = 4;
 /// A refresh repeats a pass that cannot delete. It is followed by a pause of this many times its
 /// duration, because it sends the same records again.
 const REFRESH_PAUSE_FACTOR: u64 = 20;
@@ -114,13 +116,16 @@ impl Handbacks {
     ) -> Option<Pass> {
         let (now_us, replicas) = (cx.now.steady_us, cx.members(tablet));
         let last = self.history.entry(tablet).or_default();
-        if last.not_before_us > now_us || self.passes.values().any(|pass| pass.tablet == tablet) {
+        if self.passes.values().any(|pass| pass.tablet == tablet) {
             return None;
         }
         let targets: Vec<NodeId> =
             replicas.read.iter().copied().filter(|node| cx.is_reachable(*node)).collect();
         let has_new_target = targets.iter().any(|node| !last.reachable.contains(node));
         last.reachable.clone_from(&targets);
+        if !has_new_target && last.not_before_us > now_us {
+            return None;
+        }
         let is_refresh = !has_new_target && !can_release(cx, tablet, held, &targets);
         if is_refresh {
             let is_current = last.delivered_version == Some(held.version);
@@ -245,7 +250,8 @@ impl Handbacks {
         let (now_us, last) = (cx.now.steady_us, self.history.entry(pass.tablet).or_default());
         let is_delivered = has_succeeded && pass.targets == last.reachable;
         last.delivered_version = is_delivered.then_some(pass.version);
-        last.not_before_us = now_us + if is_delivered { POLL_US } else { RETRY_US };
+        let retry_us = RETRY_US.max(RETRY_PAUSE_FACTOR * (now_us - pass.started_us));
+        last.not_before_us = now_us + if is_delivered { POLL_US } else { retry_us };
         if pass.is_refresh {
             let pause_us = REFRESH_PAUSE_FACTOR * (now_us - pass.started_us);
             self.next_refresh_us = now_us + pause_us.max(RETRY_US);
