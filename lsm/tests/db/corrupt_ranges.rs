@@ -48,7 +48,11 @@ fn deleting_and_compacting_a_corrupt_range_keeps_all_other_keys() {
         let keyspace = db.default_keyspace();
         assert_eq!(keyspace.corrupt_ranges(), []);
         match position {
-            40 => assert!(keyspace.compact_range(None).is_err()),
+            40 => {
+                // An overlapping write forces the compaction to read the table.
+                keyspace.put(&key(0), &[0; 40]).unwrap();
+                assert!(keyspace.compact_range(None).is_err());
+            }
             _ => assert!(read_all(&db).is_err()),
         }
         let [range] = &keyspace.corrupt_ranges()[..] else { panic!("expected one range") };

@@ -4,7 +4,7 @@
 
 use super::message::{RecordPage, Records, StoreStatus};
 use super::timing::RESEND_US;
-use crate::base::ids::NodeId;
+use crate::base::ids::{NodeId, TabletId};
 use crate::engine::EngineContext;
 use crate::version::{Dot, Watermark};
 use bytes::Bytes;
@@ -23,6 +23,7 @@ pub(crate) enum Requester {
     RoundSync(u64),
     Copy(u64),
     DiskProbe,
+    Source(TabletId),
     HeldCheck(u64),
     Handback(u64),
 }

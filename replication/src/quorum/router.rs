@@ -143,6 +143,8 @@ impl Quorum {
             Message::Replicated { id, status, .. } => {
                 self.on_response(cx, from, id, PeerResponse::Status(status))
             }
+            Message::Fetch { target, .. } if repair.rebuilds.source_checks.ignores(cx, &target) => {
+            }
             Message::Fetch { id, target } => {
                 self.fetch_server.on_request(cx, io, replica, (from, id), epoch, &target)
             }
@@ -249,6 +251,11 @@ impl Quorum {
         match completed.requester {
             Requester::DiskProbe => {
                 coordinator.full_disks().on_probe(cx, completed.peer, completed.status())
+            }
+            Requester::Source(tablet) => {
+                if repair.on_source_probed(cx, &mut replica.tablets, tablet, &completed) {
+                    copies.discard(tablet);
+                }
             }
             Requester::Copy(id) => copies.on_page(cx, io, replica, id, completed.response),
             Requester::Handback(id) => {
@@ -379,20 +386,14 @@ impl Quorum {
     }
 
     /// Starts a rebuild if the store call `token` found a tablet's data to be corrupt.
-    fn on_corruption(&mut self, cx: &EngineContext<'_>, token: u64) {
+    fn on_corruption(&mut self, cx: &mut EngineContext<'_>, token: u64) {
         let tablet = (self.replica.tablet_of_job(cx, token))
             .or_else(|| self.coordinator.tablet_of_call(token))
             .or_else(|| self.fetch_server.tablet_of_call(token))
             .or_else(|| self.repair.tablet_of_call(token))
             .or_else(|| self.handoffs.tablet_of_call(token));
-        if let Some(tablet) = tablet.filter(|it| !self.repair.rebuilds.is_recent(cx, *it)) {
-            self.rebuild(cx, tablet);
-        }
-    }
-
-    fn rebuild(&mut self, cx: &EngineContext<'_>, tablet: TabletId) {
-        if self.repair.on_corruption(cx, &mut self.replica.tablets, tablet) {
-            self.copies.discard(tablet);
+        if let Some(tablet) = tablet {
+            self.repair.rebuilds.request(cx, &mut self.io, &self.replica.tablets, tablet);
         }
     }
 
@@ -416,6 +417,7 @@ impl Quorum {
         });
         repair.hints.tick(cx, io);
         repair.scrubber.tick(cx, io);
+        repair.rebuilds.tick(cx, io);
         if let Some(tablet) = rebuild::find_obsolete(cx, &replica.tablets) {
             self.finish_rebuild(cx, tablet);
         }
@@ -566,8 +568,8 @@ impl Engine for Quorum {
 
     fn corruption_found(&mut self, cx: &mut EngineContext<'_>, family: ColumnFamily, span: &Span) {
         if self.startup.is_done() {
-            for tablet in self.repair.rebuilds.plan_range(cx, family, span) {
-                self.rebuild(cx, tablet);
+            for tablet in rebuild::Rebuilds::plan_range(cx, family, span) {
+                self.repair.rebuilds.request(cx, &mut self.io, &self.replica.tablets, tablet);
             }
         }
     }

@@ -251,13 +251,14 @@ fn retried_blind_delete_replaces_an_older_held_value() {
 fn writes_bypass_a_replica_that_cannot_finish_its_rebuild() {
     let mut it = Fixture::new(5);
     let (replicas, others) = (it.replicas.clone(), it.others.clone());
-    it.stop(&replicas[1..]);
     it.mini.failing.insert(NodeId(replicas[0]), |request| {
-        matches!(request, StoreRequest::Scan(ColumnFamily::Records(_), ..))
+        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _))
             .then_some(StoreError::Damaged)
     });
-    it.mini.advance_time(SECOND_US);
+    it.mini.execute(replicas[0], it.keyspace, get(&key("oak", ""), Level::ONE));
     it.mini.failing.clear();
+    it.stop(&replicas[1..]);
+    assert_eq!(gauge(&it.mini, "tablets begun anew after damage"), 1);
     assert_eq!(it.write(others[0], entry(&key("oak", ""), Some("leaf"))), 2);
 }
 

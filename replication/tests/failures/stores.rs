@@ -7,7 +7,7 @@
 
 use crate::common::{MiniCluster, entry, key, page, values, write};
 use crate::helpers::{all_values, gauge, get, put, receipt};
-use treering_replication::base::ids::NodeId;
+use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::engine::{Level, RequestError, Response};
 use treering_replication::node::create_engine;
 use treering_replication::store::{ColumnFamily, StoreError, StoreRequest};
@@ -22,7 +22,6 @@ fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
     receipt(mini.execute(2, keyspace, put(&tree_key, "oak", Level::Quorum)));
     mini.cut.clear();
     mini.held.clear();
-    mini.partition(&[2], &[1, 3]);
     mini.failing.insert(NodeId(3), |request| {
         matches!(
             request,
@@ -30,8 +29,9 @@ fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
         )
         .then_some(StoreError::Damaged)
     });
-    mini.execute(3, keyspace, get(&tree_key, Level::ONE));
+    mini.execute(3, keyspace, get(&key("other", ""), Level::ONE));
     mini.failing.clear();
+    mini.partition(&[2], &[1, 3]);
     mini.advance_time(1_000_000);
     assert!(gauge(&mini, "tablets begun anew after damage") > 0);
     let delete = |level| write(vec![entry(&tree_key, None)], level, true);
@@ -41,6 +41,44 @@ fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
     mini.advance_time(20_000_000);
     receipt(mini.execute(1, keyspace, delete(Level::Quorum)));
     assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::All))), [""; 0]);
+}
+
+/// Makes one read on `node` fail as corrupt.
+fn find_corruption(mini: &mut MiniCluster, node: u64, keyspace: KeyspaceId) {
+    mini.failing.insert(NodeId(node), |request| {
+        matches!(request, StoreRequest::Read(ColumnFamily::Records(_), _))
+            .then_some(StoreError::Damaged)
+    });
+    mini.execute(node, keyspace, get(&key("other", ""), Level::ONE));
+    mini.failing.clear();
+}
+
+#[test]
+fn corrupt_tablet_is_kept_until_its_sources_return() {
+    let mut mini = MiniCluster::new(create_engine, 3);
+    let (keyspace, tree_key) = (mini.create("quorum", 3, 1), key("tree", ""));
+    receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
+    mini.stop(NodeId(2), false, 0);
+    find_corruption(&mut mini, 3, keyspace);
+    mini.advance_time(10_000_000);
+    assert_eq!(gauge(&mini, "tablets begun anew after damage"), 0);
+    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::Quorum))), ["oak"]);
+    mini.start(NodeId(2));
+    mini.advance_time(10_000_000);
+    assert_eq!(gauge(&mini, "tablets begun anew after damage"), 1);
+    assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::All))), ["oak"]);
+}
+
+#[test]
+fn corruption_on_both_replicas_does_not_drop_both() {
+    let mut mini = MiniCluster::new(create_engine, 2);
+    let (keyspace, tree_key) = (mini.create("quorum", 2, 1), key("tree", ""));
+    receipt(mini.execute(1, keyspace, put(&tree_key, "oak", Level::All)));
+    find_corruption(&mut mini, 1, keyspace);
+    find_corruption(&mut mini, 2, keyspace);
+    mini.advance_time(20_000_000);
+    assert_eq!(gauge(&mini, "tablets begun anew after damage"), 2, "one after the other");
+    assert_eq!(all_values(mini.execute(1, keyspace, get(&tree_key, Level::All))), ["oak"]);
 }
 
 #[test]

@@ -12,6 +12,7 @@
 //! | `catch_up` | checks that this replica has the writes below a peer's watermark |
 //! | `purge` | removes the tombstones below a watermark |
 //! | `scrub`, `rebuild` | find corrupt tablets and replace them |
+//! | `source_check` | delays a rebuild until other replicas can supply the tablet |
 //!
 //! [`Repair`] connects these parts, and returns a [`RepairOutcome`] for anything that concerns the
 //! rest of the engine.
@@ -25,6 +26,7 @@ pub(super) mod rebuild;
 mod round;
 mod scrub;
 mod sloppy_dots;
+mod source_check;
 
 pub(super) use merkle::{CompareRequest, DigestRequest};
 pub(super) use purge::PurgeRequest;
@@ -289,14 +291,16 @@ impl Repair {
         self.exchanges.abort_outdated(cx)
     }
 
-    /// Starts rebuilding a corrupt tablet. Returns false if that is impossible or under way.
-    pub(super) fn on_corruption(
+    /// Handles the end of a probe of a corrupt tablet's source. Returns true if a rebuild starts.
+    pub(super) fn on_source_probed(
         &mut self,
         cx: &EngineContext<'_>,
         tablets: &mut TabletStates,
         tablet: TabletId,
+        probe: &CompletedRequest,
     ) -> bool {
-        let has_started = self.rebuilds.start(cx, tablets, tablet);
+        let has_started = self.rebuilds.source_checks.on_response(tablet, probe)
+            && self.rebuilds.start(cx, tablets, tablet);
         if has_started {
             self.rounds.invalidate(tablet);
             self.exchanges.invalidate(tablet);

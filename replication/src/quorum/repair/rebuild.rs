@@ -12,12 +12,13 @@
 //!    write that a quorum acknowledged. The `transfer` module does the copying.
 //!
 //! While it copies, it accepts writes, but serves no reads or exchanges and coordinates nothing. A
-//! marker in the store preserves that state across restarts. If there is no other replica, nothing
-//! is dropped and requests fail with an error.
+//! marker in the store preserves that state across restarts. Until `source_check` has found enough
+//! other replicas, nothing is dropped and reads of the corrupt records fail.
 //!
 //! Ganesan et al. found that a single corrupt block lost or spread data in 8 of 8 systems
 //! ("Redundancy Does Not Imply Fault Tolerance", FAST 2017).
 
+use super::source_check::{SourceChecks, sources};
 use crate::base::ids::TabletId;
 use crate::base::planted::{Bug, planted};
 use crate::engine::EngineContext;
@@ -27,34 +28,49 @@ use crate::quorum::replica::{RebuildStage, Replica, TabletStates};
 use crate::quorum::system_keys;
 use crate::store::{Change, ColumnFamily, Span, StoreRequest};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// Pause after the store failed to drop a tablet.
 const RETRY_US: u64 = 500_000;
-/// How long the store may take to discard a corrupt block after its tablet was dropped. Reads can
-/// fail on the block until then, which is no reason to drop the tablet again.
+/// How long the store may take to discard a corrupt block after all its tablets were dropped. Reads
+/// can fail on the block until then, which is no reason to drop a tablet again.
 const DISCARD_US: u64 = 10_000_000;
 
 /// Moves corrupt tablets through the [`RebuildStage`]s, which the replica enforces.
 #[derive(Debug, Default)]
 pub(crate) struct Rebuilds {
+    pub(crate) source_checks: SourceChecks,
     /// The tablets that the store is dropping.
     pub(super) calls: StoreCalls<TabletId>,
     next_drop_us: u64,
-    /// When each tablet was last dropped.
-    dropped_us: BTreeMap<TabletId, u64>,
+    /// The dropped tablets whose corrupt blocks may still exist, until `discarded_us`.
+    dropped: BTreeSet<TabletId>,
+    discarded_us: u64,
     pub(crate) started_count: u64,
 }
 
 impl Rebuilds {
-    /// Closes a corrupt tablet. Returns false if it has no other replica or is already closed.
+    /// Begins to check the sources of a corrupt tablet, unless it is closed or was just dropped.
+    pub(crate) fn request(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        tablets: &TabletStates,
+        tablet: TabletId,
+    ) {
+        if !tablets.is_closed(tablet) && !self.dropped.contains(&tablet) {
+            self.source_checks.start(cx, io, tablet);
+        }
+    }
+
+    /// Closes a corrupt tablet that has enough sources. Returns false if it is already closed.
     pub(super) fn start(
         &mut self,
         cx: &EngineContext<'_>,
         tablets: &mut TabletStates,
         tablet: TabletId,
     ) -> bool {
-        if !has_source(cx, tablet) || tablets.is_closed(tablet) {
+        if tablets.is_closed(tablet) {
             return false;
         }
         tablets.set_rebuild_stage(cx, tablet, RebuildStage::Closing);
@@ -62,15 +78,19 @@ impl Rebuilds {
         true
     }
 
-    /// Returns true if the tablet was dropped so recently that its corrupt block may still exist.
-    pub(crate) fn is_recent(&self, cx: &EngineContext<'_>, tablet: TabletId) -> bool {
-        self.dropped_us.get(&tablet).is_some_and(|at_us| at_us + DISCARD_US > cx.now.steady_us)
+    pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
+        self.source_checks.tick(cx, io);
+        if !self.source_checks.is_empty() && !self.dropped.is_empty() {
+            // A waiting tablet may share a block with the dropped ones.
+            self.discarded_us = cx.now.steady_us + DISCARD_US;
+        } else if self.discarded_us <= cx.now.steady_us {
+            self.dropped.clear();
+        }
     }
 
     /// Returns the tablets to drop so that all of `span` in `family` is deleted, or none if one of
-    /// them has no other replica. Recently dropped ones are left out.
+    /// them has no other replica.
     pub(crate) fn plan_range(
-        &self,
         cx: &EngineContext<'_>,
         family: ColumnFamily,
         span: &Span,
@@ -86,8 +106,8 @@ impl Rebuilds {
         };
         let tablets: Vec<TabletId> =
             cx.keyspace().settings().tablets.all().filter(overlaps).collect();
-        let is_possible = tablets.iter().all(|tablet| has_source(cx, *tablet));
-        tablets.into_iter().filter(|tablet| is_possible && !self.is_recent(cx, *tablet)).collect()
+        let is_possible = tablets.iter().all(|tablet| !sources(cx, *tablet).is_empty());
+        if is_possible { tablets } else { Vec::new() }
     }
 
     /// Starts dropping the closed tablets that have no running jobs, and returns them.
@@ -123,17 +143,14 @@ impl Rebuilds {
         has_succeeded: bool,
     ) {
         if has_succeeded {
-            self.dropped_us.insert(tablet, cx.now.steady_us);
+            self.dropped.insert(tablet);
+            self.discarded_us = cx.now.steady_us + DISCARD_US;
         } else {
             self.next_drop_us = cx.now.steady_us + RETRY_US;
         }
         let stage = if has_succeeded { RebuildStage::Copying } else { RebuildStage::Closing };
         tablets.set_rebuild_stage(cx, tablet, stage);
     }
-}
-
-fn has_source(cx: &EngineContext<'_>, tablet: TabletId) -> bool {
-    cx.members(tablet).read.iter().any(|node| *node != cx.node)
 }
 
 /// Returns a tablet whose rebuild is pointless because this node no longer replicates it.

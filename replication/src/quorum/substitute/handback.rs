@@ -60,7 +60,7 @@ struct Pass {
 /// The outcome of a tablet's latest pass.
 #[derive(Debug, Default)]
 struct LastPass {
-    /// The replicas that were reachable when it began.
+    /// The replicas that have been reachable since it began.
     reachable: Vec<NodeId>,
     /// The version that all of them received, if they did.
     delivered_version: Option<u64>,
@@ -116,6 +116,8 @@ impl Handbacks {
     ) -> Option<Pass> {
         let (now_us, replicas) = (cx.now.steady_us, cx.members(tablet));
         let last = self.history.entry(tablet).or_default();
+        // A replica that fails during a pass counts as a new target when it returns.
+        last.reachable.retain(|node| cx.is_reachable(*node));
         if self.passes.values().any(|pass| pass.tablet == tablet) {
             return None;
         }

@@ -69,6 +69,11 @@ struct TabletCopy {
     next_step_us: u64,
 }
 
+/// Returns the number of replicas, of `count`, that together have every write that a majority has.
+pub(crate) fn rebuild_source_count(count: usize) -> usize {
+    if planted(Bug::CopiedFromOneReplica) { 1 } else { count - count / 2 }
+}
+
 impl TabletCopy {
     fn new(
         cx: &EngineContext<'_>,
@@ -86,7 +91,7 @@ impl TabletCopy {
         let required = |count: usize| match is_rebuild {
             _ if planted(Bug::CopiedFromOneReplica) => 1,
             _ if count == 0 => 0,
-            true => count - (count / 2 + 1) + 1,
+            true => rebuild_source_count(count),
             false => count / 2 + 1 - usize::from(is_own_source),
         };
         TabletCopy {

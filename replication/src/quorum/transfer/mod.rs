@@ -7,5 +7,5 @@
 mod copy;
 mod handoff;
 
-pub(super) use copy::Copies;
+pub(super) use copy::{Copies, rebuild_source_count};
 pub(super) use handoff::Handoffs;
