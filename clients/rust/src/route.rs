@@ -77,7 +77,7 @@ mod tests {
         let addresses = (1..=4).map(|id| (id, format!("n{id}"))).collect::<HashMap<_, _>>();
         let tablets = [[1, 2], [3, 4]].map(|members| Tablet { members: members.to_vec() });
         let tablets = tablets.to_vec();
-        let response = RouteResponse { epoch: 1, addresses, tablets, cluster: 7 };
+        let response = RouteResponse { epoch: 1, addresses, tablets, cluster: 7, is_local: false };
         let now = Duration::ZERO;
         for seed in 0..3 {
             let routes = Routes::new(response.clone(), &Nodes::new(seed));

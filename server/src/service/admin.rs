@@ -310,7 +310,7 @@ impl AdminService {
             .cluster
             .keyspaces()
             .map(|(id, keyspace)| {
-                keyspace_status(keyspace, self.moves.time_left(self.clock.elapsed(), id))
+                keyspace_status(id, keyspace, self.moves.time_left(self.clock.elapsed(), id))
             })
             .collect();
         Ok(response)
@@ -341,7 +341,11 @@ impl AdminService {
     }
 }
 
-fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> KeyspaceStatus {
+fn keyspace_status(
+    id: KeyspaceId,
+    keyspace: &Keyspace,
+    time_left: Option<Duration>,
+) -> KeyspaceStatus {
     let settings = keyspace.settings();
     let (replicas, datacenters) = match &settings.factor {
         ReplicationFactor::Total(replicas) => (u32::from(*replicas), HashMap::new()),
@@ -361,6 +365,7 @@ fn keyspace_status(keyspace: &Keyspace, time_left: Option<Duration>) -> Keyspace
     });
     let sloppy = settings.engine == SLOPPY_QUORUM;
     KeyspaceStatus {
+        id: Some(id.0),
         name: settings.name.clone(),
         engine: if sloppy { "quorum".to_owned() } else { settings.engine.clone() },
         replicas,

@@ -415,6 +415,8 @@ impl Kv for KvService {
             tablets.map(|read| route_response::Tablet { members: members(read) }).collect()
         });
         let (epoch, tablets) = (state.cluster.epoch().0, tablets.unwrap_or_default());
-        Ok(Response::new(RouteResponse { epoch, addresses, tablets, cluster: self.cluster }))
+        let is_local = state.cluster.keyspace(id).is_ok_and(|it| it.settings().engine == "local");
+        let cluster = self.cluster;
+        Ok(Response::new(RouteResponse { epoch, addresses, tablets, cluster, is_local }))
     }
 }

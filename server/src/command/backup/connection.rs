@@ -13,9 +13,12 @@ use crate::base::wire::v1::{
     StatusResponse,
 };
 use crate::command::exit::{CommandError, Exit, Result};
+use crate::command::output;
 use crate::command::target::{Effect, Target, classify_status};
+use futures_util::future::join_all;
 use std::cell::Cell;
 use std::time::Duration;
+use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
@@ -25,6 +28,8 @@ use treering_client::wire::CLUSTER_HEADER;
 pub(crate) const OPERATION_TIMEOUT_MS: u32 = 15_000;
 /// How long to wait for a response, including the time in the node's queues.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for the voters to report their epochs.
+const VOTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// An operation is abandoned once it has failed for this long without progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failure, other nodes are preferred for this long.
@@ -88,7 +93,7 @@ pub(crate) fn strict_quorum() -> Option<ReadOptions> {
 pub(crate) async fn timed<T>(
     response: impl Future<Output = std::result::Result<T, Status>>,
 ) -> std::result::Result<T, Status> {
-    let result = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
+    let result = timeout(RESPONSE_TIMEOUT, response).await;
     result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the node did not respond")))
 }
 
@@ -109,6 +114,10 @@ impl<'a> Connection<'a> {
     /// Fetches the status. Fails if all nodes run 0.1.0.
     pub(crate) async fn open(target: &'a Target) -> Result<Connection<'a>> {
         let status = fetch_status(target).await?;
+        if status.nodes.iter().all(|node| node.id != status.node) {
+            let message = "the node has not joined its cluster yet; retry, or use another node";
+            return Err(Exit::Unavailable.with_message(message));
+        }
         let advertised = status.nodes.iter().map(|it| (Some(it.id), &it.address[..], it.is_down));
         let is_other = |address: &&str| status.nodes.iter().all(|it| it.address != *address);
         let others = target.addresses().filter(is_other).map(|address| (None, address, false));
@@ -136,26 +145,40 @@ impl<'a> Connection<'a> {
             connection.cluster_id =
                 target.call(Effect::Read, request, send).await?.get_ref().cluster;
             connection.attempts(&keyspace, Destination::ANY).next().await?;
-            if let Some(status) = connection.newer_status(keyspace).await {
-                connection.status = status;
-            }
+            connection.catch_up(&keyspace).await;
         }
         Ok(connection)
     }
 
-    /// Returns the leader's status if it is ahead, as it is just after a keyspace was created.
-    /// Errors are ignored, because reads and writes need no leader.
-    async fn newer_status(&self, keyspace: String) -> Option<StatusResponse> {
-        let leader = self.nodes.iter().find(|node| node.id == Some(self.status.leader));
-        let channel = &leader.filter(|node| node.avoid_until.get().is_zero())?.channel;
-        // Unlike `Status`, this call checks that the address belongs to this cluster.
-        let request = self.request(RouteRequest { keyspace }).ok()?;
-        let route = timed(kv_client(channel.clone()).route(request)).await.ok()?;
-        if route.get_ref().epoch <= self.status.epoch {
-            return None;
+    /// Replaces the status with that of the most current voter, because the first node may lag.
+    /// Reads and writes need no voters, so their failure causes only a warning.
+    async fn catch_up(&mut self, keyspace: &str) {
+        let ids: Vec<u64> =
+            self.status.nodes.iter().filter(|it| it.is_voter).map(|it| it.id).collect();
+        let voters = self.nodes.iter().filter(|node| node.id.is_some_and(|id| ids.contains(&id)));
+        let epochs = join_all(voters.map(async |Node { channel, .. }| {
+            // Unlike `Status`, this call checks that the address belongs to this cluster.
+            let request = self.request(RouteRequest { keyspace: keyspace.to_owned() }).ok()?;
+            let route = timeout(VOTER_TIMEOUT, kv_client(channel.clone()).route(request)).await;
+            Some((route.ok()?.ok()?.get_ref().epoch, channel.clone()))
+        }));
+        let epochs: Vec<(u64, Channel)> = epochs.await.into_iter().flatten().collect();
+        let mut is_current = epochs.len() * 2 > ids.len();
+        if let Some((epoch, channel)) = epochs.into_iter().max_by_key(|(epoch, _)| *epoch)
+            && epoch > self.status.epoch
+            && let Ok(request) = self.request(StatusRequest::default())
+        {
+            match timed(admin_client(channel).status(request)).await {
+                Ok(status) => self.status = status.into_inner(),
+                Err(_) => is_current = false,
+            }
         }
-        let request = self.request(StatusRequest::default()).ok()?;
-        Some(timed(admin_client(channel.clone()).status(request)).await.ok()?.into_inner())
+        if !is_current {
+            output::print_stderr(
+                "warning: a majority of the voters did not respond, so recently created keyspaces \
+                 may be missing",
+            );
+        }
     }
 
     /// Wraps `message` in a request that nodes of other clusters reject.

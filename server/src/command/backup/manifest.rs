@@ -49,6 +49,8 @@ pub(crate) struct KeyspaceFiles {
 /// The settings of a keyspace.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Definition {
+    /// The ID in the original cluster, or `None` if a node of version 0.1.0 reported the keyspace.
+    pub(crate) id: Option<u32>,
     pub(crate) name: String,
     pub(crate) engine: String,
     /// The replication factor, or 0 if it is set per datacenter.
@@ -82,6 +84,7 @@ pub(crate) struct Summary {
 impl Definition {
     pub(crate) fn of(status: &KeyspaceStatus) -> Definition {
         Definition {
+            id: status.id,
             name: status.name.clone(),
             engine: status.engine.clone(),
             replicas: status.replicas,
@@ -97,10 +100,11 @@ impl Definition {
         self.engine == "local"
     }
 
-    /// Returns true if the settings that never change after creation are equal.
-    pub(super) fn has_same_fixed_settings(&self, other: &Definition) -> bool {
-        (&self.engine, self.tablets, self.last_writer_wins)
-            == (&other.engine, other.tablets, other.last_writer_wins)
+    /// Returns false if `other` is known to be another keyspace of the same name.
+    pub(super) fn can_be(&self, other: &Definition) -> bool {
+        self.id.zip(other.id).is_none_or(|(one, other)| one == other)
+            && (&self.engine, self.tablets, self.last_writer_wins)
+                == (&other.engine, other.tablets, other.last_writer_wins)
     }
 }
 

@@ -75,7 +75,7 @@ pub(crate) async fn run(target: &Target, directory: &Path) -> Result<()> {
     })?);
     // The nodes in `--node` may have failed meanwhile, which is no reason to discard the backup.
     if let Ok(status) = fetch_status(target).await {
-        resume::check_settings(&partial.path, &manifest, &status)?;
+        resume::check_not_recreated(&partial.path, &manifest, &status)?;
     }
     for file in manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.files) {
         file.summary = summaries[&file.number];

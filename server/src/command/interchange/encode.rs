@@ -35,7 +35,7 @@ impl Encoder {
             match self {
                 Encoder::Jsonl => put_json_row(row, index > 0, output),
                 Encoder::Csv { delimiter, escaping } => {
-                    let ([key, sort, value, expires], is_escaped) = escaping.apply(row);
+                    let ([key, sort, value, expires], is_escaped) = escaping.apply(row, delimiter);
                     // Spreadsheets would translate "true" into the user's language.
                     let flag = |is_set| if is_set { "yes" } else { "" };
                     let cells = [&*key, &sort, &value, &expires, flag(index > 0), flag(is_escaped)];

@@ -24,8 +24,12 @@ pub(super) struct Escaping {
 
 impl Escaping {
     /// Returns the cells of a row, and whether the row must be marked as escaped.
-    pub(super) fn apply<const N: usize>(self, row: [&[u8]; N]) -> ([Cow<'_, str>; N], bool) {
-        let cells = row.map(|bytes| self.as_text(bytes).ok_or(bytes));
+    pub(super) fn apply<const N: usize>(
+        self,
+        row: [&[u8]; N],
+        delimiter: u8,
+    ) -> ([Cow<'_, str>; N], bool) {
+        let cells = row.map(|bytes| self.as_text(bytes, delimiter).ok_or(bytes));
         let is_escaped = cells.iter().any(|cell| !cell.is_ok_and(|text| !self.is_at_risk(text)));
         let is_reserved = |text: &str| text.starts_with('\'') || text.starts_with(BASE64_PREFIX);
         let cells = cells.map(|cell| match cell {
@@ -39,14 +43,15 @@ impl Escaping {
     }
 
     /// Returns `None` if the bytes must be written in Base64.
-    fn as_text(self, bytes: &[u8]) -> Option<&str> {
+    fn as_text(self, bytes: &[u8], delimiter: u8) -> Option<&str> {
         let text = std::str::from_utf8(bytes).ok()?;
         let is_layout = |character| matches!(character, '\t' | '\n' | '\r');
         let is_unsafe = |c| is_unprintable(c) && (self.is_for_terminal || !is_layout(c));
-        // A spreadsheet that expects semicolons ignores quotes that follow a comma, and starts a
-        // cell after each semicolon and line break.
+        // A spreadsheet that expects another delimiter ignores the quotes, and starts a cell after
+        // each of its own delimiters and each line break.
+        let starts_cell = |c| matches!(c, ';' | '\n' | '\r') || (c == ',' && delimiter != b',');
         let hides_formula = self.is_for_spreadsheet
-            && text.split([';', '\n', '\r']).skip(1).any(|part| part.starts_with(FORMULA_STARTS));
+            && text.split(starts_cell).skip(1).any(|part| part.starts_with(FORMULA_STARTS));
         (!text.contains(is_unsafe) && !hides_formula).then_some(text)
     }
 

@@ -11,6 +11,7 @@ use super::{
     Format, counted, describe_rate, extension, parse_delimiter, progress_counter, until_interrupted,
 };
 use crate::base::clock::Clock;
+use crate::base::text::escape;
 use crate::base::wire::v1::scan_response::Entry;
 use crate::base::wire::v1::{ReadOptions, ScanRequest, ScanResponse};
 use crate::command::exit::{Exit, Result};
@@ -21,7 +22,9 @@ use serde_json::json;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use tonic::Streaming;
+use treering_replication::engine::VALUE_BYTES_MAX;
 use treering_replication::store::Key;
+use treering_replication::version::SIBLING_COUNT_MAX;
 
 /// The arguments of `treering export`.
 #[derive(clap::Args, Debug)]
@@ -139,12 +142,25 @@ impl Export {
             })?;
             let Some(entries) = page else { return Ok(Some(totals)) };
             for entry in entries.iter().filter(|entry| !entry.values.is_empty()) {
+                warn_if_too_large(entry);
                 encoder.put_entry(entry, &mut rows);
                 totals.entry_count += 1;
                 totals.row_count += entry.values.len() as u64;
             }
             progress.set_position(totals.row_count);
         }
+    }
+}
+
+/// Warns about an entry that an import will refuse. Merges between replicas can exceed the limits.
+fn warn_if_too_large(entry: &Entry) {
+    let (count, sizes) = (entry.values.len(), entry.values.iter().map(|it| it.value.len()));
+    if count > SIBLING_COUNT_MAX || sizes.sum::<usize>() > VALUE_BYTES_MAX {
+        output::print_stderr(&format!(
+            "warning: the {count} siblings of the key `{}` exceed the limits of an import; remove \
+             some of their rows before you import them",
+            escape(&entry.key)
+        ));
     }
 }
 

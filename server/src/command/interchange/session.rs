@@ -6,7 +6,7 @@
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_client::KvClient;
-use crate::base::wire::v1::{GetRequest, Level, ReadOptions, RouteRequest, ScanRequest};
+use crate::base::wire::v1::{Level, RouteRequest, ScanRequest};
 use crate::command::exit::{CommandError, Exit, Result};
 use crate::command::level::Consistency;
 use crate::command::output;
@@ -140,8 +140,8 @@ pub(super) struct Session {
     addresses: VecDeque<String>,
     /// The connection to the current node, once that has been checked.
     client: Option<KvClient<Channel>>,
-    /// The first node that responded to a check.
-    first_address: Option<String>,
+    /// The first node in `--node`, and the only one that serves a `local` keyspace.
+    first_address: String,
     retry_for: Duration,
     /// The time of the first failure since the last progress.
     failing_since: Option<Duration>,
@@ -166,7 +166,7 @@ impl Session {
         if routes.cluster != 0 {
             headers.insert(CLUSTER_HEADER, routes.cluster.into());
         }
-        let mut addresses = VecDeque::new();
+        let mut addresses: VecDeque<String> = VecDeque::new();
         for address in options.nodes.seeds.iter().chain(routes.addresses.values()) {
             if !address.is_empty() && !addresses.contains(address) {
                 addresses.push_back(address.clone());
@@ -179,9 +179,9 @@ impl Session {
             clock: Clock::start(),
             headers,
             dialer: options.nodes.dialer.clone(),
+            first_address: addresses[0].clone(),
             addresses,
             client: None,
-            first_address: None,
             retry_for: Duration::from_secs(options.retry_for.into()),
             failing_since: None,
             last_rejection: None,
@@ -231,20 +231,18 @@ impl Session {
         let scan = self.request(ScanRequest { keyspace, tablet, limit: 1, ..Default::default() });
         let scan = async { client.scan(scan).await?.into_inner().message().await };
         let is_supported = receive(is_rejected(scan)).await?;
-        if self.first_address.get_or_insert_with(|| address.to_owned()) == address {
-            return Ok(is_supported);
-        }
-        // Only the `local` engine rejects this level. Unlike Status, a read needs no further
-        // permission. Any other result, including a failure, comes from a replicated keyspace.
-        let level = Level::Linearizable.into();
-        let options = Some(ReadOptions { level, timeout_ms: 100, ..ReadOptions::default() });
-        let (keyspace, key) = (self.keyspace.clone(), "treering".into());
-        let get = self.request(GetRequest { keyspace, key, options, ..GetRequest::default() });
-        if let Ok(true) = receive(is_rejected(client.get(get))).await {
-            return Err(Failure::Permanent(Exit::Unreachable.with_message(
-                "the node is unavailable, and no other node can take over because the keyspace \
-                 uses the `local` engine",
-            )));
+        let route = self.request(RouteRequest { keyspace: self.keyspace.clone() });
+        if receive(client.route(route)).await?.get_ref().is_local {
+            let first = &self.first_address;
+            if address != first {
+                return Err(Failure::Permanent(Exit::Unreachable.with_message(format!(
+                    "{first} is unavailable, and no other node can take over because the keyspace \
+                     uses the `local` engine"
+                ))));
+            }
+            output::print_stderr(&format!(
+                "the keyspace uses the `local` engine, so this covers only the entries on {first}"
+            ));
         }
         Ok(is_supported)
     }

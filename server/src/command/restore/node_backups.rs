@@ -145,6 +145,7 @@ fn definition(settings: &Settings) -> Definition {
         }
     };
     Definition {
+        id: None,
         name: settings.name.clone(),
         engine: if sloppy { "quorum".to_owned() } else { settings.engine.clone() },
         replicas,

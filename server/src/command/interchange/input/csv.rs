@@ -109,7 +109,6 @@ pub(super) struct Reader {
     columns: Vec<Option<Field>>,
     /// The number of columns up to the last one that has a name.
     named_count: usize,
-    first_row_cell_count: Option<usize>,
 }
 
 impl Reader {
@@ -151,14 +150,7 @@ impl Reader {
         }
         let named_count =
             names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
-        Ok(Reader {
-            lines,
-            splitter,
-            header_text,
-            columns,
-            named_count,
-            first_row_cell_count: None,
-        })
+        Ok(Reader { lines, splitter, header_text, columns, named_count })
     }
 
     /// Returns the next row that is not skipped, or `None` at the end.
@@ -199,7 +191,7 @@ impl Reader {
     }
 
     /// Checks the quotes and the number of cells of a row.
-    fn check_shape(&mut self, text: &[u8], cells: &[Cell]) -> std::result::Result<(), String> {
+    fn check_shape(&self, text: &[u8], cells: &[Cell]) -> std::result::Result<(), String> {
         if let Some(cell) = cells.iter().find(|cell| cell.quoting == Quoting::Malformed) {
             return Err(format!(
                 "the cell {} has text after its closing quote; enclose the whole cell in quotes, \
@@ -215,12 +207,11 @@ impl Reader {
             ));
         }
         // An unquoted delimiter in a value also adds a blank cell, if the row's last column is
-        // empty. Extra cells must therefore match the first row, unless the value comes last.
-        let is_usual_count = *self.first_row_cell_count.get_or_insert(cells.len()) == cells.len();
-        let ends_with_value = self.columns[self.named_count - 1] == Some(Field::Value);
+        // empty. A row with extra cells must therefore have nothing after its value.
+        let value_index = self.columns.iter().position(|column| *column == Some(Field::Value));
         let is_valid = match cells.get(self.columns.len()..) {
             None | Some([]) => cells.len() >= self.named_count,
-            Some(extra) => extra.iter().all(Cell::is_blank) && (is_usual_count || ends_with_value),
+            Some(_) => value_index.is_some_and(|at| cells[at + 1..].iter().all(Cell::is_blank)),
         };
         if is_valid {
             return Ok(());

@@ -124,6 +124,7 @@ fn doubtful_csv_is_refused_with_its_line() {
         ("Trees\nkey,value,age\n", "2: unknown column `age`"),
         ("key,value,Key\n", "1: the column `Key` appears twice"),
         ("key,value\ra,\"1\r2\"\rb\r", "4: the row `b` has 1 cell"),
+        ("key,value,ttl\na,1,234,\n", "2: the row `a,1,234,` has 4 cells"),
         ("key,value\na,1,5\n", "2: the row `a,1,5` has 3 cells"),
         ("key,value,ttl\na,1,\nb,1,5,\n", "3: the row `b,1,5,` has 4 cells"),
         ("key,value,\na,1,5\n", "2: `5` is in column 3"),
