@@ -51,8 +51,9 @@ fn five_nodes_stay_writable_without_the_replicas_of_a_key() {
     let error = node.cli_err(&["get", "oak", "-k", "trees", "--sloppy", "--level", "linearizable"]);
     assert!(error.contains("cannot be LINEARIZABLE"), "{error}");
     assert_eq!(node.cli_ok(&["scan", "-k", "trees", "--sloppy"]).lines().count(), KEY_COUNT);
-    wait_until("both substitutes hold all keys", || held_count(node) == 2 * KEY_COUNT as u64);
-    assert!(node.cli_ok(&["status"]).contains("holds 30 records ("));
+    // A write that completes before both failures are detected needs only one substitute.
+    wait_until("both substitutes hold keys", || held_count(node) > KEY_COUNT as u64);
+    assert_eq!(node.cli_ok(&["status"]).matches(" as a substitute").count(), 2);
 
     // Without any replica, through a keyspace's default too.
     nodes[replicas[0]].kill();
