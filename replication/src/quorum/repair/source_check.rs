@@ -47,13 +47,14 @@ fn probe_target(cx: &EngineContext<'_>, tablet: TabletId) -> ReadTarget {
 }
 
 impl Check {
-    /// Sends probes if they are due. Returns false if this node cannot rebuild the tablet.
+    /// Sends probes if they are due. Returns false if the tablet has no other replica.
     fn probe(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, tablet: TabletId) -> bool {
         if !self.pending.is_empty() || self.next_probe_us > cx.now.steady_us {
             return true;
         }
         let (members, mut sources) = (cx.members(tablet), sources(cx, tablet));
-        if sources.is_empty() || !members.contains(cx.node) {
+        // This node need not be a replica: a corrupt block can span the tablets of others.
+        if sources.is_empty() {
             return false;
         }
         self.missing_count = rebuild_source_count(members.read.len()).min(sources.len());
@@ -89,7 +90,7 @@ impl SourceChecks {
         self.waiting.contains_key(&tablet) && *target == probe_target(cx, tablet)
     }
 
-    /// Sends the probes that are due, and abandons the tablets that cannot be rebuilt here.
+    /// Sends the probes that are due, and abandons the tablets that have no other replica.
     pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
         self.waiting.retain(|tablet, check| check.probe(cx, io, *tablet));
     }
