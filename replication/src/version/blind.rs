@@ -4,8 +4,10 @@
 //! the two may not meet until a handback, so timestamps decide then. A value is replaced only if it
 //! is older by [`CLOCK_MARGIN_MS`]. Otherwise both stay as siblings.
 
-use super::record::{Record, Sibling};
+use super::dot::{Dot, OperationId};
+use super::record::{Record, Sibling, Superseded};
 use crate::base::time::Timestamp;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Two nodes with a confirmed cluster time disagree about it by less than this.
 pub(crate) const CLOCK_MARGIN_MS: u64 = 1500;
@@ -28,15 +30,26 @@ impl Record {
         }
     }
 
-    /// Returns true for a tombstone whose causal context was certainly absent or empty.
+    /// Keeps a delete whose causal context lists no operation from looking blind. The format has no
+    /// flag for that, so the delete supersedes an operation ID that is derived from its dot.
+    pub(super) fn mark_causal_delete(&mut self, write: &Sibling) {
+        let Sibling { time, dot, operation: superseded_by, .. } = *write;
+        if write.value.is_none() && self.is_blind_attempt(dot) {
+            let operation = OperationId(xxh3_64(&dot.to_bytes()));
+            let entry = Superseded { time, operation, superseded_by, dot, is_retried: false };
+            self.insert_superseded(entry);
+        }
+    }
+
+    fn is_blind_attempt(&self, dot: Dot) -> bool {
+        !self.evicted.covers(dot) && self.superseded.iter().all(|entry| entry.dot != dot)
+    }
+
+    /// Returns true for a tombstone that certainly had no causal context.
     /// [`Record::put`] lists the operations of a context as superseded, under the dot of the write
     /// or of another attempt of it.
     fn is_blind_delete(&self, sibling: &Sibling) -> bool {
-        let may_have_context = |attempt: &Sibling| {
-            self.evicted.covers(attempt.dot)
-                || self.superseded.iter().any(|entry| entry.dot == attempt.dot)
-        };
         let mut attempts = self.siblings.iter().filter(|it| it.operation == sibling.operation);
-        sibling.value.is_none() && !attempts.any(may_have_context)
+        sibling.value.is_none() && attempts.all(|attempt| self.is_blind_attempt(attempt.dot))
     }
 }

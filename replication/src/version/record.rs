@@ -312,6 +312,7 @@ impl Record {
                         is_retried: false,
                     });
                 }
+                self.mark_causal_delete(&put.sibling);
                 self.remove_siblings(|sibling| causal_context.covers(sibling))
             }
             None => std::mem::take(&mut self.siblings),
@@ -568,7 +569,7 @@ impl Record {
         }
     }
 
-    fn insert_superseded(&mut self, new_entry: Superseded) {
+    pub(super) fn insert_superseded(&mut self, new_entry: Superseded) {
         if new_entry.operation == OperationId::NONE {
             return;
         }

@@ -232,6 +232,19 @@ fn substitutes_hand_back_to_the_nodes_that_replace_all_replicas() {
 }
 
 #[test]
+fn delete_with_an_empty_context_keeps_a_held_value() {
+    let mut it = Fixture::new(5);
+    let (replicas, others, oak) = (it.replicas.clone(), it.others.clone(), key("oak", ""));
+    it.stop(&replicas);
+    it.write(others[0], entry(&oak, Some("leaf")));
+    it.stop(&others);
+    it.start(&replicas);
+    it.write(replicas[0], Entry { value: None, ..sibling(&oak, "") });
+    it.start(&others);
+    assert_eq!(it.strict_values(others[0], &oak), ["leaf"]);
+}
+
+#[test]
 fn retried_blind_delete_replaces_an_older_held_value() {
     let mut it = Fixture::new(5);
     let (replicas, others, oak) = (it.replicas.clone(), it.others.clone(), key("oak", ""));

@@ -22,7 +22,7 @@ use treering_client::proto::{
 use treering_random::Random;
 
 /// The first bytes of every value, by which data blocks are found in table files.
-pub(crate) const VALUE_MARKER: &str = "#value#";
+const VALUE_MARKER: &str = "#value#";
 /// Each workload uses this many keys at a time. They change every [`GENERATION`], so that histories
 /// stay short and most keys have to keep their state through many faults.
 const ACTIVE_KEY_COUNT: u64 = 3;
@@ -234,6 +234,12 @@ fn build_request(
             Request::Delete(DeleteRequest { keyspace, key: name, sort, context, options })
         }
     }
+}
+
+/// Returns true if `bytes` start with a value that no substitute can hold. A node cannot rebuild
+/// its held records, so their corruption would require its replacement.
+pub(crate) fn starts_strict_value(bytes: &[u8]) -> bool {
+    bytes.strip_prefix(VALUE_MARKER.as_bytes()).is_some_and(|rest| !rest.starts_with(b" Sloppy"))
 }
 
 /// Returns the value of a put: its key and ID, and up to 512 bytes that depend on them.
