@@ -7,6 +7,7 @@
 use super::{Driver, Input};
 use std::sync::Weak;
 use std::time::Duration;
+use treering_replication::store::ColumnFamily;
 
 /// The pause between two checks, and between those that follow a failed compaction.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -15,12 +16,19 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Checks the store periodically, until the driver is dropped.
 #[expect(clippy::disallowed_methods, reason = "this thread serves no requests")]
 pub(super) fn run(driver: &Weak<Driver>) {
-    let mut pause = CHECK_INTERVAL;
+    let (mut pause, mut has_reported_system) = (CHECK_INTERVAL, false);
     loop {
         std::thread::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL));
         let Some(driver) = driver.upgrade() else { return };
         for (family, range) in driver.store.corrupt_ranges() {
-            if !range.is_deleted {
+            if family == ColumnFamily::System {
+                if !std::mem::replace(&mut has_reported_system, true) {
+                    tracing::error!(
+                        "this node's own state is corrupt, and no replica has a copy; replace \
+                         the node"
+                    );
+                }
+            } else if !range.is_deleted {
                 driver.submit([Input::Corruption(family, Box::new(range))]);
             } else if let Err(error) = driver.store.discard(family, &range) {
                 tracing::warn!(%error, "cannot remove a corrupt block yet; retrying");

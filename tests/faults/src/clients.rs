@@ -22,7 +22,7 @@ use treering_client::proto::{
 use treering_random::Random;
 
 /// The first bytes of every value, by which data blocks are found in table files.
-const VALUE_MARKER: &str = "#value#";
+pub(crate) const VALUE_MARKER: &str = "#value#";
 /// Each workload uses this many keys at a time. They change every [`GENERATION`], so that histories
 /// stay short and most keys have to keep their state through many faults.
 const ACTIVE_KEY_COUNT: u64 = 3;
@@ -236,18 +236,14 @@ fn build_request(
     }
 }
 
-/// Returns true if `bytes` start with a value that no substitute can hold. A node cannot rebuild
-/// its held records, so their corruption would require its replacement.
-pub(crate) fn starts_strict_value(bytes: &[u8]) -> bool {
-    bytes.strip_prefix(VALUE_MARKER.as_bytes()).is_some_and(|rest| !rest.starts_with(b" Sloppy"))
-}
-
 /// Returns the value of a put: its key and ID, and up to 512 bytes that depend on them.
 fn encode_value(key: Key, id: Id) -> String {
     let mut random = Random::scrambled(key.number << 32 | id as u64);
     let padding: String =
         (0..random.below(32)).map(|_| format!("{:x}", random.next_u64())).collect();
-    format!("{VALUE_MARKER} {key} {id} {padding}")
+    // A node cannot rebuild what it holds as a substitute, so those values must not be corrupted.
+    let marker = if key.workload == Workload::Sloppy { "-" } else { VALUE_MARKER };
+    format!("{marker} {key} {id} {padding}")
 }
 
 /// Returns the ID of the put that wrote `value`, or `Id::MAX` if no put writes these bytes.

@@ -1,6 +1,6 @@
 //! Injects the faults of a round, heals them, and verifies that each took effect.
 
-use crate::clients::starts_strict_value;
+use crate::clients::VALUE_MARKER;
 use crate::cluster::{
     Cluster, KEYSPACE, REBUILD_GAUGE, REPLICATION_FACTOR, TABLET_COUNT, gauge, require,
 };
@@ -262,7 +262,7 @@ impl Injector<'_> {
             let machine = &mut self.cluster.machines[victim];
             machine.kill()?;
             if is_flushed {
-                let count = machine.corrupt_tables(starts_strict_value, &mut self.random)?;
+                let count = machine.corrupt_tables(VALUE_MARKER.as_bytes(), &mut self.random)?;
                 self.cluster.note(format!("flipped a bit in {count} tables"));
             }
             self.cluster.machines[victim].start()?;

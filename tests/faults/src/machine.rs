@@ -209,13 +209,9 @@ impl Machine {
         Ok(is_lost)
     }
 
-    /// Flips one bit in each table file, at an offset whose following bytes `is_target` accepts.
-    /// Returns the number of files that have such an offset.
-    pub(crate) fn corrupt_tables(
-        &self,
-        is_target: fn(&[u8]) -> bool,
-        random: &mut Random,
-    ) -> Result<usize> {
+    /// Flips one bit in each table file that contains `marker`, at one of its occurrences. Returns
+    /// the number of such files.
+    pub(crate) fn corrupt_tables(&self, marker: &[u8], random: &mut Random) -> Result<usize> {
         let mut count = 0;
         for entry in fs::read_dir(self.directory.join("disk/data"))? {
             let path = entry?.path();
@@ -224,7 +220,7 @@ impl Machine {
             }
             let bytes = fs::read(&path)?;
             let offsets: Vec<usize> =
-                (0..bytes.len()).filter(|offset| is_target(&bytes[*offset..])).collect();
+                (0..bytes.len()).filter(|offset| bytes[*offset..].starts_with(marker)).collect();
             if !offsets.is_empty() {
                 let (offset, file) =
                     (*random.pick(&offsets), File::options().write(true).open(path)?);

@@ -7,6 +7,9 @@
 //! - Any other put ends with the first read that returned it, because values are unique.
 //! - A delete matters only if it takes effect just before a read. It becomes a credit, which a
 //!   later read can spend to find the register empty.
+//!
+//! The search is also exponential in the number of concurrent reads. A read is omitted if a read
+//! with the same result ran entirely within it, because both can take effect at the same instant.
 
 use super::{Check, Verdict, reads};
 use crate::history::{Action, Id, Operation, Outcome};
@@ -52,10 +55,16 @@ pub(super) fn check(operations: &[Operation]) -> Verdict {
     if let Some((id, ..)) = linearizable_reads().find(|(.., values)| values.len() > 1) {
         return Verdict::Violated(Check::NotLinearizable, format!("read {id} returned siblings"));
     }
+    let contains_equal_read = |outer: &Operation| {
+        linearizable_reads().any(|(_, inner, _)| {
+            inner.outcome == outer.outcome && outer.start < inner.start && inner.end <= outer.end
+        })
+    };
     let steps = operations.iter().enumerate().filter_map(|(id, operation)| {
         let Operation { action, ref outcome, start, end, .. } = *operation;
         let (step, end) = match (action, outcome) {
             (_, Outcome::Rejected) | (Action::FinalRead, _) => return None,
+            (Action::Read, _) if contains_equal_read(operation) => return None,
             (Action::Read, _) => (Step::Read(operation.values()?.first().copied()), end),
             (Action::Put(_), Outcome::Unknown) => {
                 let reads = linearizable_reads().filter(|(.., values)| *values == [id]);
