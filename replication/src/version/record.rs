@@ -301,6 +301,7 @@ impl Record {
             Some(causal_context) => {
                 self.context.merge(&causal_context.context);
                 let Sibling { time, dot, operation: superseded_by, .. } = put.sibling;
+                let possibly_held = self.possibly_held(causal_context, dot);
                 for &operation in
                     causal_context.operations.iter().filter(|it| !it.is(superseded_by))
                 {
@@ -309,7 +310,7 @@ impl Record {
                         operation,
                         superseded_by,
                         dot,
-                        is_retried: false,
+                        is_retried: possibly_held == Some(operation),
                     });
                 }
                 self.mark_causal_delete(&put.sibling);
@@ -321,6 +322,18 @@ impl Record {
         self.insert(put.sibling.clone());
         self.record_superseded(&replaced, Some(&put.sibling));
         self.resolve(conflict);
+    }
+
+    /// Returns the operation that the sloppy write `dot` replaces, if only substitutes may have it.
+    ///
+    /// A writer's context may name the writer's own value only by its last operation ID. That ID is
+    /// kept like a retried one, until a watermark covers `dot` and so proves the handback complete.
+    fn possibly_held(&self, causal_context: &CausalContext, dot: Dot) -> Option<OperationId> {
+        let operation = *causal_context.operations.last()?;
+        let kept_count = self.superseded.iter().filter(|entry| entry.is_retried).count();
+        let is_held = dot.is_sloppy() && self.find_operation(operation).is_none();
+        // The other half of the limit stays available to retries.
+        (is_held && kept_count < RETRIED_COUNT_MAX / 2).then_some(operation)
     }
 
     /// Returns a copy without the values, for sending the record's version to another replica.

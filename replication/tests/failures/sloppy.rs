@@ -245,6 +245,32 @@ fn delete_with_an_empty_context_keeps_a_held_value() {
 }
 
 #[test]
+fn held_value_stays_replaced_after_many_overwrites() {
+    let mut it = Fixture::new(5);
+    let (replicas, others, oak) = (it.replicas.clone(), it.others.clone(), key("oak", ""));
+    let mut operation = 0;
+    let mut put = |it: &mut Fixture, node, value, seen| {
+        let entry = Entry { seen: Some(seen), ..entry(&oak, Some(value)) };
+        let Request::Write(mut write) = write(vec![entry], Level::Quorum, true) else {
+            unreachable!()
+        };
+        operation += 1;
+        write.operation.0 = operation;
+        receipt(it.sloppy(node, write.into()).0).seen.remove(0)
+    };
+    it.stop(&replicas);
+    put(&mut it, others[0], "unread", CausalContext::EMPTY);
+    // This context cannot hold the dot of its write, which would also cover the unread value.
+    let held = put(&mut it, others[0], "replaced", CausalContext::EMPTY);
+    it.stop(&others);
+    it.start(&replicas);
+    (0..20).fold(held, |seen, _| put(&mut it, replicas[0], "new", seen));
+    it.mini.advance_time(PURGE_US);
+    it.start(&others);
+    assert_eq!(it.strict_values(others[0], &oak), ["new", "unread"]);
+}
+
+#[test]
 fn retried_blind_delete_replaces_an_older_held_value() {
     let mut it = Fixture::new(5);
     let (replicas, others, oak) = (it.replicas.clone(), it.others.clone(), key("oak", ""));
