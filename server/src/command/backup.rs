@@ -53,6 +53,10 @@ fn resolve_destination(directory: &Path) -> Result<(PathBuf, PathBuf)> {
     let name = directory.file_name().filter(|_| directory.symlink_metadata().is_err());
     let mut name =
         name.ok_or_else(|| already_exists(&directory, "choose a new directory name"))?.to_owned();
+    if let Some(parent) = directory.parent().filter(|parent| !parent.exists()) {
+        let cause = "No such file or directory; create it first";
+        return Err(Error::file(parent)(std::io::Error::new(ErrorKind::NotFound, cause)));
+    }
     name.push(".partial");
     let partial_directory = directory.with_file_name(name);
     Ok((directory, partial_directory))

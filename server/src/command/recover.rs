@@ -128,6 +128,7 @@ fn plan_text(plan: &RecoveryPlan) -> String {
         format!("The metadata restarts from epoch {} of node {}.", plan.epoch, plan.source),
         "Later metadata changes, and writes that only the removed nodes stored, are lost."
             .to_owned(),
+        "That includes their entries in keyspaces with the `local` engine.".to_owned(),
         "Tablets that lose a majority may lack writes and deletes acknowledged at QUORUM."
             .to_owned(),
     ]);

@@ -47,7 +47,7 @@ pub(super) struct Restore {
     #[arg(long = "as", value_name = "NAME", requires = "keyspace")]
     new_name: Option<String>,
     /// Only check the backup, without contacting a cluster
-    #[arg(long, conflicts_with_all = ["new_name", "factor", "overwrite"])]
+    #[arg(long, conflicts_with_all = ["new_name", "factor", "overwrite", "merge"])]
     verify: bool,
     /// Number of replicas, in total (3) or per datacenter (dc1=3,dc2=2) [default: as in the backup,
     /// adapted if it does not fit the cluster]
@@ -57,6 +57,10 @@ pub(super) struct Restore {
     /// key, and other entries remain
     #[arg(long)]
     overwrite: bool,
+    /// Write into keyspaces that are not empty, but only the entries that have no value there. This
+    /// also brings back entries that were deleted after the backup
+    #[arg(long, conflicts_with = "overwrite")]
+    merge: bool,
     /// Continue although some data cannot be restored, such as tablets that are in no node backup
     #[arg(long)]
     accept_loss: bool,
@@ -96,7 +100,7 @@ impl Restore {
         for contents in &keyspaces {
             let (name, status) = (self.name_of(contents), &connection.status);
             let plan = Plan::new(contents, name, factor.clone(), status, &mut findings)?;
-            if !self.overwrite {
+            if !self.overwrite && !self.merge {
                 plan.require_empty(&connection).await?;
             }
             plans.push(plan);
@@ -112,9 +116,10 @@ impl Restore {
         let progress = progress_bar(&self.target, bytes, template);
         let mut counts = Vec::new();
         for plan in &plans {
-            let written = writer::restore(&connection, &source, plan, &progress).await;
+            let written = writer::restore(&connection, &source, plan, self.merge, &progress).await;
             counts.push(written.map_err(|error| {
-                let remedy = "the restore is incomplete, so run it again with --overwrite";
+                let flag = if self.merge { "--merge" } else { "--overwrite" };
+                let remedy = format!("the restore is incomplete, so run it again with {flag}");
                 error.exit.with_message(format!("{}; {remedy}", error.message))
             })?);
         }
@@ -219,7 +224,8 @@ impl Restore {
             } else {
                 String::new()
             };
-            output::print_line(&format!("{name}: {verb} {entries} entries, {bytes}{note}"))?;
+            let noun = if *entries == 1 { "entry" } else { "entries" };
+            output::print_line(&format!("{name}: {verb} {entries} {noun}, {bytes}{note}"))?;
         }
         Ok(())
     }

@@ -146,7 +146,7 @@ pub enum MetaError {
     /// No leader is reachable, usually because a majority of the voters is down.
     #[error(
         "no metadata leader is reachable, and cluster changes require a majority of the voters; \
-         check which nodes are down, then retry"
+         the change may still be applied when they return. Check which nodes are down"
     )]
     NoLeader,
 }

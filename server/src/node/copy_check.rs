@@ -136,7 +136,8 @@ impl CopyCheck<'_> {
             return Err(Eviction::Duplicate(original.peer_address.clone()).into());
         }
         let live: BTreeSet<u64> = peers.values().map(|peer| peer.node).collect();
-        for keyspace in &status.keyspaces {
+        // No peer ever has the entries of a `local` keyspace. They stay in the old files.
+        for keyspace in status.keyspaces.iter().filter(|it| it.engine != "local") {
             let replica_sets = keyspace.tablets.iter().map(|tablet| match tablet.is_switched {
                 true => &tablet.moves_to,
                 false => &tablet.members,
@@ -165,7 +166,7 @@ impl CopyCheck<'_> {
         Error::Refused(format!(
             "{} is an older copy of the data of node {}, and cannot be rebuilt because {reason}; \
              start the other nodes and retry, or keep this directory and merge it into a running \
-             cluster with `treering restore`",
+             cluster with `treering restore --merge`",
             self.settings.data.display(),
             self.identity.node.0
         ))

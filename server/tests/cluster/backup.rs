@@ -192,6 +192,11 @@ fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
     let into_lww = ["restore", &backup, "-k", "default", "--as", LWW, "--overwrite"];
     assert_contains(single.cli_err(&into_lww), "last-writer-wins");
     single.cli_ok(&["put", "siblings", "--sort", "a", "changed"]);
+    single.cli_ok(&["delete", "-k", "local", "node"]);
+    let merged = single.cli_ok(&["restore", &backup, "--merge"]);
+    assert_contains(merged, "local: restored 1 entry");
+    assert_eq!(single.cli_ok(&["get", "-k", "local", "node"]), "2\n");
+    assert_eq!(single.cli_ok(&["get", "siblings", "--sort", "a"]), "changed\n");
     single.cli_ok(&["restore", &backup, "--overwrite"]);
     assert_eq!(scan(&single, "default"), expected[0]);
 

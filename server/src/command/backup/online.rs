@@ -230,5 +230,6 @@ fn report(target: &Target, directory: &Path, manifest: &Manifest, resumed: usize
     }
     let note =
         if resumed > 0 { format!(", {resumed} files from earlier runs") } else { String::new() };
-    output::print_line(&format!("{path}: {entries} entries, {}{note}", HumanBytes(bytes)))
+    let noun = if entries == 1 { "entry" } else { "entries" };
+    output::print_line(&format!("{path}: {entries} {noun}, {}{note}", HumanBytes(bytes)))
 }

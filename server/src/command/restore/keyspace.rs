@@ -192,7 +192,7 @@ impl Plan {
                 return Err(Exit::Failed.with_message(format!(
                     "keyspace {:?} is not empty; drop it, or restore under another name with \
                      --keyspace and --as. To write over its entries, as after an interrupted \
-                     restore, pass --overwrite",
+                     restore, pass --overwrite. To add only the missing ones, pass --merge",
                     self.name
                 )));
             }

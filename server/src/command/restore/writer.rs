@@ -12,16 +12,17 @@ use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::pipe_response::Outcome;
 use crate::base::wire::v1::scan_response::Entry;
 use crate::base::wire::v1::{
-    self, ErrorReason, Level, Mutation, PipeRequest, WriteOptions, WriteRequest,
+    self, ErrorReason, GetRequest, Level, Mutation, PipeRequest, WriteOptions, WriteRequest,
 };
 use crate::command::backup::connection::{
-    Connection, Destination, OPERATION_TIMEOUT_MS, run_blocking, timed,
+    Connection, Destination, OPERATION_TIMEOUT_MS, run_blocking, strict_quorum, timed,
 };
 use crate::command::exit::{Exit, Result};
 use crate::node::identity::random_id;
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use indicatif::ProgressBar;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,11 +63,13 @@ struct Writes {
     latest_time: u64,
 }
 
-/// Writes all entries of a keyspace, and returns their counts once they are durable.
+/// Writes the entries of a keyspace, and returns their counts once they are durable. A merge skips
+/// those that have a value in the cluster.
 pub(super) async fn restore(
     connection: &Connection<'_>,
     source: &Arc<dyn Source>,
     plan: &Plan,
+    is_merge: bool,
     progress: &ProgressBar,
 ) -> Result<Counts> {
     let replicas = connection.route(&plan.name).await?.tablets;
@@ -96,13 +99,23 @@ pub(super) async fn restore(
         }
         Ok(counts)
     });
-    let write = async |node: Option<u64>, batch: Batch| -> Result<(u64, Duration)> {
+    let skipped = RefCell::new(Counts::default());
+    let write = async |node: Option<u64>, mut batch: Batch| -> Result<(u64, Duration)> {
         let start = connection.clock.elapsed();
         let first = batch.entries.first().zip(tablets);
         let tablet = first.map(|(entry, tablets)| tablets.of(Token::of(&entry.key)).0 as usize);
         let preferred = Destination::Prefer(tablet.map_or(&[], |tablet| &replicas[tablet].members));
         let destination = node.map_or(preferred, Destination::Only);
-        write_batch(connection, &plan.name, destination, batch.entries).await?;
+        if is_merge {
+            for entry in &mut batch.entries {
+                if has_value(connection, &plan.name, destination, entry).await? {
+                    skipped.borrow_mut().admit(entry, 0);
+                    entry.values.clear();
+                }
+            }
+            batch.entries.retain(|entry| !entry.values.is_empty());
+        }
+        write_batch(connection, &plan.name, destination, batch.entries, is_merge).await?;
         progress.inc(batch.bytes);
         Ok((batch.bytes, connection.clock.elapsed() - start))
     };
@@ -125,7 +138,23 @@ pub(super) async fn restore(
             }
         }
     };
-    Ok(tokio::try_join!(reading, writing)?.0)
+    let (mut counts, skipped) = (tokio::try_join!(reading, writing)?.0, skipped.into_inner());
+    counts.entries -= skipped.entries;
+    counts.values -= skipped.values;
+    counts.bytes -= skipped.bytes;
+    Ok(counts)
+}
+
+async fn has_value(
+    connection: &Connection<'_>,
+    keyspace: &str,
+    destination: Destination<'_>,
+    entry: &Entry,
+) -> Result<bool> {
+    let (key, sort) = (entry.key.clone(), entry.sort.clone());
+    let get = GetRequest { keyspace: keyspace.to_owned(), key, sort, options: strict_quorum() };
+    let send = async |mut client: KvClient<_>, request| timed(client.get(request)).await;
+    Ok(!connection.read(keyspace, destination, get, send).await?.get_ref().values.is_empty())
 }
 
 async fn write_batch(
@@ -133,10 +162,11 @@ async fn write_batch(
     keyspace: &str,
     destination: Destination<'_>,
     mut entries: Vec<Entry>,
+    is_merge: bool,
 ) -> Result<()> {
     let mut writes = Writes::default();
     // Without a context a write replaces all values, and with an empty one it replaces none.
-    let mut context = None;
+    let mut context = is_merge.then(Bytes::new);
     while !entries.is_empty() {
         let partitions = entries.chunk_by_mut(|one, next| one.key == next.key);
         let first_operation = random_id()?;

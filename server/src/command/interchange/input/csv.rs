@@ -102,7 +102,7 @@ fn declared_delimiter(line: &[u8]) -> Option<u8> {
 
 /// Reads the rows of a CSV input.
 pub(super) struct Reader {
-    lines: Lines,
+    pub(super) lines: Lines,
     splitter: Splitter,
     header_text: Vec<u8>,
     /// The field of each column of the header, or `None` if it is unnamed or ignored.

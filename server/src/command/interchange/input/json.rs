@@ -112,7 +112,7 @@ fn parse_object(text: &str) -> std::result::Result<Vec<(String, Member)>, String
 
 /// Reads the rows of a JSON Lines input.
 pub(super) struct Reader<'a> {
-    lines: Lines,
+    pub(super) lines: Lines,
     notify: Notify<'a>,
     ignored_names: HashSet<String>,
 }

@@ -238,10 +238,16 @@ impl<'a> Entries<'a> {
     }
 
     fn read_row(&mut self) -> Result<Option<Row>> {
-        match &mut self.rows {
-            Rows::Csv(reader) => reader.next(&self.options, &mut self.tallies),
-            Rows::Json(reader) => reader.next(&self.options, &mut self.tallies),
+        let (options, tallies) = (&self.options, &mut self.tallies);
+        let (row, line) = match &mut self.rows {
+            Rows::Csv(reader) => (reader.next(options, tallies)?, reader.lines.number),
+            Rows::Json(reader) => (reader.next(options, tallies)?, reader.lines.number),
+        };
+        if row.is_none() && options.from_line > line + 1 {
+            let message = format!("the input ends here, before --from-line {}", options.from_line);
+            return Err(InputError::new(line, message));
         }
+        Ok(row)
     }
 
     fn track_key(&mut self, row: &Row) {

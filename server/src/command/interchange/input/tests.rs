@@ -202,6 +202,7 @@ fn import_can_continue_at_the_line_of_any_error() {
     let entries = read(Csv, "--from-line 6", input).entries;
     assert!(entries[0].is_continued && !entries[1].is_continued);
     assert_fails(Csv, "--from-line 4", input, "3: --from-line 4 is inside the row");
+    assert_fails(Csv, "--from-line 600", "key,value\na,1\n", "2: the input ends here");
 }
 
 #[test]
