@@ -24,7 +24,7 @@ use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Message, RecordPage, StoreStatus};
 use crate::quorum::records::{DecodedRecords, encode};
 use crate::quorum::replica::fetch::{page_of, read_call};
-use crate::quorum::replica::held_format::{held_page_of, read_held_call};
+use crate::quorum::replica::held_read::{held_page_of, read_held_call};
 use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::timing::RESEND_US;
 use bytes::Bytes;

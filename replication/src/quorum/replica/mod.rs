@@ -9,6 +9,7 @@ mod fast_path;
 pub(crate) mod fetch;
 mod held;
 pub(crate) mod held_format;
+pub(crate) mod held_read;
 pub(crate) mod incoming;
 mod job;
 mod local;

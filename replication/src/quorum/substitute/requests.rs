@@ -5,7 +5,7 @@ use crate::engine::{EngineContext, ReadTarget};
 use crate::quorum::io::{Io, StoreCalls, StoreResult};
 use crate::quorum::message::{HoldTerms, Message, Records, StoreStatus};
 use crate::quorum::records::{self, tablet_of};
-use crate::quorum::replica::held_format::{held_page_of, read_held_call};
+use crate::quorum::replica::held_read::{held_page_of, read_held_call};
 use crate::quorum::replica::incoming::records_with_siblings;
 use crate::quorum::replica::{HeldEntry, HeldJob, Job, JobOwner, Replica};
 use crate::version::Record;
