@@ -444,7 +444,7 @@ fn decoding_corrupt_bytes_never_panics() {
 }
 
 #[test]
-fn blind_write_replaces_earlier_siblings_unless_it_was_superseded() {
+fn blind_write_replaces_only_earlier_siblings() {
     let put = |record: &mut Record, sibling: Sibling, causal_context: Option<CausalContext>| {
         record.put(Put { sibling, seen: causal_context }, Conflict::Siblings);
     };

@@ -30,6 +30,37 @@ impl Record {
         }
     }
 
+    /// Returns the earliest known timestamp of a replaced operation and of its successors among the
+    /// siblings of the two records. Returns `None` if it cannot tell which siblings those are.
+    pub(super) fn time_of_replaced(
+        &self,
+        operation: OperationId,
+        remote: &Record,
+    ) -> Option<Timestamp> {
+        let entries = || self.superseded.iter().chain(&remote.superseded);
+        let siblings = || self.siblings.iter().chain(&remote.siblings);
+        let (mut chain, mut index) = (vec![operation], 0);
+        while let Some(&current) = chain.get(index) {
+            index += 1;
+            let successors = entries().filter(|it| it.operation.is(current));
+            let mut successors: Vec<_> = successors.map(|it| it.superseded_by).collect();
+            successors.retain(|it| *it != OperationId::NONE);
+            let is_end = index > 1 && siblings().any(|it| it.operation.is(current));
+            if successors.is_empty() && !is_end {
+                return None;
+            }
+            for successor in successors {
+                if !chain.contains(&successor) {
+                    chain.push(successor);
+                }
+            }
+        }
+        siblings().find(|it| chain[1..].contains(&it.operation))?;
+        let current = siblings().filter(|it| chain.contains(&it.operation)).map(|it| it.time);
+        let times = entries().filter(|it| it.operation.is(operation)).map(|it| it.time);
+        times.chain(current).min()
+    }
+
     /// Keeps a delete whose causal context lists no operation from looking blind. The format has no
     /// flag for that, so the delete supersedes an operation ID that is derived from its dot.
     pub(super) fn mark_causal_delete(&mut self, write: &Sibling) {

@@ -348,18 +348,24 @@ impl Record {
     ///
     /// The values are this record's other siblings and those in `remote`, another replica's record.
     /// Only earlier values are replaced, because otherwise two concurrent writes could replace each
-    /// other. Nothing is replaced unless `operation` is still a sibling in both records.
+    /// other. That also holds if another write has replaced `operation`, because that write may
+    /// fail before it covers the earlier values itself.
     pub fn replace_earlier(&mut self, operation: OperationId, remote: &Record) -> bool {
         let is_blind_write = |sibling: &&Sibling| sibling.operation.is(operation);
-        let Some(blind_write) = self.siblings.iter().find(is_blind_write).cloned() else {
-            return false;
+        let blind_write = self.siblings.iter().find(is_blind_write).cloned();
+        let is_current = remote.siblings.iter().any(|sibling| is_blind_write(&sibling));
+        let blind_write = blind_write.filter(|_| is_current);
+        let replaced_time =
+            blind_write.is_none().then(|| self.time_of_replaced(operation, remote)).flatten();
+        let should_remove = |sibling: &Sibling| match &blind_write {
+            Some(write) => {
+                !sibling.operation.is(operation) && sibling.write_order() < write.write_order()
+            }
+            None => replaced_time.is_some_and(|time| sibling.time < time),
         };
-        if !remote.siblings.iter().any(|sibling| is_blind_write(&sibling)) {
+        if self.siblings.iter().all(should_remove) {
             return false;
         }
-        let should_remove = |sibling: &Sibling| {
-            !sibling.operation.is(operation) && sibling.write_order() < blind_write.write_order()
-        };
         // A dot covers all earlier dots of its incarnation, so skip a dot that would also cover a
         // surviving sibling.
         let covers_survivor = |sibling: &Sibling| {
@@ -378,7 +384,7 @@ impl Record {
         let mut removed: Siblings = remote.siblings.iter().filter(is_new).cloned().collect();
         removed.iter().for_each(|sibling| self.context.add(sibling.dot));
         removed.extend(self.remove_siblings(should_remove));
-        self.record_superseded(&removed, Some(&blind_write));
+        self.record_superseded(&removed, blind_write.as_ref());
         !removed.is_empty()
     }
 

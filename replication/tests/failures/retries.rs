@@ -59,6 +59,28 @@ fn outcome_is_unknown_if_one_replica_rejects_and_another_may_have_written() {
 }
 
 #[test]
+fn blind_write_replaces_earlier_values_although_it_was_replaced_itself() {
+    let mut mini = MiniCluster::new(create_engine, 3);
+    let (keyspace, tree_key) = (mini.create("quorum", 3, 1), key("tree", ""));
+    mini.partition(&[3], &[1, 2]);
+    receipt(mini.execute(1, keyspace, put(&tree_key, "old", Level::Quorum)));
+    mini.advance_time(10_000);
+    // Neither of these writes reaches a replica that has the old value.
+    let first = put_with_id(&tree_key, "first", Level::ONE, 7);
+    for write in [first.clone(), put_with_id(&tree_key, "second", Level::ONE, 8)] {
+        receipt(mini.execute(3, keyspace, Request::Write(write)));
+    }
+    mini.cut.clear();
+    mini.held.clear();
+    let values =
+        |mini: &mut MiniCluster| all_values(mini.execute(1, keyspace, get(&tree_key, Level::All)));
+    assert_eq!(values(&mut mini), ["old", "second"]);
+    let retry = Write { age_ms: Some(1), level: Level::Quorum, ..first };
+    receipt(mini.execute(1, keyspace, Request::Write(retry)));
+    assert_eq!(values(&mut mini), ["second"]);
+}
+
+#[test]
 fn retry_through_a_stale_replica_is_not_applied_twice() {
     // The write is applied and then overwritten so often that the replicas evict its operation id.
     // The retry goes to a replica that missed all of these writes.
