@@ -193,8 +193,9 @@ fn interrupted_backup_resumes_and_restores_into_other_cluster_sizes() {
     assert_contains(single.cli_err(&into_lww), "last-writer-wins");
     single.cli_ok(&["put", "siblings", "--sort", "a", "changed"]);
     single.cli_ok(&["delete", "-k", "local", "node"]);
+    single.cli_ok(&["delete", "-k", LWW, "siblings", "--sort", "a"]);
     let merged = single.cli_ok(&["restore", &backup, "--merge"]);
-    assert_contains(merged, "local: restored 1 entry");
+    assert_contains(merged, "lww: restored 1 entry");
     assert_eq!(single.cli_ok(&["get", "-k", "local", "node"]), "2\n");
     assert_eq!(single.cli_ok(&["get", "siblings", "--sort", "a"]), "changed\n");
     single.cli_ok(&["restore", &backup, "--overwrite"]);

@@ -1,19 +1,27 @@
 //! The test harness: runs nodes as processes, each with a temporary data directory.
 
 use super::network::Machine;
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::Mutex;
 use tempfile::TempDir;
 
 /// The number of polls after which [`wait_until`] fails. A poll typically takes 10 ms or more.
 const POLL_COUNT_MAX: u32 = 20_000;
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_treering");
 
-/// Returns a loopback port that is currently unused.
+/// Returns a loopback port that is currently unused, and that no earlier call has returned.
 pub(crate) fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    loop {
+        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        if TAKEN.lock().unwrap().insert(port) {
+            return port;
+        }
+    }
 }
 
 /// A node's configuration and data directory, and its process if it is running. The process is
@@ -118,15 +126,21 @@ impl Node {
     }
 
     /// Like [`Node::launch`], with a customised [`Node::command`].
-    pub(crate) fn launch_with(&mut self, mut command: Command) {
+    pub(crate) fn launch_with(&mut self, command: Command) {
+        let first_line = self.spawn(command);
+        assert!(first_line.starts_with("treering node"), "the node did not start: {first_line:?}");
+    }
+
+    /// Starts the process, and waits until it serves or exits. Returns its first line of output.
+    pub(crate) fn spawn(&mut self, mut command: Command) -> String {
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap());
         let mut first_line = String::new();
         lines.read_line(&mut first_line).unwrap();
-        assert!(first_line.starts_with("treering node"), "the node did not start: {first_line:?}");
         // Keep draining stdout, so that the process never blocks on a full pipe.
         std::thread::spawn(move || lines.read_to_end(&mut Vec::new()));
         self.process = Some(process);
+        first_line
     }
 
     /// Like [`Node::launch`], and keeps stderr for [`Node::wait_for_failure`].

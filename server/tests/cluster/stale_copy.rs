@@ -108,7 +108,9 @@ fn copies_that_meet_the_live_cluster_only_later_do_not_affect_it() {
     nodes.values().for_each(|node| signal(node, "-CONT"));
     copies[0].kill();
     copies[0].set_flags(&["--join", &nodes[&2].peer_address]);
-    copies[0].launch();
+    // It exits if it finds its original, and otherwise serves with the other copies.
+    let command = copies[0].command();
+    copies[0].spawn(command);
     await_marks();
     assert_serves_at_its_addresses(&nodes, &keys);
     assert!(!nodes[&2].cli_ok(&["keyspace", "list"]).contains("drill"));

@@ -115,7 +115,9 @@ pub(super) async fn restore(
             }
             batch.entries.retain(|entry| !entry.values.is_empty());
         }
-        write_batch(connection, &plan.name, destination, batch.entries, is_merge).await?;
+        // A merge keeps a concurrent write as a sibling, except with the `local` engine.
+        let context = (is_merge && node.is_none()).then(Bytes::new);
+        write_batch(connection, &plan.name, destination, batch.entries, context).await?;
         progress.inc(batch.bytes);
         Ok((batch.bytes, connection.clock.elapsed() - start))
     };
@@ -162,11 +164,10 @@ async fn write_batch(
     keyspace: &str,
     destination: Destination<'_>,
     mut entries: Vec<Entry>,
-    is_merge: bool,
+    mut context: Option<Bytes>,
 ) -> Result<()> {
     let mut writes = Writes::default();
     // Without a context a write replaces all values, and with an empty one it replaces none.
-    let mut context = is_merge.then(Bytes::new);
     while !entries.is_empty() {
         let partitions = entries.chunk_by_mut(|one, next| one.key == next.key);
         let first_operation = random_id()?;
