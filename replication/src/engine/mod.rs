@@ -71,7 +71,7 @@ pub struct Capabilities {
 /// use it concurrently.
 ///
 /// The caller calls [`DirectReads::begin`], reads the key from the keyspace's
-/// [`ColumnFamily::Records`](crate::store::ColumnFamily::Records), and passes the result to
+/// [`ColumnFamily::Records`], and passes the result to
 /// [`DirectReads::end`]. If either call returns `None`, or the store fails or is slow, the caller
 /// submits a normal request to the node, which can use other replicas and handle siblings.
 ///
