@@ -82,6 +82,8 @@ pub(crate) struct HeldRecords {
     tablets: BTreeMap<TabletId, HeldTablet>,
     /// Keyed by job id, which is also the token of the job's store calls.
     jobs: IdMap<RunningJob>,
+    /// The summaries that the store is deleting, with their versions. Keyed by token.
+    removals: IdMap<(TabletId, u64)>,
     locks: LockTable,
     /// No release ends the incarnation before this time.
     next_renewal_us: u64,
@@ -113,11 +115,11 @@ impl HeldRecords {
     }
 
     pub(crate) fn job_count(&self) -> usize {
-        self.jobs.len()
+        self.jobs.len() + self.removals.len()
     }
 
     pub(crate) fn has_job(&self, id: u64) -> bool {
-        self.jobs.contains_key(&id)
+        self.jobs.contains_key(&id) || self.removals.contains_key(&id)
     }
 
     /// Returns why this node cannot hold another write, if it cannot. A draining node refuses, so
@@ -138,7 +140,7 @@ impl HeldRecords {
     }
 
     /// Removes the summary of a tablet that a scan found empty at `version`, unless a record may
-    /// have been added since.
+    /// have been added since. If the store fails, the summary stays and the next scan retries.
     pub(crate) fn on_found_empty(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -146,12 +148,16 @@ impl HeldRecords {
         tablet: TabletId,
         version: u64,
     ) {
-        let is_unchanged = self.tablets.get(&tablet).is_some_and(|it| it.version == version);
-        if is_unchanged && !self.is_busy(tablet) {
-            cx.sloppy.held_bytes -= self.tablets.remove(&tablet).map_or(0, |old| old.bytes);
-            let key = system_keys::held_tablet(cx.id, tablet);
-            io.write_detached(cx, vec![Change::Delete(ColumnFamily::System, key)]);
+        if self.is_unchanged(tablet, version) {
+            let (token, key) = (io.next_id(), system_keys::held_tablet(cx.id, tablet));
+            let changes = vec![Change::Delete(ColumnFamily::System, key)];
+            self.removals.insert(token, (tablet, version));
+            cx.store(token, StoreRequest::Write { changes, is_synced: false });
         }
+    }
+
+    fn is_unchanged(&self, tablet: TabletId, version: u64) -> bool {
+        self.tablets.get(&tablet).is_some_and(|it| it.version == version) && !self.is_busy(tablet)
     }
 
     /// Starts a job. Its keys must belong to one tablet, and there must be at least one.
@@ -184,6 +190,12 @@ impl HeldRecords {
         id: u64,
         reply: StoreResult,
     ) -> Progress {
+        if let Some((tablet, version)) = self.removals.remove(&id)
+            && reply.is_ok()
+            && self.is_unchanged(tablet, version)
+        {
+            cx.sloppy.held_bytes -= self.tablets.remove(&tablet).map_or(0, |old| old.bytes);
+        }
         let Some(mut running) = self.jobs.remove(&id) else { return (None, None) };
         let is_read = matches!(reply, Ok(StoreResponse::Values(_)));
         let executed = match reply {
