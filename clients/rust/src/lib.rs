@@ -349,8 +349,13 @@ impl Keyspace {
         mutations: Vec<Mutation>,
     ) -> Result<Receipt, Error> {
         let (key, keyspace) = (key.into(), self.name.to_string());
-        let write =
-            WriteRequest { keyspace, key: key.clone(), mutations, options: self.write_options() };
+        let write = WriteRequest {
+            keyspace,
+            key: key.clone(),
+            mutations,
+            options: self.write_options(),
+            expires_ms: Vec::new(),
+        };
         self.send_write(&key, Operation::Write(write)).await
     }
 

@@ -136,6 +136,9 @@ pub struct Links {
     links: RwLock<HashMap<NodeId, Link>>,
 }
 
+// The stamp source only reads, so a panic cannot leave it inconsistent.
+impl std::panic::UnwindSafe for Links {}
+
 impl Links {
     /// Creates an empty set of links for the node `from`. Their tasks will run on `runtime`.
     pub fn new(from: NodeId, cluster: u64, dialer: Dialer, runtime: Handle) -> Links {

@@ -208,12 +208,16 @@ pub(super) fn from_batch(
     driver: &Driver,
     timeout_ms: u32,
 ) -> Result<Request, Error> {
-    let entries = request.mutations.into_iter().map(|mutation| {
+    if ![0, request.mutations.len()].contains(&request.expires_ms.len()) {
+        return Err(invalid_argument("expires_ms must be empty, or have one time per mutation"));
+    }
+    let expiries = request.expires_ms.into_iter().chain(std::iter::repeat(0));
+    let entries = request.mutations.into_iter().zip(expiries).map(|(mutation, expires_ms)| {
         Ok(Entry {
             key: build_key(&request.key, &mutation.sort)?,
             value: mutation.value,
             seen: decode_context(mutation.context.as_ref())?,
-            expires: match (mutation.ttl_ms, mutation.expires_ms) {
+            expires: match (mutation.ttl_ms, expires_ms) {
                 (ttl_ms, 0) => expiry_ms(ttl_ms, driver)?,
                 (0, expires_ms) => Some(expires_ms),
                 _ => return Err(invalid_argument("set either ttl_ms or expires_ms, not both")),

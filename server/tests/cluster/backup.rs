@@ -15,7 +15,7 @@ use treering_client::{Client, Keyspace, Level, Mutation, Options};
 /// The values and expiry times of each entry, by partition key and sort key.
 type Entries = BTreeMap<(Bytes, Bytes), Vec<(Bytes, u64)>>;
 
-const YEAR_2100_MS: u64 = 4_102_444_800_123;
+const DAY_MS: u64 = 86_400_000;
 
 async fn connect(node: &Node, keyspace: &str) -> Keyspace {
     let mut options = Options::default();
@@ -109,7 +109,7 @@ async fn populate(keyspace: &Keyspace) {
     for number in 0..5 {
         let siblings = [b"a", b"b"].map(|sort| Mutation {
             context: Some(Bytes::new()),
-            expires_ms: u64::from(number % 2) * (YEAR_2100_MS + u64::from(number)),
+            ttl_ms: u64::from(number % 2) * (DAY_MS + u64::from(number)),
             ..put(sort.into(), &[number / 2])
         });
         keyspace.write("siblings", siblings.into()).await.unwrap();

@@ -177,7 +177,6 @@ impl Writer {
             value: Some(value.bytes.clone()),
             context,
             ttl_ms: value.ttl_ms,
-            expires_ms: value.expires_ms,
         };
         let options = WriteOptions {
             level: self.session.level.level.into(),
@@ -194,6 +193,7 @@ impl Writer {
             keyspace: self.session.keyspace.clone(),
             key: entry.key.clone(),
             mutations: vec![mutation],
+            expires_ms: vec![value.expires_ms],
             options: Some(options),
         })
     }

@@ -1,7 +1,7 @@
 //! The connection of an export or import, which outlasts the failure of nodes.
 //!
 //! All requests go to one node at a time. That node is first checked for support of
-//! `ScanRequest.tablet` and `Mutation.expires_ms`, because 0.1.0 silently ignores both.
+//! `ScanRequest.tablet` and `WriteRequest.expires_ms`, because 0.1.0 silently ignores both.
 
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;

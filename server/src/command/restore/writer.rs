@@ -176,10 +176,10 @@ async fn write_batch(
             let mutations = partition.iter_mut().filter_map(|entry| {
                 let v1::Value { value, expires_ms, .. } = entry.values.pop()?;
                 let (sort, context) = (entry.sort.clone(), context.clone());
-                Some(Mutation { sort, value: Some(value), context, ttl_ms: 0, expires_ms })
+                Some((Mutation { sort, value: Some(value), context, ttl_ms: 0 }, expires_ms))
             });
-            let (keyspace, mutations) = (keyspace.to_owned(), mutations.collect());
-            let request = WriteRequest { keyspace, key, mutations, options: None };
+            let (keyspace, (mutations, expires_ms)) = (keyspace.to_owned(), mutations.unzip());
+            let request = WriteRequest { keyspace, key, mutations, options: None, expires_ms };
             let operation = first_operation.wrapping_add(id);
             writes.pending.insert(id, Pending { request, operation, sent_at: None });
         }

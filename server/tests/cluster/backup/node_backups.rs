@@ -71,9 +71,9 @@ fn contents_of(parent: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[test]
 fn backups_of_different_ages_lose_nothing_and_revive_nothing() {
     let (nodes, directory) = back_up_at_different_times(|node| {
-        // The write is accepted at any time, but its value has expired by the restore.
+        // This value has expired by the restore.
         let value = Some("value".into());
-        let expired = Mutation { value, expires_ms: 1, ..Mutation::default() };
+        let expired = Mutation { value, ttl_ms: 1, ..Mutation::default() };
         block_on(async {
             connect(node, "default").await.write("key", vec![expired]).await.unwrap()
         });
