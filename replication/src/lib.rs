@@ -90,12 +90,16 @@
 //! | [`cluster`] | the agreed cluster state: nodes, keyspaces, replica sets and migrations |
 //! | [`store`] | the storage interface and the key encoding |
 //! | [`membership`] | failure detection and clock skew |
+//! | [`balance`] | tablet load, hot keys, and the swaps that even out load |
+//! | [`autoscale`] | the policy that derives a node count from the load |
 //! | [`engine`] | the replication engine interface, requests and responses |
 //! | [`quorum`] | the Dynamo-style engine: quorums, hints, anti-entropy and data transfer |
 //! | [`local`] | an engine without replication |
 //! | [`node`] | the state machine of one node, which hosts the engines |
 //! | [`sim`] | deterministic simulation of a cluster, with fault injection |
 
+pub mod autoscale;
+pub mod balance;
 pub mod base;
 pub mod cluster;
 mod compat;

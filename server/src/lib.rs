@@ -7,6 +7,7 @@
 //! The other modules are internal, and hidden here. `docs/internals/architecture.md` lists them.
 
 mod admission;
+mod autoscale;
 pub mod base;
 pub mod client;
 #[doc(hidden)]

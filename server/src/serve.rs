@@ -24,7 +24,7 @@ use crate::node::metrics::Metrics;
 use crate::node::peer_discovery::{Eviction, PeerDiscovery};
 use crate::node::rebalance_progress::RebalanceProgress;
 use crate::service::{AdminService, KvService, PeerService};
-use crate::settings::Settings;
+use crate::settings::{Scaling, Settings};
 use state_sync::StateSync;
 use std::convert::Infallible;
 use std::future::Future;
@@ -62,7 +62,18 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
     started: impl FnOnce(&Settings, Identity),
 ) -> Result<()> {
+    serve_with(settings, Scaling::default(), stop, started).await
+}
+
+/// Like [`serve`], with explicit scaling settings.
+pub async fn serve_with(
+    settings: Settings,
+    scaling: Scaling,
+    stop: impl Future<Output = ()>,
+    started: impl FnOnce(&Settings, Identity),
+) -> Result<()> {
     let clock = Clock::start();
+    let mut stop = std::pin::pin!(stop);
     // Install the handler first, because SIGHUP terminates the process by default.
     let hangup = signal(SignalKind::hangup())
         .map_err(|error| Error::Refused(format!("cannot install the SIGHUP handler: {error}")))?;
@@ -79,8 +90,14 @@ pub async fn serve(
     let mut address = Address { peer, client, moves: 0 };
     // The incarnation identifies this run of the process.
     let incarnation = identity::random_id()?;
-    let (db, identity) =
-        startup::open_and_identify(&settings, &mut address, &peer_listener, clock).await?;
+    let peer_port = (&peer_listener, &certificates[1]);
+    let identifying =
+        startup::open_and_identify(&settings, &scaling, &mut address, peer_port, clock);
+    let (db, identity) = tokio::select! {
+        identified = identifying => identified?,
+        // A node may wait for its seeds indefinitely.
+        () = &mut stop => return Ok(()),
+    };
     let meta = Meta::start_at(
         &db,
         identity.node,
@@ -97,7 +114,8 @@ pub async fn serve(
         identity::check_cluster(identity, &settings, &dialer).await?;
     }
     meta.learn_address(identity.node, address.clone());
-    let (seeds, own_address) = (settings.join.clone(), address.peer.clone());
+    let seeds = [&settings.join[..], &scaling.founders].concat();
+    let own_address = address.peer.clone();
     let node = identity.node;
     let discovery =
         PeerDiscovery { meta: meta.clone(), dialer: dialer.clone(), seeds, own: own_address, node };
@@ -133,6 +151,7 @@ pub async fn serve(
     tokio::spawn(track_rebalancing(meta.watch(), Arc::clone(&rebalance_progress), clock));
     tokio::spawn(meta.clone().propose_all(proposals));
     tokio::spawn(meta.clone().maintain_voters());
+    crate::node::balancer::spawn(&meta, &driver, &settings, &scaling);
     tokio::spawn(crate::node::events::log_events(meta.clone(), Arc::clone(&driver), clock));
 
     let metrics = Arc::new(Metrics::new(Arc::clone(&driver), meta.clone(), clock));

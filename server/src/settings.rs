@@ -6,6 +6,7 @@
 
 mod log_filter;
 mod memory;
+mod scaling;
 
 use crate::base::error::{Error, Result};
 use crate::net::dial::Dialer;
@@ -18,6 +19,7 @@ use treering_lsm::base::options::MEMORY_LIMIT_MIN;
 use treering_replication::placement::WEIGHT_MAX;
 
 pub(crate) use memory::available_memory_bytes;
+pub use scaling::{MoveBandwidth, PartialScaling, Scaling};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -304,7 +306,7 @@ impl PartialSettings {
             listen,
             peer_listen,
             advertise,
-            join: check_join(&self.join.unwrap_or_default())?,
+            join: check_peer_addresses("join", &self.join.unwrap_or_default())?,
             replace: self.replace,
             cluster: self.cluster.unwrap_or_else(|| "treering".to_owned()),
             datacenter: self.datacenter.unwrap_or_else(|| "dc1".to_owned()),
@@ -367,13 +369,13 @@ fn check_advertise(host: &str) -> Result<String> {
 }
 
 /// Returns the seed addresses without blanks and empty entries.
-fn check_join(seeds: &[String]) -> Result<Vec<String>> {
+fn check_peer_addresses(setting: &str, seeds: &[String]) -> Result<Vec<String>> {
     let seeds = seeds.iter().flat_map(|list| list.split(',')).map(str::trim);
     let check = |seed: &str| match is_host_and_port(seed) {
         true => Ok(seed.to_owned()),
         false => {
             let detail = format!("{seed:?} is not HOST:PORT; use a peer address, such as db1:4201");
-            Err(Error::setting("join", detail))
+            Err(Error::setting(setting, detail))
         }
     };
     seeds.filter(|seed| !seed.is_empty()).map(check).collect()

@@ -37,12 +37,14 @@
 mod command;
 mod delta;
 mod keyspace;
+mod swap;
 mod tablet;
 #[cfg(test)]
 mod tests;
 
 pub use command::{Command, Outcome};
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
+pub use swap::ReplicaSwap;
 pub use tablet::{Phase, ReplicaSet, Tablet};
 
 use crate::base::error::{Error, Result};

@@ -18,11 +18,13 @@
 mod clock;
 mod counter_history;
 mod gossip;
+mod load;
 mod peers;
 
 pub use clock::{ClusterTime, SKEW_MAX_MS};
 pub use counter_history::CounterHistory;
 pub use gossip::{Gossip, GossipAction, GossipTimer};
+pub use load::NodeLoad;
 pub use peers::{HEARTBEAT_US, Heartbeat, Peers};
 
 // Former names, kept so that existing programs still compile.

@@ -37,7 +37,7 @@ use crate::engine::{
     Action, DirectReads, Engine, EngineContext, Identity, Level, Now, QuorumMode, Read, Request,
     RequestError, RequestId, SloppyState, Ticket, Timers, Write,
 };
-use crate::membership::{CounterHistory, Gossip, GossipTimer, HEARTBEAT_US, Peers};
+use crate::membership::{CounterHistory, Gossip, GossipTimer, HEARTBEAT_US, NodeLoad, Peers};
 use crate::store::{Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResponse};
 use crate::version::Incarnation;
 use bytes::{Buf, Bytes};
@@ -154,6 +154,7 @@ pub struct Node {
     /// failed because the disk was full.
     synced_epoch: Epoch,
     lagging_peers: LaggingPeers,
+    loads: BTreeMap<NodeId, NodeLoad>,
     is_loaded: bool,
     is_starting_incarnation: bool,
     arena: BytesArena,
@@ -211,6 +212,7 @@ impl Node {
             saved_epoch: Epoch(0),
             synced_epoch: Epoch(0),
             lagging_peers: LaggingPeers::default(),
+            loads: BTreeMap::new(),
             is_loaded: false,
             is_starting_incarnation: false,
             arena: BytesArena::default(),
@@ -276,6 +278,17 @@ impl Node {
     pub fn down(&self) -> impl Iterator<Item = NodeId> + '_ {
         let others = self.cluster.nodes().map(|node| node.id).filter(|node| *node != self.id);
         others.filter(|node| self.down.contains(node) || self.peers.is_silent(*node))
+    }
+
+    /// Sets this node's load, which gossip spreads to the other nodes.
+    pub fn report_load(&mut self, load: NodeLoad) {
+        self.loads.insert(self.id, load);
+    }
+
+    /// Returns the latest load that `node` has reported, or `None` if none has arrived. The report
+    /// of a node that is down is outdated.
+    pub fn load(&self, node: NodeId) -> Option<NodeLoad> {
+        self.loads.get(&node).copied()
     }
 
     /// Returns the read fast path of each keyspace that has one. The result changes only when the

@@ -10,6 +10,24 @@ use std::path::Path;
 /// The file is UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. Bytes of another
 /// encoding are accepted in comments only. Errors fit on one line and give the line number.
 pub(crate) fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T> {
+    parse_keys(path, bytes, |_| true)
+}
+
+/// Like [`parse`], but parses the top-level `keys` as `U`, and the others as `T`.
+pub(crate) fn parse_split<T: DeserializeOwned, U: DeserializeOwned>(
+    path: &Path,
+    bytes: &[u8],
+    keys: &[&str],
+) -> Result<(T, U)> {
+    let others = parse_keys(path, bytes, |key| !keys.contains(&key))?;
+    Ok((others, parse_keys(path, bytes, |key| keys.contains(&key))?))
+}
+
+fn parse_keys<T: DeserializeOwned>(
+    path: &Path,
+    bytes: &[u8],
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<T> {
     let text = decode(bytes);
     let error_at = |offset: usize, message: &str| {
         let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
@@ -18,7 +36,12 @@ pub(crate) fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T>
     if let Some(offset) = undecodable_offset(&text) {
         return Err(error_at(offset, "the text is not valid UTF-8; save the file as UTF-8"));
     }
-    toml::from_str(&text).map_err(|error: toml::de::Error| match error.span() {
+    let parsed = toml::de::DeTable::parse(&text).and_then(|mut table| {
+        let entries = std::mem::take(table.get_mut()).into_iter();
+        *table.get_mut() = entries.filter(|(key, _)| is_wanted(key.get_ref())).collect();
+        T::deserialize(toml::de::Deserializer::from(table))
+    });
+    parsed.map_err(|error| match error.span() {
         Some(span) => error_at(span.start, error.message()),
         None => Error::setting(path.display().to_string(), error.message()),
     })

@@ -21,7 +21,7 @@ mod target;
 use crate::base::error::Error;
 use crate::base::text::escape_message;
 use crate::serve;
-use crate::settings::{PartialSettings, Settings, available_memory_bytes};
+use crate::settings::{PartialScaling, PartialSettings, Scaling, Settings, available_memory_bytes};
 use clap::{Args, Parser, Subcommand};
 use exit::{CommandError, Exit, Result};
 use std::path::PathBuf;
@@ -86,12 +86,15 @@ struct Serve {
     config: Option<PathBuf>,
     #[command(flatten)]
     overrides: PartialSettings,
+    #[command(flatten)]
+    scaling: PartialScaling,
 }
 
 impl Serve {
-    fn settings(self) -> Result<Settings> {
-        let file = self.config.map(|path| PartialSettings::read(&path)).transpose()?;
-        Ok(self.overrides.or(file.unwrap_or_default()).complete()?)
+    fn settings(self) -> Result<(Settings, Scaling)> {
+        let file = self.config.map(|path| PartialScaling::read_all(&path)).transpose()?;
+        let (settings, scaling) = file.unwrap_or_default();
+        Ok((self.overrides.or(settings).complete()?, self.scaling.or(scaling).complete()?))
     }
 }
 
@@ -125,7 +128,8 @@ impl Program {
 
 fn print_config(serve: Serve) -> Result<()> {
     // TOML cannot hold every value, such as a path that is not UTF-8.
-    let text = toml::to_string(&serve.settings()?);
+    let (settings, scaling) = serve.settings()?;
+    let text = toml::to_string(&settings).and_then(|text| Ok(text + &toml::to_string(&scaling)?));
     output::print(text.map_err(|error| Error::setting("config", error.to_string()))?)
 }
 
@@ -151,10 +155,10 @@ fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 fn run(serve: Serve) -> Result<()> {
-    let settings = serve.settings()?;
+    let (settings, scaling) = serve.settings()?;
     log::init(&settings)?;
     check_resource_limits(&settings);
-    let serving = serve::serve(settings, shutdown_signal(), |settings, identity| {
+    let serving = serve::serve_with(settings, scaling, shutdown_signal(), |settings, identity| {
         let banner = [
             format!("treering node {} of cluster {:?}", identity.node.0, settings.cluster),
             format!("  clients  {}", settings.listen),

@@ -1,7 +1,7 @@
 //! The Raft leader's handling of proposals: checks them against the limits, and commits them.
 
 use super::log::Log;
-use super::peers::Peers;
+use super::peers::{Peers, SCALING_PROTOCOL};
 use super::state::{Change, MetaState, Outcome};
 use super::voters::Voters;
 use super::{LogTypes, MetaError, Payload, limits};
@@ -32,6 +32,12 @@ impl Leader {
     pub(super) async fn commit(&self, payload: Payload) -> CommitResult {
         let change = match payload {
             Payload::Reports(reports) => return self.commit_reports(reports).await,
+            Payload::Swaps(_) if !self.all_support(SCALING_PROTOCOL) => {
+                return Err(MetaError::Refused(
+                    "some nodes are down or run an older version; start or upgrade them".to_owned(),
+                ));
+            }
+            Payload::Swaps(_) => return self.write(payload).await,
             Payload::Change(change) => change,
         };
         let removed_node = match change {
@@ -134,7 +140,7 @@ impl Leader {
                 "a batched log entry may contain only progress reports".to_owned(),
             ));
         }
-        if self.all_support_batches() {
+        if self.all_support(1) {
             return self.write(Payload::Reports(reports)).await;
         }
         // Each entry is synced separately. Writing them one at a time lets heartbeats go out in
@@ -146,12 +152,12 @@ impl Leader {
         Ok(committed)
     }
 
-    fn all_support_batches(&self) -> bool {
+    fn all_support(&self, protocol: u32) -> bool {
         let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
         let state = self.state.borrow().clone();
         let members = membership.nodes().map(|(id, _)| NodeId(*id));
         let mut nodes = members.chain(state.addresses.keys().copied());
-        nodes.all(|node| node == self.node || self.peers.contact(node).protocol >= 1)
+        nodes.all(|node| node == self.node || self.peers.contact(node).protocol >= protocol)
     }
 
     async fn write(&self, payload: Payload) -> CommitResult {

@@ -64,7 +64,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use treering_lsm::{Db, KeyspaceOptions};
 use treering_replication::base::ids::{Epoch, NodeId};
-use treering_replication::cluster::Command;
+use treering_replication::cluster::{Command, ReplicaSwap};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -89,6 +89,8 @@ openraft::declare_raft_types!(
 enum Payload {
     /// Progress reports of tablet migrations, applied in order. Requires protocol 1 on every node.
     Reports(Vec<Command>),
+    /// Replica swaps that balance load. Requires protocol 3 on every node.
+    Swaps(Vec<ReplicaSwap>),
     /// One change, encoded as in protocol 0.
     #[serde(untagged)]
     Change(Change),
@@ -334,6 +336,13 @@ impl Meta {
             tracing::warn!("a keyspace change is committed, but some nodes have not applied it");
         }
         Ok(outcome)
+    }
+
+    /// Commits replica swaps. Fails while any node runs a version that cannot apply them.
+    pub(crate) async fn swap_replicas(&self, swaps: Vec<ReplicaSwap>) -> Result<(), MetaError> {
+        let (_, index) = self.propose_with_retry(Payload::Swaps(swaps)).await?;
+        self.await_applied(index).await;
+        Ok(())
     }
 
     /// Proposes the commands of the replication layer until `queue` is closed. Failed commands are

@@ -130,7 +130,7 @@ impl RpcSender {
 }
 
 fn is_batch(entry: &Entry<LogTypes>) -> bool {
-    matches!(entry.payload, EntryPayload::Normal(Payload::Reports(_)))
+    matches!(&entry.payload, EntryPayload::Normal(it) if !matches!(it, Payload::Change(_)))
 }
 
 impl AppendRange {

@@ -25,7 +25,10 @@ use treering_replication::base::ids::NodeId;
 /// - 0: the first release, which reports no version.
 /// - 1: adds batched log entries and the epochs in `Hello`.
 /// - 2: adds stamps and recovery.
-pub(crate) const PROTOCOL: u32 = 2;
+/// - 3: adds replica swaps, autoscaling and slower heartbeats to learners.
+pub(crate) const PROTOCOL: u32 = 3;
+/// The first version that can apply replica swaps and autoscaler steps.
+pub(super) const SCALING_PROTOCOL: u32 = 3;
 /// The first version that fences the old voters after a recovery.
 pub(super) const RECOVERY_PROTOCOL: u32 = 2;
 

@@ -50,6 +50,12 @@ fn apply_entries(
                 }
                 Outcome::Done
             }
+            EntryPayload::Normal(Payload::Swaps(swaps)) => {
+                match state.cluster.apply_swaps(&swaps) {
+                    Ok(()) => Outcome::Done,
+                    Err(error) => Outcome::Refused(error.to_string()),
+                }
+            }
             EntryPayload::Membership(new_membership) => {
                 membership = Membership::new(last, new_membership);
                 Outcome::Done

@@ -16,6 +16,7 @@
 //! | [`rebalance_progress`] | Estimates the remaining time of rebalancing. |
 
 pub mod backup_streamer;
+pub(crate) mod balancer;
 pub mod checkpoint;
 pub(crate) mod copy_check;
 pub mod events;

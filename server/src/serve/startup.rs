@@ -4,11 +4,13 @@ use crate::admission::MemoryPlan;
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::meta::{Address, StoredMeta};
+use crate::net::tls::Certificates;
 use crate::node::checkpoint;
 use crate::node::copy_check::{CopyCheck, Verdict};
 use crate::node::identity::{self, Identity};
 use crate::node::rebuild::Rebuild;
-use crate::settings::Settings;
+use crate::settings::{Scaling, Settings};
+use std::sync::Arc;
 use tokio::net::TcpListener;
 use treering_lsm::{Db, Options};
 
@@ -16,8 +18,9 @@ use treering_lsm::{Db, Options};
 /// is first set aside, and the node joins again.
 pub(super) async fn open_and_identify(
     settings: &Settings,
+    _scaling: &Scaling,
     address: &mut Address,
-    peer_listener: &TcpListener,
+    (peer_listener, _certificates): (&TcpListener, &Option<Arc<Certificates>>),
     clock: Clock,
 ) -> Result<(Db, Identity)> {
     let dialer = settings.dialer();

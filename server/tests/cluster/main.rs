@@ -8,12 +8,17 @@
 )]
 
 mod address_reuse;
+mod autoscale;
 mod backup;
+mod balancing;
 mod cli;
 mod configuration;
+mod founders;
 mod full_disk;
+mod gossip;
 mod http;
 mod interchange;
+mod kubernetes;
 mod metadata;
 mod network;
 mod network_partition;

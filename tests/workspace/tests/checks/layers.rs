@@ -8,12 +8,13 @@ const LAYERS: [(&str, &str); 3] = [
     ("lsm", "base io format mem file version job db compat"),
     (
         "replication",
-        "base version placement cluster store membership engine quorum local node sim compat",
+        "base version placement cluster store membership balance autoscale engine quorum local \
+         node sim compat",
     ),
     (
         "server",
-        "base admission net client settings driver meta node service serve command compat \
-         allocator",
+        "base admission net client settings driver meta node autoscale service serve command \
+         compat allocator",
     ),
 ];
 

@@ -1,0 +1,124 @@
+//! The settings for forming, balancing and resizing a cluster.
+//!
+//! They share the flags, the environment and the configuration file with [`super::Settings`], but
+//! are separate types, because programs construct that one field by field.
+
+use super::{PartialSettings, check_peer_addresses, parse_bytes, with_unit};
+use crate::base::error::{Error, Result};
+use clap::Args;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+
+/// The keys of [`PartialScaling`] in a configuration file.
+const KEYS: [&str; 5] = ["founders", "balance", "move-bandwidth", "cpu-limit", "provisioner"];
+
+/// Scaling settings from flags, environment variables or a file, before validation and defaults.
+#[derive(Args, Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+#[non_exhaustive]
+pub struct PartialScaling {
+    /// Peer addresses of the nodes that form a new cluster together, comma-separated and the same
+    /// on every node. They start a cluster only if all of them respond and none has data; otherwise
+    /// an empty node joins through them
+    #[arg(long, env = "TREERING_FOUNDERS", value_name = "HOST:PORT", value_delimiter = ',')]
+    pub founders: Option<Vec<String>>,
+    /// Move tablets away from nodes that are much busier or fuller than their weight warrants. The
+    /// value on the metadata leader applies [default: true]
+    #[arg(long, env = "TREERING_BALANCE", num_args = 0..=1, default_missing_value = "true")]
+    pub balance: Option<bool>,
+    /// Maximum bytes per second that this node copies for tablet moves, such as 64MiB. 0 sets no
+    /// limit. With auto, moves slow down while the node serves requests [default: auto]
+    #[arg(long, env = "TREERING_MOVE_BANDWIDTH", value_name = "SIZE")]
+    pub move_bandwidth: Option<String>,
+    /// Number of CPU cores that count as 100% utilization of this node, such as 0.5. It does not
+    /// throttle the process [default: the cgroup quota, or else the number of cores]
+    #[arg(long, env = "TREERING_CPU_LIMIT", value_name = "CORES")]
+    pub cpu_limit: Option<f64>,
+    /// Source of machines for `treering autoscale`: local, or kubernetes:NAMESPACE/STATEFULSET
+    /// [default: local]
+    #[arg(long, env = "TREERING_PROVISIONER", value_name = "NAME")]
+    pub provisioner: Option<String>,
+}
+
+/// The validated scaling settings, with defaults filled in.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub struct Scaling {
+    /// The peer addresses of the nodes that form a new cluster together.
+    pub founders: Vec<String>,
+    /// Whether this node balances tablets by load while it is the metadata leader.
+    pub balance: bool,
+    /// The limit on the bytes per second that this node copies for tablet moves.
+    pub move_bandwidth: MoveBandwidth,
+    /// The number of cores that count as 100% utilization, or `None` to detect it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_limit: Option<f64>,
+    /// The source of machines for the autoscaler.
+    pub provisioner: String,
+}
+
+/// The limit on the bytes per second that a node copies for tablet moves.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum MoveBandwidth {
+    /// Moves slow down while the node serves requests.
+    Auto,
+    /// A fixed number of bytes per second. 0 sets no limit.
+    Fixed(u64),
+}
+
+impl Serialize for MoveBandwidth {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
+        match self {
+            MoveBandwidth::Auto => to.serialize_str("auto"),
+            MoveBandwidth::Fixed(bytes) => with_unit(bytes, to),
+        }
+    }
+}
+
+impl Default for Scaling {
+    fn default() -> Scaling {
+        PartialScaling::default().complete().expect("the defaults are valid")
+    }
+}
+
+impl PartialScaling {
+    /// Reads all settings from a TOML file.
+    pub fn read_all(path: &Path) -> Result<(PartialSettings, PartialScaling)> {
+        crate::base::toml_file::parse_split(path, &crate::net::dial::read(path)?, &KEYS)
+    }
+
+    /// Merges two sets of settings. Values in `self` take precedence over those in `other`.
+    pub fn or(self, other: PartialScaling) -> PartialScaling {
+        PartialScaling {
+            founders: self.founders.or(other.founders),
+            balance: self.balance.or(other.balance),
+            move_bandwidth: self.move_bandwidth.or(other.move_bandwidth),
+            cpu_limit: self.cpu_limit.or(other.cpu_limit),
+            provisioner: self.provisioner.or(other.provisioner),
+        }
+    }
+
+    /// Validates the settings and fills in defaults.
+    pub fn complete(self) -> Result<Scaling> {
+        let move_bandwidth = match self.move_bandwidth.as_deref() {
+            None | Some("auto") => MoveBandwidth::Auto,
+            Some(text) => MoveBandwidth::Fixed(parse_bytes(text).ok_or_else(|| {
+                let detail = format!("invalid size {text:?}; use auto, 0 or a size such as 64MiB");
+                Error::setting("move-bandwidth", detail)
+            })?),
+        };
+        if let Some(cores) = self.cpu_limit.filter(|cores| !(0.001..=1e6).contains(cores)) {
+            let detail = format!("{cores} is out of range; use 0.001 to 1000000 cores");
+            return Err(Error::setting("cpu-limit", detail));
+        }
+        Ok(Scaling {
+            founders: check_peer_addresses("founders", &self.founders.unwrap_or_default())?,
+            balance: self.balance.unwrap_or(true),
+            move_bandwidth,
+            cpu_limit: self.cpu_limit,
+            provisioner: self.provisioner.unwrap_or_else(|| "local".to_owned()),
+        })
+    }
+}
