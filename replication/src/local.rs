@@ -150,6 +150,7 @@ impl Engine for Local {
                     };
                     return cx.respond_error(id, error);
                 }
+                cx.count_write(&write);
                 let change = |entry: crate::engine::Entry| match entry.value {
                     Some(value) => Change::Put(column_family, entry.key.stored().clone(), value),
                     None => Change::Delete(column_family, entry.key.stored().clone()),
@@ -195,6 +196,9 @@ impl Engine for Local {
             self.is_disk_full = store_response == Err(StoreError::NoSpace);
         }
         let Some((request, pending)) = self.in_flight.remove(&token) else { return };
+        if let PendingRequest::Read(keys) = &pending {
+            cx.count_read(keys.iter().map(Key::stored), &store_response);
+        }
         let response = match (pending, store_response) {
             (PendingRequest::Write { is_synced, .. }, Ok(_)) => {
                 let (replica_count, rack_count, synced_count) = (1, 1, u8::from(is_synced));

@@ -31,6 +31,7 @@ mod cluster_time;
 mod combining_lock;
 mod corruption;
 mod direct;
+mod load;
 mod results;
 mod sync;
 
@@ -43,6 +44,7 @@ use crate::net::links::Links;
 use alarm::Alarm;
 use cluster_time::AtomicClusterTime;
 use combining_lock::CombiningLock;
+use load::LoadMeter;
 use parking_lot::RwLock;
 use results::ResultSink;
 use std::collections::{BTreeMap, VecDeque};
@@ -54,6 +56,7 @@ use tokio::runtime::Handle;
 use treering_lsm::CorruptRange;
 use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
+use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
 use treering_replication::engine::{
     Action, DirectReads, QuorumMode, Request, RequestError, RequestId, Response, Ticket,
@@ -114,7 +117,8 @@ pub struct Driver {
     node_lock: CombiningLock<DriverState, Input>,
     /// The direct read handle of each keyspace. Refreshed when the epoch (the version of the
     /// cluster metadata) changes.
-    direct_reads: RwLock<BTreeMap<KeyspaceId, Arc<dyn DirectReads>>>,
+    direct_reads: RwLock<BTreeMap<KeyspaceId, (Arc<dyn DirectReads>, Tablets)>>,
+    load: LoadMeter,
     cluster_time: AtomicClusterTime,
     store: Arc<LsmStore>,
     links: Arc<Links>,
@@ -253,6 +257,7 @@ impl Driver {
         let driver = Arc::new_cyclic(|weak_driver| Driver {
             node_lock,
             direct_reads: RwLock::default(),
+            load: LoadMeter::new(),
             cluster_time: AtomicClusterTime::default(),
             store,
             links,
@@ -353,6 +358,7 @@ impl Driver {
         let input = Input::Request(keyspace, request, mode, Box::new(callback));
         match self.node_lock.try_enqueue(inbox_count_max, input) {
             Err(Input::Request(.., callback)) => {
+                self.load.count_rejection();
                 callback(overloaded(RETRY_AFTER_MS));
                 false
             }
@@ -492,7 +498,11 @@ impl Driver {
         let epoch = state.node.cluster().epoch();
         if epoch != state.epoch {
             state.epoch = epoch;
-            *self.direct_reads.write() = state.node.direct_reads();
+            let with_tablets = |(id, reads)| {
+                Some((id, (reads, state.node.cluster().keyspace(id).ok()?.settings().tablets)))
+            };
+            let direct_reads = state.node.direct_reads().into_iter().filter_map(with_tablets);
+            *self.direct_reads.write() = direct_reads.collect();
         }
         let peers = state.node.peers();
         self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
@@ -532,6 +542,9 @@ impl Driver {
             self.links.send(to, message);
         }
         for (callback, response) in state.responses.drain(..) {
+            if matches!(response.response, Response::Refused(RequestError::Overloaded { .. })) {
+                self.load.count_rejection();
+            }
             callback(response);
         }
         for command in state.commands.drain(..) {

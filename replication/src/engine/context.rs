@@ -3,7 +3,8 @@
 //! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
 //! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
 
-use super::{RequestError, Response};
+use super::{RequestError, Response, Write};
+use crate::balance::{KeyspaceTraffic, Traffic};
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
 use crate::base::coding::put_varint;
@@ -11,7 +12,7 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::cluster::{Cluster, Command, Keyspace, ReplicaSet};
 use crate::membership::{CounterHistory, Peers, SKEW_MAX_MS};
-use crate::store::StoreRequest;
+use crate::store::{StoreError, StoreRequest, StoreResponse};
 use crate::version::{Conflict, Dot, Incarnation};
 use bytes::Bytes;
 use std::cmp::Reverse;
@@ -178,6 +179,12 @@ impl Default for SloppyState {
     }
 }
 
+/// The load measurements that all keyspaces of a node share.
+#[derive(Debug, Default)]
+pub(crate) struct LocalLoad {
+    pub(crate) traffic: Traffic,
+}
+
 /// The environment of one step of an engine: the node's state, and methods that queue [`Action`]s.
 #[derive(Debug)]
 pub struct EngineContext<'a> {
@@ -206,6 +213,7 @@ pub struct EngineContext<'a> {
     pub(crate) timers: &'a mut Timers,
     pub(crate) budgets: &'a Budgets,
     pub(crate) sloppy: &'a mut SloppyState,
+    pub(crate) load: &'a mut LocalLoad,
     pub(crate) arena: &'a mut BytesArena,
     pub(crate) actions: &'a mut Vec<Action>,
 }
@@ -214,6 +222,39 @@ impl<'a> EngineContext<'a> {
     /// Returns the metadata of the engine's keyspace.
     pub fn keyspace(&self) -> &'a Keyspace {
         self.keyspace
+    }
+
+    /// Returns the recorder for the requests that this node serves as a replica. Load balancing
+    /// and autoscaling use these counts.
+    #[inline]
+    pub fn traffic(&mut self) -> KeyspaceTraffic<'_> {
+        self.load.traffic.keyspace(self.id, self.keyspace.settings().tablets)
+    }
+
+    /// Counts a read of `keys`, or a scan, that the store has answered with `response`.
+    pub(crate) fn count_read<'k>(
+        &mut self,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+        response: &Result<StoreResponse, StoreError>,
+    ) {
+        let mut traffic = self.traffic();
+        match response {
+            Ok(StoreResponse::Values(values)) => {
+                for (key, value) in keys.into_iter().zip(values) {
+                    traffic.record(key, value.as_ref().map_or(0, Bytes::len));
+                }
+            }
+            Ok(StoreResponse::Page { entries, .. }) => traffic.record_page(entries),
+            Ok(StoreResponse::Written) | Err(_) => {}
+        }
+    }
+
+    /// Counts a client's write that this node applies.
+    pub(crate) fn count_write(&mut self, write: &Write) {
+        let mut traffic = self.traffic();
+        for entry in &write.entries {
+            traffic.record(entry.key.stored(), entry.value.as_ref().map_or(0, Bytes::len));
+        }
     }
 
     /// Returns the replica set of `tablet`.

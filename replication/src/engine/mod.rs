@@ -38,7 +38,7 @@ pub use request::{
 };
 pub use response::{Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
 
-pub(crate) use context::{SloppyState, put_envelope};
+pub(crate) use context::{LocalLoad, SloppyState, put_envelope};
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};

@@ -26,6 +26,7 @@ mod control;
 mod features;
 mod journal;
 mod lagging_peers;
+mod tablet_load;
 
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
@@ -34,8 +35,8 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::{Cluster, Command, Phase};
 use crate::engine::{
-    Action, DirectReads, Engine, EngineContext, Identity, Level, Now, QuorumMode, Read, Request,
-    RequestError, RequestId, SloppyState, Ticket, Timers, Write,
+    Action, DirectReads, Engine, EngineContext, Identity, Level, LocalLoad, Now, QuorumMode, Read,
+    Request, RequestError, RequestId, SloppyState, Ticket, Timers, Write,
 };
 use crate::membership::{CounterHistory, Gossip, GossipTimer, HEARTBEAT_US, NodeLoad, Peers};
 use crate::store::{Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResponse};
@@ -161,6 +162,7 @@ pub struct Node {
     budgets: Budgets,
     features: Features,
     sloppy: SloppyState,
+    local_load: LocalLoad,
 }
 
 /// A write of the cluster state that is in flight.
@@ -219,6 +221,7 @@ impl Node {
             budgets: Budgets::default(),
             features: Features::default(),
             sloppy: SloppyState::default(),
+            local_load: LocalLoad::default(),
         }
     }
 
@@ -492,6 +495,7 @@ impl Node {
             timers: &mut self.timers,
             budgets: &self.budgets,
             sloppy: &mut self.sloppy,
+            load: &mut self.local_load,
             arena: &mut self.arena,
             actions,
         };

@@ -11,6 +11,8 @@ use super::{
     Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse, hash_of,
     matches_hashes,
 };
+use crate::base::ids::{KeyspaceId, TabletId};
+use crate::base::token::Tablets;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -132,6 +134,22 @@ impl LsmStore {
     /// Those of [`Keyspace::compact_range`].
     pub fn discard(&self, family: ColumnFamily, range: &CorruptRange) -> Result<(), Error> {
         self.keyspace(family)?.compact_range(Some((&range.smallest, &range.largest)))
+    }
+
+    /// Returns the approximate size of a tablet's records in SST files.
+    ///
+    /// # Errors
+    /// Those of [`Keyspace::estimate`].
+    pub fn tablet_bytes(
+        &self,
+        id: KeyspaceId,
+        tablets: Tablets,
+        tablet: TabletId,
+    ) -> Result<u64, Error> {
+        let Some(keyspace) = self.keyspace_to_read(ColumnFamily::Records(id))? else {
+            return Ok(0);
+        };
+        Ok(keyspace.estimate(span_bounds(&Span::tablet(tablets, tablet)))?.file_bytes)
     }
 
     fn keyspace_name(column_family: ColumnFamily) -> String {

@@ -36,7 +36,9 @@ pub(super) enum ClusterCommand {
     /// clock skew above 500 ms, which the line below it describes. "owns" is the node's share of
     /// all tablet replicas. "on disk" is the size of its SSTs, without memtables and the WAL.
     /// "repair age" is the longest time since anti-entropy repair last found one of its tablets
-    /// equal on all replicas.
+    /// equal on all replicas. "cpu" is the share of its CPU capacity in use, and "requests/s"
+    /// counts the reads and writes that it serves as a replica. Hot tablets and hot keys are listed
+    /// last.
     Status {
         #[command(flatten)]
         target: Target,
@@ -244,7 +246,7 @@ fn client(channel: Channel) -> AdminClient<Channel> {
 /// Fetches the cluster status. With `at_rest`, the node first waits for rebalancing to finish. With
 /// `with_roots`, the status includes the Merkle root of every tablet replica.
 async fn fetch_status(target: &Target, at_rest: bool, with_roots: bool) -> Result<StatusResponse> {
-    let request = StatusRequest { is_local: false, at_rest, with_roots };
+    let request = StatusRequest { at_rest, with_roots, ..StatusRequest::default() };
     let send = async |channel, request| client(channel).status(request).await;
     Ok(target.call(Effect::Read, request, send).await?.into_inner())
 }

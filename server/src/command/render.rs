@@ -7,8 +7,10 @@
 //! Names, addresses and error messages come from users and from other nodes, so the text forms
 //! escape them.
 
+mod load;
+
 use crate::base::text::escape;
-use crate::base::wire::v1::{KeyspaceStatus, NodeStatus, StatusResponse};
+use crate::base::wire::v1::{KeyspaceStatus, NodeLoad, NodeStatus, StatusResponse};
 use crate::node::health::{describe_skew, is_skewed};
 use serde_json::{Value, json};
 use std::fmt::Write;
@@ -76,7 +78,7 @@ fn faults(status: &StatusResponse) -> Vec<String> {
 /// Renders the output of `treering status`.
 pub(super) fn status(status: &StatusResponse) -> String {
     let keyspaces: String = status.keyspaces.iter().map(keyspace_line).collect();
-    format!("{}\n{}\n{keyspaces}", heading(status), node_table(status))
+    format!("{}\n{}\n{keyspaces}{}", heading(status), node_table(status), load::hot_spots(status))
 }
 
 fn heading(status: &StatusResponse) -> String {
@@ -107,6 +109,8 @@ fn node_table(status: &StatusResponse) -> String {
         "on disk",
         "uptime",
         "repair age",
+        "cpu",
+        "requests/s",
     ];
     let mut rows = vec![(header.map(str::to_owned), Vec::new())];
     rows.extend(status.nodes.iter().map(|node| (node_row(status, node), node_notes(node))));
@@ -123,7 +127,7 @@ fn node_table(status: &StatusResponse) -> String {
     text
 }
 
-fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
+fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 11] {
     let node_replica_count: usize =
         status.keyspaces.iter().map(|it| count_replicas(it, node.id)).sum();
     let tablets = status.keyspaces.iter().flat_map(|it| &it.tablets);
@@ -136,6 +140,7 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
         _ => "up",
     };
     let if_up = |text: String| if node.is_down { "-".to_owned() } else { text };
+    let load = |text: fn(&NodeLoad) -> String| node.load.as_ref().map_or("-".to_owned(), text);
     [
         node.id.to_string(),
         state.to_owned(),
@@ -146,6 +151,8 @@ fn node_row(status: &StatusResponse, node: &NodeStatus) -> [String; 9] {
         if_up(format_bytes(node.bytes)),
         if_up(format_duration(node.uptime_s)),
         if_up(format_duration(fold_gauge(node, OLDEST_UNVERIFIED_MS, u64::max) / 1000)),
+        load(|load| format!("{:.0}%", f64::from(load.cpu_permille) / 10.0)),
+        load(|load| load.requests_per_s.to_string()),
     ]
 }
 
@@ -156,9 +163,11 @@ fn node_notes(node: &NodeStatus) -> Vec<String> {
     let [held_count, held_bytes] =
         [HELD_RECORDS, HELD_BYTES].map(|name| fold_gauge(node, name, u64::saturating_add));
     let skew = is_skewed(node.clock_skew_ms).then(|| describe_skew(node.clock_skew_ms));
+    let rejected_per_s = node.load.as_ref().map_or(0, |load| load.rejected_per_s);
     let notes = [
         (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
         skew.map(|skew| format!("clock is {skew}: check its time synchronization")),
+        (rejected_per_s > 0).then(|| format!("overloaded: rejects {rejected_per_s} requests/s")),
         (held_count > 0).then(|| {
             let records = pluralize(held_count as usize, "record");
             format!("holds {records} ({}) as a substitute", format_bytes(held_bytes))
@@ -272,6 +281,7 @@ fn node_json(node: &NodeStatus) -> Value {
         "bytes": node.bytes,
         "trouble": node.trouble,
         "clock_skew_ms": node.clock_skew_ms,
+        "load": node.load.as_ref().map(load::json),
         "gauges": gauges.collect::<Value>(),
     })
 }

@@ -91,6 +91,11 @@ impl<S, I> CombiningLock<S, I> {
         inspect(&self.state.lock().0)
     }
 
+    /// Like [`CombiningLock::inspect`], with mutable access.
+    pub(super) fn update<T>(&self, update: impl FnOnce(&mut S) -> T) -> T {
+        update(&mut self.state.lock().0)
+    }
+
     fn process_up_to(&self, mut quota: usize, mut process: impl FnMut(&mut S, &mut VecDeque<I>)) {
         while let Some(mut guard) = self.state.try_lock() {
             // Even the worker uses bounded batches, because outputs are sent between batches.

@@ -39,7 +39,9 @@ impl Driver {
         gets: impl ExactSizeIterator<Item = Get<'a>>,
         mut on_result: impl FnMut(usize, &RecordView<'_>),
     ) {
-        let Some(direct_reads) = self.direct_reads.read().get(&keyspace).cloned() else { return };
+        let Some((direct_reads, tablets)) = self.direct_reads.read().get(&keyspace).cloned() else {
+            return;
+        };
         let mut key_buffer = Vec::with_capacity(ESTIMATED_KEY_BYTES * gets.len());
         let mut started_reads = Vec::with_capacity(gets.len());
         for (index, Get { key, sort, level }) in gets.enumerate() {
@@ -58,6 +60,8 @@ impl Driver {
         let now_ms = self.cluster_time_ms();
         let keys: Vec<&[u8]> =
             started_reads.iter().map(|(key, ..)| &key_buffer[key.clone()]).collect();
+        let mut traffic = self.load.direct_reads();
+        let mut traffic = traffic.keyspace(keyspace, tablets);
         self.store.visit_cached(ColumnFamily::Records(keyspace), &keys, |position, record| {
             let (_, index, level, token) = started_reads[position];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)
@@ -67,6 +71,7 @@ impl Driver {
                 // which delays the read until the time is known.
                 && (now_ms.is_some() || view.expires.is_none())
             {
+                traffic.record(keys[position], record.map_or(0, <[u8]>::len));
                 on_result(index, view);
             }
         });

@@ -20,6 +20,7 @@ use prometheus_client::registry::{Registry, Unit};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use treering_replication::membership::NodeLoad;
 use treering_replication::quorum::metrics as quorum;
 
 /// The `method` label of the request latency histogram.
@@ -378,6 +379,8 @@ impl Collector for ScrapeCollector {
             metric.encode(descriptor)?;
         }
         let node_id = self.driver.inspect(|node| node.id());
+        let load = self.driver.inspect(|node| node.load(node_id)).unwrap_or_default();
+        encode_load(&mut encoder, load)?;
         let skew_ms = self.driver.clock_skews_ms().get(&node_id).copied().unwrap_or(0);
         let help =
             "Seconds by which this node's clock is ahead of the cluster time; negative if behind";
@@ -422,6 +425,44 @@ impl Collector for ScrapeCollector {
         }
         Ok(())
     }
+}
+
+/// Exports the load that this node reports to the balancer and the autoscaler.
+fn encode_load(encoder: &mut DescriptorEncoder<'_>, load: NodeLoad) -> Result<(), fmt::Error> {
+    let gauges = [
+        (
+            "load_cpu_ratio",
+            "CPU use over the last 5 s, as a fraction of the node's capacity",
+            f64::from(load.cpu_permille) / 1000.0,
+        ),
+        (
+            "load_requests_per_second",
+            "Reads and writes per second that this node served as a replica over the last 5 s",
+            f64::from(load.requests_per_s),
+        ),
+        (
+            "load_rejections_per_second",
+            "Requests and connections per second rejected as overloaded over the last 5 s",
+            f64::from(load.rejected_per_s),
+        ),
+        (
+            "load_hot_key_ratio",
+            "Fraction of this node's requests that go to its busiest partition key; 0 if none is \
+             hot",
+            f64::from(load.hot_key_permille) / 1000.0,
+        ),
+        ("load_disk_used_bytes", "Size of this node's SST files", load.disk_used_bytes as f64),
+        (
+            "load_disk_capacity_bytes",
+            "Size of this node's SST files plus the free space of its file system",
+            load.disk_capacity_bytes as f64,
+        ),
+    ];
+    for (name, help, value) in gauges {
+        let descriptor = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        ConstGauge::new(value).encode(descriptor)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

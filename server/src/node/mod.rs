@@ -13,16 +13,20 @@
 //! | [`metrics`] | Exports Prometheus metrics. |
 //! | [`events`] | Logs the cluster and health changes that concern an operator. |
 //! | `health` | Classifies storage faults and clock skew. |
+//! | `load_sampler`, `cpu` | Measure the node's load. |
+//! | `balancer` | Swaps replicas between busy and quiet nodes. |
 //! | [`rebalance_progress`] | Estimates the remaining time of rebalancing. |
 
 pub mod backup_streamer;
 pub(crate) mod balancer;
 pub mod checkpoint;
 pub(crate) mod copy_check;
+mod cpu;
 pub mod events;
 pub(crate) mod health;
 pub mod identity;
 pub mod keyspace_names;
+mod load_sampler;
 pub mod metrics;
 pub mod peer_discovery;
 pub mod rebalance_progress;

@@ -3,6 +3,7 @@
 //! A tablet is a token range of a keyspace. In the messages, its `members` are its replicas, and a
 //! move is its migration to other nodes.
 
+mod load;
 mod until_revoked;
 
 use super::response::{denial_error, new_error, to_status};
@@ -157,7 +158,7 @@ impl AdminService {
             return Ok(false);
         }
         let status = match self.meta.addresses().remove(&node) {
-            Some(address) => self.fetch_status(address.peer, false).await,
+            Some(address) => self.fetch_status(address.peer, StatusRequest::default()).await,
             None => None,
         };
         let Some(status) = status.filter(|it| it.id == node.0) else { return Ok(false) };
@@ -186,7 +187,7 @@ impl AdminService {
     }
 
     /// Returns this node's status, including its storage statistics and gauges.
-    fn local_status(&self) -> NodeStatus {
+    fn local_status(&self, with_tablet_loads: bool) -> NodeStatus {
         let state = self.meta.state();
         let stats = self.driver.store().db().stats();
         let fault = StorageFault::of(&self.driver.store().db().health());
@@ -219,6 +220,7 @@ impl AdminService {
                 .sum(),
             trouble: fault_message,
             gauges: gauges.collect(),
+            load: load::local_load(&self.driver, &state.cluster, with_tablet_loads),
             ..self.status_from_metadata(&state, self.node)
         }
     }
@@ -240,14 +242,16 @@ impl AdminService {
         }
     }
 
-    /// Returns this node's status and, if `with_roots` is set, the Merkle root of each tablet.
+    /// Returns this node's status and, if requested, the Merkle root of each tablet.
     /// Keyspaces whose roots cannot be read are omitted.
-    async fn local_status_with_roots(&self, with_roots: bool) -> NodeStatus {
+    async fn local_status_with_roots(&self, request: StatusRequest) -> NodeStatus {
         let service = self.clone();
         // Reading the storage engine's statistics can block on a manifest write.
-        let local_status = tokio::task::spawn_blocking(move || service.local_status()).await;
+        let local_status =
+            tokio::task::spawn_blocking(move || service.local_status(request.with_tablet_loads))
+                .await;
         let mut status = local_status.unwrap_or_default();
-        if with_roots {
+        if request.with_roots {
             let (state, store) = (self.meta.state(), Arc::clone(self.driver.store()));
             let reading = tokio::task::spawn_blocking(move || {
                 let read_roots = |(id, keyspace): (KeyspaceId, &Keyspace)| {
@@ -278,9 +282,9 @@ impl AdminService {
             leader: leader.map_or(0, |leader| leader.0),
             ..StatusResponse::default()
         };
-        let with_roots = request.with_roots;
+        let request = *request;
         if request.is_local {
-            response.nodes.push(self.local_status_with_roots(with_roots).await);
+            response.nodes.push(self.local_status_with_roots(request).await);
             self.set_clock_skews(&mut response.nodes);
             return Ok(response);
         }
@@ -289,10 +293,10 @@ impl AdminService {
         addresses.retain(|id, _| *id != self.node && state.addresses.contains_key(id));
         let requests = addresses.into_iter().map(|(id, address)| {
             let (service, address) = (self.clone(), address.peer);
-            (id, tokio::spawn(async move { service.fetch_status(address, with_roots).await }))
+            (id, tokio::spawn(async move { service.fetch_status(address, request).await }))
         });
         let requests: Vec<_> = requests.collect();
-        response.nodes.push(self.local_status_with_roots(with_roots).await);
+        response.nodes.push(self.local_status_with_roots(request).await);
         for (id, task) in requests {
             let from_metadata = self.status_from_metadata(&state, id);
             let reported = task.await.ok().flatten();
@@ -326,16 +330,16 @@ impl AdminService {
     }
 
     /// Fetches the status of the node at `address`. Returns `None` if the call fails or times out.
-    async fn fetch_status(&self, address: String, with_roots: bool) -> Option<NodeStatus> {
+    async fn fetch_status(&self, address: String, request: StatusRequest) -> Option<NodeStatus> {
         let channel = self.dialer.dial(&address).ok()?;
         let call = async move {
-            let request = StatusRequest { is_local: true, at_rest: false, with_roots };
+            let request = StatusRequest { is_local: true, at_rest: false, ..request };
             AdminClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .status(request)
                 .await
         };
-        let timeout = if with_roots { ROOTS_TIMEOUT } else { STATUS_TIMEOUT };
+        let timeout = if request.with_roots { ROOTS_TIMEOUT } else { STATUS_TIMEOUT };
         let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
         response.into_inner().nodes.into_iter().next()
     }
@@ -384,6 +388,7 @@ impl Admin for AdminService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
+        // The status names hot keys, so the token must be able to read every keyspace.
         self.authorize(&request, Right::Read)?;
         tokio::select! {
             // The revocation takes precedence if both are ready.

@@ -153,6 +153,9 @@ impl Reads {
         call: ReadCall,
         reply: StoreResult,
     ) -> Option<ReadOutcome> {
+        if let ReadCall::Read { keys, .. } = &call {
+            cx.count_read(keys, &reply);
+        }
         let (id, page) = match call {
             ReadCall::Read { id, keys } => match page_of(&keys, reply) {
                 // Above level `ONE`, a value that was read must survive a power failure.

@@ -66,6 +66,12 @@ impl FetchServer {
         call: FetchCall,
         reply: StoreResult,
     ) {
+        if let FetchCall::Read { peer, keys, tablet, .. } = &call {
+            let is_copy = || cx.keyspace().tablet(*tablet).copying().any(|node| node == *peer);
+            if !keys.is_empty() || !is_copy() {
+                cx.count_read(keys, &reply);
+            }
+        }
         let (peer, id, page) = match call {
             FetchCall::Read { peer, id, keys, .. } => match page_of(&keys, reply) {
                 Some(page) if replica.has_unsynced(&page.0) => {

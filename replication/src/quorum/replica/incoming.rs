@@ -45,6 +45,11 @@ pub(crate) fn accept(
     if !records.iter().all(is_acceptable) {
         return;
     }
+    // Only exchanges send a watermark, and they do not serve a client.
+    if watermark.is_none() {
+        let mut traffic = cx.traffic();
+        records.iter().for_each(|(key, record)| traffic.record(key, record.len()));
+    }
     let tablet = records.first().map(|(key, _)| tablet_of(cx, key));
     let was_rebuilding = tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
     let sender = Sender { node: from, request_id: id, tablet, is_blind, was_rebuilding };

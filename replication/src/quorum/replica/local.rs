@@ -134,6 +134,9 @@ impl Replica {
         owner: JobOwner,
         job: Job,
     ) -> u64 {
+        if let Job::Coordinate { write, .. } = &job {
+            cx.count_write(write);
+        }
         let id = io.next_id();
         let keys = job.keys();
         let locks = locks_of(&keys);

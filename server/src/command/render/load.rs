@@ -1,0 +1,137 @@
+//! Renders the load of the nodes, and their hot tablets and hot keys.
+
+use super::format_bytes;
+use crate::base::text::escape;
+use crate::base::wire::v1::{HotKey, NodeLoad, StatusResponse, TabletLoad};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// The maximum number of hot tablets, and of hot keys, in the text form.
+const LINE_COUNT_MAX: usize = 5;
+
+/// A hot tablet or key, summed over the nodes that report it.
+struct HotSpot<'a, T> {
+    first: &'a T,
+    requests_per_s: f64,
+    nodes: Vec<String>,
+}
+
+/// Sums the items of all nodes by the ID that `describe` returns with each item's rate. Returns the
+/// busiest ones first.
+fn busiest<'a, T, Id: Ord>(
+    status: &'a StatusResponse,
+    items_of: fn(&NodeLoad) -> &Vec<T>,
+    describe: impl Fn(&'a T) -> (Id, f64),
+) -> Vec<HotSpot<'a, T>> {
+    let mut spots = BTreeMap::new();
+    for node in &status.nodes {
+        for item in node.load.iter().flat_map(items_of) {
+            let (id, requests_per_s) = describe(item);
+            let new_spot = HotSpot { first: item, requests_per_s: 0.0, nodes: Vec::new() };
+            let spot = spots.entry(id).or_insert(new_spot);
+            spot.requests_per_s += requests_per_s;
+            spot.nodes.push(node.id.to_string());
+        }
+    }
+    let mut spots: Vec<_> = spots.into_values().collect();
+    spots.sort_by(|one, other| other.requests_per_s.total_cmp(&one.requests_per_s));
+    spots.truncate(LINE_COUNT_MAX);
+    spots
+}
+
+impl<T> HotSpot<'_, T> {
+    fn rate(&self) -> String {
+        let noun = if self.nodes.len() == 1 { "node" } else { "nodes" };
+        format!("{:.0} requests/s on {noun} {}", self.requests_per_s, self.nodes.join(", "))
+    }
+}
+
+fn is_truncated(key: &HotKey) -> bool {
+    key.key_bytes as usize > key.key_prefix.len()
+}
+
+/// Returns a line for each of the hottest tablets and keys.
+pub(super) fn hot_spots(status: &StatusResponse) -> String {
+    let tablets = busiest(
+        status,
+        |load| &load.hot_tablets,
+        |tablet| ((&tablet.keyspace, tablet.tablet), tablet.requests_per_s),
+    );
+    let tablets = tablets.iter().map(|spot| {
+        let TabletLoad { keyspace, tablet, disk_bytes, .. } = spot.first;
+        let (keyspace, size) = (escape(keyspace), format_bytes(*disk_bytes));
+        format!("  hot tablet {tablet} of \"{keyspace}\" ({size}): {}\n", spot.rate())
+    });
+    let keys = busiest(
+        status,
+        |load| &load.hot_keys,
+        |key| ((&key.keyspace, key.token), key.requests_per_s),
+    );
+    let keys = keys.iter().map(|spot| {
+        let key = spot.first;
+        format!(
+            "  hot key \"{}\"{} in tablet {} of \"{}\": {}\n",
+            escape(&key.key_prefix),
+            if is_truncated(key) { "..." } else { "" },
+            key.tablet,
+            escape(&key.keyspace),
+            spot.rate()
+        )
+    });
+    tablets.chain(keys).collect()
+}
+
+/// Renders the load of one node as JSON.
+pub(super) fn json(load: &NodeLoad) -> Value {
+    let tablet_json = |tablet: &TabletLoad| {
+        json!({
+            "keyspace": tablet.keyspace,
+            "tablet": tablet.tablet,
+            "requests_per_s": tablet.requests_per_s.round() as u64,
+            "bytes_per_s": tablet.bytes_per_s.round() as u64,
+            "disk_bytes": tablet.disk_bytes,
+        })
+    };
+    let key_json = |key: &HotKey| {
+        json!({
+            "keyspace": key.keyspace,
+            "tablet": key.tablet,
+            "key": escape(&key.key_prefix).to_string(),
+            "is_truncated": is_truncated(key),
+            "requests_per_s": key.requests_per_s.round() as u64,
+        })
+    };
+    json!({
+        "cpu_permille": load.cpu_permille,
+        "requests_per_s": load.requests_per_s,
+        "rejected_per_s": load.rejected_per_s,
+        "disk_used_bytes": load.disk_used_bytes,
+        "disk_capacity_bytes": load.disk_capacity_bytes,
+        "hot_tablets": load.hot_tablets.iter().map(tablet_json).collect::<Value>(),
+        "hot_keys": load.hot_keys.iter().map(key_json).collect::<Value>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::wire::v1::NodeStatus;
+
+    #[test]
+    fn hot_key_is_summed_over_nodes_and_escaped() {
+        let key = HotKey {
+            keyspace: "a\nb".to_owned(),
+            key_prefix: b"\x1b[2J\xff".to_vec().into(),
+            key_bytes: 100,
+            tablet: 7,
+            requests_per_s: 50.0,
+            ..HotKey::default()
+        };
+        let load = NodeLoad { hot_keys: vec![key], ..NodeLoad::default() };
+        let node = |id| NodeStatus { id, load: Some(load.clone()), ..NodeStatus::default() };
+        let status = StatusResponse { nodes: vec![node(1), node(3)], ..StatusResponse::default() };
+        let line = r#"  hot key "\x1b[2J\xff"... in tablet 7 of "a\nb": 100 requests/s on nodes"#;
+        assert_eq!(hot_spots(&status), format!("{line} 1, 3\n"));
+        assert_eq!(json(&load)["hot_keys"][0]["key"], r"\x1b[2J\xff");
+    }
+}

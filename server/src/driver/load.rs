@@ -1,0 +1,71 @@
+//! Collects the request counts of the state machine and of direct reads.
+
+use super::Driver;
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use treering_replication::balance::{Rates, Traffic};
+use treering_replication::node::Node;
+
+/// The number of separate counts of direct reads. Threads share one only if there are more.
+const SHARD_COUNT: usize = 64;
+
+/// Aligned so that two threads do not write to the same cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Shard(Mutex<Traffic>);
+
+/// The request counts and rates of a node.
+pub(super) struct LoadMeter {
+    direct_reads: Vec<Shard>,
+    /// Requests that the driver or the state machine has rejected as overloaded.
+    rejection_count: AtomicU64,
+    rates: Mutex<Rates>,
+}
+
+impl LoadMeter {
+    pub(super) fn new() -> LoadMeter {
+        LoadMeter {
+            direct_reads: (0..SHARD_COUNT).map(|_| Shard::default()).collect(),
+            rejection_count: AtomicU64::new(0),
+            rates: Mutex::default(),
+        }
+    }
+
+    /// Returns the calling thread's count of direct reads.
+    pub(super) fn direct_reads(&self) -> MutexGuard<'_, Traffic> {
+        static THREAD_COUNT: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static SHARD: usize = THREAD_COUNT.fetch_add(1, Relaxed) % SHARD_COUNT);
+        self.direct_reads[SHARD.with(|shard| *shard)].0.lock()
+    }
+
+    pub(super) fn count_rejection(&self) {
+        self.rejection_count.fetch_add(1, Relaxed);
+    }
+}
+
+impl Driver {
+    /// Calls `update` with the state machine between two batches. Blocks until the lock is free.
+    pub(crate) fn update<T>(&self, update: impl FnOnce(&mut Node) -> T) -> T {
+        let result = self.node_lock.update(|state| update(&mut state.node));
+        self.process_inbox();
+        result
+    }
+
+    /// Adds the requests since the last call, `seconds` ago, to the rates.
+    pub(crate) fn update_rates(&self, seconds: f64) {
+        let shards = self.load.direct_reads.iter();
+        let mut parts: Vec<Traffic> = shards.map(|it| std::mem::take(&mut *it.0.lock())).collect();
+        parts.push(self.update(Node::take_traffic));
+        self.load.rates.lock().add(seconds, parts);
+    }
+
+    /// Returns the recent request rates. Requests never wait for this lock.
+    pub(crate) fn rates(&self) -> MutexGuard<'_, Rates> {
+        self.load.rates.lock()
+    }
+
+    /// Returns the number of requests and connections that any limit has rejected since startup.
+    pub(crate) fn rejection_count(&self) -> u64 {
+        self.load.rejection_count.load(Relaxed) + self.admission.rejection_count()
+    }
+}

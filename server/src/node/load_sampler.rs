@@ -1,0 +1,106 @@
+//! Measures this node's load once a second, and passes it to gossip.
+
+use super::cpu;
+use crate::base::clock::Clock;
+use crate::driver::Driver;
+use crate::settings::{Scaling, Settings};
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::Weak;
+use std::time::Duration;
+use treering_replication::membership::NodeLoad;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The number of intervals over which CPU use and rejections are averaged.
+const INTERVAL_COUNT: usize = 5;
+
+/// The cumulative counters of the process at one time.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    time: Duration,
+    cpu_time: Duration,
+    rejection_count: u64,
+}
+
+/// Derives a [`NodeLoad`] from consecutive readings.
+pub(super) struct LoadSampler {
+    clock: Clock,
+    cpu_limit: Option<f64>,
+    cores: f64,
+    data: PathBuf,
+    /// Oldest first, and never empty.
+    readings: VecDeque<Reading>,
+    sample_count: u64,
+}
+
+impl LoadSampler {
+    pub(super) fn new(driver: &Driver, settings: &Settings, scaling: &Scaling) -> LoadSampler {
+        let mut sampler = LoadSampler {
+            clock: driver.admission().clock,
+            cpu_limit: scaling.cpu_limit,
+            cores: 1.0,
+            data: settings.data.clone(),
+            readings: VecDeque::new(),
+            sample_count: 0,
+        };
+        sampler.readings.push_back(sampler.read(driver));
+        sampler
+    }
+
+    /// Samples until the driver is dropped.
+    pub(super) async fn run(mut self, driver: Weak<Driver>) {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let Some(driver) = driver.upgrade() else { return };
+            // Reading the storage engine's statistics can block on a manifest write.
+            let sampling = tokio::task::spawn_blocking(move || {
+                self.sample(&driver);
+                self
+            });
+            let Ok(sampler) = sampling.await else { return };
+            self = sampler;
+        }
+    }
+
+    fn read(&self, driver: &Driver) -> Reading {
+        let (time, cpu_time) = (self.clock.elapsed(), cpu::process_time());
+        Reading { time, cpu_time, rejection_count: driver.rejection_count() }
+    }
+
+    fn sample(&mut self, driver: &Driver) {
+        // A container's quota can change while it runs.
+        if self.sample_count.is_multiple_of(60) {
+            self.cores = self.cpu_limit.unwrap_or_else(cpu::available_cores);
+        }
+        self.sample_count += 1;
+        let now = self.read(driver);
+        let (oldest, previous) = (self.readings[0], self.readings[self.readings.len() - 1]);
+        if self.readings.len() == INTERVAL_COUNT {
+            self.readings.pop_front();
+        }
+        self.readings.push_back(now);
+        driver.update_rates((now.time - previous.time).as_secs_f64());
+
+        let seconds = (now.time - oldest.time).as_secs_f64();
+        let cpu_s = now.cpu_time.saturating_sub(oldest.cpu_time).as_secs_f64();
+        let rejection_count = now.rejection_count - oldest.rejection_count;
+        let mut load = NodeLoad::default();
+        load.cpu_permille = (1000.0 * cpu_s / seconds / self.cores).round() as u32;
+        load.rejected_per_s = (rejection_count as f64 / seconds).round() as u32;
+        {
+            let rates = driver.rates();
+            let total = rates.requests_per_s();
+            let hottest_share = rates.hot_keys().first().map(|key| key.requests_per_s / total);
+            load.requests_per_s = total.round() as u32;
+            load.hot_key_permille = (1000.0 * hottest_share.unwrap_or(0.0)).round() as u32;
+        }
+        let keyspaces = driver.store().db().stats().keyspaces;
+        load.disk_used_bytes = keyspaces.iter().flat_map(|it| &it.levels).map(|it| it.bytes).sum();
+        // The capacity stays 0, which means unknown, if the file system does not report it.
+        if let Ok(disk) = rustix::fs::statvfs(&self.data) {
+            let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+            load.disk_capacity_bytes = load.disk_used_bytes.saturating_add(free_bytes);
+        }
+        driver.update(|node| node.report_load(load));
+    }
+}
