@@ -73,7 +73,17 @@ impl Cluster {
     /// # Errors
     /// [`Error::Malformed`] if the delta is corrupt, has a newer format or has another base. The
     /// state is consumed, because it may be partly updated.
-    pub fn apply_delta(mut self, bytes: &[u8]) -> Result<Cluster> {
+    pub fn apply_delta(self, bytes: &[u8]) -> Result<Cluster> {
+        self.patch(bytes, Epoch::eq)
+    }
+
+    /// Like [`Cluster::apply_delta`], but this state may be newer than the base. The result can
+    /// then be wrong, so the caller must verify it.
+    pub(crate) fn apply_overlapping_delta(self, bytes: &[u8]) -> Result<Cluster> {
+        self.patch(bytes, Epoch::le)
+    }
+
+    fn patch(mut self, bytes: &[u8], accepts_base: fn(&Epoch, &Epoch) -> bool) -> Result<Cluster> {
         let (body, _) = bytes
             .split_last_chunk::<8>()
             .filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum)
@@ -83,7 +93,7 @@ impl Cluster {
         };
         let delta: Delta =
             postcard::from_bytes(body).map_err(|error| malformed(error.to_string()))?;
-        if delta.base_epoch != self.epoch {
+        if !accepts_base(&delta.base_epoch, &self.epoch) {
             let (expected, actual) = (delta.base_epoch.0, self.epoch.0);
             return Err(malformed(format!("it applies to epoch {expected}, not {actual}")));
         }

@@ -9,7 +9,7 @@
 pub const SKEW_MAX_MS: u64 = 500;
 
 /// A change of this size between a peer's two clocks means that one of them has jumped.
-const JUMP_MS: u64 = 100;
+pub(super) const JUMP_MS: u64 = 100;
 /// A sample of a peer's clock is used for one to two windows of this length.
 const WINDOW_US: u64 = 5_000_000;
 

@@ -4,8 +4,8 @@
 //! without trusting wall clocks. A write is older if this node already knew its dot (the id that
 //! its coordinator assigned) before the client started the request.
 //!
-//! Nodes report their latest dot in heartbeats. For an unreachable node, dots found in records
-//! serve the same purpose.
+//! Nodes report their latest dot in heartbeats, which follow every other message. For an
+//! unreachable node, dots found in records serve the same purpose.
 
 use crate::base::ids::NodeId;
 use crate::version::{Actor, Dot, Watermark};
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of samples kept per node.
 const SAMPLE_COUNT_MAX: usize = 120;
-/// Minimum interval between two samples of a node.
+/// Minimum interval between two samples of a node, except for the newest one.
 const SAMPLE_INTERVAL_US: u64 = 500_000;
 /// The time that a request is assumed to spend in transit at most.
 const TRANSIT_MAX_US: u64 = 1_000_000;
@@ -53,13 +53,19 @@ impl CounterHistory {
         let dot = dot.with_actor(Actor::Strict);
         let samples = self.by_node.entry(dot.incarnation.node).or_default();
         let order = |dot: &Dot| (dot.incarnation.birth, dot.counter);
-        if samples.back().is_none_or(|(sampled_us, last)| {
-            sampled_us + SAMPLE_INTERVAL_US <= now_us && order(last) < order(&dot)
-        }) {
-            samples.push_back((now_us, dot));
-            if samples.len() > SAMPLE_COUNT_MAX {
-                samples.pop_front();
-            }
+        if samples.back().is_some_and(|(_, last)| order(last) >= order(&dot)) {
+            return;
+        }
+        // The newest dot is always kept, because its node may not report it again soon. It replaces
+        // a sample that is too close to the one before.
+        if let Some(previous) = samples.len().checked_sub(2)
+            && samples[previous + 1].0 < samples[previous].0 + SAMPLE_INTERVAL_US
+        {
+            samples.pop_back();
+        }
+        samples.push_back((now_us, dot));
+        if samples.len() > SAMPLE_COUNT_MAX {
+            samples.pop_front();
         }
     }
 

@@ -4,18 +4,40 @@
 //! A gossip identity consists of a node id and an incarnation number, so a restarted node is not
 //! affected by earlier reports that it was down. All randomness comes from a seed.
 
+use super::load::{LoadReport, LoadVersion};
 use crate::base::ids::NodeId;
 use crate::version::Incarnation;
 use bytes::Bytes;
-use foca::{AccumulatingRuntime, Config, Foca, OwnedNotification, PostcardCodec, Timer};
+use foca::{AccumulatingRuntime, Config, Foca, Member, OwnedNotification, PostcardCodec, Timer};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long an identity that was declared down is remembered. It can rejoin only after that.
 const REMEMBER_DOWN: Duration = Duration::from_secs(60);
+/// The interval between a node's probes, and the wait before it asks other nodes to probe.
+const PROBE_PERIOD: Duration = Duration::from_millis(700);
+const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a suspected node has to refute the suspicion. It is short and does not grow with the
+/// cluster, because each node confirms a verdict with its own probes.
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the protocol settings. Only the number of times that an update is relayed depends on
+/// `node_count`, logarithmically.
+fn config(node_count: usize) -> Config {
+    let node_count = u32::try_from(node_count).unwrap_or(u32::MAX).max(8);
+    Config {
+        probe_period: PROBE_PERIOD,
+        probe_rtt: DIRECT_PROBE_TIMEOUT,
+        suspect_to_down_after: SUSPICION_TIMEOUT,
+        remove_down_after: Some(REMEMBER_DOWN),
+        ..Config::new_lan(NonZeroU32::new(node_count).unwrap_or(NonZeroU32::MIN))
+    }
+}
 
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 struct Identity {
@@ -41,6 +63,52 @@ impl foca::Identity for Identity {
     }
 }
 
+/// The load reports that have arrived in gossip packets.
+#[derive(Default)]
+struct ReceivedLoads {
+    newest: BTreeMap<NodeId, LoadVersion>,
+    unread: Vec<LoadReport>,
+}
+
+/// Decides which load reports are relayed. `foca` owns one clone and [`Gossip`] another.
+#[derive(Clone, Default)]
+struct LoadRelay(Arc<Mutex<ReceivedLoads>>);
+
+impl LoadRelay {
+    fn lock(&self) -> MutexGuard<'_, ReceivedLoads> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The node that a report describes. Its newer report replaces the older one in the queue.
+struct Subject(NodeId);
+
+impl foca::Invalidates for Subject {
+    fn invalidates(&self, other: &Subject) -> bool {
+        self.0 == other.0
+    }
+}
+
+impl foca::BroadcastHandler<Identity> for LoadRelay {
+    type Key = Subject;
+    type Error = postcard::Error;
+
+    fn receive_item(
+        &mut self,
+        data: &[u8],
+        _: Option<&Identity>,
+    ) -> postcard::Result<Option<Subject>> {
+        let report: LoadReport = postcard::from_bytes(data)?;
+        let mut received = self.lock();
+        if received.newest.get(&report.node) >= Some(&report.version) {
+            return Ok(None);
+        }
+        received.newest.insert(report.node, report.version);
+        received.unread.push(report);
+        Ok(Some(Subject(report.node)))
+    }
+}
+
 /// An opaque timer, to be passed to [`Gossip::wake`] when it expires.
 #[derive(Clone, Debug)]
 pub struct GossipTimer(Timer<Identity>);
@@ -60,8 +128,10 @@ pub enum GossipAction {
 
 /// One node's instance of the gossip protocol.
 pub struct Gossip {
-    foca: Foca<Identity, PostcardCodec, SmallRng, foca::NoCustomBroadcast>,
+    foca: Foca<Identity, PostcardCodec, SmallRng, LoadRelay>,
     runtime: AccumulatingRuntime<Identity>,
+    loads: LoadRelay,
+    up: BTreeSet<NodeId>,
 }
 
 impl std::fmt::Debug for Gossip {
@@ -74,10 +144,46 @@ impl Gossip {
     /// Creates the gossip state for a newly started process.
     pub fn new(incarnation: Incarnation, seed: u64) -> Gossip {
         let identity = Identity { node: incarnation.node, incarnation: incarnation.birth };
-        let mut config = Config::new_lan(NonZeroU32::new(8).unwrap_or(NonZeroU32::MIN));
-        config.remove_down_after = Some(REMEMBER_DOWN);
-        let foca = Foca::new(identity, config, SmallRng::seed_from_u64(seed), PostcardCodec);
-        Gossip { foca, runtime: AccumulatingRuntime::new() }
+        let (random, loads) = (SmallRng::seed_from_u64(seed), LoadRelay::default());
+        let foca =
+            Foca::with_custom_broadcast(identity, config(1), random, PostcardCodec, loads.clone());
+        Gossip { foca, runtime: AccumulatingRuntime::new(), loads, up: BTreeSet::new() }
+    }
+
+    /// Adapts the protocol to a cluster of `node_count` nodes, and forgets the loads of others.
+    pub(crate) fn set_members(&mut self, node_count: usize, is_member: impl Fn(NodeId) -> bool) {
+        self.foca.set_config(config(node_count)).expect("the probe timing never changes");
+        self.loads.lock().newest.retain(|node, _| is_member(*node));
+    }
+
+    /// Returns whether `node` is a known member that has not been declared down.
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        self.up.contains(&node)
+    }
+
+    /// Adds a process that has sent a heartbeat. If it was declared down, prompts it to rejoin.
+    pub(crate) fn introduce(&mut self, process: Incarnation) -> Vec<GossipAction> {
+        let was_alone = self.is_alone();
+        let member = Member::alive(Identity { node: process.node, incarnation: process.birth });
+        // Every node receives that heartbeat, so it is not relayed. Only relaying can fail.
+        let _result = self.foca.apply_many([member].into_iter(), false, &mut self.runtime);
+        let mut actions = self.take_actions();
+        // The response to an announcement also lists the members that this node cannot reach.
+        if was_alone || !self.is_up(process.node) {
+            actions.extend(self.announce(process.node));
+        }
+        actions
+    }
+
+    /// Spreads this node's load to all nodes.
+    pub(crate) fn publish_load(&mut self, report: &LoadReport) {
+        let bytes = postcard::to_allocvec(report).expect("encoding into memory cannot fail");
+        self.foca.add_broadcast(&bytes).expect("a load report is valid and fits into a packet");
+    }
+
+    /// Returns the load reports that have arrived since the last call.
+    pub(crate) fn take_loads(&mut self) -> Vec<LoadReport> {
+        std::mem::take(&mut self.loads.lock().unread)
     }
 
     /// Returns whether no other live node is known.
@@ -119,9 +225,11 @@ impl Gossip {
         while let Some(notification) = self.runtime.to_notify() {
             match notification {
                 OwnedNotification::MemberUp(identity) => {
+                    self.up.insert(identity.node);
                     actions.push(GossipAction::Up(identity.node))
                 }
                 OwnedNotification::MemberDown(identity) => {
+                    self.up.remove(&identity.node);
                     actions.push(GossipAction::Down(identity.node))
                 }
                 _ => {}

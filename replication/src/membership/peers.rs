@@ -1,22 +1,26 @@
 //! This node's view of its peers, derived from heartbeats: reachability, message delay and clock
 //! skew.
 //!
-//! Nodes send each other a heartbeat every [`HEARTBEAT_US`]. A phi accrual failure detector
-//! compares a peer's silence with its mean heartbeat interval, so that a slow network is not
-//! mistaken for a failure. A peer whose heartbeats arrived on time becomes unreachable after 1.8 s,
-//! and one whose heartbeats arrived every 400 ms after 7.4 s.
+//! The `probes` module decides when heartbeats are exchanged. While one is awaited, a phi accrual
+//! failure detector compares the peer's silence with its mean heartbeat interval, so that a slow
+//! network is not mistaken for a failure. A peer whose heartbeats arrived on time becomes
+//! unreachable after 1.8 s, and one whose heartbeats arrived every 400 ms after 7.4 s.
 //!
 //! Time during which this node itself was paused (a suspended VM, a long step) does not count as
 //! silence. A peer's process is identified by its first *incarnation number*, which grows with
 //! every restart.
 
-use super::clock::{ClusterTime, Estimate, PeerClock, SKEW_MAX_MS, Samples, offset_ms};
+mod probes;
+#[cfg(test)]
+mod tests;
+
+use super::clock::{ClusterTime, Estimate, JUMP_MS, PeerClock, SKEW_MAX_MS, Samples, offset_ms};
 use crate::base::ids::NodeId;
 use crate::version::Dot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The interval between heartbeats.
+/// The interval between two ticks, and so between the heartbeats to a peer that is being probed.
 pub const HEARTBEAT_US: u64 = 100_000;
 /// The phi value at which a peer becomes unreachable. A live peer is silent for that long with
 /// probability 10^-8.
@@ -28,7 +32,14 @@ const PAUSE_THRESHOLD_US: u64 = 2 * HEARTBEAT_US;
 
 #[derive(Clone, Copy, Debug)]
 struct Peer {
-    last_heartbeat_us: u64,
+    /// When the last heartbeat arrived, or when this node began to await the next one.
+    silent_since_us: u64,
+    /// Whether a heartbeat is expected. Only then does silence count.
+    is_awaited: bool,
+    /// Whether the peer sends heartbeats on request, instead of at every tick.
+    answers_probes: bool,
+    /// Whether the peer is due for a probe, usually because of other traffic.
+    wants_probe: bool,
     /// The moving average of the heartbeat interval. It is at least [`HEARTBEAT_US`], because
     /// otherwise a burst of delayed heartbeats would make the next one overdue immediately.
     mean_interval_us: f64,
@@ -41,12 +52,16 @@ struct Peer {
     /// previous one. This is the minimum latency plus the offset between the two monotonic clocks.
     min_transit_us: [i64; 2],
     window_end_us: u64,
+    window_sample_count: u32,
 }
 
 /// The length of a window for `min_transit_us`. Old samples expire because the clocks drift.
 const TRANSIT_WINDOW_US: u64 = 5_000_000;
+/// A window lasts until it has this many samples, so that a few delayed heartbeats of a rarely
+/// probed peer do not become its baseline.
+const TRANSIT_SAMPLE_COUNT_MIN: u32 = 4;
 
-/// The message that each node periodically sends to every peer.
+/// The message that shows a peer that the sender is alive, and carries its clocks.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Heartbeat {
     /// The first incarnation number of the sender's process. It identifies the process, and so the
@@ -73,6 +88,9 @@ pub struct Peers {
     estimate: Estimate,
     /// How far the latest reachable clock is ahead of a provisional estimate.
     uncertainty_ms: u64,
+    /// The offset of the local wall clock when the peers were last told about it.
+    announced_offset_ms: Option<i64>,
+    rotations: probes::Rotations,
 }
 
 impl Peers {
@@ -98,12 +116,18 @@ impl Peers {
         if heartbeat.birth > peer.process {
             (peer.process, peer.min_transit_us) = (heartbeat.birth, [i64::MAX; 2]);
         }
-        let interval = monotonic_us.saturating_sub(peer.last_heartbeat_us);
+        let interval =
+            if peer.is_awaited { monotonic_us.saturating_sub(peer.silent_since_us) } else { 0 };
         let interval = (interval as f64).min(4.0 * HEARTBEAT_US as f64);
         let mean = peer.mean_interval_us + INTERVAL_WEIGHT * (interval - peer.mean_interval_us);
         peer.mean_interval_us = mean.max(HEARTBEAT_US as f64);
-        peer.last_heartbeat_us = monotonic_us;
-        if monotonic_us >= peer.window_end_us {
+        peer.silent_since_us = monotonic_us;
+        (peer.is_awaited, peer.answers_probes) = (true, false);
+        peer.window_sample_count = peer.window_sample_count.saturating_add(1);
+        if monotonic_us >= peer.window_end_us
+            && peer.window_sample_count >= TRANSIT_SAMPLE_COUNT_MIN
+        {
+            peer.window_sample_count = 0;
             peer.window_end_us = monotonic_us + TRANSIT_WINDOW_US;
             peer.min_transit_us = [i64::MAX, peer.min_transit_us[0]];
         }
@@ -156,14 +180,14 @@ impl Peers {
             monotonic_us.saturating_sub(self.last_tick_us).saturating_sub(PAUSE_THRESHOLD_US);
         if paused_us > 0 {
             for peer in self.by_node.values_mut() {
-                peer.last_heartbeat_us =
-                    peer.last_heartbeat_us.saturating_add(paused_us).min(monotonic_us);
+                peer.silent_since_us =
+                    peer.silent_since_us.saturating_add(paused_us).min(monotonic_us);
             }
         }
         self.last_tick_us = monotonic_us;
     }
 
-    /// Returns whether a heartbeat from `node` has arrived recently.
+    /// Returns false if a heartbeat from `node` is overdue.
     ///
     /// A node that has never sent one counts as reachable until [`Peers::expect`] starts its
     /// timeout.
@@ -182,6 +206,7 @@ impl Peers {
         let peer = self.by_node.entry(node).or_insert_with(|| Peer::new(monotonic_us));
         if !std::mem::replace(&mut peer.is_member, true) {
             *self.member_count.get_or_insert(0) += 1;
+            peer.wants_probe = true;
         }
     }
 
@@ -285,8 +310,14 @@ impl Peers {
     }
 
     /// Updates the cluster time and records whether most reachable clocks agree with the local one.
-    /// To be called with every heartbeat that this node sends.
+    /// To be called at every tick.
     pub fn check_clock(&mut self, monotonic_us: u64, wall_ms: u64) {
+        let local_offset_ms = offset_ms(monotonic_us, wall_ms);
+        if self.announced_offset_ms.is_none_or(|old| old.abs_diff(local_offset_ms) > JUMP_MS) {
+            // The peers' samples of this clock are outdated, and their clocks may have jumped too.
+            self.announced_offset_ms = Some(local_offset_ms);
+            self.by_node.values_mut().for_each(|peer| peer.wants_probe = true);
+        }
         if let Some(member_count) = self.member_count {
             let samples = self.clock_samples(monotonic_us, wall_ms, member_count);
             let latest = samples.clocks.iter().copied().max();
@@ -297,7 +328,6 @@ impl Peers {
             };
         }
         let reachable = self.by_node.values().filter(|peer| self.phi(peer, monotonic_us) < PHI_MAX);
-        let local_offset_ms = (wall_ms as i64).wrapping_sub((monotonic_us / 1000) as i64);
         let agrees = |peer: &&Peer| {
             peer.has_clock() && peer.clock.offset_ms().abs_diff(local_offset_ms) <= SKEW_MAX_MS
         };
@@ -321,10 +351,15 @@ impl Peers {
     /// Returns the suspicion level: -log10 of the probability that a live peer is silent for this
     /// long, assuming exponentially distributed heartbeat intervals.
     fn phi(&self, peer: &Peer, monotonic_us: u64) -> f64 {
+        self.silence_us(peer, monotonic_us) as f64
+            / (peer.mean_interval_us * std::f64::consts::LN_10)
+    }
+
+    /// Returns for how long this node has awaited a heartbeat from `peer`.
+    fn silence_us(&self, peer: &Peer, monotonic_us: u64) -> u64 {
         // The first step after a pause runs before `tick` has detected the pause.
         let observed_us = monotonic_us.min(self.last_tick_us.saturating_add(PAUSE_THRESHOLD_US));
-        let silence = observed_us.saturating_sub(peer.last_heartbeat_us) as f64;
-        silence / (peer.mean_interval_us * std::f64::consts::LN_10)
+        if peer.is_awaited { observed_us.saturating_sub(peer.silent_since_us) } else { 0 }
     }
 }
 
@@ -332,184 +367,22 @@ impl Peer {
     /// Creates the state for a peer that has not sent a heartbeat yet.
     fn new(monotonic_us: u64) -> Peer {
         Peer {
-            last_heartbeat_us: monotonic_us,
+            silent_since_us: monotonic_us,
+            is_awaited: true,
+            answers_probes: false,
+            wants_probe: false,
             mean_interval_us: HEARTBEAT_US as f64,
             process: 0,
             clock: PeerClock::default(),
             is_member: false,
             min_transit_us: [i64::MAX; 2],
             window_end_us: 0,
+            window_sample_count: 0,
         }
     }
 
     /// Returns true once a heartbeat has supplied a reading of the peer's clocks.
     fn has_clock(&self) -> bool {
         self.min_transit_us != [i64::MAX; 2]
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PEER: NodeId = NodeId(2);
-
-    fn heartbeat(wall_ms: u64, monotonic_us: u64) -> Heartbeat {
-        Heartbeat { birth: 1, wall_ms, steady_us: monotonic_us, named: None }
-    }
-
-    fn peers_with_regular_heartbeats(seconds: u64) -> Peers {
-        let mut peers = Peers::default();
-        for count in 0..seconds * 10 {
-            peers.tick(count * HEARTBEAT_US);
-            peers.record_heartbeat(
-                PEER,
-                count * HEARTBEAT_US,
-                heartbeat(1000, 77 + count * HEARTBEAT_US),
-            );
-        }
-        peers
-    }
-
-    #[test]
-    fn silent_peer_is_unreachable_until_next_heartbeat() {
-        let mut peers = peers_with_regular_heartbeats(10);
-        assert!(peers.is_reachable(PEER, 10_500_000));
-        for count in 100..200 {
-            peers.tick(count * HEARTBEAT_US);
-        }
-        assert!(!peers.is_reachable(PEER, 20_000_000));
-        peers.record_heartbeat(PEER, 20_000_000, heartbeat(1000, 20_000_000));
-        assert!(peers.is_reachable(PEER, 20_100_000));
-        assert!(peers.is_reachable(NodeId(9), 0), "an unregistered node counts as reachable");
-    }
-
-    #[test]
-    fn local_pause_keeps_peers_reachable() {
-        let mut peers = peers_with_regular_heartbeats(10);
-        peers.tick(60_000_000);
-        assert!(peers.is_reachable(PEER, 60_000_000));
-    }
-
-    #[test]
-    fn peers_are_reachable_before_first_tick_after_pause() {
-        // The request arrives before the tick that detects the pause.
-        let mut peers = peers_with_regular_heartbeats(10);
-        assert!(peers.is_reachable(PEER, 60_000_000));
-        peers.tick(60_000_000);
-        assert!(peers.is_reachable(PEER, 61_000_000));
-    }
-
-    #[test]
-    fn late_ticks_still_detect_dead_peer() {
-        let mut peers = peers_with_regular_heartbeats(10);
-        for count in 1..=40 {
-            peers.tick(10_000_000 + count * 250_000);
-        }
-        assert!(!peers.is_reachable(PEER, 20_000_000));
-    }
-
-    #[test]
-    fn heartbeat_burst_keeps_peer_reachable() {
-        // A link stalls for several seconds and then delivers a burst, with intervals close to 0.
-        let mut peers = peers_with_regular_heartbeats(10);
-        for _ in 0..50 {
-            peers.record_heartbeat(PEER, 14_000_000, heartbeat(1000, 14_000_000));
-        }
-        peers.tick(14_000_000);
-        assert!(peers.is_reachable(PEER, 14_150_000));
-    }
-
-    #[test]
-    fn extreme_peer_clock_counts_as_skewed() {
-        let mut peers = Peers::default();
-        peers.record_heartbeat(PEER, 0, heartbeat(1 << 63, u64::MAX));
-        assert!(!peers.can_trust_clock(0, 0), "either of two disagreeing clocks may be wrong");
-        peers.record_heartbeat(NodeId(3), 0, heartbeat(0, 0));
-        assert!(peers.can_trust_clock(0, 0));
-        assert!(peers.delay_us(PEER, 1, 0, 1 << 63).is_some());
-    }
-
-    #[test]
-    fn minority_clock_is_not_trusted() {
-        let mut peers = Peers::default();
-        for node in 2..=4 {
-            peers.record_heartbeat(NodeId(node), 0, heartbeat(4_600_000, 0));
-        }
-        assert_eq!(peers.skew_ms(0, 1_000_000), 3_600_000);
-        assert!(!peers.can_trust_clock(0, 1_000_000));
-        assert!(peers.can_trust_clock(0, 4_600_100), "the local clock was corrected");
-        let mut peers = Peers::default();
-        peers.record_heartbeat(NodeId(2), 0, heartbeat(4_600_000, 0));
-        peers.record_heartbeat(NodeId(3), 0, heartbeat(1_000_001, 0));
-        assert!(peers.can_trust_clock(0, 1_000_000), "only a peer's clock is wrong");
-        peers.check_clock(0, 1_000_000);
-        peers.retain(|node| node == NodeId(2));
-        assert!(peers.can_trust_clock(0, 1_000_000), "the local clock was just confirmed");
-        assert!(
-            !peers.can_trust_clock(0, 900_000),
-            "the local clock has jumped since it was confirmed"
-        );
-        assert!(!peers.can_trust_clock(0, 4_600_000 - 2 * SKEW_MAX_MS));
-    }
-
-    #[test]
-    fn extreme_clock_values_do_not_panic() {
-        for wall_ms in [0, i64::MAX as u64, 1 << 63, u64::MAX] {
-            let mut peers = Peers::default();
-            peers.record_heartbeat(PEER, 0, heartbeat(wall_ms, u64::MAX));
-            peers.record_heartbeat(NodeId(3), 0, heartbeat(wall_ms, 0));
-            assert!(!peers.can_trust_clock(0, 1_000_000));
-        }
-    }
-
-    #[test]
-    fn message_delay_excludes_clock_offset() {
-        let peers = peers_with_regular_heartbeats(10);
-        assert_eq!(peers.delay_us(PEER, 1, 10_000_000, 77 + 10_000_000), Some(0));
-        assert_eq!(peers.delay_us(PEER, 1, 10_400_000, 77 + 10_000_000), Some(400_000));
-        assert_eq!(peers.delay_us(NodeId(9), 1, 0, 0), None);
-    }
-
-    #[test]
-    fn queued_heartbeats_are_not_reported_as_skew() {
-        let mut peers = Peers::default();
-        let others = [PEER, NodeId(3)];
-        others.into_iter().for_each(|node| peers.expect(node, 0));
-        for (sent_ms, received_ms) in [(0, 0), (100, 3100)] {
-            let (monotonic_us, wall_ms) = (received_ms * 1000, 1_000_000 + received_ms);
-            peers.tick(monotonic_us);
-            for node in others {
-                peers.record_heartbeat(
-                    node,
-                    monotonic_us,
-                    heartbeat(1_000_000 + sent_ms, sent_ms * 1000),
-                );
-            }
-            peers.check_clock(monotonic_us, wall_ms);
-            assert_eq!(peers.own_clock_skew_ms(monotonic_us, wall_ms), Some(0));
-            assert_eq!(peers.peer_clock_skew_ms(PEER, monotonic_us), Some(0));
-        }
-    }
-
-    #[test]
-    fn peer_restart_resets_delay_baseline() {
-        // A restart resets the peer's monotonic clock. With the old baseline, the requests that it
-        // forwards would appear to be hours old.
-        let mut peers = peers_with_regular_heartbeats(10);
-        assert_eq!(
-            peers.delay_us(PEER, 2, 10_500_000, 0),
-            None,
-            "the new process has not sent a heartbeat yet"
-        );
-        peers.record_heartbeat(PEER, 10_500_000, Heartbeat { birth: 2, ..heartbeat(1000, 3) });
-        assert_eq!(peers.delay_us(PEER, 2, 10_500_100, 103), Some(0));
-        assert_eq!(
-            peers.delay_us(PEER, 1, 10_500_100, 9_000_000),
-            None,
-            "the message is from the previous process"
-        );
-        peers.record_heartbeat(PEER, 10_500_200, heartbeat(1000, 9_000_000));
-        assert_eq!(peers.delay_us(PEER, 2, 10_500_300, 303), Some(0));
     }
 }

@@ -1,13 +1,15 @@
 //! Control messages, which nodes exchange independently of any keyspace: heartbeats, gossip and the
 //! cluster state.
 
-use super::features::SLOPPY_KEY;
+use super::features::{ANSWERS_PROBES, IS_PROBE, SLOPPY_KEY, flags_of};
+use super::state_transfer::Deltas;
 use super::{FEATURES_TOKEN, GOSSIP_TOKEN_BASE, HEARTBEAT_TOKEN, Node};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{Action, Now, put_envelope};
-use crate::membership::{GossipAction, HEARTBEAT_US, Heartbeat};
+use crate::membership::{Gossip, GossipAction, HEARTBEAT_US, Heartbeat, LoadReport};
 use crate::store::{Change, ColumnFamily, StoreRequest};
+use crate::version::Incarnation;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -21,18 +23,40 @@ pub(super) enum Control {
     Behind,
     /// The encoded cluster state.
     Cluster(Bytes),
+    // Version 0.1.0 cannot decode the following variants, so it is never sent them.
+    /// A heartbeat with the sender's load.
+    HeartbeatWithLoad(Heartbeat, LoadReport),
+    /// The recent changes of the cluster state.
+    Deltas(Deltas),
+    /// Requests the whole cluster state, because the deltas did not apply.
+    NeedsState,
 }
 
 impl Node {
-    pub(super) fn send_control(&self, to: NodeId, control: &Control, actions: &mut Vec<Action>) {
+    fn encode_control(&self, control: &Control) -> Vec<u8> {
         let mut bytes = Vec::new();
         put_envelope(&mut bytes, self.cluster.epoch(), KeyspaceId(0));
-        let mut message =
-            postcard::to_extend(control, bytes).expect("encoding into memory cannot fail");
-        if matches!(control, Control::Heartbeat(_)) {
-            self.peers.put_trailer(&mut message);
-            message.push(self.features.trailer());
-        }
+        postcard::to_extend(control, bytes).expect("encoding into memory cannot fail")
+    }
+
+    pub(super) fn send_control(&self, to: NodeId, control: &Control, actions: &mut Vec<Action>) {
+        actions.push(Action::Send { to, message: Bytes::from(self.encode_control(control)) });
+    }
+
+    fn send_heartbeat(&self, now: Now, to: NodeId, flags: u8, actions: &mut Vec<Action>) {
+        let heartbeat = Heartbeat {
+            birth: self.identity.process(),
+            wall_ms: now.wall_ms(),
+            steady_us: now.steady_us,
+            named: self.identity.last_dot(),
+        };
+        let load = self.loads.get(self.id).filter(|_| self.peers.answers_probes(to));
+        let mut message = self.encode_control(&match load {
+            Some(load) => Control::HeartbeatWithLoad(heartbeat, load),
+            None => Control::Heartbeat(heartbeat),
+        });
+        self.peers.put_trailer(&mut message);
+        message.push(self.features.trailer() | flags);
         actions.push(Action::Send { to, message: Bytes::from(message) });
     }
 
@@ -47,15 +71,11 @@ impl Node {
         let Ok((control, trailer)) = postcard::take_from_bytes::<Control>(body) else { return };
         match control {
             Control::Heartbeat(heartbeat) => {
-                self.peers.record_heartbeat_with_trailer(from, now.steady_us, heartbeat, trailer);
-                self.features.record(from, trailer);
-                // `named` is the last dot (write id) that the sender has assigned.
-                if let Some(dot) = heartbeat.named.filter(|dot| dot.incarnation.node == from) {
-                    self.counter_history.record(now.steady_us, dot);
-                }
-                if epoch < self.cluster.epoch() {
-                    self.send_cluster_state(now, from, epoch, actions);
-                }
+                self.receive_heartbeat(now, (from, epoch), heartbeat, trailer, actions);
+            }
+            Control::HeartbeatWithLoad(heartbeat, load) => {
+                self.record_load(load);
+                self.receive_heartbeat(now, (from, epoch), heartbeat, trailer, actions);
             }
             Control::Gossip(packet) => {
                 if let Some(gossip) = &mut self.gossip {
@@ -63,61 +83,84 @@ impl Node {
                     self.apply_gossip_actions(now, gossip_actions, actions);
                 }
             }
-            Control::Behind => self.send_cluster_state(now, from, epoch, actions),
+            Control::Behind => self.update_lagging_peer(now, from, epoch, actions),
             Control::Cluster(bytes) => {
                 if let Ok(cluster) = Cluster::decode(&bytes) {
                     self.adopt(now, cluster, actions);
                 }
             }
+            Control::Deltas(deltas) => self.receive_deltas(now, (from, epoch), deltas, actions),
+            Control::NeedsState => {
+                let cluster = Bytes::from(self.cluster.encode());
+                self.send_control(from, &Control::Cluster(cluster), actions);
+            }
         }
     }
 
-    /// Sends the cluster state to a peer that is at the outdated `epoch`, if a copy is due.
-    pub(super) fn send_cluster_state(
+    fn receive_heartbeat(
         &mut self,
         now: Now,
-        to: NodeId,
-        epoch: Epoch,
+        (from, epoch): (NodeId, Epoch),
+        heartbeat: Heartbeat,
+        trailer: &[u8],
         actions: &mut Vec<Action>,
     ) {
-        if self.lagging_peers.should_send(now.steady_us, to, epoch, self.cluster.tablet_count()) {
-            let cluster = Bytes::from(self.cluster.encode());
-            self.send_control(to, &Control::Cluster(cluster), actions);
+        let known_process = self.peers.process(from);
+        // The sender repeats its probe until this node can answer it.
+        if heartbeat.birth < known_process || !self.has_started() {
+            return;
+        }
+        self.peers.record_heartbeat_with_trailer(from, now.steady_us, heartbeat, trailer);
+        let flags = flags_of(trailer);
+        self.features.record(from, flags);
+        if flags & ANSWERS_PROBES != 0 {
+            self.peers.record_probe_support(from, flags & IS_PROBE != 0);
+        }
+        if flags & IS_PROBE != 0 {
+            self.send_heartbeat(now, from, 0, actions);
+        }
+        // `named` is the last dot (write id) that the sender has assigned.
+        if let Some(dot) = heartbeat.named.filter(|dot| dot.incarnation.node == from) {
+            self.counter_history.record(now.steady_us, dot);
+        }
+        if let Some(gossip) = &mut self.gossip
+            && (heartbeat.birth > known_process || !gossip.is_up(from))
+        {
+            let process = Incarnation { node: from, birth: heartbeat.birth };
+            let gossip_actions = gossip.introduce(process);
+            self.apply_gossip_actions(now, gossip_actions, actions);
+        }
+        self.update_lagging_peer(now, from, epoch, actions);
+    }
+
+    fn record_load(&mut self, report: LoadReport) {
+        if report.node != self.id && self.cluster.node(report.node).is_some() {
+            self.loads.record(report);
         }
     }
 
-    /// Runs the periodic work: sends heartbeats, updates the failure detector, reports the adopted
-    /// epoch, and joins the gossip group if necessary.
+    /// Runs the periodic work: updates the failure detector, sends probes, reports the adopted
+    /// epoch, and publishes this node's load.
     pub(super) fn on_heartbeat_timer(&mut self, now: Now, actions: &mut Vec<Action>) {
         self.set_timer(now.steady_us + HEARTBEAT_US, HEARTBEAT_TOKEN);
         self.peers.tick(now.steady_us);
         self.peers.check_clock(now.steady_us, now.wall_ms());
-        let others = self.cluster.nodes().map(|node| node.id).filter(|id| *id != self.id);
-        let others: Vec<NodeId> = others.collect();
         self.counter_history.tick(now.steady_us);
         // A dot with counter 0 still covers all earlier incarnations.
-        let last_dot = self.identity.last_dot();
-        if let Some(dot) = last_dot {
+        if let Some(dot) = self.identity.last_dot() {
             self.counter_history.record(now.steady_us, dot);
         }
-        for node in &others {
-            let (incarnation_number, monotonic_us, wall_ms) =
-                (self.identity.process(), now.steady_us, now.wall_ms());
-            let heartbeat = Heartbeat {
-                birth: incarnation_number,
-                wall_ms,
-                steady_us: monotonic_us,
-                named: last_dot,
-            };
-            self.send_control(*node, &Control::Heartbeat(heartbeat), actions);
+        for node in self.peers.start_probes(self.id, now.steady_us) {
+            self.send_heartbeat(now, node, IS_PROBE, actions);
         }
         self.report_epoch(actions);
         self.update_features(actions);
         if let Some(gossip) = &mut self.gossip
-            && gossip.is_alone()
+            && let Some(load) =
+                self.loads.take_due(self.id, now.steady_us, self.cluster.nodes.len())
+            && !self.peers.has_old_peer()
         {
-            let gossip_actions = others.iter().flat_map(|node| gossip.announce(*node)).collect();
-            self.apply_gossip_actions(now, gossip_actions, actions);
+            gossip.publish_load(&load);
         }
     }
 
@@ -151,13 +194,12 @@ impl Node {
                     self.gossip_timers.insert(token, timer);
                     self.set_timer(now.steady_us.saturating_add(after_us), token);
                 }
-                GossipAction::Up(node) => {
-                    self.down.remove(&node);
-                }
-                GossipAction::Down(node) => {
-                    self.down.insert(node);
-                }
+                // A probe confirms the verdict, or finds that the node is reachable again.
+                GossipAction::Up(node) | GossipAction::Down(node) => self.peers.request_probe(node),
             }
+        }
+        for report in self.gossip.as_mut().map(Gossip::take_loads).unwrap_or_default() {
+            self.record_load(report);
         }
     }
 }

@@ -11,8 +11,19 @@ use std::collections::BTreeMap;
 /// The system key that exists once sloppy quorums are enabled.
 pub(super) const SLOPPY_KEY: &[u8] = b"sloppy";
 
+// The flags in the last byte of a heartbeat.
 const IS_SUPPORTED: u8 = 1;
 const IS_ENABLED: u8 = 2;
+/// The sender answers probes, and understands deltas and load reports.
+pub(super) const ANSWERS_PROBES: u8 = 4;
+/// The heartbeat is a probe.
+pub(super) const IS_PROBE: u8 = 8;
+
+/// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes them
+/// and takes 8 bytes.
+pub(super) fn flags_of(trailer: &[u8]) -> u8 {
+    trailer.get(trailer.len() / 8 * 8).copied().unwrap_or(0)
+}
 
 /// The optional protocol features of this node and its peers.
 #[derive(Debug, Default)]
@@ -25,13 +36,12 @@ pub(super) struct Features {
 impl Features {
     /// Returns the byte to append to a heartbeat.
     pub(super) fn trailer(&self) -> u8 {
-        IS_SUPPORTED | (u8::from(self.is_enabled) * IS_ENABLED)
+        IS_SUPPORTED | ANSWERS_PROBES | (u8::from(self.is_enabled) * IS_ENABLED)
     }
 
-    /// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes
-    /// them and takes 8 bytes.
-    pub(super) fn record(&mut self, peer: NodeId, trailer: &[u8]) {
-        self.flags.insert(peer, trailer.get(trailer.len() / 8 * 8).copied().unwrap_or(0));
+    /// Records the flags of a heartbeat from `peer`.
+    pub(super) fn record(&mut self, peer: NodeId, flags: u8) {
+        self.flags.insert(peer, flags);
     }
 
     /// Enables sloppy quorums if all nodes support them, and disables them if an older node has

@@ -7,13 +7,13 @@
 //!
 //! The node handles everything that the keyspaces share:
 //!
-//! - **Incarnations** (see [`Incarnation`]), which keep write ids unique. On every start, and
-//!   whenever an engine ends the current incarnation, the node picks a larger incarnation number.
-//!   It syncs the number to disk before any write uses it.
-//! - **The cluster state.** A node sends its state to peers with an older epoch, so it is enough
+//! - **Incarnations** (see [`Incarnation`](crate::version::Incarnation)), which keep write ids
+//!   unique. On every start, and whenever an engine ends the current incarnation, the node picks a
+//!   larger incarnation number. It syncs the number to disk before any write uses it.
+//! - **The cluster state.** A node sends its changes to peers with an older epoch, so it is enough
 //!   that one node follows the metadata log. A message from a newer epoch is deferred until that
 //!   epoch is known.
-//! - **Failure detection**, with heartbeats and gossip.
+//! - **Failure detection and load reports**, with gossip and probes.
 //! - **Capabilities.** The node rejects requests that the keyspace's engine does not support.
 //!
 //! Every message starts with an envelope. Keyspace 0 marks a control message between nodes.
@@ -26,43 +26,41 @@ mod control;
 mod features;
 mod journal;
 mod lagging_peers;
+mod persistence;
+mod requests;
+mod state_transfer;
 mod tablet_load;
 
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
 use crate::base::coding::take_varint;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
-use crate::base::planted::{Bug, planted};
-use crate::cluster::{Cluster, Command, Phase};
+use crate::cluster::Cluster;
 use crate::engine::{
-    Action, DirectReads, Engine, EngineContext, Identity, Level, LocalLoad, Now, QuorumMode, Read,
-    Request, RequestError, RequestId, SloppyState, Ticket, Timers, Write,
+    Action, DirectReads, Engine, EngineContext, Identity, LocalLoad, Now, QuorumMode, Request,
+    RequestId, SloppyState, Ticket, Timers,
 };
-use crate::membership::{CounterHistory, Gossip, GossipTimer, HEARTBEAT_US, NodeLoad, Peers};
-use crate::store::{Change, ColumnFamily, Span, StoreError, StoreRequest, StoreResponse};
-use crate::version::Incarnation;
+use crate::membership::{CounterHistory, Gossip, GossipTimer, Loads, NodeLoad, Peers};
+use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
 use bytes::{Buf, Bytes};
 use control::Control;
-use features::{Features, SLOPPY_KEY};
+use features::Features;
 use journal::Journal;
 use lagging_peers::LaggingPeers;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use persistence::PendingSave;
+use state_transfer::DeltaLog;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::{EngineFactory as MakeEngine, create_engine as make_engine};
 
-/// The origin of incarnation numbers, in Unix seconds: the start of 2026. Small numbers keep
-/// records short.
-const INCARNATION_ORIGIN_S: u64 = 1_767_225_600;
 /// Maximum number of deferred messages from newer epochs. Further messages are dropped, and their
 /// senders retransmit them.
 const DEFERRED_COUNT_MAX: usize = 1024;
 /// Maximum total size of the deferred messages, not counting the last one.
 const DEFERRED_BYTES_MAX: usize = 16 << 20;
-
-const INCARNATION_KEY: &[u8] = b"birth";
 
 /// Tokens for the node's own store requests and timers.
 const LOAD_TOKEN: u64 = 1;
@@ -135,8 +133,6 @@ pub struct Node {
     gossip: Option<Gossip>,
     gossip_timers: BTreeMap<u64, GossipTimer>,
     last_gossip_timer: u64,
-    /// The nodes that gossip has declared down.
-    down: BTreeSet<NodeId>,
     timers: Timers,
     /// Messages from newer epochs, held until this node learns their epoch.
     deferred_messages: VecDeque<(NodeId, Bytes)>,
@@ -155,7 +151,8 @@ pub struct Node {
     /// failed because the disk was full.
     synced_epoch: Epoch,
     lagging_peers: LaggingPeers,
-    loads: BTreeMap<NodeId, NodeLoad>,
+    deltas: DeltaLog,
+    loads: Loads,
     is_loaded: bool,
     is_starting_incarnation: bool,
     arena: BytesArena,
@@ -163,15 +160,6 @@ pub struct Node {
     features: Features,
     sloppy: SloppyState,
     local_load: LocalLoad,
-}
-
-/// A write of the cluster state that is in flight.
-#[derive(Clone, Copy, Debug)]
-struct PendingSave {
-    epoch: Epoch,
-    is_synced: bool,
-    /// The number of dropped keyspaces whose data this write deletes.
-    dropped_count: usize,
 }
 
 impl std::fmt::Debug for Node {
@@ -204,7 +192,6 @@ impl Node {
             gossip: None,
             gossip_timers: BTreeMap::new(),
             last_gossip_timer: 0,
-            down: BTreeSet::new(),
             timers,
             deferred_messages: VecDeque::new(),
             startup_states: [None, None],
@@ -214,7 +201,8 @@ impl Node {
             saved_epoch: Epoch(0),
             synced_epoch: Epoch(0),
             lagging_peers: LaggingPeers::default(),
-            loads: BTreeMap::new(),
+            deltas: DeltaLog::default(),
+            loads: Loads::default(),
             is_loaded: false,
             is_starting_incarnation: false,
             arena: BytesArena::default(),
@@ -226,7 +214,8 @@ impl Node {
     }
 
     /// Limits the memory of the requests that this node coordinates to about `bytes`. Requests
-    /// beyond the limit fail with [`RequestError::Overloaded`]. By default there is no limit.
+    /// beyond the limit fail with [`Overloaded`](crate::engine::RequestError::Overloaded). By
+    /// default there is no limit.
     pub fn limit_request_memory(&mut self, bytes: usize) {
         self.budgets = Budgets::new(bytes);
     }
@@ -274,24 +263,25 @@ impl Node {
         self.has_started() && self.engines.values().all(|engine| engine.has_started())
     }
 
-    /// Returns the nodes that gossip has declared down, or that have timed out without sending this
-    /// process a heartbeat.
+    /// Returns the nodes that are down: gossip does not consider them alive, and this node's own
+    /// probes of them fail.
     ///
-    /// This is for operators, who may decide to remove them. Request routing does not use it.
+    /// This is for operators and for the autoscaler. Request routing does not use it.
     pub fn down(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let is_up = |node| self.gossip.as_ref().is_some_and(|gossip| gossip.is_up(node));
         let others = self.cluster.nodes().map(|node| node.id).filter(|node| *node != self.id);
-        others.filter(|node| self.down.contains(node) || self.peers.is_silent(*node))
+        others.filter(move |node| !is_up(*node) && self.peers.has_failed_probes(*node))
     }
 
     /// Sets this node's load, which gossip spreads to the other nodes.
     pub fn report_load(&mut self, load: NodeLoad) {
-        self.loads.insert(self.id, load);
+        self.loads.record_own(self.id, self.identity.process(), load);
     }
 
     /// Returns the latest load that `node` has reported, or `None` if none has arrived. The report
     /// of a node that is down is outdated.
     pub fn load(&self, node: NodeId) -> Option<NodeLoad> {
-        self.loads.get(&node).copied()
+        self.loads.get(node).map(|report| report.load)
     }
 
     /// Returns the read fast path of each keyspace that has one. The result changes only when the
@@ -390,82 +380,6 @@ impl Node {
         }
     }
 
-    fn request(
-        &mut self,
-        now: Now,
-        id: RequestId,
-        keyspace: KeyspaceId,
-        mut request: Request,
-        mode: QuorumMode,
-        actions: &mut Vec<Action>,
-    ) {
-        let mut reject = |error| {
-            let response = crate::engine::Response::Refused(error);
-            actions.push(Action::Answer { request: id, answer: response });
-        };
-        // Only the first incarnation is required here. Later ones affect only the assignment of
-        // dots, so the node keeps serving between them.
-        if !self.has_started() {
-            return reject(RequestError::Overloaded { retry_after_ms: 50 });
-        }
-        if let Err(error) = request.check() {
-            return reject(error);
-        }
-        if matches!(&request, Request::Write(Write { taken: Some(_), .. })) {
-            return reject(RequestError::invalid(
-                "the write's `taken` field is reserved for nodes; leave it unset",
-            ));
-        }
-        let Some(engine) = self.engines.get(&keyspace) else {
-            let detail = match self.cluster.keyspace(keyspace) {
-                Ok(state) => format!(
-                    "the keyspace uses the replication engine {:?}, which this node does not have",
-                    state.settings().engine
-                ),
-                Err(_) => format!("keyspace {keyspace} is not known on this node"),
-            };
-            return reject(RequestError::invalid(detail));
-        };
-        let capabilities = engine.capabilities();
-        let (level, has_context, is_scan) = match &request {
-            Request::Write(write) => {
-                (write.level, write.entries.iter().any(|entry| entry.seen.is_some()), false)
-            }
-            Request::Read(read) => {
-                (read.level, false, matches!(read.what, crate::engine::ReadTarget::Span { .. }))
-            }
-        };
-        let missing_feature = match level {
-            Level::Linearizable if !capabilities.linearizable => {
-                Some("linearizable reads and writes")
-            }
-            Level::LocalQuorum | Level::EachQuorum if !capabilities.datacenters => {
-                Some("datacenter-aware consistency levels")
-            }
-            _ if has_context && !capabilities.siblings => Some("contexts"),
-            _ if is_scan && !capabilities.scans => Some("scans"),
-            _ => None,
-        };
-        if let Some(missing_feature) = missing_feature {
-            let settings = self.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
-            let name = settings.map_or("", |settings| &settings.engine);
-            let detail = format!(
-                "the replication engine {name:?} of this keyspace does not support \
-                 {missing_feature}"
-            );
-            return reject(RequestError::invalid(detail));
-        }
-        let retry_ms = self.cluster.keyspace(keyspace).map_or(0, |it| it.settings().retry_ms);
-        let (Request::Write(Write { timeout_ms, .. }) | Request::Read(Read { timeout_ms, .. })) =
-            &mut request;
-        // The protocol assumes that no message of a request is in flight for longer than
-        // `retry_ms`.
-        *timeout_ms = (*timeout_ms).min(retry_ms);
-        self.with_engine(now, keyspace, actions, |engine, cx| {
-            engine.request_in_mode(cx, id, request, mode)
-        });
-    }
-
     fn has_started(&self) -> bool {
         self.identity.process() != 0
     }
@@ -499,7 +413,13 @@ impl Node {
             arena: &mut self.arena,
             actions,
         };
+        let action_count = cx.actions.len();
         step(&mut **engine, &mut cx);
+        for action in &actions[action_count..] {
+            if let Action::Send { to, .. } = action {
+                self.peers.request_probe(*to);
+            }
+        }
     }
 
     fn receive(&mut self, now: Now, from: NodeId, mut message: Bytes, actions: &mut Vec<Action>) {
@@ -525,9 +445,7 @@ impl Node {
             }
             return self.send_control(from, &Control::Behind, actions);
         }
-        if epoch < self.cluster.epoch() {
-            self.send_cluster_state(now, from, epoch, actions);
-        }
+        self.update_lagging_peer(now, from, epoch, actions);
         message.advance(envelope_bytes);
         self.with_engine(now, keyspace, actions, |engine, cx| {
             engine.receive(cx, from, epoch, message);
@@ -562,7 +480,12 @@ impl Node {
         }
         self.cluster = cluster;
         self.save(actions);
-        self.peers.retain(|node| self.cluster.node(node).is_some());
+        let is_member = |node| self.cluster.node(node).is_some();
+        self.peers.retain(is_member);
+        self.loads.retain(is_member);
+        if let Some(gossip) = &mut self.gossip {
+            gossip.set_members(self.cluster.nodes.len(), is_member);
+        }
         for node in self.cluster.nodes().filter(|node| node.id != self.id) {
             self.peers.expect(node.id, now.steady_us);
         }
@@ -570,6 +493,7 @@ impl Node {
         self.start_new_engines(now, actions);
         let ids: Vec<KeyspaceId> = self.engines.keys().copied().collect();
         let previous = std::mem::replace(&mut self.announced_cluster, self.cluster.clone());
+        self.deltas.push(&previous, &self.cluster);
         let has_same_nodes = previous.nodes == self.cluster.nodes;
         for id in ids {
             let is_unchanged = has_same_nodes && self.cluster.has_same_keyspace(&previous, id);
@@ -581,33 +505,6 @@ impl Node {
         for (from, message) in std::mem::take(&mut self.deferred_messages) {
             self.receive(now, from, message, actions);
         }
-    }
-
-    /// Saves the cluster state and deletes the data of dropped keyspaces in one atomic write. After
-    /// a crash before that write, the node loads the old state and repeats the deletion.
-    fn save(&mut self, actions: &mut Vec<Action>) {
-        self.is_unsaved = true;
-        if self.pending_save.is_some() {
-            return;
-        }
-        self.is_unsaved = false;
-        let mut changes = self.journal.save(&self.cluster);
-        for id in self.dropped_keyspaces.iter().copied() {
-            let full_span = Span { start: Bytes::new(), end: None };
-            // The records, the Merkle leaf digests and the tombstone index.
-            let column_families =
-                [ColumnFamily::Records(id), ColumnFamily::Sums(id), ColumnFamily::Graves(id)];
-            changes.extend(
-                column_families
-                    .map(|column_family| Change::DeleteSpan(column_family, full_span.clone())),
-            );
-            let system_spans = crate::quorum::saved_spans(id);
-            changes.extend(system_spans.map(|span| Change::DeleteSpan(ColumnFamily::System, span)));
-        }
-        let (epoch, is_synced) = (self.cluster.epoch(), self.cluster.is_moving());
-        self.pending_save =
-            Some(PendingSave { epoch, is_synced, dropped_count: self.dropped_keyspaces.len() });
-        self.request_store(SAVE_TOKEN, StoreRequest::Write { changes, is_synced }, actions);
     }
 
     /// Creates and starts an engine for each keyspace that has none.
@@ -623,138 +520,13 @@ impl Node {
         }
     }
 
-    /// Returns whether this node is an old replica of a tablet that switched at or before `epoch`.
-    /// Such a migration waits for this node to adopt the epoch.
-    fn is_adoption_awaited(&self, epoch: Epoch) -> bool {
-        let mut tablets = self.cluster.keyspaces().flat_map(|(_, keyspace)| keyspace.moving());
-        tablets.any(|tablet| {
-            tablet.phase() == Phase::Switched
-                && tablet.members().since <= epoch
-                && tablet.sources().contains(&self.id)
-        })
-    }
-
-    /// Reports the adopted epoch if a migration is waiting for it.
-    ///
-    /// The epoch must be synced first. Otherwise this node could restart with an older epoch and
-    /// serve reads of a tablet whose writes now go elsewhere.
-    fn report_epoch(&mut self, actions: &mut Vec<Action>) {
-        if self.is_adoption_awaited(self.synced_epoch) {
-            actions.push(Action::Propose(Command::Adopted {
-                node: self.id,
-                epoch: self.synced_epoch,
-            }));
-        }
-    }
-
-    fn request_store(&mut self, token: u64, request: StoreRequest, actions: &mut Vec<Action>) {
-        actions.push(Action::Store { ticket: Ticket { keyspace: None, token }, call: request });
-    }
-
     fn set_timer(&mut self, deadline_us: u64, token: u64) {
         self.timers.set(deadline_us, Ticket { keyspace: None, token });
     }
 
-    /// Handles the response to one of the node's own store requests.
-    fn on_store_response(
-        &mut self,
-        now: Now,
-        token: u64,
-        response: Result<StoreResponse, StoreError>,
-        actions: &mut Vec<Action>,
-    ) {
-        match (token, response) {
-            (LOAD_TOKEN, Ok(StoreResponse::Values(values))) => {
-                let decode_u64 =
-                    |value: &Bytes| Some(u64::from_le_bytes(value[..].try_into().ok()?));
-                self.incarnation_number = values.iter().flatten().find_map(decode_u64).unwrap_or(0);
-                self.features.is_enabled = values.get(1).is_some_and(Option::is_some);
-                self.request_store(LOAD_TOKEN, Journal::load_request(), actions);
-            }
-            (LOAD_TOKEN, Ok(StoreResponse::Page { entries, .. })) => {
-                self.is_loaded = true;
-                self.startup_states[0] = self.journal.load(&entries);
-                self.start_incarnation(now, actions);
-            }
-            // The store may recover, so retry. The node serves no requests until then.
-            (LOAD_TOKEN, _) => self.set_timer(now.steady_us + HEARTBEAT_US, LOAD_TOKEN),
-            (INCARNATION_TOKEN, Ok(_)) => {
-                let incarnation = Incarnation { node: self.id, birth: self.incarnation_number };
-                self.identity.begin(incarnation);
-                self.is_starting_incarnation = false;
-                if self.gossip.is_none() {
-                    self.gossip = Some(Gossip::new(incarnation, self.seed));
-                    self.set_timer(now.steady_us, HEARTBEAT_TOKEN);
-                    for cluster in std::mem::take(&mut self.startup_states).into_iter().flatten() {
-                        self.adopt(now, cluster, actions);
-                    }
-                }
-            }
-            (INCARNATION_TOKEN, Err(_)) => {
-                self.set_timer(now.steady_us + HEARTBEAT_US, INCARNATION_TOKEN)
-            }
-            (SAVE_TOKEN, response) => {
-                let Some(PendingSave { epoch, is_synced, dropped_count }) =
-                    self.pending_save.take()
-                else {
-                    return;
-                };
-                // Do not wait for a full disk: it gains space only when tablets migrate away, which
-                // needs this report.
-                if is_synced && matches!(response, Ok(_) | Err(StoreError::NoSpace)) {
-                    self.synced_epoch = epoch;
-                    self.report_epoch(actions);
-                }
-                if response.is_err() {
-                    self.journal.write_failed();
-                    self.is_unsaved = true;
-                    return self.set_timer(now.steady_us + HEARTBEAT_US, SAVE_TOKEN);
-                }
-                self.saved_epoch = epoch;
-                self.dropped_keyspaces.drain(..dropped_count);
-                if self.is_unsaved {
-                    self.save(actions);
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// Picks the next incarnation number and syncs it to disk. The incarnation starts when the
-    /// write completes.
-    fn start_incarnation(&mut self, now: Now, actions: &mut Vec<Action>) {
-        let seconds = (now.wall_ms() / 1000).saturating_sub(INCARNATION_ORIGIN_S);
-        self.incarnation_number = match planted(Bug::IncarnationReused) {
-            true => self.incarnation_number.max(1),
-            false => seconds.max(self.incarnation_number + 1),
-        };
-        self.is_starting_incarnation = true;
-        self.write_incarnation(actions);
-    }
-
-    fn write_incarnation(&mut self, actions: &mut Vec<Action>) {
-        let number = Bytes::copy_from_slice(&self.incarnation_number.to_le_bytes());
-        let changes =
-            vec![Change::Put(ColumnFamily::System, Bytes::from_static(INCARNATION_KEY), number)];
-        self.request_store(
-            INCARNATION_TOKEN,
-            StoreRequest::Write { changes, is_synced: true },
-            actions,
-        );
-    }
-
     fn wake(&mut self, now: Now, token: u64, actions: &mut Vec<Action>) {
         match token {
-            // A point read, because a store may keep the number elsewhere while its disk is full.
-            LOAD_TOKEN => {
-                let keys =
-                    [INCARNATION_KEY, SLOPPY_KEY].map(Bytes::from_static).into_iter().collect();
-                self.request_store(
-                    LOAD_TOKEN,
-                    StoreRequest::Read(ColumnFamily::System, keys),
-                    actions,
-                );
-            }
+            LOAD_TOKEN => self.start_loading(actions),
             INCARNATION_TOKEN => self.write_incarnation(actions),
             HEARTBEAT_TOKEN => self.on_heartbeat_timer(now, actions),
             SAVE_TOKEN if self.is_unsaved => self.save(actions),

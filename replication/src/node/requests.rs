@@ -1,0 +1,85 @@
+//! Validates client requests, and passes them to the engine of their keyspace.
+
+use super::Node;
+use crate::base::ids::KeyspaceId;
+use crate::engine::{
+    Action, Level, Now, QuorumMode, Read, Request, RequestError, RequestId, Write,
+};
+
+impl Node {
+    pub(super) fn request(
+        &mut self,
+        now: Now,
+        id: RequestId,
+        keyspace: KeyspaceId,
+        mut request: Request,
+        mode: QuorumMode,
+        actions: &mut Vec<Action>,
+    ) {
+        let mut reject = |error| {
+            let response = crate::engine::Response::Refused(error);
+            actions.push(Action::Answer { request: id, answer: response });
+        };
+        // Only the first incarnation is required here. Later ones affect only the assignment of
+        // dots, so the node keeps serving between them.
+        if !self.has_started() {
+            return reject(RequestError::Overloaded { retry_after_ms: 50 });
+        }
+        if let Err(error) = request.check() {
+            return reject(error);
+        }
+        if matches!(&request, Request::Write(Write { taken: Some(_), .. })) {
+            return reject(RequestError::invalid(
+                "the write's `taken` field is reserved for nodes; leave it unset",
+            ));
+        }
+        let Some(engine) = self.engines.get(&keyspace) else {
+            let detail = match self.cluster.keyspace(keyspace) {
+                Ok(state) => format!(
+                    "the keyspace uses the replication engine {:?}, which this node does not have",
+                    state.settings().engine
+                ),
+                Err(_) => format!("keyspace {keyspace} is not known on this node"),
+            };
+            return reject(RequestError::invalid(detail));
+        };
+        let capabilities = engine.capabilities();
+        let (level, has_context, is_scan) = match &request {
+            Request::Write(write) => {
+                (write.level, write.entries.iter().any(|entry| entry.seen.is_some()), false)
+            }
+            Request::Read(read) => {
+                (read.level, false, matches!(read.what, crate::engine::ReadTarget::Span { .. }))
+            }
+        };
+        let missing_feature = match level {
+            Level::Linearizable if !capabilities.linearizable => {
+                Some("linearizable reads and writes")
+            }
+            Level::LocalQuorum | Level::EachQuorum if !capabilities.datacenters => {
+                Some("datacenter-aware consistency levels")
+            }
+            _ if has_context && !capabilities.siblings => Some("contexts"),
+            _ if is_scan && !capabilities.scans => Some("scans"),
+            _ => None,
+        };
+        if let Some(missing_feature) = missing_feature {
+            let settings = self.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
+            let name = settings.map_or("", |settings| &settings.engine);
+            let detail = format!(
+                "the replication engine {name:?} of this keyspace does not support \
+                 {missing_feature}"
+            );
+            return reject(RequestError::invalid(detail));
+        }
+        let retry_ms = self.cluster.keyspace(keyspace).map_or(0, |it| it.settings().retry_ms);
+        let (Request::Write(Write { timeout_ms, .. }) | Request::Read(Read { timeout_ms, .. })) =
+            &mut request;
+        // The protocol assumes that no message of a request is in flight for longer than
+        // `retry_ms`.
+        *timeout_ms = (*timeout_ms).min(retry_ms);
+        self.with_engine(now, keyspace, actions, |engine, cx| {
+            engine.request_in_mode(cx, id, request, mode)
+        });
+    }
+}
