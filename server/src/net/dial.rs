@@ -1,7 +1,10 @@
 //! Outgoing connections, in plaintext or over TLS.
 
 use crate::base::error::{Error, Result};
+use hyper_util::rt::TokioIo;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use treering_client::DialError;
 
@@ -25,6 +28,17 @@ impl Dialer {
     /// Returns a channel to `HOST:PORT` that connects on first use and reconnects after a failure.
     pub fn dial(&self, address: &str) -> Result<Channel> {
         Ok(self.endpoint(address)?.connect_lazy())
+    }
+
+    /// Like [`Dialer::dial`], but connects to `socket`, one of the addresses that the name in
+    /// `address` resolves to. TLS still verifies the name.
+    pub(crate) fn dial_socket(&self, address: &str, socket: SocketAddr) -> Result<Channel> {
+        let connect = move |_| async move {
+            let stream = TcpStream::connect(socket).await?;
+            stream.set_nodelay(true)?;
+            Ok::<_, std::io::Error>(TokioIo::new(stream))
+        };
+        Ok(self.endpoint(address)?.connect_with_connector_lazy(tower::service_fn(connect)))
     }
 
     /// Returns the configured endpoint for `HOST:PORT`. Each call reads the certificate files.

@@ -14,18 +14,18 @@ use parking_lot::RwLock;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
-use tokio_rustls::rustls::client::verify_server_name;
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{
-    DigitallySignedStruct, DistinguishedName, Error as TlsError, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error as TlsError,
+    RootCertStore, ServerConfig, SignatureScheme,
 };
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The requirements on the certificates of connecting clients or peers (mutual TLS).
 #[derive(Clone, Debug)]
@@ -81,17 +81,80 @@ impl Certificates {
         })
     }
 
+    /// Checks that the certificate's extended key usage, if it has one, allows both ends of a
+    /// connection between nodes.
+    pub(crate) fn check_node_usages(&self) -> Result<()> {
+        let chain = parse_certificates(&self.certificate, &read(&self.certificate)?)?;
+        let missing = missing_usages(&chain[0]);
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let detail = format!(
+            "the extended key usage of this certificate lacks {}; the nodes of a cluster connect \
+             to each other, so issue their certificates with both serverAuth and clientAuth",
+            missing.join(" and ")
+        );
+        Err(Error::setting(self.certificate.display().to_string(), detail))
+    }
+
     /// Reads the files again, and returns true if they have changed. On an error, the previous
     /// configuration remains in use.
     pub fn reload(&self) -> Result<bool> {
         let loaded = build_acceptor(&self.certificate, &self.key, self.callers.as_ref())?;
         let has_changed = self.current.read().0 != loaded.0;
         if has_changed {
+            if self.callers.is_some()
+                && let Err(error) = self.check_node_usages()
+            {
+                tracing::warn!("{error}");
+            }
             *self.current.write() = loaded;
             self.version.fetch_add(1, Ordering::Release);
         }
         Ok(has_changed)
     }
+}
+
+/// Returns the extended key usages for lack of which a peer would reject `certificate`.
+///
+/// This runs the peer's own checks, with the certificate as its own CA. They test the usage before
+/// the issuer. Their other errors are left to the handshake.
+fn missing_usages(certificate: &CertificateDer<'_>) -> Vec<&'static str> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates([certificate.clone()]);
+    let (now, algorithms) = (UnixTime::now(), provider().signature_verification_algorithms.all);
+    let as_server = ParsedCertificate::try_from(certificate).and_then(|parsed| {
+        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms)
+    });
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build();
+    let as_client = verifier.ok().and_then(|it| it.verify_client_cert(certificate, &[], now).err());
+    let is_about_usage = |error: &Option<TlsError>| {
+        use CertificateError::{InvalidPurpose, InvalidPurposeContext};
+        matches!(
+            error,
+            Some(TlsError::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }))
+        )
+    };
+    let errors = [("serverAuth", as_server.err()), ("clientAuth", as_client)];
+    errors.into_iter().filter(|(_, error)| is_about_usage(error)).map(|(usage, _)| usage).collect()
+}
+
+/// Returns a connector for HTTPS servers whose CA certificates are in the PEM file `authorities`.
+pub(crate) fn connector(authorities: &Path) -> Result<TlsConnector> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| Error::Refused(error.to_string()))?;
+    let config = builder.with_root_certificates(load_roots(authorities)?).with_no_client_auth();
+    Ok(TlsConnector::from(Arc::new(config)))
+}
+
+fn load_roots(path: &Path) -> Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    for certificate in parse_certificates(path, &read(path)?)? {
+        let added = roots.add(certificate);
+        added.map_err(|error| Error::setting(path.display().to_string(), error.to_string()))?;
+    }
+    Ok(roots)
 }
 
 /// Returns the `ring` provider, which tonic's clients also use. Adding the alternative,
@@ -138,11 +201,7 @@ impl Callers {
     fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>> {
         let path = &self.authorities;
         let invalid = |detail: String| Error::setting(path.display().to_string(), detail);
-        let authorities = parse_certificates(path, &read(path)?)?;
-        let mut roots = RootCertStore::empty();
-        for certificate in authorities {
-            roots.add(certificate).map_err(|error| invalid(error.to_string()))?;
-        }
+        let roots = load_roots(path)?;
         let ca_verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
         let ca_verifier = ca_verifier.build().map_err(|error| invalid(error.to_string()))?;
         let Some(name) = &self.name else { return Ok(ca_verifier) };
@@ -206,5 +265,27 @@ fn parse_certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'s
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(invalid("the file contains no PEM certificate".to_owned())),
         Err(error) => Err(invalid(format!("cannot parse the PEM certificates: {error}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
+
+    #[test]
+    fn only_an_extended_key_usage_that_omits_a_role_is_reported() {
+        for (usages, missing) in [
+            (vec![], &[][..]),
+            (vec![ClientAuth, ServerAuth], &[]),
+            (vec![ServerAuth], &["clientAuth"]),
+            (vec![ClientAuth], &["serverAuth"]),
+            (vec![Any], &["serverAuth", "clientAuth"]),
+        ] {
+            let mut params = rcgen::CertificateParams::new(["db1".to_owned()]).unwrap();
+            params.extended_key_usages = usages.clone();
+            let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(missing_usages(certificate.der()), missing, "{usages:?}");
+        }
     }
 }

@@ -43,6 +43,7 @@ pub(crate) struct CopyCheck<'a> {
     /// The peer address that the node had when it last ran from this directory.
     pub(crate) last_address: String,
     pub(crate) settings: &'a Settings,
+    pub(crate) founders: &'a [String],
     pub(crate) dialer: &'a Dialer,
 }
 
@@ -83,7 +84,8 @@ impl CopyCheck<'_> {
     async fn trusted_peers(&self) -> Result<BTreeMap<String, HelloResponse>> {
         let Identity { cluster, node, .. } = self.identity;
         let known = self.stored.state.addresses.values().map(|address| &address.peer);
-        let known = known.chain(&self.settings.join).chain([&self.last_address]);
+        let known =
+            known.chain(&self.settings.join).chain(self.founders).chain([&self.last_address]);
         let mut unasked: Vec<String> = known.cloned().collect();
         let (mut asked, mut requests) = (BTreeSet::new(), JoinSet::new());
         let mut peers: BTreeMap<String, HelloResponse> = BTreeMap::new();

@@ -1,20 +1,31 @@
 //! Node identity and cluster bootstrap.
 //!
-//! On its first start, a node either bootstraps a new cluster or joins an existing one through the
-//! seed nodes in `--join`. The resulting cluster ID and node ID are stored in the data directory
-//! and reused on every later start.
+//! On its first start, a node either bootstraps a new cluster or joins an existing one. The
+//! resulting cluster ID and node ID are stored in the data directory and reused on every later
+//! start.
+//!
+//! | Settings | An empty node |
+//! | --- | --- |
+//! | Neither `--join` nor `--founders` | Bootstraps a cluster |
+//! | `--join` | Waits until it can join through a seed |
+//! | `--founders` | Also joins through the founders; the first one may bootstrap a cluster |
+
+mod applicant;
+mod founding;
+mod join;
+mod responder;
+mod survey;
+
+pub(crate) use applicant::Applicant;
 
 use crate::base::error::{Error, Result};
-use crate::base::wire::peer::peer_client::PeerClient;
-use crate::base::wire::peer::{HelloRequest, ProposeRequest};
-use crate::meta::{Address, Change, Outcome, decode, encode};
+use crate::base::wire::peer::HelloRequest;
+use crate::meta::{Address, Change, decode, encode};
 use crate::net::dial::Dialer;
 use crate::net::hello::hello;
 use crate::settings::Settings;
-use bytes::Bytes;
+use applicant::Admission;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
-use tonic::Code;
 use treering_lsm::{Db, Keyspace, KeyspaceOptions, ReadOptions, WriteOptions};
 use treering_replication::base::ids::NodeId;
 
@@ -25,11 +36,6 @@ pub use self::random_id as draw;
 const KEYSPACE: &str = "identity";
 const KEY: &[u8] = b"identity";
 const ADDRESS_KEY: &[u8] = b"address";
-
-/// The number of attempts to join a cluster that is still bootstrapping.
-const JOIN_ATTEMPT_COUNT: u32 = 100;
-/// The delay between those attempts.
-const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The persistent identity of a node.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -59,29 +65,14 @@ pub fn random_id() -> Result<u64> {
     Ok(value.max(1))
 }
 
-/// Returns true if the versions have the same major version, and minor versions that differ by at
-/// most 1.
-fn are_compatible_versions(one: &str, other: &str) -> bool {
-    let parts = |version: &str| {
-        let mut parts = version.split('.').map(|part| part.parse::<u64>().ok());
-        Some((parts.next()??, parts.next()??))
-    };
-    match (parts(one), parts(other)) {
-        (Some((major, minor)), Some((other_major, other_minor))) => {
-            major == other_major && minor.abs_diff(other_minor) <= 1
-        }
-        _ => false,
-    }
-}
-
 /// Returns the node's stored identity. On the first start, creates the identity of a new cluster or
-/// joins an existing one.
+/// joins an existing one. It waits for as long as no seed can admit the node.
 ///
 /// Also sets `address.moves`, the address version, which increases whenever the node starts with a
 /// different address.
 ///
 /// # Errors
-/// [`Error::Refused`] if the node cannot join the cluster. It is safe to restart the node, which
+/// [`Error::Refused`] if the cluster rejects the node. It is safe to restart the node, which
 /// resumes the join.
 pub async fn identify(
     db: &Db,
@@ -89,6 +80,16 @@ pub async fn identify(
     address: &mut Address,
     dialer: &Dialer,
 ) -> Result<Identity> {
+    identify_as(db, &Applicant::new(settings, &[], dialer)?, address).await
+}
+
+/// Like [`identify`], for a node that may have founders.
+pub(crate) async fn identify_as(
+    db: &Db,
+    applicant: &Applicant<'_>,
+    address: &mut Address,
+) -> Result<Identity> {
+    let settings = applicant.settings;
     let database_error = |source| Error::Database { path: settings.data.clone(), source };
     let keyspace =
         db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default()).map_err(database_error)?;
@@ -117,37 +118,39 @@ pub async fn identify(
         true => keyspace.put_with(ADDRESS_KEY, &encode(address), &WriteOptions::sync()),
         false => Ok(()),
     };
-    match stored.transpose()? {
+    let admission = match stored.transpose()? {
         Some(StoredIdentity::Known(identity)) => {
             save_address().map_err(database_error)?;
-            Ok(identity)
+            return Ok(identity);
         }
-        None if settings.join.is_empty() => {
-            check_can_bootstrap(db, &keyspace, settings)?;
-            let identity = Identity { cluster: random_id()?, node: NodeId(1), is_founder: true };
-            save_address().map_err(database_error)?;
-            save(&StoredIdentity::Known(identity))?;
-            Ok(identity)
-        }
-        Some(StoredIdentity::Joining { .. }) if settings.join.is_empty() => {
-            Err(Error::Refused(format!(
+        None if !applicant.has_seeds() => Admission::Bootstrap,
+        Some(StoredIdentity::Joining { .. }) if !applicant.has_seeds() => {
+            return Err(Error::Refused(format!(
                 "{} belongs to a node that has not finished joining a cluster; restart with \
                  --join, or empty the directory to start a new cluster",
                 settings.data.display()
-            )))
+            )));
         }
         joining => {
             let ticket = match joining {
-                Some(StoredIdentity::Joining { ticket }) => ticket,
-                _ => random_id()?,
+                Some(StoredIdentity::Joining { ticket }) => Some(ticket),
+                _ => None,
             };
+            let save_ticket = |ticket| save(&StoredIdentity::Joining { ticket });
             save_address().map_err(database_error)?;
-            save(&StoredIdentity::Joining { ticket })?;
-            let identity = join(ticket, settings, address, dialer).await?;
-            save(&StoredIdentity::Known(identity))?;
-            Ok(identity)
+            applicant.apply(address, ticket, save_ticket).await?
         }
-    }
+    };
+    let identity = match admission {
+        Admission::Joined(identity) => identity,
+        Admission::Bootstrap => {
+            check_can_bootstrap(db, &keyspace, settings)?;
+            save_address().map_err(database_error)?;
+            Identity { cluster: random_id()?, node: NodeId(1), is_founder: true }
+        }
+    };
+    save(&StoredIdentity::Known(identity))?;
+    Ok(identity)
 }
 
 /// Returns the identity and the last peer address of a node that has joined a cluster before.
@@ -220,93 +223,5 @@ pub fn joining(ticket: u64, settings: &Settings, address: &Address) -> Change {
         datacenter: settings.datacenter.clone(),
         rack: settings.rack.clone(),
         replaces: settings.replace.map(NodeId),
-    }
-}
-
-async fn join(
-    ticket: u64,
-    settings: &Settings,
-    address: &Address,
-    dialer: &Dialer,
-) -> Result<Identity> {
-    let change = Bytes::from(encode(&joining(ticket, settings, address)));
-    for _ in 0..JOIN_ATTEMPT_COUNT {
-        match try_join(change.clone(), settings, dialer).await? {
-            Some(identity) => return Ok(identity),
-            None => tokio::time::sleep(JOIN_RETRY_DELAY).await,
-        }
-    }
-    Err(Error::Refused(
-        "cannot join the cluster: its first node is still bootstrapping; check that node's log and \
-         try again".to_owned(),
-    ))
-}
-
-/// Sends the join request to each seed in turn. Returns `None` if the cluster is still
-/// bootstrapping.
-async fn try_join(change: Bytes, settings: &Settings, dialer: &Dialer) -> Result<Option<Identity>> {
-    let mut errors = Vec::new();
-    for seed in &settings.join {
-        let other = match hello(dialer, seed, HelloRequest::default()).await {
-            Ok(response) => response,
-            Err(reason) => {
-                errors.push(format!("{seed}: {reason}"));
-                continue;
-            }
-        };
-        if !are_compatible_versions(&other.version, env!("CARGO_PKG_VERSION")) {
-            return Err(Error::Refused(format!(
-                "{seed} runs version {} and this node runs {}; the nodes of a cluster must run the \
-                 same minor version or adjacent ones",
-                other.version,
-                env!("CARGO_PKG_VERSION")
-            )));
-        }
-        let request =
-            ProposeRequest { cluster: other.cluster, change: change.clone(), hops: 0, stamp: None };
-        let mut client = PeerClient::new(dialer.dial(seed)?);
-        let outcome = match client.propose(request).await {
-            Ok(response) => decode::<Outcome>(&response.into_inner().outcome),
-            // The new cluster has not elected a leader yet.
-            Err(status) if status.code() == Code::Unavailable && other.cluster_name.is_empty() => {
-                return Ok(None);
-            }
-            Err(status) => {
-                errors.push(format!("{seed}: {}", status.message()));
-                continue;
-            }
-        };
-        match outcome {
-            Some(Outcome::Node(node)) => {
-                let cluster = other.cluster;
-                return Ok(Some(Identity { cluster, node, is_founder: false }));
-            }
-            Some(Outcome::TooSoon) => return Ok(None),
-            Some(Outcome::Refused(reason)) => {
-                return Err(Error::Refused(format!("the cluster rejected this node: {reason}")));
-            }
-            _ => errors.push(format!("{seed}: invalid response")),
-        }
-    }
-    Err(Error::Refused(format!(
-        "cannot join the cluster through any --join address: {}",
-        errors.join("; ")
-    )))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_adjacent_minor_versions_are_compatible() {
-        assert!(
-            are_compatible_versions("0.1.0", "0.1.9") && are_compatible_versions("0.1.0", "0.2.0")
-        );
-        assert!(
-            !are_compatible_versions("0.1.0", "0.3.0")
-                && !are_compatible_versions("0.9.0", "1.0.0")
-        );
-        assert!(!are_compatible_versions("", "0.1.0"));
     }
 }

@@ -7,7 +7,7 @@ use crate::meta::{Address, StoredMeta};
 use crate::net::tls::Certificates;
 use crate::node::checkpoint;
 use crate::node::copy_check::{CopyCheck, Verdict};
-use crate::node::identity::{self, Identity};
+use crate::node::identity::{self, Applicant, Identity};
 use crate::node::rebuild::Rebuild;
 use crate::settings::{Scaling, Settings};
 use std::sync::Arc;
@@ -18,17 +18,19 @@ use treering_lsm::{Db, Options};
 /// is first set aside, and the node joins again.
 pub(super) async fn open_and_identify(
     settings: &Settings,
-    _scaling: &Scaling,
+    scaling: &Scaling,
     address: &mut Address,
-    (peer_listener, _certificates): (&TcpListener, &Option<Arc<Certificates>>),
+    (peer_listener, certificates): (&TcpListener, &Option<Arc<Certificates>>),
     clock: Clock,
 ) -> Result<(Db, Identity)> {
-    let dialer = settings.dialer();
+    let (dialer, founders) = (settings.dialer(), &scaling.founders[..]);
     let mut rebuilding = Rebuild::resume(settings)?;
     let mut db = open(settings)?;
     if let Some((identity, last_address)) = identity::stored(&db, settings)? {
         let stored = StoredMeta::load(&db, clock).map_err(Error::Refused)?;
-        let check = CopyCheck { identity, stored, last_address, settings, dialer: &dialer };
+        check_usages(certificates, stored.state.addresses.len() > 1)?;
+        let dialer = &dialer;
+        let check = CopyCheck { identity, stored, last_address, settings, founders, dialer };
         let verdict = tokio::select! {
             verdict = check.run() => verdict?,
             never = reject_connections(peer_listener) => match never {},
@@ -44,13 +46,32 @@ pub(super) async fn open_and_identify(
                 db = open(settings)?;
             }
         }
+    } else {
+        let seeds = &rebuilding.as_ref().unwrap_or(settings).join;
+        check_usages(certificates, !seeds.is_empty() || !founders.is_empty())?;
     }
-    let join_settings = rebuilding.as_ref().unwrap_or(settings);
-    let identity = identity::identify(&db, join_settings, address, &dialer).await?;
+    let applicant = Applicant::new(rebuilding.as_ref().unwrap_or(settings), founders, &dialer)?;
+    let identity = tokio::select! {
+        // A node that has an identity must not respond as a newcomer.
+        biased;
+        identity = identity::identify_as(&db, &applicant, address) => identity?,
+        never = applicant.respond(peer_listener, certificates.as_deref()) => match never {},
+    };
     if rebuilding.is_some() {
         Rebuild::finish(&settings.data)?;
     }
     Ok((db, identity))
+}
+
+/// Checks that other nodes can accept this node's certificate. A single node works without that.
+fn check_usages(certificates: &Option<Arc<Certificates>>, has_peers: bool) -> Result<()> {
+    match certificates.as_deref().map_or(Ok(()), Certificates::check_node_usages) {
+        Err(error) if !has_peers => {
+            tracing::warn!("no other node can join this one: {error}");
+            Ok(())
+        }
+        checked => checked,
+    }
 }
 
 /// Closes incoming connections, so that nodes that start together do not wait for each other.

@@ -7,7 +7,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Mutex;
-use tempfile::TempDir;
+use std::time::Duration;
+use tempfile::{NamedTempFile, TempDir};
 
 /// The number of polls after which [`wait_until`] fails. A poll typically takes 10 ms or more.
 const POLL_COUNT_MAX: u32 = 20_000;
@@ -143,6 +144,23 @@ impl Node {
         first_line
     }
 
+    /// Starts the process without waiting, and returns its output, which includes warnings.
+    pub(crate) fn launch_in_background(&mut self) -> Transcript {
+        if !self.flags.iter().any(|flag| flag == "--log") {
+            self.flags.extend(["--log", "warn,openraft=off"].map(str::to_owned));
+        }
+        self.launch_in_background_with(self.command())
+    }
+
+    /// Like [`Node::launch_in_background`], with a customised [`Node::command`].
+    pub(crate) fn launch_in_background_with(&mut self, mut command: Command) -> Transcript {
+        assert!(self.process.is_none());
+        let file = NamedTempFile::new().unwrap();
+        let writer = || file.as_file().try_clone().unwrap();
+        self.process = Some(command.stdout(writer()).stderr(writer()).spawn().unwrap());
+        Transcript(file)
+    }
+
     /// Like [`Node::launch`], and keeps stderr for [`Node::wait_for_failure`].
     pub(crate) fn launch_capturing_errors(&mut self) {
         let mut command = self.command();
@@ -229,6 +247,31 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
+    }
+}
+
+/// The stdout and stderr of a node.
+pub(crate) struct Transcript(NamedTempFile);
+
+impl Transcript {
+    pub(crate) fn text(&self) -> String {
+        std::fs::read_to_string(self.0.path()).unwrap()
+    }
+
+    /// Waits until the node has printed `expected`.
+    #[track_caller]
+    pub(crate) fn expect(&self, expected: &str) {
+        let has_printed = |_| {
+            std::thread::sleep(Duration::from_millis(10));
+            self.text().contains(expected)
+        };
+        assert!((0..POLL_COUNT_MAX).any(has_printed), "no {expected:?} in:\n{}", self.text());
+    }
+
+    /// Waits until the node serves.
+    #[track_caller]
+    pub(crate) fn expect_serving(&self) {
+        self.expect("treering node ");
     }
 }
 

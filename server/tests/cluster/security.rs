@@ -1,7 +1,7 @@
 //! Tests TLS, client certificates and access tokens.
 
 use super::node::{Node, run, wait_until};
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -15,6 +15,8 @@ const PEER_NAME: &str = "node.treering";
 struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
+    /// The extended key usages of the certificates that it signs.
+    usages: Vec<ExtendedKeyUsagePurpose>,
 }
 
 impl CertificateAuthority {
@@ -23,7 +25,7 @@ impl CertificateAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let pem = params.self_signed(&key).unwrap().pem();
-        CertificateAuthority { issuer: Issuer::new(params, key), pem }
+        CertificateAuthority { issuer: Issuer::new(params, key), pem, usages: Vec::new() }
     }
 
     /// Writes a certificate for 127.0.0.1 and its private key, and returns their paths.
@@ -39,7 +41,8 @@ impl CertificateAuthority {
     fn sign_for(&self, directory: &Path, name: &str, hosts: &[&str]) -> [String; 2] {
         let key = KeyPair::generate().unwrap();
         let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
-        let params = CertificateParams::new(hosts).unwrap();
+        let mut params = CertificateParams::new(hosts).unwrap();
+        params.extended_key_usages = self.usages.clone();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let paths = ["crt", "key"].map(|kind| directory.join(format!("{name}.{kind}")));
         std::fs::write(&paths[0], certificate.pem()).unwrap();
@@ -105,7 +108,7 @@ fn client_needs_a_certificate_and_a_token_with_permission() {
 }
 
 #[test]
-fn tls_node_joins_and_plaintext_node_is_rejected() {
+fn tls_node_joins_and_plaintext_node_does_not() {
     let directory = tempfile::tempdir().unwrap();
     let (first, authority, tls_flags, secret) = start_secured_node(&directory);
     let directory_path = directory.path();
@@ -125,24 +128,51 @@ fn tls_node_joins_and_plaintext_node_is_rejected() {
     first.cli_ok(&[&["put", "oak", "600 years", "--level", "one"], &credentials[..]].concat());
     assert_eq!(second.cli_ok(&[&["get", "oak"], &credentials[..]].concat()), "600 years\n");
 
-    let data = tempfile::tempdir().unwrap();
-    let plaintext_flags = [
-        "serve",
-        "--listen",
-        "127.0.0.1:0",
-        "--peer-listen",
-        "127.0.0.2:0",
-        "--join",
-        &first.peer_address,
-        "--data",
-    ];
-    let plaintext_output = run(&[&plaintext_flags[..], &[data.path().to_str().unwrap()]].concat());
-    let error = String::from_utf8(plaintext_output.stderr).unwrap();
-    assert!(
-        !plaintext_output.status.success()
-            && error.contains("cannot join the cluster through any --join address"),
-        "{error}"
-    );
+    let mut plaintext = Node::new(&["--join", &first.peer_address]);
+    plaintext.launch_in_background().expect("its TLS settings do not match");
+}
+
+#[test]
+fn founders_form_a_cluster_over_tls() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = CertificateAuthority::new();
+    let ca = authority.write(directory.path(), "ca.crt");
+    let [certificate, key] = authority.sign_node(directory.path(), "node");
+    let mut nodes = [(); 2].map(|()| Node::new(&[]));
+    let founders = format!("{},{}", nodes[0].peer_address, nodes[1].peer_address);
+    let transcripts = nodes.each_mut().map(|node| {
+        let tls_flags =
+            ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-peer-ca", &ca];
+        node.set_flags(&[&tls_flags[..], &["--founders", &founders]].concat());
+        node.launch_in_background()
+    });
+    transcripts[1].expect("treering node 2 ");
+}
+
+#[test]
+fn certificate_without_client_usage_suffices_only_for_a_single_node() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut authority = CertificateAuthority::new();
+    let ca = authority.write(directory.path(), "ca.crt");
+    let [certificate, key] = authority.sign_node(directory.path(), "node");
+    let tls_flags = ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-peer-ca", &ca];
+    let seed = Node::start(&tls_flags);
+    let join_flags = [&tls_flags[..], &["--join", &seed.peer_address]].concat();
+    let mut member = Node::start(&join_flags);
+    assert!(member.stop());
+    member.set_flags(&tls_flags);
+
+    authority.usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    authority.sign_node(directory.path(), "node");
+    for node in [&member, &Node::new(&join_flags)] {
+        let error = node.launch_expecting_failure();
+        assert!(error.contains("lacks clientAuth") && error.contains("both serverAuth"), "{error}");
+    }
+    let mut single = Node::new(&tls_flags);
+    let transcript = single.launch_in_background();
+    transcript.expect_serving();
+    transcript.expect("no other node can join this one");
+    single.cli_ok(&["put", "oak", "600 years", "--ca", &ca]);
 }
 
 #[test]

@@ -1,0 +1,166 @@
+//! The request with which a new node joins a cluster through one of its members.
+
+use super::{Identity, joining};
+use crate::base::error::{Error, Result};
+use crate::base::wire::MESSAGE_BYTES_MAX;
+use crate::base::wire::peer::peer_client::PeerClient;
+use crate::base::wire::peer::{HelloResponse, ProposeRequest};
+use crate::base::wire::v1::admin_client::AdminClient;
+use crate::base::wire::v1::{StatusRequest, StatusResponse};
+use crate::meta::{Address, Outcome, decode, encode};
+use crate::net::hello::describe_failure;
+use crate::settings::Settings;
+use bytes::Bytes;
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+/// It exceeds the time for which a member tries to commit a change.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The reason why a join did not succeed.
+pub(super) enum JoinError {
+    /// A later attempt may succeed.
+    Retry(String),
+    /// The node can only replace a member. The message explains how to confirm that.
+    Unconfirmed(String),
+    /// The cluster rejected the node.
+    Rejected(String),
+}
+
+/// A node's request to join, addressed to one member.
+pub(super) struct Join<'a> {
+    pub(super) channel: Channel,
+    pub(super) cluster: u64,
+    pub(super) ticket: u64,
+    pub(super) settings: &'a Settings,
+    pub(super) address: &'a Address,
+}
+
+impl Join<'_> {
+    /// Proposes the join. Repeating it with the same ticket returns the same identity.
+    pub(super) async fn send(&self) -> std::result::Result<Identity, JoinError> {
+        self.send_with(self.settings).await
+    }
+
+    /// Like [`Join::send`], for a node whose flags cannot be changed, such as a pod.
+    ///
+    /// If the node's address belongs to a member, that member's disk is lost or merely not mounted.
+    /// A replacement is irreversible, so it waits until the operator confirms it with a file.
+    pub(super) async fn send_or_replace(&self) -> std::result::Result<Identity, JoinError> {
+        let reason = match self.send().await {
+            Err(JoinError::Rejected(reason)) if self.settings.replace.is_none() => reason,
+            result => return result,
+        };
+        let mut admin =
+            AdminClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let status = call(admin.status(StatusRequest::default())).await?;
+        let owner = status.nodes.iter().find(|node| node.peer_address == self.address.peer);
+        let Some(owner) = owner.map(|node| node.id) else {
+            return Err(JoinError::Rejected(reason));
+        };
+        // The storage engine ignores names that start with a dot. Node IDs are never reused, so the
+        // file cannot confirm a second replacement.
+        let confirmation = self.settings.data.join(format!(".replace-{owner}"));
+        if confirmation.exists() {
+            return self
+                .send_with(&Settings { replace: Some(owner), ..self.settings.clone() })
+                .await;
+        }
+        Err(JoinError::Unconfirmed(format!(
+            "this node's address belongs to node {owner}, but its data directory is empty. If the \
+             data of node {owner} still exists, restart with it. Otherwise run `touch {}` to \
+             replace node {owner}, which loses the writes that only it stored{}",
+            confirmation.display(),
+            describe_endangered_tablets(&status, owner)
+        )))
+    }
+
+    async fn send_with(&self, settings: &Settings) -> std::result::Result<Identity, JoinError> {
+        let change = Bytes::from(encode(&joining(self.ticket, settings, self.address)));
+        let request = ProposeRequest { cluster: self.cluster, change, hops: 0, stamp: None };
+        let response = call(PeerClient::new(self.channel.clone()).propose(request)).await?;
+        match decode(&response.outcome) {
+            Some(Outcome::Node(node)) => {
+                Ok(Identity { cluster: self.cluster, node, is_founder: false })
+            }
+            Some(Outcome::Refused(reason)) => Err(JoinError::Rejected(reason)),
+            Some(Outcome::TooSoon) => {
+                Err(JoinError::Retry("the first node is still bootstrapping".to_owned()))
+            }
+            _ => Err(JoinError::Retry("invalid response".to_owned())),
+        }
+    }
+}
+
+async fn call<T>(
+    response: impl Future<Output = std::result::Result<Response<T>, Status>>,
+) -> std::result::Result<T, JoinError> {
+    match timeout(CALL_TIMEOUT, response).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(JoinError::Retry(describe_failure(&status))),
+        Err(_) => Err(JoinError::Retry(format!("no response within {} s", CALL_TIMEOUT.as_secs()))),
+    }
+}
+
+/// Returns a warning if `node` has tablets of which no other running node has a replica.
+fn describe_endangered_tablets(status: &StatusResponse, node: u64) -> String {
+    let is_running =
+        |id: &u64| *id != node && status.nodes.iter().any(|it| it.id == *id && !it.is_down);
+    let replicated = status.keyspaces.iter().filter(|keyspace| keyspace.engine != "local");
+    let count = replicated
+        .flat_map(|keyspace| &keyspace.tablets)
+        .map(|tablet| if tablet.is_switched { &tablet.moves_to } else { &tablet.members })
+        .filter(|replicas| replicas.contains(&node) && !replicas.iter().any(is_running))
+        .count();
+    match count {
+        0 => String::new(),
+        _ => format!(". WARNING: no running node has a replica of {count} of its tablets"),
+    }
+}
+
+/// Checks that this node can be in one cluster with `member`, which runs at `seed`.
+pub(super) fn check_version(seed: &str, member: &HelloResponse) -> Result<()> {
+    if are_compatible_versions(&member.version, env!("CARGO_PKG_VERSION")) {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "{seed} runs version {} and this node runs {}; the nodes of a cluster must run the same \
+         minor version or adjacent ones",
+        member.version,
+        env!("CARGO_PKG_VERSION")
+    )))
+}
+
+/// Returns true if the versions have the same major version, and minor versions that differ by at
+/// most 1.
+fn are_compatible_versions(one: &str, other: &str) -> bool {
+    let parts = |version: &str| {
+        let mut parts = version.split('.').map(|part| part.parse::<u64>().ok());
+        Some((parts.next()??, parts.next()??))
+    };
+    match (parts(one), parts(other)) {
+        (Some((major, minor)), Some((other_major, other_minor))) => {
+            major == other_major && minor.abs_diff(other_minor) <= 1
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_adjacent_minor_versions_are_compatible() {
+        assert!(
+            are_compatible_versions("0.1.0", "0.1.9") && are_compatible_versions("0.1.0", "0.2.0")
+        );
+        assert!(
+            !are_compatible_versions("0.1.0", "0.3.0")
+                && !are_compatible_versions("0.9.0", "1.0.0")
+        );
+        assert!(!are_compatible_versions("", "0.1.0"));
+    }
+}
