@@ -1,0 +1,122 @@
+//! The inputs of the autoscaler: the nodes with their load, and the provisioner's machines.
+
+use crate::base::ids::NodeId;
+use crate::membership::NodeLoad;
+use crate::placement::{Node, ReplicationFactor};
+use serde::{Deserialize, Serialize};
+
+/// A machine that runs, or is about to run, one node.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Machine {
+    /// The provisioner's name for the machine.
+    pub name: String,
+    /// The peer address (`HOST:PORT`) that the machine's node advertises.
+    pub peer_address: String,
+}
+
+/// The machines of a provisioner.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq)]
+pub struct Inventory {
+    /// The existing machines, oldest first. Only the last one can be removed.
+    pub machines: Vec<Machine>,
+    /// The machine that can be added next.
+    pub next: Machine,
+}
+
+/// One member of the cluster.
+#[derive(Clone, Debug)]
+pub struct NodeView {
+    /// Its ID, weight and location.
+    pub node: Node,
+    /// Its peer address, which links it to a [`Machine`].
+    pub peer_address: String,
+    /// Its latest load report.
+    pub load: Option<NodeLoad>,
+    /// Whether it is considered down.
+    pub is_down: bool,
+    /// Whether it is a replica of any tablet.
+    pub holds_data: bool,
+}
+
+/// The cluster as the metadata leader sees it.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    /// All members.
+    pub nodes: Vec<NodeView>,
+    /// The replication factor of each keyspace.
+    pub factors: Vec<ReplicationFactor>,
+    /// Whether any tablet is moving.
+    pub is_moving: bool,
+}
+
+impl View {
+    /// Returns the nodes with a nonzero weight.
+    pub fn data_nodes(&self) -> impl Iterator<Item = &NodeView> + Clone {
+        self.nodes.iter().filter(|view| view.node.weight > 0)
+    }
+
+    pub(super) fn node(&self, id: NodeId) -> Option<&NodeView> {
+        self.nodes.iter().find(|view| view.node.id == id)
+    }
+
+    pub(super) fn node_on(&self, machine: &Machine) -> Option<&NodeView> {
+        self.nodes.iter().find(|view| view.peer_address == machine.peer_address)
+    }
+
+    /// Returns the highest replication factor.
+    pub(super) fn replica_count(&self) -> usize {
+        self.factors.iter().map(|factor| factor.replica_count() as usize).max().unwrap_or(1)
+    }
+}
+
+/// Rejections count as saturation from this rate per second, and from this share of the requests.
+const REJECTED_PER_S_MIN: u32 = 5;
+const REJECTED_SHARE_MIN: f64 = 0.01;
+
+/// The mean load of the live nodes that have reported. A utilization of 1 is a node's capacity.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) reporting_count: usize,
+    pub(super) cpu: f64,
+    /// The utilization that the offered load, including rejected requests, would cause.
+    pub(super) demand: f64,
+    /// The demand without each node's busiest key, which more nodes would not relieve.
+    pub(super) spreadable: f64,
+    /// The used share of the disks.
+    pub(super) disk: f64,
+    /// Sums over the nodes.
+    pub(super) requests_per_s: u64,
+    pub(super) rejected_per_s: u64,
+}
+
+impl Usage {
+    pub(super) fn of<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> Usage {
+        let mut sum = Usage::default();
+        let (mut disk_used, mut disk_capacity) = (0.0, 0.0);
+        for load in nodes.filter(|view| !view.is_down).filter_map(|view| view.load) {
+            let cpu = f64::from(load.cpu_permille) / 1000.0;
+            let rejected = f64::from(load.rejected_per_s) / f64::from(load.requests_per_s.max(1));
+            let is_saturated =
+                load.rejected_per_s >= REJECTED_PER_S_MIN && rejected >= REJECTED_SHARE_MIN;
+            // A node that rejects requests is at its limit, even if that limit is not the CPU.
+            // Retries inflate the rejections, so they count for at most one more node.
+            let demand = if is_saturated { cpu.max(1.0) * (1.0 + rejected.min(1.0)) } else { cpu };
+            sum.reporting_count += 1;
+            sum.cpu += cpu;
+            sum.demand += demand;
+            sum.spreadable += demand * (1.0 - f64::from(load.hot_key_permille.min(1000)) / 1000.0);
+            sum.requests_per_s += u64::from(load.requests_per_s);
+            sum.rejected_per_s += u64::from(load.rejected_per_s);
+            disk_used += load.disk_used_bytes as f64;
+            disk_capacity += load.disk_capacity_bytes as f64;
+        }
+        let count = sum.reporting_count.max(1) as f64;
+        Usage {
+            cpu: sum.cpu / count,
+            demand: sum.demand / count,
+            spreadable: sum.spreadable / count,
+            disk: disk_used / f64::max(disk_capacity, 1.0),
+            ..sum
+        }
+    }
+}
