@@ -74,8 +74,8 @@
 //!   equivalent.
 //! - **Gossip-based membership** is replaced by a log of [`Command`](cluster::Command)s that
 //!   produces the [`Cluster`](cluster::Cluster) state, versioned by [`Epoch`](base::ids::Epoch),
-//!   because nodes that disagree on who owns a key can lose writes. Gossip only detects failures
-//!   ([`membership`]).
+//!   because nodes that disagree on who owns a key can lose writes. Gossip only spreads failures and
+//!   load ([`membership`]).
 //! - **The local persistence engine** is a [`Store`](store::Store).
 //!
 //! # Layers

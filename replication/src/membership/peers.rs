@@ -88,7 +88,7 @@ pub struct Peers {
     estimate: Estimate,
     /// How far the latest reachable clock is ahead of a provisional estimate.
     uncertainty_ms: u64,
-    /// The offset of the local wall clock when the peers were last told about it.
+    /// The offset of the local wall clock when the peers last received it.
     announced_offset_ms: Option<i64>,
     rotations: probes::Rotations,
 }

@@ -27,12 +27,20 @@ impl Meta {
             node: self.node.0,
             await_epoch: 0,
             stamp: Some(self.fence().stamp()),
+            ..HelloRequest::default()
         }
     }
 
-    /// Sends [`Meta::hello_request`] over the Raft connection to `node`.
+    /// Sends a brief `Hello`, whose size does not depend on the number of nodes, over the Raft
+    /// connection to `node`.
     pub(crate) async fn greet(&self, node: NodeId) -> Option<HelloResponse> {
-        let request = self.hello_request();
+        let (state, mut request) = (self.state(), self.hello_request());
+        request.is_brief = true;
+        request.places.retain(|place| {
+            let logged = state.addresses.get(&NodeId(place.node));
+            // A node that is not in the log has been removed, or will appear there shortly.
+            place.node == self.node.0 || logged.is_some_and(|logged| logged.moves < place.moves)
+        });
         let call =
             self.peers.call(node, None, |mut client| async move { client.hello(request).await });
         let response = timeout(GREETING_TIMEOUT, call).await.ok()?.ok()?;
@@ -50,7 +58,11 @@ impl Meta {
             response.duplicate_address = merging.await.ok().flatten().unwrap_or_default();
             response.seen_mark = self.fence().marks.of(caller);
             response.was_removed = self.state().was_removed(caller);
-            response.places = self.gossip_addresses();
+            if !request.is_brief {
+                response.places = self.gossip_addresses();
+                // The caller has just started or has no leader, so it needs a heartbeat.
+                self.peers.end_pause(caller);
+            }
         }
         let (state, (leader, _)) = (self.state(), self.leader_and_voters());
         let metrics = self.raft.metrics();

@@ -113,6 +113,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A leader is considered lost if it has sent no append, or has had no quorum acknowledgement, for
 /// this long.
 const LEADER_TIMEOUT_MS: u64 = 2000;
+/// The longest pause between heartbeats that a learner accepts.
+const PAUSE_MS_MAX: u64 = 300_000;
 
 /// A node's handle to the metadata Raft group.
 #[derive(Clone)]
@@ -127,7 +129,8 @@ pub struct Meta {
     state: watch::Receiver<Arc<MetaState>>,
     addresses: Arc<Addresses>,
     disk_retry: DiskFullRetry,
-    /// When the last append from a leader arrived, as a value of `now_ms`. 0 means never.
+    /// When the last append from a leader arrived, plus the pause that it announced, as a value of
+    /// `now_ms`. 0 means never.
     leader_contact_ms: Arc<AtomicU64>,
     clock: Clock,
     dialer: Dialer,
@@ -532,7 +535,8 @@ impl Meta {
                 let appended = self.raft.append_entries(append).await;
                 // A sender with an outdated vote is no longer the leader.
                 if !matches!(appended, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
-                    self.leader_contact_ms.store(self.now_ms(), Ordering::Relaxed);
+                    let contact_ms = self.now_ms() + request.pause_ms.min(PAUSE_MS_MAX);
+                    self.leader_contact_ms.store(contact_ms, Ordering::Relaxed);
                 }
                 encode(&appended)
             }

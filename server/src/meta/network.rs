@@ -4,6 +4,9 @@
 //! a slower link no call would ever complete. Each call therefore runs as a separate task, and a
 //! repeated call waits for the one in flight. This keeps heartbeats and failover fast on a LAN, and
 //! still works when a round trip takes several heartbeat intervals.
+//!
+//! A learner counts towards no quorum, so a heartbeat that tells it nothing new can be skipped. The
+//! leader announces each such pause, and the learner extends its timeout accordingly.
 
 use super::peers::{PROTOCOL, Peers};
 use super::{LogTypes, Payload, decode, encode};
@@ -58,6 +61,8 @@ pub(super) struct RaftClient {
     in_flight: Option<(AppendRange, JoinHandle<AppendResult>)>,
     /// The result of the last append with entries, until openraft has received it.
     undelivered: Option<(AppendRange, AppendEntriesResponse<u64>)>,
+    /// The last heartbeat that the target acknowledged.
+    acknowledged: Option<AppendRange>,
 }
 
 impl RaftNetworkFactory<LogTypes> for Network {
@@ -66,18 +71,19 @@ impl RaftNetworkFactory<LogTypes> for Network {
     async fn new_client(&mut self, id: u64, node: &BasicNode) -> RaftClient {
         let (initial_address, peers) = (node.addr.clone(), Arc::clone(&self.0));
         let sender = RpcSender { node: NodeId(id), initial_address, peers };
-        RaftClient { sender, in_flight: None, undelivered: None }
+        RaftClient { sender, in_flight: None, undelivered: None, acknowledged: None }
     }
 }
 
 impl RpcSender {
     /// Sends one RPC and returns its encoded result.
-    async fn send(&self, request: Request) -> Result<Bytes, Status> {
+    async fn send(&self, request: Request, pause: Duration) -> Result<Bytes, Status> {
         let mut request = tonic::Request::new(RaftRequest {
             cluster: self.peers.cluster,
             target: self.node.0,
             protocol: PROTOCOL,
             stamp: Some(self.peers.fence.stamp()),
+            pause_ms: pause.as_millis() as u64,
             request: Some(request),
         });
         request.set_timeout(CALL_TIMEOUT);
@@ -108,7 +114,8 @@ impl RpcSender {
 
     async fn append(self, request: AppendEntriesRequest<LogTypes>) -> AppendResult {
         let sent_at = Some(self.peers.clock.elapsed());
-        let response = self.send(Request::Append(Bytes::from(encode(&request)))).await;
+        let pause = self.peers.heartbeat_pause(self.node);
+        let response = self.send(Request::Append(Bytes::from(encode(&request))), pause).await;
         if response.as_ref().is_err_and(|status| status.code() == Code::InvalidArgument)
             && request.entries.iter().any(is_batch)
         {
@@ -119,6 +126,7 @@ impl RpcSender {
         self.peers.update(self.node, |contact| match &appended {
             Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)) => {
                 contact.acknowledged_at = contact.acknowledged_at.max(sent_at);
+                contact.paused_until = sent_at.map(|sent_at| sent_at + pause);
             }
             Ok(AppendEntriesResponse::Conflict) => {}
             Ok(AppendEntriesResponse::HigherVote(_)) | Err(_) => {
@@ -185,7 +193,17 @@ impl RaftClient {
         };
         let range = *range;
         self.in_flight = None;
+        let is_success = appended.as_ref().is_ok_and(AppendEntriesResponse::is_success);
+        self.acknowledged = (is_success && range.is_heartbeat()).then_some(range);
         Some((range, appended))
+    }
+
+    /// Returns whether `range` repeats an acknowledged heartbeat to a learner during its pause.
+    fn can_skip(&self, range: AppendRange) -> bool {
+        let RpcSender { node, peers, .. } = &self.sender;
+        self.acknowledged == Some(range)
+            && peers.contact(*node).paused_until > Some(peers.clock.elapsed())
+            && !peers.heartbeat_pause(*node).is_zero()
     }
 }
 
@@ -196,6 +214,9 @@ impl RaftNetwork<LogTypes> for RaftClient {
         _: RPCOption,
     ) -> AppendResult {
         let range = AppendRange::of(&request);
+        if self.can_skip(range) {
+            return Ok(AppendEntriesResponse::Success);
+        }
         if !range.is_heartbeat() {
             // Do not delay entries behind an in-flight heartbeat. Its task continues, detached.
             self.in_flight.take_if(|(earlier, _)| earlier.is_heartbeat());
@@ -235,7 +256,8 @@ impl RaftNetwork<LogTypes> for RaftClient {
         _: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, RaftRpcError<RaftError<u64, InstallSnapshotError>>>
     {
-        let response = self.sender.send(Request::Snapshot(Bytes::from(encode(&request)))).await;
+        let request = Request::Snapshot(Bytes::from(encode(&request)));
+        let response = self.sender.send(request, Duration::ZERO).await;
         self.sender.parse_response(response)
     }
 
@@ -246,7 +268,8 @@ impl RaftNetwork<LogTypes> for RaftClient {
     ) -> Result<VoteResponse<u64>, RaftRpcError<RaftError<u64>>> {
         let (sender, request) = (self.sender.clone(), Request::Vote(Bytes::from(encode(&request))));
         // If this election times out during the handshake, the next one finds the connection open.
-        let response = tokio::spawn(async move { sender.send(request).await }).await;
+        let response =
+            tokio::spawn(async move { sender.send(request, Duration::ZERO).await }).await;
         self.sender.parse_response(response.map_err(|error| Unreachable::new(&error))?)
     }
 }

@@ -11,7 +11,7 @@ use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::peer::peer_client::PeerClient;
 use crate::net::dial::Dialer;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -32,6 +32,9 @@ pub(super) const SCALING_PROTOCOL: u32 = 3;
 /// The first version that fences the old voters after a recovery.
 pub(super) const RECOVERY_PROTOCOL: u32 = 2;
 
+/// The heartbeats per second that the leader sends to all learners together.
+const LEARNER_HEARTBEATS_PER_S: u32 = 32;
+
 /// The protocol version and liveness of one peer. Times are readings of [`Clock::elapsed`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Contact {
@@ -41,6 +44,8 @@ pub(super) struct Contact {
     pub(super) acknowledged_at: Option<Duration>,
     /// When the newest append that failed was sent.
     pub(super) failed_at: Option<Duration>,
+    /// Until when this learner needs no heartbeat.
+    pub(super) paused_until: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -60,6 +65,7 @@ pub(super) struct Peers {
     runtime: Handle,
     peers: Mutex<HashMap<NodeId, Peer>>,
     has_rejected_batch: AtomicBool,
+    learners: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Peers {
@@ -72,7 +78,18 @@ impl Peers {
         runtime: Handle,
     ) -> Peers {
         let (peers, has_rejected_batch) = (Mutex::default(), AtomicBool::new(false));
-        Peers { cluster, clock, fence, dialer, addresses, runtime, peers, has_rejected_batch }
+        let learners = Mutex::default();
+        Peers {
+            cluster,
+            clock,
+            fence,
+            dialer,
+            addresses,
+            runtime,
+            peers,
+            has_rejected_batch,
+            learners,
+        }
     }
 
     /// Returns a connection to the node's current address, or to `fallback` if none is known.
@@ -89,8 +106,10 @@ impl Peers {
             return Ok(channel.clone());
         }
         let _entered = self.runtime.enter();
-        let channel = self.dialer.dial(&address);
-        let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+        let endpoint = self.dialer.endpoint(&address);
+        let endpoint = endpoint.map_err(|error| Status::unavailable(error.to_string()))?;
+        // Pings on idle connections would grow with the cluster.
+        let channel = endpoint.keep_alive_while_idle(false).connect_lazy();
         *connection = Some((address, channel.clone()));
         Ok(channel)
     }
@@ -122,6 +141,28 @@ impl Peers {
 
     pub(super) fn update(&self, node: NodeId, update: impl FnOnce(&mut Contact)) {
         update(&mut self.peers.lock().entry(node).or_default().contact);
+    }
+
+    /// Sets the learners, whose heartbeats may be paused. All other nodes get every heartbeat.
+    pub(super) fn set_learners(&self, learners: BTreeSet<NodeId>) {
+        *self.learners.lock() = learners;
+    }
+
+    /// Returns how long the leader may pause the heartbeats to `node`, so that its traffic does not
+    /// grow with the number of learners.
+    pub(super) fn heartbeat_pause(&self, node: NodeId) -> Duration {
+        let learners = self.learners.lock();
+        let pause = Duration::from_secs(learners.len() as u64) / LEARNER_HEARTBEATS_PER_S;
+        // An older version would take a pause for the loss of the leader.
+        let can_pause = learners.contains(&node) && self.contact(node).protocol >= SCALING_PROTOCOL;
+        if can_pause { pause } else { Duration::ZERO }
+    }
+
+    /// Makes the next heartbeat reach `node`.
+    pub(super) fn end_pause(&self, node: NodeId) {
+        if let Some(peer) = self.peers.lock().get_mut(&node) {
+            peer.contact.paused_until = None;
+        }
     }
 
     /// Closes the connections to nodes that have left the group.

@@ -74,8 +74,10 @@ impl Voters<'_> {
         self.peers.retain(|node| members.contains(&node.0) || state.addresses.contains_key(&node));
         // During bootstrap, the founder is a voter before it appears in the node list.
         if leader != Some(self.local_node.0) || state.addresses.is_empty() {
+            self.peers.set_learners(BTreeSet::new());
             return Ok(());
         }
+        self.peers.set_learners(self.membership().membership().learner_ids().map(NodeId).collect());
         for (node, address) in state.addresses.iter().filter(|(node, _)| !members.contains(&node.0))
         {
             let added = self.raft.add_learner(node.0, BasicNode::new(&address.peer), false).await;
@@ -103,6 +105,8 @@ impl Voters<'_> {
     /// A membership takes effect when it is appended, so one that cannot commit blocks the group
     /// permanently. It is proposed only if both the old and the new voters have a live majority.
     pub(super) async fn reconfigure(&self, state: &MetaState) -> Result<(), String> {
+        // The probe must reach every learner, and a promoted one must get every heartbeat.
+        self.peers.set_learners(BTreeSet::new());
         let live = self.probe().await?;
         let chosen = self.choose(state, &live);
         if self.is_current(&chosen) {

@@ -8,6 +8,9 @@
 //!
 //! Large messages use a second connection, which is opened on first use, so that heartbeats and
 //! acknowledgements do not wait behind them.
+//!
+//! Keep-alive pings find broken connections. In a large cluster they are rare, so that their total
+//! stays small, and the links to unreachable nodes are reopened instead.
 
 use crate::admission::MemoryPlan;
 use crate::base::wire::peer::Stamp;
@@ -52,6 +55,9 @@ const PACKET_BYTES_MAX: usize = 96 << 10;
 const MESSAGES_TAG: u8 = 0x0a;
 /// Delay between connection attempts.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// The interval between keep-alive pings is this long for each peer, but at least the minimum.
+const PING_INTERVAL_PER_PEER: Duration = Duration::from_millis(250);
+const PING_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The header that holds the id of the sending node.
 pub const NODE_HEADER: &str = "treering-node";
 /// The header that holds the id of the intended receiver. A different node may have taken over its
@@ -120,6 +126,7 @@ impl Queue {
 
 struct Link {
     address: String,
+    ping_interval: Duration,
     small: Sender,
     bulk: Sender,
 }
@@ -179,20 +186,41 @@ impl Links {
     pub fn set(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
         let mut links = self.links.write();
         let mut old_links = std::mem::take(&mut *links);
-        for (node, address) in addresses.into_iter().filter(|(node, _)| *node != self.from) {
+        let addresses: Vec<_> = addresses.into_iter().filter(|it| it.0 != self.from).collect();
+        let ping_interval = PING_INTERVAL_MIN.max(PING_INTERVAL_PER_PEER * addresses.len() as u32);
+        for (node, address) in addresses {
             let link = match old_links.remove(&node) {
                 Some(link) if link.address == address => link,
-                _ => {
-                    let [small, bulk] =
-                        [false, true].map(|is_bulk| self.open(node, &address, is_bulk));
-                    Link { address, small, bulk }
-                }
+                _ => self.open_link(node, address, ping_interval),
             };
             links.insert(node, link);
         }
     }
 
-    fn open(&self, target: NodeId, address: &str, is_bulk: bool) -> Sender {
+    /// Reopens the links to `nodes`, unless frequent pings watch them.
+    pub(crate) fn reopen(&self, nodes: &[NodeId]) {
+        for node in nodes {
+            if let Some(link) = self.links.write().get_mut(node)
+                && link.ping_interval > PING_INTERVAL_MIN
+            {
+                *link = self.open_link(*node, link.address.clone(), link.ping_interval);
+            }
+        }
+    }
+
+    fn open_link(&self, target: NodeId, address: String, ping_interval: Duration) -> Link {
+        let [small, bulk] =
+            [false, true].map(|is_bulk| self.open(target, &address, ping_interval, is_bulk));
+        Link { address, ping_interval, small, bulk }
+    }
+
+    fn open(
+        &self,
+        target: NodeId,
+        address: &str,
+        ping_interval: Duration,
+        is_bulk: bool,
+    ) -> Sender {
         let (messages, queue) = mpsc::channel(QUEUE_COUNT_MAX);
         let bytes = Arc::new(AtomicUsize::new(0));
         let mut queue = Queue { messages: queue, bytes: Arc::clone(&bytes) };
@@ -203,6 +231,7 @@ impl Links {
             address: address.to_owned(),
             headers,
             stamp: self.stamp.clone(),
+            ping_interval,
             is_bulk,
         };
         self.runtime.spawn(async move {
@@ -220,6 +249,7 @@ struct Connection {
     address: String,
     headers: [(&'static str, u64); 3],
     stamp: Option<StampSource>,
+    ping_interval: Duration,
     is_bulk: bool,
 }
 
@@ -227,7 +257,10 @@ impl Connection {
     /// Connects and sends until the connection breaks. Returns the queue for the next attempt, or
     /// `None` once the link is closed.
     async fn run(&self, mut queue: Queue) -> Option<Queue> {
-        let connect = async { self.dialer.endpoint(&self.address).ok()?.connect().await.ok() };
+        let connect = async {
+            let endpoint = self.dialer.endpoint(&self.address).ok()?;
+            endpoint.http2_keep_alive_interval(self.ping_interval).connect().await.ok()
+        };
         let (first, channel) = match self.is_bulk {
             true => (Some(queue.recv().await?), connect.await),
             false => (None, queue.discard_during(connect).await?),

@@ -2,8 +2,8 @@
 //!
 //! If most nodes restart with new addresses, the Raft log holds only the old ones, and cannot
 //! record the new ones without a majority. A node that has no leader therefore sends `Hello` to
-//! every known address and seed, and both sides exchange the node addresses that they know. One
-//! correct address is enough to reconnect the cluster.
+//! the seeds and, in turn, to every known address, and both sides exchange the node addresses that
+//! they know. One correct address is enough to reconnect the cluster.
 //!
 //! A node that has a leader still greets a few peers every second, because that leader may be an
 //! old voter that a recovery has removed. The greetings also spread its progress mark.
@@ -28,6 +28,8 @@ pub use self::PeerDiscovery as Neighbours;
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of peers that a node with a leader greets in each round.
 const GREETING_COUNT: usize = 8;
+/// The number of peers that a node without a leader polls in each round, besides the seeds.
+const POLL_COUNT: usize = 16;
 
 /// A peer reported that this node has been removed from the cluster.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -92,9 +94,17 @@ impl PeerDiscovery {
     /// Like [`PeerDiscovery::exchange_addresses`], and returns the latest epoch among the peers
     /// that respond.
     pub(crate) async fn poll_peers(&self) -> Result<Epoch, Eviction> {
-        let known_addresses = self.meta.addresses().into_values().map(|address| address.peer);
+        self.poll(self.known_addresses()).await
+    }
+
+    fn known_addresses(&self) -> Vec<String> {
+        self.meta.addresses().into_values().map(|address| address.peer).collect()
+    }
+
+    /// Polls the seeds and `peers`.
+    async fn poll(&self, peers: Vec<String>) -> Result<Epoch, Eviction> {
         let mut addresses: BTreeSet<String> =
-            known_addresses.chain(self.seeds.iter().cloned()).collect();
+            peers.into_iter().chain(self.seeds.iter().cloned()).collect();
         addresses.remove(&self.own);
         let requests = addresses.into_iter().map(|address| {
             let (dialer, meta) = (self.dialer.clone(), self.meta.clone());
@@ -151,17 +161,24 @@ impl PeerDiscovery {
     /// Like [`PeerDiscovery::run`], and returns the reason.
     pub(crate) async fn run_until_evicted(self) -> Eviction {
         let mut greetings: JoinSet<Option<HelloResponse>> = JoinSet::new();
-        let mut next_peer = 0;
+        // Each node starts at a different peer, so that the calls of all nodes spread evenly.
+        let mut next_peer = self.node.0 as usize;
         loop {
             tokio::time::sleep(DISCOVERY_INTERVAL).await;
-            let mut must_poll = !self.meta.has_leader();
+            let mut must_poll_all = false;
             while let Some(response) = greetings.try_join_next() {
                 let Ok(Some(response)) = response else { continue };
-                must_poll |= self.meta.fence().admit(response.stamp.as_ref())
+                must_poll_all |= self.meta.fence().admit(response.stamp.as_ref())
                     && self.eviction(&response).is_some();
             }
-            if must_poll {
-                match self.poll_peers().await {
+            if must_poll_all || !self.meta.has_leader() {
+                let mut peers = self.known_addresses();
+                if !must_poll_all && peers.len() > POLL_COUNT {
+                    next_peer = (next_peer + POLL_COUNT) % peers.len();
+                    peers.rotate_left(next_peer);
+                    peers.truncate(POLL_COUNT);
+                }
+                match self.poll(peers).await {
                     Ok(_) => continue,
                     Err(eviction) => return eviction,
                 }

@@ -19,6 +19,8 @@ use treering_replication::node::Event;
 const BUSY_INTERVAL: Duration = Duration::from_millis(1);
 /// The polling interval for addresses and states that arrive from peers instead of the log.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval at which the links to unreachable nodes are reopened.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
 /// A starting node that is still behind after this long polls its peers again.
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a starting node waits for the replication engines of all keyspaces. An engine that
@@ -43,7 +45,7 @@ impl StateSync {
         let mut states = meta.watch();
         let (mut was_member, mut has_changed, mut interval) = (false, true, BUSY_INTERVAL);
         let clock = driver.admission().clock;
-        let mut ready_at = clock.elapsed();
+        let (mut ready_at, mut reopened_at) = (clock.elapsed(), clock.elapsed());
         meta.report_served(Epoch(0));
         loop {
             let state = match has_changed {
@@ -62,6 +64,14 @@ impl StateSync {
             addresses
                 .retain(|id, _| state.addresses.contains_key(id) || cluster.node(*id).is_some());
             links.set(addresses.into_iter().map(|(node, address)| (node, address.peer)));
+            if clock.elapsed() - reopened_at >= REOPEN_INTERVAL {
+                reopened_at = clock.elapsed();
+                let (now_us, ids) = (clock.now().steady_us, cluster.nodes().map(|node| node.id));
+                let unreachable: Vec<NodeId> = driver.inspect(|node| {
+                    ids.filter(|id| !node.peers().is_reachable(*id, now_us)).collect()
+                });
+                links.reopen(&unreachable);
+            }
             names.set_cluster(&cluster);
             if is_ready {
                 ready_at = clock.elapsed();

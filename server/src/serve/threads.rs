@@ -84,9 +84,10 @@ impl Threads {
                         move |accepted: std::io::Result<_>| accepted.map(&admit).transpose();
                     let clients = ReceiverStream::new(client_connections).filter_map(admit);
                     let peers = ReceiverStream::new(peer_connections);
+                    let peer_server = server().http2_keepalive_interval(Some(PEER_PING_INTERVAL));
                     tokio::join!(
                         serve_connections(client_server, client_routes, clients, shutdown.clone()),
-                        serve_connections(server(), peer_routes, peers, shutdown),
+                        serve_connections(peer_server, peer_routes, peers, shutdown),
                     );
                 });
                 let _ = exit_sender.send(());
@@ -140,6 +141,10 @@ impl Threads {
         let _ = tokio::time::timeout(Duration::from_secs(2), all_exited).await;
     }
 }
+
+/// The interval between pings on an idle peer connection. They only release the connections of dead
+/// hosts, and a node has two connections from every peer.
+const PEER_PING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Returns the HTTP settings that both ports share.
 fn server() -> Server {
