@@ -1,0 +1,194 @@
+{{- include "treering.validate" . }}
+{{- $name := include "treering.name" . }}
+{{- $peers := include "treering.peersHost" . }}
+{{- $hasTls := not .Values.insecure }}
+{{- $hasTokens := and $hasTls .Values.tokens.enabled }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "treering.labels" . | nindent 4 }}
+  annotations:
+    # The autoscaler matches pods to nodes by this address.
+    treering/peer-address: "{pod}.{{ $peers }}:4201"
+spec:
+  replicas: {{ include "treering.replicas" . }}
+  serviceName: {{ $name }}-peers
+  # No founder is ready until all of them run.
+  podManagementPolicy: Parallel
+  # During a rolling update, a restarted node gets this long to receive the writes that it missed.
+  minReadySeconds: 10
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: Retain
+    whenScaled: {{ .Values.persistence.whenScaled }}
+  selector:
+    matchLabels: {{- include "treering.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "treering.selector" . | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      serviceAccountName: {{ $name }}
+      automountServiceAccountToken: {{ .Values.autoscaling.enabled }}
+      enableServiceLinks: false
+      # In-flight requests get 10 s to finish.
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ .Values.zoneSpread.whenUnsatisfiable }}
+          labelSelector:
+            matchLabels: {{- include "treering.selector" . | nindent 14 }}
+      {{- if .Values.onePodPerMachine }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "treering.selector" . | nindent 18 }}
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets:
+        {{- range . }}
+        - name: {{ quote . }}
+        {{- end }}
+      {{- end }}
+      containers:
+        - name: treering
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [treering]
+          args: {{- prepend (.Values.extraArgs | default list) "serve" | toYaml | nindent 12 }}
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            # Empty unless Kubernetes copies the label from the pod's machine.
+            - name: ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            - name: CPU_MILLICORES
+              valueFrom:
+                resourceFieldRef:
+                  resource: requests.cpu
+                  divisor: 1m
+            - {name: TREERING_DATA, value: /var/lib/treering}
+            - {name: TREERING_CLUSTER, value: {{ quote .Release.Name }}}
+            - {name: TREERING_LISTEN, value: "0.0.0.0:4200"}
+            - {name: TREERING_ADVERTISE, value: "$(POD_NAME).{{ $peers }}"}
+            - {name: TREERING_FOUNDERS, value: {{ include "treering.founders" . | quote }}}
+            - {name: TREERING_JOIN, value: "{{ $peers }}:4201"}
+            - {name: TREERING_RACK, value: "zone-$(ZONE)"}
+            - {name: TREERING_CPU_LIMIT, value: "$(CPU_MILLICORES)e-3"}
+            {{- if .Values.autoscaling.enabled }}
+            - {name: TREERING_PROVISIONER, value: "kubernetes:{{ .Release.Namespace }}/{{ $name }}"}
+            {{- end }}
+            {{- if $hasTls }}
+            - {name: TREERING_TLS_CERTIFICATE, value: /etc/treering/tls/tls.crt}
+            - {name: TREERING_TLS_KEY, value: /etc/treering/tls/tls.key}
+            - {name: TREERING_TLS_PEER_CA, value: /etc/treering/tls/ca.crt}
+            - {name: TREERING_TLS_PEER_NAME, value: {{ quote $peers }}}
+            {{- else }}
+            - {name: TREERING_INSECURE, value: "true"}
+            {{- end }}
+            {{- if .Values.tls.clientSecretName }}
+            - {name: TREERING_TLS_CLIENT_CA, value: /etc/treering/client/ca.crt}
+            {{- end }}
+            {{- if $hasTokens }}
+            - {name: TREERING_TOKENS, value: /etc/treering/tokens/tokens.toml}
+            {{- end }}
+            # The remaining variables are for commands that run through `kubectl exec`.
+            - {name: TREERING_NODE, value: "$(TREERING_ADVERTISE):4200"}
+            {{- if $hasTls }}
+            - {name: TREERING_CA, value: /etc/treering/tls/ca.crt}
+            {{- end }}
+            {{- if .Values.tls.clientSecretName }}
+            - {name: TREERING_CERTIFICATE, value: /etc/treering/client/tls.crt}
+            - {name: TREERING_KEY, value: /etc/treering/client/tls.key}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 4200}
+            - {name: peer, containerPort: 4201}
+          startupProbe:
+            {{- include "treering.probe" (list . "/healthz") | nindent 12 }}
+            {{- toYaml .Values.probes.startup | nindent 12 }}
+          readinessProbe:
+            {{- include "treering.probe" (list . "/readyz") | nindent 12 }}
+            {{- toYaml .Values.probes.readiness | nindent 12 }}
+          livenessProbe:
+            {{- include "treering.probe" (list . "/healthz") | nindent 12 }}
+            {{- toYaml .Values.probes.liveness | nindent 12 }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/treering}
+            {{- if $hasTls }}
+            - {name: tls, mountPath: /etc/treering/tls, readOnly: true}
+            {{- end }}
+            {{- if .Values.tls.clientSecretName }}
+            - {name: client, mountPath: /etc/treering/client, readOnly: true}
+            {{- end }}
+            {{- if $hasTokens }}
+            - {name: tokens, mountPath: /etc/treering/tokens, readOnly: true}
+            {{- end }}
+      {{- if $hasTls }}
+      volumes:
+        - name: tls
+          secret:
+            secretName: {{ .Values.tls.secretName | default (printf "%s-tls" $name) | quote }}
+            defaultMode: 288 # 0440
+        {{- with .Values.tls.clientSecretName }}
+        - name: client
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288
+        {{- end }}
+        {{- if $hasTokens }}
+        - name: tokens
+          secret:
+            secretName: {{ .Values.tokens.secretName | default (printf "%s-tokens" $name) | quote }}
+            defaultMode: 288
+            # The pods get only the hashes.
+            items:
+              - {key: tokens.toml, path: tokens.toml}
+        {{- end }}
+      {{- end }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ quote .Values.persistence.size }}
