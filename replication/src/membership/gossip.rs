@@ -30,12 +30,16 @@ const SUSPICION_TIMEOUT: Duration = Duration::from_secs(2);
 /// `node_count`, logarithmically.
 fn config(node_count: usize) -> Config {
     let node_count = u32::try_from(node_count).unwrap_or(u32::MAX).max(8);
+    let lan = Config::new_lan(NonZeroU32::new(node_count).unwrap_or(NonZeroU32::MIN));
     Config {
+        // With the usual count, 1 verdict in 50 would miss a node of a large cluster, which would
+        // then need minutes to notice the failure itself.
+        max_transmissions: lan.max_transmissions.saturating_add(lan.max_transmissions.get()),
         probe_period: PROBE_PERIOD,
         probe_rtt: DIRECT_PROBE_TIMEOUT,
         suspect_to_down_after: SUSPICION_TIMEOUT,
         remove_down_after: Some(REMEMBER_DOWN),
-        ..Config::new_lan(NonZeroU32::new(node_count).unwrap_or(NonZeroU32::MIN))
+        ..lan
     }
 }
 

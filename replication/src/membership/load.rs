@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 /// The reports per second that all nodes together hand to gossip, at most. About as many fit into
 /// its packets.
-const REPORTS_PER_S_MAX: u64 = 50;
+const REPORTS_PER_S_MAX: u64 = 25;
 
 /// A node's load, averaged over the last few seconds.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]

@@ -95,7 +95,7 @@ fn idle_traffic_and_detection_time_hold_at_100_nodes() {
 #[test]
 #[ignore = "takes several minutes"]
 fn idle_traffic_and_detection_time_hold_at_500_nodes() {
-    check_sizes(&[10, 100, 500], 20, 600);
+    check_sizes(&[10, 100, 500], 20, 300);
 }
 
 #[test]

@@ -131,7 +131,8 @@ impl Rounds {
         }
         let led_tablets = cx.keyspace().tablets().filter(|(id, tablet)| {
             let replicas = tablet.members().read;
-            tablet.phase() == Phase::Settled
+            replicas.contains(&cx.node)
+                && tablet.phase() == Phase::Settled
                 && !replica.tablets.is_rebuilding(*id)
                 && replicas.iter().find(|node| cx.is_reachable(**node)) == Some(&cx.node)
         });
