@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "treering/v1/kv.proto",
         "treering/v1/admin.proto",
+        "treering/v1/autoscale.proto",
         "treering/peer/v1/peer.proto",
         "treering/peer/v1/recovery.proto",
     ];

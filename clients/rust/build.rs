@@ -2,7 +2,7 @@
 //! links to the server's, and `cargo package` replaces them with copies.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = ["treering/v1/kv.proto", "treering/v1/admin.proto"];
+    let files = ["treering/v1/kv.proto", "treering/v1/admin.proto", "treering/v1/autoscale.proto"];
     for file in files {
         println!("cargo:rerun-if-changed=proto/{file}");
     }

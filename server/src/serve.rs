@@ -8,6 +8,7 @@ mod state_sync;
 mod threads;
 
 use crate::admission::{Admission, MemoryPlan};
+use crate::autoscale::{Activity, Autoscaler, provisioner};
 use crate::base::clock::Clock;
 use crate::base::error::{Error, Result};
 use crate::base::wire::v1::kv_server::KvServer;
@@ -23,7 +24,7 @@ use crate::node::keyspace_names::KeyspaceNames;
 use crate::node::metrics::Metrics;
 use crate::node::peer_discovery::{Eviction, PeerDiscovery};
 use crate::node::rebalance_progress::RebalanceProgress;
-use crate::service::{AdminService, KvService, PeerService};
+use crate::service::{AdminService, AutoscaleService, KvService, PeerService};
 use crate::settings::{Scaling, Settings};
 use state_sync::StateSync;
 use std::convert::Infallible;
@@ -77,6 +78,7 @@ pub async fn serve_with(
     // Install the handler first, because SIGHUP terminates the process by default.
     let hangup = signal(SignalKind::hangup())
         .map_err(|error| Error::Refused(format!("cannot install the SIGHUP handler: {error}")))?;
+    let open_provisioner = provisioner::prepare(&settings, &scaling)?;
     // Bind the ports before opening the database, so that a port conflict changes nothing on disk.
     let client_listener = accept::listen(settings.listen).await?;
     let peer_listener = accept::listen(settings.peer_listen).await?;
@@ -163,6 +165,24 @@ pub async fn serve_with(
         Arc::clone(&metrics),
         identity.cluster,
     );
+    let (activity, activity_receiver) = watch::channel(Activity::default());
+    let autoscaler = Autoscaler {
+        meta: meta.clone(),
+        driver: Arc::clone(&driver),
+        dialer: dialer.clone(),
+        clock,
+        provisioner: open_provisioner(&meta),
+        activity,
+    };
+    let autoscale = AutoscaleService {
+        node: identity.node,
+        meta: meta.clone(),
+        dialer: dialer.clone(),
+        provisioner: scaling.provisioner.clone(),
+        activity: activity_receiver,
+        tokens: tokens.clone(),
+        is_for_nodes: false,
+    };
     let checkpoints = settings.data.join("checkpoints");
     let admin = AdminService {
         driver: Arc::clone(&driver),
@@ -183,7 +203,7 @@ pub async fn serve_with(
         identity.cluster,
         incarnation,
     );
-    let (health, services) = routes::services(kv, admin, peer, metrics, tokens.clone())?;
+    let (health, services) = routes::services(kv, admin, autoscale, peer, metrics, tokens.clone())?;
     set_health(&health, ServingStatus::NotServing).await;
 
     let (shutdown_sender, shutdown) = watch::channel(false);
@@ -202,7 +222,7 @@ pub async fn serve_with(
         driver.wait_for_cluster_time().await;
         set_health(&health, ServingStatus::Serving).await;
         started(&settings, identity);
-        std::future::pending::<Result<Infallible>>().await
+        Ok::<Infallible, Error>(autoscaler.run().await)
     };
     let mut startup_error = None;
     tokio::select! {

@@ -90,6 +90,8 @@ pub struct Update {
     pub record: Record,
     /// The new weights of nodes.
     pub weights: Vec<(NodeId, u32)>,
+    /// Whether these nodes are new. The weights then complete their joins.
+    pub completes_joins: bool,
 }
 
 impl Member {
@@ -105,7 +107,7 @@ impl Record {
     /// Returns an update that changes nothing but the revision.
     pub fn update(&self) -> Update {
         let record = Record { revision: self.revision + 1, ..self.clone() };
-        Update { record, weights: Vec::new() }
+        Update { record, weights: Vec::new(), completes_joins: false }
     }
 }
 

@@ -21,8 +21,8 @@ pub(super) fn removable_count(
     }
     let mut remaining = Vec::new();
     for node in view.data_nodes() {
-        let Some(load) = node.load else {
-            let text = format!("node {} has not reported its load", node.node.id.0);
+        let Some(load) = node.load.filter(|load| load.disk_capacity_bytes > 0) else {
+            let text = format!("node {} has not reported its load and free space", node.node.id.0);
             return Err((Rule::NoReport, text));
         };
         let [used_bytes, capacity_bytes] =
@@ -111,7 +111,7 @@ fn inherit_data(
             let text = format!(
                 "the disk of node {} would be {} full, and the limit is {}",
                 heir.view.node.id.0,
-                percent(heir.used_bytes / heir.capacity_bytes.max(1.0)),
+                percent(heir.used_bytes / heir.capacity_bytes),
                 percent(DISK_TARGET)
             );
             return Err((Rule::Disk, text));

@@ -44,7 +44,9 @@ impl Context<'_> {
             let node = &member.find(self.view)?.node;
             (node.weight == 0 && member.weight > 0).then_some((node.id, member.weight))
         });
-        let update = Update { weights: weights.collect(), ..self.event(kind, text) };
+        let completes_joins = members.iter().all(|member| member.node.is_none());
+        let update =
+            Update { weights: weights.collect(), completes_joins, ..self.event(kind, text) };
         update.with_step(Phase::Rebalance, members)
     }
 

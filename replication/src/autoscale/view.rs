@@ -107,8 +107,11 @@ impl Usage {
             sum.spreadable += demand * (1.0 - f64::from(load.hot_key_permille.min(1000)) / 1000.0);
             sum.requests_per_s += u64::from(load.requests_per_s);
             sum.rejected_per_s += u64::from(load.rejected_per_s);
-            disk_used += load.disk_used_bytes as f64;
-            disk_capacity += load.disk_capacity_bytes as f64;
+            // A capacity of 0 is unknown.
+            if load.disk_capacity_bytes > 0 {
+                disk_used += load.disk_used_bytes as f64;
+                disk_capacity += load.disk_capacity_bytes as f64;
+            }
         }
         let count = sum.reporting_count.max(1) as f64;
         Usage {

@@ -1,24 +1,14 @@
 //! The sources of machines for the autoscaler.
 
+mod exec;
 pub(crate) mod kubernetes;
+mod local;
 
-/// A machine that runs, or is about to run, one node.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Machine {
-    /// The provisioner's name for the machine.
-    pub(crate) name: String,
-    /// The peer address (`HOST:PORT`) that the machine's node advertises.
-    pub(crate) peer_address: String,
-}
+pub(crate) use treering_replication::autoscale::{Inventory, Machine};
 
-/// The machines of a provisioner.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Inventory {
-    /// The existing machines, oldest first. Only the last one can be removed.
-    pub(crate) machines: Vec<Machine>,
-    /// The machine that can be added next.
-    pub(crate) next: Machine,
-}
+use crate::base::error::{Error, Result as SetupResult};
+use crate::meta::Meta;
+use crate::settings::{Scaling, Settings};
 
 /// Creates and destroys machines. Every call is idempotent, and may be cancelled at any point.
 /// Errors are messages for the operator.
@@ -32,4 +22,23 @@ pub(crate) trait Provisioner: Send + Sync {
 
     /// Releases the machine `name` and its disk. Succeeds if it does not exist.
     async fn remove(&self, name: &str) -> Result<(), String>;
+}
+
+/// Completes a provisioner once the node has joined its cluster.
+pub(crate) type Prepared = Box<dyn FnOnce(&Meta) -> Box<dyn Provisioner> + Send>;
+
+/// Checks the `provisioner` setting, without calling the provisioner or changing any file.
+pub(crate) fn prepare(settings: &Settings, scaling: &Scaling) -> SetupResult<Prepared> {
+    let opened = match scaling.provisioner.split_once(':') {
+        Some(("kubernetes", target)) => kubernetes::open(target),
+        Some(("exec", path)) => exec::open(path),
+        // `PartialScaling::complete` accepts only `local` besides these.
+        other => {
+            let root = other.map(|(_, directory)| directory.into());
+            let (settings, scaling) = (settings.clone(), scaling.clone());
+            return Ok(Box::new(|meta| local::open(root, settings, scaling, meta)));
+        }
+    };
+    let provisioner = opened.map_err(|detail| Error::setting("provisioner", detail))?;
+    Ok(Box::new(|_| provisioner))
 }

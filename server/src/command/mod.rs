@@ -2,6 +2,7 @@
 //!
 //! Doc comments on the clap types in this module and its children are the text of `--help`.
 
+mod autoscale;
 mod backup;
 mod cluster;
 mod compare;
@@ -70,6 +71,12 @@ enum Command {
     Call(kv::KvCommand),
     #[command(flatten)]
     Cluster(cluster::ClusterCommand),
+    /// Add and remove nodes automatically as the load changes
+    ///
+    /// Without a command, shows the status. The metadata leader runs the autoscaler, and gets
+    /// machines from the provisioner in its own settings (`treering serve --provisioner`). Changes
+    /// require the admin permission.
+    Autoscale(autoscale::AutoscaleCommand),
     #[command(flatten)]
     Restore(restore::RestoreCommand),
     #[command(flatten)]
@@ -112,6 +119,7 @@ impl Program {
             Some(Command::Token { name, rights }) => generate_token(&name, &rights),
             Some(Command::Call(command)) => block_on(command.run()),
             Some(Command::Cluster(command)) => block_on(command.run()),
+            Some(Command::Autoscale(command)) => block_on(command.run()),
             Some(Command::Restore(command)) => block_on(command.run()),
             Some(Command::Interchange(command)) => block_on(command.run()),
             Some(Command::Recover(command)) => block_on(command.run()),
@@ -155,7 +163,9 @@ fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 fn run(serve: Serve) -> Result<()> {
-    let (settings, scaling) = serve.settings()?;
+    let (settings, mut scaling) = serve.settings()?;
+    // Without it, the local provisioner reports an error when it is first used.
+    scaling.program = std::env::current_exe().ok();
     log::init(&settings)?;
     check_resource_limits(&settings);
     let serving = serve::serve_with(settings, scaling, shutdown_signal(), |settings, identity| {

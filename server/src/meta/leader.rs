@@ -8,6 +8,7 @@ use super::{LogTypes, MetaError, Payload, limits};
 use openraft::{Raft, ServerState};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
+use treering_replication::autoscale::Record;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Command;
 
@@ -22,6 +23,7 @@ pub(super) struct Leader {
     pub(super) log: Log,
     pub(super) peers: Arc<Peers>,
     pub(super) state: watch::Receiver<Arc<MetaState>>,
+    pub(super) autoscale: watch::Receiver<Arc<Record>>,
     /// Held from a check until the commit that depends on it, so that no other checked change
     /// intervenes.
     pub(super) change_lock: Mutex<()>,
@@ -30,7 +32,7 @@ pub(super) struct Leader {
 impl Leader {
     /// Commits and applies a proposal. Waits indefinitely if there is no quorum.
     pub(super) async fn commit(&self, payload: Payload) -> CommitResult {
-        let change = match payload {
+        let mut change = match payload {
             Payload::Reports(reports) => return self.commit_reports(reports).await,
             Payload::Swaps(_) if !self.all_support(SCALING_PROTOCOL) => {
                 return Err(MetaError::Refused(
@@ -38,6 +40,11 @@ impl Leader {
                 ));
             }
             Payload::Swaps(_) => return self.write(payload).await,
+            Payload::ConfigureAutoscale(change) => return self.configure_autoscale(&change).await,
+            Payload::Autoscale { .. } => {
+                let reason = "only the leader can update the autoscaler's state";
+                return Err(MetaError::Refused(reason.to_owned()));
+            }
             Payload::Change(change) => change,
         };
         let removed_node = match change {
@@ -46,8 +53,9 @@ impl Leader {
             _ => return self.write(Payload::Change(change)).await,
         };
         let _guard = self.change_lock.lock().await;
-        let state = self.latest_state().await?;
+        let (term, state) = self.latest_state().await?;
         limits::check(&state, &change).map_err(MetaError::Refused)?;
+        self.adapt_join(term, &state, &mut change).await?;
         if let Some(node) = removed_node {
             self.demote(node, &state, &change).await?;
         }
@@ -81,9 +89,9 @@ impl Leader {
         Voters { local_node: self.node, raft: &self.raft, peers: &self.peers }
     }
 
-    /// Returns the state after applying every entry in this leader's log, including entries of
-    /// earlier leaders and of proposals whose callers have timed out.
-    async fn latest_state(&self) -> Result<Arc<MetaState>, MetaError> {
+    /// Returns this leader's term, and the state after applying every entry in its log, including
+    /// entries of earlier leaders and of proposals whose callers have timed out.
+    pub(super) async fn latest_state(&self) -> Result<(u64, Arc<MetaState>), MetaError> {
         // The query is queued behind earlier writes, so they are in the log when it returns.
         let leadership = || async {
             let query = self.raft.with_raft_state(|raft| (raft.server_state, *raft.vote_ref()));
@@ -101,7 +109,7 @@ impl Leader {
         );
         applied.await.map_err(|_| MetaError::NoLeader)?;
         match leadership().await? == vote {
-            true => Ok(self.state.borrow().clone()),
+            true => Ok((vote.leader_id().term, self.state.borrow().clone())),
             false => Err(MetaError::NoLeader),
         }
     }
@@ -153,14 +161,23 @@ impl Leader {
     }
 
     fn all_support(&self, protocol: u32) -> bool {
+        self.all_support_except(protocol, |_| false)
+    }
+
+    pub(super) fn all_support_except(
+        &self,
+        protocol: u32,
+        is_exempt: impl Fn(NodeId) -> bool,
+    ) -> bool {
         let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
         let state = self.state.borrow().clone();
         let members = membership.nodes().map(|(id, _)| NodeId(*id));
-        let mut nodes = members.chain(state.addresses.keys().copied());
+        let mut nodes =
+            members.chain(state.addresses.keys().copied()).filter(|node| !is_exempt(*node));
         nodes.all(|node| node == self.node || self.peers.contact(node).protocol >= protocol)
     }
 
-    async fn write(&self, payload: Payload) -> CommitResult {
+    pub(super) async fn write(&self, payload: Payload) -> CommitResult {
         let response = self.raft.client_write(payload).await.map_err(|_| MetaError::NoLeader)?;
         response.data.into_result().map(|outcome| (outcome, response.log_id.index))
     }

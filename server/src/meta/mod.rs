@@ -11,6 +11,7 @@
 //! release, 1 adds batched log entries, and 2 adds fencing and recovery.
 
 mod addresses;
+mod autoscale;
 mod epochs;
 mod fence;
 mod generation;
@@ -63,6 +64,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use treering_lsm::{Db, KeyspaceOptions};
+use treering_replication::autoscale::{ConfigChange, Update};
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::cluster::{Command, ReplicaSwap};
 
@@ -91,6 +93,11 @@ enum Payload {
     Reports(Vec<Command>),
     /// Replica swaps that balance load. Requires protocol 3 on every node.
     Swaps(Vec<ReplicaSwap>),
+    /// A new state of the autoscaler, which applies only if it was appended in `term`. Requires
+    /// protocol 3 on every node.
+    Autoscale { term: u64, update: Box<Update> },
+    /// New settings for the autoscaler. It is only proposed: the leader appends an update instead.
+    ConfigureAutoscale(ConfigChange),
     /// One change, encoded as in protocol 0.
     #[serde(untagged)]
     Change(Change),
@@ -197,7 +204,7 @@ impl Meta {
         let disk_retry = DiskFullRetry::default();
         let (store, applied) = StateStore::load(db.clone(), keyspace.clone(), disk_retry.clone())?;
         let state_machine = StateMachine::new(store, applied);
-        let state = state_machine.watch();
+        let (state, autoscale) = (state_machine.watch(), state_machine.watch_autoscale());
         let addresses = Arc::new(Addresses::new(state.clone()));
         let marks = Marks::load(db.clone(), keyspace.clone(), clock)?;
         let log = Log::new(db.clone(), keyspace, disk_retry.clone(), state_machine.watch_stored());
@@ -232,6 +239,7 @@ impl Meta {
             log,
             peers: Arc::clone(&peers),
             state: state.clone(),
+            autoscale,
             change_lock: Mutex::default(),
         };
         Ok(Meta {

@@ -9,7 +9,8 @@ mod state;
 
 use super::generation::Generation;
 use super::peers::RECOVERY_PROTOCOL;
-use super::{CHANGE_TIMEOUT, Meta, MetaError, MetaState, encode};
+use super::state_machine::encode_snapshot;
+use super::{CHANGE_TIMEOUT, Meta, MetaError, MetaState};
 use crate::base::wire::peer::planned_node::Fate;
 use crate::base::wire::peer::{
     HelloRequest, HelloResponse, PlannedNode, RecoverRequest, RecoveryPlan,
@@ -225,7 +226,8 @@ impl Meta {
             last_membership: StoredMembership::new(last_log_id, membership),
             snapshot_id: format!("generation {}", generation.0),
         };
-        let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(encode(state))) };
+        let bytes = encode_snapshot(state, &self.autoscale());
+        let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) };
         let installing = async {
             let vote = Vote::new_committed(base, NO_LEADER);
             self.raft.install_full_snapshot(vote, snapshot).await.ok()?;

@@ -6,10 +6,11 @@
 use super::MetaError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use treering_replication::autoscale::Update;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::{self, Cluster, Command, RETRY_MS, Settings};
-use treering_replication::placement::ReplicationFactor;
+use treering_replication::placement::{Node, ReplicationFactor};
 use treering_replication::version::Conflict;
 
 /// The name of the keyspace that is created together with the cluster.
@@ -158,6 +159,22 @@ impl MetaState {
             }
             Err(reason) => Outcome::Refused(reason),
         }
+    }
+
+    /// Applies the weights of an autoscaler update atomically. No tablet moves in between, so it
+    /// copies as little as one change would.
+    pub(super) fn apply_weights(&mut self, update: &Update) -> Result<(), String> {
+        let mut next = self.clone();
+        for (id, weight) in &update.weights {
+            let node = next.cluster.node(*id).cloned();
+            let node = node.ok_or_else(|| format!("node {} is no longer in the cluster", id.0))?;
+            next.apply_command(&Command::ChangeNode(Node { weight: *weight, ..node }))?;
+            if update.completes_joins {
+                next.grow_default_keyspace()?;
+            }
+        }
+        *self = next;
+        Ok(())
     }
 
     fn try_apply(&mut self, change: &Change) -> Result<Outcome, String> {

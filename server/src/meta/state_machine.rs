@@ -8,9 +8,11 @@ use openraft::{
     AnyError, BasicNode, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
     SnapshotMeta, StorageError, StorageIOError,
 };
+use serde::{Deserialize, Serialize};
 use std::io::Cursor;
 use std::sync::Arc;
 use tokio::sync::watch;
+use treering_replication::autoscale::Record;
 
 type RaftStorageError = StorageError<u64>;
 
@@ -20,7 +22,29 @@ pub(super) struct StateMachine {
     store: StateStore,
     applied: AppliedState,
     published: watch::Sender<Arc<MetaState>>,
+    autoscale: watch::Sender<Arc<Record>>,
     stored: watch::Sender<Option<LogId<u64>>>,
+}
+
+/// Encodes a snapshot: the JSON of the state, with one more key that older versions ignore.
+pub(super) fn encode_snapshot(state: &MetaState, autoscale: &Record) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Extended<'a> {
+        #[serde(flatten)]
+        state: &'a MetaState,
+        autoscale: &'a Record,
+    }
+    encode(&Extended { state, autoscale })
+}
+
+/// Parses the snapshot twice, because serde cannot decode a flattened map with integer keys.
+fn decode_snapshot(bytes: &[u8]) -> Option<(MetaState, Record)> {
+    #[derive(Deserialize)]
+    struct Extension {
+        #[serde(default)]
+        autoscale: Record,
+    }
+    Some((decode(bytes)?, decode::<Extension>(bytes)?.autoscale))
 }
 
 /// Runs CPU-bound work off the Raft thread, which must keep sending heartbeats. Placing the tablets
@@ -36,7 +60,7 @@ fn apply_entries(
     base: AppliedState,
     entries: Vec<Entry<LogTypes>>,
 ) -> (AppliedState, Vec<Outcome>) {
-    let AppliedState { mut last, mut membership, state: old_state } = base;
+    let AppliedState { mut last, mut membership, state: old_state, mut autoscale } = base;
     let mut state = MetaState::clone(&old_state);
     let mut outcomes = Vec::new();
     for entry in entries {
@@ -56,6 +80,20 @@ fn apply_entries(
                     Err(error) => Outcome::Refused(error.to_string()),
                 }
             }
+            EntryPayload::Normal(Payload::Autoscale { term, update })
+                if term == entry.log_id.leader_id.term =>
+            {
+                match state.apply_weights(&update) {
+                    Ok(()) => {
+                        autoscale = Arc::new(update.record);
+                        Outcome::Done
+                    }
+                    Err(reason) => Outcome::Refused(reason),
+                }
+            }
+            EntryPayload::Normal(Payload::Autoscale { .. } | Payload::ConfigureAutoscale(_)) => {
+                Outcome::Refused("the metadata leader has changed; retry".to_owned())
+            }
             EntryPayload::Membership(new_membership) => {
                 membership = Membership::new(last, new_membership);
                 Outcome::Done
@@ -63,14 +101,15 @@ fn apply_entries(
         });
     }
     let state = if state == *old_state { old_state } else { Arc::new(state) };
-    (AppliedState { last, membership, state }, outcomes)
+    (AppliedState { last, membership, state, autoscale }, outcomes)
 }
 
 impl StateMachine {
     pub(super) fn new(store: StateStore, applied: AppliedState) -> StateMachine {
         let published = watch::Sender::new(Arc::clone(&applied.state));
         let stored = watch::Sender::new(applied.last);
-        StateMachine { store, applied, published, stored }
+        let autoscale = watch::Sender::new(Arc::clone(&applied.autoscale));
+        StateMachine { store, applied, published, autoscale, stored }
     }
 
     /// Returns a receiver of the last entry that the state in the database includes.
@@ -82,12 +121,18 @@ impl StateMachine {
         self.published.subscribe()
     }
 
+    pub(super) fn watch_autoscale(&self) -> watch::Receiver<Arc<Record>> {
+        self.autoscale.subscribe()
+    }
+
     async fn replace(&mut self, applied: AppliedState) -> Result<(), RaftStorageError> {
         let saved = self.store.save(&self.applied, &applied).await;
         saved.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)))?;
         if !Arc::ptr_eq(&self.applied.state, &applied.state) {
             self.published.send_replace(Arc::clone(&applied.state));
         }
+        // Published second, so that a reader of the record never sees an older state.
+        self.autoscale.send_replace(Arc::clone(&applied.autoscale));
         self.stored.send_replace(applied.last);
         self.applied = applied;
         Ok(())
@@ -144,15 +189,16 @@ impl RaftStateMachine<LogTypes> for StateMachine {
         meta: &SnapshotMeta<u64, BasicNode>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), RaftStorageError> {
-        let state = run_blocking(move || decode::<MetaState>(snapshot.get_ref())).await?;
-        let state = state.ok_or_else(|| {
+        let state = run_blocking(move || decode_snapshot(snapshot.get_ref())).await?;
+        let (state, autoscale) = state.ok_or_else(|| {
             let error = AnyError::error(
                 "cannot decode the Raft snapshot: it is corrupt or was written by a newer version",
             );
             StorageIOError::read_snapshot(Some(meta.signature()), error)
         })?;
         let (last, membership) = (meta.last_log_id, meta.last_membership.clone());
-        self.replace(AppliedState { last, membership, state: Arc::new(state) }).await
+        let (state, autoscale) = (Arc::new(state), Arc::new(autoscale));
+        self.replace(AppliedState { last, membership, state, autoscale }).await
     }
 
     /// Returns the state as JSON, which every version can install.
@@ -162,8 +208,60 @@ impl RaftStateMachine<LogTypes> for StateMachine {
         if self.applied.last.is_none() {
             return Ok(None);
         }
-        let state = Arc::clone(&self.applied.state);
-        let snapshot = Box::new(Cursor::new(run_blocking(move || encode(&state)).await?));
+        let AppliedState { state, autoscale, .. } = self.applied.clone();
+        let bytes = run_blocking(move || encode_snapshot(&state, &autoscale)).await?;
+        let snapshot = Box::new(Cursor::new(bytes));
         Ok(Some(Snapshot { meta: self.snapshot_meta(), snapshot }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::{Address, Change, DEFAULT_KEYSPACE};
+    use openraft::CommittedLeaderId;
+    use treering_replication::autoscale::Update;
+    use treering_replication::base::ids::NodeId;
+
+    /// Returns a cluster of 3 nodes, of which only the first has a weight.
+    fn three_nodes() -> AppliedState {
+        let mut state = MetaState::default();
+        state.apply(&Change::Found { id: 7, name: "forest".to_owned() });
+        for (ticket, weight) in [(7, 100), (8, 0), (9, 0)] {
+            let (datacenter, rack, replaces) = ("dc1".to_owned(), "rack1".to_owned(), None);
+            let address = Address { peer: ticket.to_string(), ..Address::default() };
+            state.apply(&Change::Join { ticket, address, weight, datacenter, rack, replaces });
+        }
+        AppliedState { state: Arc::new(state), ..AppliedState::default() }
+    }
+
+    #[test]
+    fn snapshots_are_compatible_with_older_versions_in_both_directions() {
+        let (state, record) = (three_nodes().state, Record::default().update().record);
+        let snapshot = encode_snapshot(&state, &record);
+        assert_eq!(decode::<MetaState>(&snapshot).as_ref(), Some(&*state));
+        assert_eq!(decode_snapshot(&snapshot), Some(((*state).clone(), record)));
+        assert_eq!(decode_snapshot(&encode(&state)), Some(((*state).clone(), Record::default())));
+    }
+
+    #[test]
+    fn autoscaler_update_applies_as_a_whole_and_only_in_its_term() {
+        let apply = |term, nodes: [u64; 2], completes_joins| {
+            let weights = nodes.map(|node| (NodeId(node), 100)).to_vec();
+            let update =
+                Box::new(Update { weights, completes_joins, ..Record::default().update() });
+            let payload = decode(&encode(&Payload::Autoscale { term, update })).unwrap();
+            let log_id = LogId::new(CommittedLeaderId::new(5, 1), 10);
+            let entry = Entry { log_id, payload: EntryPayload::Normal(payload) };
+            let (applied, _) = apply_entries(three_nodes(), vec![entry]);
+            let cluster = &applied.state.cluster;
+            let keyspace = cluster.keyspace(cluster.find_keyspace(DEFAULT_KEYSPACE).unwrap());
+            let factor = keyspace.unwrap().settings().factor.replica_count();
+            (applied.autoscale.revision, cluster.nodes().filter(|it| it.weight > 0).count(), factor)
+        };
+        assert_eq!(apply(5, [2, 3], true), (1, 3, 3));
+        assert_eq!(apply(5, [2, 3], false), (1, 3, 1));
+        assert_eq!(apply(4, [2, 3], true), (0, 1, 1));
+        assert_eq!(apply(5, [2, 4], true), (0, 1, 1));
     }
 }

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use treering_lsm::{Db, Error, Keyspace, ReadOptions, WriteBatch, WriteOptions};
+use treering_replication::autoscale::Record;
 use treering_replication::base::ids::NodeId;
 use treering_replication::cluster::Cluster;
 
@@ -37,6 +38,8 @@ pub(super) struct AppliedState {
     pub(super) last: Option<LogId<u64>>,
     pub(super) membership: Membership,
     pub(super) state: Arc<MetaState>,
+    #[serde(default)]
+    pub(super) autoscale: Arc<Record>,
 }
 
 /// Everything except the [`Cluster`]. A delta omits the parts that did not change.
@@ -47,6 +50,8 @@ struct Header {
     membership: Option<Membership>,
     #[serde(skip_serializing_if = "Option::is_none")]
     directory: Option<Directory>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    autoscale: Option<Arc<Record>>,
 }
 
 /// The fields of [`MetaState`] other than the cluster.
@@ -125,6 +130,7 @@ impl StateStore {
             last: new.last,
             membership: (old.membership != new.membership).then(|| new.membership.clone()),
             directory: (Directory::of(&old.state) != directory).then_some(directory),
+            autoscale: (old.autoscale != new.autoscale).then(|| Arc::clone(&new.autoscale)),
         };
         let mut record = encode_record(&header, &cluster.encode_delta(old_cluster));
         let mut batch = WriteBatch::new();
@@ -135,7 +141,9 @@ impl StateStore {
         } else {
             let membership = Some(new.membership.clone());
             let directory = Some(Directory::of(&new.state));
-            record = encode_record(&Header { membership, directory, ..header }, &cluster.encode());
+            let autoscale = Some(Arc::clone(&new.autoscale));
+            let header = Header { membership, directory, autoscale, ..header };
+            record = encode_record(&header, &cluster.encode());
             self.budget_bytes = record.len();
             batch.put(&self.keyspace, CHECKPOINT_KEY, &record)?;
             batch.delete_range(&self.keyspace, delta_key(0)..delta_key(u64::MAX))?;
@@ -174,6 +182,7 @@ fn apply_record(
         last: header.last,
         membership,
         state: Arc::new(directory.into_state(cluster)),
+        autoscale: header.autoscale.unwrap_or(base.autoscale),
     })
 }
 
@@ -211,7 +220,10 @@ mod tests {
             .map(|number| Command::CreateKeyspace(default_settings(&number.to_string(), 1)));
         let mut bytes = 0;
         for (step, command) in [add_node("r".to_owned())].into_iter().chain(creates).enumerate() {
-            let next = apply_command(&applied, command);
+            let mut next = apply_command(&applied, command);
+            if step % 7 == 0 {
+                next.autoscale = Arc::new(next.autoscale.update().record);
+            }
             bytes += store.save(&applied, &next).await.unwrap();
             applied = next;
             if step % 10 == 0 {

@@ -5,10 +5,11 @@ use crate::base::error::{Error, Result};
 use crate::base::wire::peer::peer_server::PeerServer;
 use crate::base::wire::peer::recovery_server::RecoveryServer;
 use crate::base::wire::v1::admin_server::AdminServer;
+use crate::base::wire::v1::autoscale_server::AutoscaleServer;
 use crate::base::wire::{DESCRIPTORS, MESSAGE_BYTES_MAX};
 use crate::net::tokens::{Right, Tokens};
 use crate::node::metrics::Metrics;
-use crate::service::{AdminService, KvService, PeerService, RecoveryService};
+use crate::service::{AdminService, AutoscaleService, KvService, PeerService, RecoveryService};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -30,6 +31,7 @@ const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub(super) fn services(
     kv: KvService,
     admin: AdminService,
+    autoscale: AutoscaleService,
     peer: PeerService,
     metrics: Arc<Metrics>,
     tokens: Option<Arc<Tokens>>,
@@ -53,6 +55,9 @@ pub(super) fn services(
         Routes::new(AdminServer::new(admin.clone()).max_decoding_message_size(control_limit))
             .add_service(
                 RecoveryServer::new(recovery.clone()).max_decoding_message_size(control_limit),
+            )
+            .add_service(
+                AutoscaleServer::new(autoscale.clone()).max_decoding_message_size(control_limit),
             )
             .add_service(health_service.max_decoding_message_size(control_limit))
             .add_service(
@@ -82,6 +87,11 @@ pub(super) fn services(
         tokens: None,
         is_for_nodes: true,
         ..recovery
+    }))
+    .add_service(AutoscaleServer::new(AutoscaleService {
+        tokens: None,
+        is_for_nodes: true,
+        ..autoscale
     }))
     .add_service(AdminServer::new(AdminService { tokens: None, is_for_nodes: true, ..admin }));
     let peer_routes = grpc_only(peer_routes.into_axum_router().merge(link));

@@ -1,6 +1,8 @@
-//! A node's gRPC services: `Kv` for clients, `Admin` for operators and `Peer` for other nodes.
+//! A node's gRPC services: `Kv` for clients, `Admin`, `Autoscale` and `Recovery` for operators, and
+//! `Peer` for other nodes.
 
 mod admin;
+mod autoscale;
 mod calls;
 mod framing;
 mod get_codec;
@@ -16,6 +18,7 @@ mod response;
 mod scan;
 
 pub use admin::AdminService;
+pub(crate) use autoscale::AutoscaleService;
 pub use kv::KvService;
 pub use peer::PeerService;
 pub use pipe::PIPE_PATH;

@@ -7,7 +7,7 @@ use super::{PartialSettings, check_peer_addresses, parse_bytes, with_unit};
 use crate::base::error::{Error, Result};
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The keys of [`PartialScaling`] in a configuration file.
 const KEYS: [&str; 5] = ["founders", "balance", "move-bandwidth", "cpu-limit", "provisioner"];
@@ -34,8 +34,9 @@ pub struct PartialScaling {
     /// throttle the process [default: the cgroup quota, or else the number of cores]
     #[arg(long, env = "TREERING_CPU_LIMIT", value_name = "CORES")]
     pub cpu_limit: Option<f64>,
-    /// Source of machines for `treering autoscale`: local, or kubernetes:NAMESPACE/STATEFULSET
-    /// [default: local]
+    /// Source of machines for `treering autoscale`: local or local:DIRECTORY (processes on this
+    /// machine), kubernetes:NAMESPACE/STATEFULSET, or exec:PROGRAM. Use the same value on every
+    /// node [default: local]
     #[arg(long, env = "TREERING_PROVISIONER", value_name = "NAME")]
     pub provisioner: Option<String>,
 }
@@ -56,6 +57,10 @@ pub struct Scaling {
     pub cpu_limit: Option<f64>,
     /// The source of machines for the autoscaler.
     pub provisioner: String,
+    /// The `treering` binary that the local provisioner starts. Only the command line sets it,
+    /// because a program that embeds a node would not understand the arguments.
+    #[serde(skip)]
+    pub(crate) program: Option<PathBuf>,
 }
 
 /// The limit on the bytes per second that a node copies for tablet moves.
@@ -113,12 +118,25 @@ impl PartialScaling {
             let detail = format!("{cores} is out of range; use 0.001 to 1000000 cores");
             return Err(Error::setting("cpu-limit", detail));
         }
+        let provisioner = self.provisioner.unwrap_or_else(|| "local".to_owned());
+        let is_known = match provisioner.split_once(':') {
+            Some(("local" | "kubernetes" | "exec", argument)) => !argument.is_empty(),
+            _ => provisioner == "local",
+        };
+        if !is_known {
+            let detail = format!(
+                "{provisioner:?} is not a provisioner; use local, local:DIRECTORY, \
+                 kubernetes:NAMESPACE/STATEFULSET or exec:PROGRAM"
+            );
+            return Err(Error::setting("provisioner", detail));
+        }
         Ok(Scaling {
             founders: check_peer_addresses("founders", &self.founders.unwrap_or_default())?,
             balance: self.balance.unwrap_or(true),
             move_bandwidth,
             cpu_limit: self.cpu_limit,
-            provisioner: self.provisioner.unwrap_or_else(|| "local".to_owned()),
+            provisioner,
+            program: None,
         })
     }
 }
