@@ -1,0 +1,125 @@
+//! Polls the cluster, prints the autoscaler's events and counts the replicas that move.
+
+use super::Result;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+use treering_client::proto::admin_client::AdminClient;
+use treering_client::proto::autoscale_client::AutoscaleClient;
+use treering_client::proto::{
+    AutoscaleSettings, AutoscaleStatus, GetAutoscaleRequest, StatusRequest, StatusResponse,
+    autoscale_status,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The cluster status costs every node CPU, so it is fetched less often.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Monitor {
+    start: Instant,
+    channels: Vec<Channel>,
+    pub(super) autoscale: AutoscaleStatus,
+    pub(super) cluster: StatusResponse,
+    cluster_fetched_at: Instant,
+    printed: Vec<autoscale_status::Event>,
+    /// The current and the incoming replicas of each tablet.
+    replicas: Vec<BTreeSet<u64>>,
+    /// How often a node has become a replica of a tablet, even if the copy was then abandoned.
+    pub(super) moved_count: usize,
+}
+
+impl Monitor {
+    pub(super) fn new(addresses: &[String]) -> Result<Monitor> {
+        let connect = |address| Ok(Endpoint::try_from(format!("http://{address}"))?.connect_lazy());
+        Ok(Monitor {
+            start: Instant::now(),
+            channels: addresses.iter().map(connect).collect::<Result<_>>()?,
+            autoscale: AutoscaleStatus::default(),
+            cluster: StatusResponse::default(),
+            cluster_fetched_at: Instant::now(),
+            printed: Vec::new(),
+            replicas: Vec::new(),
+            moved_count: 0,
+        })
+    }
+
+    /// Prints a line of the timeline.
+    pub(super) fn say(&self, text: &str) {
+        println!("{:6.1} s  {text}", self.start.elapsed().as_secs_f64());
+    }
+
+    pub(super) async fn configure(&self, settings: AutoscaleSettings) -> Result<()> {
+        AutoscaleClient::new(self.channels[0].clone()).configure_autoscale(settings).await?;
+        Ok(())
+    }
+
+    /// Discards all observations, after a restart of the nodes.
+    pub(super) fn forget(&mut self) {
+        (self.autoscale, self.cluster) = Default::default();
+    }
+
+    /// Waits briefly, and polls. After a failure, the next poll tries another node.
+    pub(super) async fn poll(&mut self) {
+        sleep(POLL_INTERVAL).await;
+        if !matches!(timeout(CALL_TIMEOUT, self.fetch()).await, Ok(Ok(()))) {
+            self.channels.rotate_left(1);
+        }
+    }
+
+    async fn fetch(&mut self) -> Result<()> {
+        let mut client = AutoscaleClient::new(self.channels[0].clone());
+        self.autoscale = client.get_autoscale(GetAutoscaleRequest {}).await?.into_inner();
+        for event in &self.autoscale.history {
+            if !self.printed.contains(event) {
+                self.say(&format!("[{}] {}", event.kind, event.text));
+                self.printed.push(event.clone());
+            }
+        }
+        if self.cluster_fetched_at.elapsed() >= STATUS_INTERVAL {
+            let mut client = AdminClient::new(self.channels[0].clone());
+            let status = client.status(StatusRequest::default()).await?.into_inner();
+            self.cluster_fetched_at = Instant::now();
+            if status.epoch >= self.cluster.epoch {
+                self.cluster = status;
+                self.count_moves();
+            }
+        }
+        Ok(())
+    }
+
+    fn count_moves(&mut self) {
+        let tablets = self.cluster.keyspaces.iter().flat_map(|keyspace| &keyspace.tablets);
+        let replicas = tablets.map(|it| it.members.iter().chain(&it.moves_to).copied().collect());
+        let replicas: Vec<BTreeSet<u64>> = replicas.collect();
+        let added =
+            replicas.iter().zip(&self.replicas).map(|(new, old)| new.difference(old).count());
+        self.moved_count += added.sum::<usize>();
+        self.replicas = replicas;
+    }
+
+    pub(super) fn replica_count(&self) -> usize {
+        self.replicas.iter().map(BTreeSet::len).sum()
+    }
+
+    /// Returns the CPU utilization of each node that has reported one.
+    pub(super) fn utilizations(&self) -> Vec<f64> {
+        let loads = self.cluster.nodes.iter().filter_map(|node| node.load.as_ref());
+        loads.map(|load| f64::from(load.cpu_permille) / 1000.0).collect()
+    }
+
+    pub(super) fn phase(&self) -> &str {
+        self.autoscale.step.as_ref().map_or("", |step| &step.phase)
+    }
+
+    /// Returns true if the cluster has `count` nodes, all of them serve, and nothing is changing.
+    pub(super) fn is_steady_at(&self, count: usize) -> bool {
+        let (nodes, keyspaces) = (&self.cluster.nodes, &self.cluster.keyspaces);
+        self.autoscale.leader != 0
+            && self.autoscale.step.is_none()
+            && nodes.len() == count
+            && nodes.iter().all(|node| !node.is_down && node.weight > 0 && node.load.is_some())
+            && keyspaces.iter().all(|keyspace| keyspace.moves_left == 0)
+    }
+}
