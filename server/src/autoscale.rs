@@ -145,6 +145,10 @@ impl Autoscaler {
         View {
             nodes: nodes.collect(),
             factors: keyspaces().map(|keyspace| keyspace.settings().factor.clone()).collect(),
+            local_keyspace: keyspaces()
+                .map(|keyspace| keyspace.settings())
+                .find(|settings| settings.engine == "local")
+                .map(|settings| settings.name.clone()),
             is_moving: state.cluster.is_moving(),
         }
     }

@@ -7,8 +7,9 @@ use super::steps::{Context, Progress};
 use super::view::{Inventory, Usage, View};
 use crate::base::ids::NodeId;
 
-/// The age at which the list of machines is refreshed.
+/// The age at which the list of machines is refreshed, between steps and during one.
 const INVENTORY_TTL_MS: u64 = 60_000;
+const STEP_INVENTORY_TTL_MS: u64 = 5000;
 /// The delay before the first retry. It doubles up to the maximum.
 const BACKOFF_MS_MIN: u64 = 1000;
 const BACKOFF_MS_MAX: u64 = 60_000;
@@ -95,7 +96,8 @@ impl Controller {
         }
         let action = match (&record.step, &mut self.progress) {
             (Some(step), Some((_, progress))) => {
-                let inventory = self.inventory.as_ref().map(|(_, inventory)| inventory);
+                let is_fresh = |it: &&(u64, _)| now.steady_ms < it.0 + STEP_INVENTORY_TTL_MS;
+                let inventory = self.inventory.as_ref().filter(is_fresh).map(|it| &it.1);
                 let failure_count = self.failure.as_ref().map_or(0, |failure| failure.count);
                 let context = Context { now, record, step, view, inventory, failure_count };
                 let next = progress.advance(&context);

@@ -31,6 +31,8 @@ pub enum Rule {
     Rack,
     /// A remaining disk would be too full.
     Disk,
+    /// A keyspace has data that a drain does not move.
+    LocalKeyspace,
     /// A node is down.
     NodeDown,
     /// A node has not reported its load.

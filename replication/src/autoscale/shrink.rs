@@ -19,6 +19,7 @@ pub(super) fn removable_count(
     if let Some(down) = view.nodes.iter().find(|it| it.is_down) {
         return Err((Rule::NodeDown, format!("node {} is down", down.node.id.0)));
     }
+    check_movable(view)?;
     let mut remaining = Vec::new();
     for node in view.data_nodes() {
         let Some(load) = node.load.filter(|load| load.disk_capacity_bytes > 0) else {
@@ -51,6 +52,13 @@ pub(super) fn removable_count(
     };
     remove_next()?;
     Ok(1 + (1..count_max).take_while(|_| remove_next().is_ok()).count())
+}
+
+/// Checks that a drain would move all data of a node.
+pub(super) fn check_movable(view: &View) -> Result<(), Obstacle> {
+    let Some(name) = &view.local_keyspace else { return Ok(()) };
+    let text = format!("keyspace {name:?} uses the local engine, whose data would be lost");
+    Err((Rule::LocalKeyspace, text))
 }
 
 /// A node's disk after the removals so far.

@@ -5,7 +5,7 @@ use super::controller::{Action, Time};
 use super::policy::{DISK_GROW, GROW_RATIO, Streak};
 use super::record::{Member, Phase, Record, Step, Update, machine_names};
 use super::view::{Inventory, NodeView, Usage, View};
-use super::{counted, percent};
+use super::{counted, percent, shrink};
 
 /// A drain is taken back if another node is down for this long. A restart takes less.
 const DOWN_GRACE_MS: u64 = 20_000;
@@ -23,7 +23,7 @@ pub(super) struct Context<'a> {
     pub(super) record: &'a Record,
     pub(super) step: &'a Step,
     pub(super) view: &'a View,
-    /// The machines, if they were listed after the last action.
+    /// The machines, if they were listed recently, and after the last action.
     pub(super) inventory: Option<&'a Inventory>,
     /// The consecutive failures of the current action.
     pub(super) failure_count: u32,
@@ -153,11 +153,10 @@ impl Progress {
         let is_taken = cx.view.node_on(next).is_some()
             || members.iter().any(|member| member.machine.name == next.name);
         if is_taken {
-            let reason = format!(
-                "the provisioner offers {} at {}, which is already in use",
+            return Err(format!(
+                "waiting for the provisioner, whose next machine, {} at {}, is already in use",
                 next.name, next.peer_address
-            );
-            return cancel_provision(cx, last_node, joined.len(), "failed", &reason);
+            ));
         }
         let members =
             [members, &[Member { machine: next.clone(), node: None, weight: 0 }]].concat();
@@ -279,6 +278,8 @@ fn reason_to_stop_drain(cx: &Context<'_>, nodes: &[&NodeView]) -> Option<String>
         "the tablet moves were stopped".to_owned()
     } else if view.data_nodes().count() < min {
         format!("the minimum is {min}")
+    } else if let Err((_, reason)) = shrink::check_movable(view) {
+        reason
     } else if disk > DISK_GROW {
         format!("the remaining disks are {} full", percent(disk))
     } else {

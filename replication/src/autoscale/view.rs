@@ -45,6 +45,8 @@ pub struct View {
     pub nodes: Vec<NodeView>,
     /// The replication factor of each keyspace.
     pub factors: Vec<ReplicationFactor>,
+    /// The name of a keyspace whose data stays on each node, if there is one.
+    pub local_keyspace: Option<String>,
     /// Whether any tablet is moving.
     pub is_moving: bool,
 }

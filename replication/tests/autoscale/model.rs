@@ -77,7 +77,7 @@ impl Model {
             now_s: 0,
             controller: Controller::default(),
             record,
-            view: View { nodes: nodes.collect(), factors, is_moving: false },
+            view: View { nodes: nodes.collect(), factors, ..View::default() },
             machine_count: node_count,
             starting: BTreeMap::new(),
             boot_s: 90,

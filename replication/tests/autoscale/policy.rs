@@ -19,7 +19,7 @@ impl Case {
     fn new(node_count: usize, utilization: f64) -> Case {
         let machines: Vec<_> = (0..node_count).map(machine).collect();
         let nodes = (1..).zip(&machines).map(|(id, machine)| node(id, machine, 100)).collect();
-        let view = View { nodes, factors: vec![ReplicationFactor::Total(3)], is_moving: false };
+        let view = View { nodes, factors: vec![ReplicationFactor::Total(3)], ..View::default() };
         let inventory = Inventory { machines, next: machine(node_count) };
         let (config, policy) = (config(1, 1000), Policy::default());
         let mut case = Case { config, view, inventory, policy, now_s: 0 };
@@ -188,6 +188,13 @@ fn never_shrinks_while_a_node_is_down_or_unreported() {
     let mut case = Case::new(6, 0.0);
     case.view.nodes[1].load = None;
     case.expect(Verdict::Blocked(Rule::NoReport), "node 2 has not reported");
+}
+
+#[test]
+fn never_removes_a_node_with_unreplicated_data() {
+    let mut case = Case::new(6, 0.0);
+    case.view.local_keyspace = Some("cache".to_owned());
+    case.expect(Verdict::Blocked(Rule::LocalKeyspace), "\"cache\" uses the local engine");
 }
 
 #[test]

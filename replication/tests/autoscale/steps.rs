@@ -101,6 +101,15 @@ fn machine_is_kept_if_a_node_joined_from_an_unexpected_address() {
 }
 
 #[test]
+fn machine_at_the_address_of_a_member_is_not_added() {
+    let mut model = Model::new(3, config(4, 9));
+    model.view.nodes[0].peer_address = machine(3).peer_address;
+    model.run(100, LOW);
+    assert!(model.controller.status().contains("m3 at m3:4201, is already in use"));
+    assert_eq!((model.machine_count, model.events.len()), (3, 1));
+}
+
+#[test]
 fn turning_off_undoes_an_unfinished_step() {
     for waited_s in [0, 30] {
         let mut model = provisioning();

@@ -29,8 +29,8 @@ const MOVED_RATIO_MAX: f64 = 1.2;
 pub(crate) struct Options {
     pub(crate) program: PathBuf,
     pub(crate) kill_leader: bool,
-    /// If false, the nodes have ample capacity and a raised minimum causes the growth. That does
-    /// not depend on the speed of the machine.
+    /// If false, the nodes have ample capacity and few tablets, and a raised minimum causes the
+    /// growth. That is quicker, and does not depend on the speed of the machine.
     pub(crate) is_load_driven: bool,
 }
 
@@ -55,7 +55,11 @@ impl Demo {
     async fn perform(&mut self, addresses: &[String]) -> Result<()> {
         let is_load_driven = self.options.is_load_driven;
         self.monitor.say(&format!("starting 3 nodes at {}", addresses.join(", ")));
-        self.start_nodes(if is_load_driven { 1.0 } else { 1000.0 }).await?;
+        self.processes.start_all(if is_load_driven { 1.0 } else { 1000.0 })?;
+        self.wait("3 nodes join", |monitor| monitor.is_up_with(3)).await?;
+        // A new keyspace has its 3 replicas at once, without moves.
+        self.monitor.recreate_keyspace(if is_load_driven { 256 } else { 32 }).await?;
+        self.wait("3 nodes serve", |monitor| monitor.is_steady_at(3)).await?;
         self.workload = Some(Workload::connect(addresses).await?);
         let high_rate = if is_load_driven { self.calibrate().await? } else { 100 };
         self.monitor.moved_count = 0;
@@ -75,12 +79,6 @@ impl Demo {
         }
         self.scale("falls", (high_rate / 50).max(10), 3).await?;
         self.check().await
-    }
-
-    async fn start_nodes(&mut self, cpu_limit: f64) -> Result<()> {
-        self.processes.start_all(cpu_limit)?;
-        self.monitor.forget();
-        self.wait("3 nodes serve", |monitor| monitor.is_steady_at(3)).await
     }
 
     fn set_rate(&self, requests_per_s: u64) {
@@ -156,7 +154,9 @@ impl Demo {
             return Err("this machine is too slow or too busy to create enough load".into());
         }
         self.set_rate(0);
-        self.start_nodes(cpu_limit).await?;
+        self.processes.start_all(cpu_limit)?;
+        self.monitor.forget();
+        self.wait("3 nodes serve", |monitor| monitor.is_steady_at(3)).await?;
         Ok(offered)
     }
 

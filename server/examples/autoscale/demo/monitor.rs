@@ -8,8 +8,8 @@ use tonic::transport::{Channel, Endpoint};
 use treering_client::proto::admin_client::AdminClient;
 use treering_client::proto::autoscale_client::AutoscaleClient;
 use treering_client::proto::{
-    AutoscaleSettings, AutoscaleStatus, GetAutoscaleRequest, StatusRequest, StatusResponse,
-    autoscale_status,
+    AutoscaleSettings, AutoscaleStatus, CreateKeyspaceRequest, DropKeyspaceRequest,
+    GetAutoscaleRequest, StatusRequest, StatusResponse, autoscale_status,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,7 +55,17 @@ impl Monitor {
         Ok(())
     }
 
-    /// Discards all observations, after a restart of the nodes.
+    /// Replaces the default keyspace with an empty one that has `tablets` tablets.
+    pub(super) async fn recreate_keyspace(&mut self, tablets: u32) -> Result<()> {
+        let (mut client, name) = (AdminClient::new(self.channels[0].clone()), "default".to_owned());
+        client.drop_keyspace(DropKeyspaceRequest { name: name.clone() }).await?;
+        let request = CreateKeyspaceRequest { name, tablets, replicas: 3, ..Default::default() };
+        client.create_keyspace(request).await?;
+        self.forget();
+        Ok(())
+    }
+
+    /// Discards all observations so far.
     pub(super) fn forget(&mut self) {
         (self.autoscale, self.cluster) = Default::default();
     }
@@ -113,13 +123,18 @@ impl Monitor {
         self.autoscale.step.as_ref().map_or("", |step| &step.phase)
     }
 
-    /// Returns true if the cluster has `count` nodes, all of them serve, and nothing is changing.
-    pub(super) fn is_steady_at(&self, count: usize) -> bool {
-        let (nodes, keyspaces) = (&self.cluster.nodes, &self.cluster.keyspaces);
+    /// Returns true if the cluster has a leader and `count` data nodes, all of which are running.
+    pub(super) fn is_up_with(&self, count: usize) -> bool {
+        let nodes = &self.cluster.nodes;
         self.autoscale.leader != 0
-            && self.autoscale.step.is_none()
             && nodes.len() == count
             && nodes.iter().all(|node| !node.is_down && node.weight > 0 && node.load.is_some())
-            && keyspaces.iter().all(|keyspace| keyspace.moves_left == 0)
+    }
+
+    /// Like [`Monitor::is_up_with`], and nothing is changing.
+    pub(super) fn is_steady_at(&self, count: usize) -> bool {
+        self.is_up_with(count)
+            && self.autoscale.step.is_none()
+            && self.cluster.keyspaces.iter().all(|keyspace| keyspace.moves_left == 0)
     }
 }
