@@ -190,6 +190,8 @@ pub struct PickContext {
     /// True if scans have skipped long runs of deleted entries, which makes it worthwhile to
     /// compact just to remove them.
     pub has_slow_scans: bool,
+    /// The user has asked for the space of the range tombstones up to this sequence number.
+    pub reclaim_sequence: SequenceNumber,
     /// True if tables are currently being read.
     pub reads_active: bool,
     /// True if writes are idle, so there is no benefit in deferring compactions.
@@ -207,17 +209,20 @@ pub fn needs_compaction(
             .covered_tables()
             .iter()
             .any(|covered| covered.covered_since <= context.oldest_snapshot)
-        || should_apply_tombstones(version, context)
-            && version
-                .tables_with_unapplied_tombstones()
-                .iter()
-                .any(|(_, table)| version.can_apply_tombstones(table, context.oldest_snapshot))
+        || tombstones_to_apply(version, context).is_some_and(|sequence| {
+            let mut tables = version.tables_with_unapplied_tombstones().iter();
+            tables.any(|(_, table)| version.can_apply_tombstones(table, sequence))
+        })
 }
 
-/// Returns true if tables should be rewritten just to apply range tombstones.
-fn should_apply_tombstones(version: &Version, context: PickContext) -> bool {
-    version.range_tombstones().bytes()
-        > if context.has_slow_scans { 0 } else { RANGE_TOMBSTONE_BYTES_SOFT }
+/// Returns the sequence number up to which range tombstones are worth rewriting tables for, if any.
+fn tombstones_to_apply(version: &Version, context: PickContext) -> Option<SequenceNumber> {
+    let bytes = version.range_tombstones().bytes();
+    if bytes > if context.has_slow_scans { 0 } else { RANGE_TOMBSTONE_BYTES_SOFT } {
+        return Some(context.oldest_snapshot);
+    }
+    let is_requested = bytes > 0 && context.reclaim_sequence > 0;
+    is_requested.then_some(context.reclaim_sequence.min(context.oldest_snapshot))
 }
 
 /// Returns the scores adjusted for the workload. A write-only workload raises the L0 trigger. A
@@ -324,10 +329,11 @@ pub fn pick(
             return Some((scores[level], plan(output_level, inputs, action)));
         }
     }
-    if should_apply_tombstones(version, context) {
-        let candidates = version.tables_with_unapplied_tombstones().iter().filter(|(_, table)| {
-            !table.is_busy() && version.can_apply_tombstones(table, context.oldest_snapshot)
-        });
+    if let Some(sequence) = tombstones_to_apply(version, context) {
+        let candidates = version
+            .tables_with_unapplied_tombstones()
+            .iter()
+            .filter(|(_, table)| !table.is_busy() && version.can_apply_tombstones(table, sequence));
         for &(level, ref table) in candidates {
             if level > 0 {
                 // The output stays in the same level, so the order of versions cannot change.
@@ -578,6 +584,7 @@ mod tests {
         let context = PickContext {
             oldest_snapshot: 0,
             has_slow_scans: false,
+            reclaim_sequence: 0,
             reads_active: true,
             writes_idle: false,
         };

@@ -23,6 +23,8 @@ pub struct KeyspaceState {
     pub version: Arc<Version>,
     /// True if a scan has skipped a long run of deleted entries since the database was opened.
     pub has_slow_scans: bool,
+    /// Tables are rewritten just to apply the range tombstones up to this sequence number.
+    pub reclaim_sequence: SequenceNumber,
     /// True if the keyspace was dropped. Its id is kept so that the other ids remain valid indexes,
     /// and its name is kept for error messages.
     pub is_dropped: bool,
@@ -41,6 +43,7 @@ impl KeyspaceState {
             record,
             version: Arc::default(),
             has_slow_scans: false,
+            reclaim_sequence: 0,
             is_dropped: false,
             changes_since_prune: usize::MAX / 2,
             expired_sequence: 0,

@@ -219,6 +219,13 @@ impl VersionSet {
         state.is_some_and(|state| !std::mem::replace(&mut state.has_slow_scans, true))
     }
 
+    /// Requests compactions that apply the range tombstones of `keyspace` up to `sequence`.
+    pub fn request_reclaim(&mut self, keyspace: KeyspaceId, sequence: SequenceNumber) {
+        if let Some(state) = self.keyspaces.get_mut(keyspace.0 as usize) {
+            state.reclaim_sequence = state.reclaim_sequence.max(sequence);
+        }
+    }
+
     /// Returns the merge operators available to keyspaces.
     pub fn operators(&self) -> &MergeOperators {
         &self.operators

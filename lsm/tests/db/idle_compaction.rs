@@ -128,3 +128,29 @@ fn failed_compaction_backs_off_unless_a_caller_waits() {
     let bytes_after = fixture.table_bytes();
     assert!(bytes_after <= fixture.fully_compacted_bytes() * 12 / 10);
 }
+
+#[test]
+fn partly_deleted_tables_shrink_on_request() {
+    let fixture = Fixture::new(1);
+    let (db, keyspace) = (&fixture.db, fixture.db.default_keyspace());
+    db.compact().unwrap();
+    let full_bytes = fixture.table_bytes();
+    let delete_stripes = |offset: u64| {
+        for start in (offset..KEY_COUNT).step_by(8) {
+            db.delete_range(start.to_be_bytes()..(start + 3).to_be_bytes()).unwrap();
+        }
+        db.flush().unwrap();
+        db.wait_for_compactions().unwrap();
+    };
+    delete_stripes(0);
+    assert_eq!(fixture.table_bytes(), full_bytes);
+    keyspace.reclaim_deleted_ranges().unwrap();
+    db.wait_for_compactions().unwrap();
+    let reduced_bytes = fixture.table_bytes();
+    assert!(reduced_bytes < full_bytes * 3 / 4, "{reduced_bytes} of {full_bytes}");
+    for key in 0..KEY_COUNT {
+        assert_eq!(db.get(&key.to_be_bytes()).unwrap().is_some(), key % 8 >= 3, "{key}");
+    }
+    delete_stripes(4);
+    assert_eq!(fixture.table_bytes(), reduced_bytes, "later deletes need a new request");
+}

@@ -439,6 +439,22 @@ impl Keyspace {
         self.handle.inner.flush_all()
     }
 
+    /// Makes background compactions free the space of all range deletes so far, and returns at
+    /// once.
+    ///
+    /// Otherwise a table that is only partly deleted keeps its size until new writes cause its
+    /// compaction. A range delete takes effect on tables once it is flushed and older than every
+    /// snapshot. The request lasts until the database is closed.
+    ///
+    /// # Errors
+    /// Fails if the database does not accept writes, as for [`Keyspace::put_with`].
+    ///
+    /// # Cost
+    /// Each table that overlaps a deleted range is rewritten once, after more urgent compactions.
+    pub fn reclaim_deleted_ranges(&self) -> Result<()> {
+        self.handle.inner.reclaim_deleted_ranges(self.id)
+    }
+
     /// Compacts all tables that overlap the inclusive key range `(smallest, largest)` into the last
     /// level, and waits for completion. `None` compacts the whole keyspace.
     ///

@@ -83,8 +83,14 @@ impl DbInner {
             (self.snapshots.oldest(), self.allows_idle_compaction(versions, state));
         let reads_active = self.reads_active();
         move |keyspace| {
-            let has_slow_scans = keyspace.has_slow_scans;
-            PickContext { oldest_snapshot, has_slow_scans, reads_active, writes_idle }
+            let KeyspaceState { has_slow_scans, reclaim_sequence, .. } = *keyspace;
+            PickContext {
+                oldest_snapshot,
+                has_slow_scans,
+                reclaim_sequence,
+                reads_active,
+                writes_idle,
+            }
         }
     }
 

@@ -56,6 +56,21 @@ impl DbInner {
         }
     }
 
+    /// See [`Keyspace::reclaim_deleted_ranges`](crate::Keyspace::reclaim_deleted_ranges).
+    pub(crate) fn reclaim_deleted_ranges(&self, keyspace: KeyspaceId) -> Result<()> {
+        self.check_process()?;
+        self.check_writable()?;
+        let mut versions = self.versions.lock();
+        if versions.live_keyspace(keyspace).is_none() {
+            drop(versions);
+            return Err(self.keyspace_dropped_error(keyspace));
+        }
+        versions.request_reclaim(keyspace, self.current.visible_sequence());
+        drop(versions);
+        self.schedule.wake();
+        Ok(())
+    }
+
     /// Compacts a key range into the last level, on the calling thread. `None` means all keys.
     pub(crate) fn compact_range(
         &self,
