@@ -1,10 +1,27 @@
-//! Balancing by load.
+//! Balancing by load. [`place`](crate::placement::place) gives each node a number of replicas in
+//! proportion to its weight. This module corrects for tablets that differ in traffic or size.
 //!
-//! Each node counts the requests that it serves as a replica in a [`Traffic`], and turns the counts
-//! into [`Rates`].
+//! | part | job |
+//! | --- | --- |
+//! | [`Traffic`], [`Rates`] | measure the requests that a node serves as a replica |
+//! | [`Schedule`] | decides from the gossiped node loads when the tablets are worth examining |
+//! | [`plan`] | chooses the replica swaps that even out requests and data |
+//! | [`MoveLimit`] | limits the rate at which a node copies tablets |
+//!
+//! `docs/balancing.md` describes the behaviour and its thresholds.
 
+mod plan;
 mod rates;
+mod schedule;
+mod spread;
+mod throttle;
 mod traffic;
 
+pub use plan::{Correction, NodeReport, Plan, TabletReport, plan};
 pub use rates::{HotKey, Rates, TabletRate};
+pub use schedule::{Schedule, looks_unbalanced};
+pub use spread::Resource;
+pub use throttle::MoveLimit;
 pub use traffic::{KEY_PREFIX_BYTES, KeyspaceTraffic, Traffic};
+
+pub(crate) use throttle::MoveThrottle;

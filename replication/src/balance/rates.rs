@@ -12,10 +12,11 @@ const INTERVAL_COUNT: usize = 5;
 const TABLET_AVERAGE_S: f64 = 4.0;
 /// A tablet is forgotten when its rate has decayed to this many requests per second.
 const IDLE_PER_S: f64 = 0.01;
-/// A hot tablet or key receives at least this many requests per second, and this share of the
-/// node's requests.
+/// A hot tablet or key receives at least this many requests per second, and these shares of the
+/// node's requests. The sample of the keys is too small to measure a lower share.
 const HOT_PER_S: f64 = 10.0;
-const HOT_SHARE: f64 = 0.02;
+const HOT_TABLET_SHARE: f64 = 0.02;
+const HOT_KEY_SHARE: f64 = 0.04;
 /// A hot tablet receives this many times the mean of the node's other tablets in its keyspace.
 const HOT_TABLET_FACTOR: f64 = 4.0;
 /// A key with fewer samples may have been picked by chance.
@@ -122,7 +123,7 @@ impl Rates {
             let held = keyspace.tablets().filter(|(_, tablet)| tablet.members().contains(node));
             let other_count = held.count().max(rates.clone().count()).max(2) - 1;
             hot.extend(rates.map(|(id, rate)| (*id, rate.requests_per_s)).filter(|(_, rate)| {
-                *rate >= HOT_PER_S.max(HOT_SHARE * total)
+                *rate >= HOT_PER_S.max(HOT_TABLET_SHARE * total)
                     && *rate >= HOT_TABLET_FACTOR * (sum - rate) / other_count as f64
             }));
         }
@@ -130,7 +131,7 @@ impl Rates {
         hot.into_iter().take(HOT_COUNT_MAX).map(|(id, _)| id).collect()
     }
 
-    /// Returns the partition keys that receive at least 2% of the requests, busiest first.
+    /// Returns the partition keys that receive at least 4% of the requests, busiest first.
     pub fn hot_keys(&self) -> Vec<HotKey> {
         let mut tallies = BTreeMap::new();
         for (keys, weight) in self.intervals.iter().flat_map(|interval| &interval.samples) {
@@ -144,7 +145,7 @@ impl Rates {
         let total = self.requests_per_s();
         let is_hot = |(_, sample_count, request_count): &(&SampledKey, u32, u64)| {
             *sample_count >= HOT_SAMPLE_COUNT
-                && self.per_s(*request_count) >= HOT_PER_S.max(HOT_SHARE * total)
+                && self.per_s(*request_count) >= HOT_PER_S.max(HOT_KEY_SHARE * total)
         };
         let hot = tallies.into_values().filter(is_hot).map(|(key, _, request_count)| HotKey {
             keyspace: key.keyspace,
@@ -171,15 +172,15 @@ mod tests {
 
     /// Adds `seconds` intervals of 20,000 requests, whose partition keys come from `key_of`.
     fn run(rates: &mut Rates, seconds: u32, key_of: impl Fn(u32) -> String) {
+        let mut traffic = Traffic::default();
         for _ in 0..seconds {
-            let mut traffic = Traffic::default();
             let mut recorder = traffic.keyspace(KEYSPACE, Tablets::new(16).unwrap());
             for index in 0..20_000u32 {
                 let key = Key::new(key_of(index).as_bytes(), &index.to_le_bytes()).unwrap();
                 recorder.record(key.stored(), 100);
             }
             assert!(traffic.sample.keys.len() < 256);
-            rates.add(1.0, [traffic]);
+            rates.add(1.0, [traffic.take()]);
         }
     }
 
@@ -198,6 +199,9 @@ mod tests {
         let mut rates = Rates::default();
         run(&mut rates, 12, |n| n.to_string());
         assert_eq!(rates.hot_keys(), []);
+        let mut few_keys = Rates::default();
+        run(&mut few_keys, 5, |n| (n % 150).to_string());
+        assert_eq!(few_keys.hot_keys(), []);
         let rate = rates.tablet(KEYSPACE, TabletId(3));
         assert!((1050.0..1400.0).contains(&rate.requests_per_s), "{rate:?}");
         assert!((110.0..125.0).contains(&(rate.bytes_per_s / rate.requests_per_s)), "{rate:?}");

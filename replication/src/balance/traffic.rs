@@ -37,6 +37,13 @@ pub struct KeyspaceTraffic<'a> {
 }
 
 impl Traffic {
+    /// Returns the requests so far, and starts a new interval.
+    pub fn take(&mut self) -> Traffic {
+        // With the same random numbers, every interval would sample the same positions.
+        let sample = KeySample { random: self.sample.random, ..KeySample::default() };
+        std::mem::replace(self, Traffic { counts: BTreeMap::new(), sample })
+    }
+
     /// Returns the recorder for a keyspace. Every call for `id` must pass the same `tablets`.
     #[inline]
     pub fn keyspace(&mut self, id: KeyspaceId, tablets: Tablets) -> KeyspaceTraffic<'_> {

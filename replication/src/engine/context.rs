@@ -4,7 +4,7 @@
 //! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
 
 use super::{RequestError, Response, Write};
-use crate::balance::{KeyspaceTraffic, Traffic};
+use crate::balance::{KeyspaceTraffic, MoveThrottle, Traffic};
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
 use crate::base::coding::put_varint;
@@ -179,10 +179,11 @@ impl Default for SloppyState {
     }
 }
 
-/// The load measurements that all keyspaces of a node share.
+/// The load measurements and limits that all keyspaces of a node share.
 #[derive(Debug, Default)]
 pub(crate) struct LocalLoad {
     pub(crate) traffic: Traffic,
+    pub(crate) moves: MoveThrottle,
 }
 
 /// The environment of one step of an engine: the node's state, and methods that queue [`Action`]s.

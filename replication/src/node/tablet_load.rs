@@ -1,12 +1,18 @@
-//! The node's interface for measuring the load of its tablets.
+//! The node's interface for measuring the load of its tablets, and for limiting their moves.
 
 use super::Node;
-use crate::balance::Traffic;
+use crate::balance::{MoveLimit, Traffic};
 
 impl Node {
+    /// Limits the rate at which this node copies and hands off tablets. By default there is no
+    /// limit.
+    pub fn limit_moves(&mut self, limit: MoveLimit) {
+        self.local_load.moves.set_limit(limit);
+    }
+
     /// Returns the requests that this node has served as a replica since the last call. They
     /// exclude [direct reads](Node::direct_reads), which the driver counts itself.
     pub fn take_traffic(&mut self) -> Traffic {
-        std::mem::take(&mut self.local_load.traffic)
+        self.local_load.traffic.take()
     }
 }

@@ -26,7 +26,7 @@
 //!    yields a typed error and no placement.
 //!
 //! Placement treats all tablets as equal in size and load, which hashing the keys approximates.
-//! Tablets are never split.
+//! The `balance` module corrects for the differences. Tablets are never split.
 //!
 //! # Why minimum-cost flow
 //!

@@ -12,6 +12,13 @@ pub(crate) struct ExchangeRequest {
     pub(crate) owner: ExchangeOwner,
 }
 
+impl ExchangeRequest {
+    /// Returns whether the exchange counts against the node's limit on tablet moves.
+    pub(crate) fn is_throttled(&self) -> bool {
+        matches!(self.owner, ExchangeOwner::Copy(_) | ExchangeOwner::Handoff)
+    }
+}
+
 /// The activity that receives the result of an exchange.
 #[derive(Debug)]
 pub(crate) enum ExchangeOwner {

@@ -14,6 +14,7 @@ use super::replica::{FinishedJob, JobOwner, JobResult, Replica};
 use super::startup::{LoadedState, Section, Startup};
 use super::substitute::Handbacks;
 use super::substitute::requests::{self, HeldFetch, HoldRequest};
+use super::timing::{COPY_TOKEN, TICK_TOKEN, TICK_US};
 use super::transfer::{Copies, Handoffs};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -24,11 +25,6 @@ use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
 use crate::version::{Actor, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
-
-/// The interval at which the parts check their timeouts.
-const TICK_US: u64 = 20_000;
-/// The token of the engine's only timer.
-const TICK_TOKEN: u64 = 0;
 
 /// The quorum replication engine for one keyspace on one node.
 #[derive(Debug, Default)]
@@ -407,6 +403,14 @@ impl Quorum {
         self.copies.plan(cx, &mut self.io, &self.replica.tablets);
     }
 
+    fn advance_copies(&mut self, cx: &mut EngineContext<'_>) {
+        let Quorum { io, replica, repair, copies, .. } = self;
+        for tablet in copies.due_tablets(cx.now.steady_us) {
+            let request = copies.advance(cx, io, replica, tablet);
+            repair.exchanges.start(cx, io, request);
+        }
+    }
+
     fn tick(&mut self, cx: &mut EngineContext<'_>) {
         for timed_out in self.io.peer_requests.tick(cx) {
             self.on_request_completed(cx, timed_out);
@@ -421,14 +425,13 @@ impl Quorum {
         if let Some(tablet) = rebuild::find_obsolete(cx, &replica.tablets) {
             self.finish_rebuild(cx, tablet);
         }
-        let Quorum { io, replica, coordinator, repair, copies, handoffs, .. } = self;
+        let Quorum { io, replica, coordinator, repair, .. } = self;
         for tablet in repair.rebuilds.drop_idle(cx, io, replica) {
             coordinator.on_tablet_dropping(cx, tablet);
         }
-        for tablet in copies.due_tablets(cx.now.steady_us) {
-            let request = copies.advance(cx, io, replica, tablet);
-            repair.exchanges.start(cx, io, request);
-        }
+        repair.exchanges.resume_throttled(cx, io);
+        self.advance_copies(cx);
+        let Quorum { io, replica, coordinator, repair, handoffs, .. } = self;
         handoffs.tick(cx, io, replica);
         self.handbacks.tick(cx, io, replica);
         repair.rounds.sloppy_dots.tick(cx, io, |tablet, watermark| {
@@ -540,7 +543,10 @@ impl Engine for Quorum {
         }
     }
 
-    fn wake(&mut self, cx: &mut EngineContext<'_>, _token: u64) {
+    fn wake(&mut self, cx: &mut EngineContext<'_>, token: u64) {
+        if token == COPY_TOKEN {
+            return self.advance_copies(cx);
+        }
         cx.wake_after(TICK_US, TICK_TOKEN);
         if self.startup.is_done() {
             self.tick(cx);

@@ -3,6 +3,12 @@
 use crate::engine::{EngineContext, RequestError};
 use crate::version::Conflict;
 
+/// The interval at which the parts check their timeouts.
+pub(crate) const TICK_US: u64 = 20_000;
+/// The tokens of the engine's timers: the tick, and the end of a throttled copy's delay.
+pub(crate) const TICK_TOKEN: u64 = 0;
+pub(crate) const COPY_TOKEN: u64 = 1;
+
 /// How long to wait for a response before retransmitting a request.
 pub(crate) const RESEND_US: u64 = 200_000;
 

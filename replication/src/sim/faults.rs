@@ -3,7 +3,7 @@
 use super::network::NetworkConditions;
 use super::run::{DATACENTERS, SimEvent, Simulation};
 use crate::base::ids::NodeId;
-use crate::cluster::Command;
+use crate::cluster::{Command, ReplicaSwap};
 use crate::placement::Node as NodeSpec;
 use crate::store::{ColumnFamily, Key, Span};
 use bytes::Bytes;
@@ -33,7 +33,7 @@ pub enum Fault {
     Leave,
     /// A node fails permanently and is replaced by a new one.
     Replace,
-    /// A node's weight changes, which causes rebalancing.
+    /// A node's weight changes or it swaps replicas with another, which causes rebalancing.
     Reweigh,
     /// A stored record becomes corrupt.
     Damage,
@@ -192,7 +192,8 @@ impl Simulation<'_> {
             }
             Fault::Reweigh => {
                 let weight = 50 + self.random.below(200) as u32;
-                self.change_weight(node, weight)
+                weight.is_multiple_of(2) && self.swap_replicas(node)
+                    || self.change_weight(node, weight)
             }
             Fault::Replace => self.replace_node(node),
             Fault::Damage => self.corrupt_record(node, None),
@@ -214,6 +215,28 @@ impl Simulation<'_> {
         if was_injected {
             *self.fault_counts.entry(fault.name()).or_default() += 1;
         }
+    }
+
+    /// Swaps a random replica of `node` in each keyspace that allows it, as the balancer would.
+    fn swap_replicas(&mut self, node: NodeId) -> bool {
+        let nodes: Vec<NodeId> = self.cluster.nodes().map(|node| node.id).collect();
+        let mut swaps = Vec::new();
+        for (id, keyspace) in self.cluster.keyspaces() {
+            let mut pick = |from, to| {
+                let is_movable = |it: &_| self.cluster.move_obstacle(id, *it, from, to).is_none();
+                let movable: Vec<_> =
+                    keyspace.settings().tablets.all().filter(is_movable).collect();
+                self.random.pick(&movable).map(|tablet| (*tablet, from))
+            };
+            let pair = nodes.iter().find_map(|it| Some([pick(node, *it)?, pick(*it, node)?]));
+            swaps.extend(pair.map(|replicas| ReplicaSwap { keyspace: id, replicas }));
+        }
+        let has_swapped = !swaps.is_empty()
+            && self.change_cluster(&swaps, |cluster| cluster.apply_swaps(&swaps).is_ok());
+        if has_swapped {
+            *self.fault_counts.entry("replica swap").or_default() += 1;
+        }
+        has_swapped
     }
 
     fn change_weight(&mut self, node: NodeId, weight: u32) -> bool {

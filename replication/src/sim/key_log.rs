@@ -5,7 +5,6 @@
 use super::history::Operation;
 use super::run::Simulation;
 use crate::base::ids::NodeId;
-use crate::cluster::Command;
 use crate::engine::{Request, Response, Write};
 use crate::store::{Change, ColumnFamily, Key, StoreRequest};
 use crate::version::Record;
@@ -105,7 +104,7 @@ impl Simulation<'_> {
     }
 
     /// Logs a cluster command and the resulting state of the traced key's tablets.
-    pub(super) fn log_command(&mut self, command: &Command) {
+    pub(super) fn log_command(&mut self, command: &dyn std::fmt::Debug) {
         let Some((workload, number)) = self.plan.watch else { return };
         let token = super::clients::key(workload, number).token();
         let epoch = self.cluster.epoch();

@@ -7,6 +7,7 @@ use super::history::{Operation, WorkloadKind, WriteId};
 use super::network::{Network, NetworkConditions};
 use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
 use super::{SimRandom, Stores, check};
+use crate::balance::MoveLimit;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
@@ -542,14 +543,23 @@ impl<'a> Simulation<'a> {
     /// Applies a command to the metadata log and announces the new state to the nodes, subject to
     /// delay and loss. Returns false if the command was rejected.
     pub(super) fn apply_command(&mut self, command: &Command) -> bool {
+        self.change_cluster(command, |cluster| cluster.apply(command).is_ok())
+    }
+
+    /// Like [`Simulation::apply_command`], for any `change`. `entry` describes it in the log.
+    pub(super) fn change_cluster(
+        &mut self,
+        entry: &dyn std::fmt::Debug,
+        change: impl FnOnce(&mut Cluster) -> bool,
+    ) -> bool {
         let previous =
             (self.plan.ambushes > 0 && self.cluster.is_moving()).then(|| self.cluster.clone());
         let epoch = self.cluster.epoch();
-        if self.cluster.apply(command).is_err() {
+        if !change(&mut self.cluster) {
             return false;
         }
         if self.cluster.epoch() != epoch {
-            self.log_command(command);
+            self.log_command(entry);
             self.replay_to_joining_replicas();
             if let Some(previous) = previous {
                 self.partition_after_switch(&previous);
@@ -605,6 +615,10 @@ impl<'a> Simulation<'a> {
         if self.is_sloppy && self.random.per_mille(100) {
             // Room for a few records.
             node.limit_substitute_space(1000);
+        }
+        if self.plan.seed % 4 == 3 {
+            // Slow enough that copies and exchanges have to wait.
+            node.limit_moves(MoveLimit::Work(2 << 20));
         }
         machine.node = Some(node);
         let cluster = Box::new(self.cluster.clone());

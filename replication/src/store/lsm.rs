@@ -90,6 +90,8 @@ pub struct LsmStore {
     keyspaces: RwLock<BTreeMap<ColumnFamily, Keyspace>>,
     /// The first incarnation number written since it was last read, or 0.
     first_incarnation: AtomicU64,
+    /// The number of writes that have deleted a span of records.
+    span_delete_count: AtomicU64,
 }
 
 /// The state of a request started with [`LsmStore::begin`].
@@ -109,7 +111,8 @@ impl LsmStore {
     /// Creates a store in `db`, which should hold no other data. `options` apply to the keyspaces
     /// that the store creates.
     pub fn new(db: Db, options: KeyspaceOptions) -> LsmStore {
-        LsmStore { db, options, keyspaces: RwLock::default(), first_incarnation: AtomicU64::new(0) }
+        let [first_incarnation, span_delete_count] = [0, 0].map(AtomicU64::new);
+        LsmStore { db, options, keyspaces: RwLock::default(), first_incarnation, span_delete_count }
     }
 
     /// Returns the underlying database.
@@ -150,6 +153,24 @@ impl LsmStore {
             return Ok(0);
         };
         Ok(keyspace.estimate(span_bounds(&Span::tablet(tablets, tablet)))?.file_bytes)
+    }
+
+    /// Returns a counter that increases whenever a tablet or a keyspace is deleted.
+    pub fn span_delete_count(&self) -> u64 {
+        self.span_delete_count.load(Ordering::Acquire)
+    }
+
+    /// Starts the background compactions that free the space of deleted tablets and keyspaces,
+    /// including those deleted before a restart. Blocks for a flush if this process deleted any.
+    ///
+    /// # Errors
+    /// Those of [`Keyspace::reclaim_deleted_ranges`] and [`Db::flush`].
+    pub fn reclaim_deleted_spans(&self) -> Result<(), Error> {
+        // The names of all column families but `System` start with a keyspace id.
+        for name in self.db.keyspace_names().iter().filter(|name| name.starts_with('k')) {
+            self.db.keyspace(name)?.reclaim_deleted_ranges()?;
+        }
+        if self.span_delete_count() > 0 { self.db.flush() } else { Ok(()) }
     }
 
     fn keyspace_name(column_family: ColumnFamily) -> String {
@@ -433,7 +454,7 @@ impl LsmStore {
         changes: impl IntoIterator<Item = &'a Change> + Clone,
         is_synced: bool,
     ) -> Result<StoreResponse, Error> {
-        let mut batch = WriteBatch::new();
+        let (mut batch, mut deletes_records) = (WriteBatch::new(), false);
         // Take the lock once for all changes, because this runs hundreds of thousands of times per
         // second.
         let keyspaces = self.keyspaces.read().unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -455,7 +476,10 @@ impl LsmStore {
                 Change::Add(_, leaf, number) => {
                     batch.merge(keyspace, &leaf.to_bytes(), &Counter::add(*number))?
                 }
-                Change::DeleteSpan(_, span) => batch.delete_range(keyspace, span_bounds(span))?,
+                Change::DeleteSpan(_, span) => {
+                    deletes_records |= matches!(column_family, ColumnFamily::Records(_));
+                    batch.delete_range(keyspace, span_bounds(span))?
+                }
             }
         }
         drop(keyspaces);
@@ -464,6 +488,9 @@ impl LsmStore {
         }
         let options = if is_synced { WriteOptions::sync() } else { WriteOptions::default() };
         self.db.write(&batch, &options)?;
+        if deletes_records {
+            self.span_delete_count.fetch_add(1, Ordering::Release);
+        }
         Ok(StoreResponse::Written)
     }
 }

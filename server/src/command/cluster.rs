@@ -227,7 +227,7 @@ pub(super) enum NodeCommand {
     ///
     /// Tablets that have not switched to their new replicas keep their current ones. Replicas on
     /// removed nodes are still replaced, and an incomplete change of replication factor is
-    /// reverted.
+    /// reverted. Balancing by load is suspended for 1 hour, or until the contacted node restarts.
     #[command(
         name = "stop-moves",
         visible_alias = "stop-rebalancing",

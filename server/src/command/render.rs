@@ -168,6 +168,10 @@ fn node_notes(node: &NodeStatus) -> Vec<String> {
         (!node.trouble.is_empty()).then(|| escape(&node.trouble).to_string()),
         skew.map(|skew| format!("clock is {skew}: check its time synchronization")),
         (rejected_per_s > 0).then(|| format!("overloaded: rejects {rejected_per_s} requests/s")),
+        (node.balancing_paused_s > 0).then(|| {
+            let remainder = format_duration(node.balancing_paused_s);
+            format!("suspends balancing by load for another {remainder}, after stop-rebalancing")
+        }),
         (held_count > 0).then(|| {
             let records = pluralize(held_count as usize, "record");
             format!("holds {records} ({}) as a substitute", format_bytes(held_bytes))
@@ -281,6 +285,7 @@ fn node_json(node: &NodeStatus) -> Value {
         "bytes": node.bytes,
         "trouble": node.trouble,
         "clock_skew_ms": node.clock_skew_ms,
+        "balancing_paused_s": node.balancing_paused_s,
         "load": node.load.as_ref().map(load::json),
         "gauges": gauges.collect::<Value>(),
     })

@@ -3,6 +3,7 @@
 use super::Driver;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 use treering_replication::balance::{Rates, Traffic};
 use treering_replication::node::Node;
 
@@ -20,6 +21,8 @@ pub(super) struct LoadMeter {
     /// Requests that the driver or the state machine has rejected as overloaded.
     rejection_count: AtomicU64,
     rates: Mutex<Rates>,
+    /// The end of the pause in balancing that an operator has requested through this node.
+    balancing_paused_until: Mutex<Duration>,
 }
 
 impl LoadMeter {
@@ -28,6 +31,7 @@ impl LoadMeter {
             direct_reads: (0..SHARD_COUNT).map(|_| Shard::default()).collect(),
             rejection_count: AtomicU64::new(0),
             rates: Mutex::default(),
+            balancing_paused_until: Mutex::default(),
         }
     }
 
@@ -54,7 +58,7 @@ impl Driver {
     /// Adds the requests since the last call, `seconds` ago, to the rates.
     pub(crate) fn update_rates(&self, seconds: f64) {
         let shards = self.load.direct_reads.iter();
-        let mut parts: Vec<Traffic> = shards.map(|it| std::mem::take(&mut *it.0.lock())).collect();
+        let mut parts: Vec<Traffic> = shards.map(|it| it.0.lock().take()).collect();
         parts.push(self.update(Node::take_traffic));
         self.load.rates.lock().add(seconds, parts);
     }
@@ -62,6 +66,16 @@ impl Driver {
     /// Returns the recent request rates. Requests never wait for this lock.
     pub(crate) fn rates(&self) -> MutexGuard<'_, Rates> {
         self.load.rates.lock()
+    }
+
+    /// Makes this node ask the metadata leader not to balance by load for `duration`.
+    pub(crate) fn pause_balancing(&self, duration: Duration) {
+        *self.load.balancing_paused_until.lock() = self.clock.elapsed() + duration;
+    }
+
+    /// Returns the remainder of that pause.
+    pub(crate) fn balancing_pause(&self) -> Duration {
+        self.load.balancing_paused_until.lock().saturating_sub(self.clock.elapsed())
     }
 
     /// Returns the number of requests and connections that any limit has rejected since startup.

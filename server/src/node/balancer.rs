@@ -1,12 +1,170 @@
 //! Measures this node's load, and balances tablets by load while it is the metadata leader.
+//!
+//! The leader watches the node loads that gossip delivers. Only if they stay unbalanced does it
+//! fetch the load of every tablet, plan replica swaps and commit them.
 
 use super::load_sampler::LoadSampler;
+use super::space_reclaimer;
+use crate::base::clock::Clock;
+use crate::base::wire::MESSAGE_BYTES_MAX;
+use crate::base::wire::v1::admin_client::AdminClient;
+use crate::base::wire::v1::{StatusRequest, StatusResponse};
 use crate::driver::Driver;
 use crate::meta::Meta;
+use crate::net::dial::Dialer;
 use crate::settings::{Scaling, Settings};
-use std::sync::Arc;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use treering_replication::balance::{self, NodeReport, Plan, Schedule, TabletReport};
+use treering_replication::base::ids::{NodeId, TabletId};
+use treering_replication::cluster::Cluster;
+use treering_replication::node::Node;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for one node's tablet loads, and the number of nodes that are asked at once.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const FETCH_COUNT_MAX: usize = 16;
+/// The tablet rates of a node are too low until it has run for this long.
+const WARM_UP_S: u64 = 10;
+/// The maximum number of nodes that a log message lists.
+const LOGGED_NODE_COUNT_MAX: usize = 8;
 
 /// Spawns the background tasks. They hold no strong reference to `driver` between samples.
-pub(crate) fn spawn(_meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scaling: &Scaling) {
+pub(crate) fn spawn(meta: &Meta, driver: &Arc<Driver>, settings: &Settings, scaling: &Scaling) {
+    let clock = driver.admission().clock;
     tokio::spawn(LoadSampler::new(driver, settings, scaling).run(Arc::downgrade(driver)));
+    tokio::spawn(space_reclaimer::run(meta.clone(), Arc::downgrade(driver), clock));
+    if scaling.balance {
+        let balancer = Balancer { meta: meta.clone(), dialer: settings.dialer(), clock };
+        tokio::spawn(balancer.run(Arc::downgrade(driver)));
+    }
+}
+
+struct Balancer {
+    meta: Meta,
+    dialer: Dialer,
+    clock: Clock,
+}
+
+impl Balancer {
+    async fn run(self, driver: Weak<Driver>) {
+        let mut schedule = Schedule::default();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let (leader, _) = self.meta.leader_and_voters();
+            let inspect = |node: &Node| Some(node.id()) == leader && needs_balancing(node);
+            let Some(is_unbalanced) = driver.upgrade().map(|it| it.inspect(inspect)) else {
+                return;
+            };
+            // Followers track the moves too, so that a new leader pauses after them.
+            let is_moving = self.meta.state().cluster.is_moving();
+            if schedule.is_due(self.clock.now().steady_us, is_moving, is_unbalanced)
+                && let Err(reason) = self.balance().await
+            {
+                tracing::info!(reason, "the load is unbalanced, but balancing is postponed");
+            }
+        }
+    }
+
+    /// Plans and commits one set of swaps. An error is the reason for not doing so now.
+    async fn balance(&self) -> Result<(), String> {
+        let state = self.meta.state();
+        let nodes: Vec<NodeId> = state.cluster.nodes().map(|node| node.id).collect();
+        let addresses = self.meta.addresses();
+        let fetches = stream::iter(nodes).map(|node| {
+            let (address, cluster) = (addresses.get(&node), &state.cluster);
+            async move {
+                let fetch = self.fetch(address.map_or("", |address| &address.peer));
+                let response = tokio::time::timeout(FETCH_TIMEOUT, fetch).await.ok().flatten();
+                let response = response.filter(|response| response.node == node.0);
+                match to_report(cluster, response) {
+                    Ok(report) => Ok((node, report)),
+                    Err(cause) => Err(format!("node {} {cause}", node.0)),
+                }
+            }
+        });
+        let reports: BTreeMap<_, _> =
+            fetches.buffer_unordered(FETCH_COUNT_MAX).try_collect().await?;
+        let epoch = state.cluster.epoch();
+        let planning = tokio::task::spawn_blocking(move || balance::plan(&state.cluster, &reports));
+        let Some(plan) = planning.await.map_err(|error| error.to_string())? else {
+            tracing::debug!("the tablets are balanced; the nodes differ for other reasons");
+            return Ok(());
+        };
+        let (unit, nodes) = (plan.resource.to_string(), describe_nodes(&plan));
+        if plan.swaps.is_empty() {
+            tracing::info!(unit, nodes, "the load is unbalanced, but no replica swap would help");
+            return Ok(());
+        }
+        if self.meta.state().cluster.epoch() != epoch {
+            return Err("the cluster changed during planning".to_owned());
+        }
+        let Plan { swaps, moved_bytes, .. } = plan;
+        let swap_count = swaps.len();
+        self.meta.swap_replicas(swaps).await.map_err(|error| error.to_string())?;
+        tracing::info!(unit, nodes, swap_count, moved_bytes, "swapping replicas to balance load");
+        Ok(())
+    }
+
+    async fn fetch(&self, address: &str) -> Option<StatusResponse> {
+        let client = AdminClient::new(self.dialer.dial(address).ok()?);
+        let request =
+            StatusRequest { is_local: true, with_tablet_loads: true, ..Default::default() };
+        let response = client.max_decoding_message_size(MESSAGE_BYTES_MAX).status(request).await;
+        Some(response.ok()?.into_inner())
+    }
+}
+
+/// Returns whether all nodes are up, and their gossiped loads look unbalanced.
+fn needs_balancing(node: &Node) -> bool {
+    let cluster = node.cluster();
+    // Nothing can move if every node holds every tablet.
+    let has_choice = cluster.keyspaces().any(|(_, keyspace)| {
+        usize::from(keyspace.goal().replica_count()) < cluster.nodes().count()
+    });
+    let loads = cluster.nodes().filter_map(|it| Some((it.id, node.load(it.id)?)));
+    has_choice
+        && node.down().next().is_none()
+        && balance::looks_unbalanced(cluster, &loads.collect())
+}
+
+/// Converts a node's status to the planner's input, or returns why the node is not ready.
+fn to_report(
+    cluster: &Cluster,
+    response: Option<StatusResponse>,
+) -> Result<NodeReport, &'static str> {
+    let response = response.ok_or("did not respond")?;
+    let status = response.nodes.into_iter().next().ok_or("did not respond")?;
+    if status.balancing_paused_s > 0 {
+        return Err("has received stop-rebalancing within the last hour");
+    } else if !status.trouble.is_empty() {
+        return Err("has a storage fault");
+    } else if status.uptime_s < WARM_UP_S {
+        return Err("has just started");
+    } else if response.epoch != cluster.epoch().0 {
+        return Err("has different cluster metadata");
+    }
+    let load = status.load.ok_or("runs an older version")?;
+    // The data of the `local` engine never moves.
+    let movable = cluster.keyspaces().filter(|(_, it)| it.settings().engine != "local");
+    let ids: BTreeMap<&str, _> = movable.map(|(id, it)| (&it.settings().name[..], id)).collect();
+    let tablets = load.tablets.iter().filter_map(|it| {
+        let report = TabletReport { requests_per_s: it.requests_per_s, disk_bytes: it.disk_bytes };
+        Some(((*ids.get(&it.keyspace[..])?, TabletId(it.tablet)), report))
+    });
+    Ok(NodeReport {
+        tablets: tablets.collect(),
+        disk_used_bytes: load.disk_used_bytes,
+        disk_capacity_bytes: load.disk_capacity_bytes,
+    })
+}
+
+/// Describes the unbalanced nodes, for example as "node 1: 2000 -> 1040 (share 1000)".
+fn describe_nodes(plan: &Plan) -> String {
+    let nodes = plan.corrections.iter().take(LOGGED_NODE_COUNT_MAX).map(|it| {
+        format!("node {}: {:.0} -> {:.0} (share {:.0})", it.node.0, it.before, it.after, it.share)
+    });
+    nodes.collect::<Vec<_>>().join(", ")
 }

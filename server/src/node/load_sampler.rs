@@ -1,14 +1,17 @@
-//! Measures this node's load once a second, and passes it to gossip.
+//! Measures this node's load once a second, passes it to gossip, and adapts the limit on tablet
+//! moves to the load of the cluster.
 
 use super::cpu;
 use crate::base::clock::Clock;
 use crate::driver::Driver;
-use crate::settings::{Scaling, Settings};
-use std::collections::VecDeque;
+use crate::settings::{MoveBandwidth, Scaling, Settings};
+use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Weak;
 use std::time::Duration;
+use treering_replication::balance::MoveLimit;
 use treering_replication::membership::NodeLoad;
+use treering_replication::node::Node;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of intervals over which CPU use and rejections are averaged.
@@ -27,6 +30,7 @@ pub(super) struct LoadSampler {
     clock: Clock,
     cpu_limit: Option<f64>,
     cores: f64,
+    move_bandwidth: MoveBandwidth,
     data: PathBuf,
     /// Oldest first, and never empty.
     readings: VecDeque<Reading>,
@@ -39,11 +43,13 @@ impl LoadSampler {
             clock: driver.admission().clock,
             cpu_limit: scaling.cpu_limit,
             cores: 1.0,
+            move_bandwidth: scaling.move_bandwidth,
             data: settings.data.clone(),
             readings: VecDeque::new(),
             sample_count: 0,
         };
         sampler.readings.push_back(sampler.read(driver));
+        driver.update(|node| sampler.limit_moves(node));
         sampler
     }
 
@@ -101,6 +107,23 @@ impl LoadSampler {
             let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
             load.disk_capacity_bytes = load.disk_used_bytes.saturating_add(free_bytes);
         }
-        driver.update(|node| node.report_load(load));
+        driver.update(|node| {
+            node.report_load(load);
+            self.limit_moves(node);
+        });
+    }
+
+    fn limit_moves(&self, node: &mut Node) {
+        let limit = match self.move_bandwidth {
+            MoveBandwidth::Fixed(bytes_per_s) => MoveLimit::Bytes(bytes_per_s),
+            MoveBandwidth::Auto => {
+                // A new node has no load yet, but the nodes that it copies from do.
+                let down: BTreeSet<_> = node.down().collect();
+                let others = node.cluster().nodes().map(|it| it.id);
+                let live = others.filter(|id| !down.contains(id)).chain([node.id()]);
+                MoveLimit::automatic(&live.map(|id| node.load(id)).collect::<Vec<_>>(), self.cores)
+            }
+        };
+        node.limit_moves(limit);
     }
 }

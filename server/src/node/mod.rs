@@ -15,6 +15,7 @@
 //! | `health` | Classifies storage faults and clock skew. |
 //! | `load_sampler`, `cpu` | Measure the node's load. |
 //! | `balancer` | Swaps replicas between busy and quiet nodes. |
+//! | `space_reclaimer` | Frees the disk space of tablets that have moved away. |
 //! | [`rebalance_progress`] | Estimates the remaining time of rebalancing. |
 
 pub mod backup_streamer;
@@ -31,6 +32,7 @@ pub mod metrics;
 pub mod peer_discovery;
 pub mod rebalance_progress;
 pub(crate) mod rebuild;
+mod space_reclaimer;
 pub(crate) mod substitute_space;
 
 // Former names, kept so that existing programs still compile.

@@ -48,6 +48,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for a peer's status if it includes the Merkle roots of the peer's tablets.
 const ROOTS_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long `StopMoves` suspends balancing by load, which would otherwise start new moves.
+const BALANCING_PAUSE: Duration = Duration::from_secs(3600);
+
 /// A node's implementation of the `Admin` service.
 #[derive(Clone)]
 pub struct AdminService {
@@ -220,6 +223,7 @@ impl AdminService {
                 .sum(),
             trouble: fault_message,
             gauges: gauges.collect(),
+            balancing_paused_s: self.driver.balancing_pause().as_secs(),
             load: load::local_load(&self.driver, &state.cluster, with_tablet_loads),
             ..self.status_from_metadata(&state, self.node)
         }
@@ -503,6 +507,7 @@ impl Admin for AdminService {
         request: Request<StopMovesRequest>,
     ) -> Result<Response<StopMovesResponse>, Status> {
         self.authorize(&request, Right::Admin)?;
+        self.driver.pause_balancing(BALANCING_PAUSE);
         self.change(Command::StopMoves).await?;
         Ok(Response::new(StopMovesResponse {}))
     }

@@ -97,6 +97,8 @@ pub(crate) struct Exchanges {
     requests: IdMap<(u64, ExpectedResponse)>,
     /// Keyed by the id of the replica job.
     merges: IdMap<PendingMerge>,
+    /// The active leaves that wait for the move throttle, each with the id of its exchange.
+    throttled_spans: Vec<(u64, Span)>,
     pub(crate) started_count: u64,
     pub(crate) entry_count: u64,
 }
@@ -110,6 +112,9 @@ impl Exchanges {
         request: Option<ExchangeRequest>,
     ) {
         let Some(request) = request else { return };
+        if request.is_throttled() {
+            cx.load.moves.charge_exchange(cx.now.steady_us);
+        }
         let (id, call) = (io.next_id(), scan_digests(cx, request.tablet));
         let exchange = Exchange {
             replica_set_epoch: cx.members(request.tablet).since,
@@ -293,6 +298,7 @@ impl Exchanges {
         if received.is_empty() && missing_keys.is_empty() {
             return self.continue_leaf(cx, io, id, remaining_span);
         }
+        self.charge(cx, id, &received);
         self.entry_count += (received.len() + missing_keys.len()) as u64;
         let Some(mut records) = records::decode(&received) else { return self.fail(id, true) };
         // Merging an empty record under the peer's watermark removes what the peer has purged.
@@ -335,6 +341,7 @@ impl Exchanges {
             return self.continue_leaf(cx, io, id, remaining_span);
         }
         let (records, watermark) = (records::encode(&merged), Some(watermark));
+        self.charge(cx, id, &records);
         let message =
             |id| Message::Replicate { id, records, is_synced: true, watermark, is_blind: false };
         self.send_request(cx, io, id, ExpectedResponse::PushAck { remaining_span }, message)
@@ -350,7 +357,7 @@ impl Exchanges {
     ) -> Option<FinishedExchange> {
         let exchange = self.running.get_mut(&id)?;
         if let Some(remaining_span) = remaining_span.filter(|_| !exchange.has_failed) {
-            read_records(&mut self.calls, cx, io, id, remaining_span);
+            self.read_records(cx, io, id, remaining_span);
             return None;
         }
         exchange.active_leaf_count -= 1;
@@ -366,14 +373,43 @@ impl Exchanges {
     ) -> Option<FinishedExchange> {
         let tablets = cx.keyspace().settings().tablets;
         let exchange = self.running.get_mut(&id)?;
+        let mut spans = Vec::new();
         while exchange.active_leaf_count < ACTIVE_LEAF_COUNT_MAX
             && !exchange.has_failed
             && let Some(leaf) = exchange.queued_leaves.pop()
         {
             exchange.active_leaf_count += 1;
-            read_records(&mut self.calls, cx, io, id, leaf.span(tablets));
+            spans.push(leaf.span(tablets));
         }
-        if exchange.active_leaf_count == 0 { self.finish(id) } else { None }
+        if exchange.active_leaf_count == 0 {
+            return self.finish(id);
+        }
+        spans.into_iter().for_each(|span| self.read_records(cx, io, id, span));
+        None
+    }
+
+    /// Reads the local records in a part of a leaf, once the move throttle allows it.
+    fn read_records(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, id: u64, span: Span) {
+        let Some(exchange) = self.running.get(&id) else { return };
+        if exchange.request.is_throttled() && !cx.load.moves.allows_exchange(cx.now.steady_us) {
+            return self.throttled_spans.push((id, span));
+        }
+        let call = StoreRequest::Scan(ColumnFamily::Records(cx.id), span.clone(), COMPARE_BYTES);
+        self.calls.issue(cx, io, ExchangeCall { id, span: Some(span) }, call);
+    }
+
+    /// Continues with the leaves that have waited for the move throttle.
+    pub(crate) fn resume_throttled(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
+        for (id, span) in std::mem::take(&mut self.throttled_spans) {
+            self.read_records(cx, io, id, span);
+        }
+    }
+
+    /// Charges the move throttle for records that the exchange `id` transfers.
+    fn charge(&self, cx: &mut EngineContext<'_>, id: u64, records: &Records) {
+        if self.running.get(&id).is_some_and(|exchange| exchange.request.is_throttled()) {
+            cx.load.moves.charge(cx.now.steady_us, records, 0);
+        }
     }
 
     /// Records a failed step. If `is_leaf`, the step was comparing a leaf, which is then no longer
@@ -408,15 +444,4 @@ impl Exchanges {
             .map(|exchange| FinishedExchange { request: exchange.request, watermark: None })
             .collect()
     }
-}
-
-fn read_records(
-    calls: &mut StoreCalls<ExchangeCall>,
-    cx: &mut EngineContext<'_>,
-    io: &mut Io,
-    id: u64,
-    span: Span,
-) {
-    let call = StoreRequest::Scan(ColumnFamily::Records(cx.id), span.clone(), COMPARE_BYTES);
-    calls.issue(cx, io, ExchangeCall { id, span: Some(span) }, call);
 }

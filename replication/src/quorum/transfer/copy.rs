@@ -1,12 +1,14 @@
 //! Copies a tablet (a token range) to this node, when the node becomes a replica or rebuilds a
 //! corrupt tablet.
 //!
-//! A new replica first fetches the records of one old replica in large pages. Then it runs a Merkle
+//! A new replica first fetches the records of one old replica in pages. Then it runs a Merkle
 //! tree exchange with every old replica that responds, which is cheap where the bulk copy was
 //! complete. It needs at least a majority of them, and a majority of those in its own datacenter,
 //! because any single replica may lack an acknowledged write. Old replicas reject requests from
 //! nodes that do not know of the migration, so every later write is also sent here. Finally it
 //! syncs and reports the copy to the cluster.
+//!
+//! The pages and exchanges of a migration wait for the node's move throttle.
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -18,10 +20,12 @@ use crate::quorum::message::{Message, StoreStatus};
 use crate::quorum::peer_requests::{PeerResponse, Requester};
 use crate::quorum::records::{self, tablet_span};
 use crate::quorum::replica::{Job, JobOwner, RebuildStage, Replica, TabletStates};
+use crate::quorum::timing::{COPY_TOKEN, TICK_US};
 use crate::store::Span;
 use std::collections::BTreeMap;
 
-const PAGE_BYTES: u32 = 256 << 10;
+/// The page size of a rebuild, which is not throttled.
+const REBUILD_PAGE_BYTES: u32 = 256 << 10;
 /// Pause after a failed step, and between two reports of the same finished copy.
 const RETRY_US: u64 = 500_000;
 /// After this many failed exchanges a source is skipped, if the others suffice. A node whose disk
@@ -65,6 +69,11 @@ struct TabletCopy {
     verified: Vec<NodeId>,
     /// The number of failed exchanges per source.
     failure_counts: BTreeMap<NodeId, u64>,
+    is_throttled: bool,
+    /// When the latest page was requested, and the bytes that the throttle charged for it.
+    page_request: (u64, u32),
+    /// The time that the latest page took to arrive.
+    last_page_us: u64,
     is_busy: bool,
     next_step_us: u64,
 }
@@ -103,6 +112,9 @@ impl TabletCopy {
             remaining_span: (!is_own_source).then(|| tablet_span(cx, tablet)),
             verified: Vec::new(),
             failure_counts: BTreeMap::new(),
+            is_throttled: !is_rebuild,
+            page_request: (0, 0),
+            last_page_us: 0,
             is_busy: false,
             next_step_us: 0,
         }
@@ -134,6 +146,8 @@ impl TabletCopy {
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     running: BTreeMap<TabletId, TabletCopy>,
+    /// When the latest timer for a throttled copy expires.
+    wake_us: u64,
     pub(crate) copied_count: u64,
 }
 
@@ -180,12 +194,27 @@ impl Copies {
         let copy = self.running.get_mut(&tablet)?;
         let has_enough = copy.has_enough_sources(cx);
         let source = copy.next_source(cx, has_enough);
-        copy.next_step_us = cx.now.steady_us + RETRY_US;
+        let now_us = cx.now.steady_us;
+        let delay_us = cx.load.moves.delay_us(now_us);
+        if copy.is_throttled && source.is_some() && delay_us > 0 {
+            // The limit may change, so every tick checks again.
+            copy.next_step_us = now_us;
+            if delay_us < TICK_US && self.wake_us <= now_us {
+                self.wake_us = now_us + delay_us;
+                cx.wake_after(delay_us, COPY_TOKEN);
+            }
+            return None;
+        }
+        copy.next_step_us = now_us + RETRY_US;
         copy.is_busy = source.is_some() || has_enough;
         match (source, &copy.remaining_span) {
             (Some(source), Some(remaining_span)) => {
-                let target =
-                    ReadTarget::Span { span: remaining_span.clone(), bytes_max: PAGE_BYTES };
+                let bytes_max = match copy.is_throttled {
+                    true => cx.load.moves.reserve_page(now_us, copy.last_page_us),
+                    false => REBUILD_PAGE_BYTES,
+                };
+                copy.page_request = (now_us, bytes_max);
+                let target = ReadTarget::Span { span: remaining_span.clone(), bytes_max };
                 io.request(cx, source, Requester::Copy(copy.id), |id| Message::Fetch {
                     id,
                     target,
@@ -219,6 +248,11 @@ impl Copies {
     ) {
         let Some((tablet, copy)) = self.end_step(id) else { return };
         let Some(PeerResponse::Page(Some((records, until)))) = response else { return };
+        let (now_us, (requested_us, reserved_bytes)) = (cx.now.steady_us, copy.page_request);
+        copy.last_page_us = now_us.saturating_sub(requested_us);
+        if copy.is_throttled {
+            cx.load.moves.charge(now_us, &records, reserved_bytes);
+        }
         let Some(records) = records::decode(&records) else { return };
         let end = copy.remaining_span.take().and_then(|remaining_span| remaining_span.end);
         copy.remaining_span = until.map(|start| Span { start, end });

@@ -60,7 +60,7 @@ pub(super) fn hot_spots(status: &StatusResponse) -> String {
     let tablets = tablets.iter().map(|spot| {
         let TabletLoad { keyspace, tablet, disk_bytes, .. } = spot.first;
         let (keyspace, size) = (escape(keyspace), format_bytes(*disk_bytes));
-        format!("  hot tablet {tablet} of \"{keyspace}\" ({size}): {}\n", spot.rate())
+        format!("  hot tablet {tablet} of \"{keyspace}\" ({size} on disk): {}\n", spot.rate())
     });
     let keys = busiest(
         status,

@@ -1,0 +1,41 @@
+//! Frees the disk space of tablets that have moved away, and of dropped keyspaces.
+//!
+//! Both are deleted with range tombstones, whose space the storage engine would otherwise free only
+//! when new writes cause flushes and compactions.
+
+use crate::base::clock::Clock;
+use crate::driver::Driver;
+use crate::meta::Meta;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Neighbouring tablets share SST files, so reclaiming waits for the end of a series of moves, but
+/// at most this long.
+const DELAY_MAX: Duration = Duration::from_secs(120);
+
+/// Runs until the driver is dropped.
+pub(super) async fn run(meta: Meta, driver: Weak<Driver>, clock: Clock) {
+    // The first pass covers the deletions of earlier processes.
+    let (mut reclaimed_count, mut previous_count) = (None, 0);
+    let mut deadline = DELAY_MAX;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(store) = driver.upgrade().map(|it| Arc::clone(it.store())) else { return };
+        let count = store.span_delete_count();
+        let is_quiet = std::mem::replace(&mut previous_count, count) == count
+            && !meta.state().cluster.is_moving();
+        if reclaimed_count != Some(count) {
+            if !is_quiet && clock.elapsed() < deadline {
+                continue;
+            }
+            match tokio::task::spawn_blocking(move || store.reclaim_deleted_spans()).await {
+                Ok(Ok(())) => reclaimed_count = Some(count),
+                // The event log reports the storage fault.
+                Ok(Err(error)) => tracing::debug!(%error, "cannot free disk space yet; retrying"),
+                Err(_) => return,
+            }
+        }
+        deadline = clock.elapsed() + DELAY_MAX;
+    }
+}
