@@ -30,6 +30,18 @@ fn expect_members(nodes: &[Node], ids: &[u64]) {
     }
 }
 
+fn start_three_voters_with_a_key() -> [Node; 3] {
+    let mut nodes = configure::<3>(3);
+    launch_together(&mut nodes);
+    expect_members(&nodes, &[1, 2, 3]);
+    nodes[0].wait_for_rebalancing();
+    for node in &nodes {
+        wait_until("all nodes vote", || node.cli_ok(&["status"]).contains("voters: 1, 2, 3"));
+    }
+    nodes[0].cli_ok(&["put", "oak", "600 years", "--level", "all"]);
+    nodes
+}
+
 #[test]
 fn nodes_that_start_together_form_one_cluster() {
     let mut nodes = configure::<4>(3);
@@ -60,14 +72,7 @@ fn founders_with_different_lists_create_no_cluster() {
 
 #[test]
 fn first_founder_that_lost_its_disk_waits_and_is_replaced_on_confirmation() {
-    let mut nodes = configure::<3>(3);
-    launch_together(&mut nodes);
-    expect_members(&nodes, &[1, 2, 3]);
-    nodes[0].wait_for_rebalancing();
-    for node in &nodes {
-        wait_until("all nodes vote", || node.cli_ok(&["status"]).contains("voters: 1, 2, 3"));
-    }
-    nodes[0].cli_ok(&["put", "oak", "600 years"]);
+    let mut nodes = start_three_voters_with_a_key();
     nodes.iter_mut().for_each(Node::kill);
     nodes[0].wipe();
 
@@ -83,6 +88,26 @@ fn first_founder_that_lost_its_disk_waits_and_is_replaced_on_confirmation() {
     expect_members(&nodes, &[2, 3, 4]);
     nodes[0].wait_for_rebalancing();
     assert_eq!(nodes[0].cli_ok(&["get", "oak", "--level", "all"]), "600 years\n");
+}
+
+#[test]
+#[ignore = "long"]
+fn founders_that_lost_a_majority_of_disks_join_after_a_recovery() {
+    let mut nodes = start_three_voters_with_a_key();
+    let status = nodes[2].wait_for_rebalancing();
+    let mut members = status["nodes"].as_array().unwrap().iter();
+    let second = members.find(|node| node["peer_address"] == nodes[1].peer_address).unwrap();
+    nodes[..2].iter_mut().for_each(Node::kill);
+    nodes[..2].iter_mut().for_each(Node::wipe);
+    let transcripts = [0, 1].map(|index| nodes[index].launch_in_background());
+    transcripts[0].expect("no metadata leader is reachable");
+    let dead = format!("1,{}", second["id"]);
+    wait_until("the cluster is recovered", || {
+        nodes[2].cli(&["recover", "--dead", &dead, "--yes"]).status.success()
+    });
+    transcripts.iter().for_each(Transcript::expect_serving);
+    nodes[0].wait_for_rebalancing();
+    assert_eq!(nodes[0].cli_ok(&["get", "oak"]), "600 years\n");
 }
 
 #[test]

@@ -102,9 +102,8 @@ spec:
             - {name: TREERING_JOIN, value: "{{ $peers }}:4201"}
             - {name: TREERING_RACK, value: "zone-$(ZONE)"}
             - {name: TREERING_CPU_LIMIT, value: "$(CPU_MILLICORES)e-3"}
-            {{- if .Values.autoscaling.enabled }}
+            # Set even without autoscaling: the default provisioner would start nodes in this pod.
             - {name: TREERING_PROVISIONER, value: "kubernetes:{{ .Release.Namespace }}/{{ $name }}"}
-            {{- end }}
             {{- if $hasTls }}
             - {name: TREERING_TLS_CERTIFICATE, value: /etc/treering/tls/tls.crt}
             - {name: TREERING_TLS_KEY, value: /etc/treering/tls/tls.key}

@@ -109,8 +109,12 @@ impl Api {
         path: &str,
         body: Bytes,
     ) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
-        let token = dial::read(&self.directory.join("token"))
-            .map_err(|error| format!("cannot read the service account's token: {error}"))?;
+        let token = dial::read(&self.directory.join("token")).map_err(|error| {
+            format!(
+                "cannot read the service account's token, which the Helm chart mounts with \
+             autoscaling.enabled: {error}"
+            )
+        })?;
         let mut bearer = HeaderValue::from_bytes(&[b"Bearer ", token.trim_ascii()].concat())
             .map_err(|_| "the service account's token contains invalid characters")?;
         bearer.set_sensitive(true);
