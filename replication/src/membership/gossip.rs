@@ -136,6 +136,9 @@ pub struct Gossip {
     runtime: AccumulatingRuntime<Identity>,
     loads: LoadRelay,
     up: BTreeSet<NodeId>,
+    node_count: usize,
+    /// The announcements that this process has sent in order to learn the members.
+    announcement_count: usize,
 }
 
 impl std::fmt::Debug for Gossip {
@@ -151,11 +154,13 @@ impl Gossip {
         let (random, loads) = (SmallRng::seed_from_u64(seed), LoadRelay::default());
         let foca =
             Foca::with_custom_broadcast(identity, config(1), random, PostcardCodec, loads.clone());
-        Gossip { foca, runtime: AccumulatingRuntime::new(), loads, up: BTreeSet::new() }
+        let (runtime, up) = (AccumulatingRuntime::new(), BTreeSet::new());
+        Gossip { foca, runtime, loads, up, node_count: 1, announcement_count: 0 }
     }
 
     /// Adapts the protocol to a cluster of `node_count` nodes, and forgets the loads of others.
     pub(crate) fn set_members(&mut self, node_count: usize, is_member: impl Fn(NodeId) -> bool) {
+        self.node_count = node_count;
         self.foca.set_config(config(node_count)).expect("the probe timing never changes");
         self.loads.lock().newest.retain(|node, _| is_member(*node));
     }
@@ -167,13 +172,15 @@ impl Gossip {
 
     /// Adds a process that has sent a heartbeat. If it was declared down, prompts it to rejoin.
     pub(crate) fn introduce(&mut self, process: Incarnation) -> Vec<GossipAction> {
-        let was_alone = self.is_alone();
         let member = Member::alive(Identity { node: process.node, incarnation: process.birth });
-        // Every node receives that heartbeat, so it is not relayed. Only relaying can fail.
-        let _result = self.foca.apply_many([member].into_iter(), false, &mut self.runtime);
+        // The update is relayed for nodes that cannot reach the process. Only encoding it can fail.
+        let _result = self.foca.apply_many([member].into_iter(), true, &mut self.runtime);
         let mut actions = self.take_actions();
-        // The response to an announcement also lists the members that this node cannot reach.
-        if was_alone || !self.is_up(process.node) {
+        // The responses to the first announcements list the members that this node cannot reach.
+        // Each holds a sample of about 130.
+        let needs_members = self.announcement_count <= self.node_count / 16;
+        if needs_members || !self.is_up(process.node) {
+            self.announcement_count += usize::from(needs_members);
             actions.extend(self.announce(process.node));
         }
         actions

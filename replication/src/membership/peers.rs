@@ -39,7 +39,9 @@ struct Peer {
     /// Whether the peer sends heartbeats on request, instead of at every tick.
     answers_probes: bool,
     /// Whether the peer is due for a probe, usually because of other traffic.
-    wants_probe: bool,
+    is_probe_due: bool,
+    /// The number of the peer's consecutive probes that reported this node as unreachable.
+    unanswered_count: u8,
     /// The moving average of the heartbeat interval. It is at least [`HEARTBEAT_US`], because
     /// otherwise a burst of delayed heartbeats would make the next one overdue immediately.
     mean_interval_us: f64,
@@ -116,11 +118,12 @@ impl Peers {
         if heartbeat.birth > peer.process {
             (peer.process, peer.min_transit_us) = (heartbeat.birth, [i64::MAX; 2]);
         }
-        let interval =
-            if peer.is_awaited { monotonic_us.saturating_sub(peer.silent_since_us) } else { 0 };
-        let interval = (interval as f64).min(4.0 * HEARTBEAT_US as f64);
-        let mean = peer.mean_interval_us + INTERVAL_WEIGHT * (interval - peer.mean_interval_us);
-        peer.mean_interval_us = mean.max(HEARTBEAT_US as f64);
+        if peer.is_awaited {
+            let interval = monotonic_us.saturating_sub(peer.silent_since_us);
+            let interval = (interval as f64).min(4.0 * HEARTBEAT_US as f64);
+            let mean = peer.mean_interval_us + INTERVAL_WEIGHT * (interval - peer.mean_interval_us);
+            peer.mean_interval_us = mean.max(HEARTBEAT_US as f64);
+        }
         peer.silent_since_us = monotonic_us;
         (peer.is_awaited, peer.answers_probes) = (true, false);
         peer.window_sample_count = peer.window_sample_count.saturating_add(1);
@@ -206,7 +209,7 @@ impl Peers {
         let peer = self.by_node.entry(node).or_insert_with(|| Peer::new(monotonic_us));
         if !std::mem::replace(&mut peer.is_member, true) {
             *self.member_count.get_or_insert(0) += 1;
-            peer.wants_probe = true;
+            peer.is_probe_due = true;
         }
     }
 
@@ -316,7 +319,7 @@ impl Peers {
         if self.announced_offset_ms.is_none_or(|old| old.abs_diff(local_offset_ms) > JUMP_MS) {
             // The peers' samples of this clock are outdated, and their clocks may have jumped too.
             self.announced_offset_ms = Some(local_offset_ms);
-            self.by_node.values_mut().for_each(|peer| peer.wants_probe = true);
+            self.by_node.values_mut().for_each(|peer| peer.is_probe_due = true);
         }
         if let Some(member_count) = self.member_count {
             let samples = self.clock_samples(monotonic_us, wall_ms, member_count);
@@ -370,7 +373,8 @@ impl Peer {
             silent_since_us: monotonic_us,
             is_awaited: true,
             answers_probes: false,
-            wants_probe: false,
+            is_probe_due: false,
+            unanswered_count: 0,
             mean_interval_us: HEARTBEAT_US as f64,
             process: 0,
             clock: PeerClock::default(),

@@ -1,7 +1,7 @@
 //! Control messages, which nodes exchange independently of any keyspace: heartbeats, gossip and the
 //! cluster state.
 
-use super::features::{ANSWERS_PROBES, IS_PROBE, SLOPPY_KEY, flags_of};
+use super::features::{ANSWERS_PROBES, IS_PROBE, IS_UNANSWERED, SLOPPY_KEY, flags_of};
 use super::state_transfer::Deltas;
 use super::{FEATURES_TOKEN, GOSSIP_TOKEN_BASE, HEARTBEAT_TOKEN, Node};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -116,6 +116,7 @@ impl Node {
         if flags & ANSWERS_PROBES != 0 {
             self.peers.record_probe_support(from, flags & IS_PROBE != 0);
         }
+        self.peers.record_unanswered(from, flags & IS_UNANSWERED != 0);
         if flags & IS_PROBE != 0 {
             self.send_heartbeat(now, from, 0, actions);
         }
@@ -151,14 +152,16 @@ impl Node {
             self.counter_history.record(now.steady_us, dot);
         }
         for node in self.peers.start_probes(self.id, now.steady_us) {
-            self.send_heartbeat(now, node, IS_PROBE, actions);
+            let is_unanswered = !self.peers.is_reachable(node, now.steady_us);
+            let flags = IS_PROBE | (u8::from(is_unanswered) * IS_UNANSWERED);
+            self.send_heartbeat(now, node, flags, actions);
         }
         self.report_epoch(actions);
         self.update_features(actions);
         if let Some(gossip) = &mut self.gossip
+            && !self.peers.has_old_peer()
             && let Some(load) =
                 self.loads.take_due(self.id, now.steady_us, self.cluster.nodes.len())
-            && !self.peers.has_old_peer()
         {
             gossip.publish_load(&load);
         }

@@ -18,6 +18,8 @@ const IS_ENABLED: u8 = 2;
 pub(super) const ANSWERS_PROBES: u8 = 4;
 /// The heartbeat is a probe.
 pub(super) const IS_PROBE: u8 = 8;
+/// The sender considers the receiver unreachable.
+pub(super) const IS_UNANSWERED: u8 = 16;
 
 /// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes them
 /// and takes 8 bytes.

@@ -95,7 +95,7 @@ fn idle_traffic_and_detection_time_hold_at_100_nodes() {
 #[test]
 #[ignore = "takes several minutes"]
 fn idle_traffic_and_detection_time_hold_at_500_nodes() {
-    check_sizes(&[10, 100, 500], 20, 300);
+    check_sizes(&[10, 100, 500], 20, 120);
 }
 
 #[test]
@@ -103,16 +103,12 @@ fn one_node_with_a_broken_network_cannot_declare_others_down() {
     let mut network = Network::start(12, 1);
     let deaf = NodeId(4);
     network.cut.extend(network.ids().into_iter().map(|id| (id, deaf)));
-    // Two other nodes cannot reach each other directly.
-    network.cut.extend([(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))]);
     let mut has_accused = false;
     for _ in 0..400 {
         network.run_for(SECOND_US / 10);
         has_accused |= network.node(deaf).down().next().is_some();
         for node in network.running().filter(|node| node.id() != deaf) {
-            // The accusations may hit the two nodes, which then confirm them for each other.
-            let is_cut = |other: &NodeId| network.cut.contains(&(node.id(), *other));
-            assert!(node.down().all(|other| is_cut(&other)), "node {}", node.id());
+            assert_eq!(node.down().next(), None, "node {}", node.id());
         }
     }
     assert!(has_accused);
@@ -122,12 +118,44 @@ fn one_node_with_a_broken_network_cannot_declare_others_down() {
 fn broken_link_makes_its_ends_unreachable_but_not_down() {
     let mut network = Network::start(12, 2);
     network.cut.extend([(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))]);
-    for _ in 0..300 {
+    for tick in 0..300 {
+        // Node 1 learns of the new process of node 2 only from the others.
+        if tick == 100 {
+            network.kill(NodeId(2));
+            network.run_until(|it| it.running().all(|node| node.down().eq([NodeId(2)])));
+            network.start_node(NodeId(2));
+            network.run_for(2 * SECOND_US);
+        }
         network.run_for(SECOND_US / 10);
         assert!(has_no_down_nodes(&network));
     }
     let now_us = network.now_us;
     assert!(!network.node(NodeId(1)).peers().is_reachable(NodeId(2), now_us));
+}
+
+#[test]
+fn link_that_fails_in_one_direction_is_reported_at_its_sender() {
+    let mut network = Network::start(12, 6);
+    let is_broken =
+        |it: &Network| it.running().next().unwrap().peers().is_link_broken(NodeId(2), it.now_us);
+    assert!(!is_broken(&network));
+    network.cut.insert((NodeId(1), NodeId(2)));
+    assert!(network.run_until(is_broken) <= 4 * SECOND_US);
+    network.cut.clear();
+    assert!(network.run_until(|it| !is_broken(it)) <= SECOND_US);
+}
+
+#[test]
+fn small_side_of_a_partition_finds_all_unreachable_nodes_within_3_seconds() {
+    let mut network = Network::start(100, 7);
+    let ids = network.ids();
+    let (small, large) = ids.split_at(3);
+    network.cut.extend(small.iter().flat_map(|one| large.iter().map(move |other| (*other, *one))));
+    network.run_for(3 * SECOND_US);
+    for node in network.running().take(3) {
+        let is_reachable = |id: &&NodeId| node.peers().is_reachable(**id, network.now_us);
+        assert!(ids.iter().filter(is_reachable).eq(small));
+    }
 }
 
 #[test]

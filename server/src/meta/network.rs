@@ -5,7 +5,7 @@
 //! repeated call waits for the one in flight. This keeps heartbeats and failover fast on a LAN, and
 //! still works when a round trip takes several heartbeat intervals.
 //!
-//! A learner counts towards no quorum, so a heartbeat that tells it nothing new can be skipped. The
+//! A learner counts towards no quorum, so a heartbeat that carries nothing new can be skipped. The
 //! leader announces each such pause, and the learner extends its timeout accordingly.
 
 use super::peers::{PROTOCOL, Peers};

@@ -33,7 +33,7 @@ pub(super) const SCALING_PROTOCOL: u32 = 3;
 pub(super) const RECOVERY_PROTOCOL: u32 = 2;
 
 /// The heartbeats per second that the leader sends to all learners together.
-const LEARNER_HEARTBEATS_PER_S: u32 = 32;
+const LEARNER_HEARTBEATS_PER_S: u32 = 16;
 
 /// The protocol version and liveness of one peer. Times are readings of [`Clock::elapsed`].
 #[derive(Clone, Copy, Debug, Default)]

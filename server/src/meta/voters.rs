@@ -136,13 +136,14 @@ impl Voters<'_> {
         choose(&nodes, &self.membership().voter_ids().collect(), live)
     }
 
-    /// Returns this node and the members that acknowledged an append sent at or after `time`.
-    /// Learners count only if they have nearly caught up.
+    /// Returns this node and the members that acknowledged an append sent at or after `time`,
+    /// allowing for paused heartbeats. Learners count only if they have nearly caught up.
     fn live_since(&self, time: Duration) -> BTreeSet<u64> {
         let metrics = self.raft.metrics().borrow().clone();
         let applied = metrics.last_applied.map_or(0, |last| last.index);
         let live = metrics.replication.into_iter().flatten().filter(|(id, matched)| {
             let has_caught_up = matched.is_some_and(|log_id| log_id.index + LAG_MAX >= applied);
+            let time = time.saturating_sub(self.peers.heartbeat_pause(NodeId(*id)));
             self.peers.contact(NodeId(*id)).acknowledged_at >= Some(time)
                 && (has_caught_up || self.contains(NodeId(*id)))
         });

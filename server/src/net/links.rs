@@ -10,7 +10,7 @@
 //! acknowledgements do not wait behind them.
 //!
 //! Keep-alive pings find broken connections. In a large cluster they are rare, so that their total
-//! stays small, and the links to unreachable nodes are reopened instead.
+//! stays small, and the links that the failure detector finds broken are reopened instead.
 
 use crate::admission::MemoryPlan;
 use crate::base::wire::peer::Stamp;

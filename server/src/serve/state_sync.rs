@@ -19,7 +19,7 @@ use treering_replication::node::Event;
 const BUSY_INTERVAL: Duration = Duration::from_millis(1);
 /// The polling interval for addresses and states that arrive from peers instead of the log.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval at which the links to unreachable nodes are reopened.
+/// The interval at which broken links are reopened.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
 /// A starting node that is still behind after this long polls its peers again.
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,10 +67,10 @@ impl StateSync {
             if clock.elapsed() - reopened_at >= REOPEN_INTERVAL {
                 reopened_at = clock.elapsed();
                 let (now_us, ids) = (clock.now().steady_us, cluster.nodes().map(|node| node.id));
-                let unreachable: Vec<NodeId> = driver.inspect(|node| {
-                    ids.filter(|id| !node.peers().is_reachable(*id, now_us)).collect()
+                let broken: Vec<NodeId> = driver.inspect(|node| {
+                    ids.filter(|id| node.peers().is_link_broken(*id, now_us)).collect()
                 });
-                links.reopen(&unreachable);
+                links.reopen(&broken);
             }
             names.set_cluster(&cluster);
             if is_ready {

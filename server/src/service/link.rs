@@ -26,8 +26,9 @@ const SMALL_BYTES_MAX: usize = 4 << 10;
 /// retransmitted. Waiting longer could deadlock, because the memory may be held by messages that
 /// wait for a later packet on the same link.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
-/// A link is closed if a packet takes this long, so that a dead sender releases its reservation.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// A link is closed if a packet takes this long for each MiB, and 2 more, so that a dead sender
+/// releases its reservation.
+const READ_TIMEOUT_PER_MIB: Duration = Duration::from_secs(10);
 /// The interval at which the sender of an open link is checked again.
 const FENCE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -74,8 +75,9 @@ impl PeerService {
                     let pool = self.driver.admission().peer_messages.for_size(bytes);
                     match tokio::time::timeout(MEMORY_WAIT_MAX, pool.acquire(bytes)).await {
                         Ok(permit) => {
-                            let read = tokio::time::timeout(READ_TIMEOUT, reader.read_large(bytes));
-                            let stalled = |_| Status::deadline_exceeded("the packet stalled");
+                            let limit = READ_TIMEOUT_PER_MIB * (2 + (bytes >> 20) as u32);
+                            let read = tokio::time::timeout(limit, reader.read_large(bytes));
+                            let stalled = |_| Status::deadline_exceeded("the packet is too slow");
                             deliver(attach_guard(read.await.map_err(stalled)??, permit))?
                         }
                         Err(_) => drop(reader.skip_large(bytes).await?),

@@ -28,12 +28,12 @@ fn status(node: &Node) -> serde_json::Value {
 }
 
 #[test]
-#[ignore = "runs 40 nodes for several minutes"]
-fn idle_traffic_does_not_grow_from_10_to_40_nodes() {
+#[ignore = "runs 45 nodes for several minutes"]
+fn idle_traffic_does_not_grow_from_10_to_45_nodes() {
     let Some(network) = Network::new(1) else { return };
     let mut nodes: Vec<Node> = Vec::new();
     let mut baseline = None;
-    for node_count in [10, 40] {
+    for node_count in [10, 45] {
         while nodes.len() < node_count {
             let seed = nodes.first().map(|first| first.peer_address.clone()).unwrap_or_default();
             let mut node = Node::new(&["--join", &seed]);
@@ -48,7 +48,8 @@ fn idle_traffic_does_not_grow_from_10_to_40_nodes() {
         assert!(2 * packets < 3 * base_packets && 2 * bytes < 3 * base_bytes);
     }
 
-    // Learners keep their leader although its heartbeats pause, and they follow its successor.
+    // Learners keep their leader although its heartbeats pause for longer than their timeout of
+    // 2 s, and they follow its successor.
     let leader = status(&nodes[39])["leader"].as_u64().unwrap();
     assert!(nodes.iter().all(|node| status(node)["leader"] == leader));
     nodes.remove(leader as usize - 1).kill();

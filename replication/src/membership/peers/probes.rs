@@ -9,8 +9,9 @@
 //! | unreachable ones, in turn | [`UNREACHABLE_COUNT`] |
 //! | the others, in turn, which refreshes their clocks and load | [`IDLE_COUNT`] |
 //!
-//! A node also probes every peer once when it starts and when its wall clock jumps. So the traffic
-//! of an idle node does not depend on the size of the cluster.
+//! A node also probes every peer once when it starts, when its wall clock jumps, and when several
+//! peers stop answering, which may be a partition. So the traffic of an idle node does not depend
+//! on the size of the cluster.
 //!
 //! Version 0.1.0 does not answer probes. It sends and expects a heartbeat at every tick.
 
@@ -19,14 +20,25 @@ use crate::base::ids::NodeId;
 
 const UNREACHABLE_COUNT: usize = 4;
 const IDLE_COUNT: usize = 1;
-/// A peer that has not answered for this long confirms a report from gossip that it is down.
-const CONFIRMATION_US: u64 = 1_000_000;
+/// The phi value that confirms a report from gossip that a peer is down. It takes 1 s of silence on
+/// a steady network.
+const CONFIRMATION_PHI: f64 = 4.3;
+/// All peers are probed if this many more than before have been silent for [`LATE_US`].
+const SWEEP_LATE_COUNT: usize = 3;
+const LATE_US: u64 = 400_000;
+const SWEEP_INTERVAL_US: u64 = 5_000_000;
+/// A link is broken if the peer has reported in this many consecutive probes that it gets no answer.
+const UNANSWERED_COUNT_MAX: u8 = 3;
 
-/// The last peer that was probed in each of the two rotations.
+/// The state that spreads probes over time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rotations {
+    /// The last peer that was probed in each of the two rotations.
     unreachable: Option<NodeId>,
     idle: Option<NodeId>,
+    /// The lowest number of late peers since all peers were last probed, and when to do so again.
+    late_count: usize,
+    next_sweep_us: u64,
 }
 
 /// Returns up to `count` of the sorted `nodes` that follow `last`, wrapping around at the end.
@@ -47,15 +59,16 @@ impl Peer {
 impl Peers {
     /// Returns the peers that `local_node` must probe at this tick, and starts their timeouts.
     pub(crate) fn start_probes(&mut self, local_node: NodeId, monotonic_us: u64) -> Vec<NodeId> {
+        self.sweep_after_failures(monotonic_us);
         let (mut chosen, mut unreachable, mut idle) = (Vec::new(), Vec::new(), Vec::new());
         for (node, peer) in self.by_node.iter().filter(|(_, peer)| peer.is_member) {
             let list = match peer.is_awaited {
                 _ if peer.needs_heartbeats() => &mut chosen,
                 true if self.phi(peer, monotonic_us) < PHI_MAX => &mut chosen,
-                true if peer.wants_probe => &mut chosen,
+                true if peer.is_probe_due => &mut chosen,
                 true => &mut unreachable,
                 false if monotonic_us < peer.silent_since_us + HEARTBEAT_US => continue,
-                false if peer.wants_probe => &mut chosen,
+                false if peer.is_probe_due => &mut chosen,
                 false => &mut idle,
             };
             list.push(*node);
@@ -66,7 +79,7 @@ impl Peers {
         chosen.extend(rotate(&idle, self.rotations.idle.get_or_insert(local_node), IDLE_COUNT));
         for node in &chosen {
             let Some(peer) = self.by_node.get_mut(node) else { continue };
-            peer.wants_probe = false;
+            peer.is_probe_due = false;
             if !std::mem::replace(&mut peer.is_awaited, true) {
                 // Count the silence as if the peer had sent a heartbeat one tick ago.
                 peer.silent_since_us = monotonic_us.saturating_sub(HEARTBEAT_US);
@@ -75,11 +88,45 @@ impl Peers {
         chosen
     }
 
+    /// Schedules a probe of all peers if several have stopped answering. The small side of a
+    /// partition learns little from gossip, and must not choose substitutes on the other side.
+    fn sweep_after_failures(&mut self, monotonic_us: u64) {
+        let is_late =
+            |peer: &&Peer| peer.is_member && self.silence_us(peer, monotonic_us) >= LATE_US;
+        let late_count = self.by_node.values().filter(is_late).count();
+        let rotations = &mut self.rotations;
+        rotations.late_count = rotations.late_count.min(late_count);
+        if late_count >= rotations.late_count + SWEEP_LATE_COUNT
+            && monotonic_us >= rotations.next_sweep_us
+        {
+            rotations.late_count = late_count;
+            rotations.next_sweep_us = monotonic_us + SWEEP_INTERVAL_US;
+            self.by_node.values_mut().for_each(|peer| peer.is_probe_due |= !peer.is_awaited);
+        }
+    }
+
+    /// Records whether `node` has reported, in its latest heartbeat, that it cannot reach this node.
+    pub(crate) fn record_unanswered(&mut self, node: NodeId, is_unanswered: bool) {
+        if let Some(peer) = self.by_node.get_mut(&node) {
+            peer.unanswered_count =
+                if is_unanswered { peer.unanswered_count.saturating_add(1) } else { 0 };
+            // The answer to this probe resets the count once the link works again.
+            peer.is_probe_due |= is_unanswered;
+        }
+    }
+
+    /// Returns whether the messages to `node` may be getting lost: it is unreachable, or it reports
+    /// that this node is. A driver should then reopen its connection.
+    pub fn is_link_broken(&self, node: NodeId, monotonic_us: u64) -> bool {
+        !self.is_reachable(node, monotonic_us)
+            || self.by_node.get(&node).is_some_and(|it| it.unanswered_count >= UNANSWERED_COUNT_MAX)
+    }
+
     /// Schedules a probe of `node`.
     #[inline]
     pub(crate) fn request_probe(&mut self, node: NodeId) {
         if let Some(peer) = self.by_node.get_mut(&node) {
-            peer.wants_probe = true;
+            peer.is_probe_due = true;
         }
     }
 
@@ -88,7 +135,7 @@ impl Peers {
     pub(crate) fn record_probe_support(&mut self, node: NodeId, is_probe: bool) {
         if let Some(peer) = self.by_node.get_mut(&node) {
             (peer.answers_probes, peer.is_awaited) = (true, false);
-            peer.wants_probe &= !is_probe;
+            peer.is_probe_due &= !is_probe;
         }
     }
 
@@ -106,8 +153,8 @@ impl Peers {
     pub(crate) fn has_failed_probes(&self, node: NodeId) -> bool {
         self.by_node.get(&node).is_some_and(|peer| {
             // A peer that has never answered may still be starting, so it gets the full timeout.
-            peer.process != 0 && self.silence_us(peer, self.last_tick_us) >= CONFIRMATION_US
-                || self.phi(peer, self.last_tick_us) >= PHI_MAX
+            let threshold = if peer.process == 0 { PHI_MAX } else { CONFIRMATION_PHI };
+            self.phi(peer, self.last_tick_us) >= threshold
         })
     }
 }
