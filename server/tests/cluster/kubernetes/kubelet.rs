@@ -85,7 +85,9 @@ impl Kubelet {
                     "status": if is_serving { "True" } else { "False" },
                     "lastTransitionTime": "2020-01-01T00:00:00Z",
                 });
-                let status = json!({"phase": "Running", "podIP": machine.address, "conditions": [condition]});
+                let status = json!({
+                    "phase": "Running", "podIP": machine.address, "conditions": [condition],
+                });
                 let patch = json!({"metadata": {"uid": uid}, "status": status});
                 // As above.
                 let _ = plane.call("PATCH", &format!("{path}/status"), Some(patch));
