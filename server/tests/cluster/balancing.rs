@@ -5,6 +5,8 @@ use super::three_nodes::block_on;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use serde_json::Value;
+use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -16,11 +18,11 @@ use treering_server::client::{Client, Level};
 const TABLET_COUNT: u32 = 64;
 
 /// Starts `count` nodes, with a keyspace "data" of the given replication factor.
-fn start_cluster(count: usize, factor: &str, flags: &[&str]) -> Vec<Node> {
-    let mut nodes = vec![Node::start(flags)];
+fn start_cluster(count: usize, factor: &str, mut start: impl FnMut(&[&str]) -> Node) -> Vec<Node> {
+    let mut nodes = vec![start(&[])];
     nodes[0].cli_ok(&["keyspace", "drop", "default"]);
     let seed = nodes[0].peer_address.clone();
-    nodes.extend((1..count).map(|_| Node::start(&[flags, &["--join", &seed]].concat())));
+    nodes.extend((1..count).map(|_| start(&["--join", &seed])));
     let tablets = TABLET_COUNT.to_string();
     let create = ["keyspace", "create", "data", "--factor", factor, "--tablets", &tablets];
     nodes[count - 1].cli_ok(&create);
@@ -84,65 +86,106 @@ impl Drop for Readers {
     }
 }
 
-/// Returns keys that put twice the mean load on node 1, which must hold 25% of the tablets.
+/// Returns one key in each tablet that `node` holds, and one in each of the others.
+fn keys_by_holder(status: &Value, node: u64) -> (Vec<String>, Vec<String>) {
+    let mut tablets = status["keyspaces"][0]["tablets"].as_array().unwrap().iter();
+    let mut is_held =
+        || tablets.next().unwrap()["members"].as_array().unwrap().contains(&node.into());
+    key_per_tablet().into_iter().partition(|_| is_held())
+}
+
+/// Returns keys that put twice the mean load on node 1, which must hold less than half of the
+/// tablets.
 fn skewed_keys(status: &Value) -> Vec<String> {
-    let tablets = status["keyspaces"][0]["tablets"].as_array().unwrap();
-    let keys = tablets.iter().zip(key_per_tablet()).flat_map(|(tablet, key)| {
-        let is_on_first = tablet["members"].as_array().unwrap().contains(&1.into());
-        vec![key; if is_on_first { 3 } else { 1 }]
-    });
-    keys.collect()
+    let (held, others) = keys_by_holder(status, 1);
+    let repeat_count = 2 * others.len() / (others.len() - held.len());
+    [vec![held; repeat_count].concat(), others].concat()
 }
 
-/// Returns each node's requests per second relative to the mean, once there are enough to balance.
-fn load_ratios(status: &Value) -> Option<Vec<f64>> {
+/// Returns each node's requests per second, which is 0 if it reports none.
+fn request_rates(status: &Value) -> Vec<f64> {
     let nodes = status["nodes"].as_array().unwrap().iter();
-    let rates: Vec<f64> =
-        nodes.map(|node| node["load"]["requests_per_s"].as_f64()).collect::<Option<_>>()?;
-    let mean = rates.iter().sum::<f64>() / rates.len() as f64;
-    (mean > 200.0).then(|| rates.iter().map(|rate| rate / mean).collect())
+    nodes.map(|node| node["load"]["requests_per_s"].as_f64().unwrap_or(0.0)).collect()
 }
 
-/// Asserts that the epoch stays the same for longer than the balancer takes to act.
-fn assert_no_moves(node: &Node) {
-    let epoch = status(node)["epoch"].clone();
-    std::thread::sleep(Duration::from_secs(16));
-    assert_eq!(status(node)["epoch"], epoch);
+fn relative_to_mean(rates: &[f64]) -> Vec<f64> {
+    let mean = rates.iter().sum::<f64>() / rates.len() as f64;
+    rates.iter().map(|rate| rate / mean).collect()
+}
+
+/// Returns each node's requests relative to the mean, once there are enough to balance.
+fn load_ratios(status: &Value) -> Option<Vec<f64>> {
+    let rates = request_rates(status);
+    rates.iter().any(|rate| *rate > 200.0).then(|| relative_to_mean(&rates))
+}
+
+/// Watches the cluster for longer than the balancer takes to act. Returns each node's requests
+/// relative to the mean, or `None` if a tablet has moved.
+fn ratios_without_moves(node: &Node) -> Option<Vec<f64>> {
+    let first = status(node);
+    let mut sums = request_rates(&first);
+    for _ in 0..4 {
+        std::thread::sleep(Duration::from_secs(4));
+        let next = Some(status(node)).filter(|next| next["epoch"] == first["epoch"])?;
+        sums.iter_mut().zip(request_rates(&next)).for_each(|(sum, rate)| *sum += rate);
+    }
+    Some(relative_to_mean(&sums))
 }
 
 #[test]
 fn twice_the_mean_ends_within_20_percent_and_stays() {
-    let nodes = start_cluster(4, "1", &[]);
-    let _readers = Readers::start(&nodes[0], skewed_keys(&status(&nodes[0])), Level::Quorum);
+    balance_skewed_load(4, "1");
+}
+
+#[test]
+#[ignore = "runs 8 nodes for about a minute"]
+fn twice_the_mean_is_balanced_with_three_replicas() {
+    balance_skewed_load(8, "3");
+}
+
+fn balance_skewed_load(node_count: usize, factor: &str) {
+    let nodes = start_cluster(node_count, factor, Node::start);
+    // At lower levels, the client's preference among the replicas would add a skew of its own.
+    let keys = skewed_keys(&status(&nodes[0]));
+    let _readers = Readers::start(&nodes[0], keys.clone(), Level::All);
     let before = poll("node 1 has twice the mean load", || {
         load_ratios(&status(&nodes[0])).filter(|ratios| ratios[0] > 1.9)
     });
-    let after = poll("the load is balanced", || {
-        let ratios = load_ratios(&nodes[0].wait_for_rebalancing());
-        ratios.filter(|ratios| ratios.iter().all(|ratio| (0.8..=1.2).contains(ratio)))
+    let is_balanced = |ratios: &Vec<f64>| ratios.iter().all(|ratio| (0.8..=1.2).contains(ratio));
+    // A plan moves one replica of a tablet, so a second plan may follow.
+    let after = (0..3).find_map(|_| {
+        poll("the load is balanced", || {
+            load_ratios(&nodes[0].wait_for_rebalancing()).filter(is_balanced)
+        });
+        ratios_without_moves(&nodes[0]).filter(is_balanced)
     });
-    assert_no_moves(&nodes[0]);
-    let end = load_ratios(&status(&nodes[0]));
-    println!("load relative to the mean: {before:.2?}, then {after:.2?}, finally {end:.2?}");
+    let after = after.expect("the tablets keep moving, or the load does not stay balanced");
+    // The same figures from the placement, which does not depend on the nodes' own counts.
+    let end = status(&nodes[0]);
+    let offered = (1..=node_count as u64).map(|node| {
+        let (held, _) = keys_by_holder(&end, node);
+        keys.iter().filter(|key| held.contains(key)).count() as f64
+    });
+    let offered = relative_to_mean(&offered.collect::<Vec<_>>());
+    println!("relative to the mean: {before:.2?}, then {after:.2?}, by placement {offered:.2?}");
+    assert!(is_balanced(&offered));
 }
 
 #[test]
 #[ignore = "takes about a minute"]
-fn balancer_waits_for_down_nodes_and_for_the_operator() {
-    let mut nodes = start_cluster(4, "1", &[]);
+fn balancer_waits_for_the_operator_and_for_down_nodes() {
+    let mut nodes = start_cluster(4, "1", Node::start);
     nodes[2].cli_ok(&["node", "stop-rebalancing"]);
     assert!(nodes[0].cli_ok(&["status"]).contains("suspends balancing by load for another 59 min"));
     let mut keys = skewed_keys(&status(&nodes[0]));
-    let tablets = status(&nodes[0])["keyspaces"][0]["tablets"].clone();
-    for (tablet, key) in tablets.as_array().unwrap().iter().zip(key_per_tablet()) {
-        keys.retain(|it| *it != key || tablet["members"][0] != 3);
-    }
+    let (keys_on_third, _) = keys_by_holder(&status(&nodes[0]), 3);
+    keys.retain(|key| !keys_on_third.contains(key));
     let _readers = Readers::start(&nodes[0], keys, Level::Quorum);
     poll("the load is skewed", || load_ratios(&status(&nodes[0])).filter(|it| it[0] > 1.9));
     let epoch = status(&nodes[0])["epoch"].clone();
-    assert_no_moves(&nodes[0]);
+    assert!(ratios_without_moves(&nodes[0]).is_some());
     nodes[2].kill();
-    assert_no_moves(&nodes[0]);
+    assert!(ratios_without_moves(&nodes[0]).is_some());
     // The restart also ends the operator's pause.
     nodes[2].launch();
     poll("tablets move", || (status(&nodes[0])["epoch"] != epoch).then_some(()));
@@ -151,7 +194,7 @@ fn balancer_waits_for_down_nodes_and_for_the_operator() {
 
 #[test]
 fn status_names_the_hot_key_and_its_tablet() {
-    let nodes = start_cluster(1, "1", &[]);
+    let nodes = start_cluster(1, "1", Node::start);
     let hot_key = format!("hot\x1b[2J{}", "x".repeat(100));
     let tablet = Tablets::new(TABLET_COUNT).unwrap().of(Token::of(hot_key.as_bytes())).0;
     // These reads take the direct path.
@@ -183,6 +226,12 @@ fn token_for_one_keyspace_cannot_see_hot_keys() {
     assert!(error.contains("lacks the required permission"), "{error}");
 }
 
+/// Returns 10,000 incompressible bytes.
+fn value(seed: u64) -> Vec<u8> {
+    let mut random = Random::new(seed);
+    (0..1250).flat_map(|_| random.next_u64().to_le_bytes()).collect()
+}
+
 fn sst_bytes(node: &Node) -> u64 {
     let files = std::fs::read_dir(node.data_path()).unwrap().flatten();
     let tables = files.filter(|file| file.path().extension().is_some_and(|it| it == "sst"));
@@ -193,12 +242,9 @@ fn sst_bytes(node: &Node) -> u64 {
 #[test]
 fn move_observes_the_bandwidth_and_frees_the_space_of_the_source() {
     const DATA_BYTES: u64 = 2400 * 10_000;
-    let mut nodes = start_cluster(1, "1", &[]);
+    // The data fits in a memtable, so the writes never wait for a flush.
+    let mut nodes = start_cluster(1, "1", |_| Node::start(&["--memory", "512MiB"]));
     let address = nodes[0].client_address.clone();
-    let value = |number: u64| {
-        let mut random = Random::new(number);
-        (0..1250).flat_map(|_| random.next_u64().to_le_bytes()).collect::<Vec<u8>>()
-    };
     block_on(async {
         let keyspace = Client::connect([&address]).await.unwrap().keyspace("data").unsynced();
         let put = async |number: u64| {
@@ -212,7 +258,14 @@ fn move_observes_the_bandwidth_and_frees_the_space_of_the_source() {
     assert!(sst_bytes(&nodes[0]) >= DATA_BYTES);
 
     let start = Instant::now();
-    let joiner = Node::start(&["--join", &nodes[0].peer_address, "--move-bandwidth", "3MiB"]);
+    let joiner = Node::start(&[
+        "--join",
+        &nodes[0].peer_address,
+        "--move-bandwidth",
+        "3MiB",
+        "--memory",
+        "512MiB",
+    ]);
     joiner.wait_for_rebalancing();
     // A busy machine can only make this slower.
     assert!(start.elapsed() > Duration::from_secs(3), "12 MB moved in {:?}", start.elapsed());
@@ -230,4 +283,59 @@ fn move_observes_the_bandwidth_and_frees_the_space_of_the_source() {
         };
         stream::iter(0..2400).for_each_concurrent(32, &check).await;
     });
+}
+
+/// A tmpfs mount, which is removed on drop.
+struct Volume(PathBuf);
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        // The node may still have files open.
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+#[test]
+#[ignore = "needs root to mount small file systems"]
+fn full_node_gives_away_data_without_any_requests() {
+    let mut volumes = Vec::new();
+    let mut nodes = start_cluster(3, "1", |flags| {
+        let mut node = Node::new(flags);
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=160m", "none"]).arg(node.data_path());
+        assert!(mount.status().unwrap().success());
+        volumes.push(Volume(node.data_path().to_owned()));
+        node.launch();
+        node
+    });
+    // Dropped before the nodes, which delete their directories.
+    let _volumes = volumes;
+    let (held, _) = keys_by_holder(&status(&nodes[0]), 1);
+    let tablets = Tablets::new(TABLET_COUNT).unwrap();
+    let tablet_of = |key: &String| tablets.of(Token::of(key.as_bytes()));
+    let held: Vec<_> = held.iter().map(tablet_of).collect();
+    let keys = (0u64..).map(|it| (it.to_string(), it));
+    let keys = keys.filter(|(key, _)| held.contains(&tablet_of(key))).take(3600);
+    block_on(async {
+        let client = Client::connect([&nodes[0].client_address]).await.unwrap();
+        let keyspace = client.keyspace("data").unsynced();
+        let put = async |(key, seed): (String, u64)| {
+            // On a busy machine, a write can time out while it waits for a flush.
+            for _ in 0..10 {
+                if keyspace.put(key.clone(), value(seed)).await.is_ok() {
+                    return;
+                }
+            }
+            panic!("cannot write {key}");
+        };
+        stream::iter(keys).for_each_concurrent(32, &put).await;
+    });
+    // The restart flushes the memtables.
+    nodes[0].kill();
+    nodes[0].launch();
+    let before: Vec<u64> = nodes.iter().map(sst_bytes).collect();
+    let after = poll("node 1 holds less than half of the data", || {
+        Some(nodes.iter().map(sst_bytes).collect::<Vec<u64>>()).filter(|it| it[0] < 18_000_000)
+    });
+    println!("bytes in SST files: {before:?}, then {after:?}");
 }
