@@ -115,15 +115,23 @@ fn assert_within_20_percent(cluster: &Cluster, loads: &Loads, resource: Resource
 
 #[test]
 fn twice_the_mean_ends_within_20_percent_and_stays() {
-    for (node_count, replica_count) in [(3, 1), (6, 3), (10, 3), (40, 3)] {
-        let mut cluster = equal_nodes(node_count, replica_count);
+    for (node_count, replica_count, tablet_count) in
+        [(3, 1, 256), (6, 3, 256), (8, 3, 64), (10, 3, 256), (40, 3, 256)]
+    {
+        let nodes = vec![(100, "dc", "r"); node_count];
+        let mut cluster = cluster_of(&nodes, replica_count, tablet_count);
         // The rate elsewhere at which node 1 has twice the mean.
         let held = f64::from(replica_count) / node_count as f64;
         let loads = skewed(&cluster, (100.0, GIB), (100.0 * (0.5 - held) / (1.0 - held), GIB));
         assert!(ratios(&cluster, &loads, Resource::Requests)[0] > 1.95);
         let rounds = run_balancer(&mut cluster, &loads);
+        let after = ratios(&cluster, &loads, Resource::Requests);
+        println!("{node_count} nodes: swaps {rounds:?}, relative to the mean {after:.2?}");
         assert!((1..=2).contains(&rounds.len()), "{node_count} nodes: {rounds:?}");
-        assert!(rounds.iter().sum::<usize>() as f64 <= 256.0 * held * 1.5, "{rounds:?}");
+        assert!(
+            rounds.iter().sum::<usize>() as f64 <= f64::from(tablet_count) * held * 1.5,
+            "{rounds:?}"
+        );
         assert_within_20_percent(&cluster, &loads, Resource::Requests);
     }
 }
@@ -336,6 +344,22 @@ fn bulk_copies_of_all_keyspaces_share_the_limit() {
     };
     let [unlimited, limited] = [MoveLimit::None, MoveLimit::Bytes(800_000)].map(seconds_at);
     assert!(unlimited < 3.0 && (9.5..13.0).contains(&limited), "{unlimited} s, {limited} s");
+}
+
+#[test]
+fn throttled_copies_share_their_epochs() {
+    let mut mini = MiniCluster::new(create_engine, 2);
+    set_weight(&mut mini, 2, 0);
+    mini.create("quorum", 1, 32);
+    mini.nodes.get_mut(&NodeId(2)).unwrap().0.limit_moves(MoveLimit::Work(2 << 20));
+    mini.proposed = Some(Vec::new());
+    set_weight(&mut mini, 2, 100);
+    let is_copy = |command: &&Command| matches!(command, Command::Copied { .. });
+    let report_counts = (0..1000).map(|_| {
+        mini.advance_time(1000);
+        mini.proposed.iter().flatten().filter(is_copy).count()
+    });
+    assert_eq!(report_counts.filter(|count| *count > 0).take(1).sum::<usize>(), 4);
 }
 
 /// A replica that stays when the factor falls from 3 to 1 copies by exchanges alone.

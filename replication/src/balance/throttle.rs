@@ -69,6 +69,10 @@ impl MoveThrottle {
         self.limit = limit;
     }
 
+    pub(crate) fn is_limited(&self) -> bool {
+        self.bytes_per_us().is_some()
+    }
+
     fn bytes_per_us(&self) -> Option<f64> {
         match self.limit {
             MoveLimit::None | MoveLimit::Bytes(0) | MoveLimit::Work(0) => None,

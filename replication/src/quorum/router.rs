@@ -311,7 +311,7 @@ impl Quorum {
                         copies.discard(copy.tablet);
                         self.finish_rebuild(cx, copy.tablet);
                     }
-                    copy.report(cx);
+                    self.copies.report(cx, copy);
                 }
                 _ => {
                     let outcome =

@@ -42,7 +42,7 @@ pub(crate) struct FinishedCopy {
 impl FinishedCopy {
     /// Reports the copy to the cluster if it belongs to a migration. This node may have been one of
     /// its own sources, so the migration has to be durable here first.
-    pub(crate) fn report(self, cx: &mut EngineContext<'_>) {
+    fn report(self, cx: &mut EngineContext<'_>) {
         let (FinishedCopy { tablet, replica_set_epoch }, keyspace, node) = (self, cx.id, cx.node);
         if cx.keyspace().tablet(tablet).copying().any(|copying| copying == node)
             && !cx.is_copy_epoch_unsynced(tablet, node)
@@ -74,6 +74,8 @@ struct TabletCopy {
     page_request: (u64, u32),
     /// The time that the latest page took to arrive.
     last_page_us: u64,
+    /// The copy is complete and synced.
+    is_finished: bool,
     is_busy: bool,
     next_step_us: u64,
 }
@@ -115,6 +117,7 @@ impl TabletCopy {
             is_throttled: !is_rebuild,
             page_request: (0, 0),
             last_page_us: 0,
+            is_finished: false,
             is_busy: false,
             next_step_us: 0,
         }
@@ -298,6 +301,22 @@ impl Copies {
             self.copied_count += 1;
         }
         self.advance(cx, io, replica, tablet)
+    }
+
+    /// Reports a finished copy to the cluster.
+    ///
+    /// Each report causes new epochs, which delay requests until every node has them. Throttled
+    /// copies are therefore reported together, when the last one finishes or one is due to repeat
+    /// its report.
+    pub(crate) fn report(&mut self, cx: &mut EngineContext<'_>, finished: FinishedCopy) {
+        let copy = self.running.get_mut(&finished.tablet).filter(|_| cx.load.moves.is_limited());
+        let Some(copy) = copy else { return finished.report(cx) };
+        let is_repeated = std::mem::replace(&mut copy.is_finished, true);
+        if is_repeated || self.running.values().all(|copy| copy.is_finished) {
+            for (&tablet, copy) in self.running.iter().filter(|(_, copy)| copy.is_finished) {
+                FinishedCopy { tablet, replica_set_epoch: copy.replica_set_epoch }.report(cx);
+            }
+        }
     }
 
     pub(crate) fn on_synced(&mut self, id: u64, status: StoreStatus) -> Option<FinishedCopy> {
