@@ -74,8 +74,8 @@
 //!   equivalent.
 //! - **Gossip-based membership** is replaced by a log of [`Command`](cluster::Command)s that
 //!   produces the [`Cluster`](cluster::Cluster) state, versioned by [`Epoch`](base::ids::Epoch),
-//!   because nodes that disagree on who owns a key can lose writes. Gossip only spreads failures and
-//!   load ([`membership`]).
+//!   because nodes that disagree on who owns a key can lose writes. Gossip only spreads failures
+//!   and load ([`membership`]).
 //! - **The local persistence engine** is a [`Store`](store::Store).
 //!
 //! # Layers
@@ -89,7 +89,7 @@
 //! | [`placement`] | assignment of tablets to nodes by weight, datacenter and rack |
 //! | [`cluster`] | the agreed cluster state: nodes, keyspaces, replica sets and migrations |
 //! | [`store`] | the storage interface and the key encoding |
-//! | [`membership`] | failure detection and clock skew |
+//! | [`membership`] | failure detection, clock skew and load reports |
 //! | [`balance`] | tablet load, hot keys, and the swaps that even out load |
 //! | [`autoscale`] | the policy that derives a node count from the load |
 //! | [`engine`] | the replication engine interface, requests and responses |

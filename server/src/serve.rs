@@ -99,6 +99,7 @@ pub async fn serve_with(
         identified = identifying => identified?,
         // A node may wait for its seeds indefinitely.
         () = &mut stop => return Ok(()),
+        never = startup::reject_clients(&client_listener) => match never {},
     };
     let meta = Meta::start_at(
         &db,

@@ -42,11 +42,12 @@ pub struct PartialSettings {
     /// node. Required if --listen is a wildcard address [default: the IP address of --listen]
     #[arg(long, env = "TREERING_ADVERTISE", value_name = "HOST")]
     pub advertise: Option<String>,
-    /// Peer addresses of nodes in the cluster to join, comma-separated. Without it, a node with an
-    /// empty data directory starts a new cluster
+    /// Peer addresses of nodes in the cluster to join, comma-separated. Without it and --founders,
+    /// a node with an empty data directory starts a new cluster
     #[arg(long, env = "TREERING_JOIN", value_name = "HOST:PORT", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
-    /// ID of a permanently dead node to replace. Requires --join and an empty data directory
+    /// ID of a permanently dead node to replace. Requires --join or --founders, and an empty data
+    /// directory
     #[arg(long, value_name = "NODE")]
     pub replace: Option<u64>,
     /// Cluster name; used only when starting a new cluster [default: treering]
@@ -73,8 +74,8 @@ pub struct PartialSettings {
     /// Number of threads that serve connections [default: one per CPU core]
     #[arg(long, env = "TREERING_THREADS", value_name = "NUMBER")]
     pub threads: Option<usize>,
-    /// Certificate of this node (PEM); enables TLS on the client and peer ports. Requires --tls-key
-    /// and --tls-peer-ca
+    /// Certificate of this node (PEM); enables TLS on the client and peer ports. It needs the
+    /// serverAuth and clientAuth usages. Requires --tls-key and --tls-peer-ca
     #[arg(long, env = "TREERING_TLS_CERTIFICATE", value_name = "FILE")]
     pub tls_certificate: Option<PathBuf>,
     /// Private key (PEM) of --tls-certificate

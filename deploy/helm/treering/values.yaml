@@ -35,9 +35,10 @@ persistence:
   size: 100Gi
   # If empty, the default class is used.
   storageClass: ""
-  # What happens to a pod's volume claim when the StatefulSet shrinks: Delete or Retain. Autoscaling
-  # requires Delete. With Delete, scaling to 0 erases the whole cluster.
-  whenScaled: Delete
+  # What happens to a pod's volume claim when the StatefulSet shrinks: Delete or Retain. If empty,
+  # Delete with autoscaling, which requires it, and otherwise Retain. With Delete, scaling to 0
+  # erases the whole cluster.
+  whenScaled: ""
 
 # A node's memory budget is 25% of the memory limit, and the rest serves as page cache. The CPU
 # request counts as 100% utilization.

@@ -10,6 +10,7 @@ use treering_replication::engine::{
 use treering_replication::node::create_engine;
 use treering_replication::placement::{Node, ReplicationFactor};
 use treering_replication::quorum::SLOPPY_QUORUM;
+use treering_replication::quorum::metrics::TABLETS_REBUILT;
 use treering_replication::quorum::metrics::{HELD_BYTES, HELD_RECORDS, HOLDS_REFUSED};
 use treering_replication::store::{ColumnFamily, Key, Span, StoreError, StoreRequest};
 use treering_replication::version::CausalContext;
@@ -297,7 +298,7 @@ fn writes_bypass_a_replica_that_cannot_finish_its_rebuild() {
     it.mini.execute(replicas[0], it.keyspace, get(&key("oak", ""), Level::ONE));
     it.mini.failing.clear();
     it.stop(&replicas[1..]);
-    assert_eq!(gauge(&it.mini, "tablets begun anew after damage"), 1);
+    assert_eq!(gauge(&it.mini, TABLETS_REBUILT), 1);
     assert_eq!(it.write(others[0], entry(&key("oak", ""), Some("leaf"))), 2);
 }
 

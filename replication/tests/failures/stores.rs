@@ -10,6 +10,7 @@ use crate::helpers::{all_values, gauge, get, put, receipt};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::engine::{Level, RequestError, Response};
 use treering_replication::node::create_engine;
+use treering_replication::quorum::metrics::TABLETS_REBUILT;
 use treering_replication::store::{ColumnFamily, StoreError, StoreRequest};
 
 #[test]
@@ -33,7 +34,7 @@ fn rebuilding_replica_does_not_count_toward_a_quorum_delete() {
     mini.failing.clear();
     mini.partition(&[2], &[1, 3]);
     mini.advance_time(1_000_000);
-    assert!(gauge(&mini, "tablets begun anew after damage") > 0);
+    assert!(gauge(&mini, TABLETS_REBUILT) > 0);
     let delete = |level| write(vec![entry(&tree_key, None)], level, true);
     let response = mini.execute(1, keyspace, delete(Level::Quorum));
     assert!(matches!(response, Response::Refused(_)), "{response:?}");
@@ -61,11 +62,11 @@ fn corrupt_tablet_is_kept_until_its_sources_return() {
     mini.stop(NodeId(2), false, 0);
     find_corruption(&mut mini, 3, keyspace);
     mini.advance_time(10_000_000);
-    assert_eq!(gauge(&mini, "tablets begun anew after damage"), 0);
+    assert_eq!(gauge(&mini, TABLETS_REBUILT), 0);
     assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::Quorum))), ["oak"]);
     mini.start(NodeId(2));
     mini.advance_time(10_000_000);
-    assert_eq!(gauge(&mini, "tablets begun anew after damage"), 1);
+    assert_eq!(gauge(&mini, TABLETS_REBUILT), 1);
     assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::All))), ["oak"]);
 }
 
@@ -77,7 +78,7 @@ fn corruption_on_both_replicas_does_not_drop_both() {
     find_corruption(&mut mini, 1, keyspace);
     find_corruption(&mut mini, 2, keyspace);
     mini.advance_time(20_000_000);
-    assert_eq!(gauge(&mini, "tablets begun anew after damage"), 2, "one after the other");
+    assert_eq!(gauge(&mini, TABLETS_REBUILT), 2, "one after the other");
     assert_eq!(all_values(mini.execute(1, keyspace, get(&tree_key, Level::All))), ["oak"]);
 }
 
@@ -220,7 +221,7 @@ fn corrupt_digests_or_tombstone_index_trigger_a_rebuild() {
         mini.advance_time(5_000_000);
         mini.failing.clear();
         mini.advance_time(20_000_000);
-        assert!(gauge(&mini, "tablets begun anew after damage") > 0);
+        assert!(gauge(&mini, TABLETS_REBUILT) > 0);
         assert_eq!(all_values(mini.execute(3, keyspace, get(&tree_key, Level::All))), ["oak"]);
     }
 }

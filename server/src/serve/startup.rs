@@ -74,6 +74,12 @@ fn check_usages(certificates: &Option<Arc<Certificates>>, has_peers: bool) -> Re
     }
 }
 
+/// Closes the connections of clients once the startup takes long, so that they try another node.
+pub(super) async fn reject_clients(listener: &TcpListener) -> std::convert::Infallible {
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    reject_connections(listener).await
+}
+
 /// Closes incoming connections, so that nodes that start together do not wait for each other.
 async fn reject_connections(listener: &TcpListener) -> std::convert::Infallible {
     while listener.accept().await.is_ok() {}

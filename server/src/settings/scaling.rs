@@ -18,8 +18,8 @@ const KEYS: [&str; 5] = ["founders", "balance", "move-bandwidth", "cpu-limit", "
 #[non_exhaustive]
 pub struct PartialScaling {
     /// Peer addresses of the nodes that form a new cluster together, comma-separated and the same
-    /// on every node. They start a cluster only if all of them respond and none has data; otherwise
-    /// an empty node joins through them
+    /// on every node. They start a cluster only if they and the --join addresses all respond, and
+    /// none has data; otherwise an empty node joins through them
     #[arg(long, env = "TREERING_FOUNDERS", value_name = "HOST:PORT", value_delimiter = ',')]
     pub founders: Option<Vec<String>>,
     /// Move tablets away from nodes that are much busier or fuller than their weight warrants. The

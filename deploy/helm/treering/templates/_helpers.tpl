@@ -99,7 +99,7 @@ httpGet:
 {{- if and .tokens.secretName (not .tokens.enabled) }}
 {{- fail "tokens.secretName requires tokens.enabled" }}
 {{- end }}
-{{- if and .autoscaling.enabled (ne .persistence.whenScaled "Delete") }}
+{{- if and .autoscaling.enabled (eq .persistence.whenScaled "Retain") }}
 {{- fail "autoscaling requires persistence.whenScaled=Delete, because a new pod cannot start from the claim of a removed node" }}
 {{- end }}
 {{- end }}

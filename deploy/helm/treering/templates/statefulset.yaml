@@ -21,7 +21,8 @@ spec:
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    whenScaled: {{ .Values.persistence.whenScaled }}
+    {{- $whenScaled := ternary "Delete" "Retain" .Values.autoscaling.enabled }}
+    whenScaled: {{ .Values.persistence.whenScaled | default $whenScaled }}
   selector:
     matchLabels: {{- include "treering.selector" . | nindent 6 }}
   template:
