@@ -19,10 +19,13 @@ const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// A node's load report averages over less than this.
 const SETTLING_TIME: Duration = Duration::from_secs(7);
-/// The high load takes 3 nodes to this utilization.
+/// The high load takes 3 nodes to this utilization, or on a slow machine at least to the minimum.
 const HIGH_UTILIZATION: f64 = 1.2;
-/// The high load costs at least this many times the CPU of an idle node.
-const HIGH_TO_IDLE_RATIO: f64 = 8.0;
+const HIGH_UTILIZATION_MIN: f64 = 0.9;
+/// Background repair keeps an idle node busy. Above this utilization, it could prevent the shrink.
+const IDLE_UTILIZATION_MAX: f64 = 0.33;
+/// The request rate is raised until it costs this many times the CPU of an idle node.
+const HIGH_TO_IDLE_RATIO: f64 = 5.0;
 /// The most replicas that may move, relative to the minimum.
 const MOVED_RATIO_MAX: f64 = 1.2;
 
@@ -140,18 +143,19 @@ impl Demo {
         let (rate, busy_cores) = loop {
             let (rate, cores) = self.measure(offered).await?;
             let is_saturated = rate < 0.7 * offered as f64;
-            if is_saturated || cores >= HIGH_TO_IDLE_RATIO * idle_cores.max(0.005) {
+            if is_saturated || cores >= HIGH_TO_IDLE_RATIO * idle_cores.max(0.01) {
                 break (rate, cores);
             }
             offered *= 2;
         };
-        let cpu_limit = busy_cores / HIGH_UTILIZATION;
+        let cpu_limit = f64::max(busy_cores / HIGH_UTILIZATION, idle_cores / IDLE_UTILIZATION_MAX);
         self.monitor.say(&format!(
             "a node uses {idle_cores:.3} cores when idle and {busy_cores:.3} at {rate:.0} \
              requests/s; restarting the nodes with --cpu-limit {cpu_limit:.3}"
         ));
-        if idle_cores > 0.3 * cpu_limit {
-            return Err("this machine is too slow or too busy to create enough load".into());
+        if busy_cores < HIGH_UTILIZATION_MIN * cpu_limit {
+            let remedy = "stop other programs, or use a release build";
+            return Err(format!("this machine cannot create enough load; {remedy}").into());
         }
         self.set_rate(0);
         self.processes.start_all(cpu_limit)?;

@@ -14,11 +14,11 @@ use treering_random::Random;
 
 /// Each client prefers one coordinator, so several are needed to spread the load.
 const CLIENT_COUNT: u64 = 8;
-const WORKERS_PER_CLIENT: u64 = 4;
+const WORKERS_PER_CLIENT: u64 = 16;
 /// The time limit of a request, including the client's retries.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after which a worker notices a new rate.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 struct Shared {
@@ -54,16 +54,17 @@ async fn is_stored(keyspace: &Keyspace, key: &str) -> Result<bool> {
 
 async fn work(number: u64, keyspace: Keyspace, shared: Arc<Shared>) -> (Keyspace, Vec<String>) {
     let (mut random, mut written) = (Random::scrambled(number), Vec::<String>::new());
-    let mut last_start = Instant::now();
+    let (mut last_start, mut pause_factor) = (Instant::now(), 1.0);
     while !shared.should_stop.load(Relaxed) {
         let rate = shared.requests_per_s.load(Relaxed) as f64;
-        let pause_s = (CLIENT_COUNT * WORKERS_PER_CLIENT) as f64 / rate.max(0.001);
+        let pause_s = (CLIENT_COUNT * WORKERS_PER_CLIENT) as f64 * pause_factor / rate.max(0.001);
         let (due, now) = (last_start + Duration::from_secs_f64(pause_s), Instant::now());
         sleep_until(due.min(now + POLL_INTERVAL)).await;
         if due > Instant::now() {
             continue;
         }
-        last_start = due.max(now);
+        // Random pauses keep the workers from sending in lockstep.
+        (last_start, pause_factor) = (due.max(now), (500 + random.below(1001)) as f64 / 1000.0);
         let sequence = shared.request_count.fetch_add(1, Relaxed);
         let result: Result<()> = if written.is_empty() || random.one_in(2) {
             let key = format!("key-{sequence}");
@@ -92,7 +93,9 @@ impl Workload {
             let client = Client::connect_with(addresses, options.clone()).await?;
             for _ in 0..WORKERS_PER_CLIENT {
                 let number = workers.len() as u64;
-                workers.spawn(work(number, client.keyspace("default"), Arc::clone(&shared)));
+                // Unsynced writes survive the death of a process, and do not wait for a slow disk.
+                let keyspace = client.keyspace("default").unsynced();
+                workers.spawn(work(number, keyspace, Arc::clone(&shared)));
             }
         }
         Ok(Workload { shared, workers })
