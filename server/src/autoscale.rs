@@ -162,8 +162,8 @@ impl Autoscaler {
     ) -> Result<Option<Inventory>, Interruption> {
         let timeout_s =
             record.config.join_timeout_s.clamp(ACTION_TIMEOUT_S[0], ACTION_TIMEOUT_S[1]);
-        // The deadline is set before the commit, so that a process that is suspended after the
-        // commit does not start the call when it resumes.
+        // The deadline is set before the commit, so that it also limits how old that proof of
+        // leadership can be when a suspended process resumes.
         let deadline = self.clock.at(self.clock.elapsed() + Duration::from_secs(timeout_s.into()));
         match action {
             Action::Commit(update) => return self.commit(record, update).await.map(|()| None),

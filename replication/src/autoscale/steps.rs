@@ -192,7 +192,7 @@ impl Progress {
         }
         self.high.decay(gap_ms);
         if let Some(down) = cx.view.nodes.iter().find(|it| it.is_down) {
-            return Err(format!("waiting for node {}, which is down", down.node.id.0));
+            return Err(waiting_for(down));
         }
         if nodes.iter().any(|it| it.holds_data) {
             return Err("waiting for tablet moves".to_owned());
@@ -216,7 +216,10 @@ impl Progress {
                 let text = format!("keeping {name}: node {} has a weight again", it.node.id.0);
                 Ok(Action::Commit(cx.activate("cancelled", &text, members)))
             }
-            Some(it) => Ok(Action::RemoveNode(it.node.id)),
+            Some(it) => match cx.view.data_nodes().find(|other| other.is_down) {
+                Some(down) if last.node.is_some() => Err(waiting_for(down)),
+                _ => Ok(Action::RemoveNode(it.node.id)),
+            },
             None if self.completed.as_ref() == Some(name) => match others {
                 [] => cx.finish("done", &format!("released {name}")),
                 _ => {
@@ -231,6 +234,10 @@ impl Progress {
             None => Ok(Action::Release(name.clone())),
         }
     }
+}
+
+fn waiting_for(down: &NodeView) -> String {
+    format!("waiting for node {}, which is down", down.node.id.0)
 }
 
 /// Keeps the first `kept_count` machines of a provisioning step, and releases the others.

@@ -170,6 +170,18 @@ fn drained_node_stays_while_it_is_down_or_holds_records_as_a_substitute() {
 }
 
 #[test]
+fn removals_pause_while_another_node_is_down() {
+    let mut model = draining();
+    model.is_provisioner_broken = true;
+    model.run_until(LOW, |model| model.view.nodes.len() == 4);
+    (model.is_provisioner_broken, model.view.nodes[0].is_down) = (false, true);
+    model.run(100, LOW);
+    assert_eq!((model.view.nodes.len(), model.machine_count), (4, 4));
+    model.view.nodes[0].is_down = false;
+    model.settles_at(LOW, 3);
+}
+
+#[test]
 fn operator_changes_take_precedence_over_a_drain() {
     let mut model = draining();
     model.view.nodes[4].node.weight = 50;

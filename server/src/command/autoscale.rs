@@ -33,8 +33,8 @@ enum Verb {
     Set(Flags),
 }
 
-/// The settings. Those that are omitted keep their values.
 #[derive(Args, Debug, Default)]
+#[command(next_help_heading = "Settings (omitted ones keep their values)")]
 struct Flags {
     /// Fewest data nodes; the replication factors also apply [initially: 1]
     #[arg(long, value_name = "NODES")]

@@ -232,6 +232,31 @@ fn leader_drains_and_removes_itself() {
 }
 
 #[test]
+fn deposed_leader_does_not_resume_its_step() {
+    let script = Script::new(&[]);
+    let mut nodes = start_cluster(3, &script);
+    script.write("hook", "[ $1 != add ] || exit 1");
+    nodes[&1].cli_ok(&["autoscale", "on", "--min", "4", "--max", "4"]);
+    // The leader is suspended during a backoff, and its retry is overdue when it resumes.
+    let status = wait_for(&nodes[&1], |status| {
+        (3..20).any(|attempt| has_problem(status, &format!("(attempt {attempt};")))
+    });
+    let deposed = nodes.remove(&status["leader"].as_u64().unwrap()).unwrap();
+    let signal = |name: &str| {
+        let id = deposed.process_id().to_string();
+        assert!(std::process::Command::new("kill").args([name, &id]).status().unwrap().success());
+    };
+    signal("-STOP");
+    let other = nodes.values().next().unwrap();
+    wait_until("the autoscaler is off", || other.cli(&["autoscale", "off"]).status.success());
+    wait_for(other, |status| has_event(status, "done", "released spare"));
+    let calls = script.read("calls");
+    signal("-CONT");
+    wait_for(&deposed, |status| has_event(status, "done", "released spare"));
+    assert_eq!(script.read("calls"), calls);
+}
+
+#[test]
 fn settings_step_and_history_survive_a_recovery() {
     let script = Script::new(&[]);
     let mut nodes = start_cluster(3, &script);

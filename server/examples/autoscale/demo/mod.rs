@@ -57,7 +57,7 @@ pub(crate) async fn run(options: Options) -> Result<()> {
 impl Demo {
     async fn perform(&mut self, addresses: &[String]) -> Result<()> {
         let is_load_driven = self.options.is_load_driven;
-        self.monitor.say(&format!("starting 3 nodes at {}", addresses.join(", ")));
+        self.monitor.log(&format!("starting 3 nodes at {}", addresses.join(", ")));
         self.processes.start_all(if is_load_driven { 1.0 } else { 1000.0 })?;
         self.wait("3 nodes join", |monitor| monitor.is_up_with(3)).await?;
         // A new keyspace has its 3 replicas at once, without moves.
@@ -121,7 +121,7 @@ impl Demo {
         let moves: u32 = self.monitor.cluster.keyspaces.iter().map(|it| it.moves_left).sum();
         let text =
             format!("    {requests_per_s:.0} requests/s, CPU {cpu}, {moves} tablets to move");
-        self.monitor.say(&text);
+        self.monitor.log(&text);
     }
 
     /// Runs a load, and returns the achieved rate and the mean utilization of the nodes.
@@ -137,7 +137,7 @@ impl Demo {
     /// Finds a request rate that costs much more CPU than idling, and restarts the nodes with a
     /// capacity that this rate exceeds. Returns the rate.
     async fn calibrate(&mut self) -> Result<u64> {
-        self.monitor.say("measuring the CPU use of this build on this machine");
+        self.monitor.log("measuring the CPU use of this build on this machine");
         let (_, idle_cores) = self.measure(0).await?;
         let mut offered = 250;
         let (rate, busy_cores) = loop {
@@ -149,7 +149,7 @@ impl Demo {
             offered *= 2;
         };
         let cpu_limit = f64::max(busy_cores / HIGH_UTILIZATION, idle_cores / IDLE_UTILIZATION_MAX);
-        self.monitor.say(&format!(
+        self.monitor.log(&format!(
             "a node uses {idle_cores:.3} cores when idle and {busy_cores:.3} at {rate:.0} \
              requests/s; restarting the nodes with --cpu-limit {cpu_limit:.3}"
         ));
@@ -159,21 +159,21 @@ impl Demo {
         }
         self.set_rate(0);
         self.processes.start_all(cpu_limit)?;
-        self.monitor.forget();
+        self.monitor.reset();
         self.wait("3 nodes serve", |monitor| monitor.is_steady_at(3)).await?;
         Ok(offered)
     }
 
     /// Changes the load, and waits until the cluster has `node_count` nodes.
     async fn scale(&mut self, verb: &str, requests_per_s: u64, node_count: usize) -> Result<()> {
-        self.monitor.say(&format!("the load {verb} to {requests_per_s} requests/s"));
+        self.monitor.log(&format!("the load {verb} to {requests_per_s} requests/s"));
         self.set_rate(requests_per_s);
         if self.options.kill_leader {
             self.kill_leader_during_step().await?;
         }
         let goal = format!("the cluster has {node_count} nodes");
         self.wait(&goal, |monitor| monitor.is_steady_at(node_count)).await?;
-        self.monitor.say(&goal);
+        self.monitor.log(&goal);
         match self.processes.running_count() {
             count if count == node_count => Ok(()),
             count => Err(format!("{count} processes are running instead of {node_count}").into()),
@@ -193,19 +193,19 @@ impl Demo {
         .await?;
         let (leader, phase) = (self.monitor.autoscale.leader, self.monitor.phase().to_owned());
         let config = self.processes.kill(&leader_address(&self.monitor).unwrap_or_default())?;
-        self.monitor.say(&format!("KILLED the leader, node {leader}, in the {phase} phase"));
+        self.monitor.log(&format!("KILLED the leader, node {leader}, in the {phase} phase"));
         // Moves and removals wait for the dead node, but new nodes can join without it.
         self.wait("a successor takes over", |monitor| {
             ![0, leader].contains(&monitor.autoscale.leader) && monitor.phase() != "provision"
         })
         .await?;
         let successor = self.monitor.autoscale.leader;
-        self.monitor.say(&format!("node {successor} has taken over; restarting node {leader}"));
+        self.monitor.log(&format!("node {successor} has taken over; restarting node {leader}"));
         self.processes.start(&config)
     }
 
     async fn check(&mut self) -> Result<()> {
-        self.monitor.say("reading back every acknowledged write");
+        self.monitor.log("reading back every acknowledged write");
         let totals = self.workload.as_mut().ok_or("no workload is running")?.finish().await?;
         // Each of the 2 new nodes must receive a fifth of the replicas, and later hand them back.
         let minimum = 2 * 2 * (self.monitor.replica_count() / 5);

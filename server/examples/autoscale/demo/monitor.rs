@@ -46,7 +46,7 @@ impl Monitor {
     }
 
     /// Prints a line of the timeline.
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn log(&self, text: &str) {
         println!("{:6.1} s  {text}", self.start.elapsed().as_secs_f64());
     }
 
@@ -61,12 +61,12 @@ impl Monitor {
         client.drop_keyspace(DropKeyspaceRequest { name: name.clone() }).await?;
         let request = CreateKeyspaceRequest { name, tablets, replicas: 3, ..Default::default() };
         client.create_keyspace(request).await?;
-        self.forget();
+        self.reset();
         Ok(())
     }
 
     /// Discards all observations so far.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn reset(&mut self) {
         (self.autoscale, self.cluster) = Default::default();
     }
 
@@ -83,7 +83,7 @@ impl Monitor {
         self.autoscale = client.get_autoscale(GetAutoscaleRequest {}).await?.into_inner();
         for event in &self.autoscale.history {
             if !self.printed.contains(event) {
-                self.say(&format!("[{}] {}", event.kind, event.text));
+                self.log(&format!("[{}] {}", event.kind, event.text));
                 self.printed.push(event.clone());
             }
         }
