@@ -161,7 +161,7 @@ impl Demo {
         self.processes.start_all(cpu_limit)?;
         self.monitor.reset();
         self.wait("3 nodes serve", |monitor| monitor.is_steady_at(3)).await?;
-        Ok(offered)
+        Ok(offered.min((1.1 * rate) as u64))
     }
 
     /// Changes the load, and waits until the cluster has `node_count` nodes.

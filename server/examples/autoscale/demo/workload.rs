@@ -8,13 +8,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use treering_client::{Client, Keyspace, Options};
 use treering_random::Random;
 
 /// Each client prefers one coordinator, so several are needed to spread the load.
 const CLIENT_COUNT: u64 = 8;
-const WORKERS_PER_CLIENT: u64 = 16;
+const WORKER_COUNT_MAX: u64 = 64;
+/// The number of active workers follows the rate. During a stall, all of them would retry at once.
+const REQUESTS_PER_WORKER_S: u64 = 20;
 /// The time limit of a request, including the client's retries.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after which a worker notices a new rate.
@@ -56,8 +58,13 @@ async fn work(number: u64, keyspace: Keyspace, shared: Arc<Shared>) -> (Keyspace
     let (mut random, mut written) = (Random::scrambled(number), Vec::<String>::new());
     let (mut last_start, mut pause_factor) = (Instant::now(), 1.0);
     while !shared.should_stop.load(Relaxed) {
-        let rate = shared.requests_per_s.load(Relaxed) as f64;
-        let pause_s = (CLIENT_COUNT * WORKERS_PER_CLIENT) as f64 * pause_factor / rate.max(0.001);
+        let rate = shared.requests_per_s.load(Relaxed);
+        let active_count = (rate / REQUESTS_PER_WORKER_S).clamp(CLIENT_COUNT, WORKER_COUNT_MAX);
+        if rate == 0 || number >= active_count {
+            sleep(POLL_INTERVAL).await;
+            continue;
+        }
+        let pause_s = active_count as f64 * pause_factor / rate as f64;
         let (due, now) = (last_start + Duration::from_secs_f64(pause_s), Instant::now());
         sleep_until(due.min(now + POLL_INTERVAL)).await;
         if due > Instant::now() {
@@ -89,10 +96,9 @@ impl Workload {
         let (shared, mut workers) = (Arc::new(Shared::default()), JoinSet::new());
         let mut options = Options::default();
         (options.timeout, options.streams) = (TIMEOUT, 1);
-        for _ in 0..CLIENT_COUNT {
+        for first in 0..CLIENT_COUNT {
             let client = Client::connect_with(addresses, options.clone()).await?;
-            for _ in 0..WORKERS_PER_CLIENT {
-                let number = workers.len() as u64;
+            for number in (first..WORKER_COUNT_MAX).step_by(CLIENT_COUNT as usize) {
                 // Unsynced writes survive the death of a process, and do not wait for a slow disk.
                 let keyspace = client.keyspace("default").unsynced();
                 workers.spawn(work(number, keyspace, Arc::clone(&shared)));
