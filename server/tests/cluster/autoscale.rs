@@ -110,7 +110,7 @@ fn cluster_grows_and_shrinks_with_the_leader_killed_in_each_step() {
 #[test]
 #[ignore = "takes minutes, and needs an idle machine"]
 fn demonstration_follows_the_load() {
-    for kill_leader in [false, true] {
+    for kill_leader in [true, false] {
         let options = demo::Options { program: PROGRAM.into(), kill_leader, is_load_driven: true };
         block_on(demo::run(options)).unwrap();
     }

@@ -21,11 +21,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const SETTLING_TIME: Duration = Duration::from_secs(7);
 /// The high load takes 3 nodes to this utilization, or on a slow machine at least to the minimum.
 const HIGH_UTILIZATION: f64 = 1.2;
-const HIGH_UTILIZATION_MIN: f64 = 0.9;
+const HIGH_UTILIZATION_MIN: f64 = 0.78;
 /// Background repair keeps an idle node busy. Above this utilization, it could prevent the shrink.
-const IDLE_UTILIZATION_MAX: f64 = 0.33;
+const IDLE_UTILIZATION_MAX: f64 = 0.27;
 /// The request rate is raised until it costs this many times the CPU of an idle node.
 const HIGH_TO_IDLE_RATIO: f64 = 5.0;
+/// The rate of the low load.
+const LOW_REQUESTS_PER_S: u64 = 10;
 /// The most replicas that may move, relative to the minimum.
 const MOVED_RATIO_MAX: f64 = 1.2;
 
@@ -80,7 +82,7 @@ impl Demo {
         if !is_load_driven {
             self.monitor.configure(settings).await?;
         }
-        self.scale("falls", (high_rate / 50).max(10), 3).await?;
+        self.scale("falls", LOW_REQUESTS_PER_S, 3).await?;
         self.check().await
     }
 
@@ -139,7 +141,7 @@ impl Demo {
     async fn calibrate(&mut self) -> Result<u64> {
         self.monitor.log("measuring the CPU use of this build on this machine");
         let (_, idle_cores) = self.measure(0).await?;
-        let mut offered = 250;
+        let mut offered = 1000;
         let (rate, busy_cores) = loop {
             let (rate, cores) = self.measure(offered).await?;
             let is_saturated = rate < 0.7 * offered as f64;
