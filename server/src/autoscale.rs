@@ -97,6 +97,11 @@ impl Autoscaler {
                 problem: rejection.clone().or(controller.problem(self.now())).unwrap_or_default(),
             });
             let Some(action) = action else {
+                if view.nodes.iter().any(|it| it.node.id.0 > record.last_checked_node) {
+                    // Record the version of a new node while it is up, because a later leader
+                    // cannot ask one that is down. After a failure, the next round tries again.
+                    let _ = self.meta.update_autoscale(record.update()).await;
+                }
                 sleep(INTERVAL).await;
                 continue;
             };
@@ -249,7 +254,7 @@ impl Autoscaler {
         let mut machines = members.map(|it| &it.machine).filter(|machine| machine.name == name);
         let state = self.meta.state();
         match machines.any(|it| state.addresses.values().any(|node| node.peer == it.peer_address)) {
-            true => Err("a node has joined from the machine".to_owned()),
+            true => Err("a node has just joined from the machine; it is checked again".to_owned()),
             false => Ok(()),
         }
     }

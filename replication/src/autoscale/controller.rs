@@ -47,6 +47,8 @@ struct Failure {
     count: u32,
     retry_at_ms: u64,
     is_recorded: bool,
+    /// Whether the failed action was [`Action::List`].
+    is_listing: bool,
 }
 
 /// The autoscaler of one leader. All its state can be lost: a new controller resumes from the
@@ -63,6 +65,10 @@ pub struct Controller {
     blocked: Option<(Rule, u64)>,
     /// The last blocked or dry-run verdict in the history, which is not recorded again.
     recorded: Option<Verdict>,
+    /// When the verdict was last something other than [`Verdict::Hold`].
+    active_ms: u64,
+    /// Whether the last action was [`Action::List`].
+    is_listing: bool,
     status: String,
 }
 
@@ -111,13 +117,15 @@ impl Controller {
             _ => self.decide(now, record, view),
         };
         let must_wait = self.failure.as_ref().is_some_and(|it| now.steady_ms < it.retry_at_ms);
+        self.is_listing = action == Some(Action::List);
         action.filter(|action| matches!(action, Action::Commit(_)) || !must_wait)
     }
 
     /// Records the result of [`Action::List`].
     pub fn listed(&mut self, now: Time, inventory: Inventory) {
         self.inventory = Some((now.steady_ms, inventory));
-        self.failure = None;
+        // The backoff of the action that needed the list continues.
+        self.failure.take_if(|failure| failure.is_listing);
     }
 
     /// Records that `action` has succeeded.
@@ -134,8 +142,9 @@ impl Controller {
         let count = self.failure.as_ref().map_or(0, |failure| failure.count);
         let backoff_ms = (BACKOFF_MS_MIN << count.min(16)).min(BACKOFF_MS_MAX);
         let retry_at_ms = now.steady_ms + backoff_ms;
+        let (is_recorded, is_listing) = (count > 0, self.is_listing);
         self.failure =
-            Some(Failure { message, count: count + 1, retry_at_ms, is_recorded: count > 0 });
+            Some(Failure { message, count: count + 1, retry_at_ms, is_recorded, is_listing });
         self.inventory = None;
     }
 
@@ -150,6 +159,12 @@ impl Controller {
         let decision = self.policy.decide(now.steady_ms, config, view, inventory);
         let verdict = decision.verdict;
         self.status = decision.explanation;
+        // A verdict that recurs after a long pause is a new event, such as the next day's peak.
+        let pause_ms = 2000 * u64::from(config.grow_delay_s.max(config.shrink_delay_s));
+        if verdict != Verdict::Hold {
+            self.recorded.take_if(|_| now.steady_ms > self.active_ms + pause_ms);
+            self.active_ms = now.steady_ms;
+        }
         let previously_blocked = self.blocked.take();
         let event = |kind| record.update().with_event(now.wall_ms, kind, &self.status);
         let mut record_once = |kind| {

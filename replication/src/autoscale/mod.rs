@@ -12,7 +12,7 @@
 //!              └───────> Release        a node did not join, or the autoscaler was turned off
 //!
 //! shrink   Drain ──────> Release        each node is removed, and then its machine
-//!            └─────────> Rebalance      the drain was taken back
+//!            └─────────> Rebalance      the drain was cancelled
 //! ```
 
 mod config;

@@ -87,7 +87,7 @@ impl Streak {
         std::mem::take(self).change
     }
 
-    /// Adds a sample that calls for no change. It takes back twice its duration, so short dips do
+    /// Adds a sample that calls for no change. It subtracts twice its duration, so short dips do
     /// not hide an overload, and bursts add up only if they fill over 2/3 of the time.
     pub(super) fn decay(&mut self, gap_ms: u64) {
         self.held_ms = self.held_ms.saturating_sub(2 * gap_ms);
@@ -155,7 +155,10 @@ impl Policy {
     ) -> (Verdict, String) {
         let (count, min, max) =
             (self.node_count, config.min_nodes as usize, config.max_nodes as usize);
-        if view.is_moving {
+        // Moves are throttled and can take long, so growth does not wait while requests fail.
+        let is_urgent =
+            usage.is_saturated && count < max && shortage(config, view, usage).is_some();
+        if view.is_moving && !is_urgent {
             return (Verdict::Hold, "tablets are moving, which distorts the load".to_owned());
         }
         if count < min {

@@ -109,6 +109,19 @@ impl Record {
         let record = Record { revision: self.revision + 1, ..self.clone() };
         Update { record, weights: Vec::new(), completes_joins: false }
     }
+
+    /// Returns the record for a recovered cluster. The survivor's copy may be outdated, so a step
+    /// that could release a machine is abandoned: that machine may have received data since.
+    pub fn recovered(&self, time_ms: u64) -> Record {
+        let can_release =
+            |step: &&Step| matches!(step.phase, Phase::Provision { .. } | Phase::Release);
+        let Some(step) = self.step.as_ref().filter(can_release) else { return self.clone() };
+        let text = format!(
+            "a recovery ended the step; give weights to the nodes of {}, or release the machines",
+            machine_names(&step.members)
+        );
+        Record { step: None, ..self.update().with_event(time_ms, "cancelled", &text).record }
+    }
 }
 
 impl Update {

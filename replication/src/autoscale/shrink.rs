@@ -107,19 +107,21 @@ fn inherit_data(
     let racks: BTreeSet<&str> = neighbors.map(|other| &other.rack[..]).collect();
     // If every rack holds a replica of each tablet, the data cannot leave its rack.
     let stays_in_rack = racks.len() <= view.replica_count();
-    let is_heir = |other: &Node| match stays_in_rack {
+    let is_recipient = |other: &Node| match stays_in_rack {
         true => share_rack(node, other),
         false => other.datacenter == node.datacenter,
     };
-    let mut heirs: Vec<_> = remaining.iter_mut().filter(|it| is_heir(&it.view.node)).collect();
-    let total_weight: f64 = heirs.iter().map(|it| f64::from(it.view.node.weight)).sum();
-    for heir in &mut heirs {
-        heir.used_bytes += removed.used_bytes * f64::from(heir.view.node.weight) / total_weight;
-        if heir.used_bytes > DISK_TARGET * heir.capacity_bytes {
+    let mut recipients: Vec<_> =
+        remaining.iter_mut().filter(|it| is_recipient(&it.view.node)).collect();
+    let total_weight: f64 = recipients.iter().map(|it| f64::from(it.view.node.weight)).sum();
+    for recipient in &mut recipients {
+        recipient.used_bytes +=
+            removed.used_bytes * f64::from(recipient.view.node.weight) / total_weight;
+        if recipient.used_bytes > DISK_TARGET * recipient.capacity_bytes {
             let text = format!(
                 "the disk of node {} would be {} full, and the limit is {}",
-                heir.view.node.id.0,
-                percent(heir.used_bytes / heir.capacity_bytes),
+                recipient.view.node.id.0,
+                percent(recipient.used_bytes / recipient.capacity_bytes),
                 percent(DISK_TARGET)
             );
             return Err((Rule::Disk, text));

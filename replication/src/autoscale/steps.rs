@@ -6,8 +6,9 @@ use super::policy::{DISK_GROW, GROW_RATIO, Streak};
 use super::record::{Member, Phase, Record, Step, Update, machine_names};
 use super::view::{Inventory, NodeView, Usage, View};
 use super::{counted, percent, shrink};
+use crate::base::ids::NodeId;
 
-/// A drain is taken back if another node is down for this long. A restart takes less.
+/// A drain is cancelled if another node is down for this long. A restart takes less.
 const DOWN_GRACE_MS: u64 = 20_000;
 /// An autoscaler that is off gives up on a machine after this many failures to release it.
 const RELEASE_ATTEMPT_COUNT_MAX: u32 = 3;
@@ -166,27 +167,27 @@ impl Progress {
     /// `load` is the utilization that the remaining nodes would have.
     fn drain(&mut self, cx: &Context<'_>, gap_ms: u64, load: f64) -> Next {
         let (members, config, now_ms) = (&cx.step.members, &cx.record.config, cx.now.steady_ms);
-        let take_back = |reason: &str| {
-            let text = format!("took back the drain of {}: {reason}", machine_names(members));
+        let cancel = |reason: &str| {
+            let text = format!("cancelled the drain of {}: {reason}", machine_names(members));
             Ok(Action::Commit(cx.activate("cancelled", &text, members)))
         };
         let nodes: Vec<&NodeView> = members.iter().filter_map(|it| it.find(cx.view)).collect();
         if let Some(reason) = reason_to_stop_drain(cx, &nodes) {
-            return take_back(&reason);
+            return cancel(&reason);
         }
         let down = cx.view.data_nodes().find(|it| it.is_down);
         self.down_since_ms = down.map(|_| self.down_since_ms.unwrap_or(now_ms));
         if let Some((down, since_ms)) = down.zip(self.down_since_ms)
             && now_ms >= since_ms + DOWN_GRACE_MS
         {
-            return take_back(&format!("node {} is down", down.node.id.0));
+            return cancel(&format!("node {} is down", down.node.id.0));
         }
         // A cluster above its maximum shrinks whatever the load.
         let may_keep = cx.view.data_nodes().count() + members.len() <= config.max_nodes as usize;
         if may_keep && load > GROW_RATIO * config.target() {
             let reason = format!("the load on the remaining nodes would be {}", percent(load));
             return match self.high.extend(gap_ms, config.grow_delay_s, 1) {
-                Some(_) => take_back(&reason),
+                Some(_) => cancel(&reason),
                 None => Err(format!("keeping the nodes for now: {reason}")),
             };
         }
@@ -216,10 +217,7 @@ impl Progress {
                 let text = format!("keeping {name}: node {} has a weight again", it.node.id.0);
                 Ok(Action::Commit(cx.activate("cancelled", &text, members)))
             }
-            Some(it) => match cx.view.data_nodes().find(|other| other.is_down) {
-                Some(down) if last.node.is_some() => Err(waiting_for(down)),
-                _ => Ok(Action::RemoveNode(it.node.id)),
-            },
+            Some(it) => remove_node(cx, last, it.node.id),
             None if self.completed.as_ref() == Some(name) => match others {
                 [] => cx.finish("done", &format!("released {name}")),
                 _ => {
@@ -233,6 +231,31 @@ impl Progress {
             }
             None => Ok(Action::Release(name.clone())),
         }
+    }
+}
+
+/// Removes the empty node of `member`, unless its machine cannot or must not be released.
+fn remove_node(cx: &Context<'_>, member: &Member, node: NodeId) -> Next {
+    let keep = |reason: &str| {
+        let text = format!("keeping {}: {reason}", machine_names(&cx.step.members));
+        Ok(Action::Commit(cx.activate("cancelled", &text, &cx.step.members)))
+    };
+    // A node without tablets still stores what clients write to a local keyspace.
+    if let Err((_, reason)) = shrink::check_movable(cx.view) {
+        return keep(&reason);
+    }
+    if let Some(down) = cx.view.data_nodes().find(|it| it.is_down && member.node.is_some()) {
+        return Err(waiting_for(down));
+    }
+    let Some(Inventory { machines, .. }) = cx.inventory else {
+        return match !cx.is_on() && cx.failure_count >= RELEASE_ATTEMPT_COUNT_MAX {
+            true => keep("the provisioner fails, and the autoscaler is not on"),
+            false => Ok(Action::List),
+        };
+    };
+    match machines.iter().skip_while(|it| it.name != member.machine.name).nth(1) {
+        Some(newer) => keep(&format!("{} was added later, and must be removed first", newer.name)),
+        None => Ok(Action::RemoveNode(node)),
     }
 }
 
@@ -252,16 +275,16 @@ fn cancel_provision(
     let is_member = |it: &NodeView| {
         cx.step.members.iter().any(|member| member.machine.peer_address == it.peer_address)
     };
-    let stranger = cx.view.nodes.iter().find(|it| it.node.id.0 > last_node && !is_member(it));
-    if let Some(stranger) =
-        stranger.filter(|_| unwanted.iter().any(|it| it.find(cx.view).is_none()))
+    let unexpected = cx.view.nodes.iter().find(|it| it.node.id.0 > last_node && !is_member(it));
+    if let Some(unexpected) =
+        unexpected.filter(|_| unwanted.iter().any(|it| it.find(cx.view).is_none()))
     {
         // The provisioner may have predicted a wrong address. Releasing would then destroy data.
         let text = format!(
             "{reason}; keeping {}, because node {} joined from the unexpected address {}",
             machine_names(unwanted),
-            stranger.node.id.0,
-            stranger.peer_address
+            unexpected.node.id.0,
+            unexpected.peer_address
         );
         return Ok(Action::Commit(cx.activate("failed", &text, kept)));
     }
@@ -270,7 +293,7 @@ fn cancel_provision(
     Ok(Action::Commit(update.with_step(Phase::Release, unwanted)))
 }
 
-/// Returns a reason to take a drain back at once. `nodes` are the members that still exist.
+/// Returns a reason to cancel a drain at once. `nodes` are the members that still exist.
 fn reason_to_stop_drain(cx: &Context<'_>, nodes: &[&NodeView]) -> Option<String> {
     let (view, min) = (cx.view, cx.record.config.min_nodes as usize);
     let disk = Usage::of(view.data_nodes()).disk;

@@ -74,11 +74,22 @@ impl View {
 /// Rejections count as saturation from this rate per second, and from this share of the requests.
 const REJECTED_PER_S_MIN: u32 = 5;
 const REJECTED_SHARE_MIN: f64 = 0.01;
+/// Rejections are attributed to a key that gets this share of the busiest node's requests.
+const DOMINANT_KEY_PERMILLE: u32 = 250;
+
+/// Returns the rejections per request served, if they show that the node is at its limit.
+fn saturation(load: &NodeLoad) -> Option<f64> {
+    let rejected = f64::from(load.rejected_per_s) / f64::from(load.requests_per_s.max(1));
+    (load.rejected_per_s >= REJECTED_PER_S_MIN && rejected >= REJECTED_SHARE_MIN)
+        .then_some(rejected)
+}
 
 /// The mean load of the live nodes that have reported. A utilization of 1 is a node's capacity.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
     pub(super) reporting_count: usize,
+    /// Whether any node rejects requests.
+    pub(super) is_saturated: bool,
     pub(super) cpu: f64,
     /// The utilization that the offered load, including rejected requests, would cause.
     pub(super) demand: f64,
@@ -95,18 +106,25 @@ impl Usage {
     pub(super) fn of<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> Usage {
         let mut sum = Usage::default();
         let (mut disk_used, mut disk_capacity) = (0.0, 0.0);
-        for load in nodes.filter(|view| !view.is_down).filter_map(|view| view.load) {
+        let loads: Vec<NodeLoad> =
+            nodes.filter(|it| !it.is_down).filter_map(|it| it.load).collect();
+        // The nodes that forward the requests for such a key pass its rejections on.
+        let busiest = loads.iter().max_by_key(|load| load.requests_per_s);
+        let has_dominant_key =
+            busiest.is_some_and(|it| it.hot_key_permille >= DOMINANT_KEY_PERMILLE);
+        for load in &loads {
             let cpu = f64::from(load.cpu_permille) / 1000.0;
-            let rejected = f64::from(load.rejected_per_s) / f64::from(load.requests_per_s.max(1));
-            let is_saturated =
-                load.rejected_per_s >= REJECTED_PER_S_MIN && rejected >= REJECTED_SHARE_MIN;
             // A node that rejects requests is at its limit, even if that limit is not the CPU.
             // Retries inflate the rejections, so they count for at most one more node.
-            let demand = if is_saturated { cpu.max(1.0) * (1.0 + rejected.min(1.0)) } else { cpu };
+            let demand =
+                saturation(load).map_or(cpu, |rejected| cpu.max(1.0) * (1.0 + rejected.min(1.0)));
             sum.reporting_count += 1;
             sum.cpu += cpu;
             sum.demand += demand;
-            sum.spreadable += demand * (1.0 - f64::from(load.hot_key_permille.min(1000)) / 1000.0);
+            sum.is_saturated |= saturation(load).is_some();
+            let relevant = if has_dominant_key { cpu } else { demand };
+            sum.spreadable +=
+                relevant * (1.0 - f64::from(load.hot_key_permille.min(1000)) / 1000.0);
             sum.requests_per_s += u64::from(load.requests_per_s);
             sum.rejected_per_s += u64::from(load.rejected_per_s);
             // A capacity of 0 is unknown.

@@ -59,6 +59,7 @@ pub(crate) struct Model {
     moves_end_s: u64,
     last_node: u64,
     pub(crate) is_provisioner_broken: bool,
+    pub(crate) is_release_broken: bool,
     pub(crate) holds_substitute_records: bool,
     /// The leader is replaced after the action with this index, before it learns the outcome.
     pub(crate) crash_after: Option<usize>,
@@ -85,6 +86,7 @@ impl Model {
             moves_end_s: 0,
             last_node: node_count as u64,
             is_provisioner_broken: false,
+            is_release_broken: false,
             holds_substitute_records: false,
             crash_after: None,
             actions: Vec::new(),
@@ -159,6 +161,7 @@ impl Model {
             Action::List | Action::Add(_) | Action::Release(_) if self.is_provisioner_broken => {
                 return Err("out of quota");
             }
+            Action::Release(_) if self.is_release_broken => return Err("cannot release"),
             Action::CheckHandedBack(_) if self.holds_substitute_records => {
                 return Err("records are held");
             }

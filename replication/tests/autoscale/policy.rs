@@ -201,9 +201,27 @@ fn never_removes_a_node_with_unreplicated_data() {
 fn never_grows_for_a_single_hot_key() {
     let mut case = Case::new(3, 3.0);
     case.set_loads(|it| it.hot_key_permille = 900);
-    case.expect(Verdict::Blocked(Rule::HotKey), "200% is only 20% without each node's busiest key");
+    case.expect(Verdict::Blocked(Rule::HotKey), "200% is only 10% without each node's busiest key");
     case.set_loads(|it| it.hot_key_permille = 100);
     case.expect(Verdict::Grow(3), "the load of 180%");
+}
+
+#[test]
+fn rejections_for_a_hot_key_do_not_cause_growth_on_any_node() {
+    // The key saturates its 3 replicas, and the 5 other nodes pass their rejections on.
+    let mut case = Case::new(8, 0.8);
+    case.set_loads(|it| it.rejected_per_s = 5000);
+    for load in case.view.nodes[..3].iter_mut().flat_map(|it| &mut it.load) {
+        (load.cpu_permille, load.requests_per_s, load.hot_key_permille) = (1000, 10_000, 600);
+    }
+    case.expect(Verdict::Blocked(Rule::HotKey), "without each node's busiest key");
+}
+
+#[test]
+fn grows_during_moves_if_requests_are_rejected() {
+    let mut case = Case::new(3, 3.0);
+    case.view.is_moving = true;
+    case.expect(Verdict::Grow(3), "the load of 200%");
 }
 
 #[test]

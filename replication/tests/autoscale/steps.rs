@@ -132,7 +132,7 @@ fn turning_off_ends_the_retries_of_a_release() {
 }
 
 #[test]
-fn drain_is_taken_back_if_the_load_returns() {
+fn drain_is_cancelled_if_the_load_returns() {
     let mut model = draining();
     model.settles_at(HIGH, 5);
     assert!(model.has_event("cancelled", "the load on the remaining nodes would be"));
@@ -147,7 +147,7 @@ fn cpu_use_of_the_moves_does_not_cancel_a_drain() {
 }
 
 #[test]
-fn drain_is_taken_back_if_another_node_stays_down() {
+fn drain_is_cancelled_if_another_node_stays_down() {
     for (down_s, count) in [(10, 3), (30, 5)] {
         let mut model = draining();
         model.view.nodes[0].is_down = true;
@@ -172,9 +172,9 @@ fn drained_node_stays_while_it_is_down_or_holds_records_as_a_substitute() {
 #[test]
 fn removals_pause_while_another_node_is_down() {
     let mut model = draining();
-    model.is_provisioner_broken = true;
+    model.is_release_broken = true;
     model.run_until(LOW, |model| model.view.nodes.len() == 4);
-    (model.is_provisioner_broken, model.view.nodes[0].is_down) = (false, true);
+    (model.is_release_broken, model.view.nodes[0].is_down) = (false, true);
     model.run(100, LOW);
     assert_eq!((model.view.nodes.len(), model.machine_count), (4, 4));
     model.view.nodes[0].is_down = false;
@@ -204,7 +204,38 @@ fn dry_run_records_each_decision_once_and_changes_nothing() {
     model.record.config.mode = Mode::DryRun;
     model.run(1000, HIGH);
     assert!(model.has_event("dry-run", "grow from 3 to 5") && model.events.len() == 1);
+    model.run(5000, 1.5);
+    model.run(1000, HIGH);
+    assert_eq!(model.events.len(), 2, "the next peak is a new decision");
     model.settles_at(HIGH, 3);
+}
+
+#[test]
+fn drained_nodes_stay_if_a_newer_machine_has_appeared() {
+    let mut model = draining();
+    model.machine_count += 1;
+    model.view.nodes.push(node(77, &machine(5), 100));
+    model.settles_at(LOW, 6);
+    assert!(model.has_event("cancelled", "m5 was added later"));
+}
+
+#[test]
+fn new_node_is_kept_if_it_may_hold_local_data() {
+    let mut model = provisioning();
+    model.view.local_keyspace = Some("cache".to_owned());
+    model.starting.insert(3, model.now_s + 10);
+    model.run(30, HIGH);
+    model.record.config.mode = Mode::Off;
+    model.settles_at(HIGH, 4);
+    assert!(model.has_event("cancelled", "keeping m3: keyspace \"cache\""));
+}
+
+#[test]
+fn recovery_abandons_a_step_that_could_release_a_machine() {
+    let recovered = provisioning().record.recovered(0);
+    assert!(recovered.step.is_none() && recovered.history.last().unwrap().text.contains("m3, m4"));
+    let record = draining().record;
+    assert_eq!(record.recovered(0), record);
 }
 
 #[test]

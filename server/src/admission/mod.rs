@@ -68,6 +68,8 @@ pub(crate) struct Admission {
     waiting_memory: Arc<ByteSemaphore>,
     response_memory: Arc<ByteSemaphore>,
     rejection_count: AtomicU64,
+    /// The part of `rejection_count` that is reads and writes.
+    pub(crate) rejected_request_count: AtomicU64,
     next_warning_s: AtomicU64,
 }
 
@@ -85,6 +87,7 @@ impl Admission {
             waiting_memory: ByteSemaphore::new(plan.waiting_bytes),
             response_memory: ByteSemaphore::new(plan.response_bytes),
             rejection_count: AtomicU64::new(0),
+            rejected_request_count: AtomicU64::new(0),
             next_warning_s: AtomicU64::new(0),
         })
     }

@@ -26,7 +26,7 @@ enum Verb {
     On(Flags),
     /// Record decisions without acting on them
     DryRun(Flags),
-    /// Stop scaling. A drain is taken back, and new machines without data are released
+    /// Stop scaling. A drain is cancelled, and new machines without data are released
     Off,
     /// Change settings, and keep the mode
     #[command(arg_required_else_help = true)]

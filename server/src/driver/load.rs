@@ -78,8 +78,9 @@ impl Driver {
         self.load.balancing_paused_until.lock().saturating_sub(self.clock.elapsed())
     }
 
-    /// Returns the number of requests and connections that any limit has rejected since startup.
+    /// Returns the number of reads and writes that any limit has rejected since startup.
     pub(crate) fn rejection_count(&self) -> u64 {
-        self.load.rejection_count.load(Relaxed) + self.admission.rejection_count()
+        self.load.rejection_count.load(Relaxed)
+            + self.admission.rejected_request_count.load(Relaxed)
     }
 }

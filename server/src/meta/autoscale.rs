@@ -113,7 +113,7 @@ impl Leader {
             return Err(MetaError::Refused("the autoscaler's state has changed".to_owned()));
         }
         // A new leader cannot learn the version of a node that is down, and must still be able to
-        // take a drain back or to clean up a provisioned node that has crashed.
+        // cancel a drain or to clean up a provisioned node that has crashed.
         let members = current.step.iter().flat_map(|step| &step.members);
         let is_provisioned = |node: NodeId| {
             let address = state.addresses.get(&node).map(|address| &address.peer);

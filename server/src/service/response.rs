@@ -37,6 +37,7 @@ pub(super) fn new_error(code: Code, reason: ErrorReason, message: impl Into<Stri
 /// that the node has reached.
 pub(super) fn reject_overloaded(admission: &Admission, limit: &str) -> Error {
     admission.count_rejection(limit);
+    admission.rejected_request_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     let message = format!(
         "the node is overloaded (limit: {limit}) and did not execute the request; retry later"
     );

@@ -257,7 +257,7 @@ fn deposed_leader_does_not_resume_its_step() {
 }
 
 #[test]
-fn settings_step_and_history_survive_a_recovery() {
+fn settings_and_history_survive_a_recovery_that_ends_the_step() {
     let script = Script::new(&[]);
     let mut nodes = start_cluster(3, &script);
     let survivor = nodes.remove(&3).unwrap();
@@ -270,8 +270,8 @@ fn settings_step_and_history_survive_a_recovery() {
     let recover = ["recover", "--dead", "1,2", "--yes"];
     wait_until("the cluster is recovered", || survivor.cli(&recover).status.success());
     let status = wait_for(&survivor, |status| status["leader"] == 3);
-    assert_eq!((&status["max_nodes"], &status["step"]["phase"]), (&json!(9), &json!("provision")));
+    assert_eq!(status["max_nodes"], 9);
     assert!(has_event(&status, "grow", "from 3 to 4"));
-    survivor.cli_ok(&["autoscale", "off"]);
-    wait_for(&survivor, |status| has_event(status, "done", "released spare"));
+    assert!(has_event(&status, "cancelled", "a recovery ended the step"));
+    assert!(!script.read("calls").contains("remove"));
 }

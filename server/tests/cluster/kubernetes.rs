@@ -212,6 +212,7 @@ fn values_are_validated_and_probes_work_in_every_security_mode() {
     for (values, error) in [
         ("replica=3", "'replica' not allowed"),
         ("replicas=0", "/replicas"),
+        ("autoscaling.enabled=true,replicas=1", "3 or more replicas"),
         ("image.repository=", "image.repository is required"),
         ("tokens.enabled=false", "clients must authenticate"),
         ("insecure=true,tls.secretName=mine", "insecure turns off"),

@@ -99,6 +99,9 @@ httpGet:
 {{- if and .tokens.secretName (not .tokens.enabled) }}
 {{- fail "tokens.secretName requires tokens.enabled" }}
 {{- end }}
+{{- if and .autoscaling.enabled (lt (int .replicas) 3) }}
+{{- fail "autoscaling requires 3 or more replicas, so that the loss of one founder's volume cannot create a second cluster" }}
+{{- end }}
 {{- if and .autoscaling.enabled (eq .persistence.whenScaled "Retain") }}
 {{- fail "autoscaling requires persistence.whenScaled=Delete, because a new pod cannot start from the claim of a removed node" }}
 {{- end }}

@@ -27,7 +27,7 @@ const CONFIRMATION_PHI: f64 = 4.3;
 const SWEEP_LATE_COUNT: usize = 3;
 const LATE_US: u64 = 400_000;
 const SWEEP_INTERVAL_US: u64 = 5_000_000;
-/// A link is broken if the peer has reported in this many consecutive probes that it gets no answer.
+/// A link is broken if this many consecutive probes of the peer report that it gets no answer.
 const UNANSWERED_COUNT_MAX: u8 = 3;
 
 /// The state that spreads probes over time.
@@ -105,7 +105,7 @@ impl Peers {
         }
     }
 
-    /// Records whether `node` has reported, in its latest heartbeat, that it cannot reach this node.
+    /// Records whether the latest heartbeat of `node` reports that it cannot reach this node.
     pub(crate) fn record_unanswered(&mut self, node: NodeId, is_unanswered: bool) {
         if let Some(peer) = self.by_node.get_mut(&node) {
             peer.unanswered_count =

@@ -223,7 +223,8 @@ impl Provisioner for Local {
             directory.save().await?;
         }
         let slot = directory.slots.machines.iter().find(|slot| slot.name() == name);
-        let slot = *slot.ok_or("its reservation has expired")?;
+        let slot = *slot
+            .ok_or("its port reservation has expired; run `treering autoscale off`, then `on`")?;
         let config = directory.config_path(slot);
         if process::find(&config)?.is_empty() {
             self.configure(&directory, slot)?;

@@ -112,7 +112,7 @@ impl Api {
         let token = dial::read(&self.directory.join("token")).map_err(|error| {
             format!(
                 "cannot read the service account's token, which the Helm chart mounts with \
-             autoscaling.enabled: {error}"
+                 autoscaling.enabled: {error}"
             )
         })?;
         let mut bearer = HeaderValue::from_bytes(&[b"Bearer ", token.trim_ascii()].concat())
