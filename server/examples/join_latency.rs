@@ -55,6 +55,9 @@ struct Arguments {
     /// Acknowledge writes without syncing them to disk
     #[arg(long)]
     unsynced: bool,
+    /// Also print p50 and p99 for each second, until 12 s after the join
+    #[arg(long)]
+    timeline: bool,
     /// Further flags for every node, such as `-- --move-bandwidth 0`
     #[arg(last = true)]
     node_flags: Vec<String>,
@@ -191,7 +194,9 @@ async fn run(arguments: &Arguments, seed: u64) -> Result<Row> {
     let joining = async {
         sleep_until(join_start).await;
         let fourth = Node::join(arguments, Some(&first)).await?;
-        end.set(Some(Instant::now()));
+        end.set(Some(
+            Instant::now() + if arguments.timeline { QUIET_TIME } else { Duration::ZERO },
+        ));
         Ok((fourth, Instant::now()))
     };
     let (samples, (_fourth, join_end)) =
@@ -202,6 +207,14 @@ async fn run(arguments: &Arguments, seed: u64) -> Result<Row> {
         latencies.sort_by(f64::total_cmp);
         [50, 99].map(|it| latencies.get(latencies.len() * it / 100).copied().unwrap_or(f64::NAN))
     };
+    if arguments.timeline {
+        let starts = (0..).map(|second| quiet_start + Duration::from_secs(second));
+        for start in starts.take_while(|start| *start < join_end + QUIET_TIME) {
+            let [p50, p99] = percentiles_ms(start..start + Duration::from_secs(1));
+            let phase = if (join_start..join_end).contains(&start) { "join" } else { "quiet" };
+            println!("  {phase:<5} p50 {p50:>8.2}  p99 {p99:>8.2}");
+        }
+    }
     let [quiet, join] = [quiet_start..join_start, join_start..join_end].map(percentiles_ms);
     let (join_s, ratio) = ((join_end - join_start).as_secs_f64(), join[1] / quiet[1]);
     Ok([peak_per_s, offered_per_s, join_s, quiet[0], join[0], quiet[1], join[1], ratio])
