@@ -18,10 +18,11 @@ const EXCHANGE_DEBT_BYTES: f64 = 2.0 * PAGE_BYTES_MAX as f64;
 
 /// A cluster counts as idle while every node serves fewer requests per second.
 const IDLE_PER_S: u32 = 100;
-/// The automatic limit for each core, and the number of cores beyond which it stops growing,
-/// because one state machine merges all pages.
-const WORK_PER_CORE_S: f64 = (8 << 20) as f64;
-const CORE_COUNT_MAX: f64 = 8.0;
+/// The automatic limit for each core, and the bounds on the cores that count. Small nodes must
+/// still finish their moves, and on large ones a single state machine merges all pages.
+const WORK_PER_CORE_S: f64 = (4 << 20) as f64;
+const CORE_COUNT_MIN: f64 = 2.0;
+const CORE_COUNT_MAX: f64 = 16.0;
 /// The automatic limit allows copying the data of the fullest node within this time.
 const NODE_COPY_S: u64 = 2 * 3600;
 
@@ -49,7 +50,7 @@ impl MoveLimit {
             return MoveLimit::None;
         }
         let fullest_bytes = loads.iter().flatten().map(|load| load.disk_used_bytes).max();
-        let for_cores = (WORK_PER_CORE_S * cores.clamp(1.0, CORE_COUNT_MAX)) as u64;
+        let for_cores = (WORK_PER_CORE_S * cores.clamp(CORE_COUNT_MIN, CORE_COUNT_MAX)) as u64;
         MoveLimit::Work(for_cores.max(fullest_bytes.unwrap_or(0) / NODE_COPY_S))
     }
 }
