@@ -7,7 +7,7 @@ use common::{MiniCluster, entry, key, read, set_weight, write};
 use std::collections::BTreeMap;
 use treering_random::Random;
 use treering_replication::balance::{
-    MoveLimit, NodeReport, Rates, Resource, TabletReport, looks_unbalanced, plan,
+    MoveLimit, NodeReport, Rates, Resource, Schedule, TabletReport, looks_unbalanced, plan,
 };
 use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Cluster, Command, ReplicaSwap};
@@ -134,6 +134,35 @@ fn twice_the_mean_ends_within_20_percent_and_stays() {
         );
         assert_within_20_percent(&cluster, &loads, Resource::Requests);
     }
+}
+
+#[test]
+fn nodes_of_a_small_rack_are_balanced_at_their_higher_share() {
+    let racks = ["a", "a", "b", "b", "c", "c", "c", "c", "c", "c"];
+    let mut cluster = cluster_of(&racks.map(|rack| (100, "dc", rack)), 3, 256);
+    let uniform = skewed(&cluster, (50.0, GIB), (50.0, GIB));
+    assert_eq!(plan(&cluster, &measure(&cluster, &uniform, &mut Random::new(1))), None);
+    let loads = skewed(&cluster, (100.0, GIB), (50.0, GIB));
+    assert!(ratios(&cluster, &loads, Resource::Requests)[0] > 2.2);
+    run_balancer(&mut cluster, &loads);
+    // Each rack serves a third of the requests, so these 4 nodes must average 5/3 of the mean.
+    let after = ratios(&cluster, &loads, Resource::Requests);
+    assert!(after[..4].iter().all(|ratio| (ratio * 0.6 - 1.0).abs() < 0.1), "{after:?}");
+}
+
+#[test]
+fn large_plan_waits_for_a_lasting_imbalance() {
+    let cluster = equal_nodes(6, 3);
+    let plan_for = |tablet_bytes| {
+        let loads = skewed(&cluster, (100.0, tablet_bytes), (10.0, tablet_bytes));
+        plan(&cluster, &measure(&cluster, &loads, &mut Random::new(1)))
+    };
+    let (small, large) = (plan_for(1000), plan_for(GIB));
+    assert!(Schedule::default().confirm(0, small.as_ref()));
+    let mut schedule = Schedule::default();
+    let steps = [(0, &large), (300, &None), (400, &large), (900, &large), (1000, &large)];
+    let confirmed = steps.map(|(now_s, plan)| schedule.confirm(now_s * 1_000_000, plan.as_ref()));
+    assert_eq!(confirmed, [false, false, false, false, true]);
 }
 
 #[test]
@@ -344,6 +373,29 @@ fn bulk_copies_of_all_keyspaces_share_the_limit() {
     };
     let [unlimited, limited] = [MoveLimit::None, MoveLimit::Bytes(800_000)].map(seconds_at);
     assert!(unlimited < 3.0 && (9.5..13.0).contains(&limited), "{unlimited} s, {limited} s");
+}
+
+#[test]
+fn only_an_explicit_limit_slows_the_replacement_of_a_dead_node() {
+    let seconds_at = |limit| {
+        let mut mini = MiniCluster::new(create_engine, 3);
+        set_weight(&mut mini, 3, 0);
+        let keyspace = mini.create("quorum", 2, 8);
+        write_4_mb(&mut mini, keyspace);
+        mini.nodes.get_mut(&NodeId(3)).unwrap().0.limit_moves(limit);
+        mini.stop(NodeId(2), false, 0);
+        let third = mini.cluster.node(NodeId(3)).unwrap().clone();
+        mini.command(&Command::ChangeNode(treering_replication::placement::Node {
+            weight: 100,
+            ..third
+        }));
+        mini.command(&Command::RemoveNode { node: NodeId(2), is_dead: true });
+        mini.broadcast_state();
+        seconds_to_finish(&mut mini)
+    };
+    let [automatic, explicit] =
+        [MoveLimit::Work(400_000), MoveLimit::Bytes(400_000)].map(seconds_at);
+    assert!(automatic < 5.0 && explicit > 9.0, "{automatic} s, {explicit} s");
 }
 
 #[test]

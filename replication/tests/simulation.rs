@@ -41,7 +41,8 @@ fn all_operations_succeed_without_faults() {
 
 #[test]
 fn guarantees_hold_under_random_faults() {
-    run_seeds(0..60, Plan::from_seed, run);
+    let counts = run_seeds(0..60, Plan::from_seed, run);
+    assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["replica swap"] > 0);
 }
 
 #[test]

@@ -34,7 +34,8 @@ const PEAK_CLIENT_COUNT: u64 = 64;
 const OPEN_CLIENT_COUNT: u64 = 512;
 const PEAK_TIME: Duration = Duration::from_secs(4);
 const WARM_UP_TIME: Duration = Duration::from_secs(3);
-const QUIET_TIME: Duration = Duration::from_secs(12);
+/// How long the load continues after the join for `--timeline`, or to work off a backlog.
+const TAIL_TIME: Duration = Duration::from_secs(12);
 
 #[derive(Parser)]
 struct Arguments {
@@ -52,6 +53,9 @@ struct Arguments {
     /// The offered load, in percent of the peak
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     load_percent: u32,
+    /// Seconds to measure before the join. They should span a compaction, as the join does
+    #[arg(long, default_value_t = 45)]
+    quiet_s: u64,
     /// Acknowledge writes without syncing them to disk
     #[arg(long)]
     unsynced: bool,
@@ -158,7 +162,7 @@ impl Workload<'_> {
                 let number = next_number.replace(next_number.get() + 1.0);
                 let scheduled = start + Duration::from_secs_f64(number / per_s);
                 // Above the peak rate, the backlog is abandoned.
-                if end.get().is_some_and(|end| scheduled > end || end.elapsed() > QUIET_TIME) {
+                if end.get().is_some_and(|end| scheduled > end || end.elapsed() > TAIL_TIME) {
                     return Ok(samples);
                 }
                 sleep_until(scheduled).await;
@@ -190,13 +194,11 @@ async fn run(arguments: &Arguments, seed: u64) -> Result<Row> {
     let offered_per_s = peak_per_s * f64::from(arguments.load_percent) / 100.0;
 
     let (quiet_start, end) = (Instant::now() + WARM_UP_TIME, Cell::new(None));
-    let join_start = quiet_start + QUIET_TIME;
+    let join_start = quiet_start + Duration::from_secs(arguments.quiet_s);
     let joining = async {
         sleep_until(join_start).await;
         let fourth = Node::join(arguments, Some(&first)).await?;
-        end.set(Some(
-            Instant::now() + if arguments.timeline { QUIET_TIME } else { Duration::ZERO },
-        ));
+        end.set(Some(Instant::now() + if arguments.timeline { TAIL_TIME } else { Duration::ZERO }));
         Ok((fourth, Instant::now()))
     };
     let (samples, (_fourth, join_end)) =
@@ -209,7 +211,7 @@ async fn run(arguments: &Arguments, seed: u64) -> Result<Row> {
     };
     if arguments.timeline {
         let starts = (0..).map(|second| quiet_start + Duration::from_secs(second));
-        for start in starts.take_while(|start| *start < join_end + QUIET_TIME) {
+        for start in starts.take_while(|start| *start < join_end + TAIL_TIME) {
             let [p50, p99] = percentiles_ms(start..start + Duration::from_secs(1));
             let phase = if (join_start..join_end).contains(&start) { "join" } else { "quiet" };
             println!("  {phase:<5} p50 {p50:>8.2}  p99 {p99:>8.2}");

@@ -99,6 +99,9 @@ pub(crate) struct Completion {
     pub(crate) substitute_count: u8,
 }
 
+/// The direct read handle of a keyspace, and its division into tablets.
+type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
+
 type CompletionCallback = Box<dyn FnOnce(Completion) + Send>;
 
 enum Input {
@@ -117,7 +120,7 @@ pub struct Driver {
     node_lock: CombiningLock<DriverState, Input>,
     /// The direct read handle of each keyspace. Refreshed when the epoch (the version of the
     /// cluster metadata) changes.
-    direct_reads: RwLock<BTreeMap<KeyspaceId, (Arc<dyn DirectReads>, Tablets)>>,
+    direct_reads: RwLock<BTreeMap<KeyspaceId, KeyspaceReads>>,
     load: LoadMeter,
     cluster_time: AtomicClusterTime,
     store: Arc<LsmStore>,

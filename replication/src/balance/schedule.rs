@@ -1,5 +1,6 @@
 //! Decides when the metadata leader fetches the load of every tablet and plans swaps.
 
+use super::plan::Plan;
 use super::spread::{Resource, levels};
 use crate::base::ids::NodeId;
 use crate::cluster::Cluster;
@@ -14,6 +15,10 @@ const PERSISTENCE_US: u64 = 10_000_000;
 /// The bounds on the pause after a plan. It doubles with each plan that finds nothing to do.
 const PAUSE_MIN_US: u64 = 5_000_000;
 const PAUSE_MAX_US: u64 = 120_000_000;
+/// A plan must recur for 1 s per this many bytes that it moves, up to the limit. A short burst
+/// then cannot start long moves.
+const CONFIRMATION_BYTES_PER_S: u64 = 64 << 20;
+const CONFIRMATION_MAX_S: u64 = 600;
 /// Moves are followed by a pause of their own duration, up to this limit.
 const REST_MAX_US: u64 = 3_600_000_000;
 
@@ -43,6 +48,8 @@ pub struct Schedule {
     moving_since_us: Option<u64>,
     paused_until_us: u64,
     pause_us: u64,
+    /// The most loaded node of the latest plans, and when the first of them was made.
+    planned: Option<(Resource, NodeId, u64)>,
 }
 
 impl Schedule {
@@ -53,12 +60,12 @@ impl Schedule {
             // Any move changes the loads, so the pause and the observation start again.
             let moving_us = now_us - *self.moving_since_us.get_or_insert(now_us);
             self.paused_until_us = now_us + moving_us.min(REST_MAX_US);
-            (self.unbalanced_since_us, self.pause_us) = (None, 0);
+            (self.unbalanced_since_us, self.planned, self.pause_us) = (None, None, 0);
             return false;
         }
         self.moving_since_us = None;
         if !is_unbalanced {
-            self.unbalanced_since_us = None;
+            (self.unbalanced_since_us, self.planned) = (None, None);
             return false;
         }
         let since_us = *self.unbalanced_since_us.get_or_insert(now_us);
@@ -68,6 +75,19 @@ impl Schedule {
         self.pause_us = (2 * self.pause_us).clamp(PAUSE_MIN_US, PAUSE_MAX_US);
         self.paused_until_us = now_us + self.pause_us;
         true
+    }
+
+    /// Records the outcome of planning, and returns whether the imbalance has lasted long enough to
+    /// justify the plan's moves.
+    pub fn confirm(&mut self, now_us: u64, plan: Option<&Plan>) -> bool {
+        let previous = self.planned.take();
+        let Some(plan) = plan.filter(|plan| !plan.swaps.is_empty()) else { return false };
+        let Some(node) = plan.corrections.first().map(|it| it.node) else { return false };
+        let previous = previous.filter(|it| (it.0, it.1) == (plan.resource, node));
+        let since_us = previous.map_or(now_us, |it| it.2);
+        self.planned = Some((plan.resource, node, since_us));
+        let required_s = (plan.moved_bytes / CONFIRMATION_BYTES_PER_S).min(CONFIRMATION_MAX_S);
+        now_us >= since_us + required_s * 1_000_000
     }
 }
 

@@ -43,7 +43,7 @@ impl fmt::Display for Resource {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Level {
     pub(super) amount: f64,
-    /// The node's part of its datacenter's total, by weight.
+    /// The node's part of its datacenter's total, in proportion to its replicas.
     pub(super) share: f64,
     pub(super) tolerance: f64,
 }
@@ -65,18 +65,24 @@ pub(super) fn levels(
     measure: impl Fn(NodeId) -> (f64, u64),
 ) -> BTreeMap<NodeId, Level> {
     let nodes = || cluster.nodes().filter(|node| node.weight > 0);
+    // Replica counts follow the weights, as far as the rack rules allow.
+    let mut replica_counts: BTreeMap<NodeId, f64> = BTreeMap::new();
+    for (_, list) in cluster.keyspaces().flat_map(|(_, keyspace)| keyspace.goal().lists()) {
+        list.iter().for_each(|node| *replica_counts.entry(*node).or_default() += 1.0);
+    }
+    let weight = |node| replica_counts.get(&node).copied().unwrap_or(0.0);
     let mut totals: BTreeMap<&str, (f64, f64, f64)> = BTreeMap::new();
     for node in nodes() {
         let (total, total_weight, largest) = totals.entry(&node.datacenter).or_default();
         let (amount, _) = measure(node.id);
         *total += amount;
-        *total_weight += f64::from(node.weight);
+        *total_weight += weight(node.id);
         *largest = largest.max(amount);
     }
     let levels = nodes().map(|node| {
         let (total, total_weight, largest) = totals[&node.datacenter[..]];
         let (amount, capacity_bytes) = measure(node.id);
-        let share = total * f64::from(node.weight) / total_weight;
+        let share = total * weight(node.id) / total_weight.max(1.0);
         let tolerance_min = match (resource, capacity_bytes / 100) {
             (Resource::Requests, _) if largest < BUSY_PER_S => 2.0 * BUSY_PER_S,
             (Resource::Requests, _) => TOLERANCE_MIN_PER_S,

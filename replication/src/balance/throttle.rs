@@ -23,7 +23,7 @@ const IDLE_PER_S: u32 = 100;
 const WORK_PER_CORE_S: f64 = (4 << 20) as f64;
 const CORE_COUNT_MIN: f64 = 2.0;
 const CORE_COUNT_MAX: f64 = 16.0;
-/// The automatic limit allows copying the data of the fullest node within this time.
+/// The automatic limit is at least the size of the fullest node divided by this time.
 const NODE_COPY_S: u64 = 2 * 3600;
 
 /// The limit on the rate at which a node copies tablets and hands them off.
@@ -72,6 +72,11 @@ impl MoveThrottle {
 
     pub(crate) fn is_limited(&self) -> bool {
         self.bytes_per_us().is_some()
+    }
+
+    /// Returns whether the limit is the automatic one, which an operator has not chosen.
+    pub(crate) fn is_automatic(&self) -> bool {
+        matches!(self.limit, MoveLimit::Work(_))
     }
 
     fn bytes_per_us(&self) -> Option<f64> {

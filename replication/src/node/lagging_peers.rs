@@ -1,4 +1,4 @@
-//! Decides when to send the whole cluster state to a peer that is behind.
+//! Decides when to send the cluster state, or its deltas, to a peer that is behind.
 //!
 //! During rebalancing some peer is always a few epochs behind, and the metadata log updates it
 //! within milliseconds. A large state is therefore sent only to a peer that makes no progress.
@@ -15,6 +15,9 @@ const STALL_US: u64 = 1_000_000;
 /// The interval between repeated copies doubles up to this value.
 const BACKOFF_MAX_US: u64 = 16_000_000;
 
+/// Up to this many tablets, verifying a delta is cheap enough to do for every epoch.
+const PROMPT_TABLET_COUNT_MAX: usize = 8192;
+
 #[derive(Debug)]
 struct LaggingPeer {
     epoch: Epoch,
@@ -24,9 +27,23 @@ struct LaggingPeer {
 
 /// The peers that have reported an older epoch.
 #[derive(Debug, Default)]
-pub(super) struct LaggingPeers(BTreeMap<NodeId, LaggingPeer>);
+pub(super) struct LaggingPeers {
+    peers: BTreeMap<NodeId, LaggingPeer>,
+    /// The latest epoch that each peer was sent without delay.
+    prompted: BTreeMap<NodeId, Epoch>,
+}
 
 impl LaggingPeers {
+    /// Returns true once per `epoch` of this node for a `peer` that lacks it.
+    pub(super) fn should_prompt(
+        &mut self,
+        peer: NodeId,
+        epoch: Epoch,
+        tablet_count: usize,
+    ) -> bool {
+        tablet_count <= PROMPT_TABLET_COUNT_MAX && self.prompted.insert(peer, epoch) != Some(epoch)
+    }
+
     /// Records that `peer` is at the outdated `epoch`. Returns whether to send it the state, which
     /// has `tablet_count` tablets.
     pub(super) fn should_send(
@@ -39,7 +56,7 @@ impl LaggingPeers {
         let is_small = tablet_count <= SMALL_TABLET_COUNT_MAX;
         let due_us = if is_small { now_us } else { now_us + STALL_US };
         let initial_state = || LaggingPeer { epoch, due_us, backoff_us: STALL_US };
-        let state = self.0.entry(peer).or_insert_with(initial_state);
+        let state = self.peers.entry(peer).or_insert_with(initial_state);
         if !is_small && epoch > state.epoch {
             *state = initial_state();
         }

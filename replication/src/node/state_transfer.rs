@@ -76,7 +76,11 @@ impl Node {
         }
         // The next probe shows whether the peer has caught up.
         self.peers.request_probe(to);
-        if !self.lagging_peers.should_send(now.steady_us, to, epoch, self.cluster.tablet_count()) {
+        // The peer defers this node's messages until it has the epoch, so deltas must not wait.
+        let tablet_count = self.cluster.tablet_count();
+        let is_prompt = self.peers.answers_probes(to)
+            && self.lagging_peers.should_prompt(to, self.cluster.epoch(), tablet_count);
+        if !self.lagging_peers.should_send(now.steady_us, to, epoch, tablet_count) && !is_prompt {
             return;
         }
         let state = self.announced_cluster.encode();

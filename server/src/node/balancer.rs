@@ -20,6 +20,7 @@ use std::time::Duration;
 use treering_replication::balance::{self, NodeReport, Plan, Schedule, TabletReport};
 use treering_replication::base::ids::{NodeId, TabletId};
 use treering_replication::cluster::Cluster;
+use treering_replication::membership::NodeLoad;
 use treering_replication::node::Node;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,14 +55,14 @@ impl Balancer {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let (leader, _) = self.meta.leader_and_voters();
-            let inspect = |node: &Node| Some(node.id()) == leader && needs_balancing(node);
-            let Some(is_unbalanced) = driver.upgrade().map(|it| it.inspect(inspect)) else {
-                return;
-            };
+            let inspect = |node: &Node| (Some(node.id()) == leader).then(|| live_loads(node))?;
+            let Some(loads) = driver.upgrade().map(|it| it.inspect(inspect)) else { return };
+            let cluster = &self.meta.state().cluster;
+            let is_unbalanced = loads.is_some_and(|loads| needs_balancing(cluster, &loads));
             // Followers track the moves too, so that a new leader pauses after them.
-            let is_moving = self.meta.state().cluster.is_moving();
+            let is_moving = cluster.is_moving();
             if schedule.is_due(self.clock.now().steady_us, is_moving, is_unbalanced)
-                && let Err(reason) = self.balance().await
+                && let Err(reason) = self.balance(&mut schedule).await
             {
                 tracing::info!(reason, "the load is unbalanced, but balancing is postponed");
             }
@@ -69,7 +70,7 @@ impl Balancer {
     }
 
     /// Plans and commits one set of swaps. An error is the reason for not doing so now.
-    async fn balance(&self) -> Result<(), String> {
+    async fn balance(&self, schedule: &mut Schedule) -> Result<(), String> {
         let state = self.meta.state();
         let nodes: Vec<NodeId> = state.cluster.nodes().map(|node| node.id).collect();
         let addresses = self.meta.addresses();
@@ -89,7 +90,9 @@ impl Balancer {
             fetches.buffer_unordered(FETCH_COUNT_MAX).try_collect().await?;
         let epoch = state.cluster.epoch();
         let planning = tokio::task::spawn_blocking(move || balance::plan(&state.cluster, &reports));
-        let Some(plan) = planning.await.map_err(|error| error.to_string())? else {
+        let plan = planning.await.map_err(|error| error.to_string())?;
+        let is_confirmed = schedule.confirm(self.clock.now().steady_us, plan.as_ref());
+        let Some(plan) = plan else {
             tracing::debug!("the tablets are balanced; the nodes differ for other reasons");
             return Ok(());
         };
@@ -97,6 +100,9 @@ impl Balancer {
         if plan.swaps.is_empty() {
             tracing::info!(unit, nodes, "the load is unbalanced, but no replica swap would help");
             return Ok(());
+        }
+        if !is_confirmed {
+            return Err(format!("moving {} bytes requires a longer imbalance", plan.moved_bytes));
         }
         if self.meta.state().cluster.epoch() != epoch {
             return Err("the cluster changed during planning".to_owned());
@@ -117,17 +123,18 @@ impl Balancer {
     }
 }
 
-/// Returns whether all nodes are up, and their gossiped loads look unbalanced.
-fn needs_balancing(node: &Node) -> bool {
-    let cluster = node.cluster();
+/// Returns the gossiped loads, or `None` while a node is down.
+fn live_loads(node: &Node) -> Option<BTreeMap<NodeId, NodeLoad>> {
+    let loads = node.cluster().nodes().filter_map(|it| Some((it.id, node.load(it.id)?)));
+    node.down().next().is_none().then(|| loads.collect())
+}
+
+fn needs_balancing(cluster: &Cluster, loads: &BTreeMap<NodeId, NodeLoad>) -> bool {
     // Nothing can move if every node holds every tablet.
     let has_choice = cluster.keyspaces().any(|(_, keyspace)| {
         usize::from(keyspace.goal().replica_count()) < cluster.nodes().count()
     });
-    let loads = cluster.nodes().filter_map(|it| Some((it.id, node.load(it.id)?)));
-    has_choice
-        && node.down().next().is_none()
-        && balance::looks_unbalanced(cluster, &loads.collect())
+    has_choice && balance::looks_unbalanced(cluster, loads)
 }
 
 /// Converts a node's status to the planner's input, or returns why the node is not ready.

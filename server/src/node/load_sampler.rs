@@ -63,8 +63,11 @@ impl LoadSampler {
                 self.sample(&driver);
                 self
             });
-            let Ok(sampler) = sampling.await else { return };
-            self = sampler;
+            match sampling.await {
+                Ok(sampler) => self = sampler,
+                Err(error) if error.is_cancelled() => return,
+                Err(error) => return tracing::error!(%error, "load sampling has stopped"),
+            }
         }
     }
 

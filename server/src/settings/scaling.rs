@@ -109,10 +109,15 @@ impl PartialScaling {
     pub fn complete(self) -> Result<Scaling> {
         let move_bandwidth = match self.move_bandwidth.as_deref() {
             None | Some("auto") => MoveBandwidth::Auto,
-            Some(text) => MoveBandwidth::Fixed(parse_bytes(text).ok_or_else(|| {
-                let detail = format!("invalid size {text:?}; use auto, 0 or a size such as 64MiB");
-                Error::setting("move-bandwidth", detail)
-            })?),
+            Some(text) => MoveBandwidth::Fixed(
+                parse_bytes(text).filter(|bytes| !(1..64 << 10).contains(bytes)).ok_or_else(
+                    || {
+                        let detail =
+                            format!("invalid size {text:?}; use auto, 0 or at least 64KiB");
+                        Error::setting("move-bandwidth", detail)
+                    },
+                )?,
+            ),
         };
         if let Some(cores) = self.cpu_limit.filter(|cores| !(0.001..=1e6).contains(cores)) {
             let detail = format!("{cores} is out of range; use 0.001 to 1000000 cores");

@@ -199,6 +199,9 @@ impl Copies {
         let source = copy.next_source(cx, has_enough);
         let now_us = cx.now.steady_us;
         let delay_us = cx.load.moves.delay_us(now_us);
+        // Restoring the replicas of a dead node is more urgent than foreground latency.
+        let is_degraded = copy.sources.iter().any(|node| cx.cluster.node(*node).is_none());
+        copy.is_throttled &= !(is_degraded && cx.load.moves.is_automatic());
         if copy.is_throttled && source.is_some() && delay_us > 0 {
             // The limit may change, so every tick checks again.
             copy.next_step_us = now_us;
