@@ -158,7 +158,7 @@ impl fmt::Display for Step {
         let names = machine_names(&self.members);
         match self.phase {
             Phase::Provision { count, .. } => {
-                write!(f, "adding {}; requested {names}", super::counted(count, "node"))
+                write!(f, "adding {}; requested {names} so far", super::counted(count, "node"))
             }
             Phase::Drain { .. } => write!(f, "draining {names}"),
             Phase::Rebalance => write!(f, "moving tablets to {names}"),

@@ -336,7 +336,8 @@ impl Quorum {
                 repair.exchanges.start(cx, io, request);
             }
             Some(RepairOutcome::HandoffExchanged { tablet, is_equal }) => {
-                handoffs.on_exchanged(cx, io, replica, tablet, is_equal)
+                let request = handoffs.on_exchanged(cx, io, replica, tablet, is_equal);
+                repair.exchanges.start(cx, io, request);
             }
             Some(RepairOutcome::Purged(purge)) => {
                 let first_unstored = coordinator.first_unstored_dot(cx.node);

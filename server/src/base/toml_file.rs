@@ -10,7 +10,7 @@ use std::path::Path;
 /// The file is UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. Bytes of another
 /// encoding are accepted in comments only. Errors fit on one line and give the line number.
 pub(crate) fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T> {
-    parse_keys(path, bytes, |_| true)
+    parse_keys(path, bytes, &[], |_| true)
 }
 
 /// Like [`parse`], but parses the top-level `keys` as `U`, and the others as `T`.
@@ -19,13 +19,15 @@ pub(crate) fn parse_split<T: DeserializeOwned, U: DeserializeOwned>(
     bytes: &[u8],
     keys: &[&str],
 ) -> Result<(T, U)> {
-    let others = parse_keys(path, bytes, |key| !keys.contains(&key))?;
-    Ok((others, parse_keys(path, bytes, |key| keys.contains(&key))?))
+    let others = parse_keys(path, bytes, keys, |key| !keys.contains(&key))?;
+    Ok((others, parse_keys(path, bytes, &[], |key| keys.contains(&key))?))
 }
 
+/// Parses the wanted keys. The error for an unknown key also lists `other_keys` as valid.
 fn parse_keys<T: DeserializeOwned>(
     path: &Path,
     bytes: &[u8],
+    other_keys: &[&str],
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<T> {
     let text = decode(bytes);
@@ -42,6 +44,10 @@ fn parse_keys<T: DeserializeOwned>(
         T::deserialize(toml::de::Deserializer::from(table))
     });
     parsed.map_err(|error| match error.span() {
+        Some(span) if error.message().starts_with("unknown field") => {
+            let others: String = other_keys.iter().map(|key| format!(", `{key}`")).collect();
+            error_at(span.start, &format!("{}{others}", error.message()))
+        }
         Some(span) => error_at(span.start, error.message()),
         None => Error::setting(path.display().to_string(), error.message()),
     })

@@ -101,7 +101,10 @@ impl Serve {
     fn settings(self) -> Result<(Settings, Scaling)> {
         let file = self.config.map(|path| PartialScaling::read_all(&path)).transpose()?;
         let (settings, scaling) = file.unwrap_or_default();
-        Ok((self.overrides.or(settings).complete()?, self.scaling.or(scaling).complete()?))
+        let settings = self.overrides.or(settings).complete()?;
+        let scaling = self.scaling.or(scaling).complete()?;
+        scaling.check(&settings)?;
+        Ok((settings, scaling))
     }
 }
 

@@ -152,7 +152,7 @@ impl Target {
             Exit::Unreachable.with_message(format!(
                 "cannot reach any node: {}; start one with `treering serve`, or specify another \
                  with --node HOST:PORT. If the node uses TLS, pass --ca and connect by a name in \
-                 its certificate",
+                 its certificate. A running node may be waiting for its cluster; see its log",
                 unreachable.join(", ")
             ))
         }))

@@ -82,6 +82,21 @@ impl Serialize for MoveBandwidth {
     }
 }
 
+impl Scaling {
+    /// Checks the settings that depend on those of the node.
+    pub(crate) fn check(&self, settings: &super::Settings) -> Result<()> {
+        let client = format!("{}:{}", settings.advertise, settings.listen.port());
+        if self.founders.contains(&client) && settings.listen.port() != settings.peer_listen.port()
+        {
+            let port = settings.peer_listen.port();
+            let detail =
+                format!("{client} is this node's client port; list peer ports, such as {port}");
+            return Err(Error::setting("founders", detail));
+        }
+        Ok(())
+    }
+}
+
 impl Default for Scaling {
     fn default() -> Scaling {
         PartialScaling::default().complete().expect("the defaults are valid")
@@ -135,13 +150,46 @@ impl PartialScaling {
             );
             return Err(Error::setting("provisioner", detail));
         }
+        let founders = check_peer_addresses("founders", &self.founders.unwrap_or_default())?;
+        if let Some(index) = (1..founders.len()).find(|it| founders[..*it].contains(&founders[*it]))
+        {
+            let detail = format!("{:?} is listed twice; list each node once", founders[index]);
+            return Err(Error::setting("founders", detail));
+        }
         Ok(Scaling {
-            founders: check_peer_addresses("founders", &self.founders.unwrap_or_default())?,
+            founders,
             balance: self.balance.unwrap_or(true),
             move_bandwidth,
             cpu_limit: self.cpu_limit,
             provisioner,
             program: None,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn error_of(text: &str) -> String {
+        let parsed = crate::base::toml_file::parse_split(Path::new("f"), text.as_bytes(), &KEYS);
+        let checked = parsed.and_then(|(settings, scaling): (PartialSettings, PartialScaling)| {
+            scaling.complete()?.check(&settings.complete()?)
+        });
+        checked.unwrap_err().to_string()
+    }
+
+    #[test]
+    fn invalid_settings_are_rejected_with_the_cause() {
+        for (text, cause) in [
+            ("balance = true\ncpu_limit = 1", "line 2: unknown field `cpu_limit`"),
+            ("cpu_limit = 1", "`cpu-limit`"),
+            ("cpu-limit = nan", "out of range"),
+            ("move-bandwidth = '64'", "at least 64KiB"),
+            ("founders = ['a:1', 'b:1', 'a:1']", "listed twice"),
+            ("founders = ['127.0.0.1:4200']", "client port"),
+        ] {
+            assert!(error_of(text).contains(cause), "{}", error_of(text));
+        }
     }
 }

@@ -1,8 +1,9 @@
 //! Hands off and drops the tablets (token ranges) that this node no longer replicates, one at a
 //! time.
 //!
-//! The node runs a Merkle tree exchange with a current replica before it drops a tablet. This
-//! preserves the writes that only this node acknowledged; the new replicas have copied all others.
+//! The node runs a Merkle tree exchange with 2 current replicas before it drops a tablet. This
+//! preserves the writes that only a minority acknowledged; the new replicas have copied all others.
+//! With a single exchange, a write that was on this node and on that replica would lose a copy.
 
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
@@ -38,6 +39,8 @@ pub(crate) struct Handoffs {
     /// dots (write versions) in them.
     dropped_tablets: BTreeSet<TabletId>,
     is_busy: bool,
+    /// The replica for the second exchange of the current handoff, if that is still to come.
+    second_peer: Option<NodeId>,
     /// The tablet tried last. Trying them in turn keeps a stuck one from blocking the others.
     last_tried: Option<TabletId>,
     next_attempt_us: u64,
@@ -118,15 +121,14 @@ impl Handoffs {
                 // Most tablets are empty, so continue without waiting for the next tick.
                 self.probe_next(cx, io, replica);
             }
-            (HandoffCall::Probe(_), Ok(_)) => match replicas
-                .all()
-                .find(|node| cx.is_reachable(*node))
-            {
-                Some(peer) => {
+            (HandoffCall::Probe(_), Ok(_)) => {
+                let mut reachable = replicas.all().filter(|node| cx.is_reachable(*node));
+                if let Some(peer) = reachable.next() {
+                    self.second_peer = reachable.next();
                     return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Handoff });
                 }
-                None => self.back_off(cx),
-            },
+                self.back_off(cx);
+            }
             (HandoffCall::Drop(_), Ok(_)) if !is_replica => {
                 self.is_busy = false;
                 self.empty_tablets.insert(tablet);
@@ -136,7 +138,7 @@ impl Handoffs {
         None
     }
 
-    /// Drops the tablet if a current replica now has all its records.
+    /// Returns the second exchange, or drops the tablet if the replicas now have all its records.
     pub(crate) fn on_exchanged(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -144,7 +146,7 @@ impl Handoffs {
         replica: &mut Replica,
         tablet: TabletId,
         is_equal: bool,
-    ) {
+    ) -> Option<ExchangeRequest> {
         // After a restart with an older epoch, this node would be a replica with an empty tablet.
         let is_epoch_stored = cx.is_current(tablet, cx.saved_epoch);
         if !is_equal
@@ -152,7 +154,15 @@ impl Handoffs {
             || replica.is_busy(cx, tablet)
             || cx.members(tablet).contains(cx.node)
         {
-            return self.back_off(cx);
+            self.back_off(cx);
+            return None;
+        }
+        if let Some(peer) = self.second_peer.take() {
+            if !cx.members(tablet).contains(peer) {
+                self.back_off(cx);
+                return None;
+            }
+            return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Handoff });
         }
         self.dropped_tablets.insert(tablet);
         let changes = replica.tablets.drop_tablet(cx, tablet);
@@ -162,6 +172,7 @@ impl Handoffs {
             HandoffCall::Drop(tablet),
             StoreRequest::Write { changes, is_synced: false },
         );
+        None
     }
 
     /// Reports to a round leader whether this node has handed off all its records of the tablet.
