@@ -93,7 +93,7 @@ fn idle_traffic_and_detection_time_hold_at_100_nodes() {
 }
 
 #[test]
-#[ignore = "takes several minutes"]
+#[ignore = "takes about 15 minutes"]
 fn idle_traffic_and_detection_time_hold_at_500_nodes() {
     check_sizes(&[10, 100, 500], 20, 120);
 }
