@@ -6,6 +6,7 @@
 mod load;
 mod until_revoked;
 
+use super::authorize::authorize_cluster_call;
 use super::response::{denial_error, new_error, to_status};
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
@@ -107,14 +108,7 @@ fn parse_factor(
 impl AdminService {
     /// Checks that the caller has the cluster-wide permission `right`.
     fn authorize<T>(&self, request: &Request<T>, right: Right) -> Result<(), Status> {
-        if self.is_for_nodes && right != Right::Read {
-            return Err(Status::permission_denied(
-                "this call is not available on the peer port; connect to the client port",
-            ));
-        }
-        let Some(tokens) = &self.tokens else { return Ok(()) };
-        let allowed = tokens.grant(request.metadata()).and_then(|grant| grant.check(right, None));
-        allowed.map_err(|denial| to_status(denial_error(&denial)))
+        authorize_cluster_call(self.tokens.as_deref(), self.is_for_nodes, request, right)
     }
 
     /// Returns a future that resolves to the error for the caller once it loses `right`.

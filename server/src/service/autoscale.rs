@@ -1,6 +1,7 @@
 //! The `Autoscale` gRPC service, which `treering autoscale` calls.
 
-use super::response::{denial_error, new_error, to_status};
+use super::authorize::authorize_cluster_call;
+use super::response::{new_error, to_status};
 use crate::autoscale::Activity;
 use crate::base::wire::v1::autoscale_client::AutoscaleClient;
 use crate::base::wire::v1::autoscale_server::Autoscale;
@@ -37,14 +38,7 @@ pub(crate) struct AutoscaleService {
 
 impl AutoscaleService {
     fn authorize<T>(&self, request: &Request<T>, right: Right) -> Result<(), Status> {
-        if self.is_for_nodes && right != Right::Read {
-            return Err(Status::permission_denied(
-                "this call is not available on the peer port; connect to the client port",
-            ));
-        }
-        let Some(tokens) = &self.tokens else { return Ok(()) };
-        let allowed = tokens.grant(request.metadata()).and_then(|grant| grant.check(right, None));
-        allowed.map_err(|denial| to_status(denial_error(&denial)))
+        authorize_cluster_call(self.tokens.as_deref(), self.is_for_nodes, request, right)
     }
 
     /// Returns the leader's status, or else the part that this node knows.

@@ -2,6 +2,7 @@
 //! `Peer` for other nodes.
 
 mod admin;
+mod authorize;
 mod autoscale;
 mod calls;
 mod framing;
