@@ -144,12 +144,21 @@ pub struct Options {
     pub error_if_exists: bool,
     /// Number of background threads for flushes and compactions, from 1 to 64.
     ///
-    /// The threads run at low priority. They are also throttled while the process uses more than
-    /// 80% of its cores, because a container that exhausts its CPU quota has all of its threads
-    /// paused.
+    /// The threads run at low priority. See also
+    /// [`throttle_background_cpu`](Options::throttle_background_cpu).
     ///
     /// Default: `None`, which uses the number of cores, clamped to between 2 and 16.
     pub background_jobs: Option<usize>,
+    /// If true, flushes and compactions sleep while the process uses more than 80% of its CPU
+    /// quota, or of its cores if it has no quota.
+    ///
+    /// A container that exhausts its quota has all of its threads paused, whatever their priority.
+    /// Throttling avoids those pauses, at the cost of some write throughput. Enable it for a quota
+    /// that the process cannot see, such as one on the virtual machine that it runs in.
+    ///
+    /// Default: `None`, which throttles only if, when the database is opened, the process's cgroup
+    /// (v1 or v2) or an ancestor has a quota of fewer cores than the process can run on.
+    pub throttle_background_cpu: Option<bool>,
     /// The I/O backend for file access.
     ///
     /// Default: [`IoBackend::Auto`].
@@ -216,6 +225,7 @@ impl Default for Options {
             create_if_missing: true,
             error_if_exists: false,
             background_jobs: None,
+            throttle_background_cpu: None,
             io: IoBackend::Auto,
             direct_io: false,
             max_open_files: None,

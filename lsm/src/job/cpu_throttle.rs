@@ -1,12 +1,11 @@
-//! CPU throttling for background jobs: flushes and compactions sleep while the process uses more
-//! than 80% of its cores.
+//! CPU throttling for background jobs: under a CPU quota, flushes and compactions sleep while the
+//! process uses more than 80% of it.
 //!
-//! Low thread priority is not enough. Containers and virtual machines receive CPU as a quota per
-//! 100 ms period, which also pays for the work of the kernel and of virtual devices. When the quota
-//! is exhausted, every thread is paused until the next period, regardless of priority. Throttled
-//! jobs fall behind instead, and the [`write_controller`](super::write_controller) turns that
-//! backlog into short write delays. CockroachDB limits background work with its elastic CPU tokens
-//! for a similar reason.
+//! Low thread priority is not enough there. A container receives CPU as a quota per 100 ms period,
+//! which also pays for the work of the kernel. When the quota is exhausted, every thread is paused
+//! until the next period, regardless of priority. Throttled jobs fall behind instead, and the
+//! [`write_controller`](super::write_controller) turns that backlog into short write delays.
+//! CockroachDB limits background work with its elastic CPU tokens for a similar reason.
 //!
 //! Guarantees:
 //! 1. One call to [`CpuThrottle::pause`] sleeps for at most [`THROTTLE_SLEEP`], so jobs always make
@@ -16,11 +15,13 @@
 //! 3. Jobs are not throttled while a caller waits for a flush that it requested, or if the clock
 //!    does not report CPU time.
 //!
-//! The throttle ignores other processes and fractional cores. A quota is rounded down to whole
-//! cores, with a minimum of 1.
+//! Without a quota, the throttle would only cost throughput, so it is off unless
+//! [`Options::throttle_background_cpu`](crate::Options::throttle_background_cpu) enables it. It
+//! ignores other processes that share the quota.
 
 use crate::base::clock::Clock;
 use crate::base::sync::Mutex;
+use crate::job::cpu_quota::effective_quota;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -42,7 +43,8 @@ const RETRY_PERIOD_SECS: u64 = 8;
 #[derive(Debug)]
 pub struct CpuThrottle {
     clock: Arc<dyn Clock>,
-    budget: Mutex<CpuBudget>,
+    /// `None` if throttling is disabled.
+    budget: Option<Mutex<CpuBudget>>,
     bypass_count: AtomicUsize,
 }
 
@@ -69,10 +71,25 @@ struct CpuBudget {
 }
 
 impl CpuThrottle {
-    /// Creates a throttle for a process that may use `cores` cores.
-    pub fn new(clock: Arc<dyn Clock>, cores: usize) -> CpuThrottle {
-        let budget = CpuBudget { cores: cores as f64, ..CpuBudget::default() };
-        CpuThrottle { clock, budget: Mutex::new(budget), bypass_count: AtomicUsize::new(0) }
+    /// Creates a throttle for a process that may use `cores` cores. With `None`, it never sleeps.
+    pub fn new(clock: Arc<dyn Clock>, cores: Option<f64>) -> CpuThrottle {
+        let budget = cores.map(|cores| Mutex::new(CpuBudget { cores, ..CpuBudget::default() }));
+        CpuThrottle { clock, budget, bypass_count: AtomicUsize::new(0) }
+    }
+
+    /// Creates the throttle for this process, which has `cores` cores. If `is_enabled` is `None`,
+    /// the throttle is enabled only under a cgroup CPU quota.
+    pub fn for_process(
+        clock: Arc<dyn Clock>,
+        is_enabled: Option<bool>,
+        cores: usize,
+    ) -> CpuThrottle {
+        let cores = match is_enabled {
+            None => effective_quota(),
+            Some(true) => Some(effective_quota().unwrap_or(cores as f64)),
+            Some(false) => None,
+        };
+        CpuThrottle::new(clock, cores)
     }
 
     /// Disables throttling until the guard is dropped. Used by callers that wait for a job and may
@@ -85,10 +102,12 @@ impl CpuThrottle {
     /// Sleeps if the process is over its CPU share, and yields otherwise. A job should call this
     /// after about every millisecond of work.
     pub fn pause(&self) {
-        let cpu = self.clock.process_cpu();
-        let may_sleep = !cpu.is_zero() && self.bypass_count.load(Ordering::Relaxed) == 0;
-        if may_sleep && self.budget.lock().update(self.clock.now(), cpu) {
-            return self.clock.sleep(THROTTLE_SLEEP);
+        if let Some(budget) = &self.budget {
+            let cpu = self.clock.process_cpu();
+            let may_sleep = !cpu.is_zero() && self.bypass_count.load(Ordering::Relaxed) == 0;
+            if may_sleep && budget.lock().update(self.clock.now(), cpu) {
+                return self.clock.sleep(THROTTLE_SLEEP);
+            }
         }
         // Without the yield, a foreground thread waiting for this core would not run until the next
         // scheduler tick, which raises tail latency.
@@ -180,7 +199,7 @@ mod tests {
 
     #[test]
     fn bypass_disables_throttling() {
-        let throttle = CpuThrottle::new(Arc::<OverloadedClock>::default(), 2);
+        let throttle = CpuThrottle::new(Arc::<OverloadedClock>::default(), Some(2.0));
         let pause_sleeps = || {
             let start = throttle.clock.now();
             throttle.pause();
@@ -190,6 +209,18 @@ mod tests {
         assert!(!pause_sleeps());
         drop(bypass);
         assert!(pause_sleeps());
+    }
+
+    #[test]
+    fn jobs_sleep_only_under_a_quota_or_on_request() {
+        let sleeps = |is_enabled| {
+            let clock = Arc::<OverloadedClock>::default();
+            let start = clock.now();
+            CpuThrottle::for_process(clock.clone(), is_enabled, 2).pause();
+            clock.now() - start >= THROTTLE_SLEEP
+        };
+        assert!(sleeps(Some(true)) && !sleeps(Some(false)));
+        assert_eq!(sleeps(None), effective_quota().is_some());
     }
 
     #[test]

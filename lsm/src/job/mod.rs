@@ -5,6 +5,7 @@
 
 pub mod compact;
 pub mod counters;
+mod cpu_quota;
 pub mod cpu_throttle;
 pub mod filter_runner;
 pub mod flush;

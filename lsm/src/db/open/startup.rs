@@ -129,7 +129,11 @@ pub(crate) fn open(
         direct: options.direct_io,
         cache: Arc::clone(&table_context.cache),
         read_activity: ReadActivity::default(),
-        cpu_throttle: CpuThrottle::new(Arc::clone(&environment.clock), core_count()),
+        cpu_throttle: CpuThrottle::for_process(
+            Arc::clone(&environment.clock),
+            options.throttle_background_cpu,
+            core_count(),
+        ),
         next_file_number: AtomicU64::new(
             versions.next_file_number().max(highest_existing_number + 1),
         ),
