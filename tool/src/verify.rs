@@ -62,6 +62,10 @@ fn verify_file(file: &Path) -> Result<String, CommandError> {
     let (database, kind) = Database::from_file(file)?;
     match kind {
         Some(FileKind::Table(number)) => Ok(check_line(&database.open_table(number)?.verify()?)),
+        Some(FileKind::Blob(number)) => {
+            let check = treering_lsm::file::blob::verify(&database.disk, file, number.0)?;
+            Ok(format!("{}, {}", format_count(check.values, "value"), format_bytes(check.bytes)))
+        }
         Some(FileKind::Manifest(number)) => verify_manifest(&database, number),
         Some(FileKind::Current) => {
             match manifest_walk::read_current(&database.disk, &database.path)? {

@@ -37,7 +37,7 @@ fn seeds() -> Vec<Vec<u8>> {
         raw_key_bytes: 30,
         raw_value_bytes: 3000,
         applied: 250,
-        ingested: None,
+        ..TableInfo::default()
     };
     let numbers = VersionEdit {
         next_file_number: Some(300),

@@ -35,6 +35,9 @@ pub enum Kind {
     Merge = 3,
 }
 
+/// The kind byte of a put whose value is in a blob file. It occurs only in tables.
+const BLOB_POINTER: u8 = 4;
+
 impl Kind {
     /// Decodes the kind of a batch operation. Returns `None` for an unknown kind.
     #[inline]
@@ -48,11 +51,14 @@ impl Kind {
         }
     }
 
-    /// Decodes the kind of a block entry. Like `from_u8`, but also rejects `DeleteRange`, which
-    /// never occurs in a block.
+    /// Decodes the kind of a block entry. Like `from_u8`, but rejects `DeleteRange`, which never
+    /// occurs in a block, and accepts a blob pointer as a put.
     #[inline]
     pub fn from_entry_byte(byte: u8) -> Option<Kind> {
-        Kind::from_u8(byte).filter(|&kind| kind != Kind::DeleteRange)
+        match byte {
+            BLOB_POINTER => Some(Kind::Put),
+            _ => Kind::from_u8(byte).filter(|&kind| kind != Kind::DeleteRange),
+        }
     }
 }
 
@@ -90,8 +96,20 @@ impl Tag {
         self.0 as u8
     }
 
+    /// Returns the tag of a put with this sequence number whose value is in a blob file.
+    #[inline]
+    pub fn as_blob_pointer(self) -> Tag {
+        Tag(self.0 & !0xff | u64::from(BLOB_POINTER))
+    }
+
+    /// Returns true if the entry is a put that stores a pointer into a blob file as its value.
+    #[inline]
+    pub fn is_blob_pointer(self) -> bool {
+        self.kind_byte() == BLOB_POINTER
+    }
+
     /// Returns the entry's kind, which is never `DeleteRange`. Decoders reject unknown kinds, so
-    /// every byte other than `Delete` and `Merge` is treated as `Put`.
+    /// every byte other than `Delete` and `Merge` is treated as `Put`, including a blob pointer.
     #[inline]
     pub fn kind(self) -> Kind {
         const DELETE: u8 = Kind::Delete as u8;

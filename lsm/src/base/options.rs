@@ -391,6 +391,25 @@ pub struct KeyspaceOptions {
     ///
     /// Default: `None`, which disables prefix filtering.
     pub prefix_bytes: Option<u16>,
+    /// Values of at least this many bytes are stored in blob files, and tables hold only pointers
+    /// to them (value separation). Must be at least 16. `None` stores all values in tables.
+    ///
+    /// Compactions then rewrite the pointers instead of the values, which makes writes of large
+    /// values several times cheaper. In exchange, an uncached get reads two blocks, a scan reads
+    /// from many files, and each value is compressed alone, with the last level's algorithm.
+    ///
+    /// Blob files are split at `table_bytes` and garbage collected in the background: when 50% of a
+    /// file is overwritten or deleted, or 20% once writes are idle. A change of this option applies
+    /// to the values that flushes and compactions write from then on.
+    ///
+    /// Default: 768.
+    pub blob_min_bytes: Option<u32>,
+    /// Number of bytes at the start of each value in a blob file that are also stored with its
+    /// pointer, up to 1,024. [`Keyspace::inline_only`](crate::Keyspace::inline_only) reads them
+    /// without touching the blob file.
+    ///
+    /// Default: 0.
+    pub blob_inline_bytes: u16,
 }
 
 impl Default for KeyspaceOptions {
@@ -407,6 +426,8 @@ impl Default for KeyspaceOptions {
             merge_operator: None,
             ttl: None,
             prefix_bytes: None,
+            blob_min_bytes: Some(768),
+            blob_inline_bytes: 0,
         }
     }
 }
@@ -461,6 +482,12 @@ impl KeyspaceOptions {
             "ttl",
             "must be between 1 second and 100 years",
         )?;
+        check(
+            self.blob_min_bytes.is_none_or(|bytes| bytes >= 16),
+            "blob_min_bytes",
+            "must be at least 16, or None to disable blob files",
+        )?;
+        check(self.blob_inline_bytes <= 1024, "blob_inline_bytes", "must be at most 1024")?;
         let prefix_is_valid = |bytes: u16| {
             (1..=PREFIX_BYTES_MAX).contains(&bytes) && self.filter != FilterPolicy::None
         };

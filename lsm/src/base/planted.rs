@@ -101,6 +101,8 @@ bugs! {
         "a checkpoint omits the contents of the memtables";
     LargeBatchKeepsFirstWrite = "large-batch-keeps-first-write":
         "a large batch keeps the first operation on a key instead of the last";
+    BlobReferenceOmitted = "blob-reference-omitted":
+        "a table does not record one of the blob files that it refers to";
     PhantomsIgnored = "phantoms-ignored":
         "a serializable transaction does not validate the ranges that it read";
     FilterOmitsKey = "filter-omits-key":

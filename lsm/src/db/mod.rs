@@ -44,7 +44,7 @@ mod stats;
 mod transaction;
 mod write;
 
-pub use api::{CorruptRange, Db, Keyspace, Range, WriteBatch};
+pub use api::{CorruptRange, Db, InlineValues, Keyspace, Range, WriteBatch};
 pub use async_read::{GetFuture, MultiGetFuture};
 pub use bulk::{IngestOptions, SstFile, SstFileWriter};
 pub use change_feed::{Change, ChangeFeed, ChangeSet};

@@ -1,6 +1,8 @@
-//! Readers and writers for the files of a database: tables (SSTs), the WAL, the manifest and change
-//! files. Their byte layouts are in [`format`](mod@crate::format).
+//! Readers and writers for the files of a database: tables (SSTs), blob files, the WAL, the
+//! manifest and change files. Their byte layouts are in [`format`](mod@crate::format).
 
+pub mod blob;
+pub(crate) mod block_source;
 pub mod bounds;
 pub mod change_file;
 pub mod copy;

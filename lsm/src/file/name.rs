@@ -5,6 +5,7 @@
 //! CURRENT           names the current manifest
 //! MANIFEST-000001   log of version edits
 //! 000012.sst        table with file number 12
+//! 000013.blob       blob file with file number 13
 //! 000003.wal        WAL segment, slot 3 (recycled in place where writes are synced)
 //! 000120.chg        change file that begins with sequence number 120
 //! RING              WAL ring buffer: the newest WAL bytes, memory-mapped
@@ -16,6 +17,7 @@
 
 use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::limits::NUMBER_MAX;
+use crate::format::table_info::TableInfo;
 use std::path::{Path, PathBuf};
 
 /// Name of the lock file.
@@ -45,6 +47,8 @@ pub enum FileKind {
     Manifest(FileNumber),
     /// `n.sst`.
     Table(FileNumber),
+    /// `n.blob`.
+    Blob(FileNumber),
     /// `n.wal`, the WAL segment file with slot number n.
     Wal(u64),
     /// `n.chg`, the change file whose first sequence number is n.
@@ -57,9 +61,48 @@ pub enum FileKind {
     Temporary,
 }
 
+/// An immutable file that holds keys or values.
+#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub enum DataFile {
+    /// A table.
+    Table(FileNumber),
+    /// A blob file.
+    Blob(FileNumber),
+}
+
+impl DataFile {
+    /// Parses the name of a table or a blob file.
+    pub fn parse(name: &str) -> Option<DataFile> {
+        match parse(name)? {
+            FileKind::Table(number) => Some(DataFile::Table(number)),
+            FileKind::Blob(number) => Some(DataFile::Blob(number)),
+            _ => None,
+        }
+    }
+
+    /// Returns the file's path within `directory`.
+    pub fn path(self, directory: &Path) -> PathBuf {
+        match self {
+            DataFile::Table(number) => table(directory, number),
+            DataFile::Blob(number) => blob(directory, number),
+        }
+    }
+}
+
 /// Returns the path of a table.
 pub fn table(directory: &Path, number: FileNumber) -> PathBuf {
     directory.join(format!("{:06}.sst", number.0))
+}
+
+/// Returns the path of a blob file.
+pub fn blob(directory: &Path, number: FileNumber) -> PathBuf {
+    directory.join(format!("{:06}.blob", number.0))
+}
+
+/// Returns the paths of a new table and of the blob files that were written with it.
+pub fn new_files(directory: &Path, info: &TableInfo) -> Vec<PathBuf> {
+    let blobs = info.new_blob_files().map(|file| blob(directory, FileNumber(file.number)));
+    blobs.chain([table(directory, FileNumber(info.table_id))]).collect()
 }
 
 /// Returns the path of a manifest.
@@ -115,6 +158,9 @@ pub fn parse(name: &str) -> Option<FileKind> {
     }
     if let Some(rest) = name.strip_suffix(".sst") {
         return number(rest).map(|n| FileKind::Table(FileNumber(n)));
+    }
+    if let Some(rest) = name.strip_suffix(".blob") {
+        return number(rest).map(|n| FileKind::Blob(FileNumber(n)));
     }
     if let Some(rest) = name.strip_suffix(".wal") {
         return number(rest).map(FileKind::Wal);

@@ -13,7 +13,7 @@
 //!
 //! The [`version`](crate::version) module decides when tables are opened and closed.
 
-mod buffer_pool;
+pub(in crate::file) mod buffer_pool;
 mod corrupt_blocks;
 mod large;
 mod tail;
@@ -44,21 +44,12 @@ use crate::io::{
 };
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
-use buffer_pool::{recycle_buffer, take_buffer};
+use buffer_pool::{recycle_buffer, take_buffer, with_scratch};
 use corrupt_blocks::CorruptBlocks;
 pub(crate) use corrupt_blocks::KeyBounds;
-use std::cell::RefCell;
 use std::path::Path;
 use std::sync::Arc;
 use tail::Tail;
-
-/// Size limit of the per-thread read buffer. Larger blocks use a temporary buffer.
-const SCRATCH_BYTES_MAX: usize = 1 << 20;
-
-thread_local! {
-    /// Holds a stored block until it is decompressed into its own allocation.
-    static SCRATCH: RefCell<AlignedBuffer> = RefCell::new(AlignedBuffer::with_capacity(16 << 10));
-}
 
 /// Number of blocks sampled by [`TableReader::cached_fraction`].
 const SAMPLE_BLOCK_COUNT: usize = 64;
@@ -526,25 +517,13 @@ impl TableReader {
         consume: impl FnOnce(&[u8]) -> Result<T>,
     ) -> Result<T> {
         let (offset, length) = self.aligned_range(handle);
-        let read_into = |buffer: &mut AlignedBuffer| {
-            buffer.set_length(length);
+        with_scratch(length, |buffer| {
             let block_start = self.offset_in_read(handle);
             let end = block_start + handle.bytes as usize;
             let bytes_read = read_full(&*self.file, offset, buffer)
                 .map_err(|error| self.io_error("read", error))?;
             let stored = buffer[..bytes_read].get(block_start..end);
             consume(stored.ok_or_else(|| self.truncation_error(handle))?)
-        };
-        // Shuttle runs all its threads on one OS thread, so they would share the thread-local
-        // buffer.
-        if length > SCRATCH_BYTES_MAX || cfg!(shuttle) {
-            return read_into(&mut AlignedBuffer::with_capacity(length));
-        }
-        SCRATCH.with_borrow_mut(|scratch| {
-            if scratch.capacity() < length {
-                *scratch = AlignedBuffer::with_capacity(length.next_power_of_two());
-            }
-            read_into(scratch)
         })
     }
 

@@ -32,7 +32,7 @@ use crate::format::filter::{self, FILTER_ALIGN, Hashes};
 use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::{self, BuiltIndex, IndexBuilder, separator};
 use crate::format::properties::{Properties, is_large_block};
-use crate::format::table_info::TableInfo;
+use crate::format::table_info::{BlobReference, TableInfo};
 use crate::io::Disk;
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
@@ -189,6 +189,7 @@ impl TableWriter {
         let info = &mut self.info;
         info.entry_count += 1;
         info.tombstone_count += u64::from(tag.kind() == Kind::Delete);
+        info.blob_count += u64::from(tag.is_blob_pointer());
         info.sequence_min = info.sequence_min.min(tag.sequence());
         info.sequence_max = info.sequence_max.max(tag.sequence());
         info.raw_key_bytes += key.len() as u64;
@@ -317,6 +318,17 @@ impl TableWriter {
             + self.index.byte_length()
             + 2 * self.block.bytes();
         bytes as u64
+    }
+
+    /// Records the blob files that the added pointers refer to, in the order of their numbers.
+    pub fn set_blob_references(&mut self, references: Vec<BlobReference>) {
+        self.info.blob_bytes = references.iter().map(|reference| reference.bytes).sum();
+        self.info.blob_references = references;
+    }
+
+    /// Records the size of the added entries that only snapshots can see.
+    pub fn set_snapshot_bytes(&mut self, bytes: u64) {
+        self.info.snapshot_bytes = bytes;
     }
 
     /// Writes the tail and syncs the file.

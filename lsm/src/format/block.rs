@@ -189,6 +189,32 @@ impl Block {
         Ok(block)
     }
 
+    /// Wraps a value from a blob file, so that the block cache can hold it. The result has no
+    /// entries, so no search finds anything in it.
+    pub(crate) fn from_value(bytes: Vec<u8>) -> Block {
+        Block {
+            bytes,
+            tag_min: 0,
+            tag_mask: 0,
+            entries_bytes: 0,
+            count: 0,
+            tags_offset: 0,
+            heads_offset: 0,
+            fingerprints_offset: 0,
+            prefix_length: 0,
+            offset_width: 0,
+            tag_width: 0,
+            restart_shift: 0,
+            reclaim: None,
+        }
+    }
+
+    /// Returns the value that was passed to [`Block::from_value`].
+    #[inline]
+    pub(crate) fn as_value(&self) -> &[u8] {
+        &self.bytes
+    }
+
     /// Checks in one pass that the entries are contiguous, in bounds and sorted, and share no more
     /// bytes than their restart key has. Also overwrites each length in the suffix column with the
     /// offset of that entry's header.

@@ -315,28 +315,16 @@ fn encode_options(options: &KeyspaceOptions, expires_from: SequenceNumber, out: 
     put_varint(out, options.level_base_bytes);
     put_varint(out, u64::from(options.level_fanout));
     put_varint(out, u64::from(options.level0_tables));
-    // The remaining fields are optional. Trailing fields that are unset are omitted.
-    let optional_field_count = match options {
-        _ if expires_from > 0 => 4,
-        KeyspaceOptions { prefix_bytes: Some(_), .. } => 3,
-        KeyspaceOptions { ttl: Some(_), .. } => 2,
-        KeyspaceOptions { merge_operator: Some(_), .. } => 1,
-        _ => 0,
-    };
-    if optional_field_count >= 1 {
-        put_prefixed(out, options.merge_operator.as_deref().unwrap_or_default().as_bytes());
-    }
-    if optional_field_count >= 2 {
-        put_varint(out, options.ttl.map_or(0, |ttl| ttl.as_millis() as u64));
-    }
-    if optional_field_count >= 3 {
-        put_varint(out, u64::from(options.prefix_bytes.unwrap_or_default()));
-    }
-    if optional_field_count >= 4 {
-        put_varint(out, expires_from);
-    }
+    put_prefixed(out, options.merge_operator.as_deref().unwrap_or_default().as_bytes());
+    put_varint(out, options.ttl.map_or(0, |ttl| ttl.as_millis() as u64));
+    put_varint(out, options.prefix_bytes.unwrap_or_default().into());
+    put_varint(out, expires_from);
+    put_varint(out, options.blob_min_bytes.unwrap_or_default().into());
+    put_varint(out, options.blob_inline_bytes.into());
 }
 
+/// Format version 1 omits the blob options, which then take their defaults, and may end before any
+/// of the 4 fields that precede them.
 fn decode_options(input: &mut &[u8]) -> Option<(KeyspaceOptions, SequenceNumber)> {
     let mut options = KeyspaceOptions { block_bytes: take_varint32(input)?, ..Default::default() };
     for (slot, &byte) in options.compression.iter_mut().zip(take_bytes(input, LEVEL_COUNT)?) {
@@ -363,7 +351,7 @@ fn decode_options(input: &mut &[u8]) -> Option<(KeyspaceOptions, SequenceNumber)
         options.merge_operator = Some(name).filter(|name| !name.is_empty());
     }
     if !input.is_empty() {
-        // 0 means no TTL. It is written only if another field follows.
+        // 0 means no TTL.
         let millis = take_varint(input)?;
         options.ttl = (millis > 0).then(|| Duration::from_millis(millis));
     }
@@ -375,6 +363,10 @@ fn decode_options(input: &mut &[u8]) -> Option<(KeyspaceOptions, SequenceNumber)
     }
     if !input.is_empty() {
         expires_from = take_up_to(input, SEQUENCE_MAX)?;
+    }
+    if !input.is_empty() {
+        options.blob_min_bytes = Some(take_varint32(input)?).filter(|&bytes| bytes > 0);
+        options.blob_inline_bytes = u16::try_from(take_varint(input)?).ok()?;
     }
     options.check_ranges().ok()?;
     Some((options, expires_from))

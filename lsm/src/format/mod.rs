@@ -2,6 +2,7 @@
 //! module performs no I/O.
 
 pub mod batch;
+pub mod blob;
 pub mod block;
 pub mod change;
 pub mod compression;

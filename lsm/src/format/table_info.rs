@@ -7,7 +7,11 @@
 //!   raw key bytes, raw value bytes: varint each
 //!   smallest, largest: varint length and bytes each
 //!   applied: varint (0 if absent)
-//!   original id, global sequence: varint each (ingested tables, in the manifest only)
+//!   original id, global sequence: varint each (ingested tables, in the manifest only; both are 0
+//!                                 for another table if more fields follow)
+//!   snapshot bytes, blob count, reference count: varint each (absent if all are 0)
+//!   per reference, ascending: blob file number minus the previous one, file bytes, referenced
+//!                             bytes: varint each
 //!   (later versions may append fields, which readers skip) |
 //! ```
 
@@ -48,6 +52,25 @@ pub struct TableInfo {
     /// Set if the table was ingested, in which case its file holds no information about this
     /// database.
     pub ingested: Option<Ingested>,
+    /// Uncompressed size of the entries that were kept only because a snapshot could see them.
+    pub snapshot_bytes: u64,
+    /// Number of entries whose value is in a blob file. `raw_value_bytes` counts their pointers.
+    pub blob_count: u64,
+    /// The sum of the bytes in `blob_references`.
+    pub blob_bytes: u64,
+    /// The blob files that the entries point into, in the order of their numbers.
+    pub blob_references: Vec<BlobReference>,
+}
+
+/// A table's use of one blob file.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct BlobReference {
+    /// File number of the blob file.
+    pub number: u64,
+    /// Size of the blob file.
+    pub file_bytes: u64,
+    /// Size of the records that the table points to.
+    pub bytes: u64,
 }
 
 /// The information needed to read an ingested table. Only the manifest stores it, because ingestion
@@ -61,6 +84,27 @@ pub struct Ingested {
 }
 
 impl TableInfo {
+    /// Returns the size of the file plus that of the values that it points to.
+    pub fn total_bytes(&self) -> u64 {
+        self.file_bytes + self.blob_bytes
+    }
+
+    /// Returns true if the table points into blob file `number`.
+    pub fn refers_to(&self, number: u64) -> bool {
+        self.blob_references.binary_search_by_key(&number, |reference| reference.number).is_ok()
+    }
+
+    /// Returns the blob files that were written together with this table. A job numbers them after
+    /// the table, and any file that its inputs refer to has a smaller number.
+    pub fn new_blob_files(&self) -> impl Iterator<Item = &BlobReference> {
+        self.blob_references.iter().filter(|reference| reference.number > self.table_id)
+    }
+
+    /// Returns the size of the table and of the blob files that were written with it.
+    pub fn written_bytes(&self) -> u64 {
+        self.file_bytes + self.new_blob_files().map(|reference| reference.file_bytes).sum::<u64>()
+    }
+
     /// Returns the table id that seeds the file's checksums.
     #[inline]
     pub fn checksum_context(&self) -> u64 {
@@ -108,9 +152,23 @@ impl TableInfo {
         put_prefixed(&mut body, &self.smallest);
         put_prefixed(&mut body, &self.largest);
         put_varint(&mut body, self.applied);
-        if let Some(Ingested { original_id, sequence }) = self.ingested {
+        let has_more_fields = self.snapshot_bytes > 0 || !self.blob_references.is_empty();
+        let placeholder = has_more_fields.then_some(Ingested { original_id: 0, sequence: 0 });
+        if let Some(Ingested { original_id, sequence }) = self.ingested.or(placeholder) {
             put_varint(&mut body, original_id);
             put_varint(&mut body, sequence);
+        }
+        if has_more_fields {
+            put_varint(&mut body, self.snapshot_bytes);
+            put_varint(&mut body, self.blob_count);
+            put_varint(&mut body, self.blob_references.len() as u64);
+            let mut previous_number = 0;
+            for reference in &self.blob_references {
+                put_varint(&mut body, reference.number - previous_number);
+                put_varint(&mut body, reference.file_bytes);
+                put_varint(&mut body, reference.bytes);
+                previous_number = reference.number;
+            }
         }
         put_prefixed(out, &body);
     }
@@ -131,11 +189,16 @@ impl TableInfo {
             smallest: take_prefixed(body)?.to_vec(),
             largest: take_prefixed(body)?.to_vec(),
             applied: if body.is_empty() { 0 } else { take_varint(body)? },
-            ingested: None,
+            ..TableInfo::default()
         };
         if !body.is_empty() {
             let (original_id, sequence) = (take_varint(body)?, take_varint(body)?);
-            info.ingested = Some(Ingested { original_id, sequence });
+            let is_placeholder = (original_id, sequence) == (0, 0) && !body.is_empty();
+            info.ingested = (!is_placeholder).then_some(Ingested { original_id, sequence });
+        }
+        if !body.is_empty() {
+            info.snapshot_bytes = take_varint(body).filter(|&bytes| bytes <= NUMBER_MAX)?;
+            info.decode_blob_references(body)?;
         }
         let is_consistent = |ingested: Ingested| {
             ingested.original_id <= NUMBER_MAX
@@ -152,6 +215,20 @@ impl TableInfo {
             && info.tombstone_count <= info.entry_count
             && info.ingested.is_none_or(is_consistent);
         is_valid.then_some(info)
+    }
+
+    fn decode_blob_references(&mut self, body: &mut &[u8]) -> Option<()> {
+        self.blob_count = take_varint(body).filter(|&count| count <= self.entry_count)?;
+        let reference_count = take_varint(body).filter(|&count| count <= self.blob_count)?;
+        let mut number = 0;
+        for _ in 0..reference_count {
+            number += take_varint(body).filter(|&step| step > 0 && step <= NUMBER_MAX - number)?;
+            let file_bytes = take_varint(body).filter(|&bytes| bytes <= TABLE_BYTES_MAX)?;
+            let bytes = take_varint(body).filter(|bytes| (1..=file_bytes).contains(bytes))?;
+            self.blob_bytes = Some(self.blob_bytes + bytes).filter(|&sum| sum <= NUMBER_MAX)?;
+            self.blob_references.push(BlobReference { number, file_bytes, bytes });
+        }
+        ((reference_count == 0) == (self.blob_count == 0)).then_some(())
     }
 }
 
@@ -175,7 +252,15 @@ mod tests {
             raw_value_bytes: 100_000,
             applied: 1 << 49,
             ingested: None,
+            snapshot_bytes: 70,
+            blob_count: 3,
+            blob_bytes: 1200,
+            blob_references: vec![
+                BlobReference { number: 4, file_bytes: 5000, bytes: 1000 },
+                BlobReference { number: 13, file_bytes: 216, bytes: 200 },
+            ],
         };
+        assert_eq!(info.written_bytes(), (1 << 31) + 216);
         let ingested = info.clone().ingested_as(13, 1 << 50);
         assert_eq!((info.checksum_context(), ingested.checksum_context()), (12, 12));
         let mut bytes = Vec::new();

@@ -15,10 +15,11 @@ use crate::base::limits::{IO_ALIGN, LEVEL_COUNT};
 use crate::base::range_tombstones::RangeTombstones;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
 use crate::format::table_info::TableInfo;
+use crate::job::blob_input::BlobInput;
 use crate::job::counters::JobStats;
 use crate::job::filter_runner::FilterRunner;
 use crate::job::output::{JobContext, Output};
-use crate::job::pick::CompactionPlan;
+use crate::job::pick::{CompactionPlan, blob_weight_divisor};
 use crate::job::retain::Retain;
 use crate::job::rewrite::{Hooks, UserCallbacks, rewrite};
 use crate::version::level_cursor::LevelCursor;
@@ -103,15 +104,18 @@ fn merge_inputs(
     let mut splitter = OutputSplitter::new(plan);
     let mut cursor = MergeCursor::new(sources(plan, oldest_snapshot, context.direct)?);
     let hooks = Hooks {
-        split_before: |key: &[u8], table_bytes| splitter.should_split(key, table_bytes),
+        split_before: |key: &[u8], output: &Output<'_>| splitter.should_split(key, output),
         may_exist_below: |key: &[u8]| may_exist_below(plan, key),
         on_tick: || plan.inputs.iter().for_each(|(_, table)| table.restore_page_cache_if_read()),
     };
     let operator = plan.version.merge_operator().cloned();
     let mut filter_runner = FilterRunner::new(filter, plan.output_level);
-    let callbacks = UserCallbacks { operator, filter: &mut filter_runner };
+    let mut blobs = BlobInput::new(context, plan.version.blob_files(), &plan.relocated_files);
+    let callbacks = UserCallbacks { operator, filter: &mut filter_runner, blobs: &mut blobs };
     rewrite(context, &mut cursor, &mut retain, callbacks, &mut output, &mut stats, hooks)?;
     let tables = output.finish()?;
+    stats.read_lower_bytes += blobs.read_bytes;
+    blobs.finish(&tables);
     stats.record_output(&tables);
     stats.filter_removed = filter_runner.removed;
     stats.filter_replaced = filter_runner.replaced;
@@ -215,6 +219,7 @@ struct OutputSplitter<'a> {
     overlap_bytes: u64,
     overlap_bytes_max: u64,
     table_bytes: u64,
+    blob_weight_shift: u32,
 }
 
 impl<'a> OutputSplitter<'a> {
@@ -228,11 +233,13 @@ impl<'a> OutputSplitter<'a> {
             overlap_bytes: 0,
             overlap_bytes_max: table_bytes.saturating_mul(u64::from(plan.options.level_fanout)),
             table_bytes,
+            blob_weight_shift: blob_weight_divisor(&plan.version).ilog2(),
         }
     }
 
     #[inline]
-    fn should_split(&mut self, key: &[u8], written_bytes: u64) -> bool {
+    fn should_split(&mut self, key: &[u8], output: &Output<'_>) -> bool {
+        let written_bytes = output.table_bytes() + (output.blob_bytes() >> self.blob_weight_shift);
         while let Some(table) = self.grandparents.get(self.grandparent_index) {
             if &table.info().largest[..] >= key {
                 break;

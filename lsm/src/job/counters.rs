@@ -50,7 +50,7 @@ pub struct JobStats {
 impl JobStats {
     /// Adds the bytes and tombstones of a job's output tables.
     pub fn record_output(&mut self, tables: &[TableInfo]) {
-        self.write_bytes += tables.iter().map(|info| info.file_bytes).sum::<u64>();
+        self.write_bytes += tables.iter().map(TableInfo::written_bytes).sum::<u64>();
         self.tombstones_kept += tables.iter().map(|info| info.tombstone_count).sum::<u64>();
     }
 

@@ -3,6 +3,9 @@
 //! Decisions, such as which tables to compact and which entries to keep, are made by pure
 //! functions. The I/O is confined to the few modules that carry them out.
 
+pub mod blob_gc;
+pub mod blob_input;
+mod blob_output;
 pub mod compact;
 pub mod counters;
 mod cpu_quota;
@@ -15,6 +18,7 @@ pub mod output;
 pub mod pick;
 pub mod pool;
 pub mod read_activity;
+pub mod reclaim;
 pub mod retain;
 pub mod rewrite;
 pub mod write_controller;

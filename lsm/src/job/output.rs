@@ -1,15 +1,17 @@
-//! Writes the output tables of a flush or compaction, and deletes them if the job fails. Also
-//! defines the context shared by all jobs.
+//! Writes the output tables and blob files of a flush or compaction, and deletes them if the job
+//! fails. Also defines the context shared by all jobs.
 
 use crate::base::error::{Error, Result};
-use crate::base::key::{FileNumber, KeyspaceId, SequenceNumber, Tag};
-use crate::base::options::KeyspaceOptions;
+use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
+use crate::base::options::{Compression, KeyspaceOptions};
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::file::name;
 use crate::file::table_writer::{TableSpec, TableWriter};
+use crate::format::blob::BlobPointer;
 use crate::format::table_info::TableInfo;
 use crate::io::Disk;
+use crate::job::blob_output::BlobOutput;
 use crate::job::cpu_throttle::CpuThrottle;
 use crate::job::read_activity::ReadActivity;
 use crate::mem::cache::BlockCache;
@@ -49,8 +51,8 @@ impl JobContext {
     }
 }
 
-/// Writes sorted entries to a sequence of tables. Dropping it without a successful
-/// [`finish`](Self::finish) deletes the tables.
+/// Writes sorted entries to a sequence of tables, and large values to blob files. Dropping it
+/// without a successful [`finish`](Self::finish) deletes the files.
 #[derive(Debug)]
 pub struct Output<'a> {
     context: &'a JobContext,
@@ -58,6 +60,12 @@ pub struct Output<'a> {
     level: usize,
     options: &'a KeyspaceOptions,
     writer: Option<(PathBuf, TableWriter)>,
+    blobs: BlobOutput<'a>,
+    /// The encoding of the last blob pointer.
+    pointer_buffer: Vec<u8>,
+    /// Values of at least this size go to blob files.
+    blob_min_bytes: usize,
+    snapshot_bytes: u64,
     created_paths: Vec<PathBuf>,
     tables: Vec<TableInfo>,
     finished: bool,
@@ -79,6 +87,13 @@ impl<'a> Output<'a> {
             level,
             options,
             writer: None,
+            blobs: BlobOutput::new(context, options),
+            pointer_buffer: Vec::new(),
+            // A value that would be inline in full gains nothing from a blob file.
+            blob_min_bytes: options.blob_min_bytes.map_or(usize::MAX, |bytes| {
+                (bytes as usize).max(usize::from(options.blob_inline_bytes) + 1)
+            }),
+            snapshot_bytes: 0,
             created_paths: vec![],
             tables: vec![],
             finished: false,
@@ -106,8 +121,91 @@ impl<'a> Output<'a> {
         self.writer.as_ref().map_or(0, |(_, writer)| writer.file_bytes())
     }
 
-    /// Appends an entry. Entries must be added in sorted order.
+    /// Returns the size in bytes of the values that the table being written points to.
+    #[inline]
+    pub fn blob_bytes(&self) -> u64 {
+        self.blobs.referenced_bytes
+    }
+
+    /// Records that the current table keeps an entry of `bytes` only for a snapshot.
+    pub fn count_snapshot_version(&mut self, bytes: u64) {
+        self.snapshot_bytes += bytes;
+    }
+
+    /// Appends an entry, which must not be a blob pointer. Entries must be added in sorted order.
+    #[inline]
     pub fn add(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
+        debug_assert!(!tag.is_blob_pointer());
+        if value.len() >= self.blob_min_bytes && tag.kind() == Kind::Put {
+            return self.add_separated(key, tag, value);
+        }
+        self.add_to_table(key, tag, value)
+    }
+
+    #[inline(never)]
+    fn add_separated(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
+        self.ensure_table()?;
+        let pointer = self.blobs.add(value, self.warm_cache)?;
+        self.add_pointer(key, tag, pointer, &value[..self.options.blob_inline_bytes.into()])
+    }
+
+    /// Returns true if a value from a blob file would be stored in the same way again.
+    pub(super) fn can_copy_stored(&self, value_bytes: u32, inline: &[u8]) -> bool {
+        value_bytes as usize >= self.blob_min_bytes
+            && inline.len() == usize::from(self.options.blob_inline_bytes)
+    }
+
+    /// Appends a put, and copies its value from another blob file without recompressing it.
+    pub(super) fn add_stored_blob(
+        &mut self,
+        key: &[u8],
+        tag: Tag,
+        stored: (Compression, &[u8]),
+        value_bytes: u32,
+        inline: &[u8],
+    ) -> Result<()> {
+        self.ensure_table()?;
+        let pointer = self.blobs.add_stored(stored, value_bytes)?;
+        self.add_pointer(key, tag, pointer, inline)
+    }
+
+    /// Appends a put whose value stays in an existing blob file of `file_bytes`.
+    pub(super) fn add_blob_pointer(
+        &mut self,
+        key: &[u8],
+        tag: Tag,
+        pointer: BlobPointer,
+        file_bytes: u64,
+        inline: &[u8],
+    ) -> Result<()> {
+        self.blobs.add_reference(pointer, file_bytes);
+        self.add_pointer(key, tag, pointer, inline)
+    }
+
+    fn add_pointer(
+        &mut self,
+        key: &[u8],
+        tag: Tag,
+        pointer: BlobPointer,
+        inline: &[u8],
+    ) -> Result<()> {
+        let mut encoded = std::mem::take(&mut self.pointer_buffer);
+        encoded.clear();
+        pointer.encode(inline, &mut encoded);
+        let result = self.add_to_table(key, tag.as_blob_pointer(), &encoded);
+        self.pointer_buffer = encoded;
+        result
+    }
+
+    /// Starts the table before its blob files, as [`TableInfo::new_blob_files`] requires.
+    fn ensure_table(&mut self) -> Result<()> {
+        if self.writer.is_none() {
+            self.start_table()?;
+        }
+        Ok(())
+    }
+
+    fn add_to_table(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
         if let Some((_, writer)) = &mut self.writer {
             return writer.add(key, tag, value);
         }
@@ -141,7 +239,9 @@ impl<'a> Output<'a> {
     /// Finishes the current table, so that the next entry starts a new one. Must not be called
     /// between two versions of the same user key.
     pub fn finish_table(&mut self) -> Result<()> {
-        if let Some((_, writer)) = self.writer.take() {
+        if let Some((_, mut writer)) = self.writer.take() {
+            writer.set_blob_references(self.blobs.finish_table()?);
+            writer.set_snapshot_bytes(std::mem::take(&mut self.snapshot_bytes));
             self.tables.push(writer.finish()?);
         }
         Ok(())
@@ -171,6 +271,7 @@ impl Drop for Output<'_> {
         self.writer = None;
         if !self.finished {
             remove_files(&*self.context.disk, &self.created_paths);
+            remove_files(&*self.context.disk, self.blobs.abandon());
         }
     }
 }

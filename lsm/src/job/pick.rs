@@ -6,6 +6,8 @@
 //! level that has a target, the *base level*. The last level thus holds about 90% of the data, and
 //! space amplification stays near 1.1. A table is *busy* while a compaction has reserved it.
 //!
+//! Sizes are *weights*: a table's own bytes, plus a fraction of the values that it points to.
+//!
 //! Guarantees:
 //! 1. No input of a plan is busy, and the inputs are closed under overlap. They include every older
 //!    L0 table that overlaps a chosen one, and every table down to the output level that overlaps
@@ -15,6 +17,8 @@
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
+use crate::job::blob_gc::{self, Collection, Thoroughness};
+use crate::job::reclaim;
 use crate::version::table::Table;
 use crate::version::tables::Version;
 use std::sync::Arc;
@@ -33,6 +37,15 @@ const WRITE_ONLY_TRIGGER_FACTOR: u32 = 4;
 
 /// Score for dropping tables that are entirely covered by range tombstones.
 const SCORE_DROP: f64 = 1000.0;
+
+/// Score for collecting blob files that hold more garbage than live values.
+const SCORE_OVERDUE_GARBAGE: f64 = 2.0;
+
+/// The values in blob files count with their size divided by this.
+///
+/// A compaction does not rewrite them, so counting them in full would cause needless compactions.
+/// Ignoring them would let the upper levels hide any amount of overwritten data.
+const BLOB_WEIGHT_DIVISOR: u64 = 16;
 
 /// What a compaction does with its inputs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -56,6 +69,8 @@ pub struct CompactionPlan {
     pub inputs: Vec<(usize, Arc<Table>)>,
     /// Whether the inputs are merged, moved or dropped.
     pub action: CompactionAction,
+    /// The blob files whose values are relocated to new files, in ascending order.
+    pub relocated_files: Vec<u64>,
     /// The version from which the plan was picked.
     pub version: Arc<Version>,
     /// The keyspace's options.
@@ -138,7 +153,7 @@ pub fn scores(version: &Version, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT
     scores[0] = level0_score(version, options, options.level0_tables);
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1).skip(1) {
         let unreserved_bytes: u64 =
-            unreserved_tables(version, level).map(|table| table.info().file_bytes).sum();
+            unreserved_tables(version, level).map(|table| weight(version, table)).sum();
         *score = match level < targets.base_level {
             // These tables are left over from when the base level was higher, and must move down.
             true if unreserved_bytes > 0 => 2.0,
@@ -150,14 +165,25 @@ pub fn scores(version: &Version, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT
 }
 
 fn level0_score(version: &Version, options: &KeyspaceOptions, tables_max: u32) -> f64 {
-    let level0 = version.level(0);
-    let by_count = level0.tables().len() as f64 / f64::from(tables_max);
-    by_count.max(level0.bytes() as f64 / options.level_base_bytes as f64)
+    let by_count = version.level(0).tables().len() as f64 / f64::from(tables_max);
+    by_count.max(level_bytes(version)[0] as f64 / options.level_base_bytes as f64)
 }
 
-/// Returns the size of each level in bytes.
+/// Returns the power of 2 by which the size of values in blob files is divided in a weight. A
+/// compaction filter reads the values, so they then count in full.
+pub(super) fn blob_weight_divisor(version: &Version) -> u64 {
+    if version.compaction_filter().is_some() { 1 } else { BLOB_WEIGHT_DIVISOR }
+}
+
+fn weight(version: &Version, table: &Table) -> u64 {
+    table.info().file_bytes + table.info().blob_bytes / blob_weight_divisor(version)
+}
+
+/// Returns the weight of each level in bytes.
 pub fn level_bytes(version: &Version) -> [u64; LEVEL_COUNT] {
-    std::array::from_fn(|level| version.level(level).bytes())
+    version.levels().each_ref().map(|level| {
+        level.bytes() - level.blob_bytes() + level.blob_bytes() / blob_weight_divisor(version)
+    })
 }
 
 /// Estimates the compaction debt: the bytes that must be rewritten to bring every level within its
@@ -179,7 +205,7 @@ pub fn compaction_debt(version: &Version, options: &KeyspaceOptions) -> u64 {
                 (excess as f64 * (ratio.min(f64::from(options.level_fanout)) + 1.0)) as u64;
         }
     }
-    debt_bytes
+    debt_bytes + blob_gc::overdue_bytes(version)
 }
 
 /// The inputs of the picker other than the version and the options.
@@ -196,6 +222,8 @@ pub struct PickContext {
     pub reads_active: bool,
     /// True if writes are idle, so there is no benefit in deferring compactions.
     pub writes_idle: bool,
+    /// How thoroughly blob files are garbage collected.
+    pub thoroughness: Thoroughness,
 }
 
 /// Returns true if the keyspace needs a compaction, even if the inputs are currently busy.
@@ -212,6 +240,21 @@ pub fn needs_compaction(
         || tombstones_to_apply(version, context).is_some_and(|sequence| {
             let mut tables = version.tables_with_unapplied_tombstones().iter();
             tables.any(|(_, table)| version.can_apply_tombstones(table, sequence))
+        })
+        || wasteful_tables(version, context).next().is_some()
+        || !Collection::new(version, context.thoroughness).rewrites().is_empty()
+}
+
+/// Returns the tables, with their levels, that an idle database rewrites to free their space.
+fn wasteful_tables(
+    version: &Version,
+    context: PickContext,
+) -> impl Iterator<Item = (usize, &Arc<Table>)> {
+    let level_count = if context.writes_idle { LEVEL_COUNT } else { 0 };
+    (0..level_count)
+        .flat_map(|level| version.level(level).tables().iter().map(move |table| (level, table)))
+        .filter(move |(_, table)| {
+            reclaim::is_worth_rewriting(version, table, context.oldest_snapshot)
         })
 }
 
@@ -252,9 +295,9 @@ fn adjusted_scores(
     scores
 }
 
-/// Returns true if `level` exceeds `1 / level_fanout` of the next level and has a table that
-/// overlaps other data. This happens in small databases under writes, because every level may grow
-/// to `level_base_bytes`.
+/// Returns true if `level` has a table that overlaps other data, and exceeds `1 / level_fanout` of
+/// the next level or may hide that much. The former happens in small databases under writes,
+/// because every level may grow to `level_base_bytes`.
 fn is_oversized(version: &Version, options: &KeyspaceOptions, level: usize) -> bool {
     let bytes = level_bytes(version);
     let next_level = if level == 0 { targets(&bytes, options).base_level } else { level + 1 };
@@ -265,7 +308,8 @@ fn is_oversized(version: &Version, options: &KeyspaceOptions, level: usize) -> b
         overlapping.any(|overlapping| overlapping.number() != table.number())
     };
     let first_level = if level == 0 { 0 } else { level + 1 };
-    bytes[level].saturating_mul(options.level_fanout.into()) > bytes[next_level]
+    (bytes[level].saturating_mul(options.level_fanout.into()) > bytes[next_level]
+        || bytes[level] > 0 && reclaim::hides_much_data(version, level, options.level_fanout))
         && version.level(level).tables().iter().any(|table| {
             (first_level..LEVEL_COUNT).any(|other_level| overlaps_level(other_level, table))
         })
@@ -291,6 +335,7 @@ pub fn pick(
         output_level,
         inputs,
         action,
+        relocated_files: Vec::new(),
         version: Arc::clone(version),
         options: options.clone(),
     };
@@ -311,6 +356,30 @@ pub fn pick(
         (0..LEVEL_COUNT - 1).filter(|&level| scores[level] >= 1.0).collect();
     levels_by_score.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
     let base_level = targets(&level_bytes(version), options).base_level;
+    // A table is rewritten within its level, so the order of versions cannot change. L0 is ordered
+    // by age, so it is compacted as usual.
+    let rewrite = |level: usize, table: &Arc<Table>| {
+        let (output_level, inputs) = match level {
+            _ if table.is_busy() => return None,
+            0 => pick_level0(version, base_level)?,
+            _ => (level, vec![(level, Arc::clone(table))]),
+        };
+        Some(plan(output_level, inputs, CompactionAction::Merge))
+    };
+    let collect_garbage = || {
+        let collection = Collection::new(version, context.thoroughness);
+        collection.rewrites().into_iter().find_map(|candidate| {
+            let relocated_files = collection.relocated_files(candidate.table);
+            Some(CompactionPlan { relocated_files, ..rewrite(candidate.level, candidate.table)? })
+        })
+    };
+    // A collector that has fallen behind goes first, unless a level has fallen far behind too.
+    if blob_gc::overdue_bytes(version) > 0
+        && scores.iter().all(|score| *score < SCORE_OVERDUE_GARBAGE)
+        && let Some(plan) = collect_garbage()
+    {
+        return Some((SCORE_OVERDUE_GARBAGE, plan));
+    }
     for level in levels_by_score {
         let inputs = if level == 0 {
             pick_level0(version, base_level)
@@ -329,25 +398,18 @@ pub fn pick(
             return Some((scores[level], plan(output_level, inputs, action)));
         }
     }
-    if let Some(sequence) = tombstones_to_apply(version, context) {
-        let candidates = version
-            .tables_with_unapplied_tombstones()
-            .iter()
-            .filter(|(_, table)| !table.is_busy() && version.can_apply_tombstones(table, sequence));
-        for &(level, ref table) in candidates {
-            if level > 0 {
-                // The output stays in the same level, so the order of versions cannot change.
-                return Some((
-                    1.0,
-                    plan(level, vec![(level, Arc::clone(table))], CompactionAction::Merge),
-                ));
-            }
-            if let Some((output_level, inputs)) = pick_level0(version, base_level) {
-                return Some((1.0, plan(output_level, inputs, CompactionAction::Merge)));
-            }
-        }
-    }
-    None
+    let apply_tombstones = || {
+        let sequence = tombstones_to_apply(version, context)?;
+        let tables = version.tables_with_unapplied_tombstones().iter();
+        tables
+            .filter(|(_, table)| version.can_apply_tombstones(table, sequence))
+            .find_map(|(level, table)| rewrite(*level, table))
+    };
+    // Garbage collection comes last, because the other rewrites turn more values into garbage.
+    let plan = apply_tombstones()
+        .or_else(|| wasteful_tables(version, context).find_map(|(level, t)| rewrite(level, t)))
+        .or_else(collect_garbage)?;
+    Some((1.0, plan))
 }
 
 type Inputs = Vec<(usize, Arc<Table>)>;
@@ -524,7 +586,10 @@ pub fn pick_manual_compaction(
     }
     let last = LEVEL_COUNT - 1;
     let is_clean = |table: &Table| {
-        table.info().tombstone_count == 0 && !version.has_unapplied_tombstones(table)
+        let info = table.info();
+        info.tombstone_count == 0
+            && info.snapshot_bytes == 0
+            && !version.has_unapplied_tombstones(table)
     };
     // With a compaction filter, always rewrite: its decisions may have changed.
     let is_fully_compacted = |(level, table): &(usize, Arc<Table>)| {
@@ -544,7 +609,44 @@ pub fn pick_manual_compaction(
         && inputs.iter().all(|(_, table)| is_clean(table));
     let action = if is_move { CompactionAction::TrivialMove } else { CompactionAction::Merge };
     let (version, options) = (Arc::clone(version), options.clone());
-    Some(CompactionPlan { keyspace, output_level: last, inputs, action, version, options })
+    let (output_level, relocated_files) = (last, Vec::new());
+    Some(CompactionPlan {
+        keyspace,
+        output_level,
+        inputs,
+        action,
+        relocated_files,
+        version,
+        options,
+    })
+}
+
+/// Plans the next step of relocating all values out of `files`, which must be in ascending order:
+/// the rewrite of one table that refers to them and has a number below `number_limit`.
+pub fn pick_manual_relocation(
+    keyspace: KeyspaceId,
+    version: &Arc<Version>,
+    options: &KeyspaceOptions,
+    files: &[u64],
+    number_limit: u64,
+) -> Option<CompactionPlan> {
+    let refers_to_files = |table: &&Arc<Table>| {
+        let mut references = table.info().blob_references.iter();
+        table.number().0 < number_limit
+            && references.any(|reference| files.binary_search(&reference.number).is_ok())
+    };
+    let (level, table) = (1..LEVEL_COUNT).find_map(|level| {
+        version.level(level).tables().iter().find(refers_to_files).map(|table| (level, table))
+    })?;
+    Some(CompactionPlan {
+        keyspace,
+        output_level: level,
+        inputs: vec![(level, Arc::clone(table))],
+        action: CompactionAction::Merge,
+        relocated_files: files.to_vec(),
+        version: Arc::clone(version),
+        options: options.clone(),
+    })
 }
 
 fn overlapping_in_level<'a>(

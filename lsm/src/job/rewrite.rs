@@ -6,6 +6,8 @@ use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
 use crate::base::key::{Kind, Tag};
 use crate::base::merge::MergeOperator;
+use crate::format::blob::BlobPointer;
+use crate::job::blob_input::BlobInput;
 use crate::job::counters::JobStats;
 use crate::job::filter_runner::FilterRunner;
 use crate::job::operands::OperandBuffer;
@@ -28,7 +30,7 @@ const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Callbacks from [`rewrite`] to the flush or compaction that runs it.
 #[derive(Debug)]
 pub struct Hooks<C, B, P> {
-    /// Returns true if the current table should end before a key, given the table's size in bytes.
+    /// Returns true if the current table should end before a key, given the output so far.
     pub split_before: C,
     /// Returns true if an older version of a key may exist below the output level.
     pub may_exist_below: B,
@@ -38,11 +40,13 @@ pub struct Hooks<C, B, P> {
 
 /// The user-supplied code that is applied to a keyspace's entries.
 #[derive(Debug)]
-pub struct UserCallbacks<'a> {
+pub struct UserCallbacks<'a, 'b> {
     /// The merge operator.
     pub operator: Option<Arc<dyn MergeOperator>>,
     /// The compaction filter.
     pub filter: &'a mut FilterRunner,
+    /// The blob files from which both get the values that are not in the entries.
+    pub blobs: &'a mut BlobInput<'b>,
 }
 
 /// Reads all entries from `cursor` and writes those that `retain` keeps to `output`. Merge operands
@@ -55,15 +59,15 @@ pub fn rewrite(
     context: &JobContext,
     cursor: &mut impl EntryCursor,
     retain: &mut Retain,
-    callbacks: UserCallbacks<'_>,
+    callbacks: UserCallbacks<'_, '_>,
     output: &mut Output<'_>,
     stats: &mut JobStats,
-    mut hooks: Hooks<impl FnMut(&[u8], u64) -> bool, impl Fn(&[u8]) -> bool, impl Fn()>,
+    mut hooks: Hooks<impl FnMut(&[u8], &Output<'_>) -> bool, impl Fn(&[u8]) -> bool, impl Fn()>,
 ) -> Result<()> {
     let mut last_key: Vec<u8> = Vec::new();
-    let UserCallbacks { operator, filter } = callbacks;
+    let UserCallbacks { operator, filter, blobs } = callbacks;
     let mut operands = OperandBuffer::new(operator);
-    let mut bytes_since_pause = 0;
+    let (mut bytes_since_pause, mut counted_blob_bytes) = (0, 0);
     let mut permit: Option<BytePermit<'_>> = None;
     cursor.seek_to_first()?;
     while cursor.valid() {
@@ -85,7 +89,7 @@ pub fn rewrite(
                 let base = base.then_some(None);
                 finish_operands(retain, output, stats, &mut operands, filter, &last_key, base)?;
             }
-            if (hooks.split_before)(key, output.table_bytes()) {
+            if (hooks.split_before)(key, output) {
                 output.finish_table()?;
             }
             last_key.clear();
@@ -98,6 +102,12 @@ pub fn rewrite(
             // operands, so they cannot be merged.
             stats.record_operands_written(operands.write_unmerged(output, key)?);
         }
+        if same_key
+            && retain.stripe() != previous_stripe
+            && matches!(verdict, Verdict::Keep | Verdict::KeepZeroSequence | Verdict::Operand)
+        {
+            output.count_snapshot_version(key.len() as u64 + stored_bytes(tag, value));
+        }
         let output_entry = match verdict {
             Verdict::Keep => Some(tag),
             Verdict::KeepZeroSequence => Some(Tag(u64::from(tag.kind_byte()))),
@@ -105,6 +115,14 @@ pub fn rewrite(
             Verdict::Operand => {
                 operands.push(key, tag, value);
                 None
+            }
+            Verdict::MergeBase if tag.is_blob_pointer() => {
+                // Without the base, which is corrupt, the operands are written as they are.
+                let base = blobs.read(key, value)?;
+                let base = base.as_ref().map(|base| Some(base.as_value()));
+                let is_merged =
+                    finish_operands(retain, output, stats, &mut operands, filter, key, base)?;
+                (!is_merged).then_some(tag)
             }
             Verdict::MergeBase => {
                 let base = (tag.kind() == Kind::Put).then_some(value);
@@ -122,12 +140,17 @@ pub fn rewrite(
             && tag.kind() == Kind::Put
             && retain.is_newer_than_snapshots();
         let filter_decision = match should_filter {
+            true if tag.is_blob_pointer() => blobs
+                .read(key, value)?
+                .map_or(FilterDecision::Keep, |value| filter.apply(key, tag, value.as_value())),
             true => filter.apply(key, tag, value),
             false => FilterDecision::Keep,
         };
         let output_entry = match filter_decision {
             FilterDecision::Keep => output_entry.map(|tag| (tag, None)),
-            FilterDecision::Replace(value) => output_entry.map(|tag| (tag, Some(value))),
+            FilterDecision::Replace(value) => {
+                output_entry.map(|tag| (Tag::new(tag.sequence(), Kind::Put), Some(value)))
+            }
             FilterDecision::Remove => {
                 let can_drop = retain.has_no_snapshots()
                     && retain.is_absent_below(|| (hooks.may_exist_below)(key));
@@ -137,7 +160,10 @@ pub fn rewrite(
         };
         match output_entry {
             Some((tag, new_value)) => {
-                output.add(key, tag, new_value.as_deref().unwrap_or(value))?;
+                match tag.is_blob_pointer() {
+                    true => blobs.write(output, key, tag, value)?,
+                    false => output.add(key, tag, new_value.as_deref().unwrap_or(value))?,
+                }
                 stats.versions_kept += u64::from(same_key && tag.kind() != Kind::Merge);
             }
             None => {
@@ -147,6 +173,10 @@ pub fn rewrite(
         }
         stats.keys_in += 1;
         bytes_since_pause += ENTRY_COST_BYTES + key.len() + value.len();
+        if tag.is_blob_pointer() {
+            bytes_since_pause += (blobs.read_bytes - counted_blob_bytes) as usize;
+            counted_blob_bytes = blobs.read_bytes;
+        }
         if bytes_since_pause >= PAUSE_EVERY_BYTES {
             bytes_since_pause = 0;
             if value.len() < HUGE_VALUE_BYTES {
@@ -163,6 +193,13 @@ pub fn rewrite(
         finish_operands(retain, output, stats, &mut operands, filter, &last_key, base)?;
     }
     Ok(())
+}
+
+/// Returns the size of an entry's value, including its record in a blob file.
+#[cold]
+fn stored_bytes(tag: Tag, value: &[u8]) -> u64 {
+    let pointer = BlobPointer::decode(value).filter(|_| tag.is_blob_pointer());
+    value.len() as u64 + pointer.map_or(0, |(pointer, _)| pointer.record_bytes())
 }
 
 /// Waits until other compactions leave room for `bytes`, without holding the current block.

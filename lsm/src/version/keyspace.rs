@@ -25,6 +25,8 @@ pub struct KeyspaceState {
     pub has_slow_scans: bool,
     /// Tables are rewritten just to apply the range tombstones up to this sequence number.
     pub reclaim_sequence: SequenceNumber,
+    /// Blob files with a smaller number are collected as thoroughly as in an idle database.
+    pub reclaim_file_number: u64,
     /// True if the keyspace was dropped. Its id is kept so that the other ids remain valid indexes,
     /// and its name is kept for error messages.
     pub is_dropped: bool,
@@ -44,6 +46,7 @@ impl KeyspaceState {
             version: Arc::default(),
             has_slow_scans: false,
             reclaim_sequence: 0,
+            reclaim_file_number: 0,
             is_dropped: false,
             changes_since_prune: usize::MAX / 2,
             expired_sequence: 0,

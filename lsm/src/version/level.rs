@@ -14,6 +14,7 @@ use std::sync::Arc;
 pub struct Level {
     tables: Vec<Arc<Table>>,
     bytes: u64,
+    blob_bytes: u64,
     prefix: Vec<u8>,
     fences: Vec<u64>,
 }
@@ -22,14 +23,16 @@ impl Level {
     /// Creates L0 from tables that may overlap, ordering them newest first.
     pub fn from_overlapping(mut tables: Vec<Arc<Table>>) -> Level {
         tables.sort_by_key(|table| std::cmp::Reverse((table.info().sequence_max, table.number())));
-        let bytes = tables.iter().map(|table| table.info().file_bytes).sum();
-        Level { tables, bytes, ..Level::default() }
+        let bytes = tables.iter().map(|table| table.info().total_bytes()).sum();
+        let blob_bytes = tables.iter().map(|table| table.info().blob_bytes).sum();
+        Level { tables, bytes, blob_bytes, ..Level::default() }
     }
 
     /// Creates a sorted level from disjoint tables.
     pub fn from_disjoint(mut tables: Vec<Arc<Table>>) -> Level {
         tables.sort_by(|a, b| a.info().smallest.cmp(&b.info().smallest));
-        let bytes = tables.iter().map(|table| table.info().file_bytes).sum();
+        let bytes = tables.iter().map(|table| table.info().total_bytes()).sum();
+        let blob_bytes = tables.iter().map(|table| table.info().blob_bytes).sum();
         let prefix = match (tables.first(), tables.last()) {
             (Some(first), Some(last)) => {
                 let (first, last) = (&first.info().largest, &last.info().largest);
@@ -41,7 +44,7 @@ impl Level {
             .iter()
             .map(|table| abbreviated_key(&table.info().largest, prefix.len()))
             .collect();
-        Level { tables, bytes, prefix, fences }
+        Level { tables, bytes, blob_bytes, prefix, fences }
     }
 
     /// Returns the tables: newest first for L0, and in key order for the other levels.
@@ -50,9 +53,14 @@ impl Level {
         &self.tables
     }
 
-    /// Returns the total file size of the tables in bytes.
+    /// Returns the size in bytes of the tables and of the values that they point to.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns the part of [`Level::bytes`] that is in blob files.
+    pub fn blob_bytes(&self) -> u64 {
+        self.blob_bytes
     }
 
     /// Returns true if the level has no tables.

@@ -1,6 +1,9 @@
 //! Versions: the tables that make up each keyspace, the version set that records changes to them in
 //! the manifest, and the cursors that present a merged view of memtables and tables.
 
+mod blob_corruption;
+pub mod blob_files;
+pub mod blob_scan;
 pub mod keyspace;
 pub mod level;
 pub mod level_cursor;

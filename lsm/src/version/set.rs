@@ -22,6 +22,7 @@ use crate::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
 use crate::format::log::LSN_MAX;
 use crate::format::table_info::TableInfo;
 use crate::mem::budget::{Charge, MemoryCategory};
+use crate::version::blob_files::BlobFile;
 use crate::version::keyspace::{KeyspaceState, apply_edit};
 use crate::version::read_state::Versions;
 use crate::version::table::{Table, TableContext};
@@ -60,6 +61,21 @@ pub struct VersionSet {
     writer: Option<ManifestWriter>,
     snapshot_bytes: u64,
     manifest_path: PathBuf,
+}
+
+/// The files that an edit has removed.
+#[derive(Default)]
+struct ObsoleteFiles {
+    tables: Vec<Arc<Table>>,
+    blob_files: Vec<Arc<BlobFile>>,
+}
+
+impl ObsoleteFiles {
+    /// Schedules the files for deletion. The edit must be durable.
+    fn mark(self) {
+        self.tables.iter().for_each(|table| table.mark_obsolete());
+        self.blob_files.iter().for_each(|file| file.mark_obsolete());
+    }
 }
 
 impl VersionSet {
@@ -223,6 +239,7 @@ impl VersionSet {
     pub fn request_reclaim(&mut self, keyspace: KeyspaceId, sequence: SequenceNumber) {
         if let Some(state) = self.keyspaces.get_mut(keyspace.0 as usize) {
             state.reclaim_sequence = state.reclaim_sequence.max(sequence);
+            state.reclaim_file_number = self.next_file_number;
         }
     }
 
@@ -242,9 +259,9 @@ impl VersionSet {
     }
 
     /// Strips all references to dropped keyspaces from `edit`. Returns the remaining edit and the
-    /// new tables that it would have added to those keyspaces, or `None` if there is nothing to
+    /// new files that it would have added to those keyspaces, or `None` if there is nothing to
     /// strip.
-    pub fn without_dropped(&self, edit: &VersionEdit) -> Option<(VersionEdit, Vec<FileNumber>)> {
+    pub fn without_dropped(&self, edit: &VersionEdit) -> Option<(VersionEdit, Vec<PathBuf>)> {
         let is_dropped = |id: &KeyspaceId| {
             self.live_keyspace(*id).is_none() && (id.0 as usize) < self.keyspaces.len()
         };
@@ -268,7 +285,8 @@ impl VersionSet {
         };
         let orphaned =
             edit.added_tables.iter().filter(|(id, _, info)| is_dropped(id) && is_new(info));
-        let orphaned = orphaned.map(|(_, _, info)| FileNumber(info.table_id)).collect();
+        let new_files = |(_, _, info): &(_, _, _)| name::new_files(&self.context.directory, info);
+        let orphaned = orphaned.flat_map(new_files).collect();
         Some((remaining, orphaned))
     }
 
@@ -369,7 +387,7 @@ impl VersionSet {
         next.snapshot_bytes = writer.file_bytes();
         next.writer = Some(writer);
         *self = next;
-        obsolete.iter().for_each(|table| table.mark_obsolete());
+        obsolete.mark();
         Ok(())
     }
 
@@ -408,7 +426,7 @@ impl VersionSet {
             writer.record_durable_length(&self.context.disk, &self.context.directory)?;
         }
         let obsolete = self.install(edit, versions);
-        obsolete.iter().for_each(|table| table.mark_obsolete());
+        obsolete.mark();
         Ok(())
     }
 
@@ -517,12 +535,12 @@ impl VersionSet {
         Ok(versions)
     }
 
-    /// Applies a validated edit to the in-memory state. Returns the tables that became obsolete.
+    /// Applies a validated edit to the in-memory state. Returns the files that became obsolete.
     fn install(
         &mut self,
         edit: &VersionEdit,
         versions: Vec<(usize, Arc<Version>)>,
-    ) -> Vec<Arc<Table>> {
+    ) -> ObsoleteFiles {
         for record in &edit.keyspaces {
             if let Some(state) = self.keyspaces.get_mut(record.id.0 as usize) {
                 state.record = record.clone();
@@ -537,11 +555,13 @@ impl VersionSet {
             state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
             self.keyspaces.push(state);
         }
-        let mut obsolete = Vec::new();
+        let mut obsolete = ObsoleteFiles::default();
         for id in &edit.dropped_keyspaces {
             let state = &mut self.keyspaces[id.0 as usize];
             let tables = state.version.levels().iter().flat_map(|level| level.tables());
-            obsolete.extend(tables.map(Arc::clone));
+            obsolete.tables.extend(tables.map(Arc::clone));
+            let blob_files = state.version.blob_files().files().iter();
+            obsolete.blob_files.extend(blob_files.map(|usage| Arc::clone(&usage.file)));
             let (id, name) = (*id, state.record.name.clone());
             let options = KeyspaceOptions::default();
             let record = KeyspaceRecord { id, name, options, expires_from: 0 };
@@ -552,11 +572,12 @@ impl VersionSet {
             let is_moved = edit.added_tables.iter().any(|(_, _, info)| info.table_id == number.0);
             let level = self.keyspaces[keyspace.0 as usize].version.level(usize::from(*level));
             let table = level.tables().iter().find(|table| table.number() == *number);
-            obsolete.extend(table.filter(|_| !is_moved).map(Arc::clone));
+            obsolete.tables.extend(table.filter(|_| !is_moved).map(Arc::clone));
         }
         for (index, version) in versions {
             let rules = Arc::clone(self.keyspaces[index].version.rules());
             let state = &mut self.keyspaces[index];
+            obsolete.blob_files.extend(state.version.blob_files().removed_in(version.blob_files()));
             // A keyspace created by this edit was validated with default rules.
             let has_current_rules = Arc::ptr_eq(&rules, version.rules());
             state.version =
@@ -574,8 +595,15 @@ impl VersionSet {
             let state = &mut self.keyspaces[id.0 as usize];
             state.expired_sequence = state.expired_sequence.max(*sequence);
         }
-        let next_table_number =
-            edit.added_tables.iter().map(|(_, _, info)| info.table_id + 1).max().unwrap_or(0);
+        let largest_number = |info: &TableInfo| {
+            info.blob_references.last().map_or(0, |reference| reference.number).max(info.table_id)
+        };
+        let next_table_number = edit
+            .added_tables
+            .iter()
+            .map(|(_, _, info)| largest_number(info) + 1)
+            .max()
+            .unwrap_or(0);
         self.next_file_number =
             self.next_file_number.max(edit.next_file_number.unwrap_or(0)).max(next_table_number);
         // A TTL expiry can use the sequence number after the last commit, which must not be reused.

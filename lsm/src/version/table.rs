@@ -12,8 +12,9 @@ use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::file::blob::BlobReader;
 use crate::file::drop_behind::DropBehind;
-use crate::file::name;
+use crate::file::name::{self, DataFile};
 use crate::file::table_cursor::{ReadAhead, TableCursor, TableCursorOptions};
 use crate::file::table_reader::{KeyBounds, OpenPurpose, TableReader};
 use crate::format::table_info::TableInfo;
@@ -37,22 +38,34 @@ pub struct TableContext {
     pub cache: Arc<BlockCache>,
     /// The database's memory budget.
     pub budget: Arc<MemoryBudget>,
-    /// Obsolete tables that are no longer referenced and await deletion. Each comes with its
-    /// reader, if it was opened, so that its blocks can be evicted from the cache.
-    pub pending_deletions: Mutex<Vec<(FileNumber, Option<Arc<TableReader>>)>>,
+    /// Obsolete files that are no longer referenced and await deletion.
+    pub pending_deletions: Mutex<Vec<ObsoleteFile>>,
+}
+
+/// A file that awaits deletion, with its reader if it was opened.
+#[derive(Debug)]
+pub enum ObsoleteFile {
+    /// A table.
+    Table(FileNumber, Option<Arc<TableReader>>),
+    /// A blob file. It has no index of its cached values, so they stay until they are evicted.
+    Blob(FileNumber, Option<Arc<BlobReader>>),
 }
 
 impl TableContext {
-    /// Deletes one queued obsolete table and evicts its blocks from the cache. Returns its file
-    /// number, or `None` if the queue is empty.
-    pub fn delete_next_obsolete(&self) -> Option<FileNumber> {
-        let (number, reader) = self.pending_deletions.lock().pop()?;
-        if let Some(reader) = reader {
-            reader.evict_blocks();
-        }
+    /// Deletes one queued obsolete file, and evicts a table's blocks from the cache. Returns the
+    /// file, or `None` if the queue is empty.
+    pub fn delete_next_obsolete(&self) -> Option<DataFile> {
+        let file = self.pending_deletions.lock().pop()?;
+        let file = match file {
+            ObsoleteFile::Table(number, reader) => {
+                reader.iter().for_each(|reader| reader.evict_blocks());
+                DataFile::Table(number)
+            }
+            ObsoleteFile::Blob(number, _) => DataFile::Blob(number),
+        };
         // A failure leaves an orphaned file, which the next open deletes.
-        let _best_effort = self.disk.remove(&name::table(&self.directory, number));
-        Some(number)
+        let _best_effort = self.disk.remove(&file.path(&self.directory));
+        Some(file)
     }
 }
 
@@ -67,6 +80,7 @@ pub struct Table {
     obsolete: AtomicBool,
     /// Opening the file has failed because it is corrupt.
     is_unreadable: AtomicBool,
+    is_much_deleted: AtomicBool,
 }
 
 impl Table {
@@ -81,6 +95,7 @@ impl Table {
             busy: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
             is_unreadable: AtomicBool::new(false),
+            is_much_deleted: AtomicBool::new(false),
         }
     }
 
@@ -225,6 +240,20 @@ impl Table {
         &self.info.smallest[..] <= largest && &self.info.largest[..] >= smallest
     }
 
+    pub(super) fn context(&self) -> &Arc<TableContext> {
+        &self.context
+    }
+
+    /// Records that range tombstones cover enough of the table to justify a rewrite.
+    pub(crate) fn mark_much_deleted(&self) {
+        self.is_much_deleted.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns true after [`Table::mark_much_deleted`].
+    pub(crate) fn is_much_deleted(&self) -> bool {
+        self.is_much_deleted.load(Ordering::Relaxed)
+    }
+
     /// Reserves the table for a compaction. Returns false if it is already reserved.
     pub fn try_reserve(&self) -> bool {
         !self.busy.swap(true, Ordering::Relaxed)
@@ -250,7 +279,7 @@ impl Table {
 impl Drop for Table {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire) {
-            let deletion = (self.number(), self.reader.take());
+            let deletion = ObsoleteFile::Table(self.number(), self.reader.take());
             self.context.pending_deletions.lock().push(deletion);
         }
     }

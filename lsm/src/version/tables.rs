@@ -13,6 +13,8 @@ use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::merge::MergeOperator;
 use crate::base::range_tombstones::{Fragment, RangeTombstones};
+use crate::file::name::DataFile;
+use crate::version::blob_files::BlobFiles;
 use crate::version::level::Level;
 use crate::version::table::Table;
 use std::path::Path;
@@ -22,6 +24,7 @@ use std::sync::{Arc, OnceLock};
 #[derive(Clone, Debug)]
 pub struct Version {
     levels: [Level; LEVEL_COUNT],
+    blob_files: Arc<BlobFiles>,
     range_tombstones: Arc<RangeTombstones>,
     covered_tables: OnceLock<Vec<CoveredTable>>,
     tables_with_unapplied_tombstones: OnceLock<Vec<(usize, Arc<Table>)>>,
@@ -55,6 +58,7 @@ impl Default for Version {
         let levels = std::array::from_fn(|_| Level::default());
         Version {
             levels,
+            blob_files: Arc::default(),
             range_tombstones: Arc::default(),
             covered_tables: OnceLock::new(),
             tables_with_unapplied_tombstones: OnceLock::new(),
@@ -74,6 +78,12 @@ impl Version {
     #[inline]
     pub fn level(&self, level: usize) -> &Level {
         &self.levels[level]
+    }
+
+    /// Returns the blob files that the tables refer to.
+    #[inline]
+    pub fn blob_files(&self) -> &Arc<BlobFiles> {
+        &self.blob_files
     }
 
     /// Returns the range tombstones that may still cover entries in the tables.
@@ -234,12 +244,19 @@ impl Version {
         })
     }
 
+    /// Returns all tables and blob files.
+    pub fn files(&self) -> impl Iterator<Item = DataFile> {
+        let tables = self.levels.iter().flat_map(Level::tables);
+        let blobs = self.blob_files.files().iter().map(|usage| DataFile::Blob(usage.file.number()));
+        tables.map(|table| DataFile::Table(table.number())).chain(blobs)
+    }
+
     /// Returns the number of tables.
     pub fn table_count(&self) -> usize {
         self.levels.iter().map(|level| level.tables().len()).sum()
     }
 
-    /// Returns the total file size of the tables in bytes.
+    /// Returns the size in bytes of the tables and of the values that they point to.
     pub fn bytes(&self) -> u64 {
         self.levels.iter().map(Level::bytes).sum()
     }
@@ -264,6 +281,7 @@ impl Version {
         let mut version = self.clone();
         (version.covered_tables, version.tables_with_unapplied_tombstones) =
             (OnceLock::new(), OnceLock::new());
+        let mut removed_tables: Vec<Arc<Table>> = Vec::new();
         for level in 0..LEVEL_COUNT {
             let to_remove: Vec<_> = removed
                 .iter()
@@ -280,14 +298,13 @@ impl Version {
             }
             let mut tables = self.levels[level].tables().to_vec();
             for number in to_remove {
-                let old_count = tables.len();
-                tables.retain(|table| table.number() != number);
-                if tables.len() == old_count {
+                let Some(index) = tables.iter().position(|table| table.number() == number) else {
                     return Err(corruption(format!(
                         "an edit removes table {} from L{level}, which does not contain it",
                         number.0
                     )));
-                }
+                };
+                removed_tables.push(tables.remove(index));
             }
             for table in to_add {
                 if tables.iter().any(|existing| existing.number() == table.number()) {
@@ -309,6 +326,11 @@ impl Version {
             {
                 return Err(corruption(format!("tables in L{level} overlap")));
             }
+        }
+        let added_tables = || added.iter().map(|(_, table)| table);
+        if added_tables().chain(&removed_tables).any(|table| table.info().blob_count > 0) {
+            let files = self.blob_files.apply(removed_tables.iter(), added_tables(), manifest)?;
+            version.blob_files = Arc::new(files);
         }
         Ok(version)
     }

@@ -25,12 +25,14 @@
 //! 4. After an error, the cursor is invalid until the next seek.
 
 use crate::base::cursor::EntryCursor;
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, SequenceNumber, Tag};
 use crate::base::merge::{self, MergeOperator};
 use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
+use crate::version::blob_scan::BlobScan;
 use crate::version::range_tombstone_lookup::RangeTombstoneLookup;
+use std::path::Path;
 use std::sync::Arc;
 
 /// Number of versions of one key to step over before a seek becomes cheaper.
@@ -45,6 +47,8 @@ enum State {
     Invalid,
     /// The inner cursor is at the current entry.
     OnEntry,
+    /// The inner cursor is at the current entry, a blob pointer whose value is buffered in `value`.
+    OnPointer,
     /// The current entry is buffered in `key` and `value`. The inner cursor is before all versions
     /// of the key, or exhausted.
     BeforeEntry,
@@ -63,8 +67,10 @@ pub struct VisibleCursor<C> {
     state: State,
     /// The current key in `BeforeEntry` and `AfterEntry`. Scratch space in the other states.
     key: Vec<u8>,
-    /// The current value in `BeforeEntry` and `AfterEntry`.
+    /// The current value in every state but `OnEntry`.
     value: PinnedSlice,
+    /// `None` if the tables refer to no blob file.
+    blobs: Option<BlobScan>,
     range_tombstones: RangeTombstoneLookup,
     operator: Option<Arc<dyn MergeOperator>>,
     /// Number of range-deleted entries stepped over since the last attempt to skip by seeking.
@@ -93,6 +99,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
             state: State::Invalid,
             key: Vec::new(),
             value: PinnedSlice::empty(),
+            blobs: None,
             range_tombstones: RangeTombstoneLookup::empty(),
             operator: None,
             covered_steps: 0,
@@ -108,6 +115,12 @@ impl<C: EntryCursor> VisibleCursor<C> {
         range_tombstones: RangeTombstoneLookup,
     ) -> VisibleCursor<C> {
         self.range_tombstones = range_tombstones;
+        self
+    }
+
+    /// Sets the blob files that the entries point into.
+    pub fn with_blobs(mut self, blobs: Option<BlobScan>) -> VisibleCursor<C> {
+        self.blobs = blobs;
         self
     }
 
@@ -162,7 +175,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     #[inline]
     pub fn value(&self) -> &[u8] {
         match self.state {
-            State::BeforeEntry | State::AfterEntry => &self.value,
+            State::OnPointer | State::BeforeEntry | State::AfterEntry => &self.value,
             _ => self.inner.value(),
         }
     }
@@ -170,7 +183,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// Returns the current value as a slice that outlives the cursor. Requires a valid cursor.
     pub fn pin_value(&self) -> PinnedSlice {
         match self.state {
-            State::BeforeEntry | State::AfterEntry => self.value.clone(),
+            State::OnPointer | State::BeforeEntry | State::AfterEntry => self.value.clone(),
             _ => self.inner.pin_value(),
         }
     }
@@ -180,7 +193,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// # Errors
     /// Like every move, fails if a source cannot be read or the merge operator fails.
     pub fn seek_to_first(&mut self) -> Result<bool> {
-        self.state = State::Invalid;
+        self.begin_seek();
         match &self.lower {
             Some(lower) => self.inner.seek(lower, Tag::seek(self.snapshot))?,
             None => self.inner.seek_to_first()?,
@@ -190,7 +203,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Moves to the last key. Returns false if there is none.
     pub fn seek_to_last(&mut self) -> Result<bool> {
-        self.state = State::Invalid;
+        self.begin_seek();
         match &self.upper {
             // `planted` is always false except in mutation-testing builds.
             Some(_) if planted(Bug::UpperBoundIgnored) => self.inner.seek_to_last()?,
@@ -202,7 +215,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Moves to the first key at or after `target`. Returns false if there is none.
     pub fn seek(&mut self, target: &[u8]) -> Result<bool> {
-        self.state = State::Invalid;
+        self.begin_seek();
         let target = match &self.lower {
             Some(lower) if &lower[..] > target => lower,
             _ => target,
@@ -213,7 +226,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
 
     /// Moves to the last key at or before `target`. Returns false if there is none.
     pub fn seek_for_prev(&mut self, target: &[u8]) -> Result<bool> {
-        self.state = State::Invalid;
+        self.begin_seek();
         match &self.upper {
             Some(upper) if &upper[..] <= target => self.inner.seek_before(upper)?,
             _ => {
@@ -238,6 +251,11 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 self.save_key();
                 self.inner.next()?;
             }
+            State::OnPointer => {
+                self.value = PinnedSlice::empty();
+                self.save_key();
+                self.inner.next()?;
+            }
             State::BeforeEntry => {
                 self.value = PinnedSlice::empty();
                 self.inner.seek(&self.key, TAG_MIN)?;
@@ -252,7 +270,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// Moves to the previous key. Returns false if there is none or the cursor was invalid.
     pub fn prev(&mut self) -> Result<bool> {
         match std::mem::replace(&mut self.state, State::Invalid) {
-            State::OnEntry => {
+            State::OnEntry | State::OnPointer => {
                 self.save_key();
                 self.inner.seek_before(&self.key)?;
             }
@@ -261,6 +279,23 @@ impl<C: EntryCursor> VisibleCursor<C> {
             State::Invalid => return Ok(false),
         }
         self.find_backward()
+    }
+
+    /// Invalidates the cursor at the start of a seek.
+    fn begin_seek(&mut self) {
+        self.state = State::Invalid;
+        if let Some(blobs) = &mut self.blobs {
+            self.value = PinnedSlice::empty();
+            blobs.reset();
+        }
+    }
+
+    /// Makes the blob pointer at the inner cursor the current entry.
+    #[inline(never)]
+    fn load_pointer(&mut self) -> Result<bool> {
+        self.value = blobs(&mut self.blobs)?.value(self.inner.key(), self.inner.value())?;
+        self.state = State::OnPointer;
+        Ok(true)
     }
 
     fn save_key(&mut self) {
@@ -300,6 +335,9 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 self.range_tombstones.covering_tombstone_sequence(self.inner.key())
             };
             if tag.kind() == Kind::Put && tag.sequence() >= covering_tombstone_sequence {
+                if tag.is_blob_pointer() {
+                    return self.load_pointer();
+                }
                 self.state = State::OnEntry;
                 return Ok(true);
             }
@@ -339,7 +377,10 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 break;
             }
             if tag.kind() == Kind::Put {
-                base = Some(self.inner.pin_value());
+                base = Some(match tag.is_blob_pointer() {
+                    true => blobs(&mut self.blobs)?.whole_value(&self.key, self.inner.value())?,
+                    false => self.inner.pin_value(),
+                });
                 break;
             }
             operands.push(self.inner.pin_value());
@@ -431,7 +472,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     /// Moves the inner cursor backward over all versions of the saved key, starting at the oldest.
     /// If the key has a visible value, buffers it and returns true.
     fn load_newest_visible(&mut self) -> Result<bool> {
-        let mut is_put = false;
+        let (mut is_put, mut is_pointer) = (false, false);
         // The operands that are newer than the last put or tombstone seen, oldest first.
         let mut operands = Vec::new();
         let covering_tombstone_sequence =
@@ -446,7 +487,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
                         Kind::Merge => operands.push(self.inner.pin_value()),
                         kind => {
                             operands.clear();
-                            is_put = kind != Kind::Delete;
+                            (is_put, is_pointer) = (kind != Kind::Delete, tag.is_blob_pointer());
                             if is_put {
                                 self.value = self.inner.pin_value();
                             }
@@ -456,6 +497,13 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 self.inner.prev()?;
             }
             if !self.inner.valid() || self.inner.key() != &self.key[..] {
+                if is_pointer {
+                    let blobs = blobs(&mut self.blobs)?;
+                    self.value = match operands.is_empty() {
+                        true => blobs.value(&self.key, &self.value)?,
+                        false => blobs.whole_value(&self.key, &self.value)?,
+                    };
+                }
                 if operands.is_empty() {
                     return Ok(is_put);
                 }
@@ -471,6 +519,9 @@ impl<C: EntryCursor> VisibleCursor<C> {
             is_put = tag.kind() != Kind::Delete && tag.sequence() >= covering_tombstone_sequence;
             match tag.kind() {
                 Kind::Merge if is_put => self.merge_forward(covering_tombstone_sequence)?,
+                _ if is_put && tag.is_blob_pointer() => {
+                    self.value = blobs(&mut self.blobs)?.value(&self.key, self.inner.value())?;
+                }
                 _ if is_put => self.value = self.inner.pin_value(),
                 _ => {}
             }
@@ -478,6 +529,14 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.inner.seek_before(&self.key)?;
         Ok(is_put)
     }
+}
+
+/// Returns the blob files for an entry that is a blob pointer.
+fn blobs(blobs: &mut Option<BlobScan>) -> Result<&mut BlobScan> {
+    blobs.as_mut().ok_or_else(|| {
+        let detail = "a table has a blob pointer, but the keyspace has no blob files";
+        Error::corruption(Path::new("."), 0, detail)
+    })
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailu
         bytes += size;
         let name = entry.file_name().to_string_lossy().into_owned();
         let kind = match parse(&name) {
-            Some(FileKind::Table(_)) => {
+            Some(FileKind::Table(_) | FileKind::Blob(_)) => {
                 table_bytes += size;
                 "table"
             }

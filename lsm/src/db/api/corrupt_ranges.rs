@@ -17,8 +17,9 @@ pub struct CorruptRange {
 }
 
 impl Keyspace {
-    /// Returns the key ranges in which a read or a compaction has found a corrupt table since the
-    /// database was opened. A range covers one block, or a whole table if its index is corrupt.
+    /// Returns the key ranges in which a read or a compaction has found corruption since the
+    /// database was opened. A range covers one block, a whole table if its index is corrupt, or the
+    /// key of one value in a blob file.
     ///
     /// An application that has another copy of the data can repair the database while it is open:
     ///
@@ -41,6 +42,10 @@ impl Keyspace {
                 let is_deleted = covers(&mut tombstones, &smallest, &largest, sequence);
                 ranges.push(CorruptRange { smallest, largest, is_deleted });
             }
+        }
+        for (key, sequence) in version.corrupt_blob_keys() {
+            let is_deleted = covers(&mut tombstones, &key, &key, sequence);
+            ranges.push(CorruptRange { smallest: key.clone(), largest: key, is_deleted });
         }
         ranges
     }

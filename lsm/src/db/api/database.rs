@@ -398,8 +398,8 @@ impl Db {
         self.inner().wait_for_compactions()
     }
 
-    /// Reads every table and verifies its checksums, its key order, and its metadata in the
-    /// manifest. The reads bypass the block cache.
+    /// Reads every table and blob file and verifies its checksums, its key order, and its metadata
+    /// in the manifest. The reads bypass the block cache.
     ///
     /// # Errors
     /// [`Error::Corruption`] for the first corruption found, or [`Error::Io`] if a read fails.
@@ -410,6 +410,7 @@ impl Db {
             for table in version.levels().iter().flat_map(|level| level.tables()) {
                 table.verify()?;
             }
+            version.verify_blob_files()?;
         }
         Ok(())
     }

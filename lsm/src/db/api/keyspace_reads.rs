@@ -7,12 +7,16 @@ use crate::db::api::keyspace::Keyspace;
 use crate::db::async_read::{GetFuture, MultiGetFuture};
 use crate::db::observability::TimedOperation;
 use crate::db::read::{Cached, Cursor, KeyLocation, ReadOptions};
+use crate::version::blob_scan::ValueMode::Whole;
 
 impl Keyspace {
     /// Returns the sequence number of the snapshot in `options`, if there is one. Fails if the
     /// snapshot belongs to another database.
     #[inline]
-    fn snapshot_sequence(&self, options: &ReadOptions) -> Result<Option<SequenceNumber>> {
+    pub(super) fn snapshot_sequence(
+        &self,
+        options: &ReadOptions,
+    ) -> Result<Option<SequenceNumber>> {
         let snapshot = options.snapshot.as_ref();
         snapshot.map(|snapshot| snapshot.sequence_in(&self.handle.inner.snapshots)).transpose()
     }
@@ -23,7 +27,7 @@ impl Keyspace {
     pub fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>> {
         let db = &self.handle.inner;
         // No snapshot, and `fill_cache` enabled, as in the default `ReadOptions`.
-        db.timed(TimedOperation::Get, || db.get(self.id, key, None, true))
+        db.timed(TimedOperation::Get, || db.get(self.id, key, None, true, Whole))
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist. Reads from
@@ -44,12 +48,12 @@ impl Keyspace {
     /// # Cost
     /// At most one data block read for each L0 table and each deeper level that may contain the
     /// key. Cached blocks need no I/O, and the default filter skips about 99% of the tables that do
-    /// not contain the key.
+    /// not contain the key. A value in a blob file costs one more read.
     #[inline]
     pub fn get_with(&self, key: &[u8], options: &ReadOptions) -> Result<Option<PinnedSlice>> {
         let sequence = self.snapshot_sequence(options)?;
         let db = &self.handle.inner;
-        db.timed(TimedOperation::Get, || db.get(self.id, key, sequence, options.fill_cache))
+        db.timed(TimedOperation::Get, || db.get(self.id, key, sequence, options.fill_cache, Whole))
     }
 
     /// Starts reading the value of `key` and returns a future for the result, so that the calling
@@ -98,7 +102,7 @@ impl Keyspace {
     /// ```
     pub fn get_async(&self, key: &[u8], options: &ReadOptions) -> GetFuture {
         match self.snapshot_sequence(options) {
-            Ok(sequence) => self.handle.inner.get_async(self.id, key, sequence, options),
+            Ok(sequence) => self.handle.inner.get_async(self.id, key, sequence, options, Whole),
             Err(error) => GetFuture::ready(Err(error)),
         }
     }
@@ -133,7 +137,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn get_cached(&self, key: &[u8], options: &ReadOptions) -> Result<Cached> {
-        self.handle.inner.get_cached(self.id, key, self.snapshot_sequence(options)?)
+        self.handle.inner.get_cached(self.id, key, self.snapshot_sequence(options)?, Whole)
     }
 
     /// Like [`get_cached`](Keyspace::get_cached) for several keys. Returns one result per key, in
@@ -163,7 +167,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get_cached(&self, keys: &[&[u8]], options: &ReadOptions) -> Vec<Result<Cached>> {
-        let search = |sequence| self.handle.inner.multi_get_cached(self.id, keys, sequence);
+        let search = |sequence| self.handle.inner.multi_get_cached(self.id, keys, sequence, Whole);
         self.snapshot_sequence(options)
             .and_then(search)
             .unwrap_or_else(|error| vec![Err(error); keys.len()])
@@ -299,6 +303,6 @@ impl Keyspace {
     ///   [`Error::Closed`](crate::Error::Closed).
     /// - The error from opening a table.
     pub fn cursor(&self, options: &ReadOptions) -> Result<Cursor> {
-        self.handle.inner.cursor(self.id, options)
+        self.handle.inner.cursor(self.id, options, Whole)
     }
 }

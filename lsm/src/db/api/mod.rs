@@ -5,6 +5,7 @@ mod corrupt_ranges;
 mod database;
 mod database_keyspaces;
 mod database_stats;
+mod inline_values;
 mod keyspace;
 mod keyspace_reads;
 mod range;
@@ -12,6 +13,7 @@ mod write_batch;
 
 pub use corrupt_ranges::CorruptRange;
 pub use database::Db;
+pub use inline_values::InlineValues;
 pub use keyspace::Keyspace;
 pub use range::Range;
 pub use write_batch::WriteBatch;

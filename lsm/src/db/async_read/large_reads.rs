@@ -22,7 +22,8 @@ use crate::base::process::Process;
 use crate::base::slice::PinnedSlice;
 use crate::base::sync::{Condvar, Mutex, MutexGuard};
 use crate::db::lookup::{GetResult, KeySearch, SearchOutcome};
-use crate::file::table_reader::{BlockHandle, TableReader};
+use crate::file::block_source::BlockSource;
+use crate::file::table_reader::BlockHandle;
 use crate::version::read_state::ReadState;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -44,7 +45,7 @@ pub(crate) struct DeferredGet {
     /// them alive after their flush.
     pub(super) read_state: Arc<ReadState>,
     pub(super) search: KeySearch,
-    pub(super) reader: Arc<TableReader>,
+    pub(super) reader: Arc<dyn BlockSource>,
     pub(super) handle: BlockHandle,
     pub(super) large_reads: Arc<LargeReads>,
 }

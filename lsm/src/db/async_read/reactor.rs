@@ -31,13 +31,13 @@
 
 use crate::base::error::Result;
 use crate::base::sync::{Condvar, Mutex};
-use crate::db::async_read::allowance::{Allowance, Reservation, UNCOUNTED_BYTES_MAX};
+use crate::db::async_read::allowance::{Allowance, Reservation};
 use crate::db::async_read::get_future::Promise;
 use crate::db::async_read::large_reads::{DeferredGet, LargeReads};
 use crate::db::lookup::{KeySearch, SearchOutcome};
 use crate::db::snapshot::Snapshot;
-use crate::file::table_reader::{BlockHandle, TableReader};
-use crate::format::block::frame;
+use crate::file::block_source::BlockSource;
+use crate::file::table_reader::BlockHandle;
 use crate::io::doorbell::{DOORBELL_BYTES, Doorbell};
 use crate::io::{AlignedBuffer, Completion, Disk, Operation, Queue, Request};
 use crate::job::pool::{Pool, Priority};
@@ -64,7 +64,7 @@ pub(crate) struct PendingGet {
     pub(crate) fill_cache: bool,
     pub(crate) read_state: Arc<ReadState>,
     pub(crate) search: KeySearch,
-    pub(crate) reader: Arc<TableReader>,
+    pub(crate) reader: Arc<dyn BlockSource>,
     pub(crate) handle: BlockHandle,
     pub(crate) promise: Promise,
     pub(crate) reservation: Option<Reservation>,
@@ -73,19 +73,6 @@ pub(crate) struct PendingGet {
 }
 
 impl PendingGet {
-    /// Returns the uncompressed size that the block in `completion` declares, or 0 if the table has
-    /// no block large enough to count against the allowance. Errors are left for `resume` to
-    /// report.
-    fn declared_bytes(&self, completion: &Completion) -> usize {
-        if self.reader.properties().largest_block as usize <= UNCOUNTED_BYTES_MAX {
-            return 0;
-        }
-        let start = (u64::from(self.handle.offset) % self.reader.read_unit()) as usize;
-        let end = start + self.handle.bytes as usize;
-        let is_fully_read = completion.result.as_ref().is_ok_and(|&read_bytes| read_bytes >= end);
-        completion.buffer.get(start..end).filter(|_| is_fully_read).map_or(0, frame::declared_bytes)
-    }
-
     /// Continues the search with the block that was read. Returns the get if it needs another
     /// block, and otherwise fulfills its promise.
     fn resume(mut self, completion: Completion) -> Option<PendingGet> {
@@ -118,7 +105,7 @@ impl Admission {
     /// Returns the get if the reactor may hold a block of `bytes` for it, and otherwise defers it.
     #[inline]
     fn admit(&mut self, mut get: PendingGet, bytes: usize) -> Option<PendingGet> {
-        let is_large = get.reader.properties().is_large_block(bytes);
+        let is_large = get.reader.is_large(bytes);
         if !is_large && self.allowance.try_reserve(&mut get.reservation, bytes) {
             return Some(get);
         }
@@ -383,7 +370,7 @@ impl InFlightReads {
                 self.free_slots.push(slot);
                 let get =
                     self.slots[slot].take().expect("completion for a slot with no get in flight");
-                let bytes = get.declared_bytes(&completion);
+                let bytes = get.reader.declared_bytes(get.handle, &completion);
                 let get = self.admission.admit(get, bytes);
                 ready_gets.extend(get.and_then(|get| get.resume(completion)));
             }

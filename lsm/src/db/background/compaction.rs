@@ -3,7 +3,6 @@
 //! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
-use crate::base::key::FileNumber;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
@@ -12,6 +11,7 @@ use crate::db::state::{DbInner, ScheduleState};
 use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::format::table_info::TableInfo;
+use crate::job::blob_gc::Thoroughness;
 use crate::job::compact::{CompactionResult, compact};
 use crate::job::counters::JobStats;
 use crate::job::output::remove_files;
@@ -36,9 +36,10 @@ impl DbInner {
         }
         let did_expire = self.expire()?;
         let deleted_tables = self.delete_obsolete_tables();
+        let did_freeze = self.prepare_idle_compactions();
         let Some(plan) = self.next_plan() else {
             self.events.dispatch_pending();
-            return Ok(deleted_tables || did_expire);
+            return Ok(deleted_tables || did_expire || did_freeze);
         };
         let result = self.run_plan(&plan, compaction_reason(&plan));
         if let Err(error) = &result {
@@ -79,39 +80,45 @@ impl DbInner {
         versions: &VersionSet,
         state: &mut ScheduleState,
     ) -> impl Fn(&KeyspaceState) -> PickContext + use<> {
-        let (oldest_snapshot, writes_idle) =
-            (self.snapshots.oldest(), self.allows_idle_compaction(versions, state));
+        let oldest_snapshot = self.snapshots.oldest();
+        let is_idle = self.is_idle(state) || state.compaction_waiters > 0;
+        let is_reclaiming = versions.keyspaces().iter().any(|state| state.reclaim_file_number > 0);
+        let free_bytes = match is_idle || is_reclaiming {
+            true => self.environment.disk.free_bytes(&self.directory).ok(),
+            false => None,
+        };
+        // The compactions that are not urgent need room for a second copy of all tables.
+        let levels = versions.keyspaces().iter().flat_map(|keyspace| keyspace.version.levels());
+        let table_bytes = || levels.map(|level| level.bytes() - level.blob_bytes()).sum();
+        let writes_idle = is_idle && free_bytes.is_some_and(|bytes| bytes >= table_bytes());
         let reads_active = self.reads_active();
         move |keyspace| {
             let KeyspaceState { has_slow_scans, reclaim_sequence, .. } = *keyspace;
+            let below_number = if writes_idle { u64::MAX } else { keyspace.reclaim_file_number };
             PickContext {
                 oldest_snapshot,
                 has_slow_scans,
                 reclaim_sequence,
                 reads_active,
                 writes_idle,
+                thoroughness: Thoroughness {
+                    below_number,
+                    spare_bytes: free_bytes.unwrap_or(0) / 2,
+                },
             }
         }
     }
 
-    /// Returns true if non-urgent compactions may run: the database is idle or a caller is waiting
-    /// for compactions, and the disk has room for a second copy of all tables.
-    fn allows_idle_compaction(&self, versions: &VersionSet, state: &mut ScheduleState) -> bool {
+    /// Returns true if there has been no write for a while, and no compaction has failed recently.
+    pub(super) fn is_idle(&self, state: &mut ScheduleState) -> bool {
         let (visible_sequence, now) =
             (self.current.visible_sequence(), self.environment.clock.now());
         // The tuple is (sequence number, time at which it was first observed).
         if state.last_observed_commit.0 != visible_sequence {
             state.last_observed_commit = (visible_sequence, now);
         }
-        let is_idle = now.saturating_sub(state.last_observed_commit.1) >= IDLE_AFTER;
-        if state.compaction_waiters == 0 && (!is_idle || now < state.idle_backoff.1) {
-            return false;
-        }
-        let keyspace_versions = versions.keyspaces().iter().map(|keyspace| &keyspace.version);
-        let table_bytes =
-            keyspace_versions.flat_map(|version| pick::level_bytes(version)).sum::<u64>();
-        let free_bytes = self.environment.disk.free_bytes(&self.directory);
-        free_bytes.is_ok_and(|free_bytes| free_bytes >= table_bytes)
+        now.saturating_sub(state.last_observed_commit.1) >= IDLE_AFTER
+            && now >= state.idle_backoff.1
     }
 
     /// Picks the most urgent compaction across all keyspaces and reserves its input tables.
@@ -190,9 +197,9 @@ impl DbInner {
         // A snapshot taken during the compaction would see its data change when the filtered
         // outputs are installed. Discard them and compact again without the filter.
         drop(snapshot_guard);
-        let numbers = compacted.tables.iter().map(|info| FileNumber(info.table_id));
-        let paths: Vec<_> = numbers.map(|number| name::table(&self.directory, number)).collect();
-        remove_files(&*self.environment.disk, &paths);
+        for info in &compacted.tables {
+            remove_files(&*self.environment.disk, &name::new_files(&self.directory, info));
+        }
         let mut unfiltered = compact(&self.jobs, plan, snapshots(), None)?;
         unfiltered.stats.filter_reruns = 1;
         Ok((unfiltered, None))
@@ -255,6 +262,9 @@ impl DbInner {
 pub(crate) fn compaction_reason(plan: &CompactionPlan) -> CompactionReason {
     if plan.action == CompactionAction::Drop {
         return CompactionReason::Deleted;
+    }
+    if !plan.relocated_files.is_empty() {
+        return CompactionReason::BlobGarbageCollection;
     }
     let from_level0 = plan.inputs.iter().any(|(level, _)| *level == 0);
     if from_level0 { CompactionReason::Level0 } else { CompactionReason::LevelSize }

@@ -2,10 +2,12 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
+use crate::base::sync::atomic::Ordering;
 use crate::db::background::threads::RETRY_DELAY;
 use crate::db::observability::CompactionReason;
 use crate::db::state::{DbInner, ExclusiveCompactionGuard, ScheduleState};
-use crate::job::pick;
+use crate::job::pick::{self, CompactionPlan};
+use crate::version::keyspace::KeyspaceState;
 
 impl DbInner {
     /// Waits until no compaction is pending or running, including those that normally run only when
@@ -109,19 +111,42 @@ impl DbInner {
         keyspace: KeyspaceId,
         range: Option<(&[u8], &[u8])>,
     ) -> Result<()> {
+        self.run_exclusive_plan(keyspace, |KeyspaceState { version, record, .. }| {
+            pick::pick_manual_compaction(keyspace, version, &record.options, range)
+        })?;
+        // A blob file spans many key ranges, so compacting one of them would not release it.
+        if range.is_some() {
+            return Ok(());
+        }
+        let number_limit = self.jobs.next_file_number.load(Ordering::Relaxed);
+        let mut files: Option<Vec<u64>> = None;
+        while self.run_exclusive_plan(keyspace, |KeyspaceState { version, record, .. }| {
+            let files = files.get_or_insert_with(|| {
+                let is_disabled = record.options.blob_min_bytes.is_none();
+                let usages = version.blob_files().files().iter();
+                let chosen = usages.filter(|usage| is_disabled || usage.garbage_bytes() > 0);
+                chosen.map(|usage| usage.file.number().0).collect()
+            });
+            pick::pick_manual_relocation(keyspace, version, &record.options, files, number_limit)
+        })? {
+            self.delete_obsolete_tables();
+        }
+        Ok(())
+    }
+
+    /// Runs the plan that `pick` returns. Returns false if there is none.
+    fn run_exclusive_plan(
+        &self,
+        keyspace: KeyspaceId,
+        pick: impl FnOnce(&KeyspaceState) -> Option<CompactionPlan>,
+    ) -> Result<bool> {
         let plan = {
             let versions = self.versions.lock();
             let Some(keyspace_state) = versions.live_keyspace(keyspace) else {
                 drop(versions);
                 return Err(self.keyspace_dropped_error(keyspace));
             };
-            let plan = pick::pick_manual_compaction(
-                keyspace,
-                &keyspace_state.version,
-                &keyspace_state.record.options,
-                range,
-            );
-            let Some(plan) = plan else { return Ok(()) };
+            let Some(plan) = pick(keyspace_state) else { return Ok(false) };
             // Reserve under the `versions` lock, because code that adds tables checks the
             // reservations under that lock.
             assert!(
@@ -131,6 +156,7 @@ impl DbInner {
             plan
         };
         self.run_plan(&plan, CompactionReason::Manual)
-            .inspect_err(|error| self.record_job_error(error))
+            .inspect_err(|error| self.record_job_error(error))?;
+        Ok(true)
     }
 }

@@ -1,5 +1,6 @@
 //! Creates checkpoints. A checkpoint is a directory that can be opened as an independent database.
-//! It has its own manifest, hard links to the source database's tables, and no WAL.
+//! It has its own manifest, hard links to the source database's tables and blob files, and no
+//! WAL.
 //!
 //! ```text
 //! flush → pin versions → link each table → sync directory → write manifest → write CURRENT
@@ -49,16 +50,11 @@ impl DbInner {
         }
         let (manifest_edit, keyspace_versions) = self.capture_commit_prefix()?;
         disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
-        let tables = keyspace_versions
-            .iter()
-            .flatten()
-            .flat_map(|version| version.levels())
-            .flat_map(|level| level.tables());
+        let mut files = keyspace_versions.iter().flatten().flat_map(|version| version.files());
         // The files to remove on error. Each step below runs only if the previous one succeeded.
         let mut created_paths: Vec<PathBuf> = Vec::new();
-        let link_result = tables.map(|table| table.number()).try_for_each(|file_number| {
-            let source_path = name::table(&self.directory, file_number);
-            let target_path = name::table(directory, file_number);
+        let link_result = files.try_for_each(|file| {
+            let (source_path, target_path) = (file.path(&self.directory), file.path(directory));
             disk.hard_link(&source_path, &target_path)
                 .map_err(|error| link_error(&target_path, error))?;
             created_paths.push(target_path);

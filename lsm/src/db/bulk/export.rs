@@ -16,6 +16,7 @@ use crate::db::observability::span;
 use crate::db::read::ReadOptions;
 use crate::db::state::DbInner;
 use crate::job::output::remove_files;
+use crate::version::blob_scan::ValueMode;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -74,7 +75,7 @@ impl ExportWriter<'_> {
     ) -> Result<()> {
         let mut guard_keys = guard_keys.tracker();
         let options = ReadOptions { fill_cache: false, ..options.clone() };
-        let mut cursor = self.db.cursor(keyspace, &options)?;
+        let mut cursor = self.db.cursor(keyspace, &options, ValueMode::Whole)?;
         let mut has_entry = cursor.seek_to_first()?;
         while has_entry {
             let mut writer = self.create_next_file()?;

@@ -121,7 +121,9 @@ impl DbInner {
             // numbers, so also check `applied`, the sequence number up to which range tombstones
             // have been applied to it. Newer range tombstones exist only in its database's
             // manifest, and ingesting the table would resurrect the keys that they delete.
-            if info.sequence_max != 0 || info.applied != 0 || info.entry_count == 0 {
+            let is_from_database =
+                info.sequence_max != 0 || info.applied != 0 || info.blob_count != 0;
+            if is_from_database || info.entry_count == 0 {
                 let detail = format!(
                     "{} is a table file from a database directory; ingest files created by \
                      SstFileWriter or Keyspace::export",

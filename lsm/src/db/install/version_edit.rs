@@ -1,7 +1,7 @@
 //! Applies a version edit: writes it to the manifest, then publishes the new tables to readers.
 
 use crate::base::error::{Error, Result};
-use crate::base::key::{FileNumber, SequenceNumber};
+use crate::base::key::SequenceNumber;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::state::{CommitState, DbInner};
@@ -37,9 +37,7 @@ impl DbInner {
             Some((edit, discarded_tables)) => (edit, &discarded_tables[..]),
             None => (edit, &[][..]),
         };
-        let discarded_tables =
-            discarded_tables.iter().map(|number| name::table(&self.directory, *number));
-        remove_files(&*self.environment.disk, &discarded_tables.collect::<Vec<_>>());
+        remove_files(&*self.environment.disk, discarded_tables);
         let mut apply_result = versions.apply(edit);
         if let Err(Error::NoSpace { .. }) = apply_result {
             // Delete the ballast (a reserve file) to free space, then retry once.
@@ -95,9 +93,8 @@ impl DbInner {
         let is_moved =
             |number: u64| edit.removed_tables.iter().any(|(_, _, removed)| removed.0 == number);
         let new_tables = edit.added_tables.iter().filter(|(_, _, info)| !is_moved(info.table_id));
-        let paths: Vec<_> = new_tables
-            .map(|(_, _, info)| name::table(&self.directory, FileNumber(info.table_id)))
-            .collect();
+        let paths: Vec<_> =
+            new_tables.flat_map(|(_, _, info)| name::new_files(&self.directory, info)).collect();
         remove_files(&*self.environment.disk, &paths);
     }
 

@@ -13,7 +13,11 @@ use crate::base::key::{Kind, SequenceNumber, Tag};
 use crate::base::merge::{MergeOperator, full_merge};
 use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
+use crate::file::blob::BlobReader;
+use crate::format::blob::BlobPointer;
 use crate::mem::memtable::Memtable;
+use crate::version::blob_scan::ValueMode;
+use crate::version::tables::Version;
 use std::sync::Arc;
 
 /// The state of a point read: the merge operands found so far, and the range of sequence numbers
@@ -27,6 +31,17 @@ pub(crate) struct MergeContext {
     covering_tombstone_sequence: SequenceNumber,
     /// The merge operands found so far, newest first.
     operands: Vec<PinnedSlice>,
+    /// True if the version that ended the search is a blob pointer.
+    is_base_a_pointer: bool,
+}
+
+/// The result of a search that has found its last version.
+#[derive(Debug)]
+pub(crate) enum Resolution<'a> {
+    /// The value of the key, or `None` if the key does not exist.
+    Done(Option<PinnedSlice>),
+    /// The caller must read this value, and pass it to [`MergeContext::finish`].
+    NeedsBlob(&'a Arc<BlobReader>, BlobPointer),
 }
 
 /// The value that the merge operands apply to, or the final value if there are no operands. `None`
@@ -40,7 +55,12 @@ impl MergeContext {
         snapshot: SequenceNumber,
         covering_tombstone_sequence: SequenceNumber,
     ) -> MergeContext {
-        MergeContext { sequence_max: snapshot, covering_tombstone_sequence, operands: Vec::new() }
+        MergeContext {
+            sequence_max: snapshot,
+            covering_tombstone_sequence,
+            operands: Vec::new(),
+            is_base_a_pointer: false,
+        }
     }
 
     /// Consumes the versions in one source. `find` must return the newest version at or below the
@@ -76,7 +96,10 @@ impl MergeContext {
                 None
             }
             Kind::Delete => Some(None),
-            _ => Some(Some(value())),
+            _ => {
+                self.is_base_a_pointer = tag.is_blob_pointer();
+                Some(Some(value()))
+            }
         }
     }
 
@@ -121,6 +144,28 @@ impl MergeContext {
             cursor.next()?;
         }
         Ok(None)
+    }
+
+    /// Like [`MergeContext::finish`], for a `base` that a table of `version` has returned.
+    ///
+    /// # Errors
+    /// Also fails if `base` is an invalid blob pointer, or its file cannot be opened.
+    #[inline]
+    pub(crate) fn resolve<'a>(
+        &mut self,
+        version: &'a Version,
+        key: &[u8],
+        base: BaseValue,
+        mode: ValueMode,
+    ) -> Result<Resolution<'a>> {
+        let Some(encoded) = base.as_ref().filter(|_| self.is_base_a_pointer) else {
+            return self.finish(version.merge_operator(), key, base).map(Resolution::Done);
+        };
+        let (file, pointer, inline) = version.blob_files().locate(key, encoded)?;
+        if mode == ValueMode::Inline && self.operands.is_empty() {
+            return Ok(Resolution::Done(Some(inline.to_vec().into())));
+        }
+        Ok(Resolution::NeedsBlob(file.reader()?, pointer))
     }
 
     /// Applies the collected operands to `base` and returns the value of the key.

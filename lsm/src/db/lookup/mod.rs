@@ -4,5 +4,7 @@
 mod merge_context;
 mod search;
 
-pub(crate) use merge_context::{BaseValue, MergeContext};
-pub(crate) use search::{CandidateTables, GetResult, KeySearch, SearchOutcome, search_memtables};
+pub(crate) use merge_context::{BaseValue, MergeContext, Resolution};
+pub(crate) use search::{
+    CandidateTables, GetResult, KeySearch, SearchOutcome, finish_cached, search_memtables,
+};

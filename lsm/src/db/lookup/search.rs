@@ -8,9 +8,12 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::lookup::merge_context::{BaseValue, MergeContext};
+use crate::db::lookup::merge_context::{BaseValue, MergeContext, Resolution};
+use crate::file::blob::{BlobRead, pin_value};
+use crate::file::block_source::BlockSource;
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::Block;
+use crate::version::blob_scan::ValueMode;
 use crate::version::read_state::ReadState;
 use crate::version::tables::Version;
 use std::sync::Arc;
@@ -53,8 +56,30 @@ pub(crate) fn search_memtables(
 pub(crate) enum SearchOutcome {
     /// The search is complete. Holds the value, or `None` if the key does not exist.
     Done(Option<PinnedSlice>),
-    /// The search cannot continue until this block has been read.
-    NeedsBlock(Arc<TableReader>, BlockHandle),
+    /// The search cannot continue until this block, or value in a blob file, has been read.
+    NeedsBlock(Arc<dyn BlockSource>, BlockHandle),
+}
+
+/// Finishes a search whose last version, `base`, came from a table, unless that needs a value in a
+/// blob file that is not cached.
+#[inline]
+pub(crate) fn finish_cached(
+    merge_context: &mut MergeContext,
+    version: &Version,
+    key: &[u8],
+    base: BaseValue,
+    mode: ValueMode,
+) -> Result<SearchOutcome> {
+    let (reader, pointer) = match merge_context.resolve(version, key, base, mode)? {
+        Resolution::Done(value) => return Ok(SearchOutcome::Done(value)),
+        Resolution::NeedsBlob(reader, pointer) => (reader, pointer),
+    };
+    let Some(block) = reader.cached(pointer) else {
+        let read = BlobRead { reader: Arc::clone(reader), key: key.into(), pointer };
+        return Ok(SearchOutcome::NeedsBlock(Arc::new(read), pointer.frame));
+    };
+    let value = merge_context.finish(version.merge_operator(), key, Some(pin_value(block)))?;
+    Ok(SearchOutcome::Done(value))
 }
 
 /// A search that can be paused and resumed. Every call must pass the same read state.
@@ -68,12 +93,29 @@ pub(crate) struct KeySearch {
     /// `level` and `index` identify the next table to search.
     level: usize,
     index: usize,
+    mode: ValueMode,
+    /// True once the requested block is the key's value in a blob file.
+    is_reading_blob: bool,
 }
 
 impl KeySearch {
     /// Creates a search that has not started.
-    pub(crate) fn new(keyspace: KeyspaceId, hash: u64, sequence: SequenceNumber) -> KeySearch {
-        KeySearch { keyspace, hash, merge_context: None, sequence, level: 0, index: 0 }
+    pub(crate) fn new(
+        keyspace: KeyspaceId,
+        hash: u64,
+        sequence: SequenceNumber,
+        mode: ValueMode,
+    ) -> KeySearch {
+        KeySearch {
+            keyspace,
+            hash,
+            merge_context: None,
+            sequence,
+            level: 0,
+            index: 0,
+            mode,
+            is_reading_blob: false,
+        }
     }
 
     /// Advances until the search is complete or needs a block that is not cached.
@@ -119,14 +161,14 @@ impl KeySearch {
             }
             let Some(handle) = reader.locate(key)? else { continue };
             let Some(block) = reader.cached_block(handle) else {
-                return Ok(SearchOutcome::NeedsBlock(Arc::clone(reader), handle));
+                return Ok(SearchOutcome::NeedsBlock(Arc::clone(reader) as _, handle));
             };
             if let Some(base) = merge_context
                 .search_source(|sequence_max| TableReader::find(&block, key, hash, sequence_max))?
             {
-                return merge_context
-                    .finish(version.merge_operator(), key, base)
-                    .map(SearchOutcome::Done);
+                let outcome = finish_cached(merge_context, version, key, base, self.mode)?;
+                self.is_reading_blob = true;
+                return Ok(outcome);
             }
         }
     }
@@ -142,13 +184,19 @@ impl KeySearch {
         key: &[u8],
     ) -> Result<SearchOutcome> {
         if let Some(merge_context) = &mut self.merge_context
-            && let Some(base) = merge_context.search_source(|sequence_max| {
-                TableReader::find(block, key, self.hash, sequence_max)
-            })?
+            && let Some(version) = read_state.version(self.keyspace)
         {
-            let operator =
-                read_state.version(self.keyspace).and_then(|version| version.merge_operator());
-            return merge_context.finish(operator, key, base).map(SearchOutcome::Done);
+            if self.is_reading_blob {
+                let base = Some(pin_value(Arc::clone(block)));
+                let value = merge_context.finish(version.merge_operator(), key, base)?;
+                return Ok(SearchOutcome::Done(value));
+            }
+            if let Some(base) = merge_context.search_source(|sequence_max| {
+                TableReader::find(block, key, self.hash, sequence_max)
+            })? {
+                self.is_reading_blob = true;
+                return finish_cached(merge_context, version, key, base, self.mode);
+            }
         }
         self.advance(read_state, key)
     }

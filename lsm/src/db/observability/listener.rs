@@ -60,6 +60,8 @@ pub enum CompactionReason {
     /// Range tombstones cover the input tables entirely, so the tables are dropped without being
     /// read.
     Deleted,
+    /// Values are relocated out of blob files, so that those files can be deleted.
+    BlobGarbageCollection,
 }
 
 /// A type of background job.

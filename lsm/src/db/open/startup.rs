@@ -94,7 +94,9 @@ pub(crate) fn open(
     // Check again, because the previous lock holder may have created or destroyed the database.
     database_exists(&disk, directory, &options, mode)?;
     let memory_budget = MemoryBudget::new(options.memory_limit);
-    let is_table = |path: &Path| path.extension().is_some_and(|extension| extension == "sst");
+    let is_table = |path: &Path| {
+        path.extension().is_some_and(|extension| extension == "sst" || extension == "blob")
+    };
     let caching_disk: Arc<dyn Disk> =
         Arc::new(CachingDisk::new(Arc::clone(&disk), options.max_open_files, is_table));
     let table_context = Arc::new(TableContext {

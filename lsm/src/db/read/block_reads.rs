@@ -1,11 +1,11 @@
 //! Issues the block reads of one `multi_get` through a single I/O queue. A block that several
 //! searches need is read once.
 
-use crate::file::table_reader::{BlockHandle, TableReader};
+use crate::file::block_source::BlockSource;
+use crate::file::table_reader::BlockHandle;
 use crate::io::{Completion, Disk, Queue};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::Arc;
 
 /// Maximum number of reads in flight.
 const QUEUE_DEPTH: usize = 64;
@@ -18,7 +18,7 @@ pub(super) struct BlockReads {
     /// The number of requests queued since the last submit.
     unsubmitted_count: usize,
     /// The token of each outstanding read.
-    tokens: HashMap<(*const TableReader, BlockHandle), usize>,
+    tokens: HashMap<(*const (), BlockHandle), usize>,
     /// The searches that wait for each read, indexed by token. Cleared when the read completes.
     waiters: Vec<Waiters>,
     /// Tokens of large blocks. The caller reads them one at a time, after the others.
@@ -57,16 +57,16 @@ impl BlockReads {
     /// one.
     pub(super) fn request(
         &mut self,
-        reader: &Arc<TableReader>,
+        reader: &dyn BlockSource,
         handle: BlockHandle,
         search_index: usize,
     ) {
-        match self.tokens.entry((Arc::as_ptr(reader), handle)) {
+        match self.tokens.entry((std::ptr::from_ref(reader).cast(), handle)) {
             Entry::Occupied(token) => self.waiters[*token.get()].others.push(search_index),
             Entry::Vacant(entry) => {
                 let token = *entry.insert(self.waiters.len());
                 self.waiters.push(Waiters { first: search_index, others: Vec::new() });
-                if reader.properties().is_large_block(handle.bytes as usize) {
+                if reader.is_large(handle.bytes as usize) {
                     return self.large_tokens.push(token);
                 }
                 self.queue.push(reader.read_request(handle, token as u64));
@@ -106,7 +106,7 @@ impl BlockReads {
     }
 
     /// Marks the read of a block as finished. A later request for the block starts a new read.
-    pub(super) fn finish(&mut self, reader: &Arc<TableReader>, handle: BlockHandle) {
-        self.tokens.remove(&(Arc::as_ptr(reader), handle));
+    pub(super) fn finish(&mut self, reader: &dyn BlockSource, handle: BlockHandle) {
+        self.tokens.remove(&(std::ptr::from_ref(reader).cast(), handle));
     }
 }

@@ -10,6 +10,7 @@ use crate::db::read::tombstone_runs::TombstoneRun;
 use crate::db::state::DbInner;
 use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
+use crate::version::blob_scan::{BlobScan, ValueMode};
 use crate::version::level_cursor::LevelCursor;
 use crate::version::merge::MergeCursor;
 use crate::version::range_tombstone_lookup::RangeTombstoneLookup;
@@ -32,6 +33,7 @@ impl DbInner {
         self: &Arc<Self>,
         keyspace: KeyspaceId,
         options: &ReadOptions,
+        mode: ValueMode,
     ) -> Result<Cursor> {
         self.health.check_open()?;
         // The read state loaded next contains every commit up to this sequence number. A later
@@ -49,15 +51,29 @@ impl DbInner {
         let sources = sources(&read_state, keyspace, options)?;
         let range_tombstones = RangeTombstoneLookup::new(&read_state, keyspace, sequence);
         let operator = version.merge_operator().cloned();
+        let blobs = (!version.blob_files().files().is_empty()).then(|| {
+            let budget = options.read_ahead.then(|| Arc::clone(self.table_context.cache.budget()));
+            BlobScan::new(Arc::clone(version.blob_files()), mode, options.fill_cache, budget)
+        });
         let (db, histograms) = (Arc::downgrade(self), self.histograms.clone());
         let (options, owns_snapshot) = (options.clone(), false);
-        let origin =
-            CursorOrigin { db, keyspace, options, owns_snapshot, complete_through, histograms };
+        let origin = CursorOrigin {
+            db,
+            keyspace,
+            options,
+            mode,
+            owns_snapshot,
+            complete_through,
+            histograms,
+        };
         let (lower, upper) =
             (origin.options.lower_bound.clone(), origin.options.upper_bound.clone());
         let inner = VisibleCursor::new(MergeCursor::new(sources), sequence, lower, upper);
         let inner = ProcessLocal::new(
-            inner.with_range_tombstones(range_tombstones).with_merge_operator(operator),
+            inner
+                .with_range_tombstones(range_tombstones)
+                .with_merge_operator(operator)
+                .with_blobs(blobs),
         );
         Ok(Cursor { inner, _tables: ProcessLocal::new(Arc::clone(version)), origin })
     }
@@ -147,6 +163,7 @@ pub(crate) struct CursorOrigin {
     /// Holds the snapshot, if any. It prevents compaction from dropping versions that the cursor
     /// needs when it opens tables later.
     options: ReadOptions,
+    mode: ValueMode,
     /// True if the snapshot is private to this cursor.
     pub(crate) owns_snapshot: bool,
     /// The cursor's sources contain every commit up to this sequence number.
@@ -181,7 +198,7 @@ impl Cursor {
     /// ```
     pub fn refresh(&mut self) -> Result<bool> {
         let db = self.origin.db.upgrade().ok_or(Error::Closed)?;
-        let new_cursor = db.cursor(self.origin.keyspace, &self.origin.options)?;
+        let new_cursor = db.cursor(self.origin.keyspace, &self.origin.options, self.origin.mode)?;
         let old_cursor = std::mem::replace(self, new_cursor);
         if old_cursor.valid() { self.seek(old_cursor.key()) } else { Ok(false) }
     }

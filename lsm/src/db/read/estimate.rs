@@ -37,7 +37,7 @@ impl DbInner {
             let end_offset = upper.map_or(Ok(data_bytes), |key| bytes_below(table, key))?;
             let fraction =
                 end_offset.saturating_sub(start_offset) as f64 / data_bytes.max(1) as f64;
-            estimate.file_bytes += (table.info().file_bytes as f64 * fraction) as u64;
+            estimate.file_bytes += (table.info().total_bytes() as f64 * fraction) as u64;
             estimate.entries += (table.info().entry_count as f64 * fraction) as u64;
         }
         Ok(estimate)

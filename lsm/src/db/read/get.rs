@@ -10,8 +10,9 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::lookup::{CandidateTables, MergeContext, search_memtables};
+use crate::db::lookup::{CandidateTables, MergeContext, Resolution, search_memtables};
 use crate::db::state::DbInner;
+use crate::version::blob_scan::ValueMode;
 
 /// The location of the newest visible version of a key, which may be a tombstone. Returned by
 /// [`Keyspace::locate`](crate::Keyspace::locate).
@@ -43,6 +44,7 @@ impl DbInner {
         key: &[u8],
         snapshot: Option<SequenceNumber>,
         fill_cache: bool,
+        mode: ValueMode,
     ) -> Result<Option<PinnedSlice>> {
         self.health.check_open()?;
         let (read_state, sequence) = self.current.read(snapshot);
@@ -71,7 +73,13 @@ impl DbInner {
                 if let Some(base) = merge_context
                     .search_source(|sequence_max| reader.get(key, hash, sequence_max, fill_cache))?
                 {
-                    return merge_context.finish(version.merge_operator(), key, base);
+                    return match merge_context.resolve(version, key, base, mode)? {
+                        Resolution::Done(value) => Ok(value),
+                        Resolution::NeedsBlob(reader, pointer) => {
+                            let base = reader.get(key, pointer, fill_cache)?;
+                            merge_context.finish(version.merge_operator(), key, Some(base))
+                        }
+                    };
                 }
                 perf::count(|counts| counts.filter_false_positives += 1);
             }

@@ -12,6 +12,7 @@ use crate::db::lookup::{KeySearch, SearchOutcome};
 use crate::db::read::get::Cached;
 use crate::db::read::options::ReadOptions;
 use crate::db::state::DbInner;
+use crate::version::blob_scan::ValueMode;
 use crate::version::read_state::ReadState;
 use std::sync::Arc;
 
@@ -23,11 +24,12 @@ impl DbInner {
         key: &[u8],
         snapshot: Option<SequenceNumber>,
         options: &ReadOptions,
+        mode: ValueMode,
     ) -> GetFuture {
         if self.is_manual() || cfg!(any(loom, shuttle)) {
-            return GetFuture::ready(self.get(keyspace, key, snapshot, options.fill_cache));
+            return GetFuture::ready(self.get(keyspace, key, snapshot, options.fill_cache, mode));
         }
-        self.start_async_get(keyspace, key, snapshot, options)
+        self.start_async_get(keyspace, key, snapshot, options, mode)
             .unwrap_or_else(|error| GetFuture::ready(Err(error)))
     }
 
@@ -37,8 +39,9 @@ impl DbInner {
         keyspace: KeyspaceId,
         key: &[u8],
         snapshot: Option<SequenceNumber>,
+        mode: ValueMode,
     ) -> Result<Cached> {
-        let (_, _, outcome) = self.search_cached(keyspace, key, snapshot)?;
+        let (_, _, outcome) = self.search_cached(keyspace, key, snapshot, mode)?;
         Ok(match outcome {
             SearchOutcome::Done(Some(value)) => Cached::Value(value),
             SearchOutcome::Done(None) => Cached::Nothing,
@@ -51,13 +54,14 @@ impl DbInner {
         keyspace: KeyspaceId,
         key: &[u8],
         snapshot: Option<SequenceNumber>,
+        mode: ValueMode,
     ) -> Result<(LoadGuard<ReadState>, KeySearch, SearchOutcome)> {
         self.health.check_open()?;
         let (read_state, sequence) = self.current.read(snapshot);
         if read_state.version(keyspace).is_none() {
             return Err(self.keyspace_dropped_error(keyspace));
         }
-        let mut search = KeySearch::new(keyspace, key_hash(key), sequence);
+        let mut search = KeySearch::new(keyspace, key_hash(key), sequence, mode);
         let outcome = search.advance(&read_state, key)?;
         Ok((read_state, search, outcome))
     }
@@ -68,8 +72,9 @@ impl DbInner {
         key: &[u8],
         snapshot: Option<SequenceNumber>,
         options: &ReadOptions,
+        mode: ValueMode,
     ) -> Result<GetFuture> {
-        let (read_state, search, outcome) = self.search_cached(keyspace, key, snapshot)?;
+        let (read_state, search, outcome) = self.search_cached(keyspace, key, snapshot, mode)?;
         let (reader, handle) = match outcome {
             SearchOutcome::Done(value) => return Ok(GetFuture::ready(Ok(value))),
             SearchOutcome::NeedsBlock(reader, handle) => (reader, handle),

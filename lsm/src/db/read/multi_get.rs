@@ -10,14 +10,17 @@ use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber};
 use crate::base::perf;
 use crate::base::slice::PinnedSlice;
-use crate::db::lookup::{BaseValue, CandidateTables, MergeContext};
+use crate::db::lookup::{BaseValue, CandidateTables, MergeContext, SearchOutcome, finish_cached};
 use crate::db::read::block_reads::{BlockReads, CompletedRead, Waiters};
 use crate::db::read::get::Cached;
 use crate::db::state::DbInner;
+use crate::file::blob::pin_value;
+use crate::file::block_source::BlockSource;
 use crate::file::table_reader::{BlockHandle, TableReader};
 use crate::format::block::Block;
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
+use crate::version::blob_scan::ValueMode;
 use crate::version::read_state::ReadState;
 use std::sync::Arc;
 
@@ -79,11 +82,13 @@ impl DbInner {
         keyspace: KeyspaceId,
         keys: &[&[u8]],
         snapshot: Option<SequenceNumber>,
+        mode: ValueMode,
     ) -> Result<Vec<Result<Cached>>> {
         let (read_state, sequence) = self.current.read(snapshot);
         let mut results: Vec<Result<Cached>> = keys.iter().map(|_| Ok(Cached::Unknown)).collect();
         let on_hit = |index, value: IndexHit<'_>| results[index] = Ok(Cached::Value(value.pin()));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
+        searches.iter_mut().for_each(|search| search.mode = mode);
         searches.chunks_mut(LOCKSTEP_SEARCHES).for_each(advance_together);
         for (index, result) in take_results(&mut searches) {
             results[index] = result.map(|value| value.map_or(Cached::Nothing, Cached::Value));
@@ -166,7 +171,17 @@ impl DbInner {
             );
             let (step, result) = (Step::NextTable, None);
             searches.reserve_exact(keys.len() - index);
-            searches.push(Search { index, key, hash, candidates, merge_context, step, result });
+            let mode = ValueMode::Whole;
+            searches.push(Search {
+                index,
+                key,
+                hash,
+                candidates,
+                merge_context,
+                mode,
+                step,
+                result,
+            });
         }
         for generation in read_state.generations() {
             search_memtable(generation, keyspace, &mut searches);
@@ -236,7 +251,7 @@ fn process_read(
     let Some((reader, handle)) = searches[first].needed_block() else { return };
     let block = match completion {
         Some(completion) => reader.complete_read(handle, completion, fill_cache),
-        None => reader.fetch_block(handle, fill_cache),
+        None => reader.block(handle, fill_cache),
     };
     reads.finish(reader, handle);
     for search_index in std::iter::once(first).chain(others) {
@@ -318,6 +333,7 @@ struct Search<'a> {
     hash: u64,
     candidates: CandidateTables<'a>,
     merge_context: MergeContext,
+    mode: ValueMode,
     step: Step<'a>,
     /// Set when the search finishes.
     result: Option<GetResult>,
@@ -340,6 +356,8 @@ enum Step<'a> {
     SearchBlock(Arc<Block>),
     /// Wait for the caller to read the block, which is not cached.
     WaitForRead(&'a Arc<TableReader>, BlockHandle),
+    /// Wait for the caller to read the key's value from a blob file.
+    WaitForBlob(Arc<dyn BlockSource>, BlockHandle),
     /// Finish the search, because no candidate tables remain.
     Exhausted,
     Done,
@@ -347,9 +365,10 @@ enum Step<'a> {
 
 impl<'a> Search<'a> {
     /// Returns the block that the search is waiting for, if any.
-    fn needed_block(&self) -> Option<(&'a Arc<TableReader>, BlockHandle)> {
-        match self.step {
-            Step::WaitForRead(reader, handle) => Some((reader, handle)),
+    fn needed_block(&self) -> Option<(&dyn BlockSource, BlockHandle)> {
+        match &self.step {
+            Step::WaitForRead(reader, handle) => Some((&***reader, *handle)),
+            Step::WaitForBlob(source, handle) => Some((&**source, *handle)),
             _ => None,
         }
     }
@@ -358,7 +377,7 @@ impl<'a> Search<'a> {
     #[inline]
     fn advance(&mut self) -> bool {
         let next_step = match &self.step {
-            Step::WaitForRead(..) | Step::Done => return false,
+            Step::WaitForRead(..) | Step::WaitForBlob(..) | Step::Done => return false,
             Step::SearchBlock(block) => {
                 let block = Arc::clone(block);
                 self.search_block(Ok(&block));
@@ -410,6 +429,11 @@ impl<'a> Search<'a> {
 
     /// Searches a block for the key, or fails the search if the block could not be read.
     fn search_block(&mut self, block: Result<&Arc<Block>>) {
+        if let Step::WaitForBlob(..) = self.step {
+            let value = block.and_then(|block| self.finish(Some(pin_value(Arc::clone(block)))));
+            (self.step, self.result) = (Step::Done, Some(value));
+            return;
+        }
         let (key, hash, merge_context) = (self.key, self.hash, &mut self.merge_context);
         let result = block.and_then(|block| {
             merge_context
@@ -425,7 +449,16 @@ impl<'a> Search<'a> {
         self.step = Step::Done;
         match result {
             Ok(None) => self.step = Step::NextTable,
-            Ok(Some(base)) => self.result = Some(self.finish(base)),
+            Ok(Some(base)) => {
+                let (version, mode) = (self.candidates.version, self.mode);
+                match finish_cached(&mut self.merge_context, version, self.key, base, mode) {
+                    Ok(SearchOutcome::Done(value)) => self.result = Some(Ok(value)),
+                    Ok(SearchOutcome::NeedsBlock(source, handle)) => {
+                        self.step = Step::WaitForBlob(source, handle);
+                    }
+                    Err(error) => self.result = Some(Err(error)),
+                }
+            }
             Err(error) => self.result = Some(Err(error)),
         }
     }

@@ -5,7 +5,7 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::limits::{NUMBER_MAX, NUMBER_SHARE_MAX};
 use crate::file::manifest;
-use crate::file::name::{self, FileKind};
+use crate::file::name::{self, DataFile, FileKind};
 use crate::io::Disk;
 use crate::job::output::remove_files;
 use crate::version::set::VersionSet;
@@ -44,14 +44,16 @@ pub(super) fn remove_change_files_after(
     Ok(())
 }
 
-/// Returns the highest table or manifest number in the directory. New files are numbered above it,
+/// Returns the highest file number in the directory. New files are numbered above it,
 /// so they never overwrite an orphan from a crash.
 pub(crate) fn highest_file_number(disk: &Arc<dyn Disk>, directory: &Path) -> Result<u64> {
     let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
     let mut highest = 0;
     for name in names {
         let (number, is_wal_segment) = match name::parse(&name) {
-            Some(FileKind::Table(number) | FileKind::Manifest(number)) => (number.0, false),
+            Some(FileKind::Table(number) | FileKind::Blob(number) | FileKind::Manifest(number)) => {
+                (number.0, false)
+            }
             Some(FileKind::Wal(slot)) => (slot, true),
             _ => continue,
         };
@@ -68,7 +70,7 @@ pub(crate) fn highest_file_number(disk: &Arc<dyn Disk>, directory: &Path) -> Res
     Ok(highest)
 }
 
-/// Checks that every table in the manifest exists.
+/// Checks that every table and blob file in the manifest exists.
 ///
 /// Opening the database does not open any table, but it does delete the tables that the manifest
 /// does not list. If the manifest were truncated, those would be the live tables, and the listed
@@ -79,43 +81,42 @@ pub(crate) fn check_tables(
     versions: &VersionSet,
 ) -> Result<()> {
     let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
-    let existing_tables: HashSet<FileNumber> = names
-        .iter()
-        .filter_map(|name| match name::parse(name) {
-            Some(FileKind::Table(number)) => Some(number),
-            _ => None,
-        })
-        .collect();
-    match live_tables(versions).difference(&existing_tables).min() {
-        Some(number) => {
-            let detail = "the manifest lists this table, but the file is missing";
-            Err(Error::corruption(&name::table(directory, *number), 0, detail))
+    let existing: HashSet<DataFile> =
+        names.iter().filter_map(|name| DataFile::parse(name)).collect();
+    let live = live_files(versions);
+    // The block cache tells files apart only by their numbers.
+    if let Some(file) = live.iter().find(
+        |file| matches!(file, DataFile::Blob(number) if live.contains(&DataFile::Table(*number))),
+    ) {
+        let detail = "the manifest also lists a table with this file's number";
+        return Err(Error::corruption(&file.path(directory), 0, detail));
+    }
+    match live.difference(&existing).min() {
+        Some(file) => {
+            let kind = if matches!(file, DataFile::Table(_)) { "table" } else { "blob file" };
+            let detail = format!("the manifest lists this {kind}, but the file is missing");
+            Err(Error::corruption(&file.path(directory), 0, detail))
         }
         None => Ok(()),
     }
 }
 
-fn live_tables(versions: &VersionSet) -> HashSet<FileNumber> {
-    let keyspace_versions = versions.versions();
-    let tables = keyspace_versions
-        .iter()
-        .flatten()
-        .flat_map(|version| version.levels())
-        .flat_map(|level| level.tables());
-    tables.map(|table| table.number()).collect()
+fn live_files(versions: &VersionSet) -> HashSet<DataFile> {
+    versions.keyspaces().iter().flat_map(|keyspace| keyspace.version.files()).collect()
 }
 
-/// Removes temporary files, old manifests, and tables that the current manifest does not list.
+/// Removes temporary files, old manifests, and data files that the current manifest does not list.
 pub(super) fn remove_orphaned_files(
     disk: &Arc<dyn Disk>,
     directory: &Path,
     versions: &VersionSet,
     manifest: FileNumber,
 ) -> Result<()> {
-    let live = live_tables(versions);
+    let live = live_files(versions);
     let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
     let is_orphan = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number)) => !live.contains(&number),
+        Some(FileKind::Table(number)) => !live.contains(&DataFile::Table(number)),
+        Some(FileKind::Blob(number)) => !live.contains(&DataFile::Blob(number)),
         Some(FileKind::Manifest(number)) => number != manifest,
         Some(FileKind::Temporary) => true,
         _ => false,
@@ -135,10 +136,16 @@ pub(super) fn remove_orphaned_files(
 pub(super) fn remove_unfinished_tables(disk: &Arc<dyn Disk>, directory: &Path) -> Result<bool> {
     let Some(contents) = manifest::read(disk, directory)? else { return Ok(false) };
     let added = contents.edits.iter().flat_map(|edit| &edit.added_tables);
-    let referenced_tables: HashSet<u64> = added.map(|(_, _, info)| info.table_id).collect();
+    let referenced_files: HashSet<u64> = added
+        .flat_map(|(_, _, info)| {
+            info.blob_references.iter().map(|reference| reference.number).chain([info.table_id])
+        })
+        .collect();
     let names = disk.list(directory).map_err(|error| Error::io("list", directory, error))?;
     let is_unfinished = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number)) => !referenced_tables.contains(&number.0),
+        Some(FileKind::Table(number) | FileKind::Blob(number)) => {
+            !referenced_files.contains(&number.0)
+        }
         _ => false,
     };
     let paths: Vec<_> =

@@ -226,7 +226,7 @@ fn clean_up_failed_attempt(
     // `NoSpace` guarantees that the old manifest is still current. See `ManifestWriter::create`.
     let Error::NoSpace { .. } = error else { return };
     let is_new_file = |name: &&String| match name::parse(name) {
-        Some(FileKind::Table(number) | FileKind::Manifest(number)) => {
+        Some(FileKind::Table(number) | FileKind::Blob(number) | FileKind::Manifest(number)) => {
             number.0 > highest_file_number
         }
         Some(FileKind::Changes(first_sequence)) => first_sequence > live_through,

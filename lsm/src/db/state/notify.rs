@@ -9,6 +9,7 @@ use crate::db::observability::{
 };
 use crate::db::state::inner::DbInner;
 use crate::db::state::schedule::FrozenGeneration;
+use crate::file::name::DataFile;
 use crate::format::edit::VersionEdit;
 use crate::job::pick::{CompactionAction, CompactionPlan};
 use std::time::Duration;
@@ -67,7 +68,7 @@ impl DbInner {
         self.events.raise(|| {
             FlushEnded {
                 generation: frozen.generation.number(),
-                written_bytes: total_bytes(&tables),
+                written_bytes: written_bytes(result),
                 tables,
                 duration,
                 error: result.as_ref().err().cloned(),
@@ -107,15 +108,13 @@ impl DbInner {
             self.notify_tables_created(&outputs);
         }
         let inputs = inputs(plan);
-        let io_bytes = |tables: &[EventTable]| {
-            if plan.action == CompactionAction::Merge { total_bytes(tables) } else { 0 }
-        };
+        let io_bytes = |bytes: u64| if plan.action == CompactionAction::Merge { bytes } else { 0 };
         self.events.raise(|| {
             CompactionEnded {
                 keyspace: plan.keyspace,
                 reason,
-                read_bytes: io_bytes(&inputs),
-                written_bytes: io_bytes(&outputs),
+                read_bytes: io_bytes(inputs.iter().map(|table| table.file_bytes).sum()),
+                written_bytes: io_bytes(written_bytes(result)),
                 inputs,
                 outputs,
                 output_level: plan.output_level,
@@ -199,11 +198,13 @@ impl DbInner {
         Stall { db: self, start: self.environment.clock.now() }
     }
 
-    /// Deletes the obsolete tables that are no longer referenced. Returns true if it deleted any.
+    /// Deletes the obsolete files that are no longer referenced. Returns true if it deleted any.
     pub(crate) fn delete_obsolete_tables(&self) -> bool {
         let mut deleted_any = false;
-        while let Some(number) = self.table_context.delete_next_obsolete() {
-            self.events.raise(|| TableDeleted { number: number.0 }.into());
+        while let Some(file) = self.table_context.delete_next_obsolete() {
+            if let DataFile::Table(number) = file {
+                self.events.raise(|| TableDeleted { number: number.0 }.into());
+            }
             deleted_any = true;
         }
         deleted_any
@@ -221,6 +222,8 @@ fn inputs(plan: &CompactionPlan) -> Vec<EventTable> {
     tables.map(|(level, table)| EventTable::new(plan.keyspace, *level, table.info())).collect()
 }
 
-fn total_bytes(tables: &[EventTable]) -> u64 {
-    tables.iter().map(|table| table.file_bytes).sum()
+/// Returns the size of the tables and blob files that a job has written.
+fn written_bytes(result: &Result<VersionEdit>) -> u64 {
+    let tables = result.iter().flat_map(|edit| &edit.added_tables);
+    tables.map(|(_, _, info)| info.written_bytes()).sum()
 }

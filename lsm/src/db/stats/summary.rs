@@ -19,7 +19,7 @@ pub struct LevelStats {
     pub level: usize,
     /// The number of tables.
     pub files: u64,
-    /// The total size of the tables in bytes.
+    /// The size in bytes of the tables and of the values in blob files that they point to.
     pub bytes: u64,
     /// The compaction score. A level with a score of 1 or more is due for compaction.
     pub score: f64,
@@ -69,6 +69,12 @@ pub struct KeyspaceStats {
     /// The number of range tombstone fragments that compaction has yet to apply to tables. Excludes
     /// range tombstones that are still in memtables.
     pub range_deletes: usize,
+    /// The number of blob files.
+    pub blob_files: u64,
+    /// The total size of the blob files in bytes.
+    pub blob_file_bytes: u64,
+    /// The part of `blob_file_bytes` that no table points to, and that no level therefore counts.
+    pub blob_garbage_bytes: u64,
 }
 
 /// The statistics of a database at one point in time. Returned by [`Db::stats`](crate::Db::stats).
@@ -171,6 +177,9 @@ impl DbInner {
                     name: keyspace.record.name.clone(),
                     levels: (0..LEVEL_COUNT).map(level).collect(),
                     range_deletes: keyspace.version.range_tombstones().fragments().count(),
+                    blob_files: keyspace.version.blob_files().files().len() as u64,
+                    blob_file_bytes: keyspace.version.blob_files().file_bytes(),
+                    blob_garbage_bytes: keyspace.version.blob_files().garbage_bytes(),
                 }
             })
             .collect();
@@ -323,6 +332,15 @@ impl fmt::Display for Stats {
                     level.score,
                     mib(level.write_bytes),
                     level.compactions
+                )?;
+            }
+            if keyspace.blob_files > 0 {
+                writeln!(
+                    f,
+                    "  {} blob files, {:.1} MiB, of which {:.1} MiB is garbage",
+                    keyspace.blob_files,
+                    mib(keyspace.blob_file_bytes),
+                    mib(keyspace.blob_garbage_bytes)
                 )?;
             }
         }

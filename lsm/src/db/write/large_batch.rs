@@ -18,7 +18,7 @@
 //! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
-use crate::base::key::{FileNumber, KeyspaceId, Kind, SequenceNumber, Tag};
+use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::base::planted::{Bug, planted};
 use crate::base::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::db::observability::span;
@@ -136,8 +136,7 @@ impl DbInner {
     }
 
     fn table_paths(&self, tables: &[(KeyspaceId, TableInfo)]) -> Vec<PathBuf> {
-        let path = |info: &TableInfo| name::table(&self.directory, FileNumber(info.table_id));
-        tables.iter().map(|(_, info)| path(info)).collect()
+        tables.iter().flat_map(|(_, info)| name::new_files(&self.directory, info)).collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! A per-thread pool of the buffers that queued block reads use.
+//! The per-thread buffers into which stored blocks are read.
 
 use crate::io::AlignedBuffer;
 use std::cell::RefCell;
@@ -6,14 +6,37 @@ use std::cell::RefCell;
 /// Limits of the per-thread pool of request buffers: their number, and the size of each.
 const POOLED_BUFFERS_MAX: usize = 64;
 const POOLED_BUFFER_BYTES_MAX: usize = 16 << 10;
+/// Size limit of the buffer for blocking reads. Larger blocks use a temporary buffer.
+const SCRATCH_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
+    /// Holds a stored block until it is decompressed into its own allocation.
+    static SCRATCH: RefCell<AlignedBuffer> = RefCell::new(AlignedBuffer::with_capacity(16 << 10));
     /// Buffers of completed requests. Reusing one saves an allocation and zeroing a page.
     static BUFFER_POOL: RefCell<Vec<AlignedBuffer>> = const { RefCell::new(Vec::new()) };
 }
 
+/// Lends `consume` a buffer of `length` bytes with unspecified contents. Calls must not nest.
+#[inline]
+pub(in crate::file) fn with_scratch<T>(
+    length: usize,
+    consume: impl FnOnce(&mut AlignedBuffer) -> T,
+) -> T {
+    // Shuttle runs all its threads on one OS thread, so they would share the thread-local buffer.
+    if length > SCRATCH_BYTES_MAX || cfg!(shuttle) {
+        return consume(&mut AlignedBuffer::zeroed(length));
+    }
+    SCRATCH.with_borrow_mut(|scratch| {
+        if scratch.capacity() < length {
+            *scratch = AlignedBuffer::with_capacity(length.next_power_of_two());
+        }
+        scratch.set_length(length);
+        consume(scratch)
+    })
+}
+
 /// Returns a request buffer of `length` bytes with unspecified contents.
-pub(super) fn take_buffer(length: usize) -> AlignedBuffer {
+pub(in crate::file) fn take_buffer(length: usize) -> AlignedBuffer {
     let spare = BUFFER_POOL.with_borrow_mut(|pool| {
         let index = pool.iter().rposition(|spare| spare.capacity() >= length)?;
         Some(pool.swap_remove(index))
@@ -28,7 +51,7 @@ pub(super) fn take_buffer(length: usize) -> AlignedBuffer {
 }
 
 /// Keeps `buffer` for a later request, unless it is large or the pool is full.
-pub(super) fn recycle_buffer(buffer: AlignedBuffer) {
+pub(in crate::file) fn recycle_buffer(buffer: AlignedBuffer) {
     if buffer.capacity() <= POOLED_BUFFER_BYTES_MAX {
         BUFFER_POOL.with_borrow_mut(|pool| {
             if pool.len() < POOLED_BUFFERS_MAX {

@@ -1,0 +1,79 @@
+//! Full verification of a blob file.
+
+use crate::base::error::{Error, Result};
+use crate::base::limits::FORMAT_VERSION;
+use crate::format::blob::{self, FRAME_BYTES_MAX, HEADER_BYTES, LENGTH_BYTES};
+use crate::format::block::frame;
+use crate::io::{Disk, File, OpenMode, read_full};
+use std::path::Path;
+use std::sync::Arc;
+
+/// Minimum size of each read.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Totals counted by [`verify`].
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct BlobCheck {
+    /// Number of values, including those that no table refers to any more.
+    pub values: u64,
+    /// Size of the file.
+    pub bytes: u64,
+}
+
+/// Reads blob file `number` and verifies the checksums of its header and of every value. The caller
+/// must compare the file's size with the one that the tables record.
+///
+/// # Errors
+/// [`Error::Corruption`] for the first problem found, [`Error::NewerFormat`] or [`Error::Io`].
+pub fn verify(disk: &Arc<dyn Disk>, path: &Path, number: u64) -> Result<BlobCheck> {
+    let file = disk.open(path, OpenMode::READ).map_err(|error| Error::io("open", path, error))?;
+    let bytes = file.size().map_err(|error| Error::io("stat", path, error))?;
+    let mut input = Input { file: &*file, file_bytes: bytes, offset: 0, buffer: vec![], start: 0 };
+    let header = input.take(HEADER_BYTES)?.first_chunk();
+    match header.and_then(|header| blob::header_version(number, header)) {
+        None => return Err(Error::corruption(path, 0, "invalid blob file header")),
+        Some(found) if found > FORMAT_VERSION => {
+            return Err(Error::NewerFormat { path: path.into(), found, supported: FORMAT_VERSION });
+        }
+        Some(_) => {}
+    }
+    let mut values = 0;
+    while input.offset < bytes {
+        let length = input.take(LENGTH_BYTES)?.first_chunk().map_or(0, |b| u32::from_le_bytes(*b));
+        let offset = input.offset;
+        frame::open(number, offset, input.take(length as usize)?)
+            .map_err(|detail| Error::corruption(path, offset, detail))?;
+        values += 1;
+    }
+    Ok(BlobCheck { values, bytes })
+}
+
+/// A buffered sequential reader.
+struct Input<'a> {
+    file: &'a dyn File,
+    file_bytes: u64,
+    /// File offset of the next byte, which is `buffer[start]`.
+    offset: u64,
+    buffer: Vec<u8>,
+    start: usize,
+}
+
+impl Input<'_> {
+    fn take(&mut self, length: usize) -> Result<&[u8]> {
+        let (path, remaining_bytes) = (self.file.path(), self.file_bytes - self.offset);
+        if self.buffer.len() - self.start < length && length <= FRAME_BYTES_MAX {
+            self.buffer.resize(remaining_bytes.min(length.max(CHUNK_BYTES) as u64) as usize, 0);
+            let bytes_read = read_full(self.file, self.offset, &mut self.buffer)
+                .map_err(|error| Error::io("read", path, error))?;
+            self.buffer.truncate(bytes_read);
+            self.start = 0;
+        }
+        let Some(bytes) = self.buffer[self.start..].get(..length) else {
+            let detail = format!("expected {length} more bytes; the file is truncated or corrupt");
+            return Err(Error::corruption(path, self.offset, detail));
+        };
+        self.start += length;
+        self.offset += length as u64;
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,64 @@
+//! The interface through which batched and asynchronous gets read a table block or a value in a
+//! blob file.
+
+use crate::base::error::Result;
+use crate::file::table_reader::{BlockHandle, TableReader};
+use crate::format::block::{Block, frame};
+use crate::io::{Completion, Request};
+use std::fmt::Debug;
+use std::sync::Arc;
+
+/// A file from which a suspended get needs a block.
+pub(crate) trait BlockSource: Debug + Send + Sync {
+    /// Builds an I/O queue request that reads the block.
+    fn read_request(&self, handle: BlockHandle, token: u64) -> Request;
+
+    /// Verifies and decodes the block that the request has read.
+    fn complete_read(
+        &self,
+        handle: BlockHandle,
+        completion: Completion,
+        fill_cache: bool,
+    ) -> Result<Arc<Block>>;
+
+    /// Returns the block from the cache, or reads it on the calling thread.
+    fn block(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>>;
+
+    /// Returns true if a block of `bytes` is too large to read together with others.
+    fn is_large(&self, bytes: usize) -> bool;
+
+    /// Returns the unverified uncompressed size of the block in `completion`, or 0 if the read
+    /// failed.
+    fn declared_bytes(&self, handle: BlockHandle, completion: &Completion) -> usize;
+}
+
+impl BlockSource for TableReader {
+    fn read_request(&self, handle: BlockHandle, token: u64) -> Request {
+        TableReader::read_request(self, handle, token)
+    }
+
+    fn complete_read(
+        &self,
+        handle: BlockHandle,
+        completion: Completion,
+        fill_cache: bool,
+    ) -> Result<Arc<Block>> {
+        TableReader::complete_read(self, handle, completion, fill_cache)
+    }
+
+    fn block(&self, handle: BlockHandle, fill_cache: bool) -> Result<Arc<Block>> {
+        TableReader::block(self, handle, fill_cache)
+    }
+
+    fn is_large(&self, bytes: usize) -> bool {
+        self.properties().is_large_block(bytes)
+    }
+
+    fn declared_bytes(&self, handle: BlockHandle, completion: &Completion) -> usize {
+        let start = (u64::from(handle.offset) % self.read_unit()) as usize;
+        let end = start + handle.bytes as usize;
+        let is_fully_read = completion.result.as_ref().is_ok_and(|&read_bytes| read_bytes >= end);
+        let stored = completion.buffer.get(start..end).filter(|_| is_fully_read);
+        stored.map_or(0, frame::declared_bytes).min(self.properties().largest_block as usize)
+    }
+}

@@ -1,0 +1,106 @@
+//! Handles the blob pointers in the input of a compaction.
+//!
+//! A compaction normally copies a pointer and leaves the value where it is. It *relocates* the
+//! value to a new blob file if the plan names the value's file. It reads the value for a merge
+//! operator or a compaction filter.
+//!
+//! A corrupt value never fails the compaction. Its pointer is kept, so reads of that key report the
+//! corruption and all other keys are unaffected.
+
+use crate::base::error::{Error, Result};
+use crate::base::key::{FileNumber, Kind, Tag};
+use crate::file::blob::BlobReadAhead;
+use crate::format::block::Block;
+use crate::format::table_info::TableInfo;
+use crate::job::output::{JobContext, Output};
+use crate::version::blob_files::BlobFiles;
+use std::collections::BTreeSet;
+
+/// The blob files that a job's input refers to.
+#[derive(Debug)]
+pub struct BlobInput<'a> {
+    files: &'a BlobFiles,
+    /// The files whose values are relocated, in ascending order.
+    relocated_files: &'a [u64],
+    read_ahead: BlobReadAhead,
+    /// The files with a value that could not be relocated.
+    stuck_files: BTreeSet<u64>,
+    /// The size of the records that were read.
+    pub read_bytes: u64,
+}
+
+impl<'a> BlobInput<'a> {
+    /// Creates the state for a job that relocates the values in `relocated_files`, which must be in
+    /// ascending order.
+    pub fn new(
+        context: &JobContext,
+        files: &'a BlobFiles,
+        relocated_files: &'a [u64],
+    ) -> BlobInput<'a> {
+        let read_ahead = BlobReadAhead::new(context.cache.budget());
+        BlobInput {
+            files,
+            relocated_files,
+            read_ahead,
+            stuck_files: BTreeSet::new(),
+            read_bytes: 0,
+        }
+    }
+
+    /// Reads the value behind the pointer `encoded`. Returns `None` if it is corrupt.
+    pub(super) fn read(&mut self, key: &[u8], encoded: &[u8]) -> Result<Option<Block>> {
+        let (file, pointer, _) = self.files.locate(key, encoded)?;
+        let reader = file.reader()?;
+        self.read_bytes += pointer.record_bytes();
+        let decode = |stored: &[u8]| unless_corrupt(reader.decode(key, pointer, stored));
+        self.read_ahead.with_frame(reader, pointer, decode)
+    }
+
+    /// Adds an entry whose value is the pointer `encoded` to `output`.
+    pub(super) fn write(
+        &mut self,
+        output: &mut Output<'_>,
+        key: &[u8],
+        tag: Tag,
+        encoded: &[u8],
+    ) -> Result<()> {
+        let (file, pointer, inline) = self.files.locate(key, encoded)?;
+        if self.relocated_files.binary_search(&pointer.file).is_ok() {
+            let reader = file.reader()?;
+            self.read_bytes += pointer.record_bytes();
+            let relocated = self.read_ahead.with_frame(reader, pointer, |stored| {
+                if output.can_copy_stored(pointer.value_bytes, inline) {
+                    let frame = unless_corrupt(reader.open_frame(key, pointer, stored))?;
+                    let value_bytes = pointer.value_bytes;
+                    let copy = |frame| output.add_stored_blob(key, tag, frame, value_bytes, inline);
+                    return frame.map(copy).transpose();
+                }
+                // The keyspace's options have changed since the value was written.
+                let value = unless_corrupt(reader.decode(key, pointer, stored))?;
+                let put = Tag::new(tag.sequence(), Kind::Put);
+                value.map(|value| output.add(key, put, value.as_value())).transpose()
+            })?;
+            if relocated.is_some() {
+                return Ok(());
+            }
+            self.stuck_files.insert(pointer.file);
+        }
+        output.add_blob_pointer(key, tag, pointer, file.file_bytes(), inline)
+    }
+
+    /// Keeps the garbage collector from retrying the corrupt values in the job's `outputs`.
+    pub fn finish(self, outputs: &[TableInfo]) {
+        for usage in self.stuck_files.iter().filter_map(|&number| self.files.get(number)) {
+            let tables = outputs.iter().filter(|info| info.refers_to(usage.file.number().0));
+            tables.for_each(|info| usage.file.mark_stuck_in(FileNumber(info.table_id)));
+        }
+    }
+}
+
+/// Turns corruption, which the reader has recorded, into `None`.
+fn unless_corrupt<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(Error::Corruption { .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,127 @@
+//! Writes the blob files of a flush or compaction, and tracks the references of the output table.
+//!
+//! A new blob file holds values of only one output table. The table can therefore record the file's
+//! final size, and the file respects the keyspace's guard keys.
+
+use crate::base::error::Result;
+use crate::base::options::{Compression, KeyspaceOptions};
+use crate::base::planted::{Bug, planted};
+use crate::file::blob::BlobWriter;
+use crate::file::name;
+use crate::format::blob::BlobPointer;
+use crate::format::block::Block;
+use crate::format::table_info::BlobReference;
+use crate::job::output::JobContext;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The blob files of one job.
+#[derive(Debug)]
+pub(super) struct BlobOutput<'a> {
+    context: &'a JobContext,
+    options: &'a KeyspaceOptions,
+    compression: Compression,
+    writer: Option<BlobWriter>,
+    /// The references of the current table, by file number.
+    references: BTreeMap<u64, BlobReference>,
+    /// The total size of the records that the current table refers to.
+    pub(super) referenced_bytes: u64,
+    created_paths: Vec<PathBuf>,
+}
+
+impl<'a> BlobOutput<'a> {
+    pub(super) fn new(context: &'a JobContext, options: &'a KeyspaceOptions) -> BlobOutput<'a> {
+        BlobOutput {
+            context,
+            options,
+            // A value keeps its stored form as its pointer moves down, and most of the data ends up
+            // in the last level.
+            compression: options.compression[options.compression.len() - 1],
+            writer: None,
+            references: BTreeMap::new(),
+            referenced_bytes: 0,
+            created_paths: Vec::new(),
+        }
+    }
+
+    /// Writes a value. Also inserts it into the block cache if `warm_cache` is set.
+    pub(super) fn add(&mut self, value: &[u8], warm_cache: bool) -> Result<BlobPointer> {
+        let pointer = self.writer()?.add(value)?;
+        self.add_reference(pointer, 0);
+        if warm_cache && value.len() <= WARM_BYTES_MAX {
+            let mut buffer = self.context.cache.take_buffer(value.len());
+            value.clone_into(&mut buffer);
+            let block = Arc::new(Block::from_value(buffer));
+            self.context.cache.insert(pointer.file, pointer.frame.offset, block);
+        }
+        Ok(pointer)
+    }
+
+    /// Writes a value in the form in which another blob file stores it.
+    pub(super) fn add_stored(
+        &mut self,
+        stored: (Compression, &[u8]),
+        value_bytes: u32,
+    ) -> Result<BlobPointer> {
+        let pointer = self.writer()?.add_stored(stored, value_bytes)?;
+        self.add_reference(pointer, 0);
+        Ok(pointer)
+    }
+
+    /// Records a pointer of the current table. `file_bytes` is 0 for the file being written.
+    pub(super) fn add_reference(&mut self, pointer: BlobPointer, file_bytes: u64) {
+        let number = pointer.file;
+        let empty = BlobReference { number, file_bytes, bytes: 0 };
+        self.references.entry(number).or_insert(empty).bytes += pointer.record_bytes();
+        self.referenced_bytes += pointer.record_bytes();
+    }
+
+    fn writer(&mut self) -> Result<&mut BlobWriter> {
+        let is_full = |writer: &BlobWriter| writer.file_bytes() >= self.options.table_bytes;
+        if self.writer.as_ref().is_some_and(is_full) {
+            self.finish_file()?;
+        }
+        match &mut self.writer {
+            Some(writer) => Ok(writer),
+            empty => {
+                let JobContext { disk, directory, direct, cache, .. } = self.context;
+                let number = self.context.new_file_number();
+                let path = name::blob(directory, number);
+                self.created_paths.push(path.clone());
+                let (compression, budget) = (self.compression, cache.budget());
+                let writer =
+                    BlobWriter::create(disk, &path, number.0, compression, *direct, budget);
+                Ok(empty.insert(writer?))
+            }
+        }
+    }
+
+    fn finish_file(&mut self) -> Result<()> {
+        let Some(writer) = self.writer.take() else { return Ok(()) };
+        if let Some(reference) = self.references.get_mut(&writer.number()) {
+            reference.file_bytes = writer.file_bytes();
+        }
+        writer.finish()
+    }
+
+    /// Syncs the current file, and returns the references of the table that is being finished.
+    pub(super) fn finish_table(&mut self) -> Result<Vec<BlobReference>> {
+        self.finish_file()?;
+        self.referenced_bytes = 0;
+        // `planted` is always false except in mutation-testing builds.
+        if planted(Bug::BlobReferenceOmitted) && self.references.len() > 2 {
+            self.references.pop_first();
+        }
+        Ok(std::mem::take(&mut self.references).into_values().collect())
+    }
+
+    /// Closes the current file without finishing it, and returns all files for deletion.
+    pub(super) fn abandon(&mut self) -> &[PathBuf] {
+        self.writer = None;
+        &self.created_paths
+    }
+}
+
+/// Larger values are cached only when they are read.
+const WARM_BYTES_MAX: usize = 128 << 10;
