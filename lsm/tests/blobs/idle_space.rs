@@ -1,6 +1,7 @@
 //! An idle database returns the space of deleted data, with and without blob files.
 
 use crate::fixture::{Fixture, MIB, key, options, value};
+use treering_lsm::Durability;
 
 const VALUE_BYTES: usize = 64 << 10;
 const KEY_COUNT: u64 = 200;
@@ -89,17 +90,22 @@ fn versions_of_a_released_snapshot_are_dropped() {
 
 #[test]
 fn a_dropped_keyspace_leaves_no_files_and_no_wal() {
-    let mut options = options();
-    options.memory_limit = 64 * MIB;
-    options.write_buffer_bytes = Some(8 * MIB);
-    let fixture = Fixture::new(&options);
-    let keyspace = fixture.db.create_keyspace("dropped", Default::default()).unwrap();
-    (0..KEY_COUNT).for_each(|n| keyspace.put(&key(n), &value(n, VALUE_BYTES)).unwrap());
-    fixture.run_jobs();
-    let wal_bytes = fixture.file_bytes(".wal");
-    assert!(fixture.data_bytes() > MIB && wal_bytes > MIB);
-    fixture.db.drop_keyspace("dropped").unwrap();
-    fixture.idle();
-    assert_eq!(fixture.data_bytes(), 0);
-    assert!(fixture.file_bytes(".wal") < wal_bytes / 2);
+    for durability in [Durability::Buffered, Durability::Sync] {
+        let mut options = options();
+        options.memory_limit = 64 * MIB;
+        options.write_buffer_bytes = Some(12 * MIB);
+        options.durability = durability;
+        let fixture = Fixture::new(&options);
+        let keyspace = fixture.db.create_keyspace("dropped", Default::default()).unwrap();
+        for number in 0..350 {
+            keyspace.put(&key(number), &value(number, VALUE_BYTES)).unwrap();
+            fixture.run_jobs();
+        }
+        let wal_bytes = fixture.file_bytes(".wal");
+        assert!(fixture.data_bytes() > MIB && wal_bytes > MIB);
+        fixture.db.drop_keyspace("dropped").unwrap();
+        fixture.idle();
+        assert_eq!(fixture.data_bytes(), 0);
+        assert!(fixture.file_bytes(".wal") < wal_bytes / 2, "{durability:?}");
+    }
 }

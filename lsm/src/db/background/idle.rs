@@ -1,8 +1,8 @@
 //! Prepares the compactions with which an idle database returns disk space.
 //!
 //! The compaction picker sees only tables and their manifest metadata. This step flushes the
-//! deletes that are still in the memtables, and marks the tables that range deletes have emptied in
-//! large part.
+//! deletes that are still in the memtables, frees unused WAL segments, and marks the tables that
+//! range deletes have emptied in large part.
 
 use crate::base::error::Result;
 use crate::base::key::SequenceNumber;
@@ -25,6 +25,11 @@ impl DbInner {
         if self.flush_if_it_frees_space() {
             return true;
         }
+        // A failure poisons the WAL or marks the disk as full, and the health state reports it.
+        if self.wal.has_undrained_release() {
+            let _recorded = self.wal.drain().map_err(|error| self.record_failure(error));
+        }
+        self.wal.delete_large_spares();
         let keyspaces: Vec<(Arc<Version>, SequenceNumber)> = {
             let versions = self.versions.lock();
             let keyspaces = versions.keyspaces().iter();

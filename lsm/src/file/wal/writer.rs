@@ -114,6 +114,18 @@ impl Wal {
         self.reclaim(before);
     }
 
+    /// Returns true if a released segment remains only because its last bytes are not drained.
+    pub fn has_undrained_release(&self) -> bool {
+        self.writer.lock().release_before > self.drained.0.load(Ordering::Relaxed)
+    }
+
+    /// Deletes the large spare segments, which only a busy database needs.
+    pub fn delete_large_spares(&self) {
+        let is_large = |spare: &mut SegmentFile| spare.size > 2 * PREALLOCATE_BYTES;
+        let spares: Vec<_> = self.writer.lock().spares.extract_if(.., is_large).collect();
+        unlink(&*self.disk, spares.iter().map(|spare| spare.file.path().to_owned()));
+    }
+
     /// Drains one chunk, unless `drained` has already reached `target`.
     pub(super) fn drain_chunk(&self, target: Lsn) -> Result<()> {
         let mut writer = self.writer.lock();
