@@ -89,7 +89,7 @@ impl ManifestWriter {
             durable_length: 0,
             poison_error: None,
         };
-        let header = encode_header(number);
+        let header = encode_header(number, FORMAT_VERSION);
         io::write_full(&*writer.file, 0, &header, false)
             .map_err(|e| Error::io("write", &path, e))?;
         writer.append(snapshot)?;
@@ -297,10 +297,10 @@ fn encode_record(
     record
 }
 
-fn encode_header(number: FileNumber) -> [u8; HEADER_BYTES] {
+fn encode_header(number: FileNumber, version: u32) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&MAGIC.to_le_bytes());
-    header[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+    header[8..12].copy_from_slice(&version.to_le_bytes());
     header[16..24].copy_from_slice(&number.0.to_le_bytes());
     let crc = extend(context_seed(number.0, 0), &header[..24]);
     header[24..28].copy_from_slice(&crc.to_le_bytes());
@@ -327,7 +327,7 @@ fn check_header(path: &Path, number: FileNumber, bytes: &[u8]) -> Result<()> {
             supported: FORMAT_VERSION,
         });
     }
-    if *header != encode_header(number) {
+    if version == 0 || *header != encode_header(number, version) {
         return Err(Error::corruption(
             path,
             0,

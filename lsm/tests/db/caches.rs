@@ -14,6 +14,7 @@ fn create_filled_db(direct_io: bool) -> (RecordingDisk, Db) {
     let mut options = Options::default();
     options.direct_io = direct_io;
     options.memory_limit = 16 << 20;
+    options.default_keyspace.blob_min_bytes = None;
     options.write_buffer_bytes = Some(4 << 20);
     let db = Db::open_in(Environment::manual(Arc::new(disk.clone())), "/db", options).unwrap();
     for first in 0..2 {

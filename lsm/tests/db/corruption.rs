@@ -301,21 +301,22 @@ fn read_u64(bytes: &[u8], offset: usize) -> u64 {
     u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap())
 }
 
-/// Returns a copy of a file with its format version set to 2 and its checksum recomputed.
+/// Returns a copy of a file with the next format version and its checksum recomputed.
 fn with_newer_version(name: &str, original: &[u8]) -> Vec<u8> {
+    let version = (treering_lsm::limits::FORMAT_VERSION + 1).to_le_bytes();
     let mut bytes = original.to_vec();
     if name.starts_with("MANIFEST") {
-        bytes[8..12].copy_from_slice(&2u32.to_le_bytes());
+        bytes[8..12].copy_from_slice(&version);
         let crc = checksum(read_u64(&bytes, 16), 0, &bytes[..24]);
         bytes[24..28].copy_from_slice(&crc);
     } else if name.ends_with(".sst") {
         let offset = bytes.len() - 64;
-        bytes[offset + 8..offset + 12].copy_from_slice(&2u32.to_le_bytes());
+        bytes[offset + 8..offset + 12].copy_from_slice(&version);
         let crc =
             checksum(read_u64(&bytes, offset + 16), offset as u64, &bytes[offset..offset + 60]);
         bytes[offset + 60..].copy_from_slice(&crc);
     } else {
-        bytes[8..12].copy_from_slice(&2u32.to_le_bytes());
+        bytes[8..12].copy_from_slice(&version);
         let mut block = bytes[..4096].to_vec();
         block[12..16].fill(0);
         block[512..524].fill(0);
