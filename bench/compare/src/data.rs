@@ -5,6 +5,9 @@ pub(crate) use treering_random::Random;
 /// Key size. As in `db_bench`, a key is a big-endian number followed by 8 ASCII zeros.
 pub(crate) const KEY_BYTES: usize = 16;
 
+/// The size of the buffer that values are sliced from.
+pub(crate) const VALUE_BYTES_MAX: usize = 1 << 20;
+
 /// Returns the key for `number`.
 #[inline]
 pub(crate) fn key_for(number: u64) -> [u8; KEY_BYTES] {
@@ -32,8 +35,8 @@ pub(crate) struct Values {
 impl Values {
     pub(crate) fn new(bytes: usize) -> Values {
         let mut random = Random::scrambled(301);
-        let mut buffer = Vec::with_capacity(1 << 20);
-        while buffer.len() < 1 << 20 {
+        let mut buffer = Vec::with_capacity(VALUE_BYTES_MAX);
+        while buffer.len() < VALUE_BYTES_MAX {
             let half: Vec<u8> = (0..50).map(|_| b' ' + random.below(95) as u8).collect();
             buffer.extend_from_slice(&half);
             buffer.extend_from_slice(&half);

@@ -1,6 +1,7 @@
 //! Reads the machine description and this process's resource usage from the operating system.
 
 use serde::{Deserialize, Serialize};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -82,6 +83,17 @@ pub(crate) fn allocated_bytes(directory: &Path) -> u64 {
         Err(_) => 0,
     });
     sizes.sum()
+}
+
+/// Writes all pending changes of the file system that holds `directory` to disk.
+pub(crate) fn sync_file_system(directory: &Path) -> Result<(), String> {
+    let describe = |error: std::io::Error| format!("{}: {error}", directory.display());
+    let file = std::fs::File::open(directory).map_err(describe)?;
+    // SAFETY: `file` keeps the descriptor open, and `syncfs` accesses no memory of the process.
+    match unsafe { libc::syncfs(file.as_raw_fd()) } {
+        0 => Ok(()),
+        _ => Err(describe(std::io::Error::last_os_error())),
+    }
 }
 
 /// Returns the current Git commit, followed by "with changes" if source files are uncommitted.

@@ -1,9 +1,5 @@
 //! Takes one measurement: one round of one workload on one engine.
-//!
-//! The parent calls `run_in_child`, which starts this program again with `--child`. The child calls
-//! `run_job` and prints the resulting `Measurement` as JSON.
 
-use crate::allocator;
 use crate::data::{KEY_BYTES, Random, Sink, Values, key_for, missing_key_for};
 use crate::device;
 use crate::engines::{self, BenchResult, Engine};
@@ -11,7 +7,7 @@ use crate::machine;
 use crate::workload::{Config, Deletion, Kind};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -36,6 +32,12 @@ pub(crate) struct Job {
     pub(crate) keys: u64,
     pub(crate) secs: f64,
     pub(crate) seed: u64,
+}
+
+impl Job {
+    fn entry_bytes(&self) -> u64 {
+        (KEY_BYTES + self.config.value_bytes()) as u64
+    }
 }
 
 /// Latency percentiles in nanoseconds.
@@ -65,12 +67,19 @@ pub(crate) struct Measurement {
     pub(crate) written_bytes: u64,
     /// Bytes of keys and values passed to the engine.
     pub(crate) user_bytes: u64,
-    /// Disk usage after closing the database. Measured only in `overwrite_long`, otherwise 0.
+    /// Disk usage after closing the database. Measured only in `overwrite_long`, otherwise 0. The
+    /// large-value suite measures it after settling, while the database is open.
     pub(crate) disk_bytes: u64,
     /// Uncompressed size of the live keys and values. Measured together with `disk_bytes`.
     pub(crate) live_bytes: u64,
     /// Peak resident set size of the process.
     pub(crate) rss_bytes: u64,
+    /// The offered load of a fixed-rate workload, otherwise 0.
+    #[serde(default)]
+    pub(crate) offered_per_sec: u64,
+    /// Index of the run that took this measurement, in `Results::runs`.
+    #[serde(default)]
+    pub(crate) run: usize,
 }
 
 impl Measurement {
@@ -129,18 +138,53 @@ pub(crate) fn run_job(job: &Job) -> BenchResult<Measurement> {
     let engine = engines::open(&job.engine, &job.directory, job.config)?;
     prepare(&*engine, job)?;
     let written_before = machine::written_bytes();
+    let mut result = measure(&*engine, job, "workload")?;
+    let is_long = job.kind == Kind::OverwriteLong;
+    if is_long || job.kind == Kind::Load {
+        engine.flush_and_wait()?;
+    }
+    if is_long {
+        result.written_bytes = machine::written_bytes() - written_before;
+        result.rss_bytes = machine::peak_rss_bytes();
+        let mut sink = Sink::default();
+        result.live_bytes = engine.scan(false, &mut sink, &mut || true)? * job.entry_bytes();
+        sink.finish();
+    }
+    engine.check_cache_size()?;
+    engine.close()?;
+    if is_long {
+        result.disk_bytes = machine::allocated_bytes(&job.directory);
+    }
+    Ok(result)
+}
+
+/// Runs and measures the operations of `job` on an open engine. The threads are named
+/// `thread_name`, by which a profiler can select them.
+///
+/// # Errors
+/// Returns the first engine or system error.
+pub(crate) fn measure(
+    engine: &dyn Engine,
+    job: &Job,
+    thread_name: &str,
+) -> BenchResult<Measurement> {
+    let written_before = machine::written_bytes();
     let cpu_before = machine::cpu_secs();
     let started = Instant::now();
     let stop = AtomicBool::new(false);
     let background_writes = AtomicU64::new(0);
     let (thread_stats, secs) = std::thread::scope(|scope| {
         let writer = (job.kind == Kind::ReadWhileWriting)
-            .then(|| scope.spawn(|| write_in_background(&*engine, job, &stop, &background_writes)));
-        let engine = &*engine;
-        let threads: Vec<_> = (0..job.threads)
-            .map(|thread| scope.spawn(move || run_thread(engine, job, thread)))
-            .collect();
-        let thread_stats: Vec<BenchResult<ThreadStats>> = threads.into_iter().map(join).collect();
+            .then(|| scope.spawn(|| write_in_background(engine, job, &stop, &background_writes)));
+        let spawn = |thread| {
+            std::thread::Builder::new()
+                .name(thread_name.to_owned())
+                .spawn_scoped(scope, move || run_thread(engine, job, thread))
+                .map_err(|error| format!("failed to start a thread: {error}"))
+        };
+        let threads: Vec<_> = (0..job.threads).map(spawn).collect();
+        let thread_stats: Vec<BenchResult<ThreadStats>> =
+            threads.into_iter().map(|thread| thread.and_then(join)).collect();
         let secs = started.elapsed().as_secs_f64();
         stop.store(true, Ordering::Relaxed);
         let writer_result = writer.map_or(Ok(()), join);
@@ -150,36 +194,22 @@ pub(crate) fn run_job(job: &Job) -> BenchResult<Measurement> {
     let mut result = merge_stats(thread_stats, secs);
     result.cpu_secs = machine::cpu_secs() - cpu_before;
     result.background_writes = background_writes.load(Ordering::Relaxed);
-    let entry_bytes = (KEY_BYTES + job.config.value_bytes()) as u64;
     if matches!(
         job.kind,
-        Kind::Fill { .. }
+        Kind::Load
+            | Kind::Fill { .. }
             | Kind::Overwrite
             | Kind::OverwriteLong
             | Kind::OverwriteFixedRate { .. }
             | Kind::OverwriteSync
     ) {
-        result.user_bytes = result.ops * entry_bytes;
+        result.user_bytes = result.ops * job.entry_bytes();
+    }
+    if let Kind::OverwriteFixedRate { per_sec } = job.kind {
+        result.offered_per_sec = per_sec;
     }
     result.rss_bytes = machine::peak_rss_bytes();
-    let is_long = job.kind == Kind::OverwriteLong;
-    if is_long {
-        engine.flush_and_wait()?;
-    }
     result.written_bytes = machine::written_bytes() - written_before;
-    if is_long {
-        result.rss_bytes = machine::peak_rss_bytes();
-        let mut sink = Sink::default();
-        result.live_bytes = engine.scan(false, &mut sink, &mut || true)? * entry_bytes;
-        sink.finish();
-    }
-    if job.kind == Kind::Load {
-        engine.flush_and_wait()?;
-    }
-    engine.close()?;
-    if is_long {
-        result.disk_bytes = machine::allocated_bytes(&job.directory);
-    }
     Ok(result)
 }
 
@@ -278,6 +308,11 @@ fn write_in_background(
     Ok(())
 }
 
+/// Returns the generator from which `thread` draws one key number per operation.
+pub(crate) fn key_generator(job: &Job, thread: usize) -> Random {
+    Random::scrambled(job.seed + 1 + thread as u64)
+}
+
 /// Runs one thread's share of the measured operations.
 fn run_thread(engine: &dyn Engine, job: &Job, thread: usize) -> BenchResult<ThreadStats> {
     let time_every_op = job.config == Config::Cold
@@ -289,7 +324,7 @@ fn run_thread(engine: &dyn Engine, job: &Job, thread: usize) -> BenchResult<Thre
                 | Kind::MultiRead { .. }
         );
     let mut stats = ThreadStats::new(if time_every_op { 1 } else { SAMPLE_INTERVAL });
-    let mut random = Random::scrambled(job.seed + 1 + thread as u64);
+    let mut random = key_generator(job, thread);
     let mut values = Values::new(job.config.value_bytes());
     let started = Instant::now();
     let duration = Duration::from_secs_f64(job.secs);
@@ -375,33 +410,4 @@ fn run_thread(engine: &dyn Engine, job: &Job, thread: usize) -> BenchResult<Thre
         Kind::DeviceRead { .. } | Kind::DeviceSync | Kind::DevicePauses => {}
     }
     Ok(stats)
-}
-
-/// Runs `job` in a child process.
-///
-/// # Errors
-/// Fails if the child cannot start, exits with an error, or prints invalid JSON.
-pub(crate) fn run_in_child(job: &Job) -> BenchResult<Measurement> {
-    let describe = |error: std::io::Error| format!("failed to start the child process: {error}");
-    let program = std::env::current_exe().map_err(describe)?;
-    let text = serde_json::to_string(job).map_err(|error| error.to_string())?;
-    let mut child = std::process::Command::new(program);
-    child.args(["--child", &text]).env_remove(allocator::MIMALLOC_ENV);
-    if engines::is_faster_with_mimalloc(&job.engine) {
-        child.env(allocator::MIMALLOC_ENV, "1");
-    }
-    let output = child.output().map_err(describe)?;
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("{}: {}", output.status, stderr.trim()));
-    }
-    serde_json::from_str(stdout.trim())
-        .map_err(|error| format!("invalid output from the child process: {error}"))
-}
-
-/// Deletes `directory` and its contents, if it exists.
-pub(crate) fn remove_directory(directory: &Path) {
-    // Errors are ignored: the directory may not exist, and leftovers stay visible under `--dir`.
-    let _ = std::fs::remove_dir_all(directory);
 }

@@ -12,6 +12,29 @@ pub(crate) enum Config {
     Cold,
     /// The cache and filter defaults of `db_bench`: a 32 MiB block cache and no Bloom filters.
     Defaults,
+    /// The large-value suite: LZ4, Bloom filters with 10 bits per key, a 256 MiB cache and 128 MiB
+    /// of memtables.
+    Large { value_bytes: usize, blob_threshold: BlobThreshold },
+}
+
+/// Treering's value separation threshold, as given by `--blob-min-bytes`.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum BlobThreshold {
+    Default,
+    Off,
+    Bytes(u32),
+}
+
+impl std::str::FromStr for BlobThreshold {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<BlobThreshold, Self::Err> {
+        match text {
+            "default" => Ok(BlobThreshold::Default),
+            "off" => Ok(BlobThreshold::Off),
+            _ => text.parse().map(BlobThreshold::Bytes).or(Err("expected bytes, off or default")),
+        }
+    }
 }
 
 impl Config {
@@ -20,11 +43,16 @@ impl Config {
             Config::Tuned => "tuned",
             Config::Cold => "cold",
             Config::Defaults => "defaults",
+            Config::Large { .. } => "large",
         }
     }
 
     pub(crate) fn value_bytes(self) -> usize {
-        if self == Config::Cold { 400 } else { 100 }
+        match self {
+            Config::Tuned | Config::Defaults => 100,
+            Config::Cold => 400,
+            Config::Large { value_bytes, .. } => value_bytes,
+        }
     }
 
     pub(crate) fn cache_bytes(self) -> u64 {
@@ -32,13 +60,19 @@ impl Config {
             Config::Tuned => 1 << 30,
             Config::Cold => 64 << 20,
             Config::Defaults => 32 << 20,
+            Config::Large { .. } => 256 << 20,
         }
     }
 
     /// Returns Treering's memory limit: the block cache plus an allowance for memtables, the WAL
     /// buffer, background jobs and filters.
     pub(crate) fn memory_limit(self) -> u64 {
-        self.cache_bytes() + if self == Config::Defaults { 96 << 20 } else { 128 << 20 }
+        let allowance_mib = match self {
+            Config::Defaults => 96,
+            Config::Tuned | Config::Cold => 128,
+            Config::Large { .. } => 224,
+        };
+        self.cache_bytes() + (allowance_mib << 20)
     }
 
     /// Returns the Bloom filter's bits per key, or `None` if filters are disabled.
@@ -67,7 +101,7 @@ pub(crate) enum Deletion {
 /// The operations that a child process runs and measures.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) enum Kind {
-    /// Loads the data set that other workloads share. Its measurement is discarded.
+    /// Writes as many random keys as the data set has, without a time limit.
     Load,
     /// Fills a new database in random or sequential key order.
     Fill {
@@ -173,7 +207,8 @@ impl Workload {
             "fjall" if self.kind == (Kind::SeekFirst { deletion: Deletion::Range }) => false,
             // fjall has no direct I/O.
             "fjall" => self.config != Config::Cold,
-            _ => true,
+            "rocksdb" => true,
+            _ => false,
         }
     }
 }
@@ -228,30 +263,38 @@ pub(crate) fn all() -> Vec<Workload> {
     ]
 }
 
+/// The measurements that `--workloads` selects.
+#[derive(Debug)]
+pub(crate) struct Selection {
+    pub(crate) workloads: Vec<Workload>,
+    pub(crate) large_values: bool,
+}
+
 /// Returns the workloads that match any of `names`, or all of them if `names` is empty. `=NAME`
 /// matches exactly, and any other pattern matches as a substring.
 ///
 /// # Errors
 /// Fails if a pattern matches no workload.
-pub(crate) fn select(names: &[String]) -> Result<Vec<Workload>, String> {
-    let matches = |workload: &Workload, name: &String| match name.strip_prefix('=') {
-        Some(exact) => workload.name == exact,
-        None => workload.name.contains(name.as_str()),
+pub(crate) fn select(patterns: &[String]) -> Result<Selection, String> {
+    let matches = |name: &str, pattern: &String| match pattern.strip_prefix('=') {
+        Some(exact) => name == exact,
+        None => name.contains(pattern.as_str()),
     };
-    let workloads = all();
-    for name in names {
-        if !workloads.iter().any(|workload| matches(workload, name)) {
-            let known: Vec<&str> = workloads.iter().map(|workload| workload.name).collect();
+    let known: Vec<&str> = all().iter().map(|it| it.name).chain([crate::large::NAME]).collect();
+    for pattern in patterns {
+        if !known.iter().any(|name| matches(name, pattern)) {
             return Err(format!(
-                "--workloads: no workload matches {name:?}; choose from {}",
+                "--workloads: no workload matches {pattern:?}; choose from {}",
                 known.join(", ")
             ));
         }
     }
-    Ok(workloads
-        .into_iter()
-        .filter(|workload| names.is_empty() || names.iter().any(|name| matches(workload, name)))
-        .collect())
+    let is_selected =
+        |name: &str| patterns.is_empty() || patterns.iter().any(|pattern| matches(name, pattern));
+    Ok(Selection {
+        workloads: all().into_iter().filter(|workload| is_selected(workload.name)).collect(),
+        large_values: is_selected(crate::large::NAME),
+    })
 }
 
 #[cfg(test)]
@@ -262,12 +305,15 @@ mod tests {
     fn workloads_are_selected_by_substring_or_exact_name() {
         let names = |list: &[&str]| {
             let list: Vec<String> = list.iter().map(|name| (*name).to_owned()).collect();
-            select(&list)
-                .map(|workloads| workloads.iter().map(|workload| workload.name).collect::<Vec<_>>())
+            select(&list).map(|selection| {
+                selection.workloads.iter().map(|workload| workload.name).collect::<Vec<_>>()
+            })
         };
         assert_eq!(names(&["=fillseq"]).unwrap(), ["fillseq"]);
         assert_eq!(names(&["fillseq"]).unwrap(), ["fillseq", "default_fillseq"]);
         assert_eq!(names(&[]).unwrap().len(), all().len());
         assert!(names(&["fillsec"]).unwrap_err().contains("fillsec"));
+        assert!(select(&["large".to_owned()]).unwrap().large_values);
+        assert!(!select(&["fill".to_owned()]).unwrap().large_values);
     }
 }

@@ -1,14 +1,17 @@
 //! The `Engine` adapter for fjall.
 
 use super::{
-    BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, SCAN_CHECK_INTERVAL, WRITE_BUFFER_BYTES,
+    BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, PEER_BLOB_MIN_BYTES, SCAN_CHECK_INTERVAL,
+    WRITE_BUFFER_BYTES,
 };
 use crate::data::Sink;
 use crate::workload::Config;
 use fjall::config::{
     BlockSizePolicy, BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry,
 };
-use fjall::{CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+use fjall::{
+    CompressionType, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode,
+};
 use std::path::Path;
 use std::time::Duration;
 
@@ -39,7 +42,7 @@ fn describe(error: fjall::Error) -> String {
 }
 
 impl Fjall {
-    pub(crate) fn open(path: &Path, config: Config) -> BenchResult<Fjall> {
+    pub(crate) fn open(path: &Path, config: Config, separate_values: bool) -> BenchResult<Fjall> {
         let db = Database::builder(path)
             .cache_size(config.cache_bytes())
             .worker_threads(BACKGROUND_JOBS)
@@ -51,12 +54,18 @@ impl Fjall {
             )),
             None => FilterPolicy::disabled(),
         };
+        let separation = separate_values.then(|| {
+            KvSeparationOptions::default()
+                .separation_threshold(PEER_BLOB_MIN_BYTES)
+                .compression(CompressionType::Lz4)
+        });
         let options = || {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(WRITE_BUFFER_BYTES)
                 .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
                 .filter_policy(filters)
+                .with_kv_separation(separation)
         };
         let keyspace = db.keyspace("default", options).map_err(describe)?;
         Ok(Fjall { db, keyspace })

@@ -14,7 +14,14 @@ pub(crate) type BenchResult<T> = Result<T, String>;
 /// Engine names. Treering must come first, because the reports treat the rest as its peers.
 pub(crate) const NAMES: [&str; 3] = ["treering", "rocksdb", "fjall"];
 
-/// Memtable size of RocksDB and fjall. Treering's 3 memtables together are no larger.
+/// `NAMES`, followed by the peers that run only the large-value suite: RocksDB with BlobDB, and
+/// fjall with key-value separation.
+pub(crate) const ALL_NAMES: [&str; 5] = ["treering", "rocksdb", "fjall", "blobdb", "fjall_kv"];
+
+/// The value separation threshold of BlobDB and fjall. The usual 1 KiB would make them store
+/// 1,000-byte values exactly as the plain engines do.
+pub(crate) const PEER_BLOB_MIN_BYTES: u32 = 512;
+/// Memtable size of RocksDB and fjall.
 pub(crate) const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 /// Number of background threads or jobs in every engine.
 pub(crate) const BACKGROUND_JOBS: usize = 2;
@@ -24,7 +31,7 @@ pub(crate) const BLOCK_BYTES: u32 = 4 << 10;
 /// Returns true for an engine that allocates on every operation and is faster with mimalloc than
 /// with the system allocator.
 pub(crate) fn is_faster_with_mimalloc(name: &str) -> bool {
-    name == "fjall"
+    matches!(name, "fjall" | "fjall_kv")
 }
 
 /// The operations that the workloads use. Each maps to the engine's fastest public call for it.
@@ -63,6 +70,10 @@ pub(crate) trait Engine: Send + Sync {
     }
     /// Flushes the memtables and waits for pending compactions. It does not force a compaction.
     fn flush_and_wait(&self) -> BenchResult<()>;
+    /// Fails if the engine, having no setting for its cache size, caches more than its peers may.
+    fn check_cache_size(&self) -> BenchResult<()> {
+        Ok(())
+    }
     fn close(self: Box<Self>) -> BenchResult<()>;
 }
 
@@ -71,9 +82,20 @@ pub(crate) fn open(name: &str, path: &Path, config: Config) -> BenchResult<Box<d
     std::fs::create_dir_all(path).map_err(|error| format!("{}: {error}", path.display()))?;
     match name {
         "treering" => Ok(Box::new(treering::Treering::open(path, config)?)),
-        "rocksdb" => Ok(Box::new(rocksdb::Rocks::open(path, config)?)),
-        "fjall" => Ok(Box::new(fjall::Fjall::open(path, config)?)),
-        other => Err(format!("unknown engine {other:?}; choose from {}", NAMES.join(", "))),
+        "rocksdb" | "blobdb" => Ok(Box::new(rocksdb::Rocks::open(path, config, name == "blobdb")?)),
+        "fjall" | "fjall_kv" => Ok(Box::new(fjall::Fjall::open(path, config, name == "fjall_kv")?)),
+        other => Err(format!("unknown engine {other:?}; choose from {}", ALL_NAMES.join(", "))),
+    }
+}
+
+/// Returns the name of an engine of `ALL_NAMES` as the report spells it.
+pub(crate) fn title(name: &str) -> &str {
+    match name {
+        "treering" => "Treering",
+        "rocksdb" => "RocksDB",
+        "blobdb" => "BlobDB",
+        "fjall_kv" => "fjall KV",
+        _ => name,
     }
 }
 

@@ -3,7 +3,8 @@
 //! RocksDB is compiled as its own Makefile would compile it: for the host CPU and with io_uring.
 
 use super::{
-    BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, SCAN_CHECK_INTERVAL, WRITE_BUFFER_BYTES,
+    BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, PEER_BLOB_MIN_BYTES, SCAN_CHECK_INTERVAL,
+    WRITE_BUFFER_BYTES,
 };
 use crate::data::Sink;
 use crate::workload::Config;
@@ -38,15 +39,19 @@ fn describe(error: rocksdb::Error) -> String {
 }
 
 impl Rocks {
-    pub(crate) fn open(path: &Path, config: Config) -> BenchResult<Rocks> {
+    pub(crate) fn open(path: &Path, config: Config, separate_values: bool) -> BenchResult<Rocks> {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES as usize);
         options.set_max_background_jobs(BACKGROUND_JOBS as i32);
         options.set_compression_type(DBCompressionType::Lz4);
+        let cache = Cache::new_lru_cache(config.cache_bytes() as usize);
+        if separate_values {
+            enable_blob_files(&mut options, &cache);
+        }
         let mut blocks = BlockBasedOptions::default();
         blocks.set_block_size(BLOCK_BYTES as usize);
-        blocks.set_block_cache(&Cache::new_lru_cache(config.cache_bytes() as usize));
+        blocks.set_block_cache(&cache);
         if let Some(bits) = config.filter_bits() {
             blocks.set_bloom_filter(f64::from(bits), false);
         }
@@ -64,6 +69,18 @@ impl Rocks {
     fn cursor(&self) -> DBRawIterator<'_> {
         self.db.raw_iterator_opt(read_options(self.config))
     }
+}
+
+/// Configures BlobDB. Tables and levels are smaller than usual because they hold only keys and blob
+/// references. With the default sizes, compactions would be too rare to collect garbage.
+fn enable_blob_files(options: &mut Options, cache: &Cache) {
+    options.set_enable_blob_files(true);
+    options.set_min_blob_size(u64::from(PEER_BLOB_MIN_BYTES));
+    options.set_blob_compression_type(DBCompressionType::Lz4);
+    options.set_enable_blob_gc(true);
+    options.set_blob_cache(cache);
+    options.set_target_file_size_base(4 << 20);
+    options.set_max_bytes_for_level_base(32 << 20);
 }
 
 fn read_options(config: Config) -> ReadOptions {

@@ -1,9 +1,11 @@
 //! The `Engine` adapter for Treering.
 
 use super::executor::run_concurrently;
-use super::{BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, SCAN_CHECK_INTERVAL};
+use super::{
+    BACKGROUND_JOBS, BLOCK_BYTES, BenchResult, Engine, SCAN_CHECK_INTERVAL, WRITE_BUFFER_BYTES,
+};
 use crate::data::Sink;
-use crate::workload::Config;
+use crate::workload::{BlobThreshold, Config};
 use std::path::Path;
 use treering_lsm as lsm;
 
@@ -22,6 +24,8 @@ pub(crate) const SETTINGS: &[(&str, &str)] = &[
 
 /// Treering keeps up to 3 memtables, which together are smaller than one memtable of a peer.
 const MEMTABLE_BYTES: u64 = 16 << 20;
+/// In the large-value suite, the 3 memtables together are as large as RocksDB's 2.
+const LARGE_VALUE_MEMTABLE_BYTES: u64 = 2 * WRITE_BUFFER_BYTES / 3;
 
 /// An open Treering database and its default keyspace.
 pub(crate) struct Treering {
@@ -46,6 +50,14 @@ impl Treering {
             Some(bits) => lsm::FilterPolicy::Blocked { bits },
             None => lsm::FilterPolicy::None,
         };
+        if let Config::Large { blob_threshold, .. } = config {
+            options.write_buffer_bytes = Some(LARGE_VALUE_MEMTABLE_BYTES);
+            match blob_threshold {
+                BlobThreshold::Default => {}
+                BlobThreshold::Off => options.default_keyspace.blob_min_bytes = None,
+                BlobThreshold::Bytes(min) => options.default_keyspace.blob_min_bytes = Some(min),
+            }
+        }
         let db = lsm::Db::open(path, options).map_err(describe)?;
         let keyspace = db.default_keyspace().clone();
         Ok(Treering { db, keyspace, config })
@@ -158,12 +170,10 @@ impl Engine for Treering {
         self.db.flush().and_then(|()| self.db.wait_for_compactions()).map_err(describe)
     }
 
-    fn close(self: Box<Self>) -> BenchResult<()> {
+    fn check_cache_size(&self) -> BenchResult<()> {
         // Treering charges each cached block an extra 12.5% for allocator overhead. The peers do
         // not, so remove it before comparing.
         let cached_bytes = self.db.stats().block_cache_bytes / 9 * 8;
-        drop(self.keyspace);
-        self.db.close().map_err(describe)?;
         match cached_bytes <= self.config.cache_bytes() {
             true => Ok(()),
             false => Err(format!(
@@ -171,5 +181,10 @@ impl Engine for Treering {
                  use; lower Config::memory_limit"
             )),
         }
+    }
+
+    fn close(self: Box<Self>) -> BenchResult<()> {
+        drop(self.keyspace);
+        self.db.close().map_err(describe)
     }
 }

@@ -2,12 +2,16 @@
 //!
 //! Prose and commands are wrapped at `WIDTH` columns. Tables are not wrapped.
 
+use super::large::{FIGURES, recorded_sizes};
 use super::{
-    Results, Summary, abbreviate, recorded_workloads, space_amplification, write_amplification,
+    Results, Summary, abbreviate, decimal, recorded_workloads, space_amplification,
+    write_amplification,
 };
 use crate::engines;
+use crate::large::{self, Phase};
 use crate::measure::Measurement;
-use crate::workload::{Config, Kind, Workload};
+use crate::workload::{BlobThreshold, Config, Kind, Workload};
+use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
 const WIDTH: usize = 100;
@@ -65,7 +69,8 @@ fn render(results: &Results, charts: &Path) -> String {
     let short: Vec<Workload> =
         workloads.iter().copied().filter(|workload| workload.kind != Kind::OverwriteLong).collect();
     let mut page = Page::default();
-    introduction(&mut page, results);
+    introduction(&mut page);
+    large_values(&mut page, results);
     throughput(&mut page, results, &short, charts);
     if let Some(long) = workloads.iter().find(|workload| workload.kind == Kind::OverwriteLong) {
         sustained_overwrite(&mut page, results, long, charts);
@@ -76,12 +81,12 @@ fn render(results: &Results, charts: &Path) -> String {
     machine_baselines(&mut page, results, &baselines);
     workload_definitions(&mut page, results, &workloads);
     settings(&mut page);
+    runs(&mut page, results);
     failures(&mut page, results);
     page.blocks.join("\n\n") + "\n"
 }
 
-fn introduction(page: &mut Page, results: &Results) {
-    let machine = &results.machine;
+fn introduction(page: &mut Page) {
     page.paragraph("# Storage engine benchmarks");
     page.paragraph(
         "This page compares Treering's storage engine with RocksDB 11.8.1 (crate `rocksdb` 0.25) \
@@ -89,31 +94,89 @@ fn introduction(page: &mut Page, results: &Results) {
          [Benchmarks](benchmarks.md) explains how to run the comparison, and covers known \
          weaknesses and cluster performance.",
     );
+    page.paragraph(
+        "Figures are medians of interleaved rounds, with the range in parentheses. Each engine \
+         runs in its own process. **Bold** marks a result in which a peer beats Treering, and a \
+         dash one that was not measured. The [workloads](#workloads), [settings](#settings), and \
+         [machine and commands](#runs) are listed at the end.",
+    );
+}
+
+fn large_values(page: &mut Page, results: &Results) {
+    let sizes = recorded_sizes(results);
+    if sizes.is_empty() {
+        return;
+    }
+    page.paragraph("## Large values");
+    page.paragraph(
+        "Each round fills a new database with random keys, overwrites as many, settles (flushes \
+         and waits for compactions), reads, and then puts at a fixed rate. Keys are drawn with \
+         repetition, so 86% of them exist. Bytes written cover the fill, the overwrite and \
+         settling. Disk usage is measured after settling, with the database open. Fixed-rate puts \
+         are timed from when each was due. The last column is the factor by which Treering is \
+         better than the best peer of the row.",
+    );
+    let config = Config::Large { value_bytes: 0, blob_threshold: BlobThreshold::Default };
     page.paragraph(&format!(
-        "Measured on {} at commit {}: {}, {} cores, {:.0} GiB of memory, Linux {}, {}.",
-        results.date,
-        results.commit,
-        machine.cpu,
-        machine.cores,
-        machine.memory_bytes as f64 / (1024.0 * MIB),
-        machine.kernel,
-        machine.file_system,
+        "All engines have a {} MiB cache, LZ4, 10-bit filters and 2 background jobs, and read \
+         through the page cache. Treering has 3 memtables of 43 MiB and a `memory_limit` of {} \
+         MiB, RocksDB has 2 of 64 MiB, and fjall up to 5 of 64 MiB. BlobDB is RocksDB with blob \
+         files, garbage collection, a blob cache that shares the block cache, 4 MiB tables and a \
+         32 MiB base level. fjall KV is fjall with key-value separation. Both separate values of \
+         {} bytes or more.",
+        config.cache_bytes() >> 20,
+        config.memory_limit() >> 20,
+        engines::PEER_BLOB_MIN_BYTES,
     ));
-    let commands: Vec<String> = results.command.lines().map(wrap_command).collect();
-    page.blocks.push(format!("```sh\n{}\n```", commands.join("\n")));
-    page.paragraph(&format!(
-        "Figures are medians of {} interleaved rounds, with the range in parentheses. Each \
-         measurement runs in its own process. **Bold** marks a result in which a peer beats \
-         Treering, and a dash one that was not measured. The [workloads](#workloads) and \
-         [settings](#settings) are defined at the end.",
-        results.rounds,
-    ));
+    sizes.into_iter().for_each(|bytes| large_value_size(page, results, bytes));
+}
+
+fn large_value_size(page: &mut Page, results: &Results, bytes: usize) {
+    let fill = Phase::Fill.row(bytes);
+    let has_results = |engine: &&str| !results.rounds(&fill, engine).is_empty();
+    let names: Vec<&str> = engines::ALL_NAMES.into_iter().filter(has_results).collect();
+    let all_fills = names.iter().flat_map(|engine| results.rounds(&fill, engine));
+    let filled =
+        BTreeSet::from_iter(all_fills.map(|m| decimal((m.ops * bytes as u64) as f64 / 1e9)));
+    let mut text = format!(
+        "The fill writes {} GB of values. Commit: {}.",
+        Vec::from_iter(filled).join(" or "),
+        results.commits(&fill),
+    );
+    if let Some(rate) = results.offered_per_sec(&Phase::FixedRate.row(bytes)) {
+        text += &format!(" The fixed rate is {} puts per second", abbreviate(rate as f64));
+        let overwrite = Phase::Overwrite.row(bytes);
+        let share = large::RATE_PEERS.into_iter().find_map(|peer| {
+            let percent = 100.0 * rate as f64 / results.throughput(&overwrite, peer)?.median;
+            Some(format!(", {percent:.0}% of {}'s overwrite rate", engines::title(peer)))
+        });
+        text += &format!("{}.", share.unwrap_or_default());
+    }
+    page.paragraph(&format!("### Values of {bytes} bytes"));
+    page.paragraph(&text);
+    let rows = FIGURES.iter().map(|figure| {
+        let mut row = vec![figure.name.to_owned()];
+        for engine in &names {
+            row.push(with_range(figure.summary(results, bytes, engine), figure.formatter()));
+        }
+        row.push(figure.lead(results, bytes).map_or("-".to_owned(), |(peer, lead)| {
+            format!("{} ({})", bold_if(lead < 1.0, format!("{lead:.2}x")), engines::title(peer))
+        }));
+        row
+    });
+    let mut rounds = vec!["Rounds".to_owned()];
+    rounds.extend(names.iter().map(|engine| results.rounds(&fill, engine).len().to_string()));
+    rounds.push("-".to_owned());
+    let mut header = vec!["Metric"];
+    header.extend(names.iter().copied().map(engines::title));
+    header.push("vs. best peer");
+    page.table(&header, rows.chain([rounds]));
 }
 
 fn throughput(page: &mut Page, results: &Results, workloads: &[Workload], charts: &Path) {
     page.paragraph("## Throughput");
     page.image("Throughput relative to RocksDB", &charts.join("ratios.svg"));
-    page.paragraph("Operations per second. The last two columns are ratios of the medians.");
+    page.paragraph("Operations per second, and ratios of the medians.");
     let rows = workloads.iter().map(|workload| {
         let mut row = vec![format!("`{}`", workload.name)];
         for engine in engines::NAMES {
@@ -126,9 +189,23 @@ fn throughput(page: &mut Page, results: &Results, workloads: &[Workload], charts
                 None => "-".to_owned(),
             });
         }
+        row.push(results.rounds(workload.name, "treering").len().to_string());
+        row.push(results.commits(workload.name));
         row
     });
-    page.table(&["Workload", "Treering", "RocksDB", "fjall", "vs. RocksDB", "vs. fjall"], rows);
+    page.table(
+        &[
+            "Workload",
+            "Treering",
+            "RocksDB",
+            "fjall",
+            "vs. RocksDB",
+            "vs. fjall",
+            "Rounds",
+            "Commit",
+        ],
+        rows,
+    );
 }
 
 fn sustained_overwrite(page: &mut Page, results: &Results, workload: &Workload, charts: &Path) {
@@ -137,11 +214,12 @@ fn sustained_overwrite(page: &mut Page, results: &Results, workload: &Workload, 
     page.paragraph("## Sustained overwrite");
     page.paragraph(&format!(
         "`{name}` overwrites random keys in a loaded database for {:.0} s and times every put \
-         ({} rounds). Each engine writes as fast as it can, so a faster engine puts more load on \
-         the machine. Amplification is measured after pending compactions finish. Space \
-         amplification is bytes on disk per uncompressed byte of live keys and values.",
+         ({} rounds, commit {}). Each engine writes as fast as it can, so a faster engine puts \
+         more load on the machine. Amplification is measured after pending compactions finish. \
+         Space amplification is bytes on disk per uncompressed byte of live keys and values.",
         secs.median,
         results.rounds(name, "treering").len(),
+        results.commits(name),
     ));
     let mut puts = vec!["Puts per second".to_owned()];
     puts.extend(engines::NAMES.map(|engine| {
@@ -233,18 +311,24 @@ const DEFINITIONS: &[(&str, &str, &str)] = &[
 ];
 
 fn workload_definitions(page: &mut Page, results: &Results, workloads: &[Workload]) {
+    if workloads.is_empty() {
+        return;
+    }
     page.paragraph("## Workloads");
     let rows = DEFINITIONS
         .iter()
         .filter(|(pattern, ..)| workloads.iter().any(|workload| workload.name.contains(pattern)))
         .map(|(_, label, description)| vec![(*label).to_owned(), (*description).to_owned()]);
     page.table(&["Workload", "Description"], rows);
+    let runs = results.runs_of(|row| large::value_bytes_of(row).is_none());
+    let durations =
+        Vec::from_iter(BTreeSet::from_iter(runs.iter().map(|run| run.secs.to_string())));
     page.paragraph(&format!(
         "Only the `*_threads` workloads measure more than one thread. Fills and `overwrite` issue \
          as many puts as there are keys, and the other short workloads run for {} s. Keys are 16 \
          bytes long. The name's prefix selects the data set; the key counts below apply unless \
          the command overrides them.",
-        results.secs,
+        durations.join(" or "),
     ));
     let data_sets = [
         ("none", "5 M", Config::Tuned),
@@ -296,6 +380,27 @@ fn settings(page: &mut Page) {
          There is no link-time optimization across C++ and Rust. Treering and fjall are built for \
          generic x86-64, and Treering detects CPU features at run time.",
     );
+}
+
+/// Lists the runs whose measurements the page shows.
+fn runs(page: &mut Page, results: &Results) {
+    page.paragraph("## Runs");
+    page.paragraph("The engines were interleaved only within a run.");
+    for run in results.runs_of(|_| true) {
+        let machine = &run.machine;
+        page.paragraph(&format!(
+            "Measured on {} at commit {}: {}, {} cores, {:.0} GiB of memory, Linux {}, {}.",
+            run.date,
+            run.commit,
+            machine.cpu,
+            machine.cores,
+            machine.memory_bytes as f64 / (1024.0 * MIB),
+            machine.kernel,
+            machine.file_system,
+        ));
+        let commands: Vec<String> = run.command.lines().map(wrap_command).collect();
+        page.blocks.push(format!("```sh\n{}\n```", commands.join("\n")));
+    }
 }
 
 fn failures(page: &mut Page, results: &Results) {
@@ -358,12 +463,6 @@ fn bold_if(is_bold: bool, text: String) -> String {
     if is_bold { format!("**{text}**") } else { text }
 }
 
-/// Formats `value` with 2 decimals below 10, 1 below 100, and none otherwise.
-fn decimal(value: f64) -> String {
-    let decimals = usize::from(value < 10.0) + usize::from(value < 100.0);
-    format!("{value:.decimals$}")
-}
-
 /// Wraps a shell command with line continuations, after a space or a comma. Continuation lines are
 /// not indented, because indentation would split a comma-separated argument.
 fn wrap_command(command: &str) -> String {
@@ -419,7 +518,8 @@ mod tests {
         let text = render(&sample_results(), Path::new("charts"));
         assert_contains(
             &text,
-            "| `fillrandom` | 2.00 K (1.00 K to 3.00 K) | 200 (100 to 300) | - | 10.00x | - |",
+            "| `fillrandom` | 2.00 K (1.00 K to 3.00 K) | 200 (100 to 300) | - | 10.00x | - | \
+             3 | abc |",
         );
         assert_contains(&text, "| p99.9 (µs) | 1.00 (1.00 to 1.00) | 1.00 (1.00 to 1.00) | - |");
         assert_contains(&text, "| `fillrandom` | fjall | open \\| failed |");
@@ -439,14 +539,27 @@ mod tests {
     }
 
     #[test]
+    fn large_values_are_compared_with_the_best_peer() {
+        let mut results = sample_results();
+        for (engine, ops) in [("treering", 300), ("rocksdb", 100), ("blobdb", 400)] {
+            let measurement = Measurement { ops, secs: 1.0, ..Measurement::default() };
+            results.add(&Phase::Fill.row(4000), engine, measurement);
+        }
+        let text = render(&results, Path::new("charts"));
+        assert_contains(&text, "### Values of 4000 bytes");
+        assert_contains(&text, "| 400 (400 to 400) | **0.75x** (BlobDB) |");
+    }
+
+    #[test]
     fn prose_and_commands_are_wrapped() {
         let mut results = sample_results();
-        results.command = format!("compare --workloads {}", ["fillrandom"; 30].join(","));
+        let command = format!("compare --workloads {}", ["fillrandom"; 30].join(","));
+        results.runs[0].command = command.clone();
         let text = render(&results, Path::new("charts"));
         for line in text.lines().filter(|line| !line.starts_with('|')) {
             assert!(line.chars().count() <= WIDTH, "{line}");
         }
-        assert_contains(&text.replace("\\\n", ""), &results.command);
+        assert_contains(&text.replace("\\\n", ""), &command);
     }
 
     #[test]

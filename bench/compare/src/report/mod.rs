@@ -1,26 +1,65 @@
-//! The recorded results of a benchmark run, and the statistics that the reports derive from them.
+//! The recorded benchmark results, and the statistics that the reports derive from them.
 
 pub(crate) mod chart;
+mod large;
 pub(crate) mod markdown;
 pub(crate) mod terminal;
 
+use crate::engines;
 use crate::machine::{self, Machine};
 use crate::measure::Measurement;
 use crate::workload::{self, Workload};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// All measurements of a run, with the machine, commit and commands that produced them. This is the
-/// schema of the results file, so the JSON names must not change.
+/// The circumstances of one invocation of this program.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(crate) struct Results {
+pub(crate) struct Run {
     pub(crate) machine: Machine,
     pub(crate) commit: String,
     pub(crate) date: String,
     pub(crate) command: String,
     pub(crate) rounds: usize,
     pub(crate) secs: f64,
+}
+
+impl Run {
+    /// Describes the current process, whose databases are in `directory`.
+    pub(crate) fn current(directory: &Path, rounds: usize, secs: f64) -> Run {
+        // Replace the data directory with a placeholder, because it is not needed to repeat the
+        // run.
+        let directory_text = directory.display().to_string();
+        let arguments =
+            std::env::args().skip(1).map(|argument| match argument.strip_suffix(&directory_text) {
+                Some(flag @ ("" | "--dir=")) => format!("{flag}DIR"),
+                _ => argument,
+            });
+        let command = format!(
+            "cargo run --release --manifest-path bench/compare/Cargo.toml -- {}",
+            arguments.collect::<Vec<_>>().join(" ")
+        );
+        Run {
+            machine: Machine::detect(directory),
+            commit: machine::commit(),
+            date: machine::today(),
+            command: command.trim_end_matches([' ', '-']).to_owned(),
+            rounds,
+            secs,
+        }
+    }
+}
+
+/// All measurements, with the runs that produced them. This is the schema of the results file, so
+/// the JSON names must not change.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Results {
+    /// The most recent run.
+    #[serde(flatten)]
+    latest: Run,
+    /// All runs, oldest first. A file without this list has only the run `latest`.
+    #[serde(default)]
+    pub(crate) runs: Vec<Run>,
     /// One measurement per round, keyed by workload and then by engine.
     #[serde(rename = "results")]
     pub(crate) measurements: BTreeMap<String, BTreeMap<String, Vec<Measurement>>>,
@@ -31,49 +70,74 @@ pub(crate) struct Results {
 impl Results {
     pub(crate) fn load(path: &Path) -> Result<Results, String> {
         let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
-        serde_json::from_str(&text).map_err(|e| format!("{}: {e}", path.display()))
+        let mut results: Results =
+            serde_json::from_str(&text).map_err(|e| format!("{}: {e}", path.display()))?;
+        if results.runs.is_empty() {
+            results.runs.push(results.latest.clone());
+        }
+        Ok(results)
     }
 
+    /// Replaces the file at `path` atomically, so that an interruption cannot truncate it.
     pub(crate) fn save(&self, path: &Path) -> Result<(), String> {
         let text = serde_json::to_string_pretty(self).map_err(|error| error.to_string())?;
-        write(path, &text)
+        let temporary = path.with_extension("json.tmp");
+        write(&temporary, &text)?;
+        std::fs::rename(&temporary, path).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Records the machine, commit, date and command line of the current run.
-    pub(crate) fn record_run(&mut self, directory: &Path, rounds: usize, secs: f64) {
-        self.machine = Machine::detect(directory);
-        self.commit = machine::commit();
-        self.date = machine::today();
-        // Replace the data directory with a placeholder, because it is not needed to repeat the
-        // run.
-        let directory_text = directory.display().to_string();
-        let arguments: Vec<String> = std::env::args()
-            .skip(1)
-            .map(|argument| argument.replace(&directory_text, "DIR"))
-            .collect();
-        let command = format!(
-            "cargo run --release --manifest-path bench/compare/Cargo.toml -- {}",
-            arguments.join(" ")
-        );
-        // Reproducing a resumed run requires all of its commands.
-        self.command = match self.command.is_empty() {
-            true => command.trim_end_matches([' ', '-']).to_owned(),
-            false => format!("{}\n{command}", self.command),
-        };
-        self.rounds = rounds;
-        self.secs = secs;
+    /// Makes `run` the origin of the measurements that are added from now on.
+    pub(crate) fn start_run(&mut self, run: Run) {
+        self.runs.push(run.clone());
+        self.latest = run;
+    }
+
+    /// Returns the runs that took measurements of the workloads that `is_included` accepts, oldest
+    /// first.
+    pub(crate) fn runs_of(&self, is_included: impl Fn(&str) -> bool) -> Vec<&Run> {
+        let rows = self.measurements.iter().filter(|(workload, _)| is_included(workload));
+        let measurements = rows.flat_map(|(_, by_engine)| by_engine.values().flatten());
+        let indexes: BTreeSet<usize> = measurements.map(|measurement| measurement.run).collect();
+        indexes.into_iter().filter_map(|index| self.runs.get(index)).collect()
+    }
+
+    /// Returns the commits at which `workload` was measured. If the engines were measured
+    /// at different commits, each commit is followed by its engines.
+    pub(crate) fn commits(&self, workload: &str) -> String {
+        let mut engines_by_commit: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for (engine, rounds) in self.measurements.get(workload).into_iter().flatten() {
+            for run in rounds.iter().filter_map(|measurement| self.runs.get(measurement.run)) {
+                engines_by_commit.entry(&run.commit).or_default().insert(engines::title(engine));
+            }
+        }
+        let is_mixed = engines_by_commit.len() > 1;
+        let labels = engines_by_commit.into_iter().map(|(commit, engines)| match is_mixed {
+            true => format!("{commit} ({})", Vec::from_iter(engines).join(", ")),
+            false => commit.to_owned(),
+        });
+        labels.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the offered load of the fixed-rate `workload`, if it has results.
+    pub(crate) fn offered_per_sec(&self, workload: &str) -> Option<u64> {
+        let first = self.measurements.get(workload)?.values().flatten().next()?;
+        Some(first.offered_per_sec)
     }
 
     pub(crate) fn contains(&self, workload: &str) -> bool {
         self.measurements.contains_key(workload)
     }
 
-    pub(crate) fn remove(&mut self, workload: &str) {
-        self.measurements.remove(workload);
-        self.failures.remove(workload);
+    /// Removes the measurements and the failure of `engine` in `workload`.
+    pub(crate) fn remove(&mut self, workload: &str, engine: &str) {
+        remove_entry(&mut self.measurements, workload, engine);
+        remove_entry(&mut self.failures, workload, engine);
     }
 
-    pub(crate) fn add(&mut self, workload: &str, engine: &str, measurement: Measurement) {
+    /// Adds one round, and clears a failure of an earlier attempt at it.
+    pub(crate) fn add(&mut self, workload: &str, engine: &str, mut measurement: Measurement) {
+        measurement.run = self.runs.len().saturating_sub(1);
+        remove_entry(&mut self.failures, workload, engine);
         let by_engine = self.measurements.entry(workload.to_owned()).or_default();
         by_engine.entry(engine.to_owned()).or_default().push(measurement);
     }
@@ -120,6 +184,14 @@ impl Results {
     }
 }
 
+fn remove_entry<T>(rows: &mut BTreeMap<String, BTreeMap<String, T>>, workload: &str, engine: &str) {
+    let Some(by_engine) = rows.get_mut(workload) else { return };
+    by_engine.remove(engine);
+    if by_engine.is_empty() {
+        rows.remove(workload);
+    }
+}
+
 /// Returns the bytes written to storage per byte of keys and values.
 pub(crate) fn write_amplification(measurement: &Measurement) -> f64 {
     measurement.written_bytes as f64 / measurement.user_bytes.max(1) as f64
@@ -154,6 +226,12 @@ pub(crate) fn abbreviate(value: f64) -> String {
     format!("{scaled:.digits$}{unit}")
 }
 
+/// Formats `value` with 2 decimals below 10, 1 below 100, and none otherwise.
+pub(crate) fn decimal(value: f64) -> String {
+    let decimals = usize::from(value < 10.0) + usize::from(value < 100.0);
+    format!("{value:.decimals$}")
+}
+
 /// Writes `text` to `path`, creating parent directories as needed.
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), String> {
     let describe = |error: std::io::Error| format!("{}: {error}", path.display());
@@ -169,7 +247,8 @@ pub(crate) mod tests {
     use crate::measure::Latency;
 
     pub(crate) fn sample_results() -> Results {
-        let mut results = Results { rounds: 3, ..Results::default() };
+        let mut results = Results::default();
+        results.start_run(Run { commit: "abc".to_owned(), rounds: 3, ..Run::default() });
         let run = |ops: u64, p999: u64| Measurement {
             ops,
             secs: 1.0,
@@ -199,6 +278,19 @@ pub(crate) mod tests {
         assert_eq!(summary, Summary { median: 200.0, min: 100.0, max: 300.0 });
         assert_eq!(results.ratio("fillrandom", "rocksdb"), Some(10.0));
         assert!(results.ratio("readseq", "rocksdb").is_none());
+    }
+
+    #[test]
+    fn a_later_run_keeps_other_results_with_their_commits() {
+        let mut results = sample_results();
+        results.start_run(Run { commit: "def".to_owned(), ..Run::default() });
+        results.remove("fillrandom", "treering");
+        results.add("fillrandom", "treering", Measurement::default());
+        let results: Results =
+            serde_json::from_str(&serde_json::to_string(&results).unwrap()).unwrap();
+        assert_eq!(results.commits("overwrite_long"), "abc");
+        assert_eq!(results.commits("fillrandom"), "abc (RocksDB), def (Treering)");
+        assert_eq!(results.rounds("fillrandom", "rocksdb").len(), 3);
     }
 
     #[test]
