@@ -4,7 +4,7 @@
 //! and forwards the calls that the workloads measure. Other modules access the database only
 //! through this one.
 
-use crate::flags::{Codec, EngineSettings, Filter, IoBackend, Settings};
+use crate::flags::{Codec, EngineSettings, Filter, IoBackend, Separation, Settings};
 use std::path::Path;
 use std::time::Duration;
 use treering_lsm as lsm;
@@ -233,6 +233,9 @@ pub(crate) struct Stats {
 pub(crate) struct KeyspaceStats {
     pub(crate) name: String,
     pub(crate) levels: Vec<LevelStats>,
+    pub(crate) blob_files: u64,
+    pub(crate) blob_file_bytes: u64,
+    pub(crate) blob_garbage_bytes: u64,
 }
 
 /// The size and compaction counters of one level. `read_bytes_upper` and `read_bytes_lower` are
@@ -274,6 +277,9 @@ impl From<lsm::Stats> for Stats {
         let keyspace = |keyspace: lsm::KeyspaceStats| KeyspaceStats {
             name: keyspace.name,
             levels: keyspace.levels.into_iter().map(level).collect(),
+            blob_files: keyspace.blob_files,
+            blob_file_bytes: keyspace.blob_file_bytes,
+            blob_garbage_bytes: keyspace.blob_garbage_bytes,
         };
         Stats {
             io_backend: stats.io_backend,
@@ -333,14 +339,25 @@ pub(crate) fn validate_options(settings: &EngineSettings) -> Result<(), ErrorMes
 fn options(settings: &EngineSettings) -> lsm::Options {
     let mut keyspace_options = lsm::KeyspaceOptions::default();
     keyspace_options.block_bytes = settings.block_bytes;
-    let codec = match settings.codec {
+    let compression_of = |codec| match codec {
         Codec::None => lsm::Compression::None,
         Codec::Lz4 => lsm::Compression::Lz4,
         Codec::Zstd => lsm::Compression::Zstd,
     };
     for (level, compression) in keyspace_options.compression.iter_mut().enumerate() {
         let is_compressed = level >= settings.first_compressed_level;
-        *compression = if is_compressed { codec } else { lsm::Compression::None };
+        *compression =
+            if is_compressed { compression_of(settings.codec) } else { lsm::Compression::None };
+    }
+    if let (Some(codec), [.., last_level]) =
+        (settings.blobs.codec, &mut keyspace_options.compression)
+    {
+        *last_level = compression_of(codec);
+    }
+    match settings.blobs.separation {
+        Separation::Default => {}
+        Separation::Off => keyspace_options.blob_min_bytes = None,
+        Separation::From(bytes) => keyspace_options.blob_min_bytes = Some(bytes),
     }
     keyspace_options.filter = match settings.filter {
         Filter::None => lsm::FilterPolicy::None,
@@ -369,6 +386,25 @@ fn options(settings: &EngineSettings) -> lsm::Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blob_flags_decide_which_files_a_run_writes() {
+        let blob_bytes = |flags: &str| {
+            let directory = tempfile::tempdir().unwrap();
+            let flags = flags.split_whitespace().map(str::to_owned);
+            let flags = flags.chain([format!("--db={}", directory.path().display())]);
+            let settings = Settings::new(crate::flags::parse(flags).unwrap(), 1).unwrap();
+            let engine = Engine::open(&settings).unwrap();
+            engine.put(b"key", &[0; 8000], &WriteOptions::new(false, false)).unwrap();
+            engine.db.flush().unwrap();
+            Stats::from(engine.db.stats()).keyspaces[0].blob_file_bytes
+        };
+        assert!((1..1000).contains(&blob_bytes("")));
+        assert!((1..1000).contains(&blob_bytes("--enable_blob_files")));
+        assert!(blob_bytes("--enable_blob_files --blob_compression_type=none") > 8000);
+        assert_eq!(blob_bytes("--enable_blob_files=false"), 0);
+        assert_eq!(blob_bytes("--enable_blob_files --min_blob_size=8001"), 0);
+    }
 
     #[test]
     fn destroy_rejects_directory_with_unrelated_files() {

@@ -8,11 +8,13 @@
 //!
 //! A later flag overrides an earlier one. Each error is a single line that names the flag.
 
+mod blobs;
 mod help;
 mod settings;
 mod table;
 mod unsupported;
 
+pub(crate) use blobs::Separation;
 pub(crate) use help::help;
 pub(crate) use settings::{Codec, EngineSettings, Filter, IoBackend, Settings};
 pub(crate) use table::{Flags, TABLE};
@@ -238,8 +240,7 @@ mod tests {
     #[test]
     fn fixed_value_flags_reject_other_values() {
         assert!(
-            parse_line("--compaction_style=0 --noenable_blob_files --inplace_update_support=0")
-                .is_ok()
+            parse_line("--compaction_style=0 --nouse_blob_db --inplace_update_support=0").is_ok()
         );
         let error = parse_line("--compaction_style=1").unwrap_err();
         assert_eq!(error, "--compaction_style=1: Treering supports only the value 0");

@@ -1,6 +1,7 @@
 //! Converts parsed flags into the `Settings` of a run. All values are validated before any file is
 //! accessed.
 
+use super::blobs::{BlobSettings, blob_settings};
 use super::{CommandLine, Flags};
 use crate::benchmarks::{self, Effect, ListEntry};
 use crate::generate::key::KeyFormat;
@@ -67,6 +68,7 @@ pub(crate) struct EngineSettings {
     pub(crate) level_base_bytes: u64,
     pub(crate) level_fanout: u32,
     pub(crate) level0_tables: u32,
+    pub(crate) blobs: BlobSettings,
 }
 
 /// The sinusoidal rate limit of `mixgraph`. `curve` holds `[a, b, c, d]`, and the rate after `x`
@@ -125,7 +127,8 @@ impl Settings {
             previous_lists.as_deref().unwrap_or_default(),
             &command_line.explicit,
         )?;
-        let engine_settings = engine_settings(&flags, &mut notes)?;
+        let blobs = blob_settings(&flags, &command_line.explicit, &mut notes)?;
+        let engine_settings = engine_settings(&flags, blobs, &mut notes)?;
         let uses_existing_db = flags.use_existing_db || flags.readonly;
         let is_compute = entries.iter().all(|entry| entry.benchmark.is_compute());
         let has_fill = entries.iter().any(|entry| entry.benchmark.effect == Effect::Fills);
@@ -326,13 +329,18 @@ fn parse_sine_rate(flags: &Flags) -> Result<Option<SineRate>, String> {
     }))
 }
 
-fn engine_settings(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSettings, String> {
+fn engine_settings(
+    flags: &Flags,
+    blobs: BlobSettings,
+    notes: &mut Vec<String>,
+) -> Result<EngineSettings, String> {
     let cache_bytes = check_range("cache_size", flags.cache_size, 0, 1 << 50)? as u64;
     let write_buffer_bytes =
         check_range("write_buffer_size", flags.write_buffer_size, 16 << 10, 1 << 30)? as u64;
     let write_buffer_count =
         check_range("max_write_buffer_number", flags.max_write_buffer_number, 1, 1 << 20)?;
     let default_memory_limit = cache_bytes
+        + blobs.cache_bytes
         + write_buffer_bytes * u64::from(write_buffer_count.max(3) as u32)
         + METADATA_AND_JOBS_BYTES;
     let trigger = check_range(
@@ -351,7 +359,7 @@ fn engine_settings(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSetti
         clamp_to_max("level0_file_num_compaction_trigger", trigger.into(), 64) as u32;
     let jobs = check_range("max_background_jobs", flags.max_background_jobs, 1, i32::MAX)?;
     let jobs = clamp_to_max("max_background_jobs", jobs as u64, 64) as usize;
-    let codec = codec(&flags.compression_type, notes)?;
+    let codec = codec("compression_type", &flags.compression_type, notes)?;
     Ok(EngineSettings {
         memory_limit: if flags.memory_limit == 0 {
             default_memory_limit
@@ -394,20 +402,22 @@ fn engine_settings(flags: &Flags, notes: &mut Vec<String>) -> Result<EngineSetti
         )?
         .round() as u32,
         level0_tables,
+        blobs,
     })
 }
 
-fn codec(name: &str, notes: &mut Vec<String>) -> Result<Codec, String> {
+/// Parses `name`, the value of the compression flag `flag`.
+pub(super) fn codec(flag: &str, name: &str, notes: &mut Vec<String>) -> Result<Codec, String> {
     match name.to_ascii_lowercase().as_str() {
         "none" => Ok(Codec::None),
         "lz4" => Ok(Codec::Lz4),
         "zstd" => Ok(Codec::Zstd),
         "snappy" => {
-            notes.push("--compression_type=snappy: not supported; using lz4".to_owned());
+            notes.push(format!("--{flag}=snappy: not supported; using lz4"));
             Ok(Codec::Lz4)
         }
         _ => Err(format!(
-            "--compression_type={name}: unknown type; use none, lz4 or zstd (snappy selects lz4)"
+            "--{flag}={name}: unknown type; use none, lz4 or zstd (snappy selects lz4)"
         )),
     }
 }

@@ -267,6 +267,24 @@ flags! {
         use_direct_io_for_flush_and_compaction: bool = false, "Same as --use_direct_reads";
         io: String = "auto", "I/O backend: auto, uring or posix";
     }
+    "Value separation" {
+        enable_blob_files: bool = false,
+            "Store values of at least --min_blob_size bytes in blob files; false disables blob \
+             files. Without this flag and --min_blob_size, the engine's default threshold applies";
+        min_blob_size: u64 = 0u64, "Smallest value in bytes to store in a blob file";
+        blob_compression_type: String = "",
+            "Compression of blob files and of the last level, which share one setting: none, lz4 \
+             or zstd; empty means --compression_type";
+        blob_file_size: u64 = 0u64,
+            "Has no effect, because blob files are split at --target_file_size_base";
+        enable_blob_garbage_collection: bool = false,
+            "Has no effect, because garbage in blob files is always collected";
+        use_blob_cache: bool = false,
+            "Required for --blob_cache_size; blobs use the block cache with or without this flag";
+        use_shared_block_and_blob_cache: bool = true, "Required for --blob_cache_size";
+        blob_cache_size: u64 = 8u64 << 20,
+            "Bytes that the default --memory_limit includes for a separate blob cache";
+    }
     "Reports" {
         histogram: bool = false, "Print latency histograms";
         json: String = "", "Write all results to this file as one JSON document";

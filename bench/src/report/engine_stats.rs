@@ -3,10 +3,10 @@
 //! RocksDB's `tools/benchmark.sh` greps for `^Uptime(secs)`, `^Cumulative writes`,
 //! `^Cumulative stall`, `^Stalls(count)`, `^Cumulative compaction`, `^Flush(GB)`, `^ Totals` and
 //! `^Blob file count`, and selects columns by position. The columns therefore match RocksDB up to
-//! 11.4. Columns for blob files and ingested files are always 0. Commit groups are not counted and
-//! are omitted.
+//! 11.4. Columns for blob files and ingested files are always 0; the other columns include blob
+//! files. Commit groups are not counted and are omitted.
 
-use crate::engine::Stats;
+use crate::engine::{KeyspaceStats, Stats};
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -121,11 +121,11 @@ impl StatsFormatter {
         let gb = |bytes: u64| bytes as f64 / GB;
         let rate = |bytes: u64, seconds: f64| bytes as f64 / MB / seconds.max(0.001);
         let interval = total.minus(self.previous_counters);
+        write_blob_line(text, stats);
         // Writing to a `String` cannot fail.
         let _ = write!(
             text,
-            "\nBlob file count: 0, total size: 0.0 GB, garbage size: 0.0 GB, space amp: 0.0\n\n\
-             Uptime(secs): {seconds:.1} total, {interval_seconds:.1} interval\n\
+            "Uptime(secs): {seconds:.1} total, {interval_seconds:.1} interval\n\
              Flush(GB): cumulative {:.3}, interval {:.3}\n\
              AddFile(GB): cumulative 0.000, interval 0.000\n\
              AddFile(Total Files): cumulative 0, interval 0\n\
@@ -271,6 +271,19 @@ impl CompactionCounters {
 
 fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
+}
+
+fn write_blob_line(text: &mut String, stats: &Stats) {
+    let sum = |field: fn(&KeyspaceStats) -> u64| stats.keyspaces.iter().map(field).sum::<u64>();
+    let (bytes, garbage) = (sum(|it| it.blob_file_bytes), sum(|it| it.blob_garbage_bytes));
+    let _ = write!(
+        text,
+        "\nBlob file count: {}, total size: {:.1} GB, garbage size: {:.1} GB, space amp: {:.1}\n\n",
+        sum(|it| it.blob_files),
+        bytes as f64 / GB,
+        garbage as f64 / GB,
+        ratio(bytes, bytes.saturating_sub(garbage)),
+    );
 }
 
 fn write_level_header(text: &mut String, keyspace: &str, group: &str) {
@@ -430,6 +443,12 @@ mod tests {
             stall_count: 7,
             flush_bytes: 1 << 30,
             keys_written: 84_000,
+            keyspaces: vec![KeyspaceStats {
+                blob_files: 3,
+                blob_file_bytes: 3 << 30,
+                blob_garbage_bytes: 1 << 30,
+                ..KeyspaceStats::default()
+            }],
             ..Stats::default()
         };
         let mut formatter = StatsFormatter::default();
@@ -450,7 +469,10 @@ mod tests {
         assert_eq!(field("Cumulative compaction", 3), "0.00");
         assert_eq!(field("Flush(GB):", 3), "1.000,");
         assert_eq!(field(" Sum", 15), "0.00");
-        assert!(line("Blob file count:").starts_with("Blob file count: 0"));
+        assert_eq!(
+            line("Blob file count:"),
+            "Blob file count: 3, total size: 3.0 GB, garbage size: 1.0 GB, space amp: 1.5"
+        );
         assert_eq!(hours_minutes_seconds(Duration::from_millis(3_723_045)), "01:02:3.045 H:M:S");
         let second_report = formatter.format(&stats, 42_000);
         assert!(
