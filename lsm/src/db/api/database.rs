@@ -3,16 +3,12 @@
 
 use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
-use crate::base::key_range::KeyRange;
 use crate::base::options::Options;
-use crate::base::slice::PinnedSlice;
 use crate::db::api::keyspace::Keyspace;
 use crate::db::api::write_batch::WriteBatch;
-use crate::db::async_read::GetFuture;
 use crate::db::change_feed::ChangeFeed;
 use crate::db::observability::TimedOperation;
 use crate::db::open::{self, AccessMode, DbHandle};
-use crate::db::read::ReadOptions;
 use crate::db::snapshot::Snapshot;
 use crate::db::state::{DbInner, Environment};
 use crate::db::write::WriteOptions;
@@ -171,41 +167,6 @@ impl Db {
         &self.default
     }
 
-    /// Sets `key` to `value` in the default keyspace. See [`Keyspace::put`].
-    #[inline]
-    pub fn put(&self, key: &[u8], value: &[u8]) -> Result<()> {
-        self.default.put(key, value)
-    }
-
-    /// Returns the value of `key` in the default keyspace, or `None` if the key does not exist. See
-    /// [`Keyspace::get`].
-    #[inline]
-    pub fn get(&self, key: &[u8]) -> Result<Option<PinnedSlice>> {
-        self.default.get(key)
-    }
-
-    /// Starts an asynchronous read of `key` in the default keyspace, with the default read options.
-    /// See [`Keyspace::get_async`].
-    pub fn get_async(&self, key: &[u8]) -> GetFuture {
-        self.default.get_async(key, &ReadOptions::default())
-    }
-
-    /// Deletes `key` from the default keyspace. See [`Keyspace::delete`].
-    #[inline]
-    pub fn delete(&self, key: &[u8]) -> Result<()> {
-        self.default.delete(key)
-    }
-
-    /// Merges `operand` into the value of `key` in the default keyspace. See [`Keyspace::merge`].
-    pub fn merge(&self, key: &[u8], operand: &[u8]) -> Result<()> {
-        self.default.merge(key, operand)
-    }
-
-    /// Deletes all keys in `range` from the default keyspace. See [`Keyspace::delete_range`].
-    pub fn delete_range(&self, range: impl KeyRange) -> Result<()> {
-        self.default.delete_range(range)
-    }
-
     /// Applies `batch` atomically. Readers, and recovery after a crash, see either all of its
     /// operations or none, even if they span several keyspaces.
     ///
@@ -242,6 +203,21 @@ impl Db {
         db.timed(TimedOperation::Write, || db.write_batch(&batch.operations, durability))
     }
 
+    /// Syncs the WAL, so that every write acknowledged before the call survives a power failure.
+    /// Unlogged ([`Durability::None`](crate::Durability::None)) writes need [`Db::flush`] instead.
+    ///
+    /// # Errors
+    /// Same as a `Sync` write with [`Keyspace::put_with`].
+    ///
+    /// # Cost
+    /// One disk write, which concurrent `Sync` writers share, or none if the WAL is already synced.
+    pub fn sync_wal(&self) -> Result<()> {
+        let db = self.inner();
+        db.check_writable()?;
+        db.timed(TimedOperation::SyncWait, || db.wal.sync(db.wal.appended_lsn()))
+            .map_err(|error| db.record_failure(error))
+    }
+
     /// Creates a checkpoint in `directory`: a consistent copy of the database that can be opened
     /// and modified independently. Returns the sequence number of the last commit before the call.
     ///
@@ -250,8 +226,8 @@ impl Db {
     /// writes committed during the call. It is durable on return.
     ///
     /// `directory` must be missing or empty, and on the same file system as the database. Tables
-    /// are hard-linked, not copied, so a table's space is freed only when neither database uses it.
-    /// To use a checkpoint as a backup, copy it to another disk.
+    /// and blob files are hard-linked, so a file's space is freed only when neither database uses
+    /// it. For a copy on another disk, use a [`BackupEngine`](crate::BackupEngine).
     ///
     /// # Errors
     /// - [`Error::InvalidOption`] if `directory` is not empty or is on another file system.
@@ -287,7 +263,8 @@ impl Db {
     ///
     /// The feed returns whole commits, in order and exactly once. If `after` falls inside a batch,
     /// the feed starts with that entire batch. The change log must be enabled with
-    /// [`Options::change_log_bytes`]. It persists across reopens.
+    /// [`Options::change_log_bytes`]. It persists across reopens. To resume a feed from its
+    /// [`position`](ChangeFeed::position), use [`Db::changes_from`] instead.
     ///
     /// The feed does not report TTL expiry, changes by a compaction filter, or dropped keyspaces.
     /// For an ingest it reports only the key range of each file.
@@ -348,8 +325,33 @@ impl Db {
         ChangeFeed::new(Arc::clone(&self.default.handle), Arc::clone(change_log), after)
     }
 
+    /// Returns a feed that continues at `position`, which [`ChangeFeed::position`] returned
+    /// earlier, also before the database was reopened. No commit is skipped or repeated.
+    ///
+    /// Unlike the argument of [`Db::changes`], `position` is inclusive. Sequence numbers start at
+    /// 1, so 0 means the same as 1.
+    ///
+    /// # Errors
+    /// Same as [`Db::changes`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let mut options = treering_lsm::Options::default();
+    /// # options.change_log_bytes = 64 << 20;
+    /// # let db = treering_lsm::Db::open(directory.path(), options)?;
+    /// let position = db.changes(db.snapshot().sequence())?.position();
+    /// db.put(b"oak", b"600 years")?;
+    /// assert!(db.changes_from(position)?.next()?.is_some());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn changes_from(&self, position: u64) -> Result<ChangeFeed> {
+        self.changes(position.saturating_sub(1))
+    }
+
     /// Takes a [`Snapshot`] of the current state of all keyspaces. To read from it, set
-    /// [`ReadOptions::snapshot`]. Dropping the snapshot releases it.
+    /// [`ReadOptions::snapshot`](crate::ReadOptions::snapshot). Dropping the snapshot releases it.
     pub fn snapshot(&self) -> Snapshot {
         self.inner().snapshots.take(&self.inner().current)
     }

@@ -56,6 +56,23 @@ impl Keyspace {
         db.timed(TimedOperation::Get, || db.get(self.id, key, sequence, options.fill_cache, Whole))
     }
 
+    /// Returns true if `key` exists in the latest state. See [`Keyspace::contains_key_with`].
+    pub fn contains_key(&self, key: &[u8]) -> Result<bool> {
+        self.contains_key_with(key, &ReadOptions::default())
+    }
+
+    /// Returns true if `key` exists, in [`ReadOptions::snapshot`] if that is set. The answer is
+    /// exact, unlike that of RocksDB's `KeyMayExist`.
+    ///
+    /// # Errors
+    /// Same as [`Keyspace::get_with`].
+    ///
+    /// # Cost
+    /// Same as a get, except that a value in a blob file is not read.
+    pub fn contains_key_with(&self, key: &[u8], options: &ReadOptions) -> Result<bool> {
+        Ok(self.inline_only().get_with(key, options)?.is_some())
+    }
+
     /// Starts reading the value of `key` and returns a future for the result, so that the calling
     /// thread does not wait for data blocks.
     ///

@@ -4,6 +4,7 @@
 mod corrupt_ranges;
 mod database;
 mod database_keyspaces;
+mod database_shorthands;
 mod database_stats;
 mod inline_values;
 mod keyspace;
@@ -18,4 +19,5 @@ pub use keyspace::Keyspace;
 pub use range::Range;
 pub use write_batch::WriteBatch;
 
+pub(crate) use range::prefix_range;
 pub(crate) use write_batch::wrong_database_error;

@@ -5,6 +5,7 @@ use crate::base::key_range::{KeyRange, half_open_bounds};
 use crate::base::slice::PinnedSlice;
 use crate::db::api::keyspace::Keyspace;
 use crate::db::read::{Cursor, ReadOptions};
+use std::ops::Bound;
 
 /// A [`DoubleEndedIterator`] over the entries of a key range, in key order. Returned by
 /// [`Keyspace::range`] and [`Keyspace::prefix`].
@@ -106,6 +107,26 @@ impl DoubleEndedIterator for Range {
 impl std::iter::FusedIterator for Range {}
 
 impl Keyspace {
+    /// Returns the entry with the smallest key, or `None` if the keyspace is empty. For a snapshot
+    /// or a part of the keyspace, call `next` on a [`range`](Keyspace::range) instead.
+    ///
+    /// # Errors
+    /// Same as [`Keyspace::get_with`].
+    pub fn first(&self) -> Result<Option<(Vec<u8>, PinnedSlice)>> {
+        let mut cursor = self.cursor(&ReadOptions::default())?;
+        Ok(cursor.seek_to_first()?.then(|| (cursor.key().to_vec(), cursor.pin_value())))
+    }
+
+    /// Returns the entry with the largest key, or `None` if the keyspace is empty. For a snapshot
+    /// or a part of the keyspace, call `next_back` on a [`range`](Keyspace::range) instead.
+    ///
+    /// # Errors
+    /// Same as [`Keyspace::get_with`].
+    pub fn last(&self) -> Result<Option<(Vec<u8>, PinnedSlice)>> {
+        let mut cursor = self.cursor(&ReadOptions::default())?;
+        Ok(cursor.seek_to_last()?.then(|| (cursor.key().to_vec(), cursor.pin_value())))
+    }
+
     /// Returns an iterator over the entries in `range`, in key order. The bounds in `options`, if
     /// any, narrow the range further. Use [`rev`](Iterator::rev) to scan backwards.
     ///
@@ -161,6 +182,11 @@ impl Keyspace {
             options.clone().with_narrowed_bounds((Some(prefix.to_vec()), prefix_end(prefix))),
         )
     }
+}
+
+/// Returns the range of the keys that start with `prefix`.
+pub(crate) fn prefix_range(prefix: &[u8]) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    (Bound::Included(prefix.to_vec()), prefix_end(prefix).map_or(Bound::Unbounded, Bound::Excluded))
 }
 
 /// Returns the smallest key greater than every key that starts with `prefix`, or `None` if there is

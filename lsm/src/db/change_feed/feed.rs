@@ -77,7 +77,11 @@ impl ChangeFeed {
         feed.reader = None;
         // Report an unavailable position now rather than from the first `next`. Reset the reader
         // afterwards, so that `next` reads the same commit again.
-        feed.find_next_commit()?;
+        if feed.find_next_commit()?.is_some() {
+            // Stay before any gap that precedes the commit. A feed that resumed from the position
+            // after the gap would be mistaken for one that has seen the lost commits.
+            feed.next = after + 1;
+        }
         feed.reader = None;
         Ok(feed)
     }
@@ -118,7 +122,9 @@ impl ChangeFeed {
     }
 
     /// Returns the sequence number at which the feed continues, which is the first one that it has
-    /// not yet returned.
+    /// not yet returned. To resume there later, pass it to
+    /// [`Db::changes_from`](crate::Db::changes_from). [`Db::changes`](crate::Db::changes) would
+    /// start one sequence number later, and could skip a commit.
     pub fn position(&self) -> u64 {
         self.next
     }

@@ -2,6 +2,7 @@
 //! reads see those writes before the commit.
 
 mod conflict;
+mod derived_reads;
 mod indexed_batch;
 mod optimistic;
 mod overlay;
