@@ -23,11 +23,13 @@
 //! | `change_feed` | The stream of committed changes |
 //! | `api` | `Db`, `Keyspace`, `WriteBatch` and `Range` |
 //! | `transaction` | Optimistic transactions and indexed batches |
+//! | `backup` | Incremental backups |
 
 mod admin;
 mod api;
 mod async_read;
 mod background;
+mod backup;
 mod bulk;
 mod change_feed;
 mod install;
@@ -46,6 +48,7 @@ mod write;
 
 pub use api::{CorruptRange, Db, InlineValues, Keyspace, Range, WriteBatch};
 pub use async_read::{GetFuture, MultiGetFuture};
+pub use backup::{BackupEngine, BackupInfo};
 pub use bulk::{IngestOptions, SstFile, SstFileWriter};
 pub use change_feed::{Change, ChangeFeed, ChangeSet};
 pub use observability::{

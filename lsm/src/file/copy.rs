@@ -1,15 +1,15 @@
-//! Copies a file and syncs the copy.
+//! Reads and copies whole files in chunks.
 
 use crate::base::error::{Error, Result};
 use crate::file::table_writer::output::Output;
-use crate::io::{AlignedBuffer, Disk, OpenMode, read_full};
+use crate::io::{AlignedBuffer, Disk, File, OpenMode, read_full};
 use std::path::Path;
 use std::sync::Arc;
 
 /// Size of each read.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Copies `from` to `to`, which must not exist, using direct I/O. Calls `check_cancelled` before
+/// Copies `from` to `to`, which must not exist, using direct I/O. Calls `check_cancelled` for
 /// each chunk and stops if it returns an error.
 ///
 /// The contents are durable on success, but the name is not until the caller syncs the directory.
@@ -23,19 +23,50 @@ pub fn copy(
     to: &Path,
     mut check_cancelled: impl FnMut() -> Result<()>,
 ) -> Result<()> {
-    let source =
-        disk.open(from, OpenMode::READ_DIRECT).map_err(|error| Error::io("open", from, error))?;
-    let mut target = Output::create(disk, to, true)?;
+    copy_between((disk, from), (disk, to), |_| check_cancelled())
+}
+
+/// Like [`copy`], but each path has its own disk, and `inspect` receives the contents.
+///
+/// # Errors
+/// [`Error::Io`], [`Error::NoSpace`], or the error from `inspect`.
+pub(crate) fn copy_between(
+    (source_disk, from): (&Arc<dyn Disk>, &Path),
+    (target_disk, to): (&Arc<dyn Disk>, &Path),
+    mut inspect: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    let source = open_source(source_disk, from)?;
+    let mut target = Output::create(target_disk, to, true)?;
+    for_each_chunk(&*source, |chunk| inspect(chunk).and_then(|()| target.append(chunk)))?;
+    target.finish()
+}
+
+/// Passes the contents of `path` to `visit`, reading them with direct I/O.
+///
+/// # Errors
+/// [`Error::Io`], or the error from `visit`.
+pub(crate) fn read_chunks(
+    disk: &Arc<dyn Disk>,
+    path: &Path,
+    visit: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    for_each_chunk(&*open_source(disk, path)?, visit)
+}
+
+fn open_source(disk: &Arc<dyn Disk>, path: &Path) -> Result<Arc<dyn File>> {
+    disk.open(path, OpenMode::READ_DIRECT).map_err(|error| Error::io("open", path, error))
+}
+
+fn for_each_chunk(file: &dyn File, mut visit: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
     let mut buffer = AlignedBuffer::zeroed(CHUNK_BYTES);
     let mut offset = 0;
     loop {
-        check_cancelled()?;
-        let bytes_read = read_full(&*source, offset, &mut buffer)
-            .map_err(|error| Error::io("read", from, error))?;
-        target.append(&buffer[..bytes_read])?;
+        let bytes_read = read_full(file, offset, &mut buffer)
+            .map_err(|error| Error::io("read", file.path(), error))?;
+        visit(&buffer[..bytes_read])?;
         offset += bytes_read as u64;
         if bytes_read < CHUNK_BYTES {
-            return target.finish();
+            return Ok(());
         }
     }
 }

@@ -11,6 +11,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod backups;
 mod caches;
 mod change_feed;
 mod change_feed_crashes;
@@ -37,6 +38,7 @@ mod range_deletes;
 mod read_only;
 mod reads;
 mod seeks;
+mod shorthands;
 mod threads;
 mod tombstone_runs;
 mod transactions;

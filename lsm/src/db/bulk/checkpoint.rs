@@ -20,7 +20,7 @@
 //! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
-use crate::base::key::SequenceNumber;
+use crate::base::key::{FileNumber, SequenceNumber};
 use crate::base::planted::{Bug, planted};
 use crate::db::observability::span;
 use crate::db::state::DbInner;
@@ -29,10 +29,44 @@ use crate::file::name;
 use crate::format::edit::VersionEdit;
 use crate::io::{Disk, OpenMode};
 use crate::job::output::remove_files;
+use crate::version::blob_files::BlobFile;
 use crate::version::read_state::Versions;
+use crate::version::table::Table;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// An immutable file of the database. Holding it keeps the file from being deleted.
+pub(crate) enum PinnedFile {
+    Table(Arc<Table>),
+    Blob(Arc<BlobFile>),
+}
+
+impl PinnedFile {
+    /// Returns the path that the file has in the database directory `directory`.
+    pub(crate) fn path_in(&self, directory: &Path) -> PathBuf {
+        match self {
+            PinnedFile::Table(table) => name::table(directory, table.number()),
+            PinnedFile::Blob(blob) => name::blob(directory, blob.number()),
+        }
+    }
+
+    /// Reads the whole file and verifies its checksums.
+    pub(crate) fn verify(&self) -> Result<()> {
+        match self {
+            PinnedFile::Table(table) => table.verify().map(drop),
+            PinnedFile::Blob(blob) => blob.verify(),
+        }
+    }
+}
+
+/// The contents of a checkpoint or a backup.
+pub(crate) struct Checkpoint {
+    /// The sequence number of the last commit before the capture began.
+    pub(crate) sequence: SequenceNumber,
+    pub(crate) manifest_edit: VersionEdit,
+    pub(crate) files: Vec<PinnedFile>,
+}
 
 impl DbInner {
     /// Implements [`Db::checkpoint`](crate::Db::checkpoint). Returns the sequence number of the
@@ -40,7 +74,24 @@ impl DbInner {
     pub(crate) fn checkpoint(&self, directory: &Path) -> Result<SequenceNumber> {
         let _span = span!("checkpoint", directory = %directory.display());
         let disk = &self.environment.disk;
-        check_target_is_empty(disk, directory)?;
+        check_target_is_empty(disk, directory, "checkpoint")?;
+        let Checkpoint { sequence, manifest_edit, files } = self.capture_checkpoint()?;
+        let manifest = (self.jobs.new_file_number(), &manifest_edit);
+        create_database_copy(disk, directory, manifest, |created_paths| {
+            files.iter().try_for_each(|file| {
+                let target_path = file.path_in(directory);
+                disk.hard_link(&file.path_in(&self.directory), &target_path)
+                    .map_err(|error| link_error(&target_path, error))?;
+                created_paths.push(target_path);
+                // Stop if the database is closing.
+                self.jobs.check_open()
+            })
+        })?;
+        Ok(sequence)
+    }
+
+    /// Flushes the memtables, and returns a state that contains every earlier commit.
+    pub(crate) fn capture_checkpoint(&self) -> Result<Checkpoint> {
         // After the flush, the tables contain every commit up to this sequence number, and possibly
         // later ones. The manifest's last sequence number cannot be used instead, because it
         // includes commits made during the flush that are not in tables.
@@ -49,45 +100,14 @@ impl DbInner {
             self.flush_all()?;
         }
         let (manifest_edit, keyspace_versions) = self.capture_commit_prefix()?;
-        disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
-        let mut files = keyspace_versions.iter().flatten().flat_map(|version| version.files());
-        // The files to remove on error. Each step below runs only if the previous one succeeded.
-        let mut created_paths: Vec<PathBuf> = Vec::new();
-        let link_result = files.try_for_each(|file| {
-            let (source_path, target_path) = (file.path(&self.directory), file.path(directory));
-            disk.hard_link(&source_path, &target_path)
-                .map_err(|error| link_error(&target_path, error))?;
-            created_paths.push(target_path);
-            // Stop if the database is closing.
-            self.jobs.check_open()
-        });
-        let file_number = self.jobs.new_file_number();
-        created_paths.push(name::manifest(directory, file_number));
-        created_paths.push(name::temp_current(directory));
-        // Create the lock file now. A read-only open cannot create it, but needs it to exclude
-        // writers.
-        let lock_path = directory.join(name::LOCK);
-        let lock_file_result = link_result.and_then(|()| {
-            let file = disk.open(&lock_path, OpenMode::CREATE);
-            created_paths.push(lock_path.clone());
-            file.map(drop).map_err(|error| Error::io("create", &lock_path, error))
-        });
-        // `ManifestWriter::create` syncs the directory before it writes `CURRENT`.
-        let manifest_result = lock_file_result.and_then(|()| {
-            ManifestWriter::create(disk, directory, file_number, &manifest_edit).map(drop)
-        });
-        match manifest_result {
-            Ok(()) => Ok(sequence),
-            Err(error) => {
-                // `CURRENT` may exist if only the final sync failed. Remove it first, because
-                // `CURRENT` without its tables would look like a corrupt database.
-                let current_path = [directory.join(name::CURRENT)];
-                remove_files(&**disk, &current_path);
-                let _best_effort = disk.sync_directory(directory);
-                remove_files(&**disk, &created_paths);
-                Err(error)
-            }
+        let mut files = Vec::new();
+        for version in keyspace_versions.iter().flatten() {
+            let tables = version.levels().iter().flat_map(|level| level.tables());
+            files.extend(tables.map(|table| PinnedFile::Table(Arc::clone(table))));
+            let blobs = version.blob_files().files().iter();
+            files.extend(blobs.map(|usage| PinnedFile::Blob(Arc::clone(&usage.file))));
         }
+        Ok(Checkpoint { sequence, manifest_edit, files })
     }
 
     /// Returns the checkpoint's manifest contents and the matching `Version` of each keyspace,
@@ -128,8 +148,48 @@ impl DbInner {
     }
 }
 
-/// Checks that `directory` is missing or empty.
-fn check_target_is_empty(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
+/// Creates a database in the empty or missing `directory`, with the given manifest number and
+/// contents. `add_files` creates its data files, and adds their paths to the list that it receives.
+/// After an error, those files are removed.
+pub(crate) fn create_database_copy(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    (manifest_number, manifest_edit): (FileNumber, &VersionEdit),
+    add_files: impl FnOnce(&mut Vec<PathBuf>) -> Result<()>,
+) -> Result<()> {
+    disk.create_directory(directory).map_err(|error| Error::io("create", directory, error))?;
+    // The files to remove on error. Each step below runs only if the previous one succeeded.
+    let mut created_paths: Vec<PathBuf> = Vec::new();
+    let files_result = add_files(&mut created_paths);
+    created_paths.push(name::manifest(directory, manifest_number));
+    created_paths.push(name::temp_current(directory));
+    // Create the lock file now. A read-only open cannot create it, but needs it to exclude writers.
+    let lock_path = directory.join(name::LOCK);
+    let lock_file_result = files_result.and_then(|()| {
+        let file = disk.open(&lock_path, OpenMode::CREATE);
+        created_paths.push(lock_path.clone());
+        file.map(drop).map_err(|error| Error::io("create", &lock_path, error))
+    });
+    // `ManifestWriter::create` syncs the directory before it writes `CURRENT`.
+    let manifest_result = lock_file_result.and_then(|()| {
+        ManifestWriter::create(disk, directory, manifest_number, manifest_edit).map(drop)
+    });
+    if manifest_result.is_err() {
+        // `CURRENT` may exist if only the final sync failed. Remove it first, because `CURRENT`
+        // without its tables would look like a corrupt database.
+        remove_files(&**disk, &[directory.join(name::CURRENT)]);
+        let _best_effort = disk.sync_directory(directory);
+        remove_files(&**disk, &created_paths);
+    }
+    manifest_result
+}
+
+/// Checks that `directory` is missing or empty. `purpose` describes it in the error message.
+pub(crate) fn check_target_is_empty(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    purpose: &str,
+) -> Result<()> {
     let without_ignored = |mut names: Vec<String>| {
         names.retain(|entry| !name::is_ignored(entry));
         names
@@ -140,7 +200,7 @@ fn check_target_is_empty(disk: &Arc<dyn Disk>, directory: &Path) -> Result<()> {
         Ok(names) if names.is_empty() => Ok(()),
         Ok(names) => {
             let detail = format!(
-                "the checkpoint directory {} already contains {:?}; use an empty or new directory",
+                "the {purpose} directory {} already contains {:?}; use an empty or new directory",
                 directory.display(),
                 names[0]
             );

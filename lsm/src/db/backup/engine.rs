@@ -1,0 +1,290 @@
+//! [`BackupEngine`], the public interface to a backup directory.
+
+use crate::base::error::{Error, Result};
+use crate::base::options::IoBackend;
+use crate::db::api::Db;
+use crate::db::backup::catalog::{BackupFile, Catalog};
+use crate::db::backup::store::{SourceFile, Store};
+use crate::db::bulk::{check_target_is_empty, create_database_copy};
+use crate::db::state::{DbInner, Environment};
+use crate::io::Lock;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+/// The description of one backup. Returned by [`BackupEngine::create`] and [`BackupEngine::list`].
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct BackupInfo {
+    /// The id, which is one more than the highest id in the directory when the backup was created.
+    pub id: u64,
+    /// The sequence number of the last commit before the backup began.
+    pub sequence: u64,
+    /// When the backup began, by the database's clock.
+    pub created: SystemTime,
+    /// The number of data files.
+    pub files: usize,
+    /// The total size of the data files, including those shared with other backups.
+    pub bytes: u64,
+}
+
+impl BackupInfo {
+    fn new(id: u64, catalog: &Catalog) -> BackupInfo {
+        BackupInfo {
+            id,
+            sequence: catalog.sequence,
+            created: SystemTime::UNIX_EPOCH + Duration::from_millis(catalog.created_ms),
+            files: catalog.files.len(),
+            bytes: catalog.files.iter().fold(0, |sum, file| sum.saturating_add(file.bytes)),
+        }
+    }
+}
+
+/// A directory of incremental backups, on any file system.
+///
+/// Each backup restores a complete database, but a file that several backups have in common is
+/// copied and stored once. Files are matched by a hash of their contents, so one directory can hold
+/// backups of several databases, or of a database before and after a restore.
+///
+/// The directory is locked only during a call. [`create`](Self::create) and the calls that delete
+/// need it to themselves, while [`verify`](Self::verify) and [`restore`](Self::restore) can share
+/// it. A call that cannot get the lock returns [`Error::Locked`].
+///
+/// # Examples
+///
+/// ```
+/// use treering_lsm::{BackupEngine, Db};
+/// # let directory = tempfile::tempdir()?;
+/// # let path = |name: &str| directory.path().join(name);
+/// let db = Db::open(path("db"), Default::default())?;
+/// let mut backups = BackupEngine::open(path("backups"))?;
+/// db.put(b"oak", b"600 years")?;
+/// let first = backups.create(&db)?;
+/// db.delete(b"oak")?;
+/// backups.create(&db)?;
+/// assert_eq!(backups.list()?.len(), 2);
+///
+/// backups.restore(first.id, path("restored"))?;
+/// assert!(Db::open(path("restored"), Default::default())?.contains_key(b"oak")?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct BackupEngine {
+    store: Store,
+    /// The open database that was last backed up. It never reuses a file name while it is open.
+    source: Weak<DbInner>,
+    /// The files of the last backup of `source` by name, which need not be hashed again.
+    known_files: BTreeMap<String, BackupFile>,
+}
+
+impl BackupEngine {
+    /// Opens the backup directory `directory`. It may be empty or missing, and is created by the
+    /// first backup. Listing, verifying and restoring do not write to it.
+    ///
+    /// # Errors
+    /// - [`Error::InvalidOption`] if the path holds something other than backups.
+    /// - [`Error::Io`] if the directory cannot be listed.
+    pub fn open(directory: impl AsRef<Path>) -> Result<BackupEngine> {
+        BackupEngine::open_in(&Environment::system(IoBackend::Auto)?, directory)
+    }
+
+    /// Like [`BackupEngine::open`], but keeps the backups on the disk of `environment`, and
+    /// restores them to that disk.
+    ///
+    /// # Errors
+    /// Same as [`BackupEngine::open`].
+    pub fn open_in(environment: &Environment, directory: impl AsRef<Path>) -> Result<BackupEngine> {
+        let mut store = Store { disk: Arc::clone(&environment.disk), directory: PathBuf::new() };
+        store.directory = absolute_path(&store, directory.as_ref())?;
+        store.ids()?;
+        Ok(BackupEngine { store, source: Weak::new(), known_files: BTreeMap::new() })
+    }
+
+    /// Creates a backup of `db`, with the same contents as a [checkpoint](Db::checkpoint): all
+    /// keyspaces with their options, and every write acknowledged before the call. It excludes the
+    /// change log and the high-water mark. The backup is durable on return.
+    ///
+    /// # Errors
+    /// - [`Error::Corruption`] if a database file that has to be copied is corrupt.
+    /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be read or written.
+    /// - [`Error::Locked`] if the backup directory is in use.
+    /// - The errors of [`BackupEngine::open`] and [`Db::flush`].
+    ///
+    /// After an error or a crash, the new backup is either complete or absent, and earlier backups
+    /// are intact.
+    ///
+    /// # Cost
+    /// One flush. Each file that the directory lacks is verified and copied. The other files are
+    /// read to compute their hashes, unless this `BackupEngine` has already seen them since `db`
+    /// was opened. Reads and writes continue meanwhile, but the database keeps the files that
+    /// compactions replace until the backup ends.
+    pub fn create(&mut self, db: &Db) -> Result<BackupInfo> {
+        let db = &db.default_keyspace().handle.inner;
+        db.check_writable()?;
+        let _lock = self.store.lock()?;
+        let result = self.add_backup(db);
+        // Remove what this attempt or an interrupted one left behind. A failure only wastes space
+        // until the next attempt, and the calls that delete backups report it.
+        let _best_effort = self.store.remove_unused_files();
+        result
+    }
+
+    fn add_backup(&mut self, db: &Arc<DbInner>) -> Result<BackupInfo> {
+        if !Weak::ptr_eq(&self.source, &Arc::downgrade(db)) {
+            self.source = Arc::downgrade(db);
+            self.known_files.clear();
+        }
+        let id = self.store.ids()?.last().map_or(1, |id| id + 1);
+        let created_ms = db.environment.clock.wall().as_millis() as u64;
+        let checkpoint = db.capture_checkpoint()?;
+        let stored_names = self.store.original_names()?;
+        let mut files = Vec::with_capacity(checkpoint.files.len());
+        for data_file in &checkpoint.files {
+            let name = &data_file.path_in(Path::new("")).display().to_string();
+            let source = SourceFile {
+                disk: &db.environment.disk,
+                directory: &db.directory,
+                name,
+                check_open: &|| db.jobs.check_open(),
+            };
+            let candidate = match self.known_files.get(name) {
+                Some(file) => Some(file.clone()),
+                None if stored_names.contains(name) => Some(source.identify()?),
+                None => None,
+            };
+            files.push(match candidate {
+                Some(file) if self.store.contains(&file)? => file,
+                _ => {
+                    // Otherwise a corrupt backup could displace the last good one unnoticed.
+                    data_file.verify()?;
+                    self.store.add_file(&source)?
+                }
+            });
+        }
+        let catalog = Catalog {
+            sequence: checkpoint.sequence,
+            created_ms,
+            manifest_number: db.jobs.new_file_number(),
+            manifest_edit: checkpoint.manifest_edit,
+            files,
+        };
+        self.store.add_catalog(id, &catalog)?;
+        let info = BackupInfo::new(id, &catalog);
+        self.known_files =
+            catalog.files.into_iter().map(|file| (file.name.clone(), file)).collect();
+        Ok(info)
+    }
+
+    /// Returns all complete backups, oldest first. Takes no lock.
+    ///
+    /// # Errors
+    /// - [`Error::Corruption`], with the backup's id, if the description of a backup is corrupt.
+    /// - [`Error::NewerFormat`] if a newer release created a backup.
+    /// - The errors of [`BackupEngine::open`].
+    pub fn list(&self) -> Result<Vec<BackupInfo>> {
+        let mut backups = Vec::new();
+        for id in self.store.ids()? {
+            backups.extend(self.store.read_catalog(id)?.map(|it| BackupInfo::new(id, &it)));
+        }
+        Ok(backups)
+    }
+
+    /// Reads every file of backup `id`, and checks that it still has the contents that were copied.
+    ///
+    /// # Errors
+    /// - [`Error::Corruption`] for the first file that is missing or has changed.
+    /// - [`Error::InvalidOption`] if there is no such backup.
+    /// - [`Error::NewerFormat`], [`Error::Locked`] or [`Error::Io`].
+    pub fn verify(&self, id: u64) -> Result<()> {
+        let (catalog, _lock) = self.read_backup(id)?;
+        catalog.files.iter().try_for_each(|file| self.store.read_file(file, None))
+    }
+
+    /// Copies backup `id` to `directory`, which must be missing or empty, and verifies each file on
+    /// the way. The result is an independent database, which is durable on return.
+    ///
+    /// The restored database reuses the sequence numbers that followed the backup, so consumers of
+    /// its [change feed](Db::changes) must start again from a new copy of the data.
+    ///
+    /// # Errors
+    /// - [`Error::InvalidOption`] if `directory` is not empty.
+    /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be written.
+    /// - The errors of [`BackupEngine::verify`].
+    ///
+    /// On error, the files created so far are removed. After a crash, empty the directory and
+    /// restore again. [`Db::open`] rejects an incomplete restore, unless it has no tables yet, in
+    /// which case it counts as an empty directory.
+    pub fn restore(&self, id: u64, directory: impl AsRef<Path>) -> Result<()> {
+        let (disk, directory) = (&self.store.disk, absolute_path(&self.store, directory.as_ref())?);
+        let (catalog, _lock) = self.read_backup(id)?;
+        check_target_is_empty(disk, &directory, "restore")?;
+        let manifest = (catalog.manifest_number, &catalog.manifest_edit);
+        create_database_copy(disk, &directory, manifest, |created_paths| {
+            catalog.files.iter().try_for_each(|file| {
+                let path = directory.join(&file.name);
+                created_paths.push(path.clone());
+                self.store.read_file(file, Some(&path))
+            })
+        })
+    }
+
+    /// Deletes backup `id`, even if it is corrupt, and the files that no other backup needs.
+    ///
+    /// # Errors
+    /// - [`Error::InvalidOption`] if there is no such backup.
+    /// - [`Error::Corruption`] or [`Error::NewerFormat`] if the description of another backup
+    ///   cannot be read. Backup `id` is then deleted, but its files are kept.
+    /// - [`Error::Locked`] or [`Error::Io`].
+    pub fn delete(&self, id: u64) -> Result<()> {
+        self.check_exists(id)?;
+        let _lock = self.store.lock()?;
+        self.store.remove_catalog(id)?;
+        self.store.remove_unused_files()
+    }
+
+    /// Deletes all backups except the newest `keep`, and returns the ids of the deleted ones.
+    ///
+    /// # Errors
+    /// Same as [`BackupEngine::delete`]. Some of the backups may have been deleted.
+    pub fn delete_old(&self, keep: usize) -> Result<Vec<u64>> {
+        if self.store.ids()?.is_empty() {
+            return Ok(Vec::new());
+        }
+        let _lock = self.store.lock()?;
+        let mut ids = self.store.ids()?;
+        ids.truncate(ids.len().saturating_sub(keep));
+        ids.iter().try_for_each(|id| self.store.remove_catalog(*id))?;
+        self.store.remove_unused_files()?;
+        Ok(ids)
+    }
+
+    /// Returns the catalog of backup `id`, and a lock that keeps its files from being deleted.
+    fn read_backup(&self, id: u64) -> Result<(Catalog, Box<dyn Lock>)> {
+        self.check_exists(id)?;
+        let lock = self.store.lock_shared()?;
+        let deleted = || Error::invalid_option("id", format!("backup {id} has just been deleted"));
+        Ok((self.store.read_catalog(id)?.ok_or_else(deleted)?, lock))
+    }
+
+    fn check_exists(&self, id: u64) -> Result<()> {
+        let ids = self.store.ids()?;
+        let hint = match ids.first().zip(ids.last()) {
+            _ if ids.contains(&id) => return Ok(()),
+            Some((oldest, newest)) => format!("its oldest is {oldest} and its newest is {newest}"),
+            None => "it has no backups at all, so check the path".to_owned(),
+        };
+        let detail = format!("{} has no backup {id}; {hint}", self.store.directory.display());
+        Err(Error::invalid_option("id", detail))
+    }
+}
+
+fn absolute_path(store: &Store, path: &Path) -> Result<PathBuf> {
+    crate::io::absolute(&*store.disk, path).map_err(|error| Error::io("resolve", path, error))
+}
+
+impl fmt::Debug for BackupEngine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "BackupEngine({})", self.store.directory.display())
+    }
+}
