@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use treering_lsm::KeyspaceOptions;
 use treering_lsm::base::guard_keys::GuardKeys;
-use treering_lsm::base::key::FileNumber;
+use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::range_tombstones::{RangeTombstone, RangeTombstones};
 use treering_lsm::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
 use treering_lsm::format::table_info::TableInfo;
@@ -29,6 +29,22 @@ pub(crate) struct KeyspaceState {
     /// Guard keys, at which the keyspace's tables are split.
     pub(crate) guard_keys: GuardKeys,
 }
+
+impl KeyspaceState {
+    fn new(record: KeyspaceRecord) -> KeyspaceState {
+        KeyspaceState {
+            record,
+            levels: std::array::from_fn(|_| Vec::new()),
+            range_tombstones: RangeTombstones::default(),
+            expiry_sequence: 0,
+            guard_keys: GuardKeys::default(),
+            is_dropped: false,
+        }
+    }
+}
+
+/// Bounds the memory of [`ManifestState`], which has an entry for every keyspace ever created.
+const KEYSPACE_ID_MAX: u32 = 1 << 22;
 
 /// The cumulative result of a sequence of version edits.
 #[derive(Clone, Debug, Default)]
@@ -62,18 +78,22 @@ impl ManifestState {
                 state.record = record.clone();
                 continue;
             }
+            // The first edit skips the ids of dropped keyspaces.
+            if self.keyspaces.is_empty() && !next.keyspaces.is_empty() {
+                if record.id.0 > KEYSPACE_ID_MAX {
+                    return Err(format!("this tool supports keyspace ids up to {KEYSPACE_ID_MAX}"));
+                }
+                for id in (next.keyspaces.len() as u32..record.id.0).map(KeyspaceId) {
+                    let (name, options) = (format!("number {}", id.0), KeyspaceOptions::default());
+                    let record = KeyspaceRecord { id, name, options, expires_from: 0 };
+                    next.keyspaces
+                        .push(KeyspaceState { is_dropped: true, ..KeyspaceState::new(record) });
+                }
+            }
             if record.id.0 as usize != next.keyspaces.len() {
                 return Err(format!("the edit creates keyspace {} out of order", record.id.0));
             }
-            let levels = std::array::from_fn(|_| Vec::new());
-            next.keyspaces.push(KeyspaceState {
-                record: record.clone(),
-                levels,
-                range_tombstones: RangeTombstones::default(),
-                expiry_sequence: 0,
-                guard_keys: GuardKeys::default(),
-                is_dropped: false,
-            });
+            next.keyspaces.push(KeyspaceState::new(record.clone()));
         }
         for id in &edit.dropped_keyspaces {
             let state = next.keyspaces.get_mut(id.0 as usize).filter(|state| !state.is_dropped);

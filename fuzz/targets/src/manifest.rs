@@ -84,7 +84,7 @@ fn check(disk: &SimDisk) -> Result<()> {
         pending_deletions: Default::default(),
     });
     let version_set = VersionSet::recover(context)?.expect("CURRENT exists");
-    for keyspace in version_set.keyspaces() {
+    for keyspace in version_set.keyspaces().iter() {
         keyspace.record.options.validate().expect("options are validated when decoded");
         for level in &keyspace.version.levels()[1..] {
             let is_ordered = |pair: &[Arc<_>]| key_range(&pair[0]).1 < key_range(&pair[1]).0;

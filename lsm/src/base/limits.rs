@@ -12,7 +12,7 @@ pub const BATCH_BYTES_MAX: usize = 1 << 30;
 /// Maximum length of a keyspace name in bytes.
 pub const KEYSPACE_NAME_BYTES_MAX: usize = 255;
 
-/// Maximum number of keyspaces created over the lifetime of a database, including dropped ones.
+/// Maximum number of keyspaces in a database, not counting dropped ones.
 pub const KEYSPACE_COUNT_MAX: usize = 1 << 16;
 
 /// Number of levels in a keyspace, including L0.

@@ -1,9 +1,10 @@
 //! Merge operators, which update a value without reading it first.
 //!
 //! A merge writes an *operand*. The key's value is the result of applying all later operands to the
-//! most recent put. It is computed on every read until a flush or compaction processes the put and
-//! the operands together and stores the result. The design follows RocksDB ("Merge Operator",
-//! 2013): `merge` corresponds to its full merge and `combine` to its partial merge.
+//! most recent put. Reads compute it until a flush or compaction processes the put and the operands
+//! together and stores the result. In the meantime, the memtable caches the results of long operand
+//! chains. The design follows RocksDB ("Merge Operator", 2013): `merge` corresponds to its full
+//! merge and `combine` to its partial merge.
 //!
 //! ```text
 //!   put k 5 | merge k +1 | merge k +2        get k = merge(k, Some(5), [+1, +2]) = 8
@@ -20,6 +21,7 @@ pub use set_union::SetUnion;
 
 use crate::base::error::{Error, Result};
 use crate::base::limits::VALUE_BYTES_MAX;
+use crate::base::perf;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -32,8 +34,9 @@ use std::sync::Arc;
 /// [`KeyspaceOptions::merge_operator`](crate::KeyspaceOptions::merge_operator). [`Counter`],
 /// [`Append`] and [`SetUnion`] are built in and need no registration.
 ///
-/// Reads, flushes and compactions call the operator concurrently from several threads. Its methods
-/// must be deterministic.
+/// Reads, flushes and compactions call the operator concurrently from several threads, and so do
+/// some writes to keys that have many operands. Its methods must be deterministic. Applying the
+/// operands in several calls to `merge` must give the same value as applying them in one.
 ///
 /// If `merge` returns an error or panics, reading the key fails with [`Error::Merge`]. Flushes and
 /// compactions keep the operands in that case, so no data is lost.
@@ -141,6 +144,7 @@ pub fn full_merge(
     let Some(operator) = operator else {
         return merge_error("none", "the keyspace has no merge operator".to_owned());
     };
+    perf::count(|counts| counts.merge_operands_applied += operands.len() as u64);
     match catch_unwind(AssertUnwindSafe(|| operator.merge(key, existing, operands))) {
         Ok(Ok(value)) if value.len() > VALUE_BYTES_MAX => {
             let detail = format!(

@@ -12,6 +12,7 @@ pub mod hash;
 pub mod histogram;
 pub mod key;
 pub mod key_range;
+pub mod keyspace_map;
 pub mod limits;
 pub mod merge;
 pub mod options;

@@ -44,6 +44,16 @@ pub struct PerfContext {
     /// Time that [`Durability::Sync`](crate::Durability::Sync) writes waited for the WAL to be
     /// synced.
     pub sync_time: Duration,
+    /// Number of deleted entries that scans stepped over.
+    pub deleted_entries_skipped: u64,
+    /// Number of operands that were passed to merge operators to compute values.
+    pub merge_operands_applied: u64,
+    /// Number of range tombstone fragments that were visited by range deletes, by conflict checks,
+    /// and by reads that predate a range delete.
+    pub range_tombstone_steps: u64,
+    /// Number of entries that were examined to find out whether a key range has been written, as
+    /// the conflict check of a transaction does.
+    pub conflict_check_steps: u64,
 }
 
 thread_local! {

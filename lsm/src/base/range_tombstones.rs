@@ -23,6 +23,7 @@
 //! A lookup takes O(log n) time. Adding a range visits every fragment inside it.
 
 use crate::base::key::SequenceNumber;
+use crate::base::perf;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -61,7 +62,8 @@ impl Fragment<'_> {
     /// there is none.
     #[inline]
     pub fn newest_visible(&self, snapshot: SequenceNumber) -> SequenceNumber {
-        self.sequences.iter().copied().find(|&sequence| sequence <= snapshot).unwrap_or(0)
+        let index = self.sequences.partition_point(|&sequence| sequence > snapshot);
+        self.sequences.get(index).copied().unwrap_or(0)
     }
 }
 
@@ -117,6 +119,7 @@ impl RangeTombstones {
         self.split_at(start);
         let mut delta_bytes = 0;
         for (_, sequences) in self.fragments.range_mut::<[u8], _>(map_bounds(start, end)) {
+            perf::count(|counts| counts.range_tombstone_steps += 1);
             let old_len = sequences.len();
             let index = sequences.partition_point(|&newer| newer > sequence);
             let is_superseded = index > 0 && sequence >= supersede_from;
@@ -261,6 +264,7 @@ impl RangeTombstones {
         let lower = lower.unwrap_or_default();
         let mut fragment = self.fragment_at(lower);
         loop {
+            perf::count(|counts| counts.range_tombstone_steps += 1);
             let from = fragment.start.map_or(lower, |from| from.max(lower));
             if upper.is_some_and(|upper| from >= upper) {
                 return None;

@@ -31,7 +31,7 @@ const KEY: &[u8] = b"key";
 
 fn generation(number: u64, keyspaces: usize) -> Arc<Generation> {
     let arena = ArenaPool::new(16 << 10, 0).take(0).expect("failed to allocate an arena");
-    Arc::new(Generation::new(number, arena, &vec![Vec::new(); keyspaces]))
+    Arc::new(Generation::new(number, arena, (0..keyspaces as u32).map(KeyspaceId)))
 }
 
 /// Inserts a version of the key whose value is its sequence number.
@@ -62,7 +62,7 @@ fn freeze(current: &CurrentReadState, next: &Arc<Generation>) {
     current.update(|read_state| ReadState {
         active: Arc::clone(next),
         frozen: vec![Arc::clone(&read_state.active)],
-        versions: Vec::new(),
+        versions: Default::default(),
     });
 }
 
@@ -74,8 +74,11 @@ fn freeze(current: &CurrentReadState, next: &Arc<Generation>) {
 fn loom_a_reader_sees_all_of_a_batch_and_every_acknowledged_commit() {
     check("commit", 5, || {
         let first = generation(1, 2);
-        let read_state =
-            ReadState { active: Arc::clone(&first), frozen: Vec::new(), versions: Vec::new() };
+        let read_state = ReadState {
+            active: Arc::clone(&first),
+            frozen: Vec::new(),
+            versions: Default::default(),
+        };
         let current = Arc::new(CurrentReadState::new(read_state, 0));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let committer = {
@@ -134,8 +137,11 @@ fn loom_flush_keeps_versions_visible_to_readers_and_snapshots() {
     check("snapshot", 4, || {
         let active = generation(1, 1);
         apply(&active, 0, 1);
-        let read_state =
-            ReadState { active: Arc::clone(&active), frozen: Vec::new(), versions: Vec::new() };
+        let read_state = ReadState {
+            active: Arc::clone(&active),
+            frozen: Vec::new(),
+            versions: Default::default(),
+        };
         let current = Arc::new(CurrentReadState::new(read_state, 1));
         let snapshots = Arc::new(Snapshots::default());
         let writer = {

@@ -46,11 +46,6 @@ impl Snapshots {
         self.creation_lock.lock()
     }
 
-    /// Like `block_creation`, but returns `None` instead of waiting for the lock.
-    pub(crate) fn try_block_creation(&self) -> Option<MutexGuard<'_, ()>> {
-        self.creation_lock.try_lock()
-    }
-
     /// Returns the sequence number of the newest live snapshot.
     pub(crate) fn newest(&self) -> Option<SequenceNumber> {
         self.live.lock().keys().next_back().copied()

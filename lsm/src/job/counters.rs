@@ -85,6 +85,8 @@ impl JobStats {
 #[derive(Debug, Default)]
 pub struct JobCounters {
     stats: Mutex<BTreeMap<KeyspaceId, [JobStats; LEVEL_COUNT]>>,
+    /// The sum over all levels of the keyspaces that have been dropped.
+    dropped: Mutex<JobStats>,
 }
 
 impl JobCounters {
@@ -98,8 +100,24 @@ impl JobCounters {
         self.stats.lock().get(&keyspace).copied().unwrap_or_default()
     }
 
+    /// Frees the statistics of a dropped keyspace. They still count towards [`total`](Self::total).
+    pub fn retire(&self, keyspace: KeyspaceId) {
+        let mut stats = self.stats.lock();
+        let mut dropped = self.dropped.lock();
+        stats.remove(&keyspace).iter().flatten().for_each(|level| dropped.add(level));
+    }
+
+    /// Returns the sum over all keyspaces and levels.
+    pub fn total(&self) -> JobStats {
+        let stats = self.stats.lock();
+        let mut total = *self.dropped.lock();
+        stats.values().flatten().for_each(|level| total.add(level));
+        total
+    }
+
     /// Resets all statistics to zero.
     pub fn reset(&self) {
         self.stats.lock().clear();
+        *self.dropped.lock() = JobStats::default();
     }
 }

@@ -44,7 +44,7 @@ pub fn flush(
     snapshots: Vec<SequenceNumber>,
 ) -> Result<FlushResult> {
     let mut stats = JobStats { jobs: 1, ..JobStats::default() };
-    let mut memtable_tombstones = memtable.range_tombstones();
+    let mut memtable_tombstones = memtable.range_tombstones(&snapshots);
     let mut all_tombstones = RangeTombstones::clone(version.range_tombstones());
     memtable_tombstones
         .iter_tombstones()

@@ -27,9 +27,6 @@ pub struct KeyspaceState {
     pub reclaim_sequence: SequenceNumber,
     /// Blob files with a smaller number are collected as thoroughly as in an idle database.
     pub reclaim_file_number: u64,
-    /// True if the keyspace was dropped. Its id is kept so that the other ids remain valid indexes,
-    /// and its name is kept for error messages.
-    pub is_dropped: bool,
     /// Number of changes since the range tombstones were last pruned.
     changes_since_prune: usize,
     /// Sequence number of the newest TTL expiry. Range tombstones up to this number may have been
@@ -47,7 +44,6 @@ impl KeyspaceState {
             has_slow_scans: false,
             reclaim_sequence: 0,
             reclaim_file_number: 0,
-            is_dropped: false,
             changes_since_prune: usize::MAX / 2,
             expired_sequence: 0,
         }

@@ -12,6 +12,7 @@ pub mod range_tombstone_lookup;
 pub mod read_state;
 pub mod seek;
 pub mod set;
+pub mod shortcuts;
 pub mod source;
 pub mod table;
 pub mod tables;

@@ -61,7 +61,7 @@ impl ReadState {
         // TTL expiry adds range tombstones directly to the version, so one there may be newer than
         // those in the memtables.
         let in_memtables = memtables.map(|memtable| {
-            memtable.with_fragment_at(key, |fragment| fragment.newest_visible(snapshot))
+            memtable.with_fragment_at(key, snapshot, |fragment| fragment.newest_visible(snapshot))
         });
         let in_version = self
             .version(keyspace)
@@ -181,7 +181,7 @@ impl RangeTombstoneLookup {
             }
             *cached_sequence = fragment.newest_visible(snapshot).max(*cached_sequence);
         };
-        memtables.iter().for_each(|memtable| memtable.with_fragment_at(key, &mut narrow));
+        memtables.iter().for_each(|memtable| memtable.with_fragment_at(key, snapshot, &mut narrow));
         version.iter().for_each(|version| narrow(version.range_tombstones().fragment_at(key)));
         self.is_cached = true;
     }

@@ -7,6 +7,7 @@
 //! read began, and no later compaction can have dropped an entry that the read needs.
 
 use crate::base::key::{KeyspaceId, SequenceNumber};
+use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::base::sync::{ArcSwap, LoadGuard, Mutex};
 use crate::mem::generation::Generation;
@@ -24,8 +25,8 @@ pub struct ReadState {
     pub versions: Versions,
 }
 
-/// Versions indexed by keyspace id. The entry of a dropped keyspace is `None`.
-pub type Versions = Vec<Option<Arc<Version>>>;
+/// The versions of the live keyspaces.
+pub type Versions = KeyspaceMap<Arc<Version>>;
 
 impl ReadState {
     /// Returns all generations, newest first.
@@ -38,7 +39,13 @@ impl ReadState {
     /// dropped keyspace must be ignored.
     #[inline]
     pub fn version(&self, keyspace: KeyspaceId) -> Option<&Arc<Version>> {
-        self.versions.get(keyspace.0 as usize)?.as_ref()
+        self.versions.get(keyspace)
+    }
+
+    /// Returns the [epoch](crate::mem::memtable::ReadPoint::epoch) of `keyspace`.
+    #[inline]
+    pub fn epoch(&self, keyspace: KeyspaceId) -> u64 {
+        self.version(keyspace).map_or(0, |version| version.rules().epoch)
     }
 }
 

@@ -10,8 +10,8 @@
 
 use crate::base::compaction_filter::CompactionFilters;
 use crate::base::error::{Error, Result};
-use crate::base::guard_keys::GuardKeys;
 use crate::base::key::{FileNumber, KeyspaceId, SEQUENCE_MAX, SequenceNumber};
+use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::limits::{NUMBER_MAX, NUMBER_SHARE_MAX};
 use crate::base::merge::MergeOperators;
 use crate::base::options::KeyspaceOptions;
@@ -27,12 +27,16 @@ use crate::version::keyspace::{KeyspaceState, apply_edit};
 use crate::version::read_state::Versions;
 use crate::version::table::{Table, TableContext};
 use crate::version::tables::{KeyspaceRules, Version};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The manifest is rewritten once it exceeds both this size and 4 times the size of its initial
 /// snapshot.
 const MANIFEST_BYTES_SOFT: u64 = 1 << 20;
+
+/// The number of dropped keyspaces whose names are kept for error messages.
+const DROPPED_NAMES_MAX: usize = 1024;
 
 /// The in-memory state of the manifest: every keyspace with its current version, and the
 /// database-wide counters. All changes go through [`VersionEdit`]s.
@@ -41,7 +45,14 @@ pub struct VersionSet {
     context: Arc<TableContext>,
     operators: MergeOperators,
     filters: CompactionFilters,
-    keyspaces: Vec<KeyspaceState>,
+    /// The live keyspaces.
+    keyspaces: KeyspaceMap<KeyspaceState>,
+    /// The name and id of each live keyspace. While an edit is applied, a name can occur twice.
+    names: BTreeSet<(String, KeyspaceId)>,
+    /// The most recently dropped keyspaces, oldest first.
+    dropped_names: VecDeque<(KeyspaceId, String)>,
+    /// The largest id that any keyspace has had.
+    last_keyspace_id: KeyspaceId,
     next_file_number: u64,
     last_sequence: SequenceNumber,
     wal_start: WalPosition,
@@ -82,8 +93,9 @@ impl VersionSet {
     /// Creates the version set of a new database, containing only the default keyspace.
     pub fn new(context: Arc<TableContext>, default: KeyspaceRecord) -> VersionSet {
         let path = context.directory.join(name::CURRENT);
-        let keyspaces = vec![KeyspaceState::new(default)];
-        VersionSet { keyspaces, ..VersionSet::empty(context, path) }
+        let mut set = VersionSet::empty(context, path);
+        set.add_keyspace(KeyspaceState::new(default));
+        set
     }
 
     /// Creates a set without keyspaces. `manifest_path` is used in error messages.
@@ -93,7 +105,10 @@ impl VersionSet {
             context,
             operators: MergeOperators::default(),
             filters: CompactionFilters::default(),
-            keyspaces: Vec::new(),
+            keyspaces: KeyspaceMap::default(),
+            names: BTreeSet::new(),
+            dropped_names: VecDeque::new(),
+            last_keyspace_id: KeyspaceId(0),
             next_file_number: 1,
             last_sequence: 0,
             wal_start: WalPosition::default(),
@@ -157,7 +172,7 @@ impl VersionSet {
         }
         // TTL expiry writes its range tombstone at the last expired sequence number plus 1.
         let tombstone_sequence_max = self.last_sequence + 1;
-        for keyspace in &self.keyspaces {
+        for keyspace in self.keyspaces.iter() {
             let tables = keyspace.version.levels().iter().flat_map(|level| level.tables());
             let applied = tables.map(|table| table.info().applied).max().unwrap_or(0);
             if keyspace.version.range_tombstones().newest_visible(SEQUENCE_MAX).max(applied)
@@ -185,12 +200,12 @@ impl VersionSet {
         operators: MergeOperators,
         filters: CompactionFilters,
     ) -> Result<()> {
-        for keyspace in &mut self.keyspaces {
+        for keyspace in self.keyspaces.iter_mut() {
             let KeyspaceRecord { name, options, .. } = &keyspace.record;
             options.check_built_in(&format!("keyspace {name:?}"))?;
             let operator = operators.find(options.merge_operator.as_deref())?;
-            let (filter, guards) = (filters.get(name), keyspace.version.guard_keys().clone());
-            let rules = KeyspaceRules { operator, filter, guards };
+            let rules = KeyspaceRules::clone(keyspace.version.rules());
+            let rules = KeyspaceRules { operator, filter: filters.get(name), ..rules };
             keyspace.version = Arc::new(keyspace.version.with_rules(Arc::new(rules)));
         }
         (self.operators, self.filters) = (operators, filters);
@@ -231,13 +246,13 @@ impl VersionSet {
     /// Records that deleted entries are slowing down scans of `keyspace`. Returns true the first
     /// time.
     pub fn record_slow_scan(&mut self, keyspace: KeyspaceId) -> bool {
-        let state = self.keyspaces.get_mut(keyspace.0 as usize);
+        let state = self.keyspaces.get_mut(keyspace);
         state.is_some_and(|state| !std::mem::replace(&mut state.has_slow_scans, true))
     }
 
     /// Requests compactions that apply the range tombstones of `keyspace` up to `sequence`.
     pub fn request_reclaim(&mut self, keyspace: KeyspaceId, sequence: SequenceNumber) {
-        if let Some(state) = self.keyspaces.get_mut(keyspace.0 as usize) {
+        if let Some(state) = self.keyspaces.get_mut(keyspace) {
             state.reclaim_sequence = state.reclaim_sequence.max(sequence);
             state.reclaim_file_number = self.next_file_number;
         }
@@ -248,23 +263,36 @@ impl VersionSet {
         &self.operators
     }
 
-    /// Returns all keyspaces, including dropped ones, indexed by id.
-    pub fn keyspaces(&self) -> &[KeyspaceState] {
+    /// Returns the live keyspaces. The map is cheap to clone.
+    pub fn keyspaces(&self) -> &KeyspaceMap<KeyspaceState> {
         &self.keyspaces
     }
 
     /// Returns keyspace `id`, or `None` if it does not exist or was dropped.
     pub fn live_keyspace(&self, id: KeyspaceId) -> Option<&KeyspaceState> {
-        self.keyspaces.get(id.0 as usize).filter(|keyspace| !keyspace.is_dropped)
+        self.keyspaces.get(id)
+    }
+
+    /// Returns the largest id that any keyspace has had. Every id up to it belongs to a live or
+    /// dropped keyspace.
+    pub fn last_keyspace_id(&self) -> KeyspaceId {
+        self.last_keyspace_id
+    }
+
+    /// Returns the name of a live or recently dropped keyspace, or else a description of its id.
+    pub fn keyspace_name(&self, id: KeyspaceId) -> String {
+        let live = self.live_keyspace(id).map(|keyspace| &keyspace.record.name);
+        let dropped = || self.dropped_names.iter().rfind(|(dropped, _)| *dropped == id);
+        let name = live.or_else(|| dropped().map(|(_, name)| name));
+        name.cloned().unwrap_or_else(|| format!("number {}", id.0))
     }
 
     /// Strips all references to dropped keyspaces from `edit`. Returns the remaining edit and the
     /// new files that it would have added to those keyspaces, or `None` if there is nothing to
     /// strip.
     pub fn without_dropped(&self, edit: &VersionEdit) -> Option<(VersionEdit, Vec<PathBuf>)> {
-        let is_dropped = |id: &KeyspaceId| {
-            self.live_keyspace(*id).is_none() && (id.0 as usize) < self.keyspaces.len()
-        };
+        let is_dropped =
+            |id: &KeyspaceId| self.live_keyspace(*id).is_none() && *id <= self.last_keyspace_id;
         let refers_to_dropped = edit.added_tables.iter().any(|(id, ..)| is_dropped(id))
             || edit.removed_tables.iter().any(|(id, ..)| is_dropped(id))
             || edit.range_deletes.iter().any(|(id, _)| is_dropped(id))
@@ -292,15 +320,13 @@ impl VersionSet {
 
     /// Returns the live keyspace called `name`.
     pub fn keyspace(&self, name: &str) -> Option<&KeyspaceState> {
-        self.keyspaces.iter().find(|keyspace| !keyspace.is_dropped && keyspace.record.name == name)
+        let (found, id) = self.names.range((name.to_owned(), KeyspaceId(0))..).next()?;
+        self.live_keyspace(*id).filter(|_| found == name)
     }
 
-    /// Returns the current version of every keyspace, indexed by id, for a new read state.
+    /// Returns the current version of every live keyspace, for a new read state.
     pub fn versions(&self) -> Versions {
-        let version = |keyspace: &KeyspaceState| {
-            (!keyspace.is_dropped).then(|| Arc::clone(&keyspace.version))
-        };
-        self.keyspaces.iter().map(version).collect()
+        self.keyspaces.entries().map(|(id, keyspace)| (id, Arc::clone(&keyspace.version))).collect()
     }
 
     /// Returns the next unused file number according to the manifest.
@@ -353,6 +379,9 @@ impl VersionSet {
             operators: self.operators.clone(),
             filters: self.filters.clone(),
             keyspaces: self.keyspaces.clone(),
+            names: self.names.clone(),
+            dropped_names: self.dropped_names.clone(),
+            last_keyspace_id: self.last_keyspace_id,
             next_file_number: self.next_file_number,
             last_sequence: self.last_sequence,
             wal_start: self.wal_start,
@@ -438,7 +467,7 @@ impl VersionSet {
     /// them if recovery restored it. The next edit is the earliest that can install such a
     /// compaction's output.
     pub fn prune_range_tombstones(&mut self, snapshots: &[SequenceNumber]) {
-        for keyspace in &mut self.keyspaces {
+        for keyspace in self.keyspaces.iter_mut() {
             keyspace.prune_range_tombstones(snapshots, &mut self.discarded_tombstones);
         }
         let bytes = self
@@ -465,26 +494,31 @@ impl VersionSet {
     }
 
     /// Validates `edit` without changing the set. Returns the new version of each affected
-    /// keyspace, with the keyspace's index.
-    fn validate(&self, edit: &VersionEdit) -> Result<Vec<(usize, Arc<Version>)>> {
+    /// keyspace.
+    fn validate(&self, edit: &VersionEdit) -> Result<BTreeMap<KeyspaceId, Arc<Version>>> {
         let corruption = |detail: String| Error::corruption(&self.manifest_path, 0, detail);
-        let mut keyspace_count = self.keyspaces.len();
+        let mut last_id = (!self.keyspaces.is_empty()).then_some(self.last_keyspace_id);
+        let mut created = BTreeSet::new();
         for record in &edit.keyspaces {
             let (id, operator) = (record.id.0, &record.options.merge_operator);
-            match self.keyspaces.get(id as usize) {
+            // The first edit skips the ids of dropped keyspaces.
+            let is_next =
+                |last: KeyspaceId| last.0 < id && (self.keyspaces.is_empty() || last.0 + 1 == id);
+            match self.live_keyspace(record.id) {
                 // The edit changes the options of an existing keyspace.
-                Some(KeyspaceState { record: old, is_dropped: false, .. })
+                Some(KeyspaceState { record: old, .. })
                     if old.name == record.name && old.options.merge_operator == *operator => {}
-                Some(_) => {
+                _ if !self.keyspaces.is_empty() && record.id <= self.last_keyspace_id => {
                     let detail = "was dropped or has a different name or merge operator";
                     return Err(corruption(format!(
                         "an edit changes keyspace {id}, which {detail}"
                     )));
                 }
-                None if id as usize == keyspace_count => keyspace_count += 1,
-                None => {
-                    return Err(corruption(format!("an edit creates keyspace {id} out of order")));
+                _ if last_id.map_or(id == 0, is_next) => {
+                    last_id = Some(record.id);
+                    created.insert(record.id);
                 }
+                _ => return Err(corruption(format!("an edit creates keyspace {id} out of order"))),
             }
         }
         let affected_ids = edit
@@ -499,50 +533,52 @@ impl VersionSet {
         let mut affected_ids: Vec<KeyspaceId> = affected_ids.collect();
         affected_ids.sort_unstable();
         affected_ids.dedup();
-        let mut versions = Vec::new();
+        let mut versions = BTreeMap::new();
         let invalid_keyspace = |id: KeyspaceId| {
-            let reason = if (id.0 as usize) < keyspace_count {
-                "it was dropped"
-            } else {
-                "it does not exist"
-            };
+            let reason = if Some(id) <= last_id { "it was dropped" } else { "it does not exist" };
             corruption(format!("an edit refers to keyspace {}, but {reason}", id.0))
         };
-        for &id in &edit.dropped_keyspaces {
-            let is_new = edit.keyspaces.iter().any(|record| record.id == id);
-            if id.0 == 0 || self.live_keyspace(id).is_none() && !is_new {
-                return Err(invalid_keyspace(id));
-            }
+        let exists = |id: KeyspaceId| self.live_keyspace(id).is_some() || created.contains(&id);
+        let dropped: BTreeSet<KeyspaceId> = edit.dropped_keyspaces.iter().copied().collect();
+        if let Some(&id) = dropped.iter().find(|id| id.0 == 0 || !exists(**id)) {
+            return Err(invalid_keyspace(id));
         }
         for id in affected_ids {
-            let index = id.0 as usize;
-            let is_dropped = self.keyspaces.get(index).is_some_and(|keyspace| keyspace.is_dropped);
-            if index >= keyspace_count || is_dropped || edit.dropped_keyspaces.contains(&id) {
+            if !exists(id) || dropped.contains(&id) {
                 return Err(invalid_keyspace(id));
             }
-            let old = self
-                .keyspaces
-                .get(index)
-                .map(|keyspace| Arc::clone(&keyspace.version))
-                .unwrap_or_default();
+            let old = self.live_keyspace(id).map(|keyspace| Arc::clone(&keyspace.version));
+            let old = old.unwrap_or_default();
             // There are no snapshots during recovery, so only the newest range tombstones are
             // needed.
             let supersede_from = if self.is_recovering { 0 } else { SEQUENCE_MAX };
             let (context, manifest) = (&self.context, &self.manifest_path);
             let version = apply_edit(&old, id, edit, supersede_from, context, manifest)?;
-            versions.push((index, Arc::new(version)));
+            versions.insert(id, Arc::new(version));
         }
         Ok(versions)
+    }
+
+    fn add_keyspace(&mut self, state: KeyspaceState) {
+        let id = state.record.id;
+        self.names.insert((state.record.name.clone(), id));
+        self.keyspaces.insert(id, state);
+        self.last_keyspace_id = id;
+    }
+
+    /// Returns a keyspace that a validated edit refers to.
+    fn validated_keyspace(&mut self, id: KeyspaceId) -> &mut KeyspaceState {
+        self.keyspaces.get_mut(id).expect("the edit was validated")
     }
 
     /// Applies a validated edit to the in-memory state. Returns the files that became obsolete.
     fn install(
         &mut self,
         edit: &VersionEdit,
-        versions: Vec<(usize, Arc<Version>)>,
+        versions: BTreeMap<KeyspaceId, Arc<Version>>,
     ) -> ObsoleteFiles {
         for record in &edit.keyspaces {
-            if let Some(state) = self.keyspaces.get_mut(record.id.0 as usize) {
+            if let Some(state) = self.keyspaces.get_mut(record.id) {
                 state.record = record.clone();
                 continue;
             }
@@ -551,32 +587,39 @@ impl VersionSet {
             // keyspace is created, the caller has already checked that its operator exists.
             let operator = self.operators.find(record.options.merge_operator.as_deref());
             let (operator, filter) = (operator.unwrap_or_default(), self.filters.get(&record.name));
-            let rules = KeyspaceRules { operator, filter, guards: GuardKeys::default() };
+            let rules = KeyspaceRules { operator, filter, ..KeyspaceRules::default() };
             state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
-            self.keyspaces.push(state);
+            self.add_keyspace(state);
         }
         let mut obsolete = ObsoleteFiles::default();
         for id in &edit.dropped_keyspaces {
-            let state = &mut self.keyspaces[id.0 as usize];
+            let Some(state) = self.keyspaces.remove(*id) else { continue };
             let tables = state.version.levels().iter().flat_map(|level| level.tables());
             obsolete.tables.extend(tables.map(Arc::clone));
             let blob_files = state.version.blob_files().files().iter();
             obsolete.blob_files.extend(blob_files.map(|usage| Arc::clone(&usage.file)));
-            let (id, name) = (*id, state.record.name.clone());
-            let options = KeyspaceOptions::default();
-            let record = KeyspaceRecord { id, name, options, expires_from: 0 };
-            *state = KeyspaceState::new(record);
-            state.is_dropped = true;
+            self.names.remove(&(state.record.name.clone(), *id));
+            if self.dropped_names.len() == DROPPED_NAMES_MAX {
+                self.dropped_names.pop_front();
+            }
+            self.dropped_names.push_back((*id, state.record.name));
         }
         for (keyspace, level, number) in &edit.removed_tables {
             let is_moved = edit.added_tables.iter().any(|(_, _, info)| info.table_id == number.0);
-            let level = self.keyspaces[keyspace.0 as usize].version.level(usize::from(*level));
+            let level = self.validated_keyspace(*keyspace).version.level(usize::from(*level));
             let table = level.tables().iter().find(|table| table.number() == *number);
             obsolete.tables.extend(table.filter(|_| !is_moved).map(Arc::clone));
         }
-        for (index, version) in versions {
-            let rules = Arc::clone(self.keyspaces[index].version.rules());
-            let state = &mut self.keyspaces[index];
+        for (id, version) in versions {
+            let state = self.validated_keyspace(id);
+            let mut rules = Arc::clone(state.version.rules());
+            // Expiry changes values. So can a later compaction, or one that runs a filter.
+            let can_change_values = state.expired_sequence > 0 || rules.filter.is_some();
+            if edit.expiry_sequences.iter().any(|(expired, _)| *expired == id)
+                || can_change_values && !edit.removed_tables.is_empty()
+            {
+                Arc::make_mut(&mut rules).epoch += 1;
+            }
             obsolete.blob_files.extend(state.version.blob_files().removed_in(version.blob_files()));
             // A keyspace created by this edit was validated with default rules.
             let has_current_rules = Arc::ptr_eq(&rules, version.rules());
@@ -584,7 +627,7 @@ impl VersionSet {
                 if has_current_rules { version } else { Arc::new(version.with_rules(rules)) };
         }
         for (id, guards) in &edit.guard_keys {
-            let state = &mut self.keyspaces[id.0 as usize];
+            let state = self.validated_keyspace(*id);
             let rules = KeyspaceRules {
                 guards: guards.clone(),
                 ..KeyspaceRules::clone(state.version.rules())
@@ -592,7 +635,7 @@ impl VersionSet {
             state.version = Arc::new(state.version.with_rules(Arc::new(rules)));
         }
         for (id, sequence) in &edit.expiry_sequences {
-            let state = &mut self.keyspaces[id.0 as usize];
+            let state = self.validated_keyspace(*id);
             state.expired_sequence = state.expired_sequence.max(*sequence);
         }
         let largest_number = |info: &TableInfo| {
@@ -641,11 +684,8 @@ impl VersionSet {
             time_marks: self.time_marks.clone(),
             ..VersionEdit::default()
         };
-        for keyspace in &self.keyspaces {
+        for keyspace in self.keyspaces.iter() {
             edit.keyspaces.push(keyspace.record.clone());
-            if keyspace.is_dropped {
-                edit.dropped_keyspaces.push(keyspace.record.id);
-            }
             if !keyspace.version.guard_keys().keys().is_empty() {
                 edit.guard_keys.push((keyspace.record.id, keyspace.version.guard_keys().clone()));
             }
@@ -663,6 +703,13 @@ impl VersionSet {
                     .map(|t| (keyspace.record.id, level as u8, t.info().clone()));
                 edit.added_tables.extend(added);
             }
+        }
+        // Dropped keyspaces are omitted, except that the largest id must never be used again.
+        let id = self.last_keyspace_id;
+        if self.live_keyspace(id).is_none() {
+            let (name, options) = (self.keyspace_name(id), KeyspaceOptions::default());
+            edit.keyspaces.push(KeyspaceRecord { id, name, options, expires_from: 0 });
+            edit.dropped_keyspaces.push(id);
         }
         edit
     }

@@ -40,6 +40,8 @@ pub struct KeyspaceRules {
     pub filter: Option<Arc<dyn CompactionFilter>>,
     /// The guard keys: user-chosen keys at which tables are always split.
     pub guards: GuardKeys,
+    /// See [`ReadPoint::epoch`](crate::mem::memtable::ReadPoint::epoch).
+    pub epoch: u64,
 }
 
 /// A table whose entries are all covered by range tombstones.

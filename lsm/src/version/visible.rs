@@ -18,20 +18,23 @@
 //! 2. Iteration stops at the first entry outside the bounds, so tombstones beyond them are not
 //!    scanned.
 //! 3. The cursor steps over at most [`STEPS_MAX`] versions of a key, and skips a longer run with a
-//!    seek. Tombstones of different keys within the bounds must be stepped over one by one. Within
-//!    a range tombstone, the cursor steps over [`STEPS_MAX`] entries. A source that has nothing
-//!    newer than the range tombstone then seeks to the end of the range, without opening the tables
-//!    in between.
+//!    seek. Tombstones of different keys within the bounds must be stepped over one by one, unless
+//!    an earlier scan recorded them as an empty range (see [`Shortcuts`]). Within a range
+//!    tombstone, the cursor steps over [`STEPS_MAX`] entries. A source that has nothing newer than
+//!    the range tombstone then seeks to the end of the range, without opening the tables in
+//!    between.
 //! 4. After an error, the cursor is invalid until the next seek.
 
 use crate::base::cursor::EntryCursor;
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, SequenceNumber, Tag};
 use crate::base::merge::{self, MergeOperator};
+use crate::base::perf;
 use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
 use crate::version::blob_scan::BlobScan;
 use crate::version::range_tombstone_lookup::RangeTombstoneLookup;
+use crate::version::shortcuts::Shortcuts;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -77,9 +80,11 @@ pub struct VisibleCursor<C> {
     covered_steps: usize,
     /// Number of tombstones and range-deleted entries that the last move stepped over.
     skipped_count: usize,
-    /// Number of tombstones that the last move stepped over, if it was a forward move.
-    tombstone_count: usize,
-    first_tombstone_key: Vec<u8>,
+    /// The first key that the last move skipped.
+    first_skipped_key: Vec<u8>,
+    /// One of the last `STEPS_MAX` keys that the last move skipped.
+    last_skipped_key: Vec<u8>,
+    shortcuts: Shortcuts,
 }
 
 impl<C: EntryCursor> VisibleCursor<C> {
@@ -104,8 +109,9 @@ impl<C: EntryCursor> VisibleCursor<C> {
             operator: None,
             covered_steps: 0,
             skipped_count: 0,
-            tombstone_count: 0,
-            first_tombstone_key: Vec::new(),
+            first_skipped_key: Vec::new(),
+            last_skipped_key: Vec::new(),
+            shortcuts: Shortcuts::default(),
         }
     }
 
@@ -124,6 +130,12 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self
     }
 
+    /// Sets the results of earlier reads that the cursor may reuse.
+    pub fn with_shortcuts(mut self, shortcuts: Shortcuts) -> VisibleCursor<C> {
+        self.shortcuts = shortcuts;
+        self
+    }
+
     /// Sets the merge operator that turns operands into values.
     pub fn with_merge_operator(
         mut self,
@@ -139,11 +151,11 @@ impl<C: EntryCursor> VisibleCursor<C> {
         self.skipped_count
     }
 
-    /// Returns the number of tombstones that the last forward move stepped over, and the key of the
-    /// first one. No key is visible between that key and the current position, or the upper bound
-    /// if the cursor is invalid.
-    pub fn tombstone_run(&self) -> (usize, &[u8]) {
-        (self.tombstone_count, &self.first_tombstone_key)
+    /// Returns the smallest and the largest key of a run of deleted keys that the last move
+    /// skipped, if it stepped over at least [`STEPS_MAX`] entries. No key is visible between them.
+    pub fn skipped_run(&self) -> Option<(&[u8], &[u8])> {
+        let (first, last) = (&self.first_skipped_key[..], &self.last_skipped_key[..]);
+        (self.skipped_count >= STEPS_MAX).then(|| (first.min(last), first.max(last)))
     }
 
     /// Returns the sequence number at which the cursor reads.
@@ -308,7 +320,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     fn find_forward(&mut self, mut skip_saved_key: bool) -> Result<bool> {
         // Number of shadowed versions of the saved key stepped over so far.
         let mut steps = 0;
-        (self.skipped_count, self.tombstone_count) = (0, 0);
+        self.skipped_count = 0;
         while self.inner.valid() {
             let (key, tag) = (self.inner.key(), self.inner.tag());
             if self.upper.as_ref().is_some_and(|upper| key >= &upper[..]) {
@@ -341,27 +353,37 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 self.state = State::OnEntry;
                 return Ok(true);
             }
-            if tag.sequence() < covering_tombstone_sequence {
-                self.next_covered(covering_tombstone_sequence)?;
-                skip_saved_key = false;
-                continue;
-            }
-            if tag.kind() == Kind::Merge {
-                self.save_key();
+            self.save_key();
+            let is_covered = tag.sequence() < covering_tombstone_sequence;
+            if tag.kind() == Kind::Merge && !is_covered {
                 self.merge_forward(covering_tombstone_sequence)?;
                 self.state = State::AfterEntry;
                 return Ok(true);
             }
-            self.save_key();
-            self.skipped_count += 1;
-            if self.tombstone_count == 0 {
-                self.first_tombstone_key.clone_from(&self.key);
+            (skip_saved_key, steps) = (!is_covered, 0);
+            match self.record_skipped_key() {
+                Some((_, empty_range_end)) => self.inner.seek(&empty_range_end, Tag::MAX)?,
+                None if is_covered => self.next_covered(covering_tombstone_sequence)?,
+                None => self.inner.next()?,
             }
-            self.tombstone_count += 1;
-            (skip_saved_key, steps) = (true, 0);
-            self.inner.next()?;
         }
         Ok(false)
+    }
+
+    /// Counts the saved key as deleted. Within a long run of such keys, returns the bounds of the
+    /// empty range around it, if one is known.
+    #[inline]
+    fn record_skipped_key(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
+        perf::count(|counts| counts.deleted_entries_skipped += 1);
+        self.skipped_count += 1;
+        if self.skipped_count == 1 {
+            self.first_skipped_key.clone_from(&self.key);
+        }
+        if !self.skipped_count.is_multiple_of(STEPS_MAX) {
+            return None;
+        }
+        self.last_skipped_key.clone_from(&self.key);
+        self.shortcuts.empty_range_around(&self.key)
     }
 
     /// Computes the value of the saved key by reading from its newest visible operand down to its
@@ -371,6 +393,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     fn merge_forward(&mut self, covering_tombstone_sequence: SequenceNumber) -> Result<()> {
         let mut operands = Vec::new();
         let mut base = None;
+        let mut cached = self.shortcuts.merged_value(&self.key);
         while self.inner.valid() && self.inner.key() == &self.key[..] {
             let tag = self.inner.tag();
             if tag.sequence() < covering_tombstone_sequence || tag.kind() == Kind::Delete {
@@ -381,6 +404,14 @@ impl<C: EntryCursor> VisibleCursor<C> {
                     true => blobs(&mut self.blobs)?.whole_value(&self.key, self.inner.value())?,
                     false => self.inner.pin_value(),
                 });
+                break;
+            }
+            if let Some((_, value)) = cached.take_if(|(sequence, _)| *sequence == tag.sequence()) {
+                if operands.is_empty() {
+                    self.value = value;
+                    return Ok(());
+                }
+                base = Some(value);
                 break;
             }
             operands.push(self.inner.pin_value());
@@ -408,7 +439,6 @@ impl<C: EntryCursor> VisibleCursor<C> {
     #[inline(never)]
     fn next_covered(&mut self, covering_tombstone_sequence: SequenceNumber) -> Result<()> {
         self.covered_steps += 1;
-        self.skipped_count += 1;
         if self.covered_steps < STEPS_MAX {
             return self.inner.next();
         }
@@ -453,7 +483,7 @@ impl<C: EntryCursor> VisibleCursor<C> {
     fn find_backward(&mut self) -> Result<bool> {
         // Release the previous value, which may pin a large block.
         self.value = PinnedSlice::empty();
-        (self.skipped_count, self.tombstone_count) = (0, 0);
+        self.skipped_count = 0;
         while self.inner.valid() {
             if self.lower.as_ref().is_some_and(|lower| self.inner.key() < &lower[..]) {
                 break;
@@ -463,7 +493,9 @@ impl<C: EntryCursor> VisibleCursor<C> {
                 self.state = State::BeforeEntry;
                 return Ok(true);
             }
-            self.skipped_count += 1;
+            if let Some((empty_range_start, _)) = self.record_skipped_key() {
+                self.inner.seek_before(&empty_range_start)?;
+            }
         }
         self.value = PinnedSlice::empty();
         Ok(false)

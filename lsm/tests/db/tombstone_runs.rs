@@ -1,7 +1,8 @@
-//! Tests the optimization in which a scan covers a long run of point tombstones with a range
-//! tombstone. Each run is covered only once, and the range tombstone never hides a newer write.
+//! Tests the optimization in which a scan records a long run of deleted entries as an empty range.
+//! Later scans seek past the run, and never miss a key that they should see.
 
-use crate::common::tiny_options;
+use crate::common::{Random, tiny_options};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use treering_lsm::io::sim::SimDisk;
@@ -34,7 +35,7 @@ fn count_keys(db: &Db) -> usize {
 }
 
 #[test]
-fn only_the_first_scan_covers_a_run() {
+fn only_the_first_scan_steps_over_a_run() {
     for uses_range_iterator in [false, true] {
         let disk = SimDisk::new(1);
         let db = db_with_tombstone_run(&disk);
@@ -44,9 +45,10 @@ fn only_the_first_scan_covers_a_run() {
             false => assert_eq!(first_key(&db), key(DELETED_COUNT)),
             true => assert_eq!(count_keys(&db), 20),
         }
-        assert_eq!(sequence(), sequence_before + 1);
-        assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED_COUNT).to_vec(), 20));
-        assert_eq!(sequence(), sequence_before + 1);
+        let (results, counts) = db.measure(|| (first_key(&db), count_keys(&db)));
+        assert_eq!(results, (key(DELETED_COUNT).to_vec(), 20));
+        assert!(counts.deleted_entries_skipped < 40, "{counts:?}");
+        assert_eq!(sequence(), sequence_before, "a scan must not write");
         let db = crate::common::open(&disk.after_kill(), &tiny_options()).unwrap();
         assert_eq!((first_key(&db), count_keys(&db)), (key(DELETED_COUNT).to_vec(), 20));
     }
@@ -94,7 +96,7 @@ fn writes_newer_than_the_scan_are_not_covered() {
 #[test]
 fn covering_unlogged_deletes_keeps_their_batch_atomic() {
     // An unlogged batch moves keys by deleting and rewriting them, and a crash loses that batch. If
-    // the range tombstone over its deletes survived, the keys would be lost from both locations.
+    // the empty range over its deletes survived, the keys would be lost from both locations.
     let disk = SimDisk::new(1);
     let db = crate::common::open(&disk, &tiny_options()).unwrap();
     (0..50).for_each(|number| db.put(&key(number), b"value").unwrap());
@@ -142,16 +144,66 @@ fn concurrent_scans_do_not_hide_writes() {
         }
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             for round in 0..2000 {
-                (0..30).for_each(|number| db.delete(&key(number)).unwrap());
+                (0..60).for_each(|number| db.delete(&key(number)).unwrap());
                 for number in [round % 30, (round + 7) % 30] {
                     db.put(&key(number), b"new").unwrap();
                 }
                 for number in [round % 30, (round + 7) % 30] {
                     assert!(db.get(&key(number)).unwrap().is_some(), "round {round}");
                 }
+                assert_eq!(count_keys(&db), 3, "round {round}");
             }
         }));
         is_done.store(true, Ordering::Relaxed);
         result.unwrap();
     });
+}
+
+#[test]
+fn scans_of_mostly_deleted_keys_match_a_model() {
+    let (mut skipped, mut deleted) = (0, 0);
+    for seed in 0..12 {
+        let mut random = Random::new(seed);
+        let mut options = tiny_options();
+        options.write_buffer_bytes = Some(64 << 10);
+        let db = crate::common::open(&SimDisk::new(seed), &options).unwrap();
+        let keyspace = db.default_keyspace();
+        // This snapshot keeps compactions from removing the tombstones.
+        let (_oldest, mut model) = (db.snapshot(), BTreeSet::new());
+        (0..400).for_each(|number| db.delete(&key(number)).unwrap());
+        let mut snapshots = Vec::new();
+        for _ in 0..1000 {
+            let number = random.below(400) as u32;
+            match random.below(40) {
+                0..10 => {
+                    db.put(&key(number), b"value").unwrap();
+                    model.insert(key(number));
+                }
+                10..30 => model.pop_first().iter().for_each(|key| db.delete(key).unwrap()),
+                30 => {
+                    keyspace.delete_range(&key(number)[..]..&key(number + 20)[..]).unwrap();
+                    model.retain(|live| !(key(number)..key(number + 20)).contains(live));
+                }
+                31..34 => snapshots.push((Some(db.snapshot()), model.clone())),
+                34 if random.one_in(4) => db.flush().unwrap(),
+                35 => while db.step().unwrap() {},
+                _ => {}
+            }
+            let old = snapshots.iter().rev().nth(random.below(5) as usize).cloned();
+            for (snapshot, model) in old.into_iter().chain([(None, model.clone())]) {
+                let options = ReadOptions { snapshot, ..ReadOptions::default() };
+                let range = keyspace.range(&key(number / 4)[..].., &options).unwrap();
+                let keys = range.map(|entry| entry.unwrap().0);
+                let expected = model.range(key(number / 4)..);
+                let (is_equal, counts) = db.measure(|| match number % 2 {
+                    0 => keys.eq(expected),
+                    _ => keys.rev().eq(expected.rev()),
+                });
+                assert!(is_equal, "seed {seed}");
+                skipped += counts.deleted_entries_skipped;
+                deleted += 400 - u64::from(number / 4);
+            }
+        }
+    }
+    assert!(skipped * 2 < deleted, "the scans rarely used an empty range: {skipped} of {deleted}");
 }

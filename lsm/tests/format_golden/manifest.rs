@@ -153,6 +153,7 @@ pub fn decode(number: u64, bytes: &[u8]) -> Manifest {
 
 fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
     let mut reader = Reader::new("edit", payload);
+    let is_first = manifest.keyspaces.is_empty();
     while reader.position < payload.len() {
         let tag = reader.varint();
         let mut item = Reader::new(format!("item {tag}"), reader.length_prefixed());
@@ -163,10 +164,10 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
             3 => (manifest.wal_epoch, manifest.wal_start) = (item.varint(), item.varint()),
             4 => {
                 let id = item.varint();
-                assert!(
-                    id <= manifest.keyspaces.len() as u64
-                        && !manifest.dropped_keyspaces.contains(&id)
-                );
+                let next_id = manifest.keyspaces.last_key_value().map_or(0, |(last, _)| last + 1);
+                assert!(!manifest.dropped_keyspaces.contains(&id) && (is_first || id <= next_id));
+                // The first edit skips the ids of dropped keyspaces.
+                manifest.dropped_keyspaces.extend(next_id..id);
                 let name = String::from_utf8(item.length_prefixed().to_vec()).unwrap();
                 let block_bytes = item.varint();
                 let compression = item.take(7).to_vec();

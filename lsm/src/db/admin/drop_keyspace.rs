@@ -2,8 +2,8 @@
 //!
 //! Guarantees:
 //! 1. The drop is atomic, even across a crash. Tables are unlinked only after the record is
-//!    durable. Flushes and recovery skip the keyspace's remaining entries in the memtables and the
-//!    WAL.
+//!    durable. Flushes and recovery skip the keyspace's remaining entries in the frozen memtables
+//!    and the WAL.
 //! 2. The keyspace id is never reused, so an old WAL record, table or handle cannot be attributed
 //!    to a later keyspace with the same name.
 //! 3. The drop holds the commit lock, so each write to the keyspace either commits before the drop
@@ -19,6 +19,7 @@ use crate::db::observability::span;
 use crate::db::state::DbInner;
 use crate::format::edit::VersionEdit;
 use crate::version::read_state::ReadState;
+use std::sync::Arc;
 
 impl DbInner {
     /// Implements [`Db::drop_keyspace`](crate::Db::drop_keyspace).
@@ -46,7 +47,9 @@ impl DbInner {
             // Check before returning an error: the edit may have been applied even though a later
             // step failed.
             if versions.live_keyspace(id).is_none() && !planted(Bug::DroppedKeyspaceWritable) {
-                commit.dropped_keyspaces.insert(id);
+                let generation = Arc::new(commit.active.without_keyspace(id));
+                self.set_active(&mut commit, generation);
+                self.job_counters.retire(id);
             }
             install_result?;
         }

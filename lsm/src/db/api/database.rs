@@ -371,12 +371,7 @@ impl Db {
     /// Same as [`Keyspace::compact_range`]. The call stops at the first keyspace that fails.
     pub fn compact(&self) -> Result<()> {
         self.inner().check_process()?;
-        let ids: Vec<KeyspaceId> = {
-            let versions = self.inner().versions.lock();
-            let live_keyspaces =
-                versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
-            live_keyspaces.map(|keyspace| keyspace.record.id).collect()
-        };
+        let ids: Vec<KeyspaceId> = self.inner().versions.lock().keyspaces().ids().collect();
         ids.into_iter().try_for_each(|id| match self.inner().compact_range(id, None) {
             // The keyspace was dropped after the list was built.
             Err(Error::KeyspaceDropped { .. }) => Ok(()),
@@ -408,7 +403,7 @@ impl Db {
     pub fn verify(&self) -> Result<()> {
         self.inner().check_process()?;
         let read_state = self.inner().current.state_full();
-        for version in read_state.versions.iter().flatten() {
+        for version in read_state.versions.iter() {
             for table in version.levels().iter().flat_map(|level| level.tables()) {
                 table.verify()?;
             }

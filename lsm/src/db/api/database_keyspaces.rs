@@ -4,10 +4,10 @@ use crate::base::error::{Error, Result};
 use crate::base::key::KeyspaceId;
 use crate::base::limits::{KEYSPACE_COUNT_MAX, KEYSPACE_NAME_BYTES_MAX};
 use crate::base::options::KeyspaceOptions;
-use crate::base::sync::MutexGuard;
 use crate::db::api::database::Db;
 use crate::db::api::keyspace::Keyspace;
 use crate::format::edit::{KeyspaceRecord, VersionEdit};
+use crate::version::read_state::ReadState;
 use std::sync::Arc;
 
 impl Db {
@@ -68,17 +68,17 @@ impl Db {
             return Vec::new();
         }
         let versions = self.inner().versions.lock();
-        let live_keyspaces = versions.keyspaces().iter().filter(|keyspace| !keyspace.is_dropped);
-        live_keyspaces.map(|keyspace| keyspace.record.name.clone()).collect()
+        versions.keyspaces().iter().map(|keyspace| keyspace.record.name.clone()).collect()
     }
 
     /// Creates an empty keyspace and returns a handle to it. The keyspace and its options are
-    /// durable on return.
+    /// durable on return. This writes one manifest record, and does not flush the memtables.
     ///
     /// # Errors
     /// - [`Error::KeyspaceExists`] if `name` is already in use.
     /// - [`Error::InvalidOption`] if an option is invalid, if `name` is empty or longer than 255
-    ///   bytes, or if the database has already created 65,536 keyspaces, counting dropped ones.
+    ///   bytes, if the database already has 65,536 keyspaces, or if it has created 2^32 of them,
+    ///   counting dropped ones.
     /// - The errors of [`Keyspace::put_with`] if the manifest cannot be written.
     pub fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> Result<Keyspace> {
         options.validate()?;
@@ -91,37 +91,44 @@ impl Db {
         }
         let db = self.inner();
         db.check_writable()?;
+        let mut commit = db.commit.lock();
+        db.check_writable()?;
         let mut versions = db.versions.lock();
-        // Allocate the memtable first, because other threads can write to the keyspace as soon as
-        // its name is registered. If creation then fails, the extra memtable is harmless.
-        let mut memtable_count = 0;
-        while memtable_count <= versions.keyspaces().len() && versions.keyspace(name).is_none() {
-            memtable_count = versions.keyspaces().len() + 1;
-            MutexGuard::unlocked(&mut versions, || db.add_memtables(memtable_count))?;
-        }
         versions.operators().find(options.merge_operator.as_deref())?;
         if versions.keyspace(name).is_some() {
             return Err(Error::KeyspaceExists { name: name.to_owned() });
         }
         if versions.keyspaces().len() >= KEYSPACE_COUNT_MAX {
             let detail = format!(
-                "the limit of {KEYSPACE_COUNT_MAX} keyspaces per database, counting dropped ones, \
-                 has been reached; use a new database"
+                "the limit of {KEYSPACE_COUNT_MAX} keyspaces per database has been reached; drop a \
+                 keyspace first"
             );
             return Err(Error::invalid_option("name", detail));
         }
-        let id = KeyspaceId(versions.keyspaces().len() as u32);
+        let Some(id) = versions.last_keyspace_id().0.checked_add(1).map(KeyspaceId) else {
+            let detail = "all 2^32 keyspace ids have been used; copy the data to a new database";
+            return Err(Error::invalid_option("name", detail));
+        };
+        // Add the memtable first, so that writers need not wait for the manifest. If the creation
+        // then fails, the next keyspace gets the same id and memtable.
+        let generation = Arc::new(commit.active.with_keyspace(id));
+        db.set_active(&mut commit, generation);
+        drop(commit);
+        let has_ttl = options.ttl.is_some();
         let record = KeyspaceRecord { id, name: name.to_owned(), options, expires_from: 0 };
         let edit = VersionEdit { keyspaces: vec![record], ..VersionEdit::default() };
         versions.apply(&edit).map_err(|error| db.record_failure(error))?;
-        let keyspace_versions = versions.versions();
-        db.current.update(|read_state| crate::version::read_state::ReadState {
-            versions: keyspace_versions,
-            ..read_state.clone()
+        let created = versions.live_keyspace(id).expect("the edit created the keyspace");
+        db.current.update(|read_state| {
+            let mut next = ReadState::clone(read_state);
+            next.versions.insert(id, Arc::clone(&created.version));
+            next
         });
         drop(versions);
-        // The keyspace may have a TTL, for which a background thread must schedule expiry.
-        db.schedule.wake();
+        if has_ttl {
+            // A background thread must schedule the keyspace's expiry.
+            db.schedule.wake();
+        }
         Ok(Keyspace { handle: Arc::clone(&self.default.handle), id })
     }
 
@@ -132,8 +139,8 @@ impl Db {
     /// reads at an earlier snapshot. A batch or transaction that writes to it fails as a whole.
     /// Existing cursors and pinned values remain readable.
     ///
-    /// Every keyspace ever created, dropped or not, uses a few hundred bytes of memory for the
-    /// lifetime of the database.
+    /// The database remembers the names of the last 1,024 dropped keyspaces. The handles of earlier
+    /// ones report their id in place of their name.
     ///
     /// # Errors
     /// - [`Error::KeyspaceNotFound`] if there is no such keyspace.

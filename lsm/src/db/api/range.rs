@@ -29,10 +29,8 @@ impl Range {
         // The two cursors are created at different times, so they need a snapshot to see the same
         // state.
         let db = &keyspace.handle.inner;
-        let owns_snapshot = options.snapshot.is_none();
         options.snapshot.get_or_insert_with(|| db.snapshots.take(&db.current));
-        let mut front = keyspace.cursor(&options)?;
-        front.origin.owns_snapshot = owns_snapshot;
+        let front = keyspace.cursor(&options)?;
         Ok(Range {
             front,
             back: None,

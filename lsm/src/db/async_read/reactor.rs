@@ -228,7 +228,7 @@ impl Reactor {
         let admission = Admission {
             allowance: Allowance::new(result_budget_bytes),
             large_reads,
-            empty_generation: Arc::new(Generation::new(0, ArenaPool::new(0, 0).take(0)?, &[])),
+            empty_generation: Arc::new(Generation::new(0, ArenaPool::new(0, 0).take(0)?, [])),
             last_read_state: Default::default(),
         };
         if let Ok(doorbell) = Doorbell::new() {

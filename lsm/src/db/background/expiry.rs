@@ -170,7 +170,7 @@ impl DbInner {
             !commit.active.is_empty() && commit.active_base_sequence < expired_sequence;
         let can_freeze = (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1;
         if holds_expired && can_freeze {
-            self.freeze(&mut commit, 0, 0)?;
+            self.freeze(&mut commit, 0)?;
         }
         Ok(holds_expired && can_freeze)
     }
@@ -203,7 +203,7 @@ impl DbInner {
         let mut edit = self.time_mark_edit(versions);
         let now_millis = self.expiry_time_millis(versions);
         let (mut oldest_needed_millis, mut expired_sequence) = (now_millis, 0);
-        for keyspace in versions.keyspaces() {
+        for keyspace in versions.keyspaces().iter() {
             let Some(ttl) = keyspace.record.options.ttl else { continue };
             let cutoff_millis = now_millis.saturating_sub(ttl.as_millis() as u64);
             oldest_needed_millis = oldest_needed_millis.min(cutoff_millis);

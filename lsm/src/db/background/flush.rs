@@ -120,10 +120,7 @@ impl DbInner {
 
     /// Writes a generation to L0 tables, installs them, and releases its part of the WAL.
     fn flush_generation(&self, frozen: &FrozenGeneration) -> Result<VersionEdit> {
-        let keyspaces: Vec<_> = {
-            let versions = self.versions.lock();
-            versions.keyspaces().to_vec()
-        };
+        let keyspaces = self.versions.lock().keyspaces().clone();
         let mut edit = VersionEdit::default();
         let mut keyspace_stats: Vec<(KeyspaceId, JobStats)> = Vec::new();
         for (id, memtable) in
@@ -131,10 +128,7 @@ impl DbInner {
         {
             let clock = &self.environment.clock;
             let (start, cpu_start) = (clock.now(), clock.thread_cpu());
-            let keyspace = &keyspaces[id.0 as usize];
-            if keyspace.is_dropped {
-                continue;
-            }
+            let Some(keyspace) = keyspaces.get(id) else { continue };
             let (options, version) = (&keyspace.record.options, &keyspace.version);
             let snapshots = self.snapshots.list();
             let flush_result = flush(&self.jobs, id, options, version, memtable, snapshots);
@@ -195,7 +189,7 @@ impl DbInner {
                 // Apply the same limit as for writers, so that failing flushes cannot exhaust
                 // memory.
                 if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
-                    self.freeze(&mut commit, 0, 0)?;
+                    self.freeze(&mut commit, 0)?;
                     break;
                 }
                 commit = self.wait_for_flush(commit)?;

@@ -53,15 +53,16 @@ impl DbInner {
     fn flush_if_it_frees_space(&self) -> bool {
         let Some(mut commit) = self.commit.try_lock() else { return false };
         let read_state = self.current.state_full();
-        let frees_space = commit.active.memtables().any(|(id, memtable)| {
-            !memtable.is_empty() && flush_frees_space(memtable, read_state.version(id))
-        });
+        let frees_space = commit.active.dropped_bytes() >= FLUSH_YIELD_BYTES_MIN
+            || commit.active.memtables().any(|(id, memtable)| {
+                !memtable.is_empty() && flush_frees_space(memtable, read_state.version(id))
+            });
         // A failure here can be ignored: the next writer gets it from the health state or by
         // retrying the switch.
         frees_space
             && self.schedule.frozen_count() == 0
             && self.check_writable().is_ok()
-            && self.freeze(&mut commit, 0, 0).is_ok()
+            && self.freeze(&mut commit, 0).is_ok()
     }
 }
 

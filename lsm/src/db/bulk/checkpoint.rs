@@ -101,7 +101,7 @@ impl DbInner {
         }
         let (manifest_edit, keyspace_versions) = self.capture_commit_prefix()?;
         let mut files = Vec::new();
-        for version in keyspace_versions.iter().flatten() {
+        for version in keyspace_versions.iter() {
             let tables = version.levels().iter().flat_map(|level| level.tables());
             files.extend(tables.map(|table| PinnedFile::Table(Arc::clone(table))));
             let blobs = version.blob_files().files().iter();

@@ -1,61 +1,57 @@
 //! Inserts the operations of a write into a generation, which holds one memtable per keyspace.
 //! Commits and WAL replay share this code.
 
-use crate::base::error::{Error, Result};
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag};
 use crate::format::batch::{BatchReader, Operation};
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
 
-/// Returns an upper bound on the arena bytes needed to insert a batch.
-pub(crate) fn batch_cost(bytes: &[u8], count: u32) -> usize {
-    let cost = |operation: Operation<'_>| match operation.kind {
-        // Range tombstones are stored on the heap, not in the arena.
-        Kind::DeleteRange => 0,
-        _ => Memtable::insert_cost(operation.key.len(), operation.value.len()),
-    };
-    BatchReader::new(bytes, count).map(|item| item.map_or(0, cost)).sum()
+/// The properties of a batch that are needed before it is inserted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BatchSummary {
+    /// An upper bound on the arena bytes needed.
+    pub(crate) cost: usize,
+    /// The largest keyspace id.
+    pub(crate) keyspace_max: KeyspaceId,
+    pub(crate) has_merges: bool,
 }
 
-/// Inserts the operations of a batch, with sequence numbers starting at `first_sequence`.
-///
-/// The caller guarantees that no reader, now or later, reads at a point between two sequence
-/// numbers at or above `supersede_from`. Overlapping range tombstones in that span can then replace
-/// each other. The same always holds within a batch.
+impl BatchSummary {
+    pub(crate) fn new(bytes: &[u8], count: u32) -> BatchSummary {
+        let mut summary = BatchSummary { cost: 0, keyspace_max: KeyspaceId(0), has_merges: false };
+        for Operation { kind, keyspace, key, value } in BatchReader::new(bytes, count).flatten() {
+            // Range tombstones are stored on the heap, not in the arena.
+            if kind != Kind::DeleteRange {
+                summary.cost += Memtable::insert_cost(key.len(), value.len());
+            }
+            summary.keyspace_max = summary.keyspace_max.max(keyspace);
+            summary.has_merges |= kind == Kind::Merge;
+        }
+        summary
+    }
+}
+
+/// Inserts the operations of a batch, with sequence numbers starting at `first_sequence`. Skips
+/// those whose keyspace has been dropped, which only WAL replay encounters.
 pub(crate) fn apply_batch(
     generation: &Generation,
     bytes: &[u8],
     count: u32,
     first_sequence: SequenceNumber,
-    supersede_from: SequenceNumber,
-) -> Result<()> {
+) {
     for (index, item) in BatchReader::new(bytes, count).enumerate() {
         let operation = item.expect("batch was validated when it was built or replayed");
         let Operation { kind, keyspace, key, value } = operation;
         let sequence = first_sequence + index as u64;
         match kind {
-            Kind::DeleteRange => {
-                let supersede_from = first_sequence.min(supersede_from);
-                apply_range_delete(generation, keyspace, (key, value), sequence, supersede_from)?;
-            }
-            _ => apply_entry(generation, keyspace, key, Tag::new(sequence, kind), value)?,
+            Kind::DeleteRange => generation.delete_range(keyspace, key, value, sequence),
+            _ => apply_entry(generation, keyspace, key, Tag::new(sequence, kind), value),
         }
     }
-    Ok(())
 }
 
-pub(crate) fn apply_range_delete(
-    generation: &Generation,
-    keyspace: KeyspaceId,
-    (start, end): (&[u8], &[u8]),
-    sequence: SequenceNumber,
-    supersede_from: SequenceNumber,
-) -> Result<()> {
-    let result = generation.delete_range(keyspace, start, end, sequence, supersede_from);
-    result.ok_or_else(|| keyspace_not_found(keyspace))
-}
-
+/// Inserts a put, delete or merge, unless its keyspace has been dropped.
 #[inline]
 pub(crate) fn apply_entry(
     generation: &Generation,
@@ -63,15 +59,7 @@ pub(crate) fn apply_entry(
     key: &[u8],
     tag: Tag,
     value: &[u8],
-) -> Result<()> {
-    let fits = generation
-        .insert(keyspace, key, key_hash(key), tag, value)
-        .ok_or_else(|| keyspace_not_found(keyspace))?;
-    assert!(fits, "memtable is full although space was reserved before the WAL append");
-    Ok(())
-}
-
-#[cold]
-fn keyspace_not_found(keyspace: KeyspaceId) -> Error {
-    Error::KeyspaceNotFound { name: format!("number {}", keyspace.0) }
+) {
+    let is_full = generation.insert(keyspace, key, key_hash(key), tag, value) == Some(false);
+    assert!(!is_full, "memtable is full although space was reserved before the WAL append");
 }

@@ -10,15 +10,14 @@ use std::sync::Arc;
 
 impl DbInner {
     /// Freezes the active generation, queues it for a flush and starts a new one. The new
-    /// generation has room for `cost` bytes. It has as many memtables as the old one, and at least
-    /// `memtable_count_min`. Pass 0 for both to get a generation of the normal size.
+    /// generation has room for `cost` bytes. Pass 0 to get a generation of the normal size.
     pub(crate) fn freeze(
         &self,
         commit: &mut MutexGuard<'_, CommitState>,
         cost: usize,
-        memtable_count_min: usize,
     ) -> Result<()> {
-        let next_generation = self.new_generation(commit, cost, memtable_count_min)?;
+        let next_generation = self.new_generation(commit, cost)?;
+        next_generation.inherit_empty_ranges(&commit.active);
         let lsn = self.wal.rotate().map_err(|error| self.record_failure(error))?;
         self.change_log.iter().for_each(|change_log| change_log.freeze(next_generation.number()));
         let old_generation = std::mem::replace(&mut commit.active, Arc::clone(&next_generation));
@@ -48,20 +47,24 @@ impl DbInner {
         &self,
         commit: &mut MutexGuard<'_, CommitState>,
         cost: usize,
-        memtable_count_min: usize,
     ) -> Result<()> {
         debug_assert!(commit.active.is_empty());
-        let next_generation = self.new_generation(commit, cost, memtable_count_min)?;
+        let next_generation = self.new_generation(commit, cost)?;
         self.change_log
             .iter()
             .for_each(|change_log| change_log.reassign_active_buffer(next_generation.number()));
-        commit.active = Arc::clone(&next_generation);
         commit.active_base_sequence = commit.last_sequence;
+        self.set_active(commit, next_generation);
+        Ok(())
+    }
+
+    /// Makes `generation` the active one, for both writers and readers.
+    pub(crate) fn set_active(&self, commit: &mut CommitState, generation: Arc<Generation>) {
+        commit.active = Arc::clone(&generation);
         self.current.update(|read_state| crate::version::read_state::ReadState {
-            active: next_generation,
+            active: generation,
             ..read_state.clone()
         });
-        Ok(())
     }
 
     /// Creates the successor of the active generation, with room for `cost` bytes.
@@ -69,13 +72,10 @@ impl DbInner {
         &self,
         commit: &CommitState,
         cost: usize,
-        memtable_count_min: usize,
     ) -> Result<Arc<Generation>> {
         let arena_bytes =
             (self.options.write_buffer_bytes() as usize).max(cost + Memtable::insert_cost(0, 0));
         let arena = self.arenas.take(arena_bytes)?;
-        let mut prefixes = commit.active.prefixes();
-        prefixes.resize(prefixes.len().max(memtable_count_min), Vec::new());
-        Ok(Arc::new(Generation::new(commit.active.number() + 1, arena, &prefixes)))
+        Ok(Arc::new(commit.active.successor(arena)))
     }
 }

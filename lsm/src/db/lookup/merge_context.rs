@@ -3,7 +3,8 @@
 //! A read searches its sources (memtables and tables) in order. The first version that it finds
 //! nearly always determines the result. A merge operand does not: the read continues with older
 //! versions, in the same source and then in older sources, until it reaches a put, a tombstone, a
-//! range tombstone or the end.
+//! range tombstone, a cached merge result or the end. A read that applies many operands caches its
+//! result in the memtable of the newest one.
 //!
 //! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
@@ -15,10 +16,13 @@ use crate::base::planted::{Bug, planted};
 use crate::base::slice::PinnedSlice;
 use crate::file::blob::BlobReader;
 use crate::format::blob::BlobPointer;
-use crate::mem::memtable::Memtable;
+use crate::mem::memtable::{Memtable, ReadPoint};
 use crate::version::blob_scan::ValueMode;
 use crate::version::tables::Version;
 use std::sync::Arc;
+
+/// A read that applies at least this many operands caches its result.
+const CACHED_OPERANDS_MIN: usize = 32;
 
 /// The state of a point read: the merge operands found so far, and the range of sequence numbers
 /// that remains to be searched.
@@ -31,6 +35,8 @@ pub(crate) struct MergeContext {
     covering_tombstone_sequence: SequenceNumber,
     /// The merge operands found so far, newest first.
     operands: Vec<PinnedSlice>,
+    /// The location of the newest operand, if it is in a memtable.
+    newest_operand: Option<(Arc<Memtable>, ReadPoint)>,
     /// True if the version that ended the search is a blob pointer.
     is_base_a_pointer: bool,
 }
@@ -60,6 +66,7 @@ impl MergeContext {
             covering_tombstone_sequence,
             operands: Vec::new(),
             is_base_a_pointer: false,
+            newest_operand: None,
         }
     }
 
@@ -110,7 +117,7 @@ impl MergeContext {
     }
 
     /// Like `search_source`, for a memtable. `newest` is the memtable's newest version at or below
-    /// `sequence_max`.
+    /// `sequence_max`. `epoch` returns the keyspace's epoch in the read state.
     ///
     /// # Safety
     /// The value in `newest` must point into `memtable`.
@@ -120,30 +127,51 @@ impl MergeContext {
         memtable: &Arc<Memtable>,
         key: &[u8],
         newest: Option<(Tag, &[u8])>,
+        epoch: impl FnOnce() -> u64,
     ) -> Result<Option<BaseValue>> {
         let Some((tag, value)) = newest else { return Ok(None) };
+        if tag.kind() == Kind::Merge && tag.sequence() >= self.covering_tombstone_sequence {
+            let point = ReadPoint { sequence: tag.sequence(), epoch: epoch() };
+            return self.scan_memtable(memtable, key, point);
+        }
         // SAFETY: the bytes are in the memtable's arena, whose entries are immutable and stay
         // allocated until the last `Arc` is dropped.
         let pin = || unsafe { PinnedSlice::new(memtable.clone(), value) };
-        match self.add_version(tag, pin) {
-            Some(base) => Ok(Some(base)),
-            None => self.scan_memtable(memtable, key),
-        }
+        Ok(self.add_version(tag, pin))
     }
 
-    /// Consumes the key's remaining versions in a memtable. Uses a cursor instead of repeated
-    /// lookups, because one operand is often followed by many more.
+    /// Consumes the key's versions in a memtable, starting with the operand at `point`. Uses a
+    /// cursor instead of repeated lookups, because one operand is often followed by many more.
     #[cold]
-    fn scan_memtable(&mut self, memtable: &Arc<Memtable>, key: &[u8]) -> Result<Option<BaseValue>> {
+    fn scan_memtable(
+        &mut self,
+        memtable: &Arc<Memtable>,
+        key: &[u8],
+        point: ReadPoint,
+    ) -> Result<Option<BaseValue>> {
+        let earlier_count = self.operands.len();
+        if earlier_count == 0 {
+            self.newest_operand = Some((Arc::clone(memtable), point));
+        }
+        let cached = memtable.merged_value(key, point);
+        let mut cached = cached.filter(|(at, _)| *at >= self.covering_tombstone_sequence);
         let mut cursor = memtable.cursor();
-        cursor.seek(key, Tag::seek(self.sequence_max))?;
+        cursor.seek(key, Tag::seek(point.sequence))?;
+        let mut base = None;
         while cursor.valid() && cursor.key() == key {
-            if let Some(base) = self.add_version(cursor.tag(), || cursor.pin_value()) {
-                return Ok(Some(base));
+            base = match cached.take_if(|(at, _)| *at == cursor.tag().sequence()) {
+                Some((_, value)) => Some(Some(value)),
+                None => self.add_version(cursor.tag(), || cursor.pin_value()),
+            };
+            if base.is_some() {
+                break;
             }
             cursor.next()?;
         }
-        Ok(None)
+        if self.operands.len() - earlier_count >= CACHED_OPERANDS_MIN {
+            memtable.record_merge_work(self.operands.len() - earlier_count);
+        }
+        Ok(base)
     }
 
     /// Like [`MergeContext::finish`], for a `base` that a table of `version` has returned.
@@ -195,8 +223,13 @@ impl MergeContext {
             operands.reverse();
         }
         let operator = operator.map(|operator| &**operator);
-        full_merge(operator, key, base.as_deref(), &operands)
-            .map(|value| Some(PinnedSlice::from(value)))
+        let value = PinnedSlice::from(full_merge(operator, key, base.as_deref(), &operands)?);
+        if operands.len() >= CACHED_OPERANDS_MIN
+            && let Some((memtable, point)) = &self.newest_operand
+        {
+            memtable.cache_merged_value(key, *point, value.clone(), operands.len());
+        }
+        Ok(Some(value))
     }
 
     /// Returns the sequence number of the newest range tombstone that covers the key, or 0.

@@ -43,8 +43,10 @@ pub(crate) fn search_memtables(
         let Some(memtable) = generation.memtable(keyspace) else { continue };
         let newest = generation.get_indexed(keyspace, key, hash, merge_context.sequence_max());
         let newest = newest.or_else(|| memtable.get(key, merge_context.sequence_max()));
+        let epoch = || read_state.epoch(keyspace);
         // SAFETY: both lookups above return a value that points into this memtable.
-        if let Some(base) = unsafe { merge_context.search_memtable(memtable, key, newest) }? {
+        if let Some(base) = unsafe { merge_context.search_memtable(memtable, key, newest, epoch) }?
+        {
             return Ok(Some(base));
         }
     }

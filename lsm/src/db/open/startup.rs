@@ -172,16 +172,13 @@ pub(crate) fn open(
         .iter()
         .for_each(|histograms| wal.time_syncs(histograms.get(TimedOperation::WalSync)));
 
-    let dropped_states = versions.keyspaces().iter().filter(|keyspace| keyspace.is_dropped);
-    let dropped_keyspaces = dropped_states.map(|keyspace| keyspace.record.id).collect();
-    let prefixes = vec![Vec::new(); versions.keyspaces().len()];
     let active = Arc::new(Generation::new(
         frozen.len() as u64 + 1,
         arenas.take(match health.is_read_only() {
             false => write_buffer_bytes,
             true => WRITE_BUFFER_BYTES_MIN as usize,
         })?,
-        &prefixes,
+        versions.keyspaces().ids(),
     ));
     let change_log = match options.change_log_bytes {
         bytes_max if bytes_max > 0 && mode == AccessMode::ReadWrite => {
@@ -222,7 +219,6 @@ pub(crate) fn open(
             last_sequence,
             active,
             active_base_sequence: last_sequence,
-            dropped_keyspaces,
         }),
         current: CurrentReadState::new(read_state, last_sequence),
         versions: Mutex::new(versions),

@@ -10,11 +10,13 @@ use crate::db::read::tombstone_runs::TombstoneRun;
 use crate::db::state::DbInner;
 use crate::file::bounds::Bounds;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
+use crate::mem::memtable::ReadPoint;
 use crate::version::blob_scan::{BlobScan, ValueMode};
 use crate::version::level_cursor::LevelCursor;
 use crate::version::merge::MergeCursor;
 use crate::version::range_tombstone_lookup::RangeTombstoneLookup;
 use crate::version::read_state::ReadState;
+use crate::version::shortcuts::Shortcuts;
 use crate::version::source::Source;
 use crate::version::tables::Version;
 use crate::version::visible::VisibleCursor;
@@ -26,7 +28,7 @@ use std::sync::{Arc, Weak};
 const SKIPPED_COMPACTION_THRESHOLD: usize = 4096;
 
 /// A move that skips fewer deleted entries than this triggers no cleanup.
-const SKIPPED_CLEANUP_THRESHOLD: usize = 16;
+const SKIPPED_CLEANUP_THRESHOLD: usize = 32;
 
 impl DbInner {
     pub(crate) fn cursor(
@@ -50,32 +52,26 @@ impl DbInner {
         };
         let sources = sources(&read_state, keyspace, options)?;
         let range_tombstones = RangeTombstoneLookup::new(&read_state, keyspace, sequence);
+        let shortcuts = Shortcuts::new(&read_state, keyspace, sequence);
         let operator = version.merge_operator().cloned();
         let blobs = (!version.blob_files().files().is_empty()).then(|| {
             let budget = options.read_ahead.then(|| Arc::clone(self.table_context.cache.budget()));
             BlobScan::new(Arc::clone(version.blob_files()), mode, options.fill_cache, budget)
         });
         let (db, histograms) = (Arc::downgrade(self), self.histograms.clone());
-        let (options, owns_snapshot) = (options.clone(), false);
-        let origin = CursorOrigin {
-            db,
-            keyspace,
-            options,
-            mode,
-            owns_snapshot,
-            complete_through,
-            histograms,
-        };
+        let options = options.clone();
+        let origin = CursorOrigin { db, keyspace, options, mode, complete_through, histograms };
         let (lower, upper) =
             (origin.options.lower_bound.clone(), origin.options.upper_bound.clone());
         let inner = VisibleCursor::new(MergeCursor::new(sources), sequence, lower, upper);
         let inner = ProcessLocal::new(
             inner
                 .with_range_tombstones(range_tombstones)
+                .with_shortcuts(shortcuts)
                 .with_merge_operator(operator)
                 .with_blobs(blobs),
         );
-        Ok(Cursor { inner, _tables: ProcessLocal::new(Arc::clone(version)), origin })
+        Ok(Cursor { inner, version: ProcessLocal::new(Arc::clone(version)), origin })
     }
 }
 
@@ -149,14 +145,14 @@ fn sources(
 pub struct Cursor {
     inner: ProcessLocal<MergedCursor>,
     /// Prevents deletion of the table files, which the file cache may have to reopen.
-    _tables: ProcessLocal<Arc<Version>>,
-    pub(crate) origin: CursorOrigin,
+    version: ProcessLocal<Arc<Version>>,
+    origin: CursorOrigin,
 }
 
 type MergedCursor = VisibleCursor<MergeCursor<Source>>;
 
 /// The parameters that a cursor was created with, kept for `refresh` and for tombstone cleanup.
-pub(crate) struct CursorOrigin {
+struct CursorOrigin {
     /// A weak reference, so that a cursor does not keep the database open.
     db: Weak<DbInner>,
     keyspace: KeyspaceId,
@@ -164,8 +160,6 @@ pub(crate) struct CursorOrigin {
     /// needs when it opens tables later.
     options: ReadOptions,
     mode: ValueMode,
-    /// True if the snapshot is private to this cursor.
-    pub(crate) owns_snapshot: bool,
     /// The cursor's sources contain every commit up to this sequence number.
     complete_through: SequenceNumber,
     histograms: Option<Arc<Histograms>>,
@@ -233,35 +227,25 @@ impl Cursor {
     /// `move_result` unchanged.
     #[inline]
     fn clean_up_if_skipped(&self, move_result: Result<bool>) -> Result<bool> {
-        if self.inner.skipped_count() >= SKIPPED_CLEANUP_THRESHOLD
-            && let Ok(is_positioned) = move_result
-        {
-            self.clean_up_tombstones(is_positioned);
+        if self.inner.skipped_count() >= SKIPPED_CLEANUP_THRESHOLD && move_result.is_ok() {
+            self.clean_up_tombstones();
         }
         move_result
     }
 
     #[cold]
-    fn clean_up_tombstones(&self, is_positioned: bool) {
+    fn clean_up_tombstones(&self) {
         let Some(db) = self.origin.db.upgrade() else { return };
-        let (count, start) = self.inner.tombstone_run();
-        let CursorOrigin { keyspace, options, owns_snapshot, complete_through, .. } = &self.origin;
-        let end = match is_positioned {
-            true => self.inner.key(),
-            false => options.upper_bound.as_deref().unwrap_or_default(),
-        };
-        if *owns_snapshot || options.snapshot.is_none() {
-            db.cover_tombstone_run(&TombstoneRun {
-                keyspace: *keyspace,
-                start,
-                end,
-                count,
-                scan_sequence: self.inner.snapshot().min(*complete_through),
-                scan_snapshot_count: usize::from(*owns_snapshot),
-            });
+        let CursorOrigin { keyspace, complete_through, .. } = self.origin;
+        let count = self.inner.skipped_count();
+        if let Some((smallest, largest)) = self.inner.skipped_run() {
+            let epoch = self.version.rules().epoch;
+            let reader = ReadPoint { sequence: self.inner.snapshot(), epoch };
+            let run = TombstoneRun { keyspace, smallest, largest, count, reader, complete_through };
+            db.record_tombstone_run(&run);
         }
-        if self.inner.skipped_count() >= SKIPPED_COMPACTION_THRESHOLD {
-            db.request_tombstone_compaction(*keyspace);
+        if count >= SKIPPED_COMPACTION_THRESHOLD {
+            db.request_tombstone_compaction(keyspace);
         }
     }
 

@@ -300,9 +300,11 @@ fn search_memtable(generation: &Generation, keyspace: KeyspaceId, searches: &mut
         group.extend(lookups.by_ref().take(LOCKSTEP_SEARCHES_MEMTABLE));
         group.iter_mut().for_each(|(lookup, _)| lookup.scan_leaf());
         for (lookup, search) in group.drain(..) {
+            let version = search.candidates.version;
+            let epoch = || version.rules().epoch;
             // SAFETY: the lookup was created from this memtable.
             let result = unsafe {
-                search.merge_context.search_memtable(memtable, search.key, lookup.finish())
+                search.merge_context.search_memtable(memtable, search.key, lookup.finish(), epoch)
             };
             search.handle_result(result);
         }

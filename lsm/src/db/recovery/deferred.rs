@@ -95,7 +95,7 @@ impl DbInner {
         }
         let mut versions = self.versions.lock();
         let clock = &self.environment.clock;
-        let recovery_result = self.replace_active(&mut commit, 0, 0).and_then(|()| {
+        let recovery_result = self.replace_active(&mut commit, 0).and_then(|()| {
             let state =
                 recover(&self.jobs, &self.arenas, &self.options, &mut versions, false, clock)?;
             if let Some(change_log) = &self.change_log {

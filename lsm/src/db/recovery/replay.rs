@@ -7,9 +7,10 @@
 //! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
 
 use crate::base::error::{Error, Result};
-use crate::base::key::SequenceNumber;
+use crate::base::key::{KeyspaceId, SequenceNumber};
+use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::planted::{Bug, planted};
-use crate::db::install::{apply_batch, batch_cost};
+use crate::db::install::{BatchSummary, apply_batch};
 use crate::db::recovery::orphaned_files::list_change_files;
 use crate::db::state::{ChangeBuffer, scan_change_files};
 use crate::file::name;
@@ -38,7 +39,9 @@ pub(super) struct Replay<'a> {
     jobs: &'a JobContext,
     arenas: &'a Arc<ArenaPool>,
     memtable_bytes: usize,
-    keyspaces: Vec<KeyspaceState>,
+    keyspaces: KeyspaceMap<KeyspaceState>,
+    /// The largest id that any keyspace has had, including dropped ones.
+    last_keyspace_id: KeyspaceId,
     generation: Option<Generation>,
     /// If set, full generations (sets of memtables) are kept in memory, up to this many bytes,
     /// instead of being flushed.
@@ -68,13 +71,14 @@ impl<'a> Replay<'a> {
         memtable_bytes: usize,
         versions: &VersionSet,
     ) -> Replay<'a> {
-        let keyspaces = versions.keyspaces().to_vec();
+        let keyspaces = versions.keyspaces().clone();
         let edit = VersionEdit::default();
         Replay {
             jobs,
             arenas,
             memtable_bytes,
             keyspaces,
+            last_keyspace_id: versions.last_keyspace_id(),
             generation: None,
             in_memory_bytes_max: None,
             in_memory_generations: Vec::new(),
@@ -105,7 +109,7 @@ impl<'a> Replay<'a> {
         }
         let count =
             if planted(Bug::BatchTruncatedInReplay) && count > 1 { count - 1 } else { count };
-        let cost = batch_cost(batch, count);
+        let cost = BatchSummary::new(batch, count).cost;
         if self.generation.as_ref().is_some_and(|generation| !generation.has_room(cost)) {
             self.flush()?;
         }
@@ -115,14 +119,11 @@ impl<'a> Replay<'a> {
                 let arena = self
                     .arenas
                     .take(self.memtable_bytes.max(cost + Memtable::insert_cost(0, 0)))?;
-                let prefixes = vec![Vec::new(); self.keyspaces.len()];
                 let number = self.in_memory_generations.len() as u64 + 1;
-                self.generation.insert(Generation::new(number, arena, &prefixes))
+                self.generation.insert(Generation::new(number, arena, self.keyspaces.ids()))
             }
         };
-        // There are no readers yet, so a newer range tombstone can replace an older one that it
-        // covers.
-        apply_batch(generation, batch, count, sequence, 0)?;
+        apply_batch(generation, batch, count, sequence);
         self.record_gap(sequence);
         let last_sequence = sequence + u64::from(count) - 1;
         if let Some(change_buffer) = &mut self.change_buffer {
@@ -152,7 +153,7 @@ impl<'a> Replay<'a> {
                 corruption(format!("invalid batch at byte {}: {}", error.offset, error.detail))
             })?;
             let keyspace = operation.keyspace.0;
-            if keyspace as usize >= self.keyspaces.len() {
+            if keyspace > self.last_keyspace_id.0 {
                 return Err(corruption(format!("keyspace {keyspace} is not in the manifest")));
             }
         }
@@ -205,10 +206,7 @@ impl<'a> Replay<'a> {
             return Ok(());
         }
         for (id, memtable) in generation.memtables().filter(|(_, memtable)| !memtable.is_empty()) {
-            let keyspace = &self.keyspaces[id.0 as usize];
-            if keyspace.is_dropped {
-                continue;
-            }
+            let Some(keyspace) = self.keyspaces.get(id) else { continue };
             let (options, version) = (&keyspace.record.options, &keyspace.version);
             let FlushResult { tables, range_tombstones, .. } =
                 flush(self.jobs, id, options, version, memtable, Vec::new())?;

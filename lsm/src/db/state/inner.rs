@@ -28,7 +28,6 @@ use crate::mem::generation::Generation;
 use crate::version::read_state::CurrentReadState;
 use crate::version::set::VersionSet;
 use crate::version::table::TableContext;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -43,8 +42,6 @@ pub(crate) struct CommitState {
     pub(crate) active: Arc<Generation>,
     /// All entries in `active` have sequence numbers above this one.
     pub(crate) active_base_sequence: SequenceNumber,
-    /// Keyspaces that have been dropped. Writes to them are rejected.
-    pub(crate) dropped_keyspaces: BTreeSet<KeyspaceId>,
 }
 
 /// The shared state of an open database. The other parts of `db` add methods to this type.
@@ -157,15 +154,12 @@ impl DbInner {
         Error::KeyspaceDropped { name: self.keyspace_name(id) }
     }
 
-    /// Returns the name of a keyspace, or an empty string for an unknown id or in a forked child.
+    /// Returns the name of a keyspace, as `VersionSet::keyspace_name` does, or an empty string in a
+    /// forked child.
     pub(crate) fn keyspace_name(&self, id: KeyspaceId) -> String {
         if self.is_forked() {
             return String::new();
         }
-        let versions = self.versions.lock();
-        versions
-            .keyspaces()
-            .get(id.0 as usize)
-            .map_or_else(String::new, |keyspace| keyspace.record.name.clone())
+        self.versions.lock().keyspace_name(id)
     }
 }

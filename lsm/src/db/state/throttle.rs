@@ -37,7 +37,7 @@ impl DbInner {
     pub(crate) fn update_write_throttle(&self, versions: &VersionSet) {
         let mut backlog = Backlog::default();
         let mut level0_ratio_max = 0.0;
-        for keyspace in versions.keyspaces() {
+        for keyspace in versions.keyspaces().iter() {
             let options = &keyspace.record.options;
             // Exclude tables that are already being compacted. When reads start, that compaction
             // includes everything that accumulated in L0 during the write-only period.

@@ -3,7 +3,9 @@
 use crate::base::key::KeyspaceId;
 use crate::base::limits::LEVEL_COUNT;
 use crate::db::state::DbInner;
+use crate::format::edit::KeyspaceRecord;
 use crate::job::pick;
+use crate::version::keyspace::KeyspaceState;
 use std::fmt;
 
 /// The width in characters of the bar for the largest level.
@@ -71,11 +73,12 @@ impl DbInner {
         if self.is_forked() {
             return LevelSummary::default();
         }
-        let (record, version) = {
-            let versions = self.versions.lock();
-            let keyspace = &versions.keyspaces()[id.0 as usize];
-            (keyspace.record.clone(), keyspace.version.clone())
-        };
+        let keyspace = self.versions.lock().live_keyspace(id).cloned();
+        // A dropped keyspace is reported as empty.
+        let KeyspaceState { record, version, .. } = keyspace.unwrap_or_else(|| {
+            let (name, options) = (self.keyspace_name(id), Default::default());
+            KeyspaceState::new(KeyspaceRecord { id, name, options, expires_from: 0 })
+        });
         let targets = pick::targets(&pick::level_bytes(&version), &record.options);
         let scores = pick::scores(&version, &record.options);
         let level = |level: usize| {

@@ -159,7 +159,6 @@ impl DbInner {
         let keyspaces: Vec<_> = versions
             .keyspaces()
             .iter()
-            .filter(|keyspace| !keyspace.is_dropped)
             .map(|keyspace| {
                 let job_stats = self.job_counters.for_keyspace(keyspace.record.id);
                 let scores = pick::scores(&keyspace.version, &keyspace.record.options);
@@ -183,13 +182,8 @@ impl DbInner {
                 }
             })
             .collect();
-        let job_stats = versions
-            .keyspaces()
-            .iter()
-            .flat_map(|keyspace| self.job_counters.for_keyspace(keyspace.record.id));
-        let (filter_failures, filter_redone) = job_stats.fold((0, 0), |totals, level| {
-            (totals.0 + level.filter_failures, totals.1 + level.filter_reruns)
-        });
+        let job_total = self.job_counters.total();
+        let (filter_failures, filter_redone) = (job_total.filter_failures, job_total.filter_reruns);
         let debt_bytes = versions
             .keyspaces()
             .iter()

@@ -14,8 +14,10 @@ use crate::base::cursor::EntryCursor;
 use crate::base::error::Result;
 use crate::base::hash::key_hash;
 use crate::base::key::{KeyspaceId, SEQUENCE_MAX, SequenceNumber, Tag};
+use crate::base::perf;
 use crate::db::state::DbInner;
 use crate::file::table_cursor::{ReadAhead, TableCursorOptions};
+use crate::mem::generation::RangeWrites;
 use crate::version::read_state::ReadState;
 use crate::version::table::Table;
 use std::collections::BTreeMap;
@@ -96,12 +98,10 @@ impl ConflictChecker {
             return Ok(deleted_key);
         }
         for generation in self.read_state.generations() {
-            let memtable = generation.memtable(keyspace);
-            let Some(memtable) = memtable.filter(|memtable| !memtable.is_empty()) else { continue };
-            let modified_key =
-                first_modified_key(&mut memtable.cursor(), lower, upper, snapshot_sequence)?;
-            if modified_key.is_some() {
-                return Ok(modified_key);
+            match generation.writes_since(keyspace, (lower, upper), snapshot_sequence, usize::MAX) {
+                RangeWrites::None => {}
+                RangeWrites::First(key) => return Ok(Some(key)),
+                RangeWrites::Unknown => unreachable!("the search has no step limit"),
             }
         }
         let options = TableCursorOptions { fill_cache: false, read_ahead: ReadAhead::Auto };
@@ -147,6 +147,7 @@ fn first_modified_key(
         None => cursor.seek_to_first()?,
     }
     while cursor.valid() && upper.is_none_or(|upper| cursor.key() < upper) {
+        perf::count(|counts| counts.conflict_check_steps += 1);
         if cursor.tag().sequence() > snapshot_sequence {
             return Ok(Some(cursor.key().to_vec()));
         }

@@ -3,6 +3,7 @@
 
 mod conflict;
 mod derived_reads;
+mod empty_prefix;
 mod indexed_batch;
 mod optimistic;
 mod overlay;

@@ -32,9 +32,10 @@ use crate::db::read::ReadOptions;
 use crate::db::snapshot::Snapshot;
 use crate::db::state::DbInner;
 use crate::db::transaction::conflict::ConflictChecker;
+use crate::db::transaction::empty_prefix::EmptyPrefix;
 use crate::db::transaction::overlay::{Overlay, OverlayRange};
 use crate::db::write::WriteOptions;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -70,6 +71,8 @@ pub struct Transaction {
     isolation: Isolation,
     snapshot: Snapshot,
     writes: Overlay,
+    /// For each keyspace that was scanned after a write, where the last scan found no keys.
+    empty_prefixes: BTreeMap<KeyspaceId, EmptyPrefix>,
     /// Keys read with `get_for_update`. They are validated even if the transaction writes nothing.
     keys_for_update: BTreeSet<(KeyspaceId, Vec<u8>)>,
     /// Keys read with `get` under serializable isolation. They are validated if the transaction
@@ -112,6 +115,7 @@ impl Db {
             isolation,
             snapshot: self.snapshot(),
             writes: Overlay::default(),
+            empty_prefixes: BTreeMap::new(),
             keys_for_update: BTreeSet::new(),
             keys_read: BTreeSet::new(),
             ranges_read: BTreeSet::new(),
@@ -176,12 +180,16 @@ impl Transaction {
     /// [`Keyspace::range`].
     pub fn range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<OverlayRange<'_>> {
         self.check_owner(keyspace)?;
-        let options = self.read_options();
+        let (mut options, bounds) = (self.read_options(), half_open_bounds(&range));
+        let mut empty_prefix =
+            (!self.is_empty()).then(|| self.empty_prefixes.entry(keyspace.id()).or_default());
+        let lower = bounds.0.as_deref().unwrap_or_default();
+        options.lower_bound = empty_prefix.as_mut().and_then(|prefix| prefix.begin_scan(lower));
         let entries = self.writes.range(keyspace, &range, options)?;
         if self.isolation == Isolation::Serializable {
-            self.ranges_read.insert((keyspace.id(), half_open_bounds(&range)));
+            self.ranges_read.insert((keyspace.id(), bounds));
         }
-        Ok(entries)
+        Ok(entries.reporting_to(empty_prefix))
     }
 
     /// Sets `key` to `value` when the transaction commits.
@@ -193,6 +201,7 @@ impl Transaction {
     /// On error, the transaction is unchanged.
     pub fn put(&mut self, keyspace: &Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
         self.check_owner(keyspace)?;
+        self.exclude_from_empty_prefix(keyspace, key);
         self.writes.put(keyspace, key, value)
     }
 
@@ -215,6 +224,7 @@ impl Transaction {
     /// [`put`](Transaction::put).
     pub fn merge(&mut self, keyspace: &Keyspace, key: &[u8], operand: &[u8]) -> Result<()> {
         self.check_owner(keyspace)?;
+        self.exclude_from_empty_prefix(keyspace, key);
         self.writes.merge(keyspace, key, operand)
     }
 
@@ -255,9 +265,10 @@ impl Transaction {
     /// - The errors of [`Keyspace::put_with`].
     ///
     /// # Cost
-    /// A batch write, plus a memtable lookup for each checked key. Checked ranges are scanned entry
-    /// by entry. The checks hold the commit lock and block other writers, so keep ranges small.
-    /// Tables are read only if they contain entries newer than the transaction's snapshot.
+    /// A batch write, plus a memtable lookup for each checked key. A checked range is compared with
+    /// the writes since the snapshot. After more than 1,024 of them, it is scanned entry by entry
+    /// instead. The checks hold the commit lock and block other writers, so keep transactions
+    /// short. Tables are read only if they contain entries newer than the transaction's snapshot.
     pub fn commit(self, options: &WriteOptions) -> Result<()> {
         let db = &self.handle.inner;
         if self.is_empty() {
@@ -287,8 +298,7 @@ impl Transaction {
         let snapshot_sequence = self.snapshot.sequence();
         // Fast path: nothing was committed since the snapshot. Dropping a keyspace consumes no
         // sequence number, so check for that separately.
-        let has_no_dropped_keyspaces = db.current.state().versions.iter().all(Option::is_some);
-        if has_no_dropped_keyspaces && db.current.visible_sequence() == snapshot_sequence {
+        if db.current.visible_sequence() == snapshot_sequence && self.are_keyspaces_live(db) {
             return Ok(());
         }
         let mut checker = ConflictChecker::new(snapshot_sequence, db);
@@ -305,6 +315,20 @@ impl Transaction {
             check_range(&mut checker, *keyspace, lower.as_deref(), upper.as_deref())?;
         }
         Ok(())
+    }
+
+    /// Returns true if no keyspace in the read and write sets has been dropped.
+    fn are_keyspaces_live(&self, db: &DbInner) -> bool {
+        let keys = self.keys_for_update.iter().chain(&self.keys_read).map(|(id, _)| *id);
+        let ranges = self.ranges_read.iter().map(|(id, _)| *id);
+        let read_state = db.current.state();
+        keys.chain(ranges).chain(self.writes.keyspaces()).all(|id| read_state.version(id).is_some())
+    }
+
+    fn exclude_from_empty_prefix(&mut self, keyspace: &Keyspace, key: &[u8]) {
+        if let Some(empty_prefix) = self.empty_prefixes.get_mut(&keyspace.id()) {
+            empty_prefix.exclude(key);
+        }
     }
 
     fn read_options(&self) -> ReadOptions {

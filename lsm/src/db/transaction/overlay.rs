@@ -13,20 +13,25 @@
 //! 2. Overwriting a key uses no additional memory. Only merge operands accumulate.
 //!
 //! Limitation: a scan skips the entries under a buffered range delete one at a time, instead of
-//! seeking past them.
+//! seeking past them. A transaction avoids repeating that work (see `empty_prefix`).
 
 use crate::base::error::Result;
 use crate::base::key::KeyspaceId;
 use crate::base::key_range::{KeyRange, half_open_bounds, range_delete_bounds};
-use crate::base::merge::{MergeOperator, full_merge};
+use crate::base::merge::{MergeOperator, full_merge, partial_merge};
+use crate::base::perf;
 use crate::base::slice::PinnedSlice;
 use crate::db::api::{Keyspace, Range};
 use crate::db::read::ReadOptions;
+use crate::db::transaction::empty_prefix::EmptyPrefix;
 use crate::format::batch::{BatchBuilder, OperationHeader};
 use std::collections::{BTreeMap, btree_map};
 use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
+
+/// The smallest number of operands that are combined for reads.
+const COMBINED_OPERANDS_MIN: usize = 32;
 
 /// The buffered writes to one key.
 #[derive(Clone, Debug, Default)]
@@ -36,9 +41,31 @@ struct KeyWrites {
     base: Option<Option<Vec<u8>>>,
     /// The merge operands written after `base`, oldest first.
     operands: Vec<Vec<u8>>,
+    /// A number of leading operands, and one operand that is equivalent to them. It keeps reads
+    /// from applying every operand. The commit writes the original operands.
+    combined: Option<(usize, Vec<u8>)>,
+    /// The number of operands before which no further attempt to combine them is made.
+    combine_at: usize,
 }
 
 impl KeyWrites {
+    /// Returns the shortest known equivalent of the operands, oldest first.
+    fn short_operands(&self) -> Vec<&[u8]> {
+        let count = self.combined.as_ref().map_or(0, |(count, _)| *count);
+        let combined = self.combined.iter().map(|(_, operand)| operand);
+        combined.chain(&self.operands[count..]).map(Vec::as_slice).collect()
+    }
+
+    /// Combines the operands. The next attempt is delayed in proportion to the cost of this one.
+    fn combine(&mut self, key: &[u8], operator: &dyn MergeOperator) {
+        let count = self.operands.len();
+        self.combine_at = count * 2;
+        if let Some(operand) = partial_merge(operator, key, &self.short_operands()) {
+            self.combine_at = count + COMBINED_OPERANDS_MIN.max(operand.len() / 64);
+            self.combined = Some((count, operand));
+        }
+    }
+
     /// Returns the result of applying these writes to `db_value`, the key's value in the database.
     fn value(
         &self,
@@ -53,7 +80,7 @@ impl KeyWrites {
         if self.operands.is_empty() {
             return Ok(base);
         }
-        let operands: Vec<&[u8]> = self.operands.iter().map(Vec::as_slice).collect();
+        let operands = self.short_operands();
         let operator = operator.map(|operator| &**operator);
         full_merge(operator, key, base.as_deref(), &operands)
             .map(|value| Some(PinnedSlice::from(value)))
@@ -81,31 +108,39 @@ impl KeyspaceWrites {
     /// deleted range starts as a delete.
     fn entry(&mut self, key: &[u8]) -> &mut KeyWrites {
         let base = if self.is_range_deleted(key) { Some(None) } else { None };
-        self.keys.entry(key.to_vec()).or_insert_with(|| KeyWrites { base, operands: Vec::new() })
+        self.keys.entry(key.to_vec()).or_insert_with(|| KeyWrites { base, ..KeyWrites::default() })
     }
 
     fn delete_range(&mut self, mut start: Vec<u8>, mut end: Vec<u8>) {
-        let is_inside =
-            |key: &[u8], start: &[u8], end: &[u8]| key >= start && (end.is_empty() || key < end);
-        self.keys.retain(|key, _| !is_inside(key, &start, &end));
+        let is_before_end = |key: &[u8], end: &[u8]| end.is_empty() || key < end;
+        while let Some(key) = first_key_from(&self.keys, &start).filter(|k| is_before_end(k, &end))
+        {
+            self.keys.remove(&key);
+        }
         // Absorb all ranges that overlap or are adjacent to the new one.
-        let touches = |other_start: &[u8], other_end: &[u8], start: &[u8], end: &[u8]| {
-            (end.is_empty() || other_start <= end) && (other_end.is_empty() || start <= other_end)
-        };
-        self.ranges.retain(|other_start, other_end| {
-            let absorbed = touches(other_start, other_end, &start, &end);
-            if absorbed {
-                if *other_start < start {
-                    start.clone_from(other_start);
-                }
-                if !end.is_empty() && (other_end.is_empty() || *other_end > end) {
-                    end.clone_from(other_end);
-                }
+        let earlier = (Bound::Unbounded, Bound::Excluded(&start[..]));
+        if let Some((other_start, other_end)) = self.ranges.range::<[u8], _>(earlier).next_back()
+            && (other_end.is_empty() || start <= *other_end)
+        {
+            start.clone_from(other_start);
+        }
+        while let Some(other_start) = first_key_from(&self.ranges, &start)
+            && (end.is_empty() || other_start <= end)
+            && let Some(other_end) = self.ranges.remove(&other_start)
+        {
+            if !end.is_empty() && is_before_end(&end, &other_end) {
+                end = other_end;
             }
-            !absorbed
-        });
+        }
         self.ranges.insert(start, end);
     }
+}
+
+/// Returns the first key of `map` at or after `start`.
+fn first_key_from<T>(map: &BTreeMap<Vec<u8>, T>, start: &[u8]) -> Option<Vec<u8>> {
+    perf::count(|counts| counts.range_tombstone_steps += 1);
+    let (key, _) = map.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next()?;
+    Some(key.clone())
 }
 
 /// The uncommitted writes of a transaction or indexed batch, indexed by keyspace and key.
@@ -131,7 +166,7 @@ impl Overlay {
 
     fn set(&mut self, keyspace: &Keyspace, key: &[u8], value: Option<Vec<u8>>) {
         let buffered = self.keyspaces.entry(keyspace.id()).or_default();
-        buffered.keys.insert(key.to_vec(), KeyWrites { base: Some(value), operands: Vec::new() });
+        buffered.keys.insert(key.to_vec(), KeyWrites { base: Some(value), ..KeyWrites::default() });
     }
 
     /// Validates and buffers a merge operand.
@@ -139,7 +174,14 @@ impl Overlay {
         keyspace.handle.inner.check_mergeable(keyspace.id())?;
         let _header = OperationHeader::merge(keyspace.id(), key, operand)?;
         let buffered = self.keyspaces.entry(keyspace.id()).or_default();
-        buffered.entry(key).operands.push(operand.to_vec());
+        let writes = buffered.entry(key);
+        writes.operands.push(operand.to_vec());
+        // If the keyspace has just been dropped, the commit reports that.
+        if writes.operands.len() >= writes.combine_at.max(COMBINED_OPERANDS_MIN)
+            && let Ok(Some(operator)) = merge_operator(keyspace)
+        {
+            writes.combine(key, &*operator);
+        }
         Ok(())
     }
 
@@ -201,7 +243,7 @@ impl Overlay {
             (writes, PeekableEnds::new(writes.keys.range::<[u8], _>((start_bound, end_bound))))
         });
         let operator = merge_operator(keyspace)?;
-        Ok(OverlayRange { db_entries, buffered, operator, is_finished: false })
+        Ok(OverlayRange { db_entries, buffered, operator, empty_prefix: None, is_finished: false })
     }
 
     /// Returns the number of buffered keys and deleted ranges.
@@ -214,6 +256,11 @@ impl Overlay {
         self.keyspaces
             .values()
             .all(|buffered| buffered.keys.is_empty() && buffered.ranges.is_empty())
+    }
+
+    /// Returns the keyspaces that have buffered writes.
+    pub(crate) fn keyspaces(&self) -> impl Iterator<Item = KeyspaceId> {
+        self.keyspaces.keys().copied()
     }
 
     /// Returns all keys that have buffered writes.
@@ -242,7 +289,7 @@ impl Overlay {
             for (start, end) in &buffered.ranges {
                 operations.push_delete_range(*id, start, end)?;
             }
-            for (key, KeyWrites { base, operands }) in &buffered.keys {
+            for (key, KeyWrites { base, operands, .. }) in &buffered.keys {
                 match base {
                     Some(Some(value)) => operations.push_put(*id, key, value)?,
                     Some(None) => operations.push_delete(*id, key)?,
@@ -319,6 +366,8 @@ pub struct OverlayRange<'o> {
     db_entries: PeekableEnds<Range>,
     buffered: Option<(&'o KeyspaceWrites, PeekableEnds<KeyWritesRange<'o>>)>,
     operator: Option<Arc<dyn MergeOperator>>,
+    /// Receives the first key from the front.
+    empty_prefix: Option<&'o mut EmptyPrefix>,
     is_finished: bool,
 }
 
@@ -328,7 +377,15 @@ impl fmt::Debug for OverlayRange<'_> {
     }
 }
 
-impl OverlayRange<'_> {
+impl<'o> OverlayRange<'o> {
+    /// Makes the iterator report the first key that it finds from the front to `empty_prefix`.
+    pub(super) fn reporting_to(
+        self,
+        empty_prefix: Option<&'o mut EmptyPrefix>,
+    ) -> OverlayRange<'o> {
+        OverlayRange { empty_prefix, ..self }
+    }
+
     fn step(&mut self, end: End) -> Option<Result<(Vec<u8>, PinnedSlice)>> {
         loop {
             let Some((writes, buffered)) = &mut self.buffered else {
@@ -349,7 +406,10 @@ impl OverlayRange<'_> {
             // The database's entry comes first, so its key has no buffered put, delete or merge.
             if order.is_lt() {
                 match self.db_entries.take(end) {
-                    Some(Ok((key, _))) if writes.is_range_deleted(&key) => continue,
+                    Some(Ok((key, _))) if writes.is_range_deleted(&key) => {
+                        perf::count(|counts| counts.deleted_entries_skipped += 1);
+                        continue;
+                    }
                     other => return other,
                 }
             }
@@ -358,7 +418,7 @@ impl OverlayRange<'_> {
             let base = base.and_then(|entry| entry.ok()).map(|(_, value)| value);
             match buffered.value(key, self.operator.as_ref(), base) {
                 Ok(Some(value)) => return Some(Ok((key.clone(), value))),
-                Ok(None) => {}
+                Ok(None) => perf::count(|counts| counts.deleted_entries_skipped += 1),
                 Err(error) => return Some(Err(error)),
             }
         }
@@ -369,6 +429,11 @@ impl OverlayRange<'_> {
             return None;
         }
         let step = self.step(end);
+        if let (End::Front, Some(Ok((key, _)))) = (end, &step)
+            && let Some(empty_prefix) = self.empty_prefix.take()
+        {
+            empty_prefix.extend_to(key);
+        }
         self.is_finished = !matches!(step, Some(Ok(_)));
         step
     }

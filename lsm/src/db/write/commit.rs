@@ -10,8 +10,8 @@
 //! Invariants:
 //! 1. If the WAL rejects a record, no part of it reaches a memtable.
 //! 2. Memtable space is reserved before the WAL append, so the insert cannot fail.
-//! 3. The active generation (the memtables that receive writes) has a memtable for every keyspace,
-//!    because the memtable is created before the keyspace.
+//! 3. The active generation (the memtables that receive writes) has a memtable for every live
+//!    keyspace, and none for a dropped one.
 //! 4. A batch is stored in a single generation, so a read state contains all of it or none of it.
 //!
 //! `planted(..)` enables a deliberate bug for mutation testing. It is false in normal builds.
@@ -22,7 +22,7 @@ use crate::base::options::{Durability, MEMTABLE_COUNT_MAX};
 use crate::base::perf;
 use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
-use crate::db::install::{apply_batch, apply_entry, apply_range_delete, batch_cost};
+use crate::db::install::{BatchSummary, apply_batch, apply_entry};
 use crate::db::observability::TimedOperation;
 use crate::db::state::{CommitState, DbInner};
 use crate::db::write::large_batch::is_large_batch;
@@ -51,16 +51,20 @@ impl DbInner {
         };
         let parts = [header.bytes(), key, value];
         let cost = Memtable::insert_cost(key.len(), value.len());
-        self.commit(
+        let sequence = self.commit(
             &parts,
             1,
             cost,
             durability,
-            |commit| self.check_not_dropped(commit, |id| *id == keyspace),
+            |commit| self.check_not_dropped(commit, keyspace),
             |generation, sequence| {
-                apply_entry(generation, keyspace, key, Tag::new(sequence, kind), value)
+                apply_entry(generation, keyspace, key, Tag::new(sequence, kind), value);
             },
-        )
+        )?;
+        if kind == Kind::Merge {
+            self.after_merge(keyspace, key, sequence);
+        }
+        Ok(())
     }
 
     /// Returns `Ok` if the keyspace has a merge operator.
@@ -89,11 +93,11 @@ impl DbInner {
     ) -> Result<()> {
         let header = OperationHeader::delete_range(keyspace, start, end)?;
         let parts = [header.bytes(), start, end];
-        let check_keyspace =
-            |commit: &CommitState| self.check_not_dropped(commit, |id| *id == keyspace);
+        let check_keyspace = |commit: &CommitState| self.check_not_dropped(commit, keyspace);
         self.commit(&parts, 1, 0, durability, check_keyspace, |generation, sequence| {
-            apply_range_delete(generation, keyspace, (start, end), sequence, sequence)
-        })
+            generation.delete_range(keyspace, start, end, sequence);
+        })?;
+        Ok(())
     }
 
     /// Writes a batch atomically.
@@ -117,39 +121,45 @@ impl DbInner {
         check: impl FnOnce() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let (bytes, count) = (operations.bytes(), operations.len());
-        let cost = batch_cost(bytes, count);
+        let BatchSummary { cost, keyspace_max, has_merges } = BatchSummary::new(bytes, count);
         // The change log records only batches that go through the memtables.
         let has_change_log = self.change_log.is_some();
         if !has_change_log && is_large_batch(operations, cost, self.options.write_buffer_bytes()) {
             return self.write_large_batch(operations, check);
         }
-        let writes_to = |id: &KeyspaceId| {
-            BatchReader::new(bytes, count)
-                .any(|item| item.is_ok_and(|operation| operation.keyspace == *id))
-        };
         let check_all = |commit: &CommitState| {
-            self.check_not_dropped(commit, writes_to)?;
+            if !commit.active.has_all_keyspaces_up_to(keyspace_max) {
+                for operation in BatchReader::new(bytes, count).flatten() {
+                    self.check_not_dropped(commit, operation.keyspace)?;
+                }
+            }
             check()
         };
-        self.commit(&[bytes], count, cost, durability, check_all, |generation, first_sequence| {
-            apply_batch(generation, bytes, count, first_sequence, first_sequence)
-        })
+        let apply = |generation: &Generation, first| apply_batch(generation, bytes, count, first);
+        let first_sequence = self.commit(&[bytes], count, cost, durability, check_all, apply)?;
+        if has_merges {
+            self.after_batch(bytes, count, first_sequence);
+        }
+        Ok(())
     }
 
-    /// Returns an error if the write targets a dropped keyspace.
+    /// Returns an error if `keyspace` has been dropped.
     #[inline]
-    fn check_not_dropped(
+    pub(super) fn check_not_dropped(
         &self,
         commit: &CommitState,
-        writes_to: impl Fn(&KeyspaceId) -> bool,
+        keyspace: KeyspaceId,
     ) -> Result<()> {
-        let dropped_id = commit.dropped_keyspaces.iter().find(|id| writes_to(id));
-        dropped_id.map_or(Ok(()), |id| Err(self.keyspace_dropped_error(*id)))
+        let active = &commit.active;
+        let is_live =
+            active.has_all_keyspaces_up_to(keyspace) || active.memtable(keyspace).is_some();
+        if is_live { Ok(()) } else { Err(self.keyspace_dropped_error(keyspace)) }
     }
 
     /// Commits `count` operations whose WAL record is the concatenation of `parts` and which need
     /// `cost` bytes of memtable space. `check` and `apply` both run under the commit lock: `check`
-    /// can reject the write, and `apply` inserts it, given its first sequence number.
+    /// can reject the write, and `apply` inserts it, given its first sequence number. Returns that
+    /// number.
     #[inline]
     fn commit<E: From<Error>>(
         &self,
@@ -158,8 +168,8 @@ impl DbInner {
         cost: usize,
         durability: Durability,
         check: impl FnOnce(&CommitState) -> std::result::Result<(), E>,
-        apply: impl FnOnce(&Generation, SequenceNumber) -> Result<()>,
-    ) -> std::result::Result<(), E> {
+        apply: impl FnOnce(&Generation, SequenceNumber),
+    ) -> std::result::Result<SequenceNumber, E> {
         self.check_writable()?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         self.throttle_write(bytes);
@@ -189,25 +199,22 @@ impl DbInner {
         if planted(Bug::BatchPublishedEarly) {
             self.current.publish(last_sequence);
         }
-        let apply_result = apply(&commit.active, first_sequence);
+        apply(&commit.active, first_sequence);
         self.current.publish(last_sequence);
         drop(commit);
         if let Some(change_log) = &self.change_log {
             change_log.notify_waiters();
         }
-        apply_result?;
         self.write_counters.record_write(u64::from(count), bytes as u64);
         if self.wal.needs_drain() {
             self.request_drain()?;
         }
-        match (durability, lsn) {
-            (Durability::Sync, Some(lsn)) => {
-                let wait = || self.timed(TimedOperation::SyncWait, || self.wal.sync(lsn));
-                let sync_result = perf::timed(|counts, time| counts.sync_time += time, wait);
-                Ok(sync_result.map_err(|error| self.record_failure(error))?)
-            }
-            _ => Ok(()),
+        if let (Durability::Sync, Some(lsn)) = (durability, lsn) {
+            let wait = || self.timed(TimedOperation::SyncWait, || self.wal.sync(lsn));
+            let sync_result = perf::timed(|counts, time| counts.sync_time += time, wait);
+            sync_result.map_err(|error| self.record_failure(error))?;
         }
+        Ok(first_sequence)
     }
 
     /// Ensures that the active generation has room for `cost` bytes. Stalls, with the commit lock
@@ -226,33 +233,14 @@ impl DbInner {
                 break;
             }
             if active.is_empty() {
-                self.replace_active(&mut commit, cost, 0)?;
+                self.replace_active(&mut commit, cost)?;
             } else if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
-                self.freeze(&mut commit, cost, 0)?;
+                self.freeze(&mut commit, cost)?;
             } else {
                 stall.get_or_insert_with(|| self.begin_stall());
                 commit = self.wait_for_flush(commit)?;
             }
         }
         Ok(commit)
-    }
-
-    /// Ensures that the active generation, and therefore every later one, has at least
-    /// `memtable_count_min` memtables.
-    pub(crate) fn add_memtables(&self, memtable_count_min: usize) -> Result<()> {
-        let mut commit = self.commit.lock();
-        loop {
-            self.check_writable()?;
-            if commit.active.memtables().count() >= memtable_count_min {
-                return Ok(());
-            }
-            if commit.active.is_empty() {
-                self.replace_active(&mut commit, 0, memtable_count_min)?;
-            } else if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
-                self.freeze(&mut commit, 0, memtable_count_min)?;
-            } else {
-                commit = self.wait_for_flush(commit)?;
-            }
-        }
     }
 }

@@ -97,17 +97,16 @@ impl DbInner {
         let ExternalTables { tables, range_tombstones, created_paths } = &external;
         let remove = || remove_files(&*self.environment.disk, created_paths);
         let prepare_result = self.flush_overlapping(&external).and_then(|commit| {
-            let next_generation = self.new_generation(&commit, 0, 0)?;
+            let next_generation = self.new_generation(&commit, 0)?;
             self.wal.sync(self.wal.appended_lsn()).map_err(|error| self.record_failure(error))?;
             Ok((commit, next_generation))
         });
         let (mut commit, next_generation) = prepare_result.inspect_err(|_| remove())?;
         let mut written =
             tables.iter().map(|(id, _)| id).chain(range_tombstones.iter().map(|(id, _)| id));
-        if let Some(id) = written.find(|id| commit.dropped_keyspaces.contains(id)) {
-            remove();
-            return Err(self.keyspace_dropped_error(*id).into());
-        }
+        written
+            .try_for_each(|id| self.check_not_dropped(&commit, *id))
+            .inspect_err(|_| remove())?;
         check().inspect_err(|_| remove())?;
         // Range tombstones get the sequence number before that of the entries. The numbers are
         // consumed even if the manifest write fails: gaps are allowed, but reuse is not.
@@ -212,7 +211,7 @@ impl DbInner {
             self.check_writable()?;
             if !commit.active.is_empty() {
                 if (self.schedule.frozen_count() as u64) < MEMTABLE_COUNT_MAX - 1 {
-                    self.freeze(&mut commit, 0, 0)?;
+                    self.freeze(&mut commit, 0)?;
                 } else {
                     commit = self.wait_for_flush(commit)?;
                 }

@@ -101,11 +101,12 @@ impl DbInner {
         &self,
         last_writes: &[NumberedOperation<'_>],
     ) -> Result<Vec<(KeyspaceId, TableInfo)>> {
-        let keyspaces = self.versions.lock().keyspaces().to_vec();
+        let keyspaces = self.versions.lock().keyspaces().clone();
         let mut tables: Vec<(KeyspaceId, TableInfo)> = Vec::new();
         for entries in last_writes.chunk_by(|a, b| a.keyspace == b.keyspace) {
             let id = entries[0].keyspace;
-            match self.write_keyspace_tables(&keyspaces[id.0 as usize], entries) {
+            let keyspace = keyspaces.get(id).ok_or_else(|| self.keyspace_dropped_error(id));
+            match keyspace.and_then(|keyspace| self.write_keyspace_tables(keyspace, entries)) {
                 Ok(infos) => tables.extend(infos.into_iter().map(|info| (id, info))),
                 Err(error) => {
                     remove_files(&*self.environment.disk, &self.table_paths(&tables));

@@ -4,6 +4,7 @@
 mod commit;
 mod external_tables;
 mod large_batch;
+mod merge_chains;
 mod options;
 
 pub use options::WriteOptions;

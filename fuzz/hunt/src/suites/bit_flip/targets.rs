@@ -291,7 +291,8 @@ fn replace_table(
         added_tables: vec![(KeyspaceId(0), 1, writer.finish()?)],
         ..Default::default()
     };
-    for (level, tables) in version_set.keyspaces()[0].version.levels().iter().enumerate() {
+    let keyspace = version_set.keyspace("default").expect("the default keyspace always exists");
+    for (level, tables) in keyspace.version.levels().iter().enumerate() {
         let numbers = tables.tables().iter().map(|table| table.number());
         edit.removed_tables.extend(numbers.map(|number| (KeyspaceId(0), level as u8, number)));
     }
