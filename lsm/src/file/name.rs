@@ -6,7 +6,7 @@
 //! MANIFEST-000001   log of version edits
 //! 000012.sst        table with file number 12
 //! 000013.blob       blob file with file number 13
-//! 000003.wal        WAL segment, slot 3 (recycled in place where writes are synced)
+//! 000003.wal        WAL segment, slot 3 (recycled in place)
 //! 000120.chg        change file that begins with sequence number 120
 //! RING              WAL ring buffer: the newest WAL bytes, memory-mapped
 //! BALLAST           reserved space, deleted when the disk is full

@@ -6,6 +6,7 @@
 mod common;
 mod corruption;
 mod fixture;
+mod flush_ahead;
 mod garbage;
 mod idle_space;
 mod reads;

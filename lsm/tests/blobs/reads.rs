@@ -188,3 +188,19 @@ fn checkpoints_exports_and_large_batches_carry_the_values() {
     target.assert_contains(0..300, 5000);
     Fixture::open(fixture.disk.clone(), "/checkpoint", &options()).assert_contains(0..300, 5000);
 }
+
+#[test]
+fn values_that_are_read_once_do_not_evict_those_that_are_read_often() {
+    let fixture = Fixture::new(&options());
+    fixture.fill(0..8000, 5000);
+    let blocks_read = |numbers: std::ops::Range<u64>| {
+        let read = || numbers.for_each(|number| drop(fixture.db.get(&key(number)).unwrap()));
+        fixture.db.measure(read).1.blocks_read
+    };
+    blocks_read(100..4000);
+    // The cache is full now, and admits these values on their second miss.
+    (0..3).for_each(|_| _ = blocks_read(0..100));
+    assert!(blocks_read(0..100) < 10);
+    blocks_read(4000..8000);
+    assert!(blocks_read(0..100) < 10);
+}

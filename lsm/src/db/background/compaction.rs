@@ -39,7 +39,7 @@ impl DbInner {
         let did_freeze = self.prepare_idle_compactions();
         let Some(plan) = self.next_plan() else {
             self.events.dispatch_pending();
-            return Ok(deleted_tables || did_expire || did_freeze);
+            return Ok(self.flush_ahead() || deleted_tables || did_expire || did_freeze);
         };
         let result = self.run_plan(&plan, compaction_reason(&plan));
         if let Err(error) = &result {

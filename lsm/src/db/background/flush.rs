@@ -11,12 +11,16 @@ use crate::base::planted::{Bug, planted};
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
 use crate::db::observability::{FlushBegun, TimedOperation, span};
-use crate::db::state::{CommitState, DbInner, FrozenGeneration, RECHECK_INTERVAL, ScheduleState};
+use crate::db::state::{
+    CommitState, DbInner, FlushOutput, FrozenGeneration, RECHECK_INTERVAL, ScheduleState,
+};
 use crate::format::edit::{VersionEdit, WalPosition};
 use crate::job::counters::JobStats;
 use crate::job::flush::{FlushResult, flush};
+use crate::mem::generation::Generation;
 use crate::version::read_state::ReadState;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// After this many consecutive flush failures, a stalled writer gets the error instead of
 /// continuing to wait.
@@ -79,8 +83,13 @@ impl DbInner {
         let (generation, bytes) = (frozen.generation.number(), frozen.generation.data_bytes());
         let _span = span!("flush", generation = generation, bytes = bytes);
         self.events.raise(|| FlushBegun { generation, bytes }.into());
-        let result = self.flush_generation(&frozen);
-        let elapsed = self.environment.clock.now() - start;
+        let output = self.take_flushed_ahead(generation).transpose();
+        let output = output.unwrap_or_else(|| self.write_generation(&frozen.generation));
+        let write_time = output.iter().flat_map(|output| &output.keyspace_stats);
+        let write_time: Duration = write_time.map(|(_, stats)| stats.elapsed).sum();
+        let result = output.and_then(|output| self.install_generation(&frozen, output));
+        // Tables that were written ahead took longer than this thread has waited for them.
+        let elapsed = write_time.max(self.environment.clock.now() - start);
         // Record the error before taking the lock. Waiters check the health under that lock, and
         // would otherwise miss a full disk and keep sleeping.
         if let Err(error) = &result {
@@ -118,14 +127,12 @@ impl DbInner {
         result.map(|_| true)
     }
 
-    /// Writes a generation to L0 tables, installs them, and releases its part of the WAL.
-    fn flush_generation(&self, frozen: &FrozenGeneration) -> Result<VersionEdit> {
+    /// Writes a generation's tables and blob files. On error, removes those already written.
+    pub(super) fn write_generation(&self, generation: &Generation) -> Result<FlushOutput> {
         let keyspaces = self.versions.lock().keyspaces().clone();
         let mut edit = VersionEdit::default();
         let mut keyspace_stats: Vec<(KeyspaceId, JobStats)> = Vec::new();
-        for (id, memtable) in
-            frozen.generation.memtables().filter(|(_, memtable)| !memtable.is_empty())
-        {
+        for (id, memtable) in generation.memtables().filter(|(_, memtable)| !memtable.is_empty()) {
             let clock = &self.environment.clock;
             let (start, cpu_start) = (clock.now(), clock.thread_cpu());
             let Some(keyspace) = keyspaces.get(id) else { continue };
@@ -140,6 +147,16 @@ impl DbInner {
             edit.range_deletes.extend(range_tombstones.into_iter().map(|range| (id, range)));
             keyspace_stats.push((id, job_stats));
         }
+        Ok(FlushOutput { edit, keyspace_stats })
+    }
+
+    /// Installs the tables of a generation, and releases its part of the WAL.
+    fn install_generation(
+        &self,
+        frozen: &FrozenGeneration,
+        output: FlushOutput,
+    ) -> Result<VersionEdit> {
+        let FlushOutput { mut edit, keyspace_stats } = output;
         edit.last_sequence = Some(self.current.visible_sequence());
         let changes = match &self.change_log {
             Some(changes) => {

@@ -4,6 +4,7 @@
 mod compaction;
 mod expiry;
 mod flush;
+mod flush_ahead;
 mod idle;
 mod manual_compaction;
 mod threads;

@@ -61,6 +61,7 @@ impl DbInner {
         self.reactor.close();
         self.thread_pool.join();
         self.wait_for_file_operations();
+        self.discard_flushed_ahead();
         self.delete_obsolete_tables();
         // Check for a failure last, because a thread may have panicked while exiting. A poisoned
         // database (one whose WAL or manifest has failed) does no more disk writes, so its unsynced

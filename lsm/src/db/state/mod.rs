@@ -25,6 +25,7 @@ pub(crate) use expiry_state::ExpiryState;
 pub(crate) use health::Health;
 pub(crate) use inner::{CommitState, DbInner};
 pub(crate) use schedule::{
-    ExclusiveCompactionGuard, FrozenGeneration, RECHECK_INTERVAL, Schedule, ScheduleState,
+    ExclusiveCompactionGuard, FlushAhead, FlushOutput, FrozenGeneration, RECHECK_INTERVAL,
+    Schedule, ScheduleState,
 };
 pub(crate) use wal_handle::WalHandle;

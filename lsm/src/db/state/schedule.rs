@@ -3,10 +3,12 @@
 //! background threads and callers wait.
 
 use crate::base::error::Error;
-use crate::base::key::SequenceNumber;
+use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::sync::atomic::AtomicBool;
 use crate::base::sync::{Condvar, Mutex};
 use crate::db::state::retry_backoff::RetryBackoff;
+use crate::format::edit::VersionEdit;
+use crate::job::counters::JobStats;
 use crate::job::write_controller::WriteController;
 use crate::mem::generation::Generation;
 use std::collections::VecDeque;
@@ -28,10 +30,28 @@ pub(crate) struct FrozenGeneration {
     pub(crate) base_sequence: SequenceNumber,
 }
 
+/// The files that a flush has written but not installed yet.
+#[derive(Debug)]
+pub(crate) struct FlushOutput {
+    pub(crate) edit: VersionEdit,
+    pub(crate) keyspace_stats: Vec<(KeyspaceId, JobStats)>,
+}
+
+/// The progress of writing a frozen generation, identified by its number, before its turn.
+#[derive(Debug, Default)]
+pub(crate) enum FlushAhead {
+    #[default]
+    Unused,
+    Started(u64),
+    Written(u64, Box<FlushOutput>),
+    Failed(u64),
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct ScheduleState {
     pub(crate) frozen: VecDeque<FrozenGeneration>,
     pub(crate) is_flushing: bool,
+    pub(crate) flush_ahead: FlushAhead,
     pub(crate) running_compactions: usize,
     /// The number of manual compactions that are running or waiting to start. While it is above 0,
     /// no automatic compaction starts and `close` waits.

@@ -96,8 +96,10 @@ impl BlobReader {
     }
 
     pub(crate) fn fill_cache_if(&self, fill_cache: bool, pointer: BlobPointer, block: &Arc<Block>) {
-        if fill_cache {
+        if fill_cache && is_large(pointer) {
             self.cache.insert(self.number, pointer.frame.offset, Arc::clone(block));
+        } else if fill_cache {
+            self.cache.offer(self.number, pointer.frame.offset, block);
         }
     }
 

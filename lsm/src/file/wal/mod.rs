@@ -18,8 +18,8 @@
 //! the ring buffer is full, or by a sync.
 //!
 //! Segments use buffered I/O until the first sync is requested, and direct I/O from then on. A
-//! workload that never syncs therefore does not stall while the device flushes its cache, and a
-//! segment that is released early never reaches the disk at all.
+//! workload that never syncs therefore does not stall while the device flushes its cache, and
+//! bytes that are overwritten before the kernel's periodic writeback never reach the disk at all.
 //!
 //! # Guarantees
 //! 1. Once `append` returns, the record survives a process crash. If the ring buffer is not mapped,
@@ -111,7 +111,7 @@ pub struct WalOptions {
     pub ring_bytes: u64,
     /// Capacity of a segment file, excluding its header. A multiple of 32 KiB.
     pub segment_bytes: u64,
-    /// Number of free segment files to keep for reuse, once a sync has been requested.
+    /// Number of free segment files to keep for reuse.
     pub spare_slots: usize,
     /// Clock that bounds the wait for a sync group to fill, and times syncs.
     pub clock: Arc<dyn Clock>,

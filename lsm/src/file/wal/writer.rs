@@ -287,9 +287,8 @@ impl Wal {
 
     /// Frees the drained segments below the largest `before` passed so far.
     ///
-    /// Recycling a file only benefits syncs. If no sync has been requested, the file is deleted
-    /// instead. That discards its dirty pages, which the kernel would otherwise write back in one
-    /// useless burst.
+    /// Their files are recycled. A sync then does not grow the file, and a buffered write reuses
+    /// the file's pages in the page cache instead of allocating new ones.
     fn reclaim(&self, before: Lsn) {
         let mut surplus = Vec::new();
         {
@@ -298,10 +297,10 @@ impl Wal {
             writer.release_before = writer.release_before.max(before);
             let drained = self.drained.0.load(Ordering::Relaxed);
             let oldest_ordinal = self.layout.release(writer.release_before.min(drained));
-            let is_synced = self.sync_requested.load(Ordering::Relaxed);
-            let destination = if is_synced { &mut writer.spares } else { &mut surplus };
             while writer.segments.front().is_some_and(|segment| segment.ordinal < oldest_ordinal) {
-                destination.extend(writer.segments.pop_front().map(|segment| segment.segment_file));
+                writer
+                    .spares
+                    .extend(writer.segments.pop_front().map(|segment| segment.segment_file));
             }
             while writer.spares.len() > self.options.spare_slots {
                 surplus.extend(writer.spares.pop());

@@ -21,6 +21,7 @@
 //! Partitions of large indexes are stored in the same cache, under their own offsets. Tables with
 //! ids of 2^32 or more are not cached.
 
+mod doorkeeper;
 mod loads;
 mod local_pool;
 mod oversized;
@@ -30,6 +31,7 @@ mod shared_pool;
 use super::budget::{CapacityListener, MemoryBudget};
 use crate::format::block::Block;
 use crate::format::index::Index;
+use doorkeeper::Doorkeeper;
 use loads::InFlightLoads;
 use oversized::OversizedBlocks;
 use sets::{CacheSets, SLOT_BYTES, Value};
@@ -41,6 +43,8 @@ use std::sync::{Arc, Weak};
 const ENTRY_OVERHEAD_BYTES: usize = 2 * SLOT_BYTES;
 /// The typical block size, used to choose the number of slots.
 const BLOCK_BYTES_TYPICAL: u64 = 4 << 10;
+/// The doorkeeper remembers one miss for this many bytes of the memory limit.
+const DOORKEEPER_BYTES_PER_SLOT: u64 = 4 << 10;
 /// Hit and miss counters are striped over this many cache lines to reduce contention.
 const COUNTER_STRIPES: usize = 16;
 /// The maximum number of sets that `make_room` sweeps per block. A bound is needed because other
@@ -63,6 +67,7 @@ pub struct BlockCache {
     loads: InFlightLoads,
     shared_pool: SharedBufferPool,
     oversized: OversizedBlocks,
+    doorkeeper: Doorkeeper,
     budget: Arc<MemoryBudget>,
     capacity: AtomicU64,
     stripes: [CounterStripe; COUNTER_STRIPES],
@@ -82,6 +87,7 @@ impl BlockCache {
             loads: InFlightLoads::default(),
             shared_pool: SharedBufferPool::default(),
             oversized: OversizedBlocks::default(),
+            doorkeeper: Doorkeeper::new((budget.limit() / DOORKEEPER_BYTES_PER_SLOT) as usize),
             budget: Arc::clone(&budget),
             capacity: AtomicU64::new(budget.cache_capacity()),
             stripes: Default::default(),
@@ -135,6 +141,16 @@ impl BlockCache {
     /// Inserts a block.
     pub fn insert(&self, table_id: u64, offset: u32, block: Arc<Block>) {
         self.insert_value(table_id, offset, Value::Block(block));
+    }
+
+    /// Inserts a value from a blob file, unless the cache is full and this is its first recent miss.
+    pub(crate) fn offer(&self, file: u64, offset: u32, block: &Arc<Block>) {
+        let Some(key) = cache_key(file, offset) else { return };
+        // Small values use up the slots before the bytes.
+        let has_room = self.used_bytes() < self.capacity() / 8 * 7 && self.sets.has_empty_slot(key);
+        if has_room || self.doorkeeper.admits(key) {
+            self.insert(file, offset, Arc::clone(block));
+        }
     }
 
     fn insert_value(&self, table_id: u64, offset: u32, value: Value) {

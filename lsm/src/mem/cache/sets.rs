@@ -277,6 +277,12 @@ impl CacheSets {
         [first, second].iter().any(|&set| self.sets[set].slot_of(key).is_some())
     }
 
+    /// Returns true if inserting `key` would find an empty slot.
+    pub(super) fn has_empty_slot(&self, key: u64) -> bool {
+        let (first, second) = self.candidate_sets(key);
+        [first, second].iter().any(|&set| self.sets[set].empty_slot().is_some())
+    }
+
     /// Inserts a value, evicting others to make room. Does nothing if the key is already present or
     /// the value's weight exceeds `capacity`.
     pub(super) fn insert(&self, key: u64, value: Value, capacity: u64) {
