@@ -114,7 +114,7 @@ impl Round {
 /// keys than the puts wrote.
 pub(crate) fn run(round: &Round) -> BenchResult<Vec<(Phase, Measurement)>> {
     let engine = engines::open(&round.engine, &round.directory, round.config())?;
-    let written_before = machine::written_bytes();
+    let written_before = engine.written_bytes();
     // `Kind::Load` has no time limit, so that all engines hold the same data afterwards.
     let writes = [Phase::Fill, Phase::Overwrite].map(|phase| round.job(phase, Kind::Load, 0.0));
     let fill = run_phase(&*engine, Phase::Fill, &writes[0])?;
@@ -124,7 +124,7 @@ pub(crate) fn run(round: &Round) -> BenchResult<Vec<(Phase, Measurement)>> {
     engine.flush_and_wait()?;
     let mut settle = Measurement {
         secs: started.elapsed().as_secs_f64(),
-        written_bytes: machine::written_bytes() - written_before,
+        written_bytes: engine.written_bytes() - written_before,
         user_bytes: fill.user_bytes + overwrite.user_bytes,
         disk_bytes: machine::allocated_bytes(&round.directory),
         rss_bytes: machine::peak_rss_bytes(),

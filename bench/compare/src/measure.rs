@@ -137,14 +137,14 @@ pub(crate) fn run_job(job: &Job) -> BenchResult<Measurement> {
     }
     let engine = engines::open(&job.engine, &job.directory, job.config)?;
     prepare(&*engine, job)?;
-    let written_before = machine::written_bytes();
+    let written_before = engine.written_bytes();
     let mut result = measure(&*engine, job, "workload")?;
     let is_long = job.kind == Kind::OverwriteLong;
     if is_long || job.kind == Kind::Load {
         engine.flush_and_wait()?;
     }
     if is_long {
-        result.written_bytes = machine::written_bytes() - written_before;
+        result.written_bytes = engine.written_bytes() - written_before;
         result.rss_bytes = machine::peak_rss_bytes();
         let mut sink = Sink::default();
         result.live_bytes = engine.scan(false, &mut sink, &mut || true)? * job.entry_bytes();
@@ -168,7 +168,7 @@ pub(crate) fn measure(
     job: &Job,
     thread_name: &str,
 ) -> BenchResult<Measurement> {
-    let written_before = machine::written_bytes();
+    let written_before = engine.written_bytes();
     let cpu_before = machine::cpu_secs();
     let started = Instant::now();
     let stop = AtomicBool::new(false);
@@ -209,7 +209,7 @@ pub(crate) fn measure(
         result.offered_per_sec = per_sec;
     }
     result.rss_bytes = machine::peak_rss_bytes();
-    result.written_bytes = machine::written_bytes() - written_before;
+    result.written_bytes = engine.written_bytes() - written_before;
     Ok(result)
 }
 

@@ -70,6 +70,11 @@ pub(crate) trait Engine: Send + Sync {
     }
     /// Flushes the memtables and waits for pending compactions. It does not force a compaction.
     fn flush_and_wait(&self) -> BenchResult<()>;
+    /// Returns a counter of the bytes that the engine has written to storage, including its WAL.
+    fn written_bytes(&self) -> u64 {
+        crate::machine::written_bytes()
+    }
+
     /// Fails if the engine, having no setting for its cache size, caches more than its peers may.
     fn check_cache_size(&self) -> BenchResult<()> {
         Ok(())

@@ -170,6 +170,13 @@ impl Engine for Treering {
         self.db.flush().and_then(|()| self.db.wait_for_compactions()).map_err(describe)
     }
 
+    fn written_bytes(&self) -> u64 {
+        // An unsynced WAL overwrites recycled pages that are still dirty, which Linux does not count
+        // again. The peers' WALs are counted in full, so this one must be too.
+        let stats = self.db.stats();
+        crate::machine::written_bytes() + if stats.wal_syncs == 0 { stats.wal_bytes } else { 0 }
+    }
+
     fn check_cache_size(&self) -> BenchResult<()> {
         // Treering charges each cached block an extra 12.5% for allocator overhead. The peers do
         // not, so remove it before comparing.
