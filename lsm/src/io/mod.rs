@@ -199,6 +199,9 @@ pub trait SharedMap: Send + Sync + Debug {
     fn pointer(&self) -> *mut u8;
     /// Returns the length in bytes.
     fn length(&self) -> usize;
+    /// Makes the pages of `range` resident and writable, so that stores into them do not fault one
+    /// by one. This is only a hint, and changes no contents.
+    fn populate(&self, _range: std::ops::Range<usize>) {}
 }
 
 /// The operation that a queued request performs.

@@ -10,6 +10,9 @@
 //! copying an entry takes 18 ns, against 54 ns on fresh 4 KiB pages. [`ArenaPool::prefault_spare`]
 //! pre-faults an arena in the background.
 //!
+//! Both techniques make memory resident before it is needed, so a pool starts to use them only when
+//! writes justify it. A lightly used database costs just the 4 KiB pages that it has written.
+//!
 //! ```text
 //!   base                cursor                                       capacity
 //!    | entries and leaves |  free  ...                  | reserved     |
@@ -89,14 +92,14 @@ impl ArenaPool {
         let region = if bytes_min <= self.arena_bytes {
             match take_most_resident(&mut self.spares.lock()) {
                 Some(region) => region,
-                None => Region::map(self.arena_bytes)?,
+                None => Region::map(self.arena_bytes, !self.is_in_heavy_use())?,
             }
         } else {
             // Unmap the spares, because a series of large values would leave them unused.
             for spare in std::mem::take(&mut *self.spares.lock()) {
                 self.resident_bytes.fetch_sub(spare.touched_bytes(), Ordering::Relaxed);
             }
-            Region::map(Region::round_up(bytes_min))?
+            Region::map(Region::round_up(bytes_min), false)?
         };
         Ok(Arc::new(Arena {
             pool: Arc::clone(self),
@@ -114,14 +117,19 @@ impl ArenaPool {
         self.resident_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns true if writes have made at least half an arena resident.
+    fn is_in_heavy_use(&self) -> bool {
+        self.resident_bytes() >= self.arena_bytes / 2
+    }
+
     /// Returns the pool's target size: the spares plus one arena in use.
     fn resident_bytes_max(&self) -> usize {
         (self.spares_max + 1) * self.arena_bytes
     }
 
     /// Pre-faults every page of one spare arena, mapping it first if needed, so that puts into it
-    /// incur no page faults. Does nothing if a fully resident spare exists or the pool keeps no
-    /// spares.
+    /// incur no page faults. Does nothing if a fully resident spare exists, the pool keeps no
+    /// spares, or less than half an arena is resident so far.
     ///
     /// This takes milliseconds, so call it from a background thread. A failure to map memory is
     /// ignored: `take` retries when an arena is needed, and reports the error.
@@ -129,6 +137,7 @@ impl ArenaPool {
         let existing_spare = {
             let mut spares = self.spares.lock();
             if self.spares_max == 0
+                || !self.is_in_heavy_use()
                 || spares.iter().any(|spare| spare.touched_bytes() == spare.bytes)
             {
                 return;
@@ -139,7 +148,7 @@ impl ArenaPool {
         let is_full = self.resident_bytes() + self.arena_bytes > self.resident_bytes_max();
         let Some(region) = existing_spare.or_else(|| match is_full {
             true => None,
-            false => Region::map(self.arena_bytes).ok(),
+            false => Region::map(self.arena_bytes, false).ok(),
         }) else {
             return;
         };
@@ -152,7 +161,8 @@ impl ArenaPool {
     #[cold]
     fn record_touched(&self, region: &Region, end: usize) {
         let old_bytes = region.touched_bytes();
-        let new_bytes = end.next_multiple_of(region.page_bytes).min(region.bytes);
+        let page_bytes = if end > region.huge_pages_from { HUGE_PAGE_BYTES } else { PAGE_BYTES };
+        let new_bytes = end.next_multiple_of(page_bytes).min(region.bytes);
         if new_bytes > old_bytes {
             region.touched_bytes.store(new_bytes, Ordering::Relaxed);
             self.resident_bytes.fetch_add(new_bytes - old_bytes, Ordering::Relaxed);
@@ -319,7 +329,8 @@ impl Drop for WriterGuard<'_> {
 struct Region {
     base: NonNull<u8>,
     bytes: usize,
-    page_bytes: usize,
+    /// The offset at which huge pages start, or `bytes` if there are none.
+    huge_pages_from: usize,
     touched_bytes: AtomicUsize,
 }
 
@@ -340,17 +351,19 @@ impl Region {
         bytes.checked_next_multiple_of(page).unwrap_or(usize::MAX)
     }
 
-    fn map(bytes: usize) -> Result<Region> {
+    /// Maps `bytes`. If `starts_small`, the first 2 MiB use ordinary pages even in a large mapping.
+    fn map(bytes: usize, starts_small: bool) -> Result<Region> {
         let map_error = |source| Error::io("map memory for", Path::new("a memtable arena"), source);
         if bytes > ARENA_BYTES_MAX {
             return Err(map_error(std::io::Error::from(std::io::ErrorKind::OutOfMemory)));
         }
         let huge = bytes >= HUGE_MAPPING_BYTES_MIN;
-        let (base, huge) = system::map(bytes, if huge { HUGE_PAGE_BYTES } else { PAGE_BYTES })
-            .map(|base| (base, huge && system::advise_huge(base, bytes)))
+        let base = system::map(bytes, if huge { HUGE_PAGE_BYTES } else { PAGE_BYTES })
             .map_err(map_error)?;
-        let page_bytes = if huge { HUGE_PAGE_BYTES } else { PAGE_BYTES };
-        Ok(Region { base, bytes, page_bytes, touched_bytes: AtomicUsize::new(0) })
+        let small_bytes = if starts_small { HUGE_PAGE_BYTES } else { 0 };
+        let huge = huge && system::advise_huge(base, small_bytes..bytes);
+        let huge_pages_from = if huge { small_bytes } else { bytes };
+        Ok(Region { base, bytes, huge_pages_from, touched_bytes: AtomicUsize::new(0) })
     }
 
     /// Faults in every page for writing. The region must not be in use.
@@ -407,11 +420,16 @@ mod system {
         NonNull::new(base).ok_or_else(|| io::Error::from(io::ErrorKind::OutOfMemory))
     }
 
-    /// Requests huge pages for the mapping. Returns true if the kernel accepts the advice.
-    pub(super) fn advise_huge(base: NonNull<u8>, bytes: usize) -> bool {
-        // SAFETY: the range is a mapping that the caller owns, and the advice does not change its
-        // contents.
-        unsafe { libc::madvise(base.as_ptr().cast(), bytes, libc::MADV_HUGEPAGE) == 0 }
+    /// Requests huge pages for `range` of a mapping, and ordinary pages before it. Returns true if
+    /// the kernel accepts the advice.
+    pub(super) fn advise_huge(base: NonNull<u8>, range: std::ops::Range<usize>) -> bool {
+        // SAFETY: both ranges are within a mapping that the caller owns, and the advice does not
+        // change its contents.
+        unsafe {
+            libc::madvise(base.as_ptr().cast(), range.start, libc::MADV_NOHUGEPAGE);
+            let start = base.add(range.start).as_ptr();
+            libc::madvise(start.cast(), range.len(), libc::MADV_HUGEPAGE) == 0
+        }
     }
 
     /// Faults in all pages for writing. Returns false on kernels before 5.14.
@@ -444,7 +462,7 @@ mod system {
         NonNull::new(base).ok_or_else(|| io::Error::from(io::ErrorKind::OutOfMemory))
     }
 
-    pub(super) fn advise_huge(_base: NonNull<u8>, _bytes: usize) -> bool {
+    pub(super) fn advise_huge(_base: NonNull<u8>, _range: std::ops::Range<usize>) -> bool {
         false
     }
 
@@ -471,7 +489,9 @@ mod tests {
         arena.writer_guard().allocate(100 * 8, 8).unwrap();
         assert_eq!((arena.used_bytes(), pool.resident_bytes()), (800, 4096));
         drop(arena);
-        assert_eq!(pool.resident_bytes(), 4096);
+        pool.prefault_spare();
+        assert_eq!(pool.resident_bytes(), 4096, "light use must not cause pre-faulting");
+        pool.take(1).unwrap().writer_guard().allocate(32 << 10, 8).unwrap();
         pool.prefault_spare();
         assert_eq!(pool.resident_bytes(), 64 << 10);
         pool.prefault_spare();
@@ -509,7 +529,7 @@ mod tests {
     #[test]
     fn an_oversized_arena_unmaps_the_spares() {
         let pool = ArenaPool::new(1 << 16, 2);
-        pool.prefault_spare();
+        pool.take(1).unwrap().writer_guard().allocate(1 << 16, 8).unwrap();
         assert_eq!(pool.resident_bytes(), 1 << 16);
         assert!(pool.take(1 << 17).unwrap().is_oversized());
         assert_eq!(pool.resident_bytes(), 0);
@@ -549,7 +569,7 @@ mod tests {
         let arena = pool.take(0).unwrap();
         assert_eq!(arena.base().addr().get() % HUGE_PAGE_BYTES, 0);
         arena.writer_guard().allocate(8, 8).unwrap();
-        assert!(pool.resident_bytes() <= HUGE_PAGE_BYTES);
+        assert_eq!(pool.resident_bytes(), PAGE_BYTES);
     }
 
     #[test]

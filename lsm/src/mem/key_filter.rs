@@ -13,6 +13,7 @@
 
 use crate::base::prefetch::prefetch;
 use crate::base::sync::fine::{AtomicU64, Ordering};
+use crate::mem::zeroed::zeroed_slice;
 
 /// The filter has one word per this many arena bytes, so its size is 1/64 of the arena.
 const ARENA_BYTES_PER_WORD: usize = 512;
@@ -29,7 +30,8 @@ impl KeyFilter {
     /// Creates an empty filter sized for the keys that fit in an arena of `arena_bytes`.
     pub(super) fn new(arena_bytes: usize) -> KeyFilter {
         let count = (arena_bytes / ARENA_BYTES_PER_WORD).max(1);
-        KeyFilter { words: (0..count).map(|_| AtomicU64::new(0)).collect() }
+        // SAFETY: the default `AtomicU64` is 8 zero bytes.
+        KeyFilter { words: unsafe { zeroed_slice(count) } }
     }
 
     /// Returns the size of the filter in bytes.

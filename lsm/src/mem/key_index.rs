@@ -20,6 +20,7 @@ use crate::base::prefetch::prefetch;
 use crate::base::sync::fine::{AtomicU32, Ordering};
 use crate::mem::arena::UNIT_BYTES;
 use crate::mem::entry::EntryOffset;
+use crate::mem::zeroed::zeroed_slice;
 use std::hint::select_unpredictable;
 
 /// The number of slots per bucket. It is smaller under loom, where every load multiplies the
@@ -51,7 +52,8 @@ impl KeyIndex {
         let count = (arena_bytes / ARENA_BYTES_PER_BUCKET).min(BUCKET_COUNT_MAX);
         let entry_mask = (arena_bytes / UNIT_BYTES).next_power_of_two() - 1;
         KeyIndex {
-            buckets: (0..count).map(|_| Bucket::default()).collect(),
+            // SAFETY: the default bucket is an array of atomic zeros.
+            buckets: unsafe { zeroed_slice(count) },
             entry_mask: u32::try_from(entry_mask).unwrap_or(u32::MAX),
         }
     }

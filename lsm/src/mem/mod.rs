@@ -20,3 +20,4 @@ pub(crate) mod prefix;
 mod reindex;
 mod skiplist;
 mod tower;
+mod zeroed;

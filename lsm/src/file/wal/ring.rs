@@ -21,6 +21,10 @@ use crate::file::name;
 use crate::io::{AlignedBuffer, Disk, File, OpenMode, SharedMap, write_full};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Up to this multiple of the bytes appended so far is made resident ahead of the appender.
+const POPULATE_FACTOR: u64 = 4;
 
 #[derive(Debug)]
 enum Memory {
@@ -39,6 +43,8 @@ pub(super) struct RingBuffer {
     data: *mut u8,
     capacity: u64,
     epoch: u64,
+    /// The bytes that have been made resident, counted from the first LSN.
+    populated_bytes: AtomicU64,
     access: RangeAccess,
     durable_lsn_access: RangeAccess,
 }
@@ -90,6 +96,7 @@ impl RingBuffer {
             data,
             capacity: capacity as u64,
             epoch,
+            populated_bytes: AtomicU64::new(0),
             access,
             durable_lsn_access,
         }
@@ -116,6 +123,23 @@ impl RingBuffer {
             lsn += length;
         }
         Ok(true)
+    }
+
+    /// Makes pages ahead of the appender resident, which spares it their page faults. `appended` is
+    /// everything appended so far. The resident part grows with it, so a WAL that is hardly written
+    /// costs hardly any memory.
+    pub(super) fn populate_ahead(&self, appended: std::ops::Range<Lsn>) {
+        let Memory::Mapped(map) = &self.memory else { return };
+        let target_bytes = (appended.end - appended.start).saturating_mul(POPULATE_FACTOR);
+        let target_bytes = target_bytes.min(self.capacity);
+        let mut bytes = self.populated_bytes.fetch_max(target_bytes, Ordering::Relaxed);
+        while bytes < target_bytes {
+            let offset = (appended.start + bytes) % self.capacity;
+            let length = (target_bytes - bytes).min(self.capacity - offset);
+            let start = WAL_HEADER_BYTES + offset as usize;
+            map.populate(start..start + length as usize);
+            bytes += length;
+        }
     }
 
     pub(super) fn capacity(&self) -> u64 {

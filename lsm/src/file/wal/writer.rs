@@ -92,7 +92,9 @@ impl Wal {
     /// [`Error::NoSpace`], which loses nothing and can be retried, or the error that poisoned the
     /// WAL.
     pub fn drain(&self) -> Result<()> {
-        let target = round_down_to_block(self.appended_lsn());
+        let appended = self.appended_lsn();
+        self.ring.populate_ahead(self.start.lsn..appended);
+        let target = round_down_to_block(appended);
         while self.drained.0.load(Ordering::Acquire) < target {
             self.drain_chunk(target)?;
         }

@@ -3,8 +3,7 @@
 //! A store into a mapping cannot return an error: if it needs a disk block and the disk is full,
 //! the process gets SIGBUS. The file therefore has no holes, and it is mapped only on file systems
 //! that are known to overwrite in place and never to share extents. Checking the file itself would
-//! not be enough, because a reflink copy or a snapshot can share its extents at any time. The pages
-//! are populated for writing, so that the first stores do not fault one by one.
+//! not be enough, because a reflink copy or a snapshot can share its extents at any time.
 
 use super::{file::open_for_update, retry};
 use crate::io::SharedMap;
@@ -92,9 +91,6 @@ impl PosixMap {
                 _ => error,
             });
         }
-        // SAFETY: the range is exactly the mapping created above. Kernels before 5.14 reject this
-        // advice; pages then fault in on first access, which is only slower.
-        unsafe { libc::madvise(address, length, libc::MADV_POPULATE_WRITE) };
         let pointer =
             NonNull::new(address.cast()).expect("mmap without MAP_FIXED never returns null");
         Ok(PosixMap { pointer, length })
@@ -136,6 +132,21 @@ impl SharedMap for PosixMap {
 
     fn length(&self) -> usize {
         self.length
+    }
+
+    fn populate(&self, range: std::ops::Range<usize>) {
+        // SAFETY: sysconf has no preconditions.
+        let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+        let (start, end) = (range.start / page_bytes * page_bytes, range.end.min(self.length));
+        if start < end {
+            // SAFETY: the range is within the mapping, and the advice does not change its contents.
+            // Kernels before 5.14 reject it; pages then fault in on first access, which is only
+            // slower.
+            unsafe {
+                let address = self.pointer.add(start).as_ptr().cast();
+                libc::madvise(address, end - start, libc::MADV_POPULATE_WRITE);
+            }
+        }
     }
 }
 
