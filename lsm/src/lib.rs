@@ -40,6 +40,7 @@
 //! | Get statistics | [`Db::stats`], [`Keyspace::level_summary`], [`Db::histograms`] |
 //! | Profile one operation | [`Db::measure`] |
 //! | Monitor health and background work | [`Db::health`], [`EventListener`] |
+//! | Share memory and threads among databases | [`SharedResources`] |
 //! | Test without files, real time or threads | [`Environment`], [`io`] |
 //!
 //! # Threads
@@ -103,6 +104,7 @@ pub use base::options::{
     Compression, Durability, FilterPolicy, IoBackend, KeyspaceOptions, Options,
 };
 pub use base::perf::PerfContext;
+pub use base::shared_resources::SharedResources;
 pub use base::slice::PinnedSlice;
 #[doc(inline)]
 pub use db::*;

@@ -21,5 +21,6 @@ pub mod planted;
 pub(crate) mod prefetch;
 pub(crate) mod process;
 pub mod range_tombstones;
+pub mod shared_resources;
 pub mod slice;
 pub mod sync;

@@ -7,6 +7,7 @@ use crate::base::compaction_filter::CompactionFilter;
 use crate::base::error::{Error, Result};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::merge::MergeOperator;
+use crate::base::shared_resources::SharedResources;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -125,8 +126,14 @@ pub struct Options {
     ///
     /// Default: 512 MiB. Minimum: 4 MiB.
     pub memory_limit: u64,
+    /// A memory limit and background threads to share with other databases. If this is set,
+    /// `memory_limit` and `background_jobs` are ignored.
+    ///
+    /// Default: `None`, which gives the database its own.
+    pub shared_resources: Option<SharedResources>,
     /// Size of one memtable in bytes, from 16 KiB to 1 GiB. Larger memtables mean fewer, larger
     /// flushes. Up to 3 memtables exist at once, and together they must fit in `memory_limit`.
+    /// With `shared_resources`, that means their limit divided by their number of databases.
     ///
     /// Default: `None`, which uses 1/12 of `memory_limit`, clamped to between 256 KiB and 64 MiB.
     pub write_buffer_bytes: Option<u64>,
@@ -220,6 +227,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             memory_limit: 512 << 20,
+            shared_resources: None,
             write_buffer_bytes: None,
             durability: Durability::Buffered,
             create_if_missing: true,
@@ -259,7 +267,18 @@ impl Options {
     /// Returns the effective memtable size in bytes: the configured value, or else the one derived
     /// from `memory_limit`.
     pub fn write_buffer_bytes(&self) -> u64 {
-        self.write_buffer_bytes.unwrap_or((self.memory_limit / 12).clamp(256 << 10, 64 << 20))
+        self.write_buffer_bytes.unwrap_or((self.own_memory_limit() / 12).clamp(256 << 10, 64 << 20))
+    }
+
+    /// Returns the limit of the memory budget, which may be shared with other databases.
+    pub(crate) fn total_memory_limit(&self) -> u64 {
+        self.shared_resources.as_ref().map_or(self.memory_limit, SharedResources::memory_limit)
+    }
+
+    /// Returns this database's share of the memory budget, from which its own buffers are sized.
+    pub(crate) fn own_memory_limit(&self) -> u64 {
+        let databases_max = self.shared_resources.as_ref().map(SharedResources::databases_max);
+        self.total_memory_limit() / databases_max.unwrap_or(1) as u64
     }
 
     /// Returns the maximum total size of all memtables in bytes, including their change log buffers
@@ -275,7 +294,7 @@ impl Options {
     pub fn job_bytes_max(&self, jobs: usize) -> u64 {
         let hash_bytes = self.default_keyspace.table_bytes / 8;
         let buffer_bytes = (self.default_keyspace.table_bytes / 4).min(12 << 20);
-        ((hash_bytes + buffer_bytes) * jobs as u64).min(self.memory_limit / 4)
+        ((hash_bytes + buffer_bytes) * jobs as u64).min(self.total_memory_limit() / 4)
     }
 
     /// Checks that every option is in range and that the options are consistent with each other.
@@ -283,9 +302,9 @@ impl Options {
     /// # Errors
     /// Returns [`Error::InvalidOption`] with the name of the invalid field and its allowed values.
     pub fn validate(&self) -> Result<()> {
-        if self.memory_limit < MEMORY_LIMIT_MIN {
-            let detail =
-                format!("got {} bytes, but the minimum is {MEMORY_LIMIT_MIN}", self.memory_limit);
+        let limit = self.own_memory_limit();
+        if limit < MEMORY_LIMIT_MIN {
+            let detail = format!("got {limit} bytes, but the minimum is {MEMORY_LIMIT_MIN}");
             return Err(Error::invalid_option("memory_limit", detail));
         }
         let buffer = self.write_buffer_bytes();
@@ -296,27 +315,33 @@ impl Options {
             );
             return Err(Error::invalid_option("write_buffer_bytes", detail));
         }
-        if self.memtable_bytes_max() > self.memory_limit {
+        if self.memtable_bytes_max() > limit {
             let detail = format!(
-                "{MEMTABLE_COUNT_MAX} memtables of {buffer} bytes{} do not fit in memory_limit ({} \
-                 bytes); lower write_buffer_bytes or raise memory_limit",
+                "{MEMTABLE_COUNT_MAX} memtables of {buffer} bytes{} do not fit in memory_limit \
+                 ({limit} bytes{}); lower write_buffer_bytes or raise memory_limit",
                 if self.change_log_bytes > 0 {
                     ", each with a change log buffer of the same size,"
                 } else {
                     ""
                 },
-                self.memory_limit
+                if self.shared_resources.is_some() { " per database" } else { "" }
             );
             return Err(Error::invalid_option("write_buffer_bytes", detail));
         }
-        if self.background_jobs.is_some_and(|jobs| !(1..=64).contains(&jobs)) {
-            return Err(Error::invalid_option("background_jobs", "must be between 1 and 64"));
-        }
+        check_background_jobs(self.background_jobs)?;
         if self.max_open_files == Some(0) {
             return Err(Error::invalid_option("max_open_files", "must be at least 1"));
         }
         self.default_keyspace.validate()
     }
+}
+
+/// Checks the range of [`Options::background_jobs`].
+pub(crate) fn check_background_jobs(jobs: Option<usize>) -> Result<()> {
+    if jobs.is_some_and(|jobs| !(1..=64).contains(&jobs)) {
+        return Err(Error::invalid_option("background_jobs", "must be between 1 and 64"));
+    }
+    Ok(())
 }
 
 /// Options for one keyspace. They are stored in the manifest, and can be changed with

@@ -21,4 +21,5 @@ pub mod read_activity;
 pub mod reclaim;
 pub mod retain;
 pub mod rewrite;
+pub(crate) mod shared_pool;
 pub mod write_controller;

@@ -2,7 +2,9 @@
 //!
 //! One thread flushes, one drains the WAL ring buffer, and the others compact. In manual mode
 //! (`Background::Manual`) there are no threads. [`DbInner::step`] runs the same steps in a fixed
-//! order, and a writer that finds no free memtable runs the flush itself.
+//! order, and a writer that finds no free memtable runs the flush itself. With
+//! [`SharedResources`](crate::SharedResources), the threads of a
+//! [`SharedPool`](crate::job::shared_pool::SharedPool) run these steps.
 //!
 //! A failed job removes its output files and is retried with exponential backoff. The error appears
 //! in the statistics and is returned to callers that wait for the job: `flush`, `compact`, and a
@@ -13,9 +15,11 @@
 use crate::base::error::{Error, Result};
 use crate::base::options::Options;
 use crate::base::sync::atomic::Ordering;
-use crate::db::state::DbInner;
+use crate::db::state::{DbInner, ScheduleState};
 use crate::job::pool::Priority;
 use crate::job::read_activity;
+use crate::job::shared_pool::{Lane, Member, NextStep};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +28,9 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum delay between retries of a failed job, and between free space checks on a full disk.
 pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// How often a database with a full disk checks for free space.
+const DISK_FULL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often an idle database checks for obsolete tables to delete.
 const OBSOLETE_TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,7 +43,8 @@ pub(crate) fn core_count() -> usize {
 /// Returns the number of flush and compaction threads: the configured value, or a default based on
 /// the core count.
 pub(crate) fn job_count(options: &Options) -> usize {
-    options.background_jobs.unwrap_or_else(|| core_count().clamp(2, 16))
+    let shared_jobs = options.shared_resources.as_ref().map(|shared| shared.background_jobs());
+    shared_jobs.unwrap_or(options.background_jobs).unwrap_or_else(|| core_count().clamp(2, 16))
 }
 
 /// Poisons the database if its thread panics. The thread's job will never finish, so callers must
@@ -56,10 +64,35 @@ impl Drop for PanicGuard<'_> {
     }
 }
 
+/// Returns how long a thread without work waits for a notification. It needs a timeout, because two
+/// things send none: the last reader releasing an obsolete table, and new reads that make a
+/// postponed L0 compaction urgent.
+fn idle_interval(state: &ScheduleState, expiry_interval: Option<Duration>) -> Duration {
+    let interval = expiry_interval.unwrap_or(Duration::MAX).min(OBSOLETE_TABLE_CHECK_INTERVAL);
+    match state.is_level0_postponed {
+        true => interval.min(read_activity::SAMPLE_INTERVAL),
+        false => interval,
+    }
+}
+
+impl Member for DbInner {
+    fn run_step(&self, lane: Lane, failures: u32) -> NextStep {
+        // A panic poisons this database. The thread lives on for the others.
+        catch_unwind(AssertUnwindSafe(|| self.shared_step(lane, failures)))
+            .unwrap_or(NextStep::Backoff(Duration::MAX))
+    }
+}
+
 impl DbInner {
     /// Starts the event, flush, compaction and WAL threads.
     pub(crate) fn start_threads(self: &Arc<Self>) -> Result<()> {
         self.events.start()?;
+        if let Some(pool) = self.resources.shared_pool() {
+            let membership = pool.join(&(Arc::clone(self) as Arc<dyn Member>))?;
+            self.schedule.work_available.membership.get_or_init(|| membership);
+            self.schedule.wake();
+            return Ok(());
+        }
         let thread_count = job_count(&self.options);
         let db = Arc::clone(self);
         self.thread_pool
@@ -96,7 +129,7 @@ impl DbInner {
                 Ok(false) => {
                     retry_delay = RETRY_DELAY;
                     if self.health.is_disk_full() {
-                        self.schedule.work_available.wait_for(&mut state, RETRY_DELAY_MAX / 4);
+                        self.schedule.work_available.wait_for(&mut state, DISK_FULL_CHECK_INTERVAL);
                         drop(state);
                         if self.health.is_disk_full() && self.try_resume() {
                             self.schedule.wake();
@@ -107,17 +140,7 @@ impl DbInner {
                         && !state.closing
                         && !self.health.is_disk_full()
                     {
-                        // Use a timeout, because two things send no notification: the last reader
-                        // releasing an obsolete table, and new reads that make a postponed L0
-                        // compaction urgent.
-                        let interval = expiry_interval
-                            .map_or(OBSOLETE_TABLE_CHECK_INTERVAL, |expiry_interval| {
-                                expiry_interval.min(OBSOLETE_TABLE_CHECK_INTERVAL)
-                            });
-                        let interval = match state.is_level0_postponed {
-                            true => interval.min(read_activity::SAMPLE_INTERVAL),
-                            false => interval,
-                        };
+                        let interval = idle_interval(&state, expiry_interval);
                         self.schedule.work_available.wait_for(&mut state, interval);
                     }
                 }
@@ -150,13 +173,44 @@ impl DbInner {
                     return;
                 }
             }
-            self.schedule.drain_requested.store(false, Ordering::Release);
-            if let Err(error) = self.wal.drain() {
-                // Writers get the error from the health state. If the database is closing, this
-                // thread exits on its next iteration.
-                self.record_failure(error);
+            // Writers get the error from the health state. If the database is closing, this thread
+            // exits on its next iteration.
+            if self.drain_step().is_err() {
                 self.environment.clock.sleep(RETRY_DELAY);
             }
+        }
+    }
+
+    /// Handles the pending request to drain the WAL ring buffer.
+    fn drain_step(&self) -> Result<()> {
+        self.schedule.drain_requested.store(false, Ordering::Release);
+        self.wal.drain().map_err(|error| self.record_failure(error))
+    }
+
+    /// Runs one step on a shared thread.
+    fn shared_step(&self, lane: Lane, failures: u32) -> NextStep {
+        let _guard = PanicGuard { db: self };
+        if lane == Lane::Wal {
+            let is_requested = self.schedule.drain_requested.load(Ordering::Acquire);
+            let has_failed = is_requested && self.drain_step().is_err();
+            return if has_failed {
+                NextStep::Backoff(RETRY_DELAY)
+            } else {
+                NextStep::Idle(Duration::MAX)
+            };
+        }
+        if self.health.is_disk_full() && self.try_resume() {
+            self.schedule.wake();
+        }
+        let expiry_interval = self.expiry_interval();
+        match if lane == Lane::Flush { self.flush_step() } else { self.compaction_step() } {
+            Ok(true) => NextStep::Now,
+            Ok(false) if self.health.is_disk_full() => NextStep::Idle(DISK_FULL_CHECK_INTERVAL),
+            Ok(false) => {
+                NextStep::Idle(idle_interval(&self.schedule.state.lock(), expiry_interval))
+            }
+            // The step has already recorded the error.
+            Err(_) => NextStep::Backoff(RETRY_DELAY_MAX.min(RETRY_DELAY * (1 << failures.min(16)))),
         }
     }
 
@@ -168,6 +222,10 @@ impl DbInner {
             return self.wal.drain().map_err(|error| self.record_failure(error));
         }
         if !self.schedule.drain_requested.swap(true, Ordering::AcqRel) {
+            if let Some(membership) = self.schedule.work_available.membership.get() {
+                membership.wake(Lane::Wal);
+                return Ok(());
+            }
             let _guard = self.schedule.drain_shutdown.lock();
             self.schedule.drain_wakeup.notify_one();
         }

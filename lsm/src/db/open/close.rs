@@ -60,6 +60,7 @@ impl DbInner {
         self.change_log.iter().for_each(|change_log| change_log.close());
         self.reactor.close();
         self.thread_pool.join();
+        self.schedule.work_available.leave_shared_pool();
         self.wait_for_file_operations();
         self.discard_flushed_ahead();
         self.delete_obsolete_tables();
@@ -78,6 +79,7 @@ impl DbInner {
         // Whatever the result, a concurrent keyspace creation must no longer write to the manifest.
         self.versions.lock().abandon();
         let _set_result = self.close_result.set(result.clone());
+        self.resources.close();
         drop(directory_lock.take());
         drop(directory_lock);
         self.events.raise(|| Closed { error: result.as_ref().err().cloned() }.into());

@@ -36,8 +36,8 @@ use crate::db::recovery::{
     replay_into_memory,
 };
 use crate::db::state::{
-    Background, ChangeLog, CommitState, DbInner, Environment, ExpiryState, Health, Schedule,
-    WalHandle,
+    Background, ChangeLog, CommitState, DbInner, Environment, ExpiryState, Health, Resources,
+    Schedule, WalHandle,
 };
 use crate::format::edit::KeyspaceRecord;
 use crate::io::Disk;
@@ -49,8 +49,7 @@ use crate::job::pool::Pool;
 use crate::job::read_activity::ReadActivity;
 use crate::job::write_controller::WriteController;
 use crate::mem::arena::ArenaPool;
-use crate::mem::budget::{MemoryBudget, MemoryCategory};
-use crate::mem::cache::BlockCache;
+use crate::mem::budget::MemoryCategory;
 use crate::mem::generation::Generation;
 use crate::version::read_state::{CurrentReadState, ReadState};
 use crate::version::set::VersionSet;
@@ -58,10 +57,6 @@ use crate::version::table::TableContext;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-
-/// The memory limit divided by this is reserved for allocator overhead and for allocations too
-/// small to track.
-const ALLOCATOR_RESERVE_DIVISOR: u64 = 32;
 
 /// The name of the keyspace that every database has.
 const DEFAULT_KEYSPACE: &str = "default";
@@ -76,6 +71,7 @@ pub(crate) fn open(
     options.validate()?;
     let operators = MergeOperators::with_custom(&options.merge_operators)?;
     let filters = CompactionFilters::new(&options.compaction_filters)?;
+    let resources = Resources::acquire(&options, job_count(&options))?;
     let _span = span!("open", directory = %directory.display());
     let open_started_at = environment.clock.now();
     let is_manual = environment.background == Background::Manual;
@@ -93,7 +89,7 @@ pub(crate) fn open(
     };
     // Check again, because the previous lock holder may have created or destroyed the database.
     database_exists(&disk, directory, &options, mode)?;
-    let memory_budget = MemoryBudget::new(options.memory_limit);
+    let memory_budget = Arc::clone(resources.cache.budget());
     let is_table = |path: &Path| {
         path.extension().is_some_and(|extension| extension == "sst" || extension == "blob")
     };
@@ -103,7 +99,7 @@ pub(crate) fn open(
         disk: Arc::clone(&caching_disk),
         directory: directory.to_owned(),
         direct: options.direct_io,
-        cache: BlockCache::new(Arc::clone(&memory_budget)),
+        cache: Arc::clone(&resources.cache),
         budget: Arc::clone(&memory_budget),
         pending_deletions: Mutex::default(),
     });
@@ -200,16 +196,12 @@ pub(crate) fn open(
         memtable_charge: Mutex::new(
             memory_budget.charge(MemoryCategory::Memtables, options.memtable_bytes_max()),
         ),
-        _job_charge: memory_budget.charge(
-            MemoryCategory::Jobs,
-            ring_bytes
-                + options.job_bytes_max(job_count(&options))
-                + options.memory_limit / ALLOCATOR_RESERVE_DIVISOR,
-        ),
+        _wal_charge: memory_budget.charge(MemoryCategory::Jobs, ring_bytes),
         environment,
         options,
         table_context,
         jobs,
+        resources,
         memory_budget,
         arenas,
         epoch,

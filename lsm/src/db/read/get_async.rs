@@ -94,7 +94,7 @@ impl DbInner {
         self.reactor.submit(
             &self.environment.disk,
             &self.thread_pool,
-            self.options.memory_limit,
+            self.options.own_memory_limit(),
             get,
         );
         Ok(future)

@@ -119,7 +119,7 @@ pub(crate) fn replay_into_memory(
     clock: &Arc<dyn Clock>,
 ) -> Result<RecoveredState> {
     let mut replay = Replay::new(jobs, arenas, options.write_buffer_bytes() as usize, versions);
-    replay.in_memory_bytes_max = Some(options.memory_limit);
+    replay.in_memory_bytes_max = Some(options.own_memory_limit());
     let WalPosition { epoch, lsn } = versions.wal_start();
     let apply = &mut |sequence, count, batch: &[u8]| replay.apply(sequence, count, batch);
     let start = WalStart { epoch, lsn };

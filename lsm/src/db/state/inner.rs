@@ -15,6 +15,7 @@ use crate::db::state::change_log::ChangeLog;
 use crate::db::state::environment::{Background, Environment};
 use crate::db::state::expiry_state::ExpiryState;
 use crate::db::state::health::Health;
+use crate::db::state::resources::Resources;
 use crate::db::state::schedule::{FileOperationGuard, Schedule};
 use crate::db::state::wal_handle::WalHandle;
 use crate::io::Lock;
@@ -55,12 +56,12 @@ pub(crate) struct DbInner {
     pub(crate) opened_at: Duration,
     pub(crate) table_context: Arc<TableContext>,
     pub(crate) jobs: JobContext,
+    pub(crate) resources: Resources,
     pub(crate) memory_budget: Arc<MemoryBudget>,
     pub(crate) arenas: Arc<ArenaPool>,
     pub(crate) memtable_charge: Mutex<Charge>,
-    /// Reserves memory for background jobs and the WAL for as long as the database is open, so that
-    /// the block cache never grows into it.
-    pub(crate) _job_charge: Charge,
+    /// Reserves memory for the WAL ring buffer, so that the block cache never grows into it.
+    pub(crate) _wal_charge: Charge,
     /// The WAL epoch, which increases each time the database is opened for writing.
     pub(crate) epoch: u64,
     pub(crate) wal: WalHandle,

@@ -11,6 +11,7 @@ mod failure;
 mod health;
 mod inner;
 mod notify;
+mod resources;
 mod retry_backoff;
 mod schedule;
 mod throttle;
@@ -24,6 +25,7 @@ pub(crate) use change_log::{
 pub(crate) use expiry_state::ExpiryState;
 pub(crate) use health::Health;
 pub(crate) use inner::{CommitState, DbInner};
+pub(crate) use resources::Resources;
 pub(crate) use schedule::{
     ExclusiveCompactionGuard, FlushAhead, FlushOutput, FrozenGeneration, RECHECK_INTERVAL,
     Schedule, ScheduleState,

@@ -5,14 +5,15 @@
 use crate::base::error::Error;
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::sync::atomic::AtomicBool;
-use crate::base::sync::{Condvar, Mutex};
+use crate::base::sync::{Condvar, Mutex, MutexGuard};
 use crate::db::state::retry_backoff::RetryBackoff;
 use crate::format::edit::VersionEdit;
 use crate::job::counters::JobStats;
+use crate::job::shared_pool::{Lane, Membership};
 use crate::job::write_controller::WriteController;
 use crate::mem::generation::Generation;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Callers that wait for background work are notified when it finishes or fails. As a precaution,
@@ -88,12 +89,40 @@ impl ScheduleState {
     }
 }
 
+/// Wakes the flush and compaction threads, whether they are the database's own or shared.
+#[derive(Debug, Default)]
+pub(crate) struct WorkSignal {
+    own_threads: Condvar,
+    /// Set if the database uses shared threads.
+    pub(crate) membership: OnceLock<Membership>,
+}
+
+impl WorkSignal {
+    pub(crate) fn notify_all(&self) {
+        self.own_threads.notify_all();
+        if let Some(membership) = self.membership.get() {
+            membership.wake(Lane::Flush);
+            membership.wake(Lane::Compaction);
+        }
+    }
+
+    /// Blocks one of the database's own threads until a notification or the timeout.
+    pub(crate) fn wait_for(&self, state: &mut MutexGuard<'_, ScheduleState>, timeout: Duration) {
+        self.own_threads.wait_for(state, timeout);
+    }
+
+    /// Stops using the shared threads, if any, and waits for the database's jobs on them.
+    pub(crate) fn leave_shared_pool(&self) {
+        self.membership.get().into_iter().for_each(Membership::leave);
+    }
+}
+
 /// The scheduling state and its condition variables.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
     pub(crate) state: Mutex<ScheduleState>,
     /// Wakes the flush and compaction threads when there may be new work.
-    pub(crate) work_available: Condvar,
+    pub(crate) work_available: WorkSignal,
     /// Wakes waiting callers when a job finishes or fails.
     pub(crate) job_finished: Condvar,
     /// The mutex for `drain_wakeup`. Its value is true once the WAL thread must exit.

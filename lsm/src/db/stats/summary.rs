@@ -141,6 +141,10 @@ pub struct Stats {
     /// The memory budget in bytes, from [`Options::memory_limit`](crate::Options::memory_limit).
     pub memory_limit: u64,
     /// The number of bytes currently charged to the memory budget.
+    ///
+    /// With [`SharedResources`](crate::SharedResources), this field, `memory_limit`,
+    /// `block_cache_bytes` and `table_metadata_bytes` cover all databases. The memtables of the
+    /// others count with their reserved size.
     pub memory_used: u64,
     /// The number of live snapshots.
     pub snapshot_count: usize,
@@ -202,6 +206,10 @@ impl DbInner {
         let memtable_bytes = self.arenas.resident_bytes() as u64;
         let (flush_error, compaction_error) = self.schedule.errors();
         let cache = &self.table_context.cache;
+        let other_memtable_bytes = {
+            let own_charge = self.memtable_charge.lock();
+            self.memory_budget.used_bytes(MemoryCategory::Memtables) - own_charge.bytes()
+        };
         Stats {
             io_backend: self.environment.disk_reason.clone(),
             uptime: self.environment.clock.now().saturating_sub(self.opened_at),
@@ -235,6 +243,7 @@ impl DbInner {
                 + cache.shared_pool_bytes()
                 + memtable_bytes
                 + self.memtable_index_bytes()
+                + other_memtable_bytes
                 + self.memory_budget.used_bytes(MemoryCategory::TableMetadata)
                 + self.memory_budget.used_bytes(MemoryCategory::Jobs),
             snapshot_count: self.snapshots.count(),

@@ -20,6 +20,8 @@
 //!
 //! Partitions of large indexes are stored in the same cache, under their own offsets. Tables with
 //! ids of 2^32 or more are not cached.
+//!
+//! Several databases can share one `store`, each through its own [`BlockCache`].
 
 mod doorkeeper;
 mod loads;
@@ -27,17 +29,16 @@ mod local_pool;
 mod oversized;
 mod sets;
 mod shared_pool;
+mod store;
 
-use super::budget::{CapacityListener, MemoryBudget};
+use super::budget::MemoryBudget;
 use crate::format::block::Block;
 use crate::format::index::Index;
-use doorkeeper::Doorkeeper;
-use loads::InFlightLoads;
 use oversized::OversizedBlocks;
-use sets::{CacheSets, SLOT_BYTES, Value};
-use shared_pool::SharedBufferPool;
+use sets::{Key, SLOT_BYTES, Value};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use store::CacheStore;
 
 /// The cache's overhead per value: two slots, because half of the slots are empty.
 const ENTRY_OVERHEAD_BYTES: usize = 2 * SLOT_BYTES;
@@ -63,53 +64,50 @@ struct CounterStripe {
 
 /// A cache of uncompressed blocks, shared by all tables of a database.
 pub struct BlockCache {
-    sets: CacheSets,
-    loads: InFlightLoads,
-    shared_pool: SharedBufferPool,
+    store: Arc<CacheStore>,
+    namespace: usize,
     oversized: OversizedBlocks,
-    doorkeeper: Doorkeeper,
-    budget: Arc<MemoryBudget>,
-    capacity: AtomicU64,
     stripes: [CounterStripe; COUNTER_STRIPES],
-}
-
-/// Packs a table id and an offset into a cache key. Returns `None` if the id is too large to cache.
-#[inline]
-fn cache_key(table_id: u64, offset: u32) -> Option<u64> {
-    (table_id <= u64::from(u32::MAX)).then_some(table_id << 32 | u64::from(offset))
 }
 
 impl BlockCache {
     /// Creates a cache whose capacity tracks the memory left in `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> Arc<BlockCache> {
-        let cache = Arc::new(BlockCache {
-            sets: CacheSets::new(budget.limit() / BLOCK_BYTES_TYPICAL, weigh),
-            loads: InFlightLoads::default(),
-            shared_pool: SharedBufferPool::default(),
-            oversized: OversizedBlocks::default(),
-            doorkeeper: Doorkeeper::new((budget.limit() / DOORKEEPER_BYTES_PER_SLOT) as usize),
-            budget: Arc::clone(&budget),
-            capacity: AtomicU64::new(budget.cache_capacity()),
-            stripes: Default::default(),
-        });
-        let weak: Weak<BlockCache> = Arc::downgrade(&cache);
-        budget.set_listener(weak);
-        cache
+        BlockCache::view_of(CacheStore::new(budget), 0)
+    }
+
+    /// Returns a view of the cache for another database. It shares the capacity, but has its own
+    /// table ids and counters. Its values are evicted when it is dropped. Returns `None` if there
+    /// is already a view for every 32 KiB of the memory limit.
+    pub(crate) fn new_view(&self) -> Option<Arc<BlockCache>> {
+        Some(BlockCache::view_of(Arc::clone(&self.store), self.store.allocate_namespace()?))
+    }
+
+    fn view_of(store: Arc<CacheStore>, namespace: usize) -> Arc<BlockCache> {
+        let (oversized, stripes) = Default::default();
+        Arc::new(BlockCache { store, namespace, oversized, stripes })
+    }
+
+    /// Packs a table id and an offset into a key. Returns `None` if the id is too large to cache.
+    #[inline]
+    fn key(&self, table_id: u64, offset: u32) -> Option<Key> {
+        let key = Key { id: table_id << 32 | u64::from(offset), namespace: self.namespace };
+        (table_id <= u64::from(u32::MAX)).then_some(key)
     }
 
     /// Prefetches the hash set that [`get`](Self::get) will search.
     #[inline]
     pub fn prefetch(&self, table_id: u64, offset: u32) {
-        if let Some(key) = cache_key(table_id, offset) {
-            self.sets.prefetch(key);
+        if let Some(key) = self.key(table_id, offset) {
+            self.store.sets.prefetch(key);
         }
     }
 
     /// Prefetches the header of the value that [`get`](Self::get) will return, if it is cached.
     #[inline]
     pub fn prefetch_value(&self, table_id: u64, offset: u32) {
-        if let Some(key) = cache_key(table_id, offset) {
-            self.sets.prefetch_value(key);
+        if let Some(key) = self.key(table_id, offset) {
+            self.store.sets.prefetch_value(key);
         }
     }
 
@@ -126,16 +124,16 @@ impl BlockCache {
 
     #[inline]
     fn peek(&self, table_id: u64, offset: u32) -> Option<Arc<Block>> {
-        let key = cache_key(table_id, offset)?;
-        match self.sets.get(key) {
+        let key = self.key(table_id, offset)?;
+        match self.store.sets.get(key) {
             Some(Value::Block(block)) => Some(block),
-            _ => self.oversized.get(key),
+            _ => self.oversized.get(key.id),
         }
     }
 
     /// Returns true if the block is cached. Does not affect eviction order or statistics.
     pub fn contains(&self, table_id: u64, offset: u32) -> bool {
-        cache_key(table_id, offset).is_some_and(|key| self.sets.contains(key))
+        self.key(table_id, offset).is_some_and(|key| self.store.sets.contains(key))
     }
 
     /// Inserts a block.
@@ -145,36 +143,32 @@ impl BlockCache {
 
     /// Inserts a value from a blob file, unless the cache is full and this is its first recent miss.
     pub(crate) fn offer(&self, file: u64, offset: u32, block: &Arc<Block>) {
-        let Some(key) = cache_key(file, offset) else { return };
+        let Some(key) = self.key(file, offset) else { return };
         // Small values use up the slots before the bytes.
-        let has_room = self.used_bytes() < self.capacity() / 8 * 7 && self.sets.has_empty_slot(key);
-        if has_room || self.doorkeeper.admits(key) {
+        let has_room =
+            self.used_bytes() < self.capacity() / 8 * 7 && self.store.sets.has_empty_slot(key);
+        if has_room || self.store.doorkeeper.admits(key.id) {
             self.insert(file, offset, Arc::clone(block));
         }
     }
 
     fn insert_value(&self, table_id: u64, offset: u32, value: Value) {
-        if let Some(key) = cache_key(table_id, offset) {
+        if let Some(key) = self.key(table_id, offset) {
             if let Value::Block(block) = &value
-                && !self.budget.is_cacheable(block.byte_length())
+                && !self.store.budget.is_cacheable(block.byte_length())
             {
-                return self.oversized.insert(key, block);
+                return self.oversized.insert(key.id, block);
             }
-            self.sets.insert(key, value, self.capacity());
-            self.trim_shared_pool();
+            self.store.sets.insert(key, value, self.capacity());
+            self.store.trim_shared_pool();
         }
-    }
-
-    /// Limits the shared buffer pool to the capacity that cached blocks leave unused.
-    fn trim_shared_pool(&self) {
-        self.shared_pool.trim(self.capacity().saturating_sub(self.used_bytes()));
     }
 
     /// Returns a buffer for a block of `length` bytes, reusing that of an evicted block if
     /// possible. Its contents are unspecified. For a large block, returns an empty `Vec`.
     #[inline]
     pub(crate) fn take_buffer(&self, length: usize) -> Vec<u8> {
-        local_pool::take(length, || self.shared_pool.take())
+        local_pool::take(length, || self.store.shared_pool.take())
     }
 
     /// Evicts enough for `block_count` blocks that this thread is about to insert, but at most 1/16
@@ -182,7 +176,7 @@ impl BlockCache {
     pub(crate) fn make_room(&self, block_count: usize) {
         let capacity = self.capacity();
         let bytes = block_count * allocation_cost(BLOCK_BYTES_TYPICAL as usize);
-        self.sets.shrink(
+        self.store.sets.shrink(
             capacity - (bytes as u64).min(capacity / 16),
             block_count * SWEEPS_PER_BLOCK_MAX,
         );
@@ -191,9 +185,9 @@ impl BlockCache {
 
     /// Removes a block or an index partition.
     pub fn remove(&self, table_id: u64, offset: u32) {
-        let removed = cache_key(table_id, offset).and_then(|key| self.sets.remove(key));
+        let removed = self.key(table_id, offset).and_then(|key| self.store.sets.remove(key));
         if let Some(Value::Block(block)) = removed {
-            self.shared_pool.recycle(block);
+            self.store.shared_pool.recycle(block);
         }
     }
 
@@ -246,9 +240,9 @@ impl BlockCache {
         load: impl FnOnce() -> Result<Arc<T>, E>,
         into_value: fn(Arc<T>) -> Value,
     ) -> Result<Arc<T>, E> {
-        let Some(key) = cache_key(table_id, offset) else { return load() };
+        let Some(key) = self.key(table_id, offset) else { return load() };
         for _ in 0..WAITS_MAX {
-            let guard = self.loads.begin(key);
+            let guard = self.store.loads.begin(key.id);
             if let Some(cached_value) = lookup() {
                 return Ok(cached_value);
             }
@@ -263,7 +257,7 @@ impl BlockCache {
 
     /// Returns an index partition if it is cached.
     pub fn peek_partition(&self, table_id: u64, offset: u32) -> Option<Arc<Index>> {
-        match self.sets.get(cache_key(table_id, offset)?) {
+        match self.store.sets.get(self.key(table_id, offset)?) {
             Some(Value::Partition(index)) => Some(index),
             _ => None,
         }
@@ -281,22 +275,22 @@ impl BlockCache {
 
     /// Returns the heap usage of all cached values in bytes.
     pub fn used_bytes(&self) -> u64 {
-        self.sets.used()
+        self.store.sets.used()
     }
 
     /// Returns the heap usage of the pooled buffers from deleted tables in bytes.
     pub fn shared_pool_bytes(&self) -> u64 {
-        self.shared_pool.bytes()
+        self.store.shared_pool.bytes()
     }
 
     /// Returns the budget that determines the cache's capacity.
     pub(crate) fn budget(&self) -> &Arc<MemoryBudget> {
-        &self.budget
+        &self.store.budget
     }
 
     /// Returns the current capacity in bytes.
     pub fn capacity(&self) -> u64 {
-        self.capacity.load(Ordering::Relaxed)
+        self.store.capacity()
     }
 
     #[inline]
@@ -310,11 +304,11 @@ impl BlockCache {
     }
 }
 
-impl CapacityListener for BlockCache {
-    fn capacity_changed(&self, bytes: u64) {
-        self.capacity.store(bytes, Ordering::Relaxed);
-        self.sets.shrink(bytes, usize::MAX);
-        self.trim_shared_pool();
+impl Drop for BlockCache {
+    fn drop(&mut self) {
+        if self.namespace > 0 {
+            self.store.free_namespace(self.namespace);
+        }
     }
 }
 
@@ -384,7 +378,7 @@ mod tests {
         let fill = |table, value_bytes, count| {
             for offset in 0..count {
                 cache.insert(table, offset, block(value_bytes));
-                assert!(cache.used_bytes() + cache.shared_pool.bytes() <= cache.capacity());
+                assert!(cache.used_bytes() + cache.shared_pool_bytes() <= cache.capacity());
             }
         };
         let remove_table = |table| (0..200).for_each(|offset| cache.remove(table, offset));
@@ -392,7 +386,7 @@ mod tests {
         let (block_in_use, length) = (cache.get(1, 199).expect("fits"), block(4000).byte_length());
         remove_table(1);
         assert_eq!(
-            cache.shared_pool.bytes(),
+            cache.shared_pool_bytes(),
             199 * allocation_cost(length) as u64,
             "all buffers except the one in use must be pooled"
         );
@@ -404,12 +398,30 @@ mod tests {
         );
         // Blocks that are too large to reuse the pooled buffers displace them.
         fill(2, 100_000, 20);
-        assert!(cache.shared_pool.bytes() < 200_000);
+        assert!(cache.shared_pool_bytes() < 200_000);
         remove_table(2);
         fill(3, 4000, 150);
         remove_table(3);
         let _charge = budget.charge(MemoryCategory::Memtables, 900 << 10);
-        assert!((1..=cache.capacity()).contains(&cache.shared_pool.bytes()));
+        assert!((1..=cache.capacity()).contains(&cache.shared_pool_bytes()));
+    }
+
+    #[test]
+    fn views_keep_equal_keys_apart_and_leave_nothing_behind() {
+        let cache = BlockCache::new(MemoryBudget::new(4 << 20));
+        let views: Vec<_> = std::iter::from_fn(|| cache.new_view()).collect();
+        assert_eq!(views.len(), 127);
+        for (number, view) in views.iter().enumerate() {
+            (0..4).for_each(|offset| view.insert(1, offset, block(200 + number)));
+        }
+        let length = |view: &BlockCache, offset| view.get(1, offset).map(|it| it.byte_length());
+        let remaining = views.into_iter().enumerate().filter(|(number, _)| number % 2 == 0);
+        for (number, view) in remaining.collect::<Vec<_>>() {
+            let expected = Some(block(200 + number).byte_length());
+            assert!((0..4).all(|offset| length(&view, offset) == expected));
+            assert_eq!(length(&cache.new_view().expect("a view was dropped"), 0), None);
+        }
+        assert_eq!(cache.used_bytes(), 0);
     }
 
     #[test]

@@ -13,6 +13,11 @@
 //! cache lines of a set are fetched together, so a hit costs one CPU cache miss, where a table of
 //! pointers to entries costs two or three.
 //!
+//! Databases that share the table use the same keys, so each has a *namespace*. The namespace
+//! shifts a key's first set by an even distance, and the second set differs from the first in its
+//! lowest bit. The same key therefore has disjoint sets in any two namespaces, and a slot needs no
+//! room for the namespace.
+//!
 //! A reader pins the word with one atomic add, rechecks the key, clones the value's `Arc` and
 //! unpins the word. A pinned word is never cleared. Lookups take no locks. A thread that inserts or
 //! removes a key holds the stripe locks of both of the key's sets.
@@ -22,8 +27,8 @@
 //! pass, so a scan does not displace frequently read blocks.
 //!
 //! Invariants:
-//! 1. A lookup returns only a value that was inserted under that key. The value lives as long as
-//!    the returned reference.
+//! 1. A lookup returns only a value that was inserted under that key and namespace. The value lives
+//!    as long as the returned reference.
 //! 2. The total weight never exceeds the capacity passed to `insert`.
 //! 3. Every reference that is acquired is released (a loom model checks the counts).
 //!
@@ -59,6 +64,15 @@ const CLOCK_PASSES_MAX: usize = 5;
 
 /// The maximum number of sets, enough for 256 GiB of blocks.
 const SETS_MAX: u64 = 1 << 24;
+
+/// Identifies a cached value.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Key {
+    /// The part that is stored in the slot.
+    pub(super) id: u64,
+    /// Less than [`CacheSets::namespace_count`], or 0.
+    pub(super) namespace: usize,
+}
 
 /// A cached value.
 #[derive(Clone, Debug)]
@@ -237,16 +251,35 @@ impl CacheSets {
     }
 
     #[inline]
-    fn candidate_sets(&self, key: u64) -> (usize, usize) {
-        let product = u128::from(key ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f_u128;
+    fn candidate_sets(&self, key: Key) -> (usize, usize) {
+        let product = u128::from(key.id ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f_u128;
         let hash = product as u64 ^ (product >> 64) as u64;
         let mask = self.sets.len() - 1;
-        (hash as usize & mask, (hash >> 32) as usize & mask)
+        let first = (hash as usize).wrapping_add(2 * key.namespace) & mask;
+        (first, first ^ (((hash >> 32) as usize | 1) & mask))
+    }
+
+    /// Returns the number of distinct namespaces.
+    pub(super) fn namespace_count(&self) -> usize {
+        self.sets.len() / 2
+    }
+
+    /// Removes all values of a namespace, into which no thread may be inserting.
+    pub(super) fn remove_namespace(&self, namespace: usize) {
+        for (set_index, set) in self.sets.iter().enumerate() {
+            for way in 0..WAYS {
+                let key = Key { id: set.keys[way].load(Ordering::Relaxed), namespace };
+                let (first, second) = self.candidate_sets(key);
+                if set_index == first || set_index == second {
+                    self.remove(key);
+                }
+            }
+        }
     }
 
     /// Prefetches the first set of `key`.
     #[inline]
-    pub(super) fn prefetch(&self, key: u64) {
+    pub(super) fn prefetch(&self, key: Key) {
         let set = &self.sets[self.candidate_sets(key).0];
         prefetch(set.keys.as_ptr().cast());
         prefetch(set.words.as_ptr().cast());
@@ -255,10 +288,10 @@ impl CacheSets {
     /// Prefetches the value of `key`, if present. The address is never dereferenced, so the value
     /// may be evicted concurrently.
     #[inline]
-    pub(super) fn prefetch_value(&self, key: u64) {
+    pub(super) fn prefetch_value(&self, key: Key) {
         let (first, second) = self.candidate_sets(key);
         for set in [first, second].map(|set| &self.sets[set]) {
-            if let Some(way) = set.slot_of(key) {
+            if let Some(way) = set.slot_of(key.id) {
                 return set.prefetch_value(way);
             }
         }
@@ -266,26 +299,26 @@ impl CacheSets {
 
     /// Returns the value of `key` and counts a use.
     #[inline]
-    pub(super) fn get(&self, key: u64) -> Option<Value> {
+    pub(super) fn get(&self, key: Key) -> Option<Value> {
         let (first, second) = self.candidate_sets(key);
-        self.sets[first].find(key).or_else(|| self.sets[second].find(key))
+        self.sets[first].find(key.id).or_else(|| self.sets[second].find(key.id))
     }
 
     /// Returns true if `key` is present. Does not count as a use.
-    pub(super) fn contains(&self, key: u64) -> bool {
+    pub(super) fn contains(&self, key: Key) -> bool {
         let (first, second) = self.candidate_sets(key);
-        [first, second].iter().any(|&set| self.sets[set].slot_of(key).is_some())
+        [first, second].iter().any(|&set| self.sets[set].slot_of(key.id).is_some())
     }
 
     /// Returns true if inserting `key` would find an empty slot.
-    pub(super) fn has_empty_slot(&self, key: u64) -> bool {
+    pub(super) fn has_empty_slot(&self, key: Key) -> bool {
         let (first, second) = self.candidate_sets(key);
         [first, second].iter().any(|&set| self.sets[set].empty_slot().is_some())
     }
 
     /// Inserts a value, evicting others to make room. Does nothing if the key is already present or
     /// the value's weight exceeds `capacity`.
-    pub(super) fn insert(&self, key: u64, value: Value, capacity: u64) {
+    pub(super) fn insert(&self, key: Key, value: Value, capacity: u64) {
         let weight = (self.weigh)(&value);
         if !self.reserve(weight, capacity) {
             return;
@@ -295,15 +328,15 @@ impl CacheSets {
         {
             let _locks = self.lock_both(first, second);
             let (first, second) = (&self.sets[first], &self.sets[second]);
-            if first.slot_of(key).or_else(|| second.slot_of(key)).is_some() {
+            if first.slot_of(key.id).or_else(|| second.slot_of(key.id)).is_some() {
                 freed_weight = weight;
             } else if let Some(way) = first.empty_slot() {
-                first.fill(way, key, value);
+                first.fill(way, key.id, value);
             } else if let Some(way) = second.empty_slot() {
-                second.fill(way, key, value);
+                second.fill(way, key.id, value);
             } else if let Some((set, way, old)) = self.evict_least_used(first, second) {
                 freed_weight = (self.weigh)(&old);
-                set.fill(way, key, value);
+                set.fill(way, key.id, value);
             } else {
                 // Concurrent readers prevented an eviction, so skip the insert.
                 freed_weight = weight;
@@ -313,14 +346,14 @@ impl CacheSets {
     }
 
     /// Removes `key` and returns its value.
-    pub(super) fn remove(&self, key: u64) -> Option<Value> {
+    pub(super) fn remove(&self, key: Key) -> Option<Value> {
         let (first, second) = self.candidate_sets(key);
         if !self.contains(key) {
             return None;
         }
         let _locks = self.lock_both(first, second);
         for set in [first, second].map(|set| &self.sets[set]) {
-            while let Some(way) = set.slot_of(key) {
+            while let Some(way) = set.slot_of(key.id) {
                 match set.clear(way, set.words[way].load(Ordering::Relaxed)) {
                     Some(value) => {
                         self.used.fetch_sub((self.weigh)(&value), Ordering::Relaxed);
@@ -509,6 +542,10 @@ mod loom_models {
     use crate::format::block::BlockBuilder;
     use loom::thread;
 
+    fn key(id: u64) -> Key {
+        Key { id, namespace: 0 }
+    }
+
     fn block(byte: u8) -> Arc<Block> {
         let mut builder = BlockBuilder::new();
         builder.add(&[byte], 1, Tag::new(1, Kind::Put), &[byte]);
@@ -525,11 +562,11 @@ mod loom_models {
         check("readers and an eviction leave no reference", 3, move || {
             let (old, new) = (Arc::clone(&models.0), Arc::clone(&models.1));
             let sets = Arc::new(CacheSets::new(1, |_| 1));
-            sets.insert(1, Value::Block(Arc::clone(&old)), 1);
+            sets.insert(key(1), Value::Block(Arc::clone(&old)), 1);
             let reader = {
                 let (sets, old, new) = (Arc::clone(&sets), Arc::clone(&old), Arc::clone(&new));
                 thread::spawn(move || {
-                    for (key, block) in [(1, &old), (2, &new)] {
+                    for (key, block) in [(key(1), &old), (key(2), &new)] {
                         match sets.get(key) {
                             Some(Value::Block(found)) => assert!(Arc::ptr_eq(&found, block)),
                             Some(Value::Partition(_)) => panic!("no partition was inserted"),
@@ -538,7 +575,7 @@ mod loom_models {
                     }
                 })
             };
-            sets.insert(2, Value::Block(Arc::clone(&new)), 1);
+            sets.insert(key(2), Value::Block(Arc::clone(&new)), 1);
             reader.join().expect("the reader thread panicked");
             assert!(sets.used() <= 1);
             drop(sets);
