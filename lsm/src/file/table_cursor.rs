@@ -274,7 +274,8 @@ impl TableCursor {
     /// Selects the block that may contain `key`, without reading it. Returns false if `key` is past
     /// the last block.
     fn find_block(&mut self, key: &[u8]) -> Result<bool> {
-        let Some(mut position) = self.table.top_index().search(key) else { return Ok(false) };
+        let position = self.table.with_top_index(|index| index.search(key))?;
+        let Some(mut position) = position else { return Ok(false) };
         if self.table.is_partitioned() {
             self.open_partition(position)?;
             match self.index().search(key) {
@@ -296,7 +297,7 @@ impl TableCursor {
 
     fn find_last_block(&mut self) -> Result<()> {
         if self.table.is_partitioned() {
-            self.open_partition(self.table.top_index().count() - 1)?;
+            self.open_partition(self.table.with_top_index(Index::count)? - 1)?;
         }
         self.block_index = self.index().count() - 1;
         Ok(())
@@ -309,7 +310,7 @@ impl TableCursor {
             return Ok(true);
         }
         match self.partition {
-            Some((number, _)) if number + 1 < self.table.top_index().count() => {
+            Some((number, _)) if number + 1 < self.table.with_top_index(Index::count)? => {
                 self.open_partition(number + 1)?;
                 self.block_index = 0;
                 Ok(true)

@@ -4,7 +4,8 @@
 //! Opening a table reads its *tail* (filter, index, properties and footer) in one request and keeps
 //! it in memory. The filter and index are used in place, without decoding. A point read of a cached
 //! block is an index search, a cache lookup and a block search. It does not allocate, and the value
-//! it returns is a slice of the cached block.
+//! it returns is a slice of the cached block. If the memory budget has no room for the tail, its
+//! parts go through the block cache instead (see the `metadata` module).
 //!
 //! Guarantees:
 //! 1. Every byte that is used has passed a checksum that covers the table id and the offset.
@@ -16,6 +17,7 @@
 pub(in crate::file) mod buffer_pool;
 mod corrupt_blocks;
 mod large;
+mod metadata;
 mod tail;
 mod verify;
 
@@ -34,7 +36,6 @@ use crate::file::drop_behind::DropBehind;
 use crate::file::table_cursor::{TableCursor, TableCursorOptions};
 use crate::format::block::{Block, frame};
 use crate::format::compression::{BLOCK_BYTES_MAX, declared_bytes, decompress};
-use crate::format::filter::Filter;
 use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::Index;
 use crate::format::properties::Properties;
@@ -47,6 +48,7 @@ use crate::mem::cache::BlockCache;
 use buffer_pool::{recycle_buffer, take_buffer, with_scratch};
 use corrupt_blocks::CorruptBlocks;
 pub(crate) use corrupt_blocks::KeyBounds;
+use metadata::{LoadedMetadata, Metadata};
 use std::path::Path;
 use std::sync::Arc;
 use tail::Tail;
@@ -77,9 +79,8 @@ pub struct TableReader {
     /// For an ingested table, the global sequence number of its entries, which are stored with
     /// sequence number 0.
     global_sequence: Option<SequenceNumber>,
-    filter: Filter,
-    top_index: Index,
-    is_partitioned: bool,
+    metadata: Metadata,
+    has_stored_partitions: bool,
     data_end: u64,
     properties: Properties,
     cache: Arc<BlockCache>,
@@ -145,28 +146,7 @@ impl TableReader {
         let corrupt_at =
             |offset: u64| move |detail: String| Error::corruption(path, offset, detail);
 
-        let filter = if footer.filter.is_empty() {
-            Filter::none()
-        } else {
-            let range = tail.metadata_block(&footer, &footer.filter, path)?;
-            Filter::parse(Arc::clone(&tail.bytes), range)
-                .map_err(corrupt_at(footer.filter.start))?
-        };
-        let range = tail.metadata_block(&footer, &footer.index, path)?;
-        let (filter, index_buffer, range) = match purpose {
-            OpenPurpose::General => (filter, Arc::clone(&tail.bytes), range),
-            OpenPurpose::Compaction(_) => {
-                let index = &tail.bytes[range];
-                (Filter::none(), Arc::new(AlignedBuffer::copy_of(index)), 0..index.len())
-            }
-        };
-        let indexed_range = if footer.partitioned {
-            footer.data_end..footer.tail_offset
-        } else {
-            0..footer.data_end
-        };
-        let top_index = Index::parse(Arc::clone(&index_buffer), range, indexed_range)
-            .map_err(corrupt_at(footer.index.start))?;
+        let loaded = LoadedMetadata::parse(&tail, &footer, path)?;
         let range = tail.metadata_block(&footer, &footer.properties, path)?;
         let mut properties =
             Properties::decode(&tail.bytes[range]).map_err(corrupt_at(footer.properties.start))?;
@@ -176,8 +156,19 @@ impl TableReader {
             properties.info = properties.info.ingested_as(info.table_id, ingested.sequence);
         }
 
-        let bytes = index_buffer.capacity() + filter.heap_bytes() + top_index.heap_bytes();
-        let bytes = bytes + size_of::<TableReader>();
+        let metadata = match purpose {
+            OpenPurpose::Compaction(_) => Metadata::Pinned(loaded.without_filter()),
+            OpenPurpose::General if budget.can_pin_metadata(loaded.heap_bytes() as u64) => {
+                Metadata::Pinned(loaded)
+            }
+            OpenPurpose::General => Metadata::Paged(footer.clone()),
+        };
+        let pinned_bytes = match &metadata {
+            Metadata::Pinned(pinned) => pinned.heap_bytes(),
+            Metadata::Paged(_) => 0,
+        };
+        let key_bytes = properties.info.smallest.len() + properties.info.largest.len();
+        let bytes = size_of::<TableReader>() + key_bytes + pinned_bytes;
         Ok(Arc::new(TableReader {
             disk: Arc::clone(disk),
             read_unit: file.read_unit() as u64,
@@ -186,9 +177,8 @@ impl TableReader {
             table_id: info.table_id,
             checksum_context: info.checksum_context(),
             global_sequence: info.ingested.map(|ingested| ingested.sequence),
-            filter,
-            top_index,
-            is_partitioned: footer.partitioned,
+            metadata,
+            has_stored_partitions: footer.partitioned,
             data_end: footer.data_end,
             properties,
             cache,
@@ -246,19 +236,26 @@ impl TableReader {
     /// Prefetches the part of the index that a search for `key` will read into the CPU cache.
     #[inline]
     pub(crate) fn prefetch_index(&self, key: &[u8]) {
-        self.top_index.prefetch(key);
+        if let Metadata::Pinned(pinned) = &self.metadata {
+            pinned.top_index.prefetch(key);
+        }
     }
 
     /// Prefetches the filter's cache line that [`may_contain`](Self::may_contain) will read.
     #[inline]
     pub fn prefetch_filter(&self, hash: u64) {
-        self.filter.prefetch(hash);
+        if let Metadata::Pinned(pinned) = &self.metadata {
+            pinned.filter.prefetch(hash);
+        }
     }
 
     /// Queries the filter. Returns false only if the table has no key with this hash.
     #[inline]
     pub fn may_contain(&self, hash: u64) -> bool {
-        self.filter.may_contain(hash)
+        match &self.metadata {
+            Metadata::Pinned(pinned) => pinned.filter.may_contain(hash),
+            Metadata::Paged(footer) => self.paged_filter_may_contain(footer, hash),
+        }
     }
 
     /// Queries the filter for the prefix shared by all keys within `bounds`. Returns false only if
@@ -266,7 +263,7 @@ impl TableReader {
     pub fn may_contain_range(&self, bounds: &Bounds) -> bool {
         let Some(length) = self.properties.prefix_bytes else { return true };
         let Some(prefix) = bounds.prefix(usize::from(length)) else { return true };
-        let may_contain = self.filter.may_contain(prefix_hash(prefix));
+        let may_contain = self.may_contain(prefix_hash(prefix));
         if !may_contain {
             perf::count(|counts| counts.prefix_negatives += 1);
         }
@@ -297,15 +294,16 @@ impl TableReader {
     /// [`Error::Io`] or [`Error::Corruption`] from loading an index partition.
     #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Option<BlockHandle>> {
-        let Some(position) = self.top_index.search(key) else { return Ok(None) };
-        if self.is_partitioned {
-            return self.locate_in_partition(position, key);
+        if self.is_partitioned() {
+            return self.locate_in_partition(key);
         }
-        Ok(Some(self.top_index.handle(position)))
+        let index = self.top_index();
+        Ok(index.search(key).map(|position| index.handle(position)))
     }
 
     #[cold]
-    fn locate_in_partition(&self, number: usize, key: &[u8]) -> Result<Option<BlockHandle>> {
+    fn locate_in_partition(&self, key: &[u8]) -> Result<Option<BlockHandle>> {
+        let Some(number) = self.with_top_index(|top| top.search(key))? else { return Ok(None) };
         let partition = self.partition(number)?;
         Ok(partition.search(key).map(|position| partition.handle(position)))
     }
@@ -527,32 +525,20 @@ impl TableReader {
         })
     }
 
-    /// Returns a partition of a two-level index, through the block cache.
-    pub(crate) fn partition(&self, number: usize) -> Result<Arc<Index>> {
-        let handle = self.top_index.handle(number);
-        self.cache.get_or_load_partition(self.table_id, handle.offset, || {
-            self.with_stored_block(handle, |stored| {
-                let (_, payload) =
-                    frame::open(self.checksum_context, u64::from(handle.offset), stored)
-                        .map_err(|detail| self.corruption(handle, detail))?;
-                let bytes = Arc::new(AlignedBuffer::copy_of(payload));
-                let range = 0..payload.len();
-                Index::parse(bytes, range, 0..self.data_end)
-                    .map(Arc::new)
-                    .map_err(|detail| self.corruption(handle, detail))
-            })
-        })
-    }
-
     /// Estimates the fraction of the table's blocks that are cached, from 0 to 1. Compaction uses
     /// this to predict whether its output will be read.
     pub fn cached_fraction(&self) -> f64 {
+        self.with_cached_top_index(|top_index| self.sample_cached_fraction(top_index))
+            .unwrap_or(0.0)
+    }
+
+    fn sample_cached_fraction(&self, top_index: &Index) -> f64 {
         let is_cached = |handle: BlockHandle| self.cache.contains(self.table_id, handle.offset);
         let (mut sampled_count, mut cached_count) = (0u32, 0u32);
-        let step = (self.top_index.count() / SAMPLE_BLOCK_COUNT).max(1);
-        for i in (0..self.top_index.count()).step_by(step) {
-            let handle = self.top_index.handle(i);
-            let is_hit = match self.is_partitioned {
+        let step = (top_index.count() / SAMPLE_BLOCK_COUNT).max(1);
+        for i in (0..top_index.count()).step_by(step) {
+            let handle = top_index.handle(i);
+            let is_hit = match self.is_partitioned() {
                 false => is_cached(handle),
                 // If a partition is not cached, assume that its blocks are not being read either.
                 true => self
@@ -569,9 +555,14 @@ impl TableReader {
     /// Evicts all of this table's blocks and index partitions from the cache. Called before the
     /// file is deleted.
     pub fn evict_blocks(&self) {
-        for i in 0..self.top_index.count() {
-            let handle = self.top_index.handle(i);
-            if self.is_partitioned
+        self.with_cached_top_index(|top_index| self.evict_indexed_blocks(top_index));
+        self.evict_paged_metadata();
+    }
+
+    fn evict_indexed_blocks(&self, top_index: &Index) {
+        for i in 0..top_index.count() {
+            let handle = top_index.handle(i);
+            if self.is_partitioned()
                 && let Some(partition) = self.cache.peek_partition(self.table_id, handle.offset)
             {
                 let handles = (0..partition.count()).map(|block| partition.handle(block));
@@ -579,14 +570,6 @@ impl TableReader {
             }
             self.cache.remove(self.table_id, handle.offset);
         }
-    }
-
-    pub(crate) fn top_index(&self) -> &Index {
-        &self.top_index
-    }
-
-    pub(crate) fn is_partitioned(&self) -> bool {
-        self.is_partitioned
     }
 
     /// Returns the file offset at which the data blocks end.

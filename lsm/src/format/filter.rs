@@ -15,6 +15,7 @@
 
 mod blocked;
 mod hashes;
+mod pages;
 mod standard;
 
 use crate::base::options::FilterPolicy;
@@ -22,6 +23,7 @@ use crate::base::planted::{Bug, planted};
 use crate::io::AlignedBuffer;
 use blocked::Blocked;
 pub use hashes::Hashes;
+pub use pages::FilterPages;
 use standard::Standard;
 use std::ops::Range;
 use std::sync::Arc;

@@ -26,8 +26,10 @@
 //! Invariant: once `parse` has succeeded, no search reads out of bounds, regardless of the input.
 
 mod builder;
+mod slices;
 
 pub use builder::{BuiltIndex, IndexBuilder, separator};
+pub use slices::IndexSlices;
 
 use crate::base::key::abbreviated_key;
 use crate::base::prefetch::prefetch;
@@ -180,6 +182,13 @@ impl Index {
             model.error = model.error.max(model.position(self.head(i)).abs_diff(i));
         }
         (model.error <= MODEL_ERROR_MAX && model.error * 4 < self.count).then_some(model)
+    }
+
+    /// Moves the index into a buffer of its own, which releases a shared one.
+    pub fn into_own_buffer(self) -> Index {
+        let end = self.separators_offset + self.separators_length;
+        let bytes = Arc::new(AlignedBuffer::copy_of(&self.bytes[self.start..end]));
+        Index { bytes, start: 0, separators_offset: self.separators_offset - self.start, ..self }
     }
 
     /// Returns the number of entries, which is at least 1.

@@ -13,3 +13,4 @@ pub mod index;
 pub mod log;
 pub mod properties;
 pub mod table_info;
+pub mod tail_summary;

@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 pub enum MemoryCategory {
     /// Memtables and their arenas.
     Memtables = 0,
-    /// Filters and indexes of open tables.
+    /// Pinned filters and indexes, the key ranges of tables, and range tombstones.
     TableMetadata = 1,
     /// Buffers of flushes and compactions, and blocks in use that are too large to cache.
     Jobs = 2,
@@ -34,6 +34,8 @@ const RESIZE_STEP_DIVISOR: u64 = 128;
 /// Compactions of huge values run concurrently while their buffers fit in the limit divided by
 /// this.
 const HUGE_VALUE_DIVISOR: u64 = 4;
+/// Filters and indexes may always pin the limit divided by this.
+const PINNED_METADATA_MIN_DIVISOR: u64 = 4;
 /// Blocks up to this size are cached under any limit.
 const CACHEABLE_BYTES_MIN: u64 = 1 << 20;
 
@@ -86,6 +88,17 @@ impl MemoryBudget {
         let charged =
             self.used_bytes.iter().map(|used_bytes| used_bytes.load(Ordering::Relaxed)).sum();
         self.limit.saturating_sub(charged).max(self.limit / CACHE_MIN_DIVISOR)
+    }
+
+    /// Returns true if a table may keep `bytes` of filter and index in memory for as long as it
+    /// exists. Table metadata may take 3/4 of what memtables and jobs leave, and at least 1/4 of the
+    /// limit.
+    pub(crate) fn can_pin_metadata(&self, bytes: u64) -> bool {
+        let reserved_bytes =
+            self.used_bytes(MemoryCategory::Memtables) + self.used_bytes(MemoryCategory::Jobs);
+        let share = self.limit.saturating_sub(reserved_bytes) / 4 * 3;
+        self.used_bytes(MemoryCategory::TableMetadata) + bytes
+            <= share.max(self.limit / PINNED_METADATA_MIN_DIVISOR)
     }
 
     /// Returns true if a block of `bytes` may be cached. A larger one would evict too many others.

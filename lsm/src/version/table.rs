@@ -19,7 +19,7 @@ use crate::file::table_cursor::{ReadAhead, TableCursor, TableCursorOptions};
 use crate::file::table_reader::{KeyBounds, OpenPurpose, TableReader};
 use crate::format::table_info::TableInfo;
 use crate::io::{Advice, Disk};
-use crate::mem::budget::MemoryBudget;
+use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use std::fmt;
 use std::path::PathBuf;
@@ -81,12 +81,16 @@ pub struct Table {
     /// Opening the file has failed because it is corrupt.
     is_unreadable: AtomicBool,
     is_much_deleted: AtomicBool,
+    /// Accounts for the handle and its key range, which can have 128 KiB.
+    _charge: Charge,
 }
 
 impl Table {
     /// Creates a handle from the table's manifest metadata, without opening the file.
     pub fn new(info: TableInfo, context: Arc<TableContext>) -> Table {
+        let bytes = size_of::<Table>() + info.smallest.len() + info.largest.len();
         Table {
+            _charge: context.budget.charge(MemoryCategory::TableMetadata, bytes as u64),
             info,
             context,
             reader: OnceLock::new(),

@@ -19,16 +19,17 @@ fn current_entry(cursor: &TableCursor) -> Option<Entry> {
     })
 }
 
-/// Returns test tables as (expected contents, table, whether to use direct I/O).
-fn fixtures() -> Vec<(Model, Fixture, bool)> {
+/// Returns test tables with their expected contents. The last ones have a paged index.
+fn tables() -> Vec<(Model, Arc<TableReader>)> {
     let mut cases = Vec::new();
-    for seed in 0..6u64 {
+    for seed in 0..9u64 {
         let model = random_model(&mut Random::new(seed), 1500);
         let compression =
             [Compression::None, Compression::Lz4, STRONGEST_COMPRESSION][seed as usize % 3];
         let flat_index_max = if seed % 2 == 0 { usize::MAX } else { 400 };
         let fixture = Fixture::new(&model, spec(compression, FilterPolicy::None), flat_index_max);
-        cases.push((model, fixture, seed % 4 < 2));
+        let open = if seed < 6 { Fixture::open } else { Fixture::open_paged };
+        cases.push((model, open(&fixture, seed % 4 < 2).expect("opens")));
     }
     cases
 }
@@ -43,9 +44,8 @@ const READ_AHEADS: [ReadAhead; 4] = [
 
 #[test]
 fn forward_and_reverse_scans_match_the_model() {
-    for (model, fixture, direct) in fixtures() {
+    for (model, table) in tables() {
         let expected = entries(&model);
-        let table = fixture.open(direct).expect("opens");
         for read_ahead in READ_AHEADS {
             for fill_cache in [false, true] {
                 let mut cursor = table.cursor(TableCursorOptions { fill_cache, read_ahead });
@@ -71,9 +71,8 @@ fn forward_and_reverse_scans_match_the_model() {
 
 #[test]
 fn seeks_match_the_model() {
-    for (seed, (model, fixture, direct)) in fixtures().into_iter().enumerate() {
+    for (seed, (model, table)) in tables().into_iter().enumerate() {
         let expected = entries(&model);
-        let table = fixture.open(direct).expect("opens");
         let mut random = Random::new(seed as u64);
         for read_ahead in READ_AHEADS {
             let mut cursor = table.cursor(TableCursorOptions { fill_cache: true, read_ahead });

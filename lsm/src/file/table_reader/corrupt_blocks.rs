@@ -53,7 +53,11 @@ impl TableReader {
 
     /// Returns bounds on the keys of the data block at `offset`, from the separators around it.
     fn data_block_range(&self, offset: u64) -> Option<KeyBounds> {
-        let (info, top) = (&self.properties.info, &self.top_index);
+        self.with_top_index(|top| self.find_data_block(top, offset)).ok()?
+    }
+
+    fn find_data_block(&self, top: &Index, offset: u64) -> Option<KeyBounds> {
+        let info = &self.properties.info;
         let find = |index: &Index, mut lower: Vec<u8>| {
             let position =
                 (0..index.count()).find(|i| u64::from(index.handle(*i).offset) == offset)?;
@@ -62,7 +66,7 @@ impl TableReader {
             }
             Some((lower, index.separator_key(position).min(info.largest.clone())))
         };
-        if !self.is_partitioned {
+        if !self.is_partitioned() {
             return find(top, info.smallest.clone());
         }
         (0..top.count()).find_map(|number| {

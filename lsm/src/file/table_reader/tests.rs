@@ -62,6 +62,12 @@ impl Fixture {
         TableReader::open(&self.disk, path(), &self.info, direct, cache, &self.budget)
     }
 
+    /// Opens the table while the budget has no room for its filter and index.
+    pub(crate) fn open_paged(&self, direct: bool) -> Result<Arc<TableReader>> {
+        let _other_tables = self.budget.charge(MemoryCategory::TableMetadata, self.budget.limit());
+        self.open(direct)
+    }
+
     /// Returns a fixture with the same `info` whose file contains `bytes`.
     fn with_bytes(&self, bytes: &[u8]) -> Fixture {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
@@ -122,10 +128,13 @@ fn point_reads_match_the_model() {
     for (seed, (compression, filter)) in CONFIGURATIONS.into_iter().enumerate() {
         let mut random = Random::new(seed as u64);
         let model = random_model(&mut random, 3000);
-        for flat_index_max in [usize::MAX, 300] {
+        for (flat_index_max, is_paged) in
+            [(usize::MAX, false), (usize::MAX, true), (300, false), (300, true)]
+        {
             let fixture = Fixture::new(&model, spec(compression, filter), flat_index_max);
-            let table = fixture.open(seed % 2 == 0).expect("opens");
-            assert_eq!(table.is_partitioned(), flat_index_max == 300);
+            let open = if is_paged { Fixture::open_paged } else { Fixture::open };
+            let table = open(&fixture, seed % 2 == 0).expect("opens");
+            assert_eq!(table.is_partitioned(), is_paged || flat_index_max == 300);
             assert_eq!(
                 TableReader::info_from_file(&fixture.disk, path()).ok().as_ref(),
                 Some(&fixture.info)
@@ -165,6 +174,8 @@ fn point_reads_match_the_model() {
             }
             assert!(hit_count > 200, "only {hit_count} keys were found");
             assert!(fixture.cache.hits() > 0 && fixture.cache.misses() > 0);
+            table.evict_blocks();
+            assert_eq!(fixture.cache.used_bytes(), 0);
             drop(table);
             assert_eq!(fixture.budget.used_bytes(MemoryCategory::TableMetadata), 0);
         }
@@ -174,7 +185,10 @@ fn point_reads_match_the_model() {
 /// Reads the table by point reads, a scan and `verify`. Returns any error, and panics on a wrong
 /// result.
 fn read_all(fixture: &Fixture, model: &Model, key_step: usize) -> Result<()> {
-    let table = fixture.open(false)?;
+    read_table(&fixture.open(false)?, model, key_step)
+}
+
+fn read_table(table: &Arc<TableReader>, model: &Model, key_step: usize) -> Result<()> {
     let mut result = Ok(());
     for ((key, _), _) in model.iter().step_by(key_step) {
         let hash = key_hash(key);
@@ -229,6 +243,42 @@ fn bit_flips_are_detected_or_harmless() {
         assert!(harmless < 64, "{harmless} bit flips were not detected");
     }
     assert!(detected > 5000, "only {detected} flips were detected");
+}
+
+#[test]
+fn paged_filter_gives_the_answers_of_the_pinned_one() {
+    let model = random_model(&mut Random::new(4), 20_000);
+    let blocked = FilterPolicy::Blocked { bits: 10 };
+    let fixture = Fixture::new(&model, spec(Compression::None, blocked), usize::MAX);
+    let (pinned, paged) = (fixture.open(false).expect("opens"), fixture.open_paged(true));
+    let paged = paged.expect("opens");
+    assert!(paged.metadata_bytes() < 1000 && pinned.metadata_bytes() > 30_000);
+    for hash in (0..20_000u32).map(|number| key_hash(&number.to_be_bytes())) {
+        assert_eq!(paged.may_contain(hash), pinned.may_contain(hash));
+    }
+    assert!(paged.with_top_index(Index::count).expect("intact") > 5);
+    read_table(&paged, &model, 1).expect("intact");
+}
+
+#[test]
+fn bit_flips_in_paged_metadata_never_cause_wrong_results() {
+    let model = random_model(&mut Random::new(5), 100);
+    let blocked = FilterPolicy::Blocked { bits: 10 };
+    let intact = Fixture::new(&model, spec(Compression::None, blocked), usize::MAX);
+    let bytes = intact.bytes();
+    let tail = Tail::read(&**intact.open(false).expect("opens").file(), 0, bytes.len() as u64);
+    let footer = tail.and_then(|tail| tail.footer(path())).expect("intact");
+    for offset in footer.filter.start..footer.index.end {
+        let fixture = intact.with_bytes(&bytes);
+        let table = fixture.open_paged(false).expect("opens");
+        // With the summary cached, only the checksums of the pieces can detect the damage.
+        table.with_top_index(|_| ()).expect("intact");
+        let mode = OpenMode { exclusive: false, ..OpenMode::CREATE };
+        let file = fixture.disk.open(path(), mode).expect("opens");
+        write_full(&*file, offset, &[!bytes[offset as usize]], false).expect("written");
+        assert!(matches!(read_table(&table, &model, 1), Err(Error::Corruption { .. })));
+        assert!(!table.corrupt_ranges().is_empty());
+    }
 }
 
 #[test]

@@ -1,12 +1,14 @@
 //! Full verification of a table. Reads every block and cross-checks it against the index, filter
 //! and properties.
 
+use super::metadata::{LoadedMetadata, Metadata};
 use super::{BlockHandle, TableReader};
 use crate::base::error::Result;
 use crate::base::hash::{key_hash, prefix_hash};
 use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag};
 use crate::file::table_cursor::stream::Stream;
 use crate::format::block::{BlockPosition, fingerprint};
+use crate::format::filter::Filter;
 use crate::format::index::Index;
 
 /// Size of each read.
@@ -28,6 +30,7 @@ pub struct TableCheck {
 /// Verification state that is carried from one block to the next.
 struct Verifier<'a> {
     table: &'a TableReader,
+    filter: &'a Filter,
     stream: Stream,
     /// The previous block's buffer, kept for reuse.
     spare_buffer: Vec<u8>,
@@ -48,8 +51,13 @@ struct Verifier<'a> {
 }
 
 pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
+    let LoadedMetadata { filter, top_index } = match &table.metadata {
+        Metadata::Pinned(pinned) => pinned,
+        Metadata::Paged(footer) => &table.load_metadata(footer)?,
+    };
     let mut verifier = Verifier {
         table,
+        filter,
         stream: Stream::open(table, CHUNK_BYTES)?,
         spare_buffer: Vec::new(),
         hashes: Vec::new(),
@@ -62,20 +70,20 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
         last_separator: None,
         last_block_end: 0,
     };
-    if table.is_partitioned {
-        for number in 0..table.top_index.count() {
-            let partition = table.partition(number)?;
+    if table.has_stored_partitions {
+        for number in 0..top_index.count() {
+            let partition = table.read_partition(top_index.handle(number))?;
             verifier.verify_index(&partition)?;
-            if verifier.last_separator.as_ref() != Some(&table.top_index.separator_key(number)) {
+            if verifier.last_separator.as_ref() != Some(&top_index.separator_key(number)) {
                 let detail = format!(
                     "the last separator of index partition {number} does not match the top-level \
                      index"
                 );
-                return Err(table.corruption(table.top_index.handle(number), detail));
+                return Err(table.corruption(top_index.handle(number), detail));
             }
         }
     } else {
-        verifier.verify_index(&table.top_index)?;
+        verifier.verify_index(top_index)?;
     }
     let info = &table.properties.info;
     let totals = &verifier.totals;
@@ -91,14 +99,14 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
         let detail = format!("the blocks contain {totals:?}, but the properties record {info:?}");
         return Err(table.corruption(BlockHandle { offset: 0, bytes: 0 }, detail));
     }
-    verify_padding(table)?;
+    verify_padding(table, top_index)?;
     Ok(verifier.totals)
 }
 
 /// Checks that the padding before the tail is all zeros. No checksum covers it. Other bytes there
 /// are harmless, but show that the file was modified.
-fn verify_padding(table: &TableReader) -> Result<()> {
-    let last = table.top_index.handle(table.top_index.count() - 1);
+fn verify_padding(table: &TableReader, top_index: &Index) -> Result<()> {
+    let last = top_index.handle(top_index.count() - 1);
     let Some(bytes) = table.properties.info.tail_offset.checked_sub(last.end()) else {
         return Err(table.corruption(last, "the last block overlaps the table's tail".to_owned()));
     };
@@ -168,12 +176,12 @@ impl Verifier<'_> {
             let prefix = table.properties.prefix_bytes.and_then(|n| key.get(..usize::from(n)));
             if let Some(prefix) = prefix
                 && !self.last_key.starts_with(prefix)
-                && !table.may_contain(prefix_hash(prefix))
+                && !self.filter.may_contain(prefix_hash(prefix))
             {
                 return corrupt("key prefix is missing from the filter");
             }
             let hash = key_hash(key);
-            table.prefetch_filter(hash);
+            self.filter.prefetch(hash);
             self.hashes.push(hash);
             self.totals.entries += 1;
             let (min, max) = self.sequence_range;
@@ -193,7 +201,7 @@ impl Verifier<'_> {
         for (index, hash) in self.hashes.drain(..).enumerate() {
             let corrupt =
                 |problem: &str| Err(table.corruption(handle, format!("entry {index}: {problem}")));
-            if !table.may_contain(hash) {
+            if !self.filter.may_contain(hash) {
                 return corrupt("key is missing from the filter");
             }
             // The block is known to be sorted, so only a wrong fingerprint could still make a point

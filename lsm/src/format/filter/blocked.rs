@@ -39,7 +39,7 @@ pub(super) fn probes(bits_per_key: u8) -> u8 {
 
 /// Returns the index of the cache line for `hash`.
 #[inline]
-fn line_of(hash: u64, lines: u32) -> usize {
+pub(super) fn line_of(hash: u64, lines: u32) -> usize {
     (((hash >> 32) * u64::from(lines)) >> 32) as usize
 }
 
@@ -106,6 +106,11 @@ impl Blocked {
         Ok(Blocked { bytes, start: range.start, lines, probes, avx2 })
     }
 
+    /// Returns the filter bits and the number of probes per key.
+    pub(super) fn bits_and_probes(&self) -> (&[u8], u8) {
+        (&self.bytes[self.start..][..self.lines as usize * LINE_BYTES], self.probes)
+    }
+
     #[inline]
     fn line(&self, hash: u64) -> *const u8 {
         // SAFETY: `parse` was given `lines` whole lines within `bytes`, and `line_of` returns less
@@ -134,7 +139,7 @@ impl Blocked {
 }
 
 #[inline]
-fn probe_scalar(line: &[u8; LINE_BYTES], mut mixed: u32, probes: u8) -> bool {
+pub(super) fn probe_scalar(line: &[u8; LINE_BYTES], mut mixed: u32, probes: u8) -> bool {
     (0..probes).all(|_| {
         mixed = mixed.wrapping_mul(MULTIPLIER);
         let bit = (mixed >> 23) as usize;

@@ -18,8 +18,9 @@
 //! Blocks larger than both 1/16 of the memory limit and 1 MiB are not cached, only shared among
 //! their current readers (`oversized`).
 //!
-//! Partitions of large indexes are stored in the same cache, under their own offsets. Tables with
-//! ids of 2^32 or more are not cached.
+//! Partitions of large indexes, and the pieces of filters and indexes that are not pinned, are
+//! stored in the same cache, under their own offsets. Tables with ids of 2^32 or more are not
+//! cached.
 //!
 //! Several databases can share one `store`, each through its own [`BlockCache`].
 
@@ -34,6 +35,7 @@ mod store;
 use super::budget::MemoryBudget;
 use crate::format::block::Block;
 use crate::format::index::Index;
+use crate::format::tail_summary::TailSummary;
 use oversized::OversizedBlocks;
 use sets::{Key, SLOT_BYTES, Value};
 use std::sync::Arc;
@@ -183,7 +185,7 @@ impl BlockCache {
         local_pool::prefetch(block_count);
     }
 
-    /// Removes a block or an index partition.
+    /// Removes a value of any kind.
     pub fn remove(&self, table_id: u64, offset: u32) {
         let removed = self.key(table_id, offset).and_then(|key| self.store.sets.remove(key));
         if let Some(Value::Block(block)) = removed {
@@ -229,6 +231,32 @@ impl BlockCache {
         }
     }
 
+    /// Like [`get_or_load`](Self::get_or_load), but for the summary of a table's tail.
+    pub(crate) fn get_or_load_summary<E>(
+        &self,
+        table_id: u64,
+        offset: u32,
+        load: impl FnOnce() -> Result<Arc<TailSummary>, E>,
+    ) -> Result<Arc<TailSummary>, E> {
+        let lookup = || self.peek_summary(table_id, offset);
+        lookup().map_or_else(|| self.load_once(table_id, offset, lookup, load, Value::Summary), Ok)
+    }
+
+    /// Like [`get_or_load`](Self::get_or_load), but for a page of a filter.
+    pub(crate) fn get_or_load_filter_page<E>(
+        &self,
+        table_id: u64,
+        offset: u32,
+        load: impl FnOnce() -> Result<Arc<Vec<u8>>, E>,
+    ) -> Result<Arc<Vec<u8>>, E> {
+        let lookup = || match self.store.sets.get(self.key(table_id, offset)?) {
+            Some(Value::FilterPage(page)) => Some(page),
+            _ => None,
+        };
+        lookup()
+            .map_or_else(|| self.load_once(table_id, offset, lookup, load, Value::FilterPage), Ok)
+    }
+
     /// Handles a miss. Calls `load`, or waits if another thread is already loading the value and
     /// then retries `lookup`.
     #[cold]
@@ -259,6 +287,14 @@ impl BlockCache {
     pub fn peek_partition(&self, table_id: u64, offset: u32) -> Option<Arc<Index>> {
         match self.store.sets.get(self.key(table_id, offset)?) {
             Some(Value::Partition(index)) => Some(index),
+            _ => None,
+        }
+    }
+
+    /// Returns the summary of a table's tail if it is cached.
+    pub(crate) fn peek_summary(&self, table_id: u64, offset: u32) -> Option<Arc<TailSummary>> {
+        match self.store.sets.get(self.key(table_id, offset)?) {
+            Some(Value::Summary(summary)) => Some(summary),
             _ => None,
         }
     }
@@ -329,6 +365,8 @@ fn weigh(value: &Value) -> u64 {
         Value::Partition(index) => {
             allocation_cost(index.partition_bytes()) + index.heap_bytes() + ENTRY_OVERHEAD_BYTES
         }
+        Value::Summary(summary) => allocation_cost(summary.bytes()) + ENTRY_OVERHEAD_BYTES,
+        Value::FilterPage(page) => allocation_cost(page.capacity()) + ENTRY_OVERHEAD_BYTES,
     };
     bytes as u64
 }

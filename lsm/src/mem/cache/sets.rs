@@ -6,7 +6,7 @@
 //! ```text
 //! set, 128 bytes:  | key u64 x 8 | word u64 x 8 |
 //! key:             | table 32 | offset 32 |
-//! word:            | pins 14 | uses 2 | value address 47 | value kind 1 |     address 0: empty
+//! word:            | pins 14 | uses 2 | value address 46 | value kind 2 |     address 0: empty
 //! ```
 //!
 //! A key hashes to two sets. It is stored in the first unless that set was full at insertion. Both
@@ -43,6 +43,7 @@ use crate::base::sync::Mutex;
 use crate::base::sync::fine::{AtomicU64, AtomicUsize, Ordering};
 use crate::format::block::Block;
 use crate::format::index::Index;
+use crate::format::tail_summary::TailSummary;
 #[cfg(not(loom))]
 use crate::{base::limits::IO_ALIGN, io::AlignedBuffer};
 use std::sync::Arc;
@@ -54,7 +55,8 @@ pub(super) const SLOT_BYTES: usize = 16;
 /// The number of lock stripes for modifying sets.
 const STRIPES: usize = if cfg!(loom) { 1 } else { 64 };
 
-const KIND_BIT: u64 = 1;
+/// The address of an `Arc`'s value is a multiple of 8, which leaves these bits free.
+const KIND_MASK: u64 = 3;
 const ADDRESS_MASK: u64 = (1 << 48) - 1;
 const ONE_USE: u64 = 1 << 48;
 const USES_MASK: u64 = 3 << 48;
@@ -79,6 +81,8 @@ pub(super) struct Key {
 pub(super) enum Value {
     Block(Arc<Block>),
     Partition(Arc<Index>),
+    Summary(Arc<TailSummary>),
+    FilterPage(Arc<Vec<u8>>),
 }
 
 impl Value {
@@ -86,7 +90,9 @@ impl Value {
     fn into_word(self) -> u64 {
         let word = match self {
             Value::Block(block) => Arc::into_raw(block).expose_provenance() as u64,
-            Value::Partition(index) => Arc::into_raw(index).expose_provenance() as u64 | KIND_BIT,
+            Value::Partition(index) => Arc::into_raw(index).expose_provenance() as u64 | 1,
+            Value::Summary(summary) => Arc::into_raw(summary).expose_provenance() as u64 | 2,
+            Value::FilterPage(page) => Arc::into_raw(page).expose_provenance() as u64 | 3,
         };
         assert!(
             word & !ADDRESS_MASK == 0,
@@ -100,14 +106,15 @@ impl Value {
     /// # Safety
     /// `word` must own a reference from `into_word`, and that reference must not be released again.
     unsafe fn from_word(word: u64) -> Value {
-        let address = (word & ADDRESS_MASK & !KIND_BIT) as usize;
-        // SAFETY: `into_word` produced the address from an `Arc` of the type that the kind bit
-        // indicates.
+        let address = (word & ADDRESS_MASK & !KIND_MASK) as usize;
+        // SAFETY: `into_word` produced the address from an `Arc` of the type that the kind bits
+        // indicate.
         unsafe {
-            if word & KIND_BIT == 0 {
-                Value::Block(Arc::from_raw(std::ptr::with_exposed_provenance(address)))
-            } else {
-                Value::Partition(Arc::from_raw(std::ptr::with_exposed_provenance(address)))
+            match word & KIND_MASK {
+                0 => Value::Block(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
+                1 => Value::Partition(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
+                2 => Value::Summary(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
+                _ => Value::FilterPage(Arc::from_raw(std::ptr::with_exposed_provenance(address))),
             }
         }
     }
@@ -208,7 +215,7 @@ impl Set {
     /// Prefetches the value in a slot, including its `Arc` reference counts.
     #[inline]
     fn prefetch_value(&self, way: usize) {
-        let address = self.words[way].load(Ordering::Relaxed) & ADDRESS_MASK & !KIND_BIT;
+        let address = self.words[way].load(Ordering::Relaxed) & ADDRESS_MASK & !KIND_MASK;
         if address != 0 {
             let counts = address as usize - 2 * size_of::<usize>();
             prefetch(std::ptr::without_provenance(counts));
@@ -569,7 +576,7 @@ mod loom_models {
                     for (key, block) in [(key(1), &old), (key(2), &new)] {
                         match sets.get(key) {
                             Some(Value::Block(found)) => assert!(Arc::ptr_eq(&found, block)),
-                            Some(Value::Partition(_)) => panic!("no partition was inserted"),
+                            Some(_) => panic!("only blocks were inserted"),
                             None => {}
                         }
                     }
