@@ -13,10 +13,12 @@
     reason = "tests fail by panicking, spawn threads and use real files"
 )]
 
+#[path = "common/resident.rs"]
+mod resident;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
@@ -26,10 +28,10 @@ use treering_lsm::{
 };
 use treering_random::Random;
 
-const CHILD_VARIABLE: &str = "LARGE_VALUES_CHILD";
-
 /// An allowance for code, thread stacks and I/O buffers, which do not scale with the limit.
 const FIXED_BYTES: usize = 6 << 20;
+
+const WITHOUT_BLOB_FILES: &str = "no blob files";
 
 fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -48,32 +50,14 @@ fn value_count() -> usize {
     4 * limit_bytes() / value_bytes()
 }
 
-fn status_bytes(field: &str) -> usize {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
-    line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() << 10
-}
-
 /// Reruns the calling test in a child process and checks that `body` stays within the limit plus 2
-/// values. `caller_values` is the number of value-sized buffers that the test itself allocates.
-fn assert_within_limit(caller_values: usize, body: impl FnOnce()) {
-    let name = std::thread::current().name().unwrap().to_owned();
-    if std::env::var_os(CHILD_VARIABLE).is_none() {
-        let mut child = Command::new(std::env::current_exe().unwrap());
-        let output =
-            child.args([&name, "--exact", "--nocapture"]).env(CHILD_VARIABLE, "1").output();
-        let output = output.unwrap();
-        let report = String::from_utf8_lossy(&output.stderr);
-        eprint!("{report}");
-        assert!(output.status.success() && report.contains("peak"), "the child process failed");
-        return;
-    }
-    let baseline_bytes = status_bytes("VmRSS:") + caller_values * value_bytes();
-    body();
-    let peak_bytes = status_bytes("VmHWM:").saturating_sub(baseline_bytes);
+/// values, once with blob files and once without. `caller_values` is the number of value-sized
+/// buffers that the test itself allocates.
+fn assert_within_limit(caller_values: usize, body: impl Fn()) {
     let allowed_bytes = limit_bytes() + 2 * value_bytes() + FIXED_BYTES;
-    eprintln!("{name}: peak {} MiB, allowed {} MiB", peak_bytes >> 20, allowed_bytes >> 20);
-    assert!(peak_bytes <= allowed_bytes);
+    for variant in ["blob files", WITHOUT_BLOB_FILES] {
+        resident::assert_peak_within(variant, allowed_bytes, caller_values * value_bytes(), &body);
+    }
 }
 
 fn key(number: usize) -> Vec<u8> {
@@ -93,7 +77,10 @@ struct Fixture {
 impl Fixture {
     /// Creates the database. In each 4 KiB of a value, `random_percent` of the bytes are random and
     /// the rest are zero.
-    fn open(value_bytes: usize, random_percent: usize, records: KeyspaceOptions) -> Fixture {
+    fn open(value_bytes: usize, random_percent: usize, mut records: KeyspaceOptions) -> Fixture {
+        if resident::child_variant().is_some_and(|variant| variant == WITHOUT_BLOB_FILES) {
+            records.blob_min_bytes = None;
+        }
         let directory = tempfile::tempdir().unwrap();
         let mut options = Options::default();
         options.memory_limit = limit_bytes() as u64;
@@ -349,13 +336,15 @@ fn close_completes_pending_large_gets() {
 /// and direct reads of such blocks.
 #[test]
 fn cursors_and_gets_match_model_with_mixed_value_sizes() {
-    for direct_io in [false, true] {
+    for (direct_io, uses_blob_files) in [(false, false), (true, false), (false, true), (true, true)]
+    {
         let directory = tempfile::tempdir().unwrap();
         let mut options = Options::default();
         options.memory_limit = 16 << 20;
         options.write_buffer_bytes = Some(4 << 20);
         options.direct_io = direct_io;
         options.default_keyspace = without_compactions();
+        options.default_keyspace.blob_min_bytes.take_if(|_| !uses_blob_files);
         let db = Db::open(directory.path(), options).unwrap();
         let keyspace = db.default_keyspace();
         let mut random = Random::new(u64::from(direct_io));

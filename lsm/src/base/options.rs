@@ -297,6 +297,17 @@ impl Options {
         ((hash_bytes + buffer_bytes) * jobs as u64).min(self.total_memory_limit() / 4)
     }
 
+    /// Returns the memory that each of `jobs` concurrent compactions may use to build the filter and
+    /// index of one table.
+    pub(crate) fn table_metadata_bytes_max(&self, jobs: usize) -> u64 {
+        (self.total_memory_limit() / 4 / jobs as u64).max(1 << 20)
+    }
+
+    /// Returns the memory that one compaction may use for the buffers of its L0 inputs.
+    pub(crate) fn merge_bytes_max(&self) -> u64 {
+        (self.total_memory_limit() / 8).max(2 << 20)
+    }
+
     /// Checks that every option is in range and that the options are consistent with each other.
     ///
     /// # Errors
@@ -363,7 +374,8 @@ pub struct KeyspaceOptions {
     /// Default: [`FilterPolicy::Blocked`] with 10 bits per key.
     pub filter: FilterPolicy,
     /// Target size of a table (SST file) in bytes, from 16 KiB to 1 GiB. A compaction starts a new
-    /// output table when it reaches this size.
+    /// output table when it reaches this size, or earlier if building the table's filter and index
+    /// would take more than its share of [`Options::memory_limit`].
     ///
     /// Default: 64 MiB.
     pub table_bytes: u64,
@@ -380,7 +392,8 @@ pub struct KeyspaceOptions {
     /// Number of L0 tables that triggers a compaction, from 1 to 64.
     ///
     /// Under a write-only workload the trigger is 4 times higher, unless the keyspace has a
-    /// compaction filter. A compaction also starts when L0 reaches `level_base_bytes`.
+    /// compaction filter. A compaction also starts when L0 reaches `level_base_bytes`, or has more
+    /// tables than can be merged within 1/8 of [`Options::memory_limit`].
     ///
     /// Default: 4.
     pub level0_tables: u32,

@@ -266,7 +266,9 @@ impl TableCursor {
 
     fn open_partition(&mut self, number: usize) -> Result<()> {
         if !matches!(self.partition, Some((open_number, _)) if open_number == number) {
-            self.partition = Some((number, self.table.partition(number)?));
+            // A stream uses each partition once, and its table is about to be deleted.
+            let fill_cache = !matches!(self.options.read_ahead, ReadAhead::Full { .. });
+            self.partition = Some((number, self.table.partition(number, fill_cache)?));
         }
         Ok(())
     }

@@ -40,9 +40,7 @@ use crate::format::footer::{FOOTER_BYTES, Footer, TABLE_BYTES_MAX};
 use crate::format::index::Index;
 use crate::format::properties::Properties;
 use crate::format::table_info::TableInfo;
-use crate::io::{
-    Advice, AlignedBuffer, Completion, Disk, File, OpenMode, Operation, Request, read_full,
-};
+use crate::io::{Advice, Completion, Disk, File, OpenMode, Operation, Request, read_full};
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use buffer_pool::{recycle_buffer, take_buffer, with_scratch};
@@ -168,7 +166,10 @@ impl TableReader {
             Metadata::Paged(_) => 0,
         };
         let key_bytes = properties.info.smallest.len() + properties.info.largest.len();
-        let bytes = size_of::<TableReader>() + key_bytes + pinned_bytes;
+        let bytes = size_of::<TableReader>()
+            + key_bytes
+            + size_of_val(&*properties.info.blob_references)
+            + pinned_bytes;
         Ok(Arc::new(TableReader {
             disk: Arc::clone(disk),
             read_unit: file.read_unit() as u64,
@@ -304,7 +305,7 @@ impl TableReader {
     #[cold]
     fn locate_in_partition(&self, key: &[u8]) -> Result<Option<BlockHandle>> {
         let Some(number) = self.with_top_index(|top| top.search(key))? else { return Ok(None) };
-        let partition = self.partition(number)?;
+        let partition = self.partition(number, true)?;
         Ok(partition.search(key).map(|position| partition.handle(position)))
     }
 

@@ -22,7 +22,7 @@ pub(in crate::file) mod output;
 
 use crate::base::error::{Error, Result};
 use crate::base::hash::{key_hash, prefix_hash};
-use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag};
+use crate::base::key::{KeyspaceId, Kind, SequenceNumber, Tag, common_prefix_len};
 use crate::base::limits::FORMAT_VERSION;
 use crate::base::options::{Compression, FilterPolicy};
 use crate::base::planted::{Bug, planted};
@@ -42,6 +42,11 @@ use output::Output;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+
+/// Blocks of keys above this length may exceed the block size, to keep the index small.
+const LONG_KEY_BYTES: usize = 1 << 10;
+/// Such a block grows until it is this many times larger than its index separator.
+const BLOCK_BYTES_PER_SEPARATOR_BYTE: usize = 4;
 
 /// Parameters of a new table.
 #[derive(Clone, Debug)]
@@ -214,7 +219,10 @@ impl TableWriter {
     #[inline]
     fn begin_key(&mut self, key: &[u8], value_length: usize) -> Result<()> {
         let block_bytes = self.spec.block_bytes as usize;
-        if !self.block.is_empty() && self.block.bytes_with(key.len(), value_length) > block_bytes {
+        if !self.block.is_empty()
+            && self.block.bytes_with(key.len(), value_length) > block_bytes
+            && (key.len() <= LONG_KEY_BYTES || self.is_worth_a_separator(key, value_length))
+        {
             self.finish_block()?;
         }
         if self.block.is_empty() {
@@ -239,6 +247,15 @@ impl TableWriter {
             self.hashes.push(self.last_hash);
         }
         Ok(())
+    }
+
+    /// Returns true if the open block should end before the long key `key`. A separator is as long
+    /// as the prefix that its neighbours share, so the index could otherwise outgrow the data.
+    #[cold]
+    fn is_worth_a_separator(&self, key: &[u8], value_length: usize) -> bool {
+        let separator_bytes = common_prefix_len(&self.last_key, key);
+        self.block.bytes_with(key.len(), value_length)
+            > BLOCK_BYTES_PER_SEPARATOR_BYTE * separator_bytes
     }
 
     /// Adds the key's prefix to the filter. Keys that share a prefix are consecutive, so comparing
@@ -329,6 +346,14 @@ impl TableWriter {
     /// Records the size of the added entries that only snapshots can see.
     pub fn set_snapshot_bytes(&mut self, bytes: u64) {
         self.info.snapshot_bytes = bytes;
+    }
+
+    /// Returns the memory that building the filter and index will take. It grows with the number of
+    /// keys and blocks, however well they compress.
+    #[inline]
+    pub(crate) fn metadata_bytes(&self) -> u64 {
+        // `finish` holds the separators three times: as added, in partitions and in the top level.
+        (self.hashes.len() * 8 + 3 * self.index.byte_length()) as u64
     }
 
     /// Writes the tail and syncs the file.

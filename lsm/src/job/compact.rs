@@ -31,13 +31,13 @@ use std::sync::Arc;
 /// Maximum size of a read request. Compactions with many sources use smaller requests.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
 /// Minimum size of a read request. A smaller one would not justify the system call.
-const CHUNK_BYTES_MIN: u64 = 32 << 10;
+pub(super) const CHUNK_BYTES_MIN: u64 = 32 << 10;
 /// Total read-ahead memory for all sources with direct I/O.
 const READ_AHEAD_BYTES: u64 = 8 << 20;
 /// Total read-ahead memory with buffered I/O, where the page cache also reads ahead.
 const BUFFERED_READ_AHEAD_BYTES: u64 = 2 << 20;
 /// Maximum number of read-ahead buffers per source.
-const BUFFERS_PER_SOURCE: u64 = 3;
+pub(super) const BUFFERS_PER_SOURCE: u64 = 3;
 
 /// The result of a compaction.
 #[derive(Debug)]
@@ -251,6 +251,7 @@ impl<'a> OutputSplitter<'a> {
         }
         let should_split = self.guards.crosses_guard(key)
             || written_bytes >= self.table_bytes
+            || output.is_metadata_full()
             || (written_bytes > 0 && self.overlap_bytes > self.overlap_bytes_max);
         if should_split {
             self.overlap_bytes = 0;

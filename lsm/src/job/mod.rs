@@ -10,6 +10,7 @@ pub mod compact;
 pub mod counters;
 mod cpu_quota;
 pub mod cpu_throttle;
+pub(crate) mod fan_in;
 pub mod filter_runner;
 pub mod flush;
 pub mod ingest_level;

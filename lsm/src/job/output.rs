@@ -33,6 +33,8 @@ pub struct JobContext {
     pub read_activity: ReadActivity,
     /// Limits the CPU usage of jobs.
     pub cpu_throttle: CpuThrottle,
+    /// A compaction ends a table early once its filter and index take this much memory to build.
+    pub table_metadata_bytes_max: u64,
     /// The next unused file number.
     pub next_file_number: AtomicU64,
     /// Set when the database starts closing, so that long jobs abort.
@@ -113,6 +115,13 @@ impl<'a> Output<'a> {
     pub fn applied_sequence(mut self, sequence: SequenceNumber) -> Output<'a> {
         self.applied_sequence = sequence;
         self
+    }
+
+    /// Returns true if the filter and index of the table being written have used up their memory.
+    #[inline]
+    pub fn is_metadata_full(&self) -> bool {
+        let bytes_max = self.context.table_metadata_bytes_max;
+        self.writer.as_ref().is_some_and(|(_, writer)| writer.metadata_bytes() >= bytes_max)
     }
 
     /// Returns the current size in bytes of the table being written.

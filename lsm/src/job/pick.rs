@@ -18,6 +18,7 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
 use crate::job::blob_gc::{self, Collection, Thoroughness};
+use crate::job::fan_in::mergeable_count;
 use crate::job::reclaim;
 use crate::version::table::Table;
 use crate::version::tables::Version;
@@ -33,7 +34,7 @@ const DENSE_TOMBSTONES_MIN: u64 = 256;
 /// Multiplier for the L0 compaction trigger under a write-only workload. Compacting more tables at
 /// once reduces write amplification (puts were 25% faster with 21 MiB memtables), and a large L0
 /// hurts only reads.
-const WRITE_ONLY_TRIGGER_FACTOR: u32 = 4;
+pub(crate) const WRITE_ONLY_TRIGGER_FACTOR: u32 = 4;
 
 /// Score for dropping tables that are entirely covered by range tombstones.
 const SCORE_DROP: f64 = 1000.0;
@@ -224,6 +225,8 @@ pub struct PickContext {
     pub writes_idle: bool,
     /// How thoroughly blob files are garbage collected.
     pub thoroughness: Thoroughness,
+    /// The memory that a compaction may use for the buffers of its L0 inputs.
+    pub merge_bytes_max: u64,
 }
 
 /// Returns true if the keyspace needs a compaction, even if the inputs are currently busy.
@@ -269,8 +272,8 @@ fn tombstones_to_apply(version: &Version, context: PickContext) -> Option<Sequen
 }
 
 /// Returns the scores adjusted for the workload. A write-only workload raises the L0 trigger. A
-/// score is raised to 1 if the level has tombstone-dense tables that slow scans down, or if writes
-/// are idle and the level is oversized.
+/// score is raised to 1 if the level has tombstone-dense tables that slow scans down, if writes are
+/// idle and the level is oversized, or if L0 has more tables than one compaction can merge.
 fn adjusted_scores(
     version: &Version,
     options: &KeyspaceOptions,
@@ -281,6 +284,10 @@ fn adjusted_scores(
     if !context.reads_active && !context.writes_idle && version.compaction_filter().is_none() {
         scores[0] =
             level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR);
+    }
+    let level0 = version.level(0).tables();
+    if mergeable_count(level0, options, context.merge_bytes_max) < level0.len() {
+        scores[0] = scores[0].max(1.0);
     }
     for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1) {
         if context.has_slow_scans
@@ -356,12 +363,13 @@ pub fn pick(
         (0..LEVEL_COUNT - 1).filter(|&level| scores[level] >= 1.0).collect();
     levels_by_score.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
     let base_level = targets(&level_bytes(version), options).base_level;
+    let level0_count = mergeable_count(version.level(0).tables(), options, context.merge_bytes_max);
     // A table is rewritten within its level, so the order of versions cannot change. L0 is ordered
     // by age, so it is compacted as usual.
     let rewrite = |level: usize, table: &Arc<Table>| {
         let (output_level, inputs) = match level {
             _ if table.is_busy() => return None,
-            0 => pick_level0(version, base_level)?,
+            0 => pick_level0(version, base_level, level0_count)?,
             _ => (level, vec![(level, Arc::clone(table))]),
         };
         Some(plan(output_level, inputs, CompactionAction::Merge))
@@ -382,7 +390,7 @@ pub fn pick(
     }
     for level in levels_by_score {
         let inputs = if level == 0 {
-            pick_level0(version, base_level)
+            pick_level0(version, base_level, level0_count)
         } else {
             pick_sorted_level(version, level)
         };
@@ -414,13 +422,14 @@ pub fn pick(
 
 type Inputs = Vec<(usize, Arc<Table>)>;
 
-/// Picks all of L0 for compaction into the base level, or into a higher level that has leftover
-/// tables in the same key range. Returns the output level and the inputs.
-fn pick_level0(version: &Version, base_level: usize) -> Option<(usize, Inputs)> {
+/// Picks the `count` oldest L0 tables for compaction into the base level, or into a higher level
+/// that has leftover tables in the same key range. Returns the output level and the inputs.
+fn pick_level0(version: &Version, base_level: usize, count: usize) -> Option<(usize, Inputs)> {
     let level0_tables = version.level(0).tables();
     if level0_tables.iter().any(|table| table.is_busy()) {
         return None;
     }
+    let level0_tables = &level0_tables[level0_tables.len() - count..];
     let (smallest, largest) = key_range_of(level0_tables.iter())?;
     // Output to the first level that overlaps the range, so that newer data never moves below
     // older.
@@ -547,18 +556,45 @@ fn spans_guard_key(version: &Version, table: &Table) -> bool {
     version.guard_keys().splits(&table.info().smallest, &table.info().largest)
 }
 
+/// Plans a compaction of the oldest L0 tables, if those that end at or before `sequence` are too
+/// many for a manual compaction to merge at once. No table may be busy.
+pub fn pick_level0_surplus(
+    keyspace: KeyspaceId,
+    version: &Arc<Version>,
+    options: &KeyspaceOptions,
+    merge_bytes_max: u64,
+    sequence: SequenceNumber,
+) -> Option<CompactionPlan> {
+    let tables = version.level(0).tables();
+    let count = mergeable_count(tables, options, merge_bytes_max);
+    tables.iter().rev().nth(count).filter(|table| table.info().sequence_max <= sequence)?;
+    let base_level = targets(&level_bytes(version), options).base_level;
+    let (output_level, inputs) = pick_level0(version, base_level, count)?;
+    Some(CompactionPlan {
+        keyspace,
+        output_level,
+        inputs,
+        action: CompactionAction::Merge,
+        relocated_files: Vec::new(),
+        version: Arc::clone(version),
+        options: options.clone(),
+    })
+}
+
 /// Plans a manual compaction into the last level of all tables that overlap `range`, or of the
 /// whole keyspace if `range` is `None`. Returns `None` if the tables are already in the last level
 /// and rewriting them would change nothing.
 ///
 /// The range widens from level to level. Tables in deeper levels that overlap a chosen table are
 /// older and must be included, while tables in higher levels are newer and may stay. The caller
-/// must ensure that no table is busy.
+/// must ensure that no table is busy. Only the oldest L0 tables that fit in `merge_bytes_max` are
+/// included, so first run the plans of [`pick_level0_surplus`].
 pub fn pick_manual_compaction(
     keyspace: KeyspaceId,
     version: &Arc<Version>,
     options: &KeyspaceOptions,
     range: Option<(&[u8], &[u8])>,
+    merge_bytes_max: u64,
 ) -> Option<CompactionPlan> {
     let all_tables = version.levels().iter().flat_map(|level| level.tables());
     let (mut smallest, mut largest) = match range {
@@ -575,7 +611,10 @@ pub fn pick_manual_compaction(
             // In L0 a wider range may overlap more tables. A sorted level needs only one pass.
             if !range_grew || level > 0 {
                 let chosen: Vec<_> = if level == 0 {
-                    overlapping().collect()
+                    let mut tables: Vec<_> = overlapping().collect();
+                    tables.split_off(
+                        tables.len() - mergeable_count(&tables, options, merge_bytes_max),
+                    )
                 } else {
                     overlapping_in_level(version, level, low, high)
                 };
@@ -689,6 +728,7 @@ mod tests {
             reclaim_sequence: 0,
             reads_active: true,
             writes_idle: false,
+            merge_bytes_max: u64::MAX,
         };
         let (_, plan) = pick(KeyspaceId(0), &version, &options, context).unwrap();
         let mut numbers: Vec<u64> = plan.inputs.iter().map(|(_, table)| table.number().0).collect();

@@ -81,14 +81,15 @@ pub struct Table {
     /// Opening the file has failed because it is corrupt.
     is_unreadable: AtomicBool,
     is_much_deleted: AtomicBool,
-    /// Accounts for the handle and its key range, which can have 128 KiB.
+    /// Accounts for the handle and `info`, whose key range alone can have 128 KiB.
     _charge: Charge,
 }
 
 impl Table {
     /// Creates a handle from the table's manifest metadata, without opening the file.
     pub fn new(info: TableInfo, context: Arc<TableContext>) -> Table {
-        let bytes = size_of::<Table>() + info.smallest.len() + info.largest.len();
+        let key_bytes = info.smallest.len() + info.largest.len();
+        let bytes = size_of::<Table>() + key_bytes + size_of_val(&*info.blob_references);
         Table {
             _charge: context.budget.charge(MemoryCategory::TableMetadata, bytes as u64),
             info,

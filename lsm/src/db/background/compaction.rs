@@ -92,6 +92,7 @@ impl DbInner {
         let table_bytes = || levels.map(|level| level.bytes() - level.blob_bytes()).sum();
         let writes_idle = is_idle && free_bytes.is_some_and(|bytes| bytes >= table_bytes());
         let reads_active = self.reads_active();
+        let merge_bytes_max = self.options.merge_bytes_max();
         move |keyspace| {
             let KeyspaceState { has_slow_scans, reclaim_sequence, .. } = *keyspace;
             let below_number = if writes_idle { u64::MAX } else { keyspace.reclaim_file_number };
@@ -101,6 +102,7 @@ impl DbInner {
                 reclaim_sequence,
                 reads_active,
                 writes_idle,
+                merge_bytes_max,
                 thoroughness: Thoroughness {
                     below_number,
                     spare_bytes: free_bytes.unwrap_or(0) / 2,

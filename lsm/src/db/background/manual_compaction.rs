@@ -111,8 +111,15 @@ impl DbInner {
         keyspace: KeyspaceId,
         range: Option<(&[u8], &[u8])>,
     ) -> Result<()> {
+        let (bytes_max, sequence) =
+            (self.options.merge_bytes_max(), self.current.visible_sequence());
+        while self.run_exclusive_plan(keyspace, |KeyspaceState { version, record, .. }| {
+            pick::pick_level0_surplus(keyspace, version, &record.options, bytes_max, sequence)
+        })? {
+            self.delete_obsolete_tables();
+        }
         self.run_exclusive_plan(keyspace, |KeyspaceState { version, record, .. }| {
-            pick::pick_manual_compaction(keyspace, version, &record.options, range)
+            pick::pick_manual_compaction(keyspace, version, &record.options, range, bytes_max)
         })?;
         // A blob file spans many key ranges, so compacting one of them would not release it.
         if range.is_some() {

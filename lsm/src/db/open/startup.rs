@@ -132,6 +132,7 @@ pub(crate) fn open(
             options.throttle_background_cpu,
             core_count(),
         ),
+        table_metadata_bytes_max: options.table_metadata_bytes_max(job_count(&options)),
         next_file_number: AtomicU64::new(
             versions.next_file_number().max(highest_existing_number + 1),
         ),

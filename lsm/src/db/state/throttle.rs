@@ -3,6 +3,7 @@
 use crate::base::options::FilterPolicy;
 use crate::base::perf;
 use crate::db::state::inner::DbInner;
+use crate::job::fan_in::mergeable_count;
 use crate::job::pick;
 use crate::job::write_controller::Backlog;
 use crate::version::set::VersionSet;
@@ -35,7 +36,7 @@ impl DbInner {
     /// Recomputes the write delay from the compaction backlog, and updates the memtables' memory
     /// charge. Call it after the set of tables changes.
     pub(crate) fn update_write_throttle(&self, versions: &VersionSet) {
-        let mut backlog = Backlog::default();
+        let mut backlog = Backlog { reads_active: self.reads_active(), ..Backlog::default() };
         let mut level0_ratio_max = 0.0;
         for keyspace in versions.keyspaces().iter() {
             let options = &keyspace.record.options;
@@ -43,11 +44,18 @@ impl DbInner {
             // includes everything that accumulated in L0 during the write-only period.
             let level0 = keyspace.version.level(0).tables();
             let waiting_tables = level0.iter().filter(|table| !table.is_busy()).count() as u64;
-            let level0_ratio = waiting_tables as f64 / f64::from(options.level0_tables);
+            let mut trigger = u64::from(options.level0_tables);
+            let mergeable = mergeable_count(level0, options, self.options.merge_bytes_max());
+            if mergeable < level0.len() && !backlog.reads_active {
+                // Memory has lowered the write-only trigger, and the limits follow it.
+                let factor = u64::from(pick::WRITE_ONLY_TRIGGER_FACTOR);
+                trigger = trigger.min(mergeable as u64 / factor).max(1);
+            }
+            let level0_ratio = waiting_tables as f64 / trigger as f64;
             if level0_ratio > level0_ratio_max {
                 level0_ratio_max = level0_ratio;
                 backlog.level0_tables = waiting_tables;
-                backlog.level0_trigger = u64::from(options.level0_tables);
+                backlog.level0_trigger = trigger;
                 let is_unfiltered = options.filter == FilterPolicy::None;
                 backlog.unfiltered_compacting =
                     is_unfiltered.then(|| level0.len() as u64 - waiting_tables);
@@ -56,7 +64,6 @@ impl DbInner {
             backlog.debt_soft_bytes =
                 backlog.debt_soft_bytes.saturating_add(options.level_base_bytes.saturating_mul(8));
         }
-        backlog.reads_active = self.reads_active();
         self.write_controller.update(&backlog);
         self.notify_write_throttle();
         let resident_bytes = self.arenas.resident_bytes() as u64 + self.memtable_index_bytes();

@@ -71,7 +71,10 @@ impl TableReader {
         }
         (0..top.count()).find_map(|number| {
             let previous = number.checked_sub(1).map(|previous| top.separator_key(previous));
-            find(&*self.partition(number).ok()?, previous.unwrap_or_else(|| info.smallest.clone()))
+            find(
+                &*self.partition(number, false).ok()?,
+                previous.unwrap_or_else(|| info.smallest.clone()),
+            )
         })
     }
 }

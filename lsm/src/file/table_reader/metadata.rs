@@ -120,30 +120,39 @@ impl TableReader {
         }
     }
 
-    /// Returns a partition or slice of the index, through the block cache.
-    pub(crate) fn partition(&self, number: usize) -> Result<Arc<Index>> {
+    /// Returns a partition or slice of the index. If it is not cached, inserts it only if
+    /// `fill_cache` is set.
+    pub(crate) fn partition(&self, number: usize, fill_cache: bool) -> Result<Arc<Index>> {
         let footer = match &self.metadata {
             Metadata::Pinned(pinned) => {
-                return self.stored_partition(pinned.top_index.handle(number));
+                let handle = pinned.top_index.handle(number);
+                return self.cached_partition(handle, fill_cache, || self.read_partition(handle));
             }
             Metadata::Paged(footer) => footer,
         };
         let summary = self.summary(footer)?;
         let handle = summary.top_index.handle(number);
-        let Some(slices) = &summary.slices else { return self.stored_partition(handle) };
-        self.cache.get_or_load_partition(self.table_id, handle.offset, || {
+        self.cached_partition(handle, fill_cache, || {
+            let Some(slices) = &summary.slices else { return self.read_partition(handle) };
             let [key_offsets, block_offsets, separators] =
                 slices.ranges(number).map(|range| self.read_piece(piece(&footer.index, range)));
             let pieces = [&key_offsets?[..], &block_offsets?[..], &separators?[..]];
             let slice = slices.decode(number, pieces, 0..self.data_end);
-            slice.map(Arc::new).map_err(|detail| self.corruption(handle, detail))
+            slice.map_err(|detail| self.corruption(handle, detail))
         })
     }
 
-    fn stored_partition(&self, handle: BlockHandle) -> Result<Arc<Index>> {
-        self.cache.get_or_load_partition(self.table_id, handle.offset, || {
-            self.read_partition(handle).map(Arc::new)
-        })
+    fn cached_partition(
+        &self,
+        handle: BlockHandle,
+        fill_cache: bool,
+        read: impl FnOnce() -> Result<Index>,
+    ) -> Result<Arc<Index>> {
+        let load = || read().map(Arc::new);
+        match fill_cache {
+            true => self.cache.get_or_load_partition(self.table_id, handle.offset, load),
+            false => self.cache.peek_partition(self.table_id, handle.offset).map_or_else(load, Ok),
+        }
     }
 
     /// Reads a stored partition, bypassing the block cache.
