@@ -229,6 +229,35 @@ fn cached_merge_results_respect_later_deletes() {
     snapshots.iter().for_each(|(snapshot, value)| assert_counter(&counters, &at(snapshot), *value));
 }
 
+#[test]
+fn cached_merge_results_survive_flushes_and_compactions() {
+    for (seed, operator) in (0..6).zip([Counter::NAME, "sum"].into_iter().cycle()) {
+        let (mut random, mut options) = (common::Random::new(seed), options());
+        options.write_buffer_bytes = Some(64 << 10);
+        let db = common::open(&SimDisk::new(seed), &options).unwrap();
+        let counters = db.create_keyspace("counters", with_operator(operator)).unwrap();
+        let (mut value, mut snapshots) = (0, Vec::new());
+        for _ in 0..200 {
+            match random.below(20) {
+                0 => value = counters.delete_range(..).map(|()| 0).unwrap(),
+                1 => value = counters.put(b"n", &Counter::add(9)).map(|()| 9).unwrap(),
+                2..6 => while db.step().unwrap() {},
+                _ => {}
+            }
+            let count = 1 + random.below(150);
+            increment(&counters, count);
+            value += count;
+            assert_counter(&counters, &ReadOptions::default(), value);
+            snapshots.push((db.snapshot(), value));
+            let index = random.below(snapshots.len() as u64) as usize;
+            assert_counter(&counters, &at(&snapshots[index].0), snapshots[index].1);
+            if snapshots.len() > 3 {
+                snapshots.remove(index);
+            }
+        }
+    }
+}
+
 #[derive(Debug)]
 struct RemoveAll;
 

@@ -16,9 +16,9 @@
 //! With a 16-byte key and a 100-byte value, an entry uses about 194 arena bytes for random keys and
 //! 175 for ascending keys, including the space reserved for splits.
 //!
-//! Range tombstones are stored separately (`range_deletes`). So are two caches of what earlier reads
-//! computed: key ranges without visible keys (`empty_ranges`) and merge results (`merged_values`).
-//! Each of the three is behind a lock that is taken only if it is not empty.
+//! Range tombstones are stored separately (`range_deletes`). So are two caches of the results of
+//! earlier reads: key ranges without visible keys (`empty_ranges`) and merge results
+//! (`merged_values`). Each of the three is behind a lock that is taken only if it is not empty.
 //!
 //! Entries are never removed: a delete inserts a tombstone. The memtable does not decide which
 //! sequence numbers are visible; each reader supplies its own bound.
@@ -287,6 +287,9 @@ impl Memtable {
     pub fn is_worth_merging(self: &Arc<Self>, key: &[u8]) -> bool {
         if self.merge_work.load(Ordering::Relaxed) > MERGE_WORK_PER_OPERAND * self.operand_count() {
             return false;
+        }
+        if self.has_merged_values() && self.merged_values.read().contains(key) {
+            return true;
         }
         let mut cursor = self.cursor();
         let mut moved = cursor.seek(key, Tag::MAX);

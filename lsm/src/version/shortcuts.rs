@@ -5,6 +5,7 @@ use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::slice::PinnedSlice;
 use crate::mem::memtable::{Memtable, ReadPoint};
 use crate::version::read_state::ReadState;
+use crate::version::tables::Version;
 use std::sync::Arc;
 
 /// The memtables that had cached results when a cursor was created. There are usually none.
@@ -18,23 +19,27 @@ pub struct Shortcuts {
 }
 
 impl Shortcuts {
-    /// Finds the cached results for a cursor that reads `keyspace` at `snapshot`.
+    /// Finds the cached results for a cursor that reads `keyspace` at `snapshot`. `version` is the
+    /// keyspace's version in `read_state`.
     #[inline]
     pub fn new(
         read_state: &ReadState,
         keyspace: KeyspaceId,
+        version: &Version,
         snapshot: SequenceNumber,
     ) -> Shortcuts {
+        let rules = version.rules();
+        let mut with_merged_values = Vec::new();
+        if rules.operator.is_some() {
+            let memtables =
+                read_state.generations().filter_map(|generation| generation.memtable(keyspace));
+            with_merged_values.extend(memtables.filter(|table| table.has_merged_values()).cloned());
+        }
         let active = read_state.active.memtable(keyspace);
-        let memtables =
-            read_state.generations().filter_map(|generation| generation.memtable(keyspace));
         Shortcuts {
-            reader: ReadPoint { sequence: snapshot, epoch: read_state.epoch(keyspace) },
+            reader: ReadPoint { sequence: snapshot, epoch: rules.epoch },
             with_empty_ranges: active.filter(|memtable| memtable.has_empty_ranges()).cloned(),
-            with_merged_values: memtables
-                .filter(|memtable| memtable.has_merged_values())
-                .cloned()
-                .collect(),
+            with_merged_values,
         }
     }
 

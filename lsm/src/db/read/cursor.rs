@@ -52,7 +52,7 @@ impl DbInner {
         };
         let sources = sources(&read_state, keyspace, options)?;
         let range_tombstones = RangeTombstoneLookup::new(&read_state, keyspace, sequence);
-        let shortcuts = Shortcuts::new(&read_state, keyspace, sequence);
+        let shortcuts = Shortcuts::new(&read_state, keyspace, version, sequence);
         let operator = version.merge_operator().cloned();
         let blobs = (!version.blob_files().files().is_empty()).then(|| {
             let budget = options.read_ahead.then(|| Arc::clone(self.table_context.cache.budget()));

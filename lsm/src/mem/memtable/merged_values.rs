@@ -48,6 +48,11 @@ impl MergedValues {
         self.bytes
     }
 
+    /// Returns true if there is any result for `key`.
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
     /// Returns the newest result for `key` that `reader` can use, with its sequence number.
     pub(super) fn get(
         &self,
