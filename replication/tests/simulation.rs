@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::collections::BTreeMap;
+use treering_replication::quorum::metrics::{HEAD_FALLBACKS, HEAD_UPDATES};
 use treering_replication::sim::{
     MemoryStores, NetworkConditions, Plan, Report, Stores, WorkloadKind, run, run_sloppy,
 };
@@ -43,6 +44,9 @@ fn all_operations_succeed_without_faults() {
 fn guarantees_hold_under_random_faults() {
     let counts = run_seeds(0..60, Plan::from_seed, run);
     assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts["replica swap"] > 0);
+    for counter in [HEAD_UPDATES, HEAD_FALLBACKS] {
+        assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts[counter] > 100, "{counter}");
+    }
 }
 
 #[test]

@@ -38,3 +38,7 @@ pub const TABLETS_REBUILT: &str = "tablets begun anew after damage";
 pub const RECORDS_HANDED_BACK: &str = "records handed back";
 /// Counter: writes that this node refused to hold, because its space for them was full.
 pub const HOLDS_REFUSED: &str = "writes refused as substitute";
+/// Counter: local updates of large records that read only their heads, and no old value.
+pub const HEAD_UPDATES: &str = "updates from record heads";
+/// Counter: local updates that had to read the whole records after their heads.
+pub const HEAD_FALLBACKS: &str = "updates that read old values";

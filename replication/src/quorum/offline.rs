@@ -73,7 +73,8 @@ impl NodeStore {
         markers.map(|entry| self.tablet_of(&entry?.0)).collect()
     }
 
-    /// Returns a keyspace's keys in order, with encoded records or, for the `local` engine, values.
+    /// Returns a keyspace's keys in order, with input for [`Record::decode_stored`] or, for the
+    /// `local` engine, values.
     pub fn entries(
         &self,
         keyspace: KeyspaceId,
@@ -104,7 +105,7 @@ impl NodeStore {
         });
         let records = self.entries(keyspace)?.map(|entry| {
             let (key, value) = entry?;
-            let record = Record::decode(&value).map_err(|error| self.error(error))?;
+            let record = Record::decode_stored(&value).map_err(|error| self.error(error))?;
             Ok((key, HeldEntry { replaces_before: Timestamp(0), record }))
         });
         Ok(RecordSource {

@@ -47,6 +47,17 @@ impl Quorum {
         Quorum::default()
     }
 
+    /// Makes the engine store records of at least `min_bytes` with their version data first, and
+    /// update them after a [`read_heads`](crate::store::StoreRequest::read_heads) request. Messages
+    /// and Merkle digests are unaffected.
+    ///
+    /// Only [`Record::decode_stored`](crate::version::Record::decode_stored) reads such records.
+    #[must_use]
+    pub fn with_record_heads(mut self, min_bytes: u32) -> Quorum {
+        self.replica.heads.min_bytes = Some(min_bytes as usize);
+        self
+    }
+
     /// Makes the engine return [`UnknownNoSpace`](crate::engine::RequestError::UnknownNoSpace)
     /// instead of [`Unknown`](crate::engine::RequestError::Unknown) when full disks are the cause,
     /// and check its own disk when it starts.
@@ -615,6 +626,8 @@ impl Engine for Quorum {
             (metrics::TABLETS_REBUILT, repair.rebuilds.started_count),
             (metrics::RECORDS_HANDED_BACK, self.replica.held.released_count),
             (metrics::HOLDS_REFUSED, self.replica.held.refused_count),
+            (metrics::HEAD_UPDATES, self.replica.heads.hit_count),
+            (metrics::HEAD_FALLBACKS, self.replica.heads.miss_count),
         ]
     }
 }

@@ -150,7 +150,7 @@ impl Simulation<'_> {
             let tablets = self.cluster.keyspace(id).ok()?.settings().tablets;
             let mut expected_digests: BTreeMap<Bytes, u64> = BTreeMap::new();
             for (key, record) in self.scan_store(node, ColumnFamily::Records(id), &full_span) {
-                let Ok(record) = Record::decode(&record) else {
+                let Ok(record) = Record::decode_stored(&record) else {
                     return Some(format!("{node} has a record that cannot be decoded"));
                 };
                 let digest =
@@ -181,7 +181,7 @@ fn are_equal(one: &Entries, other: &Entries) -> bool {
     use crate::version::Record;
     one.len() == other.len()
         && one.iter().zip(other).all(|(a, b)| {
-            let records = (Record::decode(&a.1), Record::decode(&b.1));
+            let records = (Record::decode_stored(&a.1), Record::decode_stored(&b.1));
             a.0 == b.0 && matches!(records, (Ok(a), Ok(b)) if a.is_same_version(&b))
         })
 }

@@ -75,7 +75,7 @@ impl Simulation<'_> {
                 Change::Put(ColumnFamily::Records(id), changed_key, value)
                     if changed_key == key.stored() =>
                 {
-                    let record = Record::decode(value);
+                    let record = Record::decode_stored(value);
                     let dots = record.map(|record| {
                         let dots = record.siblings().iter();
                         dots.map(|sibling| {

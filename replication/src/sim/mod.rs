@@ -23,6 +23,7 @@ mod clients;
 mod convergence;
 mod corruption;
 mod faults;
+mod heads;
 mod history;
 mod key_log;
 mod memory;

@@ -6,14 +6,14 @@ use super::faults::Fault;
 use super::history::{Operation, WorkloadKind, WriteId};
 use super::network::{Network, NetworkConditions};
 use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
-use super::{SimRandom, Stores, check};
+use super::{SimRandom, Stores, check, heads};
 use crate::balance::MoveLimit;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Settings};
 use crate::engine::{Action, Now, QuorumMode, RequestId, Ticket};
-use crate::node::{Event, Node, create_engine};
+use crate::node::{Event, Node};
 use crate::placement::ReplicationFactor;
 use crate::store::{Store, StoreError, StoreRequest, StoreResponse, matches_hashes};
 use crate::version::Conflict;
@@ -491,7 +491,7 @@ impl<'a> Simulation<'a> {
                 let is_full = machine.disk_full_until_us > self.now_us;
                 let is_slow = machine.disk_slow_until_us > self.now_us;
                 let is_uncached = self.random.per_mille(100);
-                let (reply, latency_max_us) = match &call {
+                let (mut reply, latency_max_us) = match &call {
                     StoreRequest::Write { .. } if is_full => (Err(StoreError::NoSpace), 20),
                     // With a full disk, the storage engine still evaluates the condition before it
                     // fails the write. If the keys are not cached, it returns their values instead
@@ -514,6 +514,7 @@ impl<'a> Simulation<'a> {
                     }
                     _ => (machine.corrupt_records.execute(store, &call), 20),
                 };
+                heads::cut_short(self.plan.seed, ticket.token, &call, &mut reply);
                 let delay_us = self.random.below(if is_slow { 400_000 } else { latency_max_us });
                 self.schedule(delay_us, SimEvent::StoreResponse(id, process_number, ticket, reply));
             }
@@ -611,7 +612,8 @@ impl<'a> Simulation<'a> {
         machine.paused_until_us = 0;
         machine.monotonic_offset_us = self.random.below(1 << 40);
         machine.store = Some(self.stores.open(id));
-        let mut node = Node::new(id, self.random.next_u64(), create_engine);
+        let engines = heads::engine_factory(self.plan.seed, id.0 + machine.process_number);
+        let mut node = Node::new(id, self.random.next_u64(), engines);
         if self.is_sloppy && self.random.per_mille(100) {
             // Room for a few records.
             node.limit_substitute_space(1000);

@@ -67,7 +67,7 @@ impl Simulation<'_> {
             let request =
                 StoreRequest::Read(ColumnFamily::Records(keyspace), [key.stored().clone()].into());
             let Ok(StoreResponse::Values(values)) = store.carry_out(&request) else { continue };
-            let record = values[0].as_ref().and_then(|value| Record::decode(value).ok());
+            let record = values[0].as_ref().and_then(|value| Record::decode_stored(value).ok());
             match record.is_some_and(|record| record.context().covers_all(&causal_context.context))
             {
                 true => completed.up_to_date_replicas.push(node),

@@ -7,6 +7,7 @@
 //!
 //! Point reads do not copy values. A returned value pins its block or memtable until it is dropped.
 
+use super::lsm_options::{self, options_of};
 use super::{
     Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse, hash_of,
     matches_hashes,
@@ -22,8 +23,8 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 use treering_lsm::{
-    Cached, Compression, CorruptRange, Counter, Db, Error, FilterPolicy, Keyspace, KeyspaceOptions,
-    MergeOperator, ReadOptions, WriteBatch, WriteOptions,
+    Cached, CorruptRange, Counter, Db, Error, Keyspace, KeyspaceOptions, ReadOptions, WriteBatch,
+    WriteOptions,
 };
 
 /// A dummy key, written when a synced write has no changes so that the WAL is still synced.
@@ -35,9 +36,6 @@ const SYNC_KEY: &[u8] = b"sync";
 /// first number of a process is stored as the database's high-water mark if the key is unwritable,
 /// and a read of the key returns the larger of the two.
 const INCARNATION_KEY: &[u8] = b"birth";
-
-/// The number of level 0 tables that triggers a compaction of the Merkle leaf digests.
-const DIGEST_LEVEL0_TABLES: u32 = 16;
 
 /// Limits on the size of a request that is batched with others, and on the requests per batch. A
 /// full batch fits in the smallest memtable.
@@ -81,6 +79,14 @@ impl BatchKind {
     }
 }
 
+/// How much of a value in a blob file is read.
+#[derive(Clone, Copy, Debug)]
+enum Extent {
+    Whole,
+    /// Only the bytes that are also stored in the table.
+    Inline,
+}
+
 /// A [`Store`] backed by a `treering_lsm` database.
 #[derive(Debug)]
 pub struct LsmStore {
@@ -110,6 +116,10 @@ pub enum Progress {
 impl LsmStore {
     /// Creates a store in `db`, which should hold no other data. `options` apply to the keyspaces
     /// that the store creates.
+    ///
+    /// The blob options apply only to records, but also to existing keyspaces. If
+    /// `blob_inline_bytes` is set, a [`StoreRequest::WriteIf`] sees only those bytes of a value in
+    /// a blob file. See [`record_options`](super::record_options).
     pub fn new(db: Db, options: KeyspaceOptions) -> LsmStore {
         let [first_incarnation, span_delete_count] = [0, 0].map(AtomicU64::new);
         LsmStore { db, options, keyspaces: RwLock::default(), first_incarnation, span_delete_count }
@@ -139,7 +149,7 @@ impl LsmStore {
         self.keyspace(family)?.compact_range(Some((&range.smallest, &range.largest)))
     }
 
-    /// Returns the approximate size of a tablet's records in SST files.
+    /// Returns the approximate size of a tablet's records in SST and blob files.
     ///
     /// # Errors
     /// Those of [`Keyspace::estimate`].
@@ -191,17 +201,9 @@ impl LsmStore {
             return Ok(keyspace);
         }
         drop(keyspaces);
-        let mut options = self.options.clone();
-        if let ColumnFamily::Sums(_) = column_family {
-            options.merge_operator = Some(Counter.name().to_owned());
-            // Every write adds a few bytes here, and reads scan whole tablets. Filters would be
-            // useless, and less frequent compactions each combine more merge operands.
-            options.filter = FilterPolicy::None;
-            options.compression.fill(Compression::None);
-            options.level0_tables = DIGEST_LEVEL0_TABLES;
-        }
+        let options = options_of(column_family, &self.options);
         let keyspace =
-            self.db.open_or_create_keyspace(&LsmStore::keyspace_name(column_family), options)?;
+            lsm_options::open(&self.db, &LsmStore::keyspace_name(column_family), options)?;
         let mut keyspaces = self.keyspaces.write().unwrap_or_else(|poisoned| poisoned.into_inner());
         Ok(keyspaces.entry(column_family).or_insert(keyspace).clone())
     }
@@ -267,13 +269,34 @@ impl LsmStore {
             .and_then(|keyspace| keyspace.visit_cached(keys, &ReadOptions::default(), visit));
     }
 
+    /// Returns how much of each value `request` reads.
+    fn extent_of(&self, request: &StoreRequest) -> Extent {
+        match request {
+            StoreRequest::WriteIf { table: ColumnFamily::Records(_), .. }
+                if self.options.blob_inline_bytes > 0 =>
+            {
+                Extent::Inline
+            }
+            _ => Extent::Whole,
+        }
+    }
+
     /// Looks up `keys` in memory only, and returns the results in the same order. An error yields
     /// `Cached::Unknown`, and the [`StoreRequest::Read`] that follows reports it.
-    fn read_cached(&self, column_family: ColumnFamily, keys: &[&[u8]]) -> Vec<Cached> {
+    fn read_cached(
+        &self,
+        column_family: ColumnFamily,
+        keys: &[&[u8]],
+        extent: Extent,
+    ) -> Vec<Cached> {
         let Ok(keyspace) = self.keyspace(column_family) else {
             return vec![Cached::Unknown; keys.len()];
         };
-        let result = keyspace.multi_get_cached(keys, &ReadOptions::default());
+        let options = ReadOptions::default();
+        let result = match extent {
+            Extent::Whole => keyspace.multi_get_cached(keys, &options),
+            Extent::Inline => keyspace.inline_only().multi_get_cached(keys, &options),
+        };
         result.into_iter().map(|result| result.unwrap_or(Cached::Unknown)).collect()
     }
 
@@ -287,7 +310,9 @@ impl LsmStore {
             return Progress::Done(result.map_err(store_error));
         }
         let progress = match request {
-            StoreRequest::Read(column_family, keys) => self.begin_read(*column_family, keys),
+            StoreRequest::Read(column_family, keys) => {
+                self.begin_read(*column_family, keys, Extent::Whole)
+            }
             StoreRequest::Scan(column_family, span, bytes_max) => {
                 self.begin_scan(*column_family, span, *bytes_max)
             }
@@ -299,7 +324,7 @@ impl LsmStore {
                 result => result.map(|to_response| Progress::Done(Ok(to_response))),
             },
             StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => match self
-                .begin_read(*column_family, keys)
+                .begin_read(*column_family, keys, self.extent_of(request))
             {
                 Ok(Progress::Done(Ok(StoreResponse::Values(values))))
                     if matches_hashes(&values, hashes) =>
@@ -346,7 +371,8 @@ impl LsmStore {
         let keys: Vec<&[u8]> = batch.iter().flat_map(keys_of).map(|key| &key[..]).collect();
         // The conditional writes whose condition holds, as (index in `progress`, request).
         let mut matched = Vec::new();
-        for (request, result) in batch.iter().zip(self.read_cached(column_family, &keys)) {
+        let extent = self.extent_of(&batch[0]);
+        for (request, result) in batch.iter().zip(self.read_cached(column_family, &keys, extent)) {
             let done = |response| Progress::Done(Ok(response));
             progress.push(match (request, result) {
                 (StoreRequest::WriteIf { hashes, .. }, Cached::Value(value))
@@ -359,9 +385,9 @@ impl LsmStore {
                     done(StoreResponse::Values(vec![Some(Bytes::from_owner(value))]))
                 }
                 (_, Cached::Nothing) => done(StoreResponse::Values(vec![None])),
-                (_, Cached::Unknown) => {
-                    self.begin_read(column_family, keys_of(request)).unwrap_or_else(failed_progress)
-                }
+                (_, Cached::Unknown) => self
+                    .begin_read(column_family, keys_of(request), extent)
+                    .unwrap_or_else(failed_progress),
             });
         }
         if !matched.is_empty()
@@ -372,7 +398,12 @@ impl LsmStore {
         }
     }
 
-    fn begin_read(&self, column_family: ColumnFamily, keys: &[Bytes]) -> Result<Progress, Error> {
+    fn begin_read(
+        &self,
+        column_family: ColumnFamily,
+        keys: &[Bytes],
+        extent: Extent,
+    ) -> Result<Progress, Error> {
         if reads_incarnation(column_family, keys) {
             return Ok(Progress::Done(Ok(self.read_with_incarnation(keys)?)));
         }
@@ -382,7 +413,10 @@ impl LsmStore {
         let options = ReadOptions::default();
         let task_context = &mut Context::from_waker(Waker::noop());
         if let [key] = keys {
-            let mut value = keyspace.get_async(key, &options);
+            let mut value = match extent {
+                Extent::Whole => keyspace.get_async(key, &options),
+                Extent::Inline => keyspace.inline_only().get_async(key, &options),
+            };
             let to_response = |value: Result<Option<treering_lsm::PinnedSlice>, Error>| match value
             {
                 Ok(value) => Ok(StoreResponse::Values(vec![value.map(Bytes::from_owner)])),
@@ -396,7 +430,10 @@ impl LsmStore {
             });
         }
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let mut values = Box::pin(keyspace.multi_get_async(&keys, &options));
+        let mut values = Box::pin(match extent {
+            Extent::Whole => keyspace.multi_get_async(&keys, &options),
+            Extent::Inline => keyspace.inline_only().multi_get_async(&keys, &options),
+        });
         let to_response = |values: Vec<Result<Option<treering_lsm::PinnedSlice>, Error>>| {
             let values = values.into_iter().map(|value| Ok(value?.map(Bytes::from_owner)));
             values.collect::<Result<_, Error>>().map(StoreResponse::Values).map_err(store_error)
@@ -422,13 +459,23 @@ impl LsmStore {
         Ok(Progress::Scanning(Box::new(scan)))
     }
 
-    fn read(&self, column_family: ColumnFamily, keys: &[Bytes]) -> Result<StoreResponse, Error> {
+    fn read(
+        &self,
+        column_family: ColumnFamily,
+        keys: &[Bytes],
+        extent: Extent,
+    ) -> Result<StoreResponse, Error> {
         if reads_incarnation(column_family, keys) {
             return self.read_with_incarnation(keys);
         }
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
             return Ok(StoreResponse::Values(vec![None; keys.len()]));
         };
+        if let Extent::Inline = extent {
+            // The caller of a conditional write prevents changes, so no snapshot is needed.
+            let get = |key: &Bytes| Ok(keyspace.inline_only().get(key)?.map(Bytes::from_owner));
+            return keys.iter().map(get).collect::<Result<_, Error>>().map(StoreResponse::Values);
+        }
         if let [key] = keys {
             return Ok(StoreResponse::Values(vec![keyspace.get(key)?.map(Bytes::from_owner)]));
         }
@@ -558,7 +605,9 @@ fn span_bounds(span: &Span) -> (Bound<&[u8]>, Bound<&[u8]>) {
 impl Store for LsmStore {
     fn carry_out(&self, request: &StoreRequest) -> Result<StoreResponse, StoreError> {
         let response = match request {
-            StoreRequest::Read(column_family, keys) => self.read(*column_family, keys),
+            StoreRequest::Read(column_family, keys) => {
+                self.read(*column_family, keys, Extent::Whole)
+            }
             StoreRequest::Scan(column_family, span, bytes_max) => {
                 self.scan(*column_family, span, *bytes_max)
             }
@@ -566,7 +615,7 @@ impl Store for LsmStore {
                 .write_first_incarnation(changes)
                 .unwrap_or_else(|| self.write(changes, *is_synced)),
             StoreRequest::WriteIf { table: column_family, keys, hashes, changes } => {
-                match self.read(*column_family, keys) {
+                match self.read(*column_family, keys, self.extent_of(request)) {
                     Ok(StoreResponse::Values(values)) if matches_hashes(&values, hashes) => {
                         self.write(changes, false)
                     }

@@ -15,10 +15,14 @@
 mod key;
 #[cfg(feature = "lsm")]
 mod lsm;
+#[cfg(feature = "lsm")]
+mod lsm_options;
 mod roots;
 
 #[cfg(feature = "lsm")]
 pub use lsm::{LsmStore, Progress};
+#[cfg(feature = "lsm")]
+pub use lsm_options::{open_without_blobs, record_options};
 
 pub use roots::roots;
 
@@ -34,6 +38,14 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::{
     ColumnFamily as Table, StoreRequest as Call, StoreResponse as Reply, matches_hashes as are_held,
 };
+
+/// The encoded size from which the server stores a record in a blob file. Below it, the copy of the
+/// head in the table would be too large a part of the record.
+pub const LARGE_RECORD_BYTES: u32 = 2048;
+
+/// The number of bytes at the start of a large record that are also stored in the table. They fit
+/// the version data of one value, with 8 superseded operations and about 9 incarnations.
+pub const RECORD_HEAD_BYTES: u16 = 384;
 
 /// Names a sorted key-value map within the store.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -94,6 +106,9 @@ pub enum StoreRequest {
     /// Otherwise it changes nothing and returns the current values. It may also do that if the
     /// values first have to be read from disk. The caller must prevent concurrent changes to the
     /// keys.
+    ///
+    /// A store may be configured to compare and return only the start of a large value here, if the
+    /// rest is expensive to read. See [`StoreRequest::read_heads`].
     WriteIf {
         /// The column family that contains `keys`.
         table: ColumnFamily,
@@ -104,6 +119,18 @@ pub enum StoreRequest {
         /// The changes, applied like an unsynced [`StoreRequest::Write`].
         changes: Vec<Change>,
     },
+}
+
+impl StoreRequest {
+    /// Returns a read that may yield only the start of each large value. It is a
+    /// [`StoreRequest::WriteIf`] whose condition never holds, so every store supports it.
+    #[inline]
+    pub fn read_heads(table: ColumnFamily, keys: Keys) -> StoreRequest {
+        if keys.is_empty() {
+            return StoreRequest::Read(table, keys);
+        }
+        StoreRequest::WriteIf { table, keys, hashes: SmallVec::new(), changes: Vec::new() }
+    }
 }
 
 /// Returns the hash that [`StoreRequest::WriteIf`] compares: XXH3 of the value.

@@ -18,6 +18,7 @@ mod blind;
 mod dot;
 mod record;
 mod record_view;
+mod stored;
 mod version_vector;
 mod watermark;
 mod wire;
@@ -33,6 +34,7 @@ pub use watermark::Watermark;
 
 pub(crate) use actor::Actor;
 pub(crate) use blind::CLOCK_MARGIN_MS;
+pub(crate) use stored::to_wire;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 use crate::base::error::Result;
 use crate::base::slice::PinnedSlice;
 use crate::db::api::keyspace::Keyspace;
-use crate::db::async_read::GetFuture;
+use crate::db::async_read::{GetFuture, MultiGetFuture};
 use crate::db::observability::TimedOperation;
 use crate::db::read::{Cached, Cursor, ReadOptions};
 use crate::version::blob_scan::ValueMode::Inline;
@@ -13,8 +13,8 @@ use crate::version::blob_scan::ValueMode::Inline;
 ///
 /// For a value in a blob file, a read returns the bytes that are stored in the table: the first
 /// [`blob_inline_bytes`](crate::KeyspaceOptions::blob_inline_bytes) as set when the value was
-/// flushed, which by default is none. Any other value is returned whole. That includes a large value
-/// that is not flushed yet, and the result of a merge, which does read its base value.
+/// flushed, which by default is none. Any other value is returned whole. That includes a large
+/// value that is not flushed yet, and the result of a merge, which does read its base value.
 ///
 /// Use it to test for keys, to list keys, or to read a header without the cost of the value. Each
 /// method is otherwise the same as the method of [`Keyspace`] with that name.
@@ -65,6 +65,15 @@ impl InlineValues<'_> {
             Ok(sequence) => handle.inner.get_async(*id, key, sequence, options, Inline),
             Err(error) => GetFuture::ready(Err(error)),
         }
+    }
+
+    /// See [`Keyspace::multi_get_async`].
+    pub fn multi_get_async(&self, keys: &[&[u8]], options: &ReadOptions) -> MultiGetFuture {
+        let db = &self.keyspace.handle.inner;
+        let mut options = options.clone();
+        options.snapshot.get_or_insert_with(|| db.snapshots.take(&db.current));
+        let gets = keys.iter().map(|key| self.get_async(key, &options)).collect();
+        MultiGetFuture::new(gets, options.snapshot)
     }
 
     /// See [`Keyspace::get_cached`].

@@ -153,7 +153,7 @@ impl Exchanges {
             return self.request_digests(cx, io, id, ExpectedResponse::RootDigest, vec![0], width);
         };
         let version = |(key, record): &(Bytes, Bytes)| {
-            Some((key.clone(), version_hash(key, &Record::decode(record).ok()?)))
+            Some((key.clone(), version_hash(key, &Record::decode_stored(record).ok()?)))
         };
         let Some(versions) = entries.iter().map(version).collect() else {
             return self.fail(id, true);

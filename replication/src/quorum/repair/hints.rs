@@ -14,6 +14,7 @@ use crate::quorum::message::{Message, Records};
 use crate::quorum::peer_requests::{CompletedRequest, Requester};
 use crate::quorum::system_keys::{self, HintTarget};
 use crate::store::{Change, ColumnFamily, StoreRequest, StoreResponse};
+use crate::version::to_wire;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -211,7 +212,8 @@ impl Hints {
         let count = fitting.count();
         hints.truncate(count);
         let entries = keys.into_iter().zip(values).take(count);
-        let records: Records = entries.filter_map(|(key, value)| Some((key, value?))).collect();
+        let records: Records =
+            entries.filter_map(|(key, value)| Some((key, to_wire(value?)))).collect();
         let message = |id| Message::replicate_synced(id, records);
         self.in_flight.insert(io.request(cx, node, Requester::Hints, message), hints);
     }

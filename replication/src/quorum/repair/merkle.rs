@@ -16,7 +16,7 @@ use crate::quorum::message::{Message, Records};
 use crate::quorum::records::{digest_span, next_page_start};
 use crate::quorum::replica::{TabletStates, version_hash};
 use crate::store::{ColumnFamily, LEAVES_PER_TABLET, Leaf, Span, StoreRequest, StoreResponse};
-use crate::version::{Record, Watermark};
+use crate::version::{Record, Watermark, to_wire};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -181,10 +181,11 @@ fn compare(
         request.versions.iter().map(|(key, hash)| (key, *hash)).collect();
     let local_keys: BTreeSet<Bytes> = local.iter().map(|(key, _)| key.clone()).collect();
     let differs = |(key, record): &(Bytes, Bytes)| {
-        let hash = Record::decode(record).map_or(0, |record| version_hash(key, &record));
+        let hash = Record::decode_stored(record).map_or(0, |record| version_hash(key, &record));
         remote.get(key) != Some(&hash)
     };
-    let records: Records = local.into_iter().filter(differs).collect();
+    let differing = local.into_iter().filter(differs);
+    let records: Records = differing.map(|(key, record)| (key, to_wire(record))).collect();
     let is_covered = |key: &Bytes| until.as_ref().is_none_or(|until| key < until);
     let keys = request.versions.iter().map(|(key, _)| key);
     let missing_keys =

@@ -5,6 +5,7 @@
 //! tablet (a token range) covers the writes that all its replicas have received.
 
 use super::fast_path;
+use super::heads::RecordHeads;
 use super::job::{Job, PreparedWrite};
 use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};
 use super::tablets::TabletStates;
@@ -208,7 +209,7 @@ impl Update {
     pub(super) fn finish(
         &self,
         cx: &mut EngineContext<'_>,
-        tablets: &TabletStates,
+        (tablets, heads): (&TabletStates, &RecordHeads),
         job: &Job,
         old: &[OldRecord<'_>],
         write_id: Option<u64>,
@@ -216,16 +217,19 @@ impl Update {
         let summaries = self.records.iter().map(|(key, record)| RecordSummary::of(key, record));
         let summaries: SmallVec<[RecordSummary; 1]> = summaries.collect();
         let (Job::Coordinate { write, pre_read, .. }, Some(write_id)) = (job, write_id) else {
-            return (self.store_changes(cx, tablets, job, old, &summaries, &Records::new()), None);
+            return (
+                self.store_changes(cx, (tablets, heads), job, old, &summaries, &Records::new()),
+                None,
+            );
         };
         let encode = |(key, record): &(Bytes, Record)| {
             (key.clone(), cx.bytes(|bytes| record.encode_to(bytes)))
         };
         let records: Records = self.records.iter().map(encode).collect();
-        let changes = self.store_changes(cx, tablets, job, old, &summaries, &records);
+        let changes = self.store_changes(cx, (tablets, heads), job, old, &summaries, &records);
         // Replicas must merge if an earlier attempt may have reached them, or after a pre-read.
         let transitions = match pre_read.is_empty() && write.age_ms.is_none() {
-            true => fast_path::transitions(&self.records, old, &summaries, &records),
+            true => fast_path::transitions(heads, &self.records, old, &summaries, &records),
             false => Transitions::new(),
         };
         debug_assert!(fast_path::equals_merge(cx, old, &records, &transitions));
@@ -260,7 +264,7 @@ impl Update {
     fn store_changes(
         &self,
         cx: &mut EngineContext<'_>,
-        tablets: &TabletStates,
+        (tablets, heads): (&TabletStates, &RecordHeads),
         job: &Job,
         old: &[OldRecord<'_>],
         summaries: &[RecordSummary],
@@ -270,6 +274,9 @@ impl Update {
         let no_watermark = Watermark::NONE;
         let mut changes = Vec::with_capacity(2 * old.len());
         for (index, (old, (key, new))) in old.iter().zip(&self.records).enumerate() {
+            if old.head.as_deref() == Some(new) {
+                continue;
+            }
             let tablet = tablet_of(cx, key);
             let watermark = tablets.get_watermark(tablet).unwrap_or(&no_watermark);
             // A delayed message must not recreate a key that was purged.
@@ -288,8 +295,13 @@ impl Update {
                 }
                 _ => cx.bytes(|bytes| new.encode_to(bytes)),
             });
-            // Equal records have equal encodings.
+            // Equal records have equal encodings. A large one that is stored without a head stays
+            // as it is until it changes.
             if encoded.as_ref() == old.stored && (is_kept || new.is_empty()) {
+                continue;
+            }
+            let encoded = encoded.map(|encoded| heads.stored_form(new, encoded));
+            if is_kept && encoded.as_ref() == old.stored {
                 continue;
             }
             let old_summary = old.summary;

@@ -100,6 +100,6 @@ impl DirectReads for DirectReadState {
             return None;
         }
         let Some(record) = stored else { return Some(RecordView::unversioned(None)) };
-        RecordView::parse(record, wall_ms)
+        RecordView::parse_stored(record, wall_ms)
     }
 }

@@ -5,7 +5,11 @@
 //! tombstone index. If the hash matches, storing the record equals merging it, and the store
 //! compares and writes in one call. If it does not, or the store would have to read from disk, the
 //! replica merges. No transitions are sent when replicas may hold data unknown to the coordinator.
+//!
+//! Large records do not take this path. The hash would need the old value, and the stored form
+//! differs from the received one.
 
+use super::heads::RecordHeads;
 use super::summary::{OldRecord, RecordSummary, digest_change, tombstone_change};
 use crate::base::planted::{Bug, planted};
 use crate::engine::EngineContext;
@@ -15,8 +19,9 @@ use crate::version::{Record, Watermark};
 use bytes::Bytes;
 
 /// Returns the transitions from the `old` records of a write to the new `records`. The result is
-/// empty unless every old and new record has exactly one value.
+/// empty unless every old and new record has exactly one value and is small.
 pub(super) fn transitions(
+    heads: &RecordHeads,
     records: &[(Bytes, Record)],
     old: &[OldRecord<'_>],
     summaries: &[RecordSummary],
@@ -24,7 +29,14 @@ pub(super) fn transitions(
 ) -> Transitions {
     let transition = |index: usize| {
         let (old, new, summary) = (&old[index], &records[index].1, summaries[index]);
-        let old_hash = hash_of(old.stored.filter(|_| old.is_simple && new.siblings().len() == 1)?);
+        let stored = old.stored.filter(|_| old.is_simple && new.siblings().len() == 1)?;
+        if !Record::has_supported_version(stored)
+            || heads.is_large(stored)
+            || heads.is_large(&encoded[index].1)
+        {
+            return None;
+        }
+        let old_hash = hash_of(stored);
         let digest_delta = summary.hash.wrapping_sub(old.summary.hash);
         let tombstones = (old.summary.is_tombstone, summary.is_tombstone);
         Some(Transition::new(old_hash, digest_delta, tombstones, &encoded[index]))

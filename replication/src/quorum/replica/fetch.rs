@@ -11,6 +11,7 @@ use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
 use crate::quorum::message::{Message, RecordPage, Records};
 use crate::quorum::records::next_page_start;
 use crate::store::{ColumnFamily, Key, StoreRequest, StoreResponse};
+use crate::version::to_wire;
 use bytes::Bytes;
 
 /// The continuation of a store call that serves the request `id` of `peer`.
@@ -101,8 +102,16 @@ pub(crate) fn read_call(cx: &EngineContext<'_>, target: &ReadTarget) -> (Vec<Byt
     }
 }
 
-/// Converts the reply to a [`read_call`] into a page. Returns `None` if the read failed.
+/// Converts the reply to a [`read_call`] into a page of records in the wire encoding. Returns
+/// `None` if the read failed.
 pub(crate) fn page_of(keys: &[Bytes], reply: StoreResult) -> Option<RecordPage> {
+    let (mut records, until) = stored_page_of(keys, reply)?;
+    records.iter_mut().for_each(|(_, record)| *record = to_wire(std::mem::take(record)));
+    Some((records, until))
+}
+
+/// Like [`page_of`], but returns the entries as they are stored.
+pub(super) fn stored_page_of(keys: &[Bytes], reply: StoreResult) -> Option<RecordPage> {
     match reply.ok()? {
         StoreResponse::Values(values) => {
             let entries = keys.iter().zip(values);

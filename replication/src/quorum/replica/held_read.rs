@@ -1,6 +1,6 @@
 //! Reads the records that a node holds as a substitute.
 
-use super::fetch::{self, page_of};
+use super::fetch::{self, stored_page_of};
 use super::held_format::HEADER_BYTES;
 use crate::engine::{EngineContext, ReadTarget};
 use crate::quorum::io::StoreResult;
@@ -27,7 +27,7 @@ pub(crate) fn read_held_call(
 
 /// Converts the reply to a [`read_held_call`] into a page of encoded held entries.
 pub(crate) fn held_entries_of(keys: &[Bytes], reply: StoreResult) -> Option<RecordPage> {
-    let (entries, until) = page_of(keys, reply)?;
+    let (entries, until) = stored_page_of(keys, reply)?;
     let entries = entries.into_iter().map(|(key, entry)| (key_of_held_record(&key), entry));
     Some((entries.collect(), until.as_ref().map(key_of_held_record)))
 }

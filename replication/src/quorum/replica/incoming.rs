@@ -53,8 +53,9 @@ pub(crate) fn accept(
     let tablet = records.first().map(|(key, _)| tablet_of(cx, key));
     let was_rebuilding = tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
     let sender = Sender { node: from, request_id: id, tablet, is_blind, was_rebuilding };
+    let is_small = || !records.iter().any(|(_, record)| replica.heads.is_large(record));
     let job = match transitions {
-        Some(transitions) if fast_path::is_valid(&records, &transitions) => {
+        Some(transitions) if is_small() && fast_path::is_valid(&records, &transitions) => {
             Job::StoreIf { records, transitions, is_synced }
         }
         _ => {

@@ -155,6 +155,7 @@ pub(crate) enum JobResult {
     /// A coordinated write was rejected and changed nothing.
     Rejected(RequestError),
     /// The job reached the store. `records` holds the new records, except after the fast path.
+    /// The values of an unchanged record may be empty, unless the owner is an exchange.
     Executed { status: StoreStatus, records: DecodedRecords },
 }
 

@@ -16,6 +16,7 @@
 
 use super::apply::Update;
 use super::fast_path;
+use super::heads::{RecordHeads, needs_values};
 use super::held::HeldRecords;
 use super::job::{FinishedJob, Job, JobOwner, JobResult, Progress, TabletClosed};
 use super::locks::{LockSet, LockTable, locks_of};
@@ -47,6 +48,8 @@ struct RunningJob {
     /// How many of `locks` other jobs still hold.
     missing_lock_count: usize,
     update: Update,
+    /// The job's current read may return only the start of each record.
+    reads_heads: bool,
     is_synced: bool,
     /// The job's keys are counted as unsynced.
     is_counted_as_unsynced: bool,
@@ -61,6 +64,7 @@ struct RunningJob {
 pub(crate) struct Replica {
     pub(crate) tablets: TabletStates,
     pub(crate) held: HeldRecords,
+    pub(crate) heads: RecordHeads,
     /// Keyed by job id, which is also the token of the job's store calls.
     jobs: IdMap<RunningJob>,
     newest_job_id: u64,
@@ -149,6 +153,7 @@ impl Replica {
             locks,
             missing_lock_count,
             update: Update::default(),
+            reads_heads: false,
             is_counted_as_unsynced: false,
             is_applied: false,
             charge: None,
@@ -166,8 +171,14 @@ impl Replica {
         let Some(running) = self.jobs.get_mut(&id) else { return };
         let keys = running.keys.clone();
         let Job::StoreIf { records, transitions, .. } = &running.job else {
-            return cx.store(id, StoreRequest::Read(ColumnFamily::Records(cx.id), keys));
+            let table = ColumnFamily::Records(cx.id);
+            running.reads_heads = self.heads.min_bytes.is_some();
+            return match running.reads_heads {
+                true => cx.store(id, StoreRequest::read_heads(table, keys)),
+                false => cx.store(id, StoreRequest::Read(table, keys)),
+            };
         };
+        running.reads_heads = true;
         let call = fast_path::conditional_write(cx, keys, records, transitions);
         running.count_as_unsynced(&mut self.unsynced);
         cx.store(id, call);
@@ -234,18 +245,34 @@ impl Replica {
         for (key, stored) in running.keys.iter().zip(values) {
             update.records.push((key.clone(), Record::default()));
             let Some((_, record)) = update.records.last_mut() else { continue };
-            if stored.as_ref().is_some_and(|stored| record.decode_in_place(stored).is_err()) {
+            let undecoded = stored.as_ref().filter(|it| record.decode_stored_in_place(it).is_err());
+            let Some(start) = undecoded else {
+                old_records.push(OldRecord::new(key, record, stored.as_ref()));
+                continue;
+            };
+            if !running.reads_heads {
                 update.records.clear();
                 return (None, self.finish(cx, id, Some(StoreError::Damaged)));
             }
-            old_records.push(OldRecord::new(key, record, stored.as_ref()));
+            let Some(head) = Record::decode_head(start) else {
+                return self.read_whole_records(cx, id);
+            };
+            old_records.push(OldRecord::from_head(key, &head, start));
+            *record = head;
         }
         if let Err(error) = update.apply(cx, &mut self.tablets, &running.job) {
             return (None, self.reject(cx, id, error));
         }
+        if old_records.iter().any(|old| old.head.is_some()) {
+            let mut pairs = old_records.iter().zip(&update.records);
+            if pairs.any(|(old, (_, new))| needs_values(running.owner, &running.job, old, new)) {
+                return self.read_whole_records(cx, id);
+            }
+            self.heads.hit_count += 1;
+        }
         let write_id = if let JobOwner::Write(id) = running.owner { Some(id) } else { None };
         let (changes, prepared) =
-            update.finish(cx, &self.tablets, &running.job, &old_records, write_id);
+            update.finish(cx, (&self.tablets, &self.heads), &running.job, &old_records, write_id);
         self.pending_dots.extend(&update.dots);
         let is_unchanged = changes.is_empty();
         if is_unchanged && !running.is_synced {
@@ -258,6 +285,17 @@ impl Replica {
             self.on_applied(cx, id);
         }
         (prepared, None)
+    }
+
+    /// Restarts a job for which the heads of its records were not enough. It keeps its locks.
+    fn read_whole_records(&mut self, cx: &mut EngineContext<'_>, id: u64) -> Progress {
+        if let Some(running) = self.jobs.get_mut(&id) {
+            (running.update, running.charge) = (Update::default(), None);
+            running.reads_heads = false;
+            self.heads.miss_count += 1;
+            cx.store(id, StoreRequest::Read(ColumnFamily::Records(cx.id), running.keys.clone()));
+        }
+        (None, None)
     }
 
     /// Releases the locks of a job that only waits for its sync.

@@ -7,6 +7,7 @@ mod apply;
 mod direct;
 mod fast_path;
 pub(crate) mod fetch;
+mod heads;
 mod held;
 pub(crate) mod held_format;
 pub(crate) mod held_read;

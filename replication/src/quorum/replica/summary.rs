@@ -29,8 +29,10 @@ impl RecordSummary {
 
 /// A record as it was before a job changed it.
 pub(super) struct OldRecord<'a> {
-    /// The stored bytes, or `None` if the key was absent.
+    /// The stored bytes, or `None` if the key was absent. With `head`, they are cut short.
     pub(super) stored: Option<&'a Bytes>,
+    /// The record with every value empty, if only its head was read.
+    pub(super) head: Option<Box<Record>>,
     pub(super) summary: RecordSummary,
     /// The record has one value and no state left by retried writes.
     pub(super) is_simple: bool,
@@ -40,7 +42,13 @@ impl<'a> OldRecord<'a> {
     pub(super) fn new(key: &[u8], record: &Record, stored: Option<&'a Bytes>) -> OldRecord<'a> {
         let is_simple = matches!(record.siblings(), [only] if !only.is_again)
             && !record.has_unresolved_retries();
-        OldRecord { stored, summary: RecordSummary::of(key, record), is_simple }
+        OldRecord { stored, head: None, summary: RecordSummary::of(key, record), is_simple }
+    }
+
+    /// Like [`OldRecord::new`], for a record whose values were not read.
+    pub(super) fn from_head(key: &[u8], head: &Record, start: &'a Bytes) -> OldRecord<'a> {
+        let old = OldRecord::new(key, head, Some(start));
+        OldRecord { head: Some(Box::new(head.clone())), ..old }
     }
 }
 

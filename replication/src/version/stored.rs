@@ -1,0 +1,188 @@
+//! The form in which a replica stores a record.
+//!
+//! The [wire encoding](super::wire) puts version data after the values. A large record is therefore
+//! stored in an *envelope* that puts all of it first, in a *head*. A store that keeps large values
+//! in blob files can return the head alone, which is all that an overwrite needs.
+//!
+//! ```text
+//! stored record:  record in the wire encoding, which starts with 3
+//!                 or: 4 | length varint | head | (length varint | value)...
+//!   head:         the record in the wire encoding, with every value empty
+//! ```
+//!
+//! The values follow in the order of their siblings. Envelopes never leave the node.
+
+use super::record::Record;
+use super::record_view::RecordView;
+use crate::base::coding::{put_bytes, take_bytes};
+use crate::base::error::{Error, Result};
+use bytes::Bytes;
+
+const ENVELOPE: u8 = 4;
+
+/// Splits an envelope, which may be cut short, into its head and the remaining bytes.
+#[inline]
+fn split(stored: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut rest = stored.strip_prefix(&[ENVELOPE])?;
+    Some((take_bytes(&mut rest)?, rest))
+}
+
+#[inline]
+fn is_envelope(stored: &[u8]) -> bool {
+    stored.first() == Some(&ENVELOPE)
+}
+
+/// Converts a stored record to the wire encoding. Malformed bytes are returned unchanged, and their
+/// receiver rejects them.
+#[inline]
+pub(crate) fn to_wire(stored: Bytes) -> Bytes {
+    if !is_envelope(&stored) {
+        return stored;
+    }
+    Record::decode_stored(&stored).map_or(stored, |record| record.encode().into())
+}
+
+impl Record {
+    /// Decodes a value of [`ColumnFamily::Records`](crate::store::ColumnFamily::Records). Unlike
+    /// [`Record::decode`], this also accepts the form that
+    /// [`Quorum::with_record_heads`](crate::quorum::Quorum::with_record_heads) stores.
+    ///
+    /// # Errors
+    /// [`Error::Malformed`] if the encoding is invalid or cut short.
+    pub fn decode_stored(stored: &Bytes) -> Result<Record> {
+        let mut record = Record::default();
+        record.decode_stored_in_place(stored)?;
+        Ok(record)
+    }
+
+    /// Like [`Record::decode_stored`], into an empty record that must be discarded on error.
+    #[inline]
+    pub(crate) fn decode_stored_in_place(&mut self, stored: &Bytes) -> Result<()> {
+        if !is_envelope(stored) {
+            return self.decode_in_place(stored);
+        }
+        let malformed = || {
+            let detail = format!("the envelope of {} bytes does not match its head", stored.len());
+            Error::malformed("record", detail)
+        };
+        let (head, mut rest) = split(stored).ok_or_else(malformed)?;
+        self.decode_in_place(&stored.slice_ref(head))?;
+        for value in self.siblings.iter_mut().filter_map(|sibling| sibling.value.as_mut()) {
+            *value = stored.slice_ref(take_bytes(&mut rest).ok_or_else(malformed)?);
+        }
+        if rest.is_empty() { Ok(()) } else { Err(malformed()) }
+    }
+
+    /// Decodes the start of a stored record, and returns the record with every value empty. Returns
+    /// `None` unless the bytes include the whole head of an envelope.
+    pub(crate) fn decode_head(start: &Bytes) -> Option<Record> {
+        Record::decode(&start.slice_ref(split(start)?.0)).ok()
+    }
+
+    /// Encodes the record as an envelope.
+    pub(crate) fn encode_envelope(&self) -> Bytes {
+        let mut head = self.clone();
+        let values = head.siblings.iter_mut().filter_map(|sibling| sibling.value.as_mut());
+        values.for_each(Bytes::clear);
+        let head = head.encode();
+        let values = || self.siblings.iter().filter_map(|sibling| sibling.value.as_deref());
+        let parts = || std::iter::once(&head[..]).chain(values());
+        let mut bytes = Vec::with_capacity(1 + parts().map(|part| part.len() + 5).sum::<usize>());
+        bytes.push(ENVELOPE);
+        parts().for_each(|part| put_bytes(&mut bytes, part));
+        bytes.into()
+    }
+
+    /// Returns whether this record still has one of the values that `head` lacks.
+    pub(crate) fn keeps_value_of(&self, head: &Record) -> bool {
+        let mut with_values = self.siblings.iter().filter(|sibling| sibling.value.is_some());
+        with_values.any(|sibling| head.siblings.iter().any(|old| old.dot == sibling.dot))
+    }
+}
+
+impl<'a> RecordView<'a> {
+    /// Like [`RecordView::parse`], for a stored record.
+    #[inline]
+    pub(crate) fn parse_stored(stored: &'a [u8], now_millis: u64) -> Option<RecordView<'a>> {
+        let Some((head, mut rest)) = split(stored) else {
+            return RecordView::parse(stored, now_millis);
+        };
+        let mut view = RecordView::parse(head, now_millis)?;
+        if view.value.is_some() {
+            view.value = Some(take_bytes(&mut rest).filter(|_| rest.is_empty())?);
+        }
+        Some(view)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::NodeId;
+    use crate::base::time::Timestamp;
+    use crate::store::RECORD_HEAD_BYTES;
+    use crate::version::{CausalContext, Conflict, Dot, Incarnation, OperationId, Put, Sibling};
+
+    /// Applies write `number`, with fields of realistic sizes, as one of 9 incarnations.
+    fn put(record: &mut Record, number: u64, value: Option<&[u8]>, seen: Option<CausalContext>) {
+        let now_ms = 1_790_000_000_000 + number * 3_600_000;
+        let incarnation =
+            Incarnation { node: NodeId(number % 3 + 1), birth: 1_790_000_000_000 + number % 9 };
+        let sibling = Sibling {
+            dot: Dot { incarnation, counter: 1000 * (number + 1000) },
+            time: Timestamp::from_millis(now_ms),
+            operation: OperationId(u64::MAX - number),
+            is_again: false,
+            expires: Some(now_ms + 1000),
+            value: value.map(Bytes::copy_from_slice),
+        };
+        record.put(Put { sibling, seen }, Conflict::Siblings);
+    }
+
+    #[test]
+    fn every_prefix_of_an_envelope_yields_the_head_or_nothing() {
+        let mut record = Record::default();
+        put(&mut record, 0, Some(b"replaced"), None);
+        put(&mut record, 1, Some(b"first"), None);
+        for (number, value) in [(2, None), (3, Some(&b""[..])), (4, Some(b"last"))] {
+            put(&mut record, number, value, Some(CausalContext::EMPTY));
+        }
+        let envelope = record.encode_envelope();
+        assert_eq!(Record::decode_stored(&envelope).unwrap(), record);
+        assert_eq!(to_wire(envelope.clone()), record.encode());
+        assert!(Record::decode(&envelope).is_err());
+        assert!(Record::decode_stored(&[&envelope[..], &[0]].concat().into()).is_err());
+        let head_end = envelope.len() - b"\x05first\x00\x04last".len();
+        for length in 0..envelope.len() {
+            let start = envelope.slice(..length);
+            assert!(Record::decode_stored(&start).is_err(), "{length}");
+            let version = Record::decode_head(&start).map(|head| head.without_values());
+            assert_eq!(version, (length >= head_end).then(|| record.without_values()), "{length}");
+        }
+    }
+
+    #[test]
+    fn envelope_layout_is_stable() {
+        let plain = b"\x03\x01\x01\x02\x03\x01\x01\x00\x00TIMETIME\x03oak\x00\x00";
+        let envelope = b"\x04\x14\x03\x01\x01\x02\x03\x01\x01\x00\x00TIMETIME\x00\x00\x00\x03oak";
+        let record = Record::decode_stored(&Bytes::from_static(plain)).unwrap();
+        assert_eq!(record.encode_envelope(), envelope[..]);
+        let view = RecordView::parse_stored(envelope, 0).unwrap();
+        assert_eq!((Some(view), view.value), (RecordView::parse(plain, 0), Some(&b"oak"[..])));
+        assert_eq!(RecordView::parse_stored(&envelope[..envelope.len() - 1], 0), None);
+    }
+
+    #[test]
+    fn head_of_a_key_that_9_incarnations_have_overwritten_fits_inline() {
+        let mut record = Record::default();
+        for number in 0..40 {
+            let seen = (number % 5 == 0).then(|| record.causal_context());
+            put(&mut record, number, Some(&[7; 10_000]), seen);
+            let head_bytes = record.encode_envelope().len() - 10_002;
+            assert!(
+                head_bytes <= usize::from(RECORD_HEAD_BYTES),
+                "{head_bytes} after write {number}"
+            );
+        }
+    }
+}
