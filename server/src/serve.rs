@@ -37,12 +37,11 @@ use tokio::sync::watch;
 use tonic::server::NamedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
-use treering_lsm::KeyspaceOptions;
 use treering_replication::base::ids::NodeId;
 use treering_replication::local::Local;
 use treering_replication::node::{Node, create_engine};
 use treering_replication::quorum::{Quorum, SLOPPY_QUORUM};
-use treering_replication::store::LsmStore;
+use treering_replication::store::{LARGE_RECORD_BYTES, LsmStore, record_options};
 
 /// How long in-flight requests may take to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,12 +130,14 @@ pub async fn serve_with(
     let fence = Arc::clone(meta.fence());
     let links = Arc::new(links.with_plan(&admission.plan).with_stamp(move || fence.stamp()));
     let mut node = Node::new(identity.node, incarnation, |name| match name {
-        "quorum" | SLOPPY_QUORUM => Some(Box::new(Quorum::new().reporting_full_disks())),
+        "quorum" | SLOPPY_QUORUM => Some(Box::new(
+            Quorum::new().reporting_full_disks().with_record_heads(LARGE_RECORD_BYTES),
+        )),
         "local" => Some(Box::new(Local::new().reporting_full_disks())),
         _ => create_engine(name),
     });
     node.limit_substitute_space(crate::node::substitute_space::limit_bytes(&settings.data)?);
-    let store = Arc::new(LsmStore::new(db.clone(), KeyspaceOptions::default()));
+    let store = Arc::new(LsmStore::new(db.clone(), record_options()));
     let (driver, proposals) = Driver::start_with(node, store, Arc::clone(&links), admission)
         .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;
     let names = Arc::new(KeyspaceNames::new_closed(meta.watch()));

@@ -34,7 +34,7 @@ pub(super) enum ClusterCommand {
     ///
     /// "state" is up, draining, drained, DEGRADED or DOWN. A DEGRADED node has a storage fault or a
     /// clock skew above 500 ms, which the line below it describes. "owns" is the node's share of
-    /// all tablet replicas. "on disk" is the size of its SSTs, without memtables and the WAL.
+    /// all tablet replicas. "on disk" is the size of its SST and blob files, without the WAL.
     /// "repair age" is the longest time since anti-entropy repair last found one of its tablets
     /// equal on all replicas. "cpu" is the share of its CPU capacity in use, and "requests/s"
     /// counts the reads and writes that it serves as a replica. Hot tablets and hot keys are listed

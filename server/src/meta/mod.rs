@@ -63,10 +63,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
-use treering_lsm::{Db, KeyspaceOptions};
+use treering_lsm::Db;
 use treering_replication::autoscale::{ConfigChange, Update};
 use treering_replication::base::ids::{Epoch, NodeId};
 use treering_replication::cluster::{Command, ReplicaSwap};
+use treering_replication::store::open_without_blobs;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -184,7 +185,7 @@ impl Meta {
         dialer: Dialer,
         clock: Clock,
     ) -> Result<Meta, String> {
-        let keyspace = db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default());
+        let keyspace = open_without_blobs(db, KEYSPACE);
         let keyspace = keyspace.map_err(|error| error.to_string())?;
         let config = Config {
             cluster_name: "treering".to_owned(),

@@ -7,7 +7,8 @@ use super::state_store::StateStore;
 use super::{KEYSPACE, MetaState};
 use crate::base::clock::Clock;
 use std::sync::Arc;
-use treering_lsm::{Db, KeyspaceOptions};
+use treering_lsm::Db;
+use treering_replication::store::open_without_blobs;
 
 /// The metadata and the progress marks as the last run left them.
 pub(crate) struct StoredMeta {
@@ -17,7 +18,7 @@ pub(crate) struct StoredMeta {
 
 impl StoredMeta {
     pub(crate) fn load(db: &Db, clock: Clock) -> Result<StoredMeta, String> {
-        let keyspace = db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default());
+        let keyspace = open_without_blobs(db, KEYSPACE);
         let keyspace = keyspace.map_err(|error| error.to_string())?;
         let (_, applied) =
             StateStore::load(db.clone(), keyspace.clone(), DiskFullRetry::default())?;

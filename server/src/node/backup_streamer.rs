@@ -7,7 +7,7 @@
 //! Guarantees:
 //! 1. The stream ends without an error only if every chunk was sent. `CURRENT` is sent last, so an
 //!    interrupted backup cannot be opened as a database.
-//! 2. The checkpoint keeps obsolete SSTs on disk, so it is removed when the stream ends for any
+//! 2. The checkpoint keeps obsolete files on disk, so it is removed when the stream ends for any
 //!    reason. After a crash, it is removed at the next start.
 
 use super::checkpoint;

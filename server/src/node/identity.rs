@@ -26,8 +26,9 @@ use crate::net::hello::hello;
 use crate::settings::Settings;
 use applicant::Admission;
 use serde::{Deserialize, Serialize};
-use treering_lsm::{Db, Keyspace, KeyspaceOptions, ReadOptions, WriteOptions};
+use treering_lsm::{Db, Keyspace, ReadOptions, WriteOptions};
 use treering_replication::base::ids::NodeId;
+use treering_replication::store::open_without_blobs;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -91,8 +92,7 @@ pub(crate) async fn identify_as(
 ) -> Result<Identity> {
     let settings = applicant.settings;
     let database_error = |source| Error::Database { path: settings.data.clone(), source };
-    let keyspace =
-        db.open_or_create_keyspace(KEYSPACE, KeyspaceOptions::default()).map_err(database_error)?;
+    let keyspace = open_without_blobs(db, KEYSPACE).map_err(database_error)?;
     let stored = keyspace.get(KEY).map_err(database_error)?;
     let stored = stored.map(|bytes| {
         postcard::from_bytes::<StoredIdentity>(&bytes).map_err(|_| {

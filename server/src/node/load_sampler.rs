@@ -2,6 +2,7 @@
 //! moves to the load of the cluster.
 
 use super::cpu;
+use super::disk_usage::disk_used_bytes;
 use crate::base::clock::Clock;
 use crate::driver::Driver;
 use crate::settings::{MoveBandwidth, Scaling, Settings};
@@ -103,8 +104,7 @@ impl LoadSampler {
             load.requests_per_s = total.round() as u32;
             load.hot_key_permille = (1000.0 * hottest_share.unwrap_or(0.0)).round() as u32;
         }
-        let keyspaces = driver.store().db().stats().keyspaces;
-        load.disk_used_bytes = keyspaces.iter().flat_map(|it| &it.levels).map(|it| it.bytes).sum();
+        load.disk_used_bytes = disk_used_bytes(&driver.store().db().stats());
         // The capacity stays 0, which means unknown, if the file system does not report it.
         if let Ok(disk) = rustix::fs::statvfs(&self.data) {
             let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);

@@ -56,7 +56,7 @@ struct ReplicationMetric {
 /// The replication metrics. Each has one series per keyspace whose engine reports it.
 ///
 /// Dashboards and alerts depend on the names, so they must not change.
-static REPLICATION_METRICS: [ReplicationMetric; 16] = [
+static REPLICATION_METRICS: [ReplicationMetric; 18] = [
     ReplicationMetric {
         label: quorum::REQUESTS_IN_FLIGHT,
         name: "replication_requests_in_work",
@@ -97,6 +97,18 @@ static REPLICATION_METRICS: [ReplicationMetric; 16] = [
         label: quorum::HOLDS_REFUSED,
         name: "replication_substitute_refusals",
         help: "Writes that this node refused to hold, because its space for them was full",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HEAD_UPDATES,
+        name: "replication_head_updates",
+        help: "Updates of records in blob files that read only their version data",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::HEAD_FALLBACKS,
+        name: "replication_head_fallbacks",
+        help: "Updates of records in blob files that had to read the old values",
         kind: MetricType::Counter,
     },
     ReplicationMetric {
@@ -352,6 +364,16 @@ impl Collector for ScrapeCollector {
                 stats.debt_bytes,
             ),
             (
+                "engine_blob_file_bytes",
+                "Size of the blob files, which hold large values",
+                stats.keyspaces.iter().map(|keyspace| keyspace.blob_file_bytes).sum(),
+            ),
+            (
+                "engine_blob_garbage_bytes",
+                "Bytes of blob files that no SST refers to, awaiting garbage collection",
+                stats.keyspaces.iter().map(|keyspace| keyspace.blob_garbage_bytes).sum(),
+            ),
+            (
                 "engine_failed",
                 "1 if the storage engine rejects writes, otherwise 0",
                 u64::from(!self.driver.store().db().health().accepts_writes()),
@@ -451,10 +473,14 @@ fn encode_load(encoder: &mut DescriptorEncoder<'_>, load: NodeLoad) -> Result<()
              hot",
             f64::from(load.hot_key_permille) / 1000.0,
         ),
-        ("load_disk_used_bytes", "Size of this node's SST files", load.disk_used_bytes as f64),
+        (
+            "load_disk_used_bytes",
+            "Size of this node's SST and blob files",
+            load.disk_used_bytes as f64,
+        ),
         (
             "load_disk_capacity_bytes",
-            "Size of this node's SST files plus the free space of its file system",
+            "Size of this node's SST and blob files plus the free space of its file system",
             load.disk_capacity_bytes as f64,
         ),
     ];

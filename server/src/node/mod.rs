@@ -13,7 +13,7 @@
 //! | [`metrics`] | Exports Prometheus metrics. |
 //! | [`events`] | Logs the cluster and health changes that concern an operator. |
 //! | `health` | Classifies storage faults and clock skew. |
-//! | `load_sampler`, `cpu` | Measure the node's load. |
+//! | `load_sampler`, `cpu`, `disk_usage` | Measure the node's load. |
 //! | `balancer` | Swaps replicas between busy and quiet nodes. |
 //! | `space_reclaimer` | Frees the disk space of tablets that have moved away. |
 //! | [`rebalance_progress`] | Estimates the remaining time of rebalancing. |
@@ -23,6 +23,7 @@ pub(crate) mod balancer;
 pub mod checkpoint;
 pub(crate) mod copy_check;
 mod cpu;
+pub(crate) mod disk_usage;
 pub mod events;
 pub(crate) mod health;
 pub mod identity;

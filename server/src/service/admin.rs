@@ -25,6 +25,7 @@ use crate::net::dial::Dialer;
 use crate::net::tokens::{Right, Tokens};
 use crate::node::backup_streamer::BackupStreamer;
 use crate::node::checkpoint;
+use crate::node::disk_usage::disk_used_bytes;
 use crate::node::health::StorageFault;
 use crate::node::rebalance_progress::RebalanceProgress;
 use std::collections::HashMap;
@@ -209,12 +210,7 @@ impl AdminService {
         NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: self.clock.elapsed().as_secs(),
-            bytes: stats
-                .keyspaces
-                .iter()
-                .flat_map(|keyspace| &keyspace.levels)
-                .map(|level| level.bytes)
-                .sum(),
+            bytes: disk_used_bytes(&stats),
             trouble: fault_message,
             gauges: gauges.collect(),
             balancing_paused_s: self.driver.balancing_pause().as_secs(),

@@ -232,11 +232,12 @@ fn value(seed: u64) -> Vec<u8> {
     (0..1250).flat_map(|_| random.next_u64().to_le_bytes()).collect()
 }
 
-fn sst_bytes(node: &Node) -> u64 {
+fn data_file_bytes(node: &Node) -> u64 {
     let files = std::fs::read_dir(node.data_path()).unwrap().flatten();
-    let tables = files.filter(|file| file.path().extension().is_some_and(|it| it == "sst"));
+    let files =
+        files.filter(|file| file.path().extension().is_some_and(|it| it == "sst" || it == "blob"));
     // A compaction may delete a file meanwhile.
-    tables.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+    files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
 #[test]
@@ -255,7 +256,7 @@ fn move_observes_the_bandwidth_and_frees_the_space_of_the_source() {
     // The restart flushes the memtables.
     nodes[0].kill();
     nodes[0].launch();
-    assert!(sst_bytes(&nodes[0]) >= DATA_BYTES);
+    assert!(data_file_bytes(&nodes[0]) >= DATA_BYTES);
 
     let start = Instant::now();
     let joiner = Node::start(&[
@@ -271,7 +272,7 @@ fn move_observes_the_bandwidth_and_frees_the_space_of_the_source() {
     assert!(start.elapsed() > Duration::from_secs(3), "12 MB moved in {:?}", start.elapsed());
     let move_time = start.elapsed();
     let remaining_bytes = poll("the source has freed the space", || {
-        Some(sst_bytes(&nodes[0])).filter(|bytes| *bytes < DATA_BYTES * 6 / 10)
+        Some(data_file_bytes(&nodes[0])).filter(|bytes| *bytes < DATA_BYTES * 6 / 10)
     });
     let free_time = start.elapsed() - move_time;
     println!("moved in {move_time:.1?}; {free_time:.1?} later {remaining_bytes} bytes remain");
@@ -333,9 +334,10 @@ fn full_node_gives_away_data_without_any_requests() {
     // The restart flushes the memtables.
     nodes[0].kill();
     nodes[0].launch();
-    let before: Vec<u64> = nodes.iter().map(sst_bytes).collect();
+    let before: Vec<u64> = nodes.iter().map(data_file_bytes).collect();
     let after = poll("node 1 holds less than half of the data", || {
-        Some(nodes.iter().map(sst_bytes).collect::<Vec<u64>>()).filter(|it| it[0] < 18_000_000)
+        Some(nodes.iter().map(data_file_bytes).collect::<Vec<u64>>())
+            .filter(|it| it[0] < 18_000_000)
     });
-    println!("bytes in SST files: {before:?}, then {after:?}");
+    println!("bytes in SST and blob files: {before:?}, then {after:?}");
 }

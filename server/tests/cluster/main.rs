@@ -19,6 +19,7 @@ mod gossip;
 mod http;
 mod interchange;
 mod kubernetes;
+mod large_values;
 mod metadata;
 mod network;
 mod network_partition;

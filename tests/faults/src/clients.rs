@@ -21,7 +21,7 @@ use treering_client::proto::{
 };
 use treering_random::Random;
 
-/// The first bytes of every value, by which data blocks are found in table files.
+/// The first bytes of every value, by which data blocks are found in table and blob files.
 pub(crate) const VALUE_MARKER: &str = "#value#";
 /// Each workload uses this many keys at a time. They change every [`GENERATION`], so that histories
 /// stay short and most keys have to keep their state through many faults.
@@ -236,11 +236,12 @@ fn build_request(
     }
 }
 
-/// Returns the value of a put: its key and ID, and up to 512 bytes that depend on them.
+/// Returns the value of a put: its key and ID, and up to 512 bytes that depend on them. One in 8
+/// has 2.5 KiB more, and so is stored in a blob file.
 fn encode_value(key: Key, id: Id) -> String {
     let mut random = Random::scrambled(key.number << 32 | id as u64);
-    let padding: String =
-        (0..random.below(32)).map(|_| format!("{:x}", random.next_u64())).collect();
+    let word_count = random.below(32) + if random.below(8) == 0 { 160 } else { 0 };
+    let padding: String = (0..word_count).map(|_| format!("{:x}", random.next_u64())).collect();
     // A node cannot rebuild what it holds as a substitute, so those values must not be corrupted.
     let marker = if key.workload == Workload::Sloppy { "-" } else { VALUE_MARKER };
     format!("{marker} {key} {id} {padding}")

@@ -262,8 +262,8 @@ impl Injector<'_> {
             let machine = &mut self.cluster.machines[victim];
             machine.kill()?;
             if is_flushed {
-                let count = machine.corrupt_tables(VALUE_MARKER.as_bytes(), &mut self.random)?;
-                self.cluster.note(format!("flipped a bit in {count} tables"));
+                let count = machine.corrupt_files(VALUE_MARKER.as_bytes(), &mut self.random)?;
+                self.cluster.note(format!("flipped a bit in {count} files"));
             }
             self.cluster.machines[victim].start()?;
             self.cluster.wait("a restarted node to respond", |cluster| {

@@ -209,13 +209,13 @@ impl Machine {
         Ok(is_lost)
     }
 
-    /// Flips one bit in each table file that contains `marker`, at one of its occurrences. Returns
-    /// the number of such files.
-    pub(crate) fn corrupt_tables(&self, marker: &[u8], random: &mut Random) -> Result<usize> {
+    /// Flips one bit in each table or blob file that contains `marker`, at one of its occurrences.
+    /// Returns the number of such files.
+    pub(crate) fn corrupt_files(&self, marker: &[u8], random: &mut Random) -> Result<usize> {
         let mut count = 0;
         for entry in fs::read_dir(self.directory.join("disk/data"))? {
             let path = entry?.path();
-            if path.extension().is_none_or(|extension| extension != "sst") {
+            if path.extension().is_none_or(|extension| extension != "sst" && extension != "blob") {
                 continue;
             }
             let bytes = fs::read(&path)?;
