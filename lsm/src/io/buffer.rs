@@ -21,7 +21,7 @@ pub struct AlignedBuffer {
 
 /// Buffers with at least this capacity get their own anonymous mapping. A page fault costs about as
 /// much as copying a page, which is small compared with the I/O.
-const MAPPED_BYTES_MIN: usize = 64 << 10;
+pub(crate) const MAPPED_BYTES_MIN: usize = 64 << 10;
 
 // SAFETY: the buffer owns its memory exclusively, like a `Vec<u8>`.
 unsafe impl Send for AlignedBuffer {}

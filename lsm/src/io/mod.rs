@@ -46,6 +46,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use buffer::AlignedBuffer;
+pub(crate) use buffer::MAPPED_BYTES_MIN;
 pub use choose::choose;
 
 /// The number of consecutive retries of a transfer that makes no progress before it fails.

@@ -12,7 +12,7 @@ use crate::base::error::Result;
 use crate::base::limits::IO_ALIGN;
 use crate::file::table_reader::TableReader;
 use crate::format::index::BlockHandle;
-use crate::io::{AlignedBuffer, File, Operation, Queue, Request};
+use crate::io::{AlignedBuffer, File, MAPPED_BYTES_MIN, Operation, Queue, Request};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -161,7 +161,9 @@ impl Stream {
             let length = self.chunk_bytes.min(self.end_offset - self.next_offset);
             let mut buffer = match self.spare_buffers.pop() {
                 Some(buffer) if buffer.capacity() as u64 >= length => buffer,
-                _ => AlignedBuffer::with_capacity(length as usize),
+                // The allocator would retain these buffers in every thread that has compacted. A
+                // mapping is returned, and its unused part is never resident.
+                _ => AlignedBuffer::with_capacity((length as usize).max(MAPPED_BYTES_MIN)),
             };
             buffer.set_length(length as usize);
             self.queue.push(Request {
