@@ -161,6 +161,24 @@ fn compaction_of_overwritten_values_among_small_ones_stays_within_limit() {
 }
 
 #[test]
+fn get_of_an_incompressible_value_holds_one_copy() {
+    const VALUE_BYTES: usize = 32 << 20;
+    for variant in ["blob files", WITHOUT_BLOB_FILES] {
+        resident::in_child_process(variant, || {
+            let mut store = Fixture::open(VALUE_BYTES, 100, KeyspaceOptions::default());
+            store.fill(1);
+            // Reopen the database, so that no memtable is resident.
+            let Fixture { db, records, counters, _directory: directory, .. } = store;
+            drop((db, records, counters));
+            let db = Db::open(directory.path(), Options::default()).unwrap();
+            let records = db.keyspace("records").unwrap();
+            let get = || assert_eq!(records.get(&key(0)).unwrap().unwrap().len(), VALUE_BYTES);
+            assert!(resident::peak_growth(get) <= VALUE_BYTES + FIXED_BYTES);
+        });
+    }
+}
+
+#[test]
 fn scans_over_many_level0_tables_stay_within_limit() {
     assert_within_limit(2, || {
         let mut store = Fixture::open(value_bytes(), 100, without_compactions());

@@ -4,6 +4,7 @@ use crate::base::error::Result;
 use crate::base::slice::PinnedSlice;
 use crate::file::blob::{BlobReadAhead, pin_value};
 use crate::mem::budget::MemoryBudget;
+use crate::mem::large::HUGE_VALUE_BYTES;
 use crate::version::blob_files::BlobFiles;
 use std::sync::Arc;
 
@@ -64,8 +65,9 @@ impl BlobScan {
             return Ok(pin_value(block));
         }
         self.miss_count = self.miss_count.saturating_add(1);
+        let is_huge = pointer.value_bytes as usize >= HUGE_VALUE_BYTES;
         let block = match &self.budget {
-            Some(budget) if self.miss_count > READ_AHEAD_AFTER_MISSES => self
+            Some(budget) if self.miss_count > READ_AHEAD_AFTER_MISSES && !is_huge => self
                 .read_ahead
                 .get_or_insert_with(|| Box::new(BlobReadAhead::new(budget)))
                 .with_frame(reader, pointer, |stored| reader.decode(key, pointer, stored)),

@@ -39,9 +39,7 @@ pub(crate) fn assert_peak_within(
     body: impl FnOnce(),
 ) {
     in_child_process(variant, || {
-        let baseline_bytes = status_bytes("VmRSS:") + caller_bytes;
-        body();
-        let peak_bytes = status_bytes("VmHWM:").saturating_sub(baseline_bytes);
+        let peak_bytes = peak_growth(body).saturating_sub(caller_bytes);
         let name = std::thread::current().name().unwrap().to_owned();
         let mib = |bytes: usize| bytes as f64 / f64::from(1 << 20);
         eprintln!(
@@ -51,6 +49,15 @@ pub(crate) fn assert_peak_within(
         );
         assert!(peak_bytes <= allowed_bytes);
     });
+}
+
+/// Returns how far the RSS rises above its current size while `body` runs.
+pub(crate) fn peak_growth(body: impl FnOnce()) -> usize {
+    // This resets the peak. See proc_pid_clear_refs(5). Without it the result can only be higher.
+    let _best_effort = std::fs::write("/proc/self/clear_refs", "5");
+    let baseline_bytes = status_bytes("VmRSS:");
+    body();
+    status_bytes("VmHWM:").saturating_sub(baseline_bytes)
 }
 
 fn status_bytes(field: &str) -> usize {

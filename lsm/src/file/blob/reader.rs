@@ -112,8 +112,34 @@ impl BlobReader {
             counts.read_time += time;
         };
         perf::timed(add_counts, || {
+            let is_uncompressed = pointer.frame.bytes > pointer.value_bytes;
+            if is_large(pointer) && is_uncompressed && self.read_unit == 1 {
+                return self.load_in_place(key, pointer);
+            }
             self.with_frame(pointer, |stored| self.decode(key, pointer, stored))
         })
+    }
+
+    /// Reads a large uncompressed value into the buffer that is returned, which saves a copy.
+    #[cold]
+    fn load_in_place(&self, key: &[u8], pointer: BlobPointer) -> Result<Block> {
+        let lease = self.lease(pointer);
+        let mut stored = vec![0; pointer.frame.bytes as usize];
+        let bytes_read = read_full(&*self.file, pointer.frame.offset.into(), &mut stored)
+            .map_err(|error| Error::io("read", self.file.path(), error))?;
+        let (kind, payload) = self.open_frame(key, pointer, &stored[..bytes_read])?;
+        if kind != Compression::None || payload.len() != pointer.value_bytes as usize {
+            return self.decode(key, pointer, &stored);
+        }
+        stored.truncate(pointer.value_bytes as usize);
+        Ok(Block::from_value(stored).with_reclaim(lease))
+    }
+
+    /// Charges a large value to the memory budget, unless the cache can account for it.
+    fn lease(&self, pointer: BlobPointer) -> LargeBlockLease {
+        let (length, budget) = (pointer.value_bytes as usize, self.cache.budget());
+        let bytes = if budget.is_cacheable(length) { 0 } else { length as u64 };
+        LargeBlockLease::new(budget.charge(MemoryCategory::Jobs, bytes))
     }
 
     /// Reads a value's frame and passes it to `consume`. The frame is short if the file is.
@@ -167,12 +193,8 @@ impl BlobReader {
         if !kind.is_built_in() {
             kind.check_built_in(&self.file.path().display().to_string())?;
         }
-        let (length, budget) = (pointer.value_bytes as usize, self.cache.budget());
-        // The cache accounts for the values that it can hold.
-        let lease = is_large(pointer).then(|| {
-            let bytes = if budget.is_cacheable(length) { 0 } else { length as u64 };
-            LargeBlockLease::new(budget.charge(MemoryCategory::Jobs, bytes))
-        });
+        let length = pointer.value_bytes as usize;
+        let lease = is_large(pointer).then(|| self.lease(pointer));
         let mut value = self.cache.take_buffer(length);
         if kind == Compression::None {
             payload.clone_into(&mut value);
