@@ -53,8 +53,13 @@
 //! # Memory
 //!
 //! [`Options::memory_limit`] bounds the memtables, block cache, filters, indexes and compaction
-//! buffers together. It does not include blocks that the caller pins through cursors and
-//! [`PinnedSlice`]s, or free memory that the allocator retains.
+//! buffers together. Memory grows with use, from about 1 MiB, and filters and indexes that do not
+//! fit are paged through the block cache. Choose a limit of at least 8 times the largest value. The
+//! limit does not include blocks that the caller pins through cursors and [`PinnedSlice`]s, or free
+//! memory that the allocator retains.
+//!
+//! With [`SharedResources`], several databases use one limit, one block cache and one set of
+//! background threads.
 //!
 //! # Features
 //!

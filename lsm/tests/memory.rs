@@ -1,5 +1,5 @@
-//! Tests that memory grows with use, stays within `Options::memory_limit` for any number and size of
-//! keys, and can be shared by several databases. `large_values.rs` covers large values.
+//! Tests that memory grows with use, stays within `Options::memory_limit` for any number and size
+//! of keys, and can be shared by several databases. `large_values.rs` covers large values.
 
 #![allow(
     clippy::unwrap_used,

@@ -108,17 +108,35 @@ pub enum FilterPolicy {
 pub struct Options {
     /// Memory budget in bytes, shared by the memtables, block cache, filters, indexes, WAL ring
     /// buffer and compaction buffers. The block cache gets the part that the others do not need, so
-    /// raising the limit enlarges the cache.
+    /// raising the limit enlarges the cache. Memory is allocated as it is used: a database with a
+    /// few keys takes about 1 MiB under any limit.
     ///
-    /// This is not a limit on the resident set size (RSS). RSS also includes freed memory that the
-    /// allocator retains and memory that callers pin (values, cursors and the memtables they refer
-    /// to), and it excludes budget that is reserved but unused. As a guide, these figures were
-    /// measured with glibc's allocator, with and without [`direct_io`](Options::direct_io):
+    /// The limit does not restrict the amount of data. Filters and indexes stay in memory while
+    /// they fit in 3/4 of what memtables and compactions leave, or in 1/4 of the limit if that is
+    /// more. Those of further tables are read through the block cache in pieces of 4 KiB, on the
+    /// calling thread even for asynchronous and cache-only gets.
     ///
-    /// | `memory_limit` | RSS after writing 1 GB and reading it at random | RSS when only reading |
+    /// Two things cannot be evicted, and can exceed a limit that is too small for them:
+    ///
+    /// - **Values in use.** Each concurrent read holds 1 copy of its value, or 2 while it
+    ///   decompresses the value or reads a blob file with `direct_io`. A flush holds 2 copies and a
+    ///   compaction 3, and the memtables up to 2 values that are larger than a memtable. Choose a
+    ///   limit of at least 8 times the largest value.
+    /// - **File metadata.** Each table and blob file takes about 1 KiB. A table also keeps its
+    ///   first and last key, twice once it has been read. Range tombstones stay until they are
+    ///   applied.
+    ///
+    /// The resident set size (RSS) also includes freed memory that the allocator retains, and
+    /// memory that callers pin (values, cursors and the memtables they refer to). As a guide, this
+    /// is how far the peak RSS rose with glibc's allocator, over writes, compactions, gets and
+    /// scans:
+    ///
+    /// | `memory_limit` | Data | Growth of the RSS |
     /// | --- | --- | --- |
-    /// | 64 MiB | 95 to 102 MiB (briefly 128 MiB) | 53 MiB |
-    /// | 256 MiB | 230 to 341 MiB | 166 MiB |
+    /// | 16 MiB | 4 million keys of 8 bytes | 17 MiB |
+    /// | 32 MiB | 2,000 to 4,000 keys of 64 KiB | 31 to 43 MiB |
+    /// | 64 MiB | 32 values of 8 MiB | 35 to 67 MiB |
+    /// | 128 MiB | 8 values of 64 MiB | 87 to 360 MiB |
     ///
     /// Without `direct_io`, tables also occupy the page cache. The page cache is not part of RSS.
     /// It counts toward a container's (cgroup's) memory usage, but the kernel reclaims it under
@@ -297,8 +315,8 @@ impl Options {
         ((hash_bytes + buffer_bytes) * jobs as u64).min(self.total_memory_limit() / 4)
     }
 
-    /// Returns the memory that each of `jobs` concurrent compactions may use to build the filter and
-    /// index of one table.
+    /// Returns the memory that each of `jobs` concurrent compactions may use to build the filter
+    /// and index of one table.
     pub(crate) fn table_metadata_bytes_max(&self, jobs: usize) -> u64 {
         (self.total_memory_limit() / 4 / jobs as u64).max(1 << 20)
     }

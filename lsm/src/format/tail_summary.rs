@@ -1,6 +1,6 @@
 //! A summary of a table's filter and index, which lets a reader load and verify them in pieces of
-//! about 4 KiB. It is computed from the table's tail and never stored. For typical keys it has about
-//! 1/200 of the tail's size.
+//! about 4 KiB. It is computed from the table's tail and never stored. For typical keys it has
+//! about 1/200 of the tail's size.
 
 use crate::format::filter::FilterPages;
 use crate::format::index::{Index, IndexSlices};

@@ -47,8 +47,8 @@ pub(crate) enum NextStep {
 
 /// A database, as the pool sees it.
 pub(crate) trait Member: Send + Sync {
-    /// Runs one unit of work, and must not panic. `failures` is the number of steps that have failed
-    /// since the last one that did work.
+    /// Runs one unit of work, and must not panic. `failures` is the number of steps that have
+    /// failed since the last one that did work.
     fn run_step(&self, lane: Lane, failures: u32) -> NextStep;
 }
 

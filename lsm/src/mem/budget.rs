@@ -91,8 +91,8 @@ impl MemoryBudget {
     }
 
     /// Returns true if a table may keep `bytes` of filter and index in memory for as long as it
-    /// exists. Table metadata may take 3/4 of what memtables and jobs leave, and at least 1/4 of the
-    /// limit.
+    /// exists. Table metadata may take 3/4 of what memtables and jobs leave, and at least 1/4 of
+    /// the limit.
     pub(crate) fn can_pin_metadata(&self, bytes: u64) -> bool {
         let reserved_bytes =
             self.used_bytes(MemoryCategory::Memtables) + self.used_bytes(MemoryCategory::Jobs);

@@ -5,8 +5,8 @@ use super::{FILTER_ALIGN, Filter, FilterKind, blocked};
 /// Size of a page, a multiple of the filter's line size. The last page may be shorter.
 const PAGE_BYTES: usize = 4 << 10;
 
-/// The layout of a blocked filter, and a checksum of each of its pages. The file has a checksum only
-/// for the whole filter.
+/// The layout of a blocked filter, and a checksum of each of its pages. The file has a checksum
+/// only for the whole filter.
 #[derive(Debug)]
 pub struct FilterPages {
     line_count: u32,

@@ -79,8 +79,8 @@ impl IndexSlices {
         [words(heads_bytes), words(heads_bytes + array_bytes), separators]
     }
 
-    /// Verifies the pieces of slice `number` and builds an index of its entries. All of their blocks
-    /// must be within the file range `blocks`.
+    /// Verifies the pieces of slice `number` and builds an index of its entries. All of their
+    /// blocks must be within the file range `blocks`.
     ///
     /// # Errors
     /// Returns a description of the problem if the pieces are corrupt.

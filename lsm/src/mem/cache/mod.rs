@@ -143,7 +143,8 @@ impl BlockCache {
         self.insert_value(table_id, offset, Value::Block(block));
     }
 
-    /// Inserts a value from a blob file, unless the cache is full and this is its first recent miss.
+    /// Inserts a value from a blob file, unless the cache is full and this is its first recent
+    /// miss.
     pub(crate) fn offer(&self, file: u64, offset: u32, block: &Arc<Block>) {
         let Some(key) = self.key(file, offset) else { return };
         // Small values use up the slots before the bytes.
