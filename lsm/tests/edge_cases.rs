@@ -186,10 +186,9 @@ fn memtable_memory_stays_bounded_when_flushes_fail() {
 }
 
 #[test]
-fn batch_to_a_partially_created_keyspace_is_atomic() {
+fn keyspace_can_be_created_while_flushes_fail() {
     let disk = SimDisk::new(4);
     let db = open(&disk, &tiny_options()).unwrap();
-    // Creating the new keyspace's memtable requires a flush, which fails.
     let is_table_open =
         |call, path: &Path| call == Call::Open && path.extension().is_some_and(|e| e == "sst");
     disk.fail_matching(is_table_open, libc::EIO, false);
@@ -197,19 +196,14 @@ fn batch_to_a_partially_created_keyspace_is_atomic() {
     while db.put(&number.to_be_bytes(), &[7; 1000]).is_ok() {
         number += 1;
     }
-    assert!(db.create_keyspace("new", tiny_options().default_keyspace).is_err());
-    disk.clear_faults();
-    if let Ok(new_keyspace) = db.keyspace("new") {
-        let mut batch = WriteBatch::new();
-        batch.put(db.default_keyspace(), b"one", b"1").unwrap();
-        batch.put(&new_keyspace, b"two", b"2").unwrap();
-        let result = db.write(&batch, &WriteOptions::default());
-        let keys_present =
-            (db.get(b"one").unwrap().is_some(), new_keyspace.get(b"two").unwrap().is_some());
-        assert_eq!(keys_present, (result.is_ok(), result.is_ok()), "{result:?}");
-    }
     let new_keyspace = db.create_keyspace("new", tiny_options().default_keyspace).unwrap();
-    new_keyspace.put(b"two", b"2").unwrap();
+    disk.clear_faults();
+    let mut batch = WriteBatch::new();
+    batch.put(db.default_keyspace(), b"one", b"1").unwrap();
+    batch.put(&new_keyspace, b"two", b"2").unwrap();
+    db.write(&batch, &WriteOptions::default()).unwrap();
+    db.flush().unwrap();
+    assert!(db.get(b"one").unwrap().is_some() && new_keyspace.get(b"two").unwrap().is_some());
 }
 
 /// A clock that pauses the thread named "compactor". The call of `now` that brings `calls_left` to
