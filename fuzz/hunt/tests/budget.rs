@@ -15,6 +15,7 @@ fn run_with_ci_budget(name: &str) {
         return;
     }
     assert!(run_result.failures.is_empty(), "{:#?}", run_result.failures);
+    assert_eq!(run_result.missing_counters, [""; 0], "the run did not reach these cases");
     assert_eq!(run_result.verdict, Verdict::Passed, "no fault fired, so the run tested nothing");
 }
 

@@ -103,6 +103,12 @@ bugs! {
         "a large batch keeps the first operation on a key instead of the last";
     BlobReferenceOmitted = "blob-reference-omitted":
         "a table does not record one of the blob files that it refers to";
+    BlobSyncSkipped = "blob-sync-skipped":
+        "new blob files are not synced";
+    BlobFilesRemovedEarly = "blob-files-removed-early":
+        "a blob file is deleted before the edit that releases it is durable";
+    BlobInlineBytesWrong = "blob-inline-bytes-wrong":
+        "a blob pointer stores the end of its value instead of the start";
     PhantomsIgnored = "phantoms-ignored":
         "a serializable transaction does not validate the ranges that it read";
     FilterOmitsKey = "filter-omits-key":

@@ -155,7 +155,9 @@ impl<'a> Output<'a> {
     fn add_separated(&mut self, key: &[u8], tag: Tag, value: &[u8]) -> Result<()> {
         self.ensure_table()?;
         let pointer = self.blobs.add(value, self.warm_cache)?;
-        self.add_pointer(key, tag, pointer, &value[..self.options.blob_inline_bytes.into()])
+        let inline_bytes = usize::from(self.options.blob_inline_bytes);
+        let start = if planted(Bug::BlobInlineBytesWrong) { value.len() - inline_bytes } else { 0 };
+        self.add_pointer(key, tag, pointer, &value[start..][..inline_bytes])
     }
 
     /// Returns true if a value from a blob file would be stored in the same way again.

@@ -15,6 +15,7 @@ use crate::base::keyspace_map::KeyspaceMap;
 use crate::base::limits::{NUMBER_MAX, NUMBER_SHARE_MAX};
 use crate::base::merge::MergeOperators;
 use crate::base::options::KeyspaceOptions;
+use crate::base::planted::{Bug, planted};
 use crate::base::range_tombstones::RangeTombstone;
 use crate::file::manifest::{self, ManifestWriter};
 use crate::file::name;
@@ -426,6 +427,14 @@ impl VersionSet {
     /// Same as [`ManifestWriter::append`]. The set is then unchanged.
     pub fn apply(&mut self, edit: &VersionEdit) -> Result<()> {
         let versions = self.validate(edit)?;
+        // `planted` is always false except in mutation-testing builds.
+        for (index, version) in versions.iter().filter(|_| planted(Bug::BlobFilesRemovedEarly)) {
+            let old_files = self.keyspaces.get(*index).map(|state| state.version.blob_files());
+            for file in old_files.iter().flat_map(|files| files.removed_in(version.blob_files())) {
+                let path = name::blob(&self.context.directory, file.number());
+                let _best_effort = self.context.disk.remove(&path);
+            }
+        }
         let writer = self.writer.as_mut().ok_or(Error::Closed)?;
         if self.discarded_tombstones.is_empty() {
             writer.append(edit)?;

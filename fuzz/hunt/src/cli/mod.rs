@@ -94,7 +94,10 @@ fn print_result(suite: &Suite, run_result: &RunResult, json: bool) -> Result<Exi
         Verdict::Passed => ExitCode::SUCCESS,
         Verdict::Failed => ExitCode::FAILURE,
         Verdict::Inconclusive => {
-            eprintln!("inconclusive: no fault fired, so this run tested nothing");
+            match &run_result.missing_counters[..] {
+                [] => eprintln!("inconclusive: no fault fired, so this run tested nothing"),
+                names => eprintln!("inconclusive: these counters are 0: {}", names.join(", ")),
+            }
             ExitCode::from(EXIT_INCONCLUSIVE)
         }
         Verdict::Unsupported => {

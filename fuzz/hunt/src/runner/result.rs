@@ -19,7 +19,7 @@ pub enum Verdict {
     Passed,
     /// At least one case failed.
     Failed,
-    /// No case failed, but no fault fired either, so the run tested nothing.
+    /// No case failed, but no fault fired or a required counter stayed at 0.
     Inconclusive,
     /// This machine cannot run the suite.
     Unsupported,
@@ -36,6 +36,8 @@ pub struct RunResult {
     pub unit: String,
     /// The overall outcome.
     pub verdict: Verdict,
+    /// The suite's required counters that stayed at 0.
+    pub missing_counters: Vec<&'static str>,
     /// The number of cases that ran.
     pub cases: u64,
     /// The number of cases that failed.

@@ -118,11 +118,16 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
         run_cases();
     });
     let totals = totals.into_inner().unwrap_or_else(|poison| poison.into_inner());
+    let mut missing_counters = suite.required_counters.to_vec();
+    missing_counters.retain(|name| {
+        totals.cases >= suite.ci_cases && !totals.counters.by_name.contains_key(*name)
+    });
     let verdict =
         match (totals.failed_cases, totals.counters.fault_count(), unsupported.into_inner()) {
             (1.., _, _) => Verdict::Failed,
             (0, _, true) => Verdict::Unsupported,
             (0, 0, false) => Verdict::Inconclusive,
+            (0, _, false) if !missing_counters.is_empty() => Verdict::Inconclusive,
             (0, _, false) => Verdict::Passed,
         };
     RunResult {
@@ -130,6 +135,7 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
         name: suite.name.to_owned(),
         unit: suite.unit.to_owned(),
         verdict,
+        missing_counters,
         cases: totals.cases,
         failed_cases: totals.failed_cases,
         is_complete: budget.seed == FIRST_SEED
@@ -171,6 +177,7 @@ mod tests {
             unit: "cases",
             ci_cases: 1,
             nightly_units: 1,
+            required_counters: &[],
             parallel: true,
             run,
         }
@@ -198,6 +205,22 @@ mod tests {
         assert!(run_result.is_complete && run_result.verdict == Verdict::Passed);
         let second_half = run(&suite, &Budget { seed: 50, jobs: 4, ..Budget::default() }, &());
         assert!(!second_half.is_complete, "a run that starts at seed 50 skips half of the cases");
+    }
+
+    #[test]
+    fn run_that_misses_a_required_counter_is_inconclusive() {
+        let mut suite = suite(|seed, counters| {
+            counters.record_fault("cut", 1);
+            counters.record("rare", u64::from(seed == 2));
+            Ok(CaseStatus::Passed)
+        });
+        (suite.required_counters, suite.ci_cases) = (&["rare"], 2);
+        let verdict =
+            |cases| run(&suite, &Budget { cases: Some(cases), ..Budget::default() }, &()).verdict;
+        assert_eq!(
+            [1, 2, 3].map(verdict),
+            [Verdict::Passed, Verdict::Inconclusive, Verdict::Passed]
+        );
     }
 
     #[test]

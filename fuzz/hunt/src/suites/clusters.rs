@@ -27,6 +27,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "clusters",
     ci_cases: 150,
     nightly_units: 20_000,
+    required_counters: &[],
     parallel: true,
     run: |seed, counters| {
         run_case(Plan::from_seed(seed), |plan| run(plan, &mut ClusterDisks::new(seed)), counters)
@@ -41,6 +42,7 @@ pub(super) const SLOPPY_SUITE: Suite = Suite {
     unit: "clusters",
     ci_cases: 40,
     nightly_units: 10_000,
+    required_counters: &[],
     parallel: true,
     run: |seed, counters| {
         // These runs are long, and in-memory stores are several times faster.

@@ -10,13 +10,14 @@
 //! batches larger than a memtable, indexed batches, transactions and ingested files. Flushes,
 //! compactions, option changes and checkpoints run between them. Some commits also write to a
 //! keyspace that has a TTL, a compaction filter and guard keys (keys at which tables are split).
-//! That keyspace is occasionally dropped and recreated.
+//! That keyspace is occasionally dropped and recreated. In 3 cases of 4, values are stored in blob
+//! files, whose options also change.
 
 use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use crate::workload::{
-    Change, ChangeKind, Contents, ExpiringKeyspace, History, KEYSPACE_NAMES, ScratchDir, WritePath,
-    contents, ingestible_changes, open, other_keyspace_options, random_commit,
-    random_keyspace_options, tiny_options,
+    BLOB_FLUSHES, BLOB_RELOCATIONS, BlobOptions, Change, ChangeKind, Contents, ExpiringKeyspace,
+    History, KEYSPACE_NAMES, ScratchDir, WritePath, contents, count_blob_jobs, ingestible_changes,
+    open, other_keyspace_options, random_commit, random_keyspace_options, tiny_options,
 };
 use std::sync::Arc;
 use treering_lsm::io::sim::{LossModel, SimDisk};
@@ -30,8 +31,9 @@ pub(super) const SUITE: Suite = Suite {
     unit: "images",
     ci_cases: 60,
     nightly_units: 500_000,
+    required_counters: &[BLOB_FLUSHES, BLOB_RELOCATIONS],
     parallel: true,
-    run,
+    run: |seed, counters| count_blob_jobs(counters, |counters| run(seed, counters)),
 };
 
 /// The number of crash cycles per case.
@@ -83,17 +85,33 @@ const WEIGHTS: [(OperationKind, u64); 12] = [
     (OperationKind::AdvanceClock, 8),
 ];
 
+/// The choices that apply to every cycle of a case.
+#[derive(Clone, Copy, Debug)]
+struct CaseParameters {
+    /// The maximum number of operations per cycle.
+    operation_count: usize,
+    has_blob_files: bool,
+}
+
+fn random_blob_options(random: &mut Random, has_blob_files: bool) -> BlobOptions {
+    if has_blob_files { BlobOptions::random_or_off(random) } else { BlobOptions::OFF }
+}
+
 fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let mut random = Random::scrambled(seed);
     let mut disk = SimDisk::new(seed);
     let (mut history, mut expiring) = (History::default(), ExpiringKeyspace::default());
-    let db =
-        open(&disk, &tiny_options()).map_err(|error| format!("initial open failed: {error}"))?;
-    db.create_keyspace("other", other_keyspace_options()).map_err(|error| error.to_string())?;
+    let has_blob_files = !seed.is_multiple_of(4);
+    let mut options = tiny_options();
+    random_blob_options(&mut random, has_blob_files).apply_to(&mut options.default_keyspace);
+    let db = open(&disk, &options).map_err(|error| format!("initial open failed: {error}"))?;
+    let other = random_blob_options(&mut random, has_blob_files).with(other_keyspace_options());
+    db.create_keyspace("other", other).map_err(|error| error.to_string())?;
     drop(db);
     let operation_count = if random.one_in(8) { 4_000 } else { 400 };
+    let parameters = CaseParameters { operation_count, has_blob_files };
     for cycle in 0..CYCLE_COUNT {
-        disk = run_cycle(disk, &mut random, &mut history, &mut expiring, operation_count, counters)
+        disk = run_cycle(disk, &mut random, &mut history, &mut expiring, parameters, counters)
             .map_err(|failure| format!("cycle {cycle}: {failure}"))?;
     }
     let db = expiring.open(&disk).map_err(|error| format!("final open failed: {error}"))?;
@@ -108,14 +126,14 @@ fn run_cycle(
     random: &mut Random,
     history: &mut History,
     expiring: &mut ExpiringKeyspace,
-    operation_count: usize,
+    CaseParameters { operation_count, has_blob_files }: CaseParameters,
     counters: &mut Counters,
 ) -> Result<SimDisk, TestFailure> {
     let db = expiring.open(&disk).map_err(|error| format!("open failed: {error}"))?;
     expiring.create(&db).map_err(|error| error.to_string())?;
     let ios_until_failure = random.below(1 + random.clone().below(operation_count as u64 * 2));
     disk.cut_power_at(disk.io_count() + ios_until_failure);
-    let mut cycle = Cycle { disk: &disk, db: &db, history, expiring, random };
+    let mut cycle = Cycle { disk: &disk, db: &db, history, expiring, random, has_blob_files };
     for _ in 0..operation_count {
         let kind = cycle.random.weighted(&WEIGHTS);
         match cycle.execute(kind) {
@@ -175,6 +193,7 @@ struct Cycle<'a> {
     history: &'a mut History,
     expiring: &'a mut ExpiringKeyspace,
     random: &'a mut Random,
+    has_blob_files: bool,
 }
 
 impl Cycle<'_> {
@@ -194,7 +213,9 @@ impl Cycle<'_> {
                     .db
                     .keyspace(KEYSPACE_NAMES[self.random.below(2) as usize])
                     .map_err(to_failure)?;
-                keyspace.set_options(random_keyspace_options(self.random)).map_err(to_failure)
+                let blobs = random_blob_options(self.random, self.has_blob_files);
+                let options = blobs.with(random_keyspace_options(self.random));
+                keyspace.set_options(options).map_err(to_failure)
             }
             OperationKind::Checkpoint => self.checkpoint(),
             OperationKind::DropKeyspace => self.expiring.recreate(self.db).map_err(to_failure),

@@ -18,10 +18,12 @@
 
 use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
 use crate::workload::{
-    CrashKind, FaultProbe, Injection, InjectionKind, PreparedWorkload, ScriptRunner, VARIANT_COUNT,
-    WORKLOADS, check_reopened, fault_count, workloads_of_variant,
+    BLOB_FLUSHES, BLOB_RELOCATIONS, CrashKind, FaultProbe, Injection, InjectionKind,
+    PreparedWorkload, ScriptRunner, VARIANT_COUNT, WORKLOADS, check_reopened, count_blob_jobs,
+    fault_count, workloads_of_variant,
 };
-use treering_lsm::io::sim::LossModel;
+use treering_lsm::file::name::FileKind;
+use treering_lsm::io::sim::{Call, LossModel};
 
 pub(super) const SUITE: Suite = Suite {
     number: 5,
@@ -31,6 +33,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "runs",
     ci_cases: CASES_PER_ROUND,
     nightly_units: 280_000,
+    required_counters: &[BLOB_FLUSHES, BLOB_RELOCATIONS, "blob_reads_hit", "blob_writes_hit"],
     parallel: true,
     run,
 };
@@ -109,8 +112,13 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     for index in call_indexes(prepared, kind, round) {
         let fault = Injection { index: index as u64, kind, once };
         let mut random = Random::scrambled(seed ^ (index as u64) << 32);
-        run_with_fault(prepared, fault, &mut random, counters).map_err(|failure| {
-            let (call, file) = prepared.trace[index];
+        let (call, file) = prepared.trace[index];
+        if let Some(FileKind::Blob(_)) = file {
+            counters.record("blob_reads_hit", u64::from(call == Call::Read));
+            counters.record("blob_writes_hit", u64::from(call == Call::Write));
+        }
+        let run = |counters: &mut Counters| run_with_fault(prepared, fault, &mut random, counters);
+        count_blob_jobs(counters, run).map_err(|failure| {
             let mode = if once { "once" } else { "persistently" };
             format!(
                 "{} {kind:?} {mode} at call {index} ({call:?} of {file:?}): {failure}",

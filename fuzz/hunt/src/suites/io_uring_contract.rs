@@ -15,6 +15,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "scenarios",
     ci_cases: 20,
     nightly_units: 2_000_000,
+    required_counters: &[],
     parallel: true,
     run,
 };

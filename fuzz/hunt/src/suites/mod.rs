@@ -49,6 +49,7 @@ pub const CANARY: Suite = Suite {
     unit: "cases",
     ci_cases: 1,
     nightly_units: 1,
+    required_counters: &[],
     parallel: false,
     run: canary,
 };

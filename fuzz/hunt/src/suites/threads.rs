@@ -23,6 +23,7 @@ pub(super) const SUITE: Suite = Suite {
     // This suite builds the engine twice, so it is left out of `cargo test` and run separately.
     ci_cases: 0,
     nightly_units: 5_000_000,
+    required_counters: &[],
     parallel: true,
     run,
 };

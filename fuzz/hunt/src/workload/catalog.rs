@@ -1,10 +1,11 @@
 //! The workloads of the I/O fault suites. Each is a short script that stresses one part of the
 //! storage engine, plus the disk image on which it starts.
 //!
-//! Each workload has several variants, which differ only in their random seed. A variant's disk
-//! image is built once and copied for every run. Two fault-free runs record its disk calls and
-//! check that they are deterministic.
+//! Each workload has several variants, which differ in their random seed and their blob options. A
+//! variant's disk image is built once and copied for every run. Two fault-free runs record its disk
+//! calls and check that they are deterministic.
 
+use super::blobs::BlobOptions;
 use super::commit_tracker::{CommitTracker, CrashKind};
 use super::consequence::TargetFile;
 use super::options::tiny_options;
@@ -351,10 +352,15 @@ impl PreparedWorkload {
     ///
     /// # Errors
     /// Fails if a run fails, or if the two runs make different disk calls.
-    pub fn new(workload: &Workload, variant: u64) -> Result<PreparedWorkload, TestFailure> {
+    pub fn new(
+        workload: &Workload,
+        variant: u64,
+        blobs: BlobOptions,
+    ) -> Result<PreparedWorkload, TestFailure> {
         let with_context = |failure| format!("{} without faults: {failure}", workload.name);
         let mut builder = ScriptBuilder::new(Random::scrambled(variant));
-        let plan = (workload.plan)(&mut builder);
+        let mut plan = (workload.plan)(&mut builder);
+        blobs.apply_to(&mut plan.options.default_keyspace);
         let next_marker_number = builder.next_marker_number();
         let disk = SimDisk::new(variant);
         let mut prepared = PreparedWorkload {
@@ -419,6 +425,16 @@ impl PreparedWorkload {
     }
 }
 
+/// Returns the blob options of a variant. Every workload runs with each of the three, and the
+/// regression seeds of the `io-error` suite select variants without blob files, as when they failed.
+fn blob_options(workload_index: usize, variant: u64) -> BlobOptions {
+    match (workload_index as u64 + variant) % 3 {
+        0 => BlobOptions::OFF,
+        1 => BlobOptions::SMALLEST,
+        _ => BlobOptions { min_bytes: Some(100), inline_bytes: 8, is_uncompressed: false },
+    }
+}
+
 /// Returns all workloads of variant `number`, building them on first use. `number` must be below
 /// [`VARIANT_COUNT`].
 ///
@@ -428,8 +444,9 @@ pub fn workloads_of_variant(number: u64) -> Result<&'static [PreparedWorkload], 
     type PreparedVariant = Result<Vec<PreparedWorkload>, TestFailure>;
     static PREPARED: [OnceLock<PreparedVariant>; VARIANT_COUNT as usize] =
         [const { OnceLock::new() }; VARIANT_COUNT as usize];
-    let prepare_all =
-        || WORKLOADS.iter().map(|workload| PreparedWorkload::new(workload, number)).collect();
+    let prepare =
+        |(index, workload)| PreparedWorkload::new(workload, number, blob_options(index, number));
+    let prepare_all = || WORKLOADS.iter().enumerate().map(prepare).collect();
     match PREPARED[number as usize].get_or_init(prepare_all) {
         Ok(workloads) => Ok(workloads),
         Err(failure) => Err(failure.clone()),

@@ -103,24 +103,21 @@ pub(super) fn tolerated_reason(
 /// full disks in `docs/durability.md`.
 pub(super) fn consequence(error: InjectedError, kind: InjectionKind) -> Consequence {
     let is_wal_or_manifest = matches!(error.file, Some(FileKind::Wal(_) | FileKind::Manifest(_)));
+    let is_data_file = matches!(error.file, Some(FileKind::Table(_) | FileKind::Blob(_)));
     let is_disk_full = kind == InjectionKind::Enospc;
     match error.call {
         Call::Sync | Call::CheckWriteback if is_wal_or_manifest => Consequence::MustPoison,
         Call::Write | Call::Sync if error.file == Some(FileKind::Temporary) && !is_disk_full => {
             Consequence::MustPoison
         }
-        Call::SyncDirectory | Call::Sync if !matches!(error.file, Some(FileKind::Table(_))) => {
-            Consequence::MayPoison
-        }
+        Call::SyncDirectory | Call::Sync if !is_data_file => Consequence::MayPoison,
         // A full disk is a recoverable condition in all remaining cases.
         _ if is_disk_full || error.is_manifest_mark() => Consequence::None,
         Call::Write | Call::WriteDurable if is_wal_or_manifest => Consequence::MustPoison,
         // Failed reads, listings and removals change no state, and background jobs are retried. The
         // engine also works without a memory mapping or a ballast file.
         Call::Read | Call::Remove | Call::FreeBytes | Call::Map | Call::List => Consequence::None,
-        _ if matches!(error.file, Some(FileKind::Table(_) | FileKind::Ballast)) => {
-            Consequence::None
-        }
+        _ if is_data_file || error.file == Some(FileKind::Ballast) => Consequence::None,
         _ => Consequence::MayPoison,
     }
 }

@@ -5,8 +5,9 @@
 //! The timing of compactions is unpredictable, so the model tracks whether each entry must be
 //! present, may be present, or must be absent.
 
+use super::blobs::BlobOptions;
 use super::change::Change;
-use super::options::{DIRECTORY, tiny_options};
+use super::options::{DIRECTORY, manual_environment, tiny_options};
 use crate::runner::TestFailure;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,17 +72,18 @@ impl ExpiringKeyspace {
     /// Returns the errors of [`Db::open_in`].
     pub fn open(&self, disk: &SimDisk) -> Result<Db, Error> {
         let clock: Arc<dyn Clock> = self.clock.clone();
-        let environment = Environment { clock, ..Environment::manual(Arc::new(disk.clone())) };
+        let environment = Environment { clock, ..manual_environment(disk) };
         Db::open_in(environment, DIRECTORY, options())
     }
 
-    /// Creates the keyspace if it does not exist.
+    /// Creates the keyspace if it does not exist, with the blob options of the default keyspace.
     ///
     /// # Errors
     /// Returns any storage engine error.
     pub fn create(&mut self, db: &Db) -> Result<(), Error> {
         if !db.keyspace_names().iter().any(|name| name == NAME) {
-            let mut options = tiny_options().default_keyspace;
+            let blobs = BlobOptions::of(&db.default_keyspace().options()?);
+            let mut options = blobs.with(tiny_options().default_keyspace);
             options.ttl = Some(TTL);
             db.create_keyspace(NAME, options)?.set_guard_keys(GUARD_KEYS)?;
         }

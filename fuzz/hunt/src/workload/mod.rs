@@ -1,6 +1,7 @@
 //! Building blocks for the suites: small test databases, workload generators, fault injection, and
 //! models of the expected contents.
 
+mod blobs;
 mod catalog;
 mod change;
 mod child;
@@ -27,6 +28,7 @@ mod script_runner;
 mod shared_words;
 mod write_path;
 
+pub use blobs::{BLOB_FLUSHES, BLOB_RELOCATIONS, BlobOptions, count_blob_jobs};
 pub use catalog::{PreparedWorkload, VARIANT_COUNT, WORKLOADS, Workload, workloads_of_variant};
 pub use change::{Batch, Change, ChangeKind, MapView, bounds, map_view};
 pub use child::{CHILD_ARGUMENT, Child, ChildExit, PLANTED_VARIABLE, init_child, set_program};
@@ -50,7 +52,7 @@ pub use keys::KeyGenerator;
 pub use ledger::{KeyId, KeyVersions, Ledger, LedgerLayout};
 pub use load::{LoadGenerator, StepError};
 pub use options::{
-    DIRECTORY, KEYSPACE_NAMES, keyspace_name, open, other_keyspace_options,
+    DIRECTORY, KEYSPACE_NAMES, keyspace_name, manual_environment, open, other_keyspace_options,
     random_keyspace_options, tiny_options,
 };
 pub use orphans::check_directory;

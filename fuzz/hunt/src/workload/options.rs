@@ -1,6 +1,7 @@
 //! Options and names for test databases. The size limits are tiny, so that a few thousand writes
 //! fill four or more levels.
 
+use super::blobs::BlobListener;
 use crate::runner::Random;
 use std::sync::Arc;
 use treering_lsm::io::sim::SimDisk;
@@ -69,12 +70,17 @@ pub fn random_keyspace_options(random: &mut Random) -> KeyspaceOptions {
     options
 }
 
+/// Returns an environment on a simulated disk, with a manual clock and manual background work. Its
+/// jobs are counted by [`count_blob_jobs`](super::count_blob_jobs).
+pub fn manual_environment(disk: &SimDisk) -> Environment {
+    Environment::manual(Arc::new(disk.clone())).with_listener(Arc::new(BlobListener))
+}
+
 /// Opens the database in [`DIRECTORY`] on a simulated disk, with a manual clock and manual
 /// background work.
 ///
 /// # Errors
 /// Returns the errors of [`Db::open_in`].
 pub fn open(disk: &SimDisk, options: &Options) -> treering_lsm::Result<Db> {
-    let disk: Arc<SimDisk> = Arc::new(disk.clone());
-    Db::open_in(Environment::manual(disk), DIRECTORY, options.clone())
+    Db::open_in(manual_environment(disk), DIRECTORY, options.clone())
 }

@@ -1,5 +1,6 @@
 //! Checks that a closed database has no orphaned files. Its directory may contain only the tables
-//! in its manifest, one manifest, a few WAL segments, and the files that every database has.
+//! and blob files in its manifest, one manifest, a few WAL segments, and the files that every
+//! database has.
 
 #![allow(clippy::disallowed_methods, reason = "inspects the directory independently of the engine")]
 
@@ -7,8 +8,9 @@ use crate::runner::TestFailure;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use treering_lsm::Stats;
 use treering_lsm::file::name::{FileKind, parse};
+use treering_lsm::format::blob::HEADER_BYTES;
+use treering_lsm::{KeyspaceStats, Stats};
 
 /// The maximum number of WAL segments in a closed database, including those kept for reuse.
 const SEGMENTS_MAX: usize = 8;
@@ -21,14 +23,18 @@ const SEGMENTS_MAX: usize = 8;
 pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailure> {
     let to_failure = |error: std::io::Error| format!("{}: {error}", directory.display());
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    let (mut bytes, mut table_bytes) = (0, 0);
+    let (mut bytes, mut table_bytes, mut blob_bytes) = (0, 0, 0);
     for entry in fs::read_dir(directory).map_err(to_failure)? {
         let entry = entry.map_err(to_failure)?;
         let size = entry.metadata().map_err(to_failure)?.len();
         bytes += size;
         let name = entry.file_name().to_string_lossy().into_owned();
         let kind = match parse(&name) {
-            Some(FileKind::Table(_) | FileKind::Blob(_)) => {
+            Some(FileKind::Blob(_)) => {
+                blob_bytes += size;
+                "blob"
+            }
+            Some(FileKind::Table(_)) => {
                 table_bytes += size;
                 "table"
             }
@@ -49,7 +55,21 @@ pub fn check_directory(directory: &Path, stats: &Stats) -> Result<u64, TestFailu
     let count = |kind: &str| counts.get(kind).copied().unwrap_or(0);
     let levels = || stats.keyspaces.iter().flat_map(|keyspace| &keyspace.levels);
     let listed_tables: u64 = levels().map(|level| level.files).sum();
-    let listed_bytes: u64 = levels().map(|level| level.bytes).sum();
+    let sum = |field: fn(&KeyspaceStats) -> u64| stats.keyspaces.iter().map(field).sum::<u64>();
+    let (listed_blobs, listed_blob_bytes) =
+        (sum(|keyspace| keyspace.blob_files), sum(|keyspace| keyspace.blob_file_bytes));
+    if count("blob") as u64 != listed_blobs || blob_bytes != listed_blob_bytes {
+        return Err(format!(
+            "the manifest lists {listed_blobs} blob files with {listed_blob_bytes} bytes, but the \
+             directory has {} with {blob_bytes} bytes",
+            count("blob")
+        ));
+    }
+    // The size of a level includes the values that its tables point to.
+    let referenced_bytes = blob_bytes
+        - listed_blobs * HEADER_BYTES as u64
+        - sum(|keyspace| keyspace.blob_garbage_bytes);
+    let listed_bytes = levels().map(|level| level.bytes).sum::<u64>() - referenced_bytes;
     if count("table") as u64 != listed_tables || table_bytes != listed_bytes {
         return Err(format!(
             "the manifest lists {listed_tables} tables with {listed_bytes} bytes, but the \

@@ -141,9 +141,10 @@ impl CallLog {
         let consequence = consequence(injected, kind);
         self.worst_consequence = self.worst_consequence.max(Some(consequence));
         self.injected_errors.push(injected);
-        let is_table_sync = matches!(target, Some(FileKind::Table(_))) && call == Call::Sync;
+        let is_data_sync =
+            matches!(target, Some(FileKind::Table(_) | FileKind::Blob(_))) && call == Call::Sync;
         if let Some(file) =
-            target.filter(|_| consequence == Consequence::MustPoison || is_table_sync)
+            target.filter(|_| consequence == Consequence::MustPoison || is_data_sync)
         {
             self.failed_files.push(file);
         }

@@ -9,6 +9,7 @@
 //! 4. After a failed write or sync of the WAL or manifest, no write is acknowledged, and that file
 //!    is not written or synced again.
 
+use super::blobs::BlobOptions;
 use super::change::Change;
 use super::commit_tracker::{AllowedValues, CommitOutcome, CommitTracker, CrashKind, marker_key};
 use super::consequence::{Consequence, TargetFile, tolerated_reason};
@@ -235,7 +236,9 @@ impl<'a> ScriptRunner<'a> {
             }
             Step::CreateKeyspace(number) => {
                 let name = SCRIPT_KEYSPACES[usize::from(*number)];
-                let created = self.call(|db| db.create_keyspace(name, other_keyspace_options()))?;
+                let blobs = BlobOptions::of(&self.options.default_keyspace);
+                let options = blobs.with(other_keyspace_options());
+                let created = self.call(|db| db.create_keyspace(name, options))?;
                 if created.is_some() {
                     self.check_acknowledged()?;
                 }

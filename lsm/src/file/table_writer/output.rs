@@ -160,7 +160,8 @@ impl Output {
         while self.wait()?.is_some() {}
         let path = self.file.path();
         self.file.set_size(size).map_err(|error| Error::io("truncate", path, error))?;
-        if planted(Bug::TableSyncSkipped) {
+        let is_blob_file = || path.extension().is_some_and(|extension| extension == "blob");
+        if planted(Bug::TableSyncSkipped) || planted(Bug::BlobSyncSkipped) && is_blob_file() {
             return Ok(());
         }
         self.file.sync_data().map_err(|error| Error::io("sync", path, error))

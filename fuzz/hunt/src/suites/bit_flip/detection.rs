@@ -11,7 +11,7 @@ const MARK_BYTES: usize = 17;
 /// bytes.
 pub(super) fn must_be_detected(kind: TargetKind, length: usize, offset: usize) -> bool {
     match kind {
-        TargetKind::Current | TargetKind::Table => true,
+        TargetKind::Current | TargetKind::Table | TargetKind::Blob => true,
         // A corrupt final mark looks like a torn tail, and losing it drops no edit.
         TargetKind::Manifest => offset < length - MARK_BYTES,
         // WAL segments and the WAL ring buffer duplicate each other and contain unused bytes. The

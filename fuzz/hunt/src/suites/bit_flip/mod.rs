@@ -29,8 +29,9 @@ pub(super) const SUITE: Suite = Suite {
     guarantee: "A single flipped bit in any file never causes a wrong result: it is either \
         harmless or reported as corruption of that file",
     unit: "flips",
-    ci_cases: 60,
+    ci_cases: 80,
     nightly_units: 6_000_000,
+    required_counters: &["reported_blob"],
     parallel: true,
     run,
 };

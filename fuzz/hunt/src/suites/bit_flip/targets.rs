@@ -3,8 +3,8 @@
 
 use crate::runner::TestFailure;
 use crate::workload::{
-    Contents, DIRECTORY, Files, Fixture, FixtureSpec, KEYSPACE_NAMES, OpenBaseline, Shutdown,
-    create_disk, open, other_keyspace_options, read_files, tiny_options,
+    BlobOptions, Contents, DIRECTORY, Files, Fixture, FixtureSpec, KEYSPACE_NAMES, OpenBaseline,
+    Shutdown, create_disk, open, other_keyspace_options, read_files, tiny_options,
 };
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -34,6 +34,7 @@ pub(super) enum TargetKind {
     Segment,
     Ring,
     Table,
+    Blob,
     Ballast,
 }
 
@@ -45,6 +46,7 @@ impl TargetKind {
             (name::BALLAST, _) => Some(TargetKind::Ballast),
             (_, FileKind::Manifest(_)) => Some(TargetKind::Manifest),
             (_, FileKind::Table(_)) => Some(TargetKind::Table),
+            (_, FileKind::Blob(_)) => Some(TargetKind::Blob),
             (_, FileKind::Wal(_)) => Some(TargetKind::Segment),
             (_, FileKind::Ring) => Some(TargetKind::Ring),
             _ => None,
@@ -58,6 +60,7 @@ impl TargetKind {
             TargetKind::Segment => "segment",
             TargetKind::Ring => "ring",
             TargetKind::Table => "table",
+            TargetKind::Blob => "blob",
             TargetKind::Ballast => "ballast",
         }
     }
@@ -129,10 +132,11 @@ fn base_spec() -> FixtureSpec {
     // Avoid querying the core count on every open.
     options.background_jobs = Some(2);
     options.default_keyspace.compression = [Compression::None; 7];
+    BlobOptions::OFF.apply_to(&mut options.default_keyspace);
     FixtureSpec {
         seed: 7,
         options,
-        other_keyspace: other_keyspace_options(),
+        other_keyspace: BlobOptions::OFF.with(other_keyspace_options()),
         commit_count: 150,
         key_count: 40,
         value_bytes_end: 90,
@@ -162,6 +166,9 @@ fn build_targets() -> Result<Vec<Target>, TestFailure> {
     let mut without_ring = Fixture::create(&base_spec())?;
     without_ring.files.remove(name::RING);
     add("without-ring", without_ring, &is_wal)?;
+    let is_data_or_manifest =
+        |kind| matches!(kind, TargetKind::Table | TargetKind::Blob | TargetKind::Manifest);
+    add("blob-files", Fixture::create(&blob_spec())?, &is_data_or_manifest)?;
     for (name, spec) in table_specs() {
         add(name, Fixture::create(&spec)?, &is_table)?;
     }
@@ -169,11 +176,29 @@ fn build_targets() -> Result<Vec<Target>, TestFailure> {
     Ok(all_targets)
 }
 
+/// Returns the spec of a database with blob files: uncompressed in one keyspace, and compressed and
+/// with inline bytes in the other.
+fn blob_spec() -> FixtureSpec {
+    let mut spec = FixtureSpec {
+        shutdown: Shutdown::Flushed,
+        commit_count: 70,
+        key_count: 16,
+        value_bytes_end: 200,
+        flush_every: 20,
+        earlier_runs: 0,
+        ..base_spec()
+    };
+    BlobOptions::SMALLEST.apply_to(&mut spec.options.default_keyspace);
+    BlobOptions { min_bytes: Some(40), inline_bytes: 4, is_uncompressed: false }
+        .apply_to(&mut spec.other_keyspace);
+    spec
+}
+
 /// Returns the specs of databases in which only tables are corrupted. They cover each compression
 /// type, each filter type and large values.
 fn table_specs() -> Vec<(&'static str, FixtureSpec)> {
     let keyspace_options = |compression, filter| {
-        let mut keyspace = tiny_options().default_keyspace;
+        let mut keyspace = BlobOptions::OFF.with(tiny_options().default_keyspace);
         keyspace.compression = [compression; 7];
         keyspace.filter = filter;
         keyspace

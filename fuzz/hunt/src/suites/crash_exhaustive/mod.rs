@@ -14,14 +14,20 @@
 //! With up to 10 unsynced changes, there is one image per subset and a few more with torn writes.
 //! With more changes, there are 64 random images. One further image models a process crash without
 //! a power failure. Identical images are checked only once.
+//!
+//! Each sequence runs on two databases: an empty one without blob files, and one whose blob file is
+//! due for garbage collection after one overwrite.
 
 mod scenario;
+mod start;
 
 use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
-use crate::workload::{ExpiringKeyspace, contents, open, other_keyspace_options, tiny_options};
+use crate::workload::{
+    BLOB_FLUSHES, BLOB_RELOCATIONS, contents, count_blob_jobs, open, tiny_options,
+};
 use scenario::{ExpectedState, Scenario};
+use start::Start;
 use std::collections::HashSet;
-use std::sync::OnceLock;
 use treering_lsm::WriteOptions;
 use treering_lsm::io::sim::{LossModel, SimDisk};
 
@@ -33,6 +39,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "images",
     ci_cases: 60,
     nightly_units: 2_000_000,
+    required_counters: &[BLOB_FLUSHES, BLOB_RELOCATIONS],
     parallel: true,
     run,
 };
@@ -128,46 +135,41 @@ fn sequence(seed: u64) -> Option<Vec<Step>> {
 
 fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let Some(steps) = sequence(seed) else { return Ok(CaseStatus::Exhausted) };
-    let with_context = |failure| format!("{steps:?}: {failure}");
-    let disk = initial_disk();
-    let first_io_index = disk.io_count();
-    run_without_faults(&disk, &steps).map_err(with_context)?;
-    let io_count = disk.io_count() - first_io_index;
-    let mut checked_images = HashSet::new();
-    for index in 0..io_count {
-        let disk = initial_disk();
-        let expected =
-            run_until_power_failure(&disk, &steps, first_io_index + index).map_err(with_context)?;
-        counters.record_fault("cut", u64::from(disk.power_is_cut()));
-        check_images(&disk, &expected, seed ^ (index << 32), &mut checked_images, counters)
-            .map_err(|failure| {
-                with_context(format!("power failure at I/O {index} of {io_count}: {failure}"))
-            })?;
+    for start in Start::all() {
+        count_blob_jobs(counters, |counters| run_from(start, &steps, seed, counters))
+            .map_err(|failure| format!("{steps:?} on {}: {failure}", start.name))?;
     }
     // Count the sequences by length.
     counters.record(&format!("scenarios_of_{}", steps.len()), 1);
     Ok(CaseStatus::Passed)
 }
 
-/// Returns a fresh copy of a disk that holds a closed, empty database with the test keyspaces.
-fn initial_disk() -> SimDisk {
-    static INITIAL_DISK: OnceLock<SimDisk> = OnceLock::new();
-    let base = INITIAL_DISK.get_or_init(|| {
-        let disk = SimDisk::new(1);
-        let db =
-            open(&disk, &tiny_options()).expect("opening a database on an empty disk succeeds");
-        db.create_keyspace("other", other_keyspace_options())
-            .expect("the keyspace does not exist yet");
-        ExpiringKeyspace::default().create(&db).expect("the keyspace does not exist yet");
-        db.close().expect("no fault has been injected yet");
-        disk.after_power_cut(1, LossModel::DropAll)
-    });
-    base.after_kill()
+/// Runs the sequence without faults, and then with a power failure at each of its I/O calls.
+fn run_from(
+    start: &Start,
+    steps: &[Step],
+    seed: u64,
+    counters: &mut Counters,
+) -> Result<(), TestFailure> {
+    let disk = start.disk();
+    let first_io_index = disk.io_count();
+    run_without_faults(&disk, start, steps)?;
+    let io_count = disk.io_count() - first_io_index;
+    let mut checked_images = HashSet::new();
+    for index in 0..io_count {
+        let disk = start.disk();
+        let expected = run_until_power_failure(&disk, start, steps, first_io_index + index)?;
+        counters.record_fault("cut", u64::from(disk.power_is_cut()));
+        check_images(&disk, &expected, seed ^ (index << 32), &mut checked_images, counters)
+            .map_err(|failure| format!("power failure at I/O {index} of {io_count}: {failure}"))?;
+    }
+    Ok(())
 }
 
 /// Runs the sequence without faults. Every step must succeed and leave the expected contents.
-fn run_without_faults(disk: &SimDisk, steps: &[Step]) -> Result<(), TestFailure> {
-    let mut scenario = Scenario::open(disk).map_err(|error| format!("open failed: {error}"))?;
+fn run_without_faults(disk: &SimDisk, start: &Start, steps: &[Step]) -> Result<(), TestFailure> {
+    let mut scenario =
+        Scenario::open(disk, start).map_err(|error| format!("open failed: {error}"))?;
     for step in steps {
         scenario
             .step(*step)
@@ -181,11 +183,14 @@ fn run_without_faults(disk: &SimDisk, steps: &[Step]) -> Result<(), TestFailure>
 /// acknowledged by then.
 fn run_until_power_failure(
     disk: &SimDisk,
+    start: &Start,
     steps: &[Step],
     index: u64,
 ) -> Result<ExpectedState, TestFailure> {
     disk.cut_power_at(index);
-    let Ok(mut scenario) = Scenario::open(disk) else { return Ok(ExpectedState::default()) };
+    let Ok(mut scenario) = Scenario::open(disk, start) else {
+        return Ok(ExpectedState::at(start));
+    };
     for step in steps {
         if let Err(error) = scenario.step(*step) {
             if !disk.power_is_cut() {

@@ -2,6 +2,7 @@
 //! preserve.
 
 use super::Step;
+use super::start::Start;
 use crate::runner::TestFailure;
 use crate::workload::{
     COMMIT_COUNTER_KEY, Change, Commit, Contents, ExpiringKeyspace, History, ScratchDir, WritePath,
@@ -32,6 +33,11 @@ pub(super) struct ExpectedState {
 }
 
 impl ExpectedState {
+    /// Returns the state before the first step.
+    pub(super) fn at(start: &Start) -> ExpectedState {
+        ExpectedState { history: start.history.clone(), ..ExpectedState::default() }
+    }
+
     /// Returns the number of checkpoints and option changes that succeeded and must therefore
     /// survive.
     pub(super) fn completed_count(&self) -> usize {
@@ -77,18 +83,19 @@ impl ExpectedState {
 /// An open database that executes steps, and its expected state.
 pub(super) struct Scenario<'a> {
     disk: &'a SimDisk,
+    start: &'a Start,
     db: Db,
     pub(super) expected: ExpectedState,
     snapshots: Vec<(Snapshot, Contents)>,
 }
 
 impl<'a> Scenario<'a> {
-    /// Opens the database on `disk`.
-    pub(super) fn open(disk: &'a SimDisk) -> Result<Scenario<'a>, Error> {
-        let mut expected = ExpectedState::default();
+    /// Opens the database on `disk`, which is a copy of the disk of `start`.
+    pub(super) fn open(disk: &'a SimDisk, start: &'a Start) -> Result<Scenario<'a>, Error> {
+        let mut expected = ExpectedState::at(start);
         let db = expected.expiring.open(disk)?;
         expected.expiring.create(&db)?;
-        Ok(Scenario { disk, db, expected, snapshots: Vec::new() })
+        Ok(Scenario { disk, start, db, expected, snapshots: Vec::new() })
     }
 
     pub(super) fn step(&mut self, step: Step) -> Result<(), Error> {
@@ -167,6 +174,9 @@ impl<'a> Scenario<'a> {
                 let mut options = tiny_options().default_keyspace;
                 self.expected.options_attempted += 1;
                 options.block_bytes *= 1 + self.expected.options_attempted;
+                let blobs = self.start.blob_options;
+                blobs[self.expected.options_attempted as usize % blobs.len()]
+                    .apply_to(&mut options);
                 self.db.default_keyspace().set_options(options)?;
                 self.expected.options_set = self.expected.options_attempted;
                 Ok(())

@@ -15,6 +15,7 @@ mod simulated;
 mod thin_disk;
 
 use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
+use crate::workload::BLOB_RELOCATIONS;
 
 pub(super) const SUITE: Suite = Suite {
     number: 6,
@@ -24,6 +25,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "cases",
     ci_cases: 600,
     nightly_units: 5_000,
+    required_counters: &[BLOB_RELOCATIONS, "failed_blob"],
     parallel: true,
     run,
 };

@@ -14,7 +14,7 @@ use crate::runner::{Counters, Random, TestFailure};
 use crate::workload::{
     CommitTracker, CrashKind, FaultProbe, Injection, InjectionKind, PreparedWorkload,
     ScriptBuilder, ScriptRunner, Step, TargetFile, VARIANT_COUNT, WORKLOADS, check_reopened,
-    workloads_of_variant,
+    count_blob_jobs, workloads_of_variant,
 };
 use treering_lsm::file::name::FileKind;
 use treering_lsm::io::sim::{Call, LossModel, SimDisk};
@@ -37,7 +37,8 @@ pub(super) fn run(seed: u64, counters: &mut Counters) -> Result<(), TestFailure>
     let with_context =
         |failure| format!("{}, {call:?} of {file:?} at call {index}: {failure}", prepared.name);
     let (disk, tracker) =
-        first_run(prepared, index, &mut random, counters).map_err(with_context)?;
+        count_blob_jobs(counters, |counters| first_run(prepared, index, &mut random, counters))
+            .map_err(with_context)?;
     second_run(prepared, &disk, tracker, &mut random, counters).map_err(with_context)?;
     counters.record_checked(1);
     counters.record(&format!("failed_{}", file_label(file)), 1);
@@ -54,6 +55,7 @@ fn file_label(file: TargetFile) -> &'static str {
         Some(FileKind::Wal(_)) => "log",
         Some(FileKind::Manifest(_)) => "manifest",
         Some(FileKind::Table(_)) => "table",
+        Some(FileKind::Blob(_)) => "blob",
         Some(FileKind::Temporary) => "current",
         Some(_) => "other",
         None => "directory",

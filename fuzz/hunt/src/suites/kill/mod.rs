@@ -28,6 +28,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "kills",
     ci_cases: 4,
     nightly_units: 2_000,
+    required_counters: &[],
     parallel: true,
     run,
 };

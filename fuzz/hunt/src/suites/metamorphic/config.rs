@@ -4,7 +4,7 @@
 
 use crate::runner::Random;
 use crate::workload::{
-    keyspace_name, other_keyspace_options, random_keyspace_options, tiny_options,
+    BlobOptions, keyspace_name, other_keyspace_options, random_keyspace_options, tiny_options,
 };
 use std::sync::Arc;
 use treering_lsm::base::options::TTL_MAX;
@@ -40,6 +40,8 @@ pub(super) struct Config {
     pub(super) options: Options,
     /// The options of the keyspaces that the list creates.
     pub(super) keyspace_options: KeyspaceOptions,
+    /// True if each option change in the list also picks new blob options.
+    pub(super) changes_blob_options: bool,
     /// The seed for the extra actions and for the simulated disk.
     pub(super) seed: u64,
     pub(super) background_steps: u64,
@@ -73,11 +75,12 @@ const FILTERED_KEYSPACE_COUNT: usize = 4;
 
 impl Config {
     fn tiny(name: &str, seed: u64) -> Config {
-        Config {
+        let mut config = Config {
             name: name.to_owned(),
             backend: Backend::Sim,
             options: tiny_options(),
             keyspace_options: other_keyspace_options(),
+            changes_blob_options: false,
             seed,
             background_steps: 1,
             step_one_in: 8,
@@ -90,7 +93,13 @@ impl Config {
             shutdown_one_in: 1,
             no_fill_cache_one_in: 0,
             no_read_ahead_one_in: 0,
-        }
+        };
+        config.set_blob_options(BlobOptions::OFF);
+        config
+    }
+
+    fn set_blob_options(&mut self, blobs: BlobOptions) {
+        self.update_keyspaces(|keyspace| blobs.apply_to(keyspace));
     }
 
     /// Applies `change` to the options of all keyspaces.
@@ -125,7 +134,7 @@ type Variation = (&'static str, fn(&mut Config));
 
 /// The configurations that every list runs under. Each differs from the first in one respect, so
 /// that a mismatch points to its cause.
-const FIXED_VARIATIONS: [Variation; 45] = [
+const FIXED_VARIATIONS: [Variation; 52] = [
     ("tiny", |_| {}),
     ("default options", |config| config.options = Options::default()),
     ("16 MiB", |config| config.options.memory_limit = 16 << 20),
@@ -224,6 +233,37 @@ const FIXED_VARIATIONS: [Variation; 45] = [
         config.use_real_files(IoBackend::Posix);
         config.compact_range_one_in = 500;
     }),
+    ("blob files", |config| config.set_blob_options(BlobOptions::SMALLEST)),
+    ("compressed blob files, 8 inline bytes", |config| {
+        config.set_blob_options(BlobOptions {
+            min_bytes: Some(40),
+            inline_bytes: 8,
+            is_uncompressed: false,
+        })
+    }),
+    ("changing blob options, compactions", |config| {
+        config.set_blob_options(BlobOptions::SMALLEST);
+        (config.changes_blob_options, config.compact_one_in) = (true, 100);
+    }),
+    ("blob files, compaction filter, checkpoints", |config| {
+        config.set_blob_options(BlobOptions::SMALLEST);
+        config.add_keep_all_filters();
+        config.checkpoint_one_in = 200;
+    }),
+    ("blob files, threads", |config| {
+        config.set_blob_options(BlobOptions::SMALLEST);
+        config.backend = Backend::SimThreads;
+        config.shutdowns = vec![Shutdown::Close, Shutdown::Kill];
+    }),
+    ("blob files, uring files", |config| {
+        config.set_blob_options(BlobOptions::SMALLEST);
+        config.use_real_files(IoBackend::Uring);
+        config.options.direct_io = true;
+    }),
+    ("blob files, posix files", |config| {
+        config.set_blob_options(BlobOptions::SMALLEST);
+        config.use_real_files(IoBackend::Posix);
+    }),
 ];
 
 /// Returns the fixed configurations. The first is the baseline that the others are compared with.
@@ -283,5 +323,9 @@ pub(super) fn random_config(random: &mut Random) -> Config {
         config.backend = Backend::SimThreads;
         config.options.background_jobs = Some(2 + random.below(3) as usize);
     }
+    // A separate generator, so that blob options do not change the other choices of a seed.
+    let mut blob_random = Random::scrambled(!config.seed);
+    config.set_blob_options(BlobOptions::random_or_off(&mut blob_random));
+    config.changes_blob_options = blob_random.one_in(2);
     config
 }

@@ -1,11 +1,12 @@
 //! Suite 10: metamorphic testing. One list of operations must give the same results under every
 //! configuration, and running it twice under one configuration must give the same I/O trace.
 //!
-//! Each case generates one list and runs it on about 70 databases. The list contains every kind of
+//! Each case generates one list and runs it on about 80 databases. The list contains every kind of
 //! operation that changes the visible data. A configuration varies everything that must not change
 //! it:
 //! - Options, both fixed and random, including a TTL that never elapses and a compaction filter
 //!   that keeps every entry.
+//! - Blob files, their threshold and inline bytes, and changes of both.
 //! - Extra flushes, compactions, guard key changes, clean closes and process crashes.
 //! - Checkpoints, each of which must equal the database.
 //! - The simulated disk or real files.
@@ -23,6 +24,7 @@ mod runner;
 mod transactions;
 
 use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
+use crate::workload::{BLOB_FLUSHES, BLOB_RELOCATIONS, count_blob_jobs};
 use config::{Backend, Config};
 use operations::{Step, generate_list};
 use reduce::reduce;
@@ -37,8 +39,9 @@ pub(super) const SUITE: Suite = Suite {
     unit: "databases",
     ci_cases: 2,
     nightly_units: 65_000,
+    required_counters: &[BLOB_FLUSHES, BLOB_RELOCATIONS],
     parallel: true,
-    run,
+    run: |seed, counters| count_blob_jobs(counters, |counters| run(seed, counters)),
 };
 
 /// The number of random configurations, in addition to the fixed ones.

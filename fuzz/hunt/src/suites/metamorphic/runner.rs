@@ -8,7 +8,10 @@ use super::operations::{
     CursorMove, Operation, ReadTarget, Step, TRANSACTION_SLOTS, merge_operator_of,
 };
 use crate::runner::{TestFailure, panic_count};
-use crate::workload::{Change, ChangeKind, ScratchDir, bounds, keyspace_name, tiny_options};
+use crate::workload::{
+    BlobOptions, Change, ChangeKind, ScratchDir, bounds, keyspace_name, manual_environment,
+    tiny_options,
+};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -161,7 +164,7 @@ impl<'a> Runner<'a> {
         match (&self.storage, self.config.backend) {
             (Storage::Files(_), Backend::Files(io_backend)) => Environment::system(io_backend),
             (Storage::Sim(disk), backend) => {
-                let mut environment = Environment::manual(Arc::new(disk.clone()));
+                let mut environment = manual_environment(disk);
                 if backend == Backend::SimThreads {
                     environment.clock = Arc::new(SystemClock::new());
                     environment.background = Background::Threads;
@@ -335,6 +338,11 @@ impl<'a> Runner<'a> {
                 let keyspace_index = keyspace_index % self.keyspaces.len();
                 let configured = self.keyspace_options(keyspace_index);
                 let mut options = requested.as_deref().unwrap_or(&configured).clone();
+                let blobs = match self.config.changes_blob_options {
+                    true => BlobOptions::random_or_off(&mut self.step_random(step_id)),
+                    false => BlobOptions::of(&configured),
+                };
+                blobs.apply_to(&mut options);
                 (options.merge_operator, options.ttl) = (configured.merge_operator, configured.ttl);
                 self.keyspaces[keyspace_index].set_options(options)
             }

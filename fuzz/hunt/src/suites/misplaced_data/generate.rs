@@ -1,12 +1,12 @@
 //! Generates the list of corruptions to test on one database.
 
 use super::corruption::{Corruption, Extension};
-use super::layout::{data_blocks, fragment_offsets, table_boundaries};
+use super::layout::{blob_records, data_blocks, fragment_offsets, table_boundaries};
 use crate::runner::Random;
 use crate::workload::Fixture;
 use std::collections::BTreeSet;
 use std::ops::Range;
-use treering_lsm::file::name::{self, FileKind};
+use treering_lsm::file::name::{self, DataFile, FileKind};
 
 /// `CURRENT` and manifests up to this size are truncated at every length, because no checksum
 /// covers the length of a manifest.
@@ -53,6 +53,9 @@ fn add_truncations(file: &str, bytes: &[u8], random: &mut Random, output: &mut V
     } else {
         let mut boundaries = match name::parse(file) {
             Some(FileKind::Table(_)) => table_boundaries(bytes),
+            Some(FileKind::Blob(_)) => {
+                blob_records(bytes).iter().map(|record| record.start).collect()
+            }
             Some(FileKind::Wal(_)) => fragment_offsets(bytes),
             _ => Vec::new(),
         };
@@ -138,13 +141,15 @@ fn add_reverts(
     }
 }
 
-/// Adds corruptions that move data blocks within a table and between tables.
+/// Adds corruptions that move data blocks and blob records within a file and between files.
 fn add_block_swaps(fixture: &Fixture, random: &mut Random, output: &mut Vec<Corruption>) {
     let blocks: Vec<(&String, Vec<Range<usize>>)> = fixture
         .files
         .iter()
-        .filter(|(name, _)| name.ends_with(".sst"))
-        .map(|(name, bytes)| (name, data_blocks(bytes)))
+        .filter_map(|(name, bytes)| match DataFile::parse(name)? {
+            DataFile::Table(_) => Some((name, data_blocks(bytes))),
+            DataFile::Blob(_) => Some((name, blob_records(bytes))),
+        })
         .filter(|(_, blocks)| !blocks.is_empty())
         .collect();
     for (file, blocks) in blocks.iter().filter(|(_, blocks)| blocks.len() > 1) {
@@ -182,7 +187,9 @@ fn add_file_replacements(fixture: &Fixture, random: &mut Random, output: &mut Ve
         }
         // Also use file names that do not exist: unused file numbers, and a name that the engine
         // does not recognize.
-        for unused_name in ["000777.sst", "000777.wal", "MANIFEST-000777", "stranger"] {
+        for unused_name in
+            ["000777.sst", "000777.blob", "000777.wal", "MANIFEST-000777", "stranger"]
+        {
             output.push(Corruption::Rename { from: (*from).clone(), file: unused_name.to_owned() });
             output
                 .push(Corruption::CopyFile { from: (*from).clone(), file: unused_name.to_owned() });

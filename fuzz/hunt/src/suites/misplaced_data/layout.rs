@@ -1,10 +1,11 @@
-//! Locates the data blocks of a table and the fragments of a WAL segment. The parsing follows
-//! docs/internals/format.md and does not use the engine's readers.
+//! Locates the data blocks of a table, the records of a blob file and the fragments of a WAL
+//! segment. The parsing follows docs/internals/format.md and does not use the engine's readers.
 
 use std::ops::Range;
 
 const FOOTER_BYTES: usize = 64;
 const FRAME_TRAILER_BYTES: usize = 8;
+const BLOB_HEADER_BYTES: usize = 16;
 const WAL_HEADER_BYTES: usize = 4096;
 const WAL_FRAME_BYTES: usize = 32 << 10;
 const FRAGMENT_HEADER_BYTES: usize = 7;
@@ -43,6 +44,12 @@ pub(super) fn table_boundaries(table: &[u8]) -> Vec<usize> {
         boundaries.push(start);
     }
     boundaries
+}
+
+/// Returns the byte ranges of the records of an intact blob file.
+pub(super) fn blob_records(file: &[u8]) -> Vec<Range<usize>> {
+    let record_at = |start: usize| Some(start..start + 4 + read_u32(file, start)?);
+    std::iter::successors(record_at(BLOB_HEADER_BYTES), |record| record_at(record.end)).collect()
 }
 
 /// Returns the offset of each fragment in a WAL segment. The segment's bytes must be in log order.

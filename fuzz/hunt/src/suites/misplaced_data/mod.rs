@@ -4,7 +4,8 @@
 //! Blocks and sectors are swapped, duplicated, zeroed or reverted to an earlier state. Files are
 //! truncated, extended, deleted, renamed or copied over each other, and `CURRENT` is rolled back.
 //! Each corruption is applied alone, to a fresh copy of a random database. The databases differ in
-//! their number of reopens, flushes and syncs, and in how they were shut down.
+//! their number of reopens, flushes and syncs, in how they were shut down, and in their blob
+//! options. One in 3 has no blob files.
 //!
 //! Seeds are grouped into blocks of 50 databases. Each case applies one slice of a database's
 //! corruptions, which is every 8th one:
@@ -19,13 +20,13 @@ mod layout;
 
 use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure, take_largest_allocation};
 use crate::workload::{
-    COMMIT_COUNTER_KEY, Contents, Examination, Expectations, Files, Fixture, FixtureSpec,
-    OpenBaseline, Shutdown, contents, create_disk, examine, is_corruption_of, open,
-    other_keyspace_options, tiny_options,
+    BLOB_RELOCATIONS, BlobOptions, COMMIT_COUNTER_KEY, Contents, Examination, Expectations, Files,
+    Fixture, FixtureSpec, OpenBaseline, Shutdown, contents, count_blob_jobs, create_disk, examine,
+    is_corruption_of, open, other_keyspace_options, tiny_options,
 };
 use corruption::Corruption;
 use generate::corruptions;
-use treering_lsm::file::name;
+use treering_lsm::file::name::{self, DataFile};
 use treering_lsm::io::sim::SimDisk;
 use treering_lsm::{Compression, Error, FilterPolicy};
 
@@ -37,6 +38,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "cases",
     ci_cases: 16,
     nightly_units: 200_000,
+    required_counters: &[BLOB_RELOCATIONS, "detected_in_blob_files"],
     parallel: true,
     run,
 };
@@ -57,7 +59,7 @@ fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
     let database = block * DATABASES_PER_BLOCK + index % DATABASES_PER_BLOCK;
     let mut random = Random::scrambled(database);
     let spec = random_spec(database, &mut random);
-    let fixture = Fixture::create(&spec)?;
+    let fixture = count_blob_jobs(counters, |_| Fixture::create(&spec))?;
     let disk = create_disk(&fixture.files).map_err(|error| error.to_string())?;
     let intact = open(&disk, &fixture.options)
         .map_err(|error| format!("cannot open the intact database: {error}"))?;
@@ -101,6 +103,9 @@ fn random_spec(seed: u64, random: &mut Random) -> FixtureSpec {
     for keyspace in [&mut options.default_keyspace, &mut other_keyspace] {
         keyspace.filter = *random.pick(&policies);
         keyspace.compression = [*random.pick(&compressions); 7];
+        let has_blob_files = !seed.is_multiple_of(3);
+        let blobs = if has_blob_files { BlobOptions::random(random) } else { BlobOptions::OFF };
+        blobs.apply_to(keyspace);
     }
     // One in 3 databases writes several times the capacity of the WAL ring buffer, so that the ring
     // buffer wraps and WAL segments are recycled.
@@ -160,6 +165,8 @@ fn check(
         Examination::OpenFailed(error) | Examination::CorruptionReported(error) => {
             let names_modified_file = is_corruption_of(&error, |name| modified.contains(&name));
             counters.record("detected", 1);
+            let is_in_blob_file = is_corruption_of(&error, |name| name.ends_with(".blob"));
+            counters.record("detected_in_blob_files", u64::from(is_in_blob_file));
             counters.record("named_another_file", u64::from(!names_modified_file));
         }
         Examination::Correct(commits) => {
@@ -187,8 +194,8 @@ fn may_blame(modified: &str, name: &str) -> bool {
     let is_metadata = |name: &str| name == name::CURRENT || name.starts_with("MANIFEST-");
     modified == name
         || is_wal(modified) && is_wal(name)
-        // Stale metadata refers to deleted tables and does not match the newer WAL.
-        || is_metadata(modified) && (is_metadata(name) || is_wal(name) || name.ends_with(".sst"))
+        // Stale metadata refers to deleted files and does not match the newer WAL.
+        || is_metadata(modified) && (is_metadata(name) || is_wal(name) || DataFile::parse(name).is_some())
 }
 
 /// Checks that data discarded by recovery does not reappear. After one more write and a process

@@ -2,6 +2,7 @@
 //! operations that manage the database: keyspace and option changes, background work, snapshots and
 //! restarts. Sibling modules add the reads, writes and transactions.
 
+use super::blob_files::BlobModel;
 use super::compaction_filter::{self, MarkFilter};
 use super::coverage::Coverage;
 use super::cursor::CheckedCursor;
@@ -10,7 +11,8 @@ use super::oracle::{Entries, NOW, Oracle, Time};
 use super::transactions::TrackedTransaction;
 use crate::runner::{Counters, Random, TestFailure};
 use crate::workload::{
-    DIRECTORY, KeyGenerator, ScratchDir, keyspace_name, random_keyspace_options, read_files,
+    DIRECTORY, KeyGenerator, ScratchDir, keyspace_name, manual_environment,
+    random_keyspace_options, read_files,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +49,7 @@ pub(super) struct Harness {
     pub(super) random: Random,
     pub(super) keys: KeyGenerator,
     pub(super) oracle: Oracle,
+    pub(super) blobs: BlobModel,
     pub(super) coverage: Coverage,
     pub(super) operation_count: u64,
     pub(super) keyspaces: Vec<Keyspace>,
@@ -77,7 +80,7 @@ pub(super) fn unexpected_error(error: Error) -> TestFailure {
 
 impl Harness {
     /// Creates a database with random options.
-    pub(super) fn new(mut random: Random) -> Result<Harness, TestFailure> {
+    pub(super) fn new(mut random: Random, blobs: BlobModel) -> Result<Harness, TestFailure> {
         let mut options = Options::default();
         let filters = compaction_filter::random_filters(&mut random, KEYSPACES_MAX);
         let has_ttls = random.one_in(3);
@@ -97,6 +100,7 @@ impl Harness {
             disk: SimDisk::new(random.next_u64()),
             random,
             oracle: Oracle::default(),
+            blobs,
             coverage: Coverage::default(),
             operation_count: 0,
             keyspaces: Vec::new(),
@@ -125,7 +129,7 @@ impl Harness {
     /// Returns random options for a keyspace. A keyspace with a compaction filter gets no TTL,
     /// because the oracle could not determine which of the two removed an entry.
     fn random_options(&mut self, keyspace_index: usize) -> KeyspaceOptions {
-        let mut options = random_keyspace_options(&mut self.random);
+        let mut options = self.blobs.next_options().with(random_keyspace_options(&mut self.random));
         if self.has_ttls && self.filters.get(keyspace_index).is_some_and(Option::is_none) {
             let seconds = *self.random.pick(&[None, Some(1), Some(4), Some(12)]);
             options.ttl = seconds.map(Duration::from_secs);
@@ -136,7 +140,7 @@ impl Harness {
     /// Returns an environment with the current disk and the clock that persists across reopens.
     fn environment(&self) -> Environment {
         let clock = self.oracle.ttl_model.clock.clone();
-        Environment { clock, ..Environment::manual(Arc::new(self.disk.clone())) }
+        Environment { clock, ..manual_environment(&self.disk) }
     }
 
     fn try_open(&self) -> Result<Db, Error> {

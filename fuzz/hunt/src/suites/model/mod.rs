@@ -6,12 +6,14 @@
 //!   file ingestion and optimistic transactions.
 //! - Reads of every kind, with long-lived snapshots, cursors and pinned values.
 //! - TTL expiry, compaction filters, option changes and a change feed consumer.
+//! - Blob files, changes of their options, and reads of inline values.
 //! - Clean closes and process crashes, some followed by a read-only open.
 //!
 //! Size limits are small enough to fill up to 7 levels. The suite also reports its coverage, such
 //! as the levels that served reads, compactions, dropped tombstones and versions kept for
 //! snapshots.
 
+mod blob_files;
 mod compaction_filter;
 mod coverage;
 mod cursor;
@@ -25,6 +27,8 @@ mod ttl;
 mod writes;
 
 use crate::runner::{CaseStatus, Counters, Random, Suite, TestFailure};
+use crate::workload::{BLOB_FLUSHES, BLOB_RELOCATIONS, count_blob_jobs};
+use blob_files::BlobModel;
 use harness::Harness;
 
 pub(super) const SUITE: Suite = Suite {
@@ -35,8 +39,9 @@ pub(super) const SUITE: Suite = Suite {
     unit: "operations",
     ci_cases: 24,
     nightly_units: 1_000_000_000,
+    required_counters: &[BLOB_FLUSHES, BLOB_RELOCATIONS, "inline_prefixes"],
     parallel: true,
-    run,
+    run: |seed, counters| count_blob_jobs(counters, |counters| run(seed, counters)),
 };
 
 /// The number of operations per case. Each write, each key read and each cursor move counts as one.
@@ -109,7 +114,7 @@ const WEIGHTS: [(OperationKind, u64); 29] = [
 ];
 
 fn run(seed: u64, counters: &mut Counters) -> Result<CaseStatus, TestFailure> {
-    let mut harness = Harness::new(Random::scrambled(seed))?;
+    let mut harness = Harness::new(Random::scrambled(seed), BlobModel::new(seed))?;
     let result = run_operations(&mut harness);
     counters.record_checked(harness.operation_count);
     result.map_err(|(kind, failure)| {

@@ -64,7 +64,7 @@ impl Harness {
             }
             self.coverage.record_read(location);
         }
-        Ok(())
+        self.check_inline_reads(keyspace_index, &options, actual.as_deref())
     }
 
     pub(super) fn multi_get(&mut self) -> Result<(), TestFailure> {

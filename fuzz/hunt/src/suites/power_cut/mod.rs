@@ -39,6 +39,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "cuts",
     ci_cases: 6,
     nightly_units: 10_000,
+    required_counters: &[],
     parallel: true,
     run,
 };

@@ -35,6 +35,7 @@ pub(super) const SUITE: Suite = Suite {
     unit: "seconds",
     ci_cases: 1,
     nightly_units: 10_800,
+    required_counters: &[],
     parallel: false,
     run,
 };
