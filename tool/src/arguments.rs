@@ -32,14 +32,14 @@ pub(crate) enum Command {
     Table(Table),
     /// Verify individual database files; exits with 1 if any is corrupt
     Verify {
-        /// Tables, manifests, WAL segments, change files, RING or CURRENT (recognized by name)
+        /// Tables, blob files, manifests, WAL segments, change files, RING or CURRENT (by name)
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
     },
     /// Check a whole database without modifying it; exits with 1 if it is corrupt
     ///
-    /// Verifies CURRENT, the current manifest, every table, the WAL and the change files, and lists
-    /// orphaned files. The database must be closed.
+    /// Verifies CURRENT, the current manifest, every table and blob file, every value that a table
+    /// points to, the WAL and the change files, and lists orphaned files. The database must be closed.
     Check {
         /// The database directory
         #[arg(value_name = "DIR")]
@@ -53,11 +53,14 @@ pub(crate) enum Command {
     /// recovered-ID, and keyspace options are inferred from the tables. The next open replays the
     /// WAL.
     ///
+    /// A value that is lost with a corrupt or missing blob file is replaced by a delete. Its key is
+    /// listed in the plan and in lost-N/lost-values.txt. All other values are kept.
+    ///
     /// Deleted or overwritten entries may reappear, because without a manifest the leftover inputs
     /// of a compaction cannot be distinguished from live tables. The printed plan lists the tables
     /// that may be affected.
     Repair(Repair),
-    /// Print per-level statistics: tables, size, entries, tombstones, compression and filter size
+    /// Print per-level statistics: tables, size, entries, tombstones, filter size and blob files
     Stats {
         /// The database directory
         #[arg(value_name = "DIR")]
@@ -89,10 +92,10 @@ pub(crate) struct Table {
     /// A table file, such as 000012.sst
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
-    /// Dump all entries: key, sequence number, kind, value length
+    /// Dump all entries: key, sequence number, kind, value length, location in a blob file
     #[arg(long)]
     pub(crate) entries: bool,
-    /// Read every block and verify the checksums, key order, index, filter and counts
+    /// Read every block and verify the checksums, key order, index, filter, counts and references
     #[arg(long)]
     pub(crate) verify: bool,
 }
@@ -130,7 +133,7 @@ pub(crate) struct Scan {
     /// Maximum number of entries to print
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<u64>,
-    /// Print keys without values
+    /// Print keys without values, and read no blob files
     #[arg(long)]
     pub(crate) keys_only: bool,
     /// Print only the number of entries

@@ -1,5 +1,5 @@
 //! File-level access to a database directory, without opening the database: listing its files,
-//! locking it, and opening individual tables.
+//! locking it, and opening individual tables and blob files.
 //!
 //! I/O goes through the engine's `Disk` trait with the POSIX backend. The tool does not need
 //! io_uring.
@@ -8,6 +8,7 @@ use crate::error::CommandError;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_lsm::base::key::FileNumber;
+use treering_lsm::file::blob::{BlobReader, BlobWriter};
 use treering_lsm::file::name::{self, FileKind};
 use treering_lsm::file::table_reader::TableReader;
 use treering_lsm::format::table_info::TableInfo;
@@ -15,7 +16,7 @@ use treering_lsm::io::posix::PosixDisk;
 use treering_lsm::io::{Disk, Lock};
 use treering_lsm::mem::budget::MemoryBudget;
 use treering_lsm::mem::cache::BlockCache;
-use treering_lsm::{Error, Result};
+use treering_lsm::{Compression, Error, Result};
 
 /// Block cache size. It is small because few blocks are read more than once.
 const CACHE_BYTES: u64 = 16 << 20;
@@ -150,6 +151,35 @@ impl Database {
             return Err(Error::corruption(&path, info.tail_offset, detail));
         }
         Ok(reader)
+    }
+
+    /// Opens blob file `number` without reading from it.
+    pub(crate) fn open_blob_file(&self, number: u64) -> Result<BlobReader> {
+        let path = name::blob(&self.path, FileNumber(number));
+        BlobReader::open(
+            &self.disk,
+            &path,
+            number,
+            /* direct */ false,
+            Arc::clone(&self.cache),
+        )
+    }
+
+    /// Creates blob file `number`, which must not exist.
+    pub(crate) fn create_blob_file(
+        &self,
+        number: u64,
+        compression: Compression,
+    ) -> Result<BlobWriter> {
+        let path = name::blob(&self.path, FileNumber(number));
+        BlobWriter::create(
+            &self.disk,
+            &path,
+            number,
+            compression,
+            /* direct */ false,
+            &self.budget,
+        )
     }
 }
 

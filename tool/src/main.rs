@@ -12,6 +12,7 @@
 //! 3. The exit code is 0 on success, 1 if corruption was found, and 2 on any other error.
 
 mod arguments;
+mod blobs;
 mod check;
 mod database;
 mod error;

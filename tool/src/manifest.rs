@@ -1,6 +1,7 @@
 //! The `manifest` command: prints each version edit on one line, followed by the resulting state.
 //! Other commands read manifests through this module's [`Manifest`] type.
 
+use crate::blobs::blob_name;
 use crate::database::{Database, file_name};
 use crate::error::{CommandError, Verdict};
 use crate::key_text::escape;
@@ -152,7 +153,7 @@ fn print(manifest: &Manifest, out: &mut dyn Write) -> std::io::Result<()> {
     print_state(state, out)
 }
 
-/// Prints the counters, keyspaces, levels and tables.
+/// Prints the counters, keyspaces, levels, tables and blob files.
 fn print_state(state: &ManifestState, out: &mut dyn Write) -> std::io::Result<()> {
     writeln!(out)?;
     writeln!(
@@ -179,6 +180,11 @@ fn print_state(state: &ManifestState, out: &mut dyn Write) -> std::io::Result<()
                 writeln!(out, "    {}", report::table_line(table))?;
             }
         }
+        for (number, usage) in keyspace.blob_files() {
+            let [size, garbage] =
+                [usage.file_bytes, usage.garbage_bytes()].map(report::format_bytes);
+            writeln!(out, "  {} {size:>10}  {garbage} of garbage", blob_name(number))?;
+        }
     }
     Ok(())
 }
@@ -203,6 +209,11 @@ fn edit_line(edit: &VersionEdit, created_keyspaces: &mut BTreeSet<KeyspaceId>) -
             info.sequence_min,
             info.sequence_max
         ));
+        let is_moved = edit.removed_tables.iter().any(|(_, _, number)| number.0 == info.table_id);
+        for file in info.new_blob_files().filter(|_| !is_moved) {
+            let size = report::format_bytes(file.file_bytes);
+            parts.push(format!("+ {} ({size})", blob_name(file.number)));
+        }
     }
     for (action, ranges) in [
         ("remove range delete", &edit.removed_range_deletes),
@@ -328,6 +339,13 @@ fn json_document(manifest: &Manifest) -> Value {
                 "name": keyspace.record.name,
                 "options": report::options_json(&keyspace.record.options),
                 "levels": levels,
+                "blob_files": keyspace.blob_files().into_iter()
+                    .map(|(number, usage)| json!({
+                        "number": number,
+                        "file_bytes": usage.file_bytes,
+                        "garbage_bytes": usage.garbage_bytes(),
+                    }))
+                    .collect::<Vec<_>>(),
             })
         })
         .collect();

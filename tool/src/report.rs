@@ -35,8 +35,10 @@ pub(crate) fn format_count(number: u64, noun: &str) -> String {
 
 /// Formats a table's metadata on one line.
 pub(crate) fn table_line(info: &TableInfo) -> String {
+    let blobs =
+        if info.blob_count > 0 { format!("  {}", blob_summary(info)) } else { String::new() };
     format!(
-        "{:06}.sst {:>10}  seq {}..={}  {}, {}  \"{}\" to \"{}\"",
+        "{:06}.sst {:>10}  seq {}..={}  {}, {}  \"{}\" to \"{}\"{blobs}",
         info.table_id,
         format_bytes(info.file_bytes),
         info.sequence_min,
@@ -45,6 +47,16 @@ pub(crate) fn table_line(info: &TableInfo) -> String {
         format_count(info.tombstone_count, "tombstone"),
         escape_short(&info.smallest),
         escape_short(&info.largest),
+    )
+}
+
+/// Describes the values that a table keeps in blob files.
+pub(crate) fn blob_summary(info: &TableInfo) -> String {
+    format!(
+        "{}, {} in {}",
+        format_count(info.blob_count, "value"),
+        format_bytes(info.blob_bytes),
+        format_count(info.blob_references.len() as u64, "blob file")
     )
 }
 
@@ -62,6 +74,16 @@ pub(crate) fn table_json(info: &TableInfo) -> Value {
         "sequence_max": info.sequence_max,
         "raw_key_bytes": info.raw_key_bytes,
         "raw_value_bytes": info.raw_value_bytes,
+        "snapshot_bytes": info.snapshot_bytes,
+        "blob_values": info.blob_count,
+        "blob_bytes": info.blob_bytes,
+        "blob_references": info.blob_references.iter()
+            .map(|reference| json!({
+                "number": reference.number,
+                "file_bytes": reference.file_bytes,
+                "bytes": reference.bytes,
+            }))
+            .collect::<Vec<_>>(),
     })
 }
 
@@ -98,7 +120,15 @@ pub(crate) fn options_line(options: &KeyspaceOptions) -> String {
     if let Some(length) = options.prefix_bytes {
         line += &format!(", filter prefix {length} B");
     }
-    line
+    match options.blob_min_bytes {
+        Some(bytes) => {
+            line + &format!(
+                ", blob files from {bytes} B with {} B inline",
+                options.blob_inline_bytes
+            )
+        }
+        None => line + ", no blob files",
+    }
 }
 
 /// Formats a keyspace's options as JSON.
@@ -116,6 +146,8 @@ pub(crate) fn options_json(options: &KeyspaceOptions) -> Value {
         "merge_operator": options.merge_operator,
         "ttl_millis": options.ttl.map(|ttl| ttl.as_millis() as u64),
         "prefix_bytes": options.prefix_bytes,
+        "blob_min_bytes": options.blob_min_bytes,
+        "blob_inline_bytes": options.blob_inline_bytes,
     })
 }
 

@@ -5,10 +5,10 @@
 use crate::arguments::Scan;
 use crate::database::Database;
 use crate::error::{CommandError, Verdict};
-use crate::key_text::{escape, hexadecimal};
+use crate::key_text::{Key, escape, hexadecimal};
 use serde_json::json;
 use std::io::Write;
-use treering_lsm::{Db, Error, Keyspace, Options, Range, ReadOptions};
+use treering_lsm::{Cursor, Db, Error, Keyspace, Options, ReadOptions};
 
 /// Runs the `scan` command.
 pub(crate) fn run(
@@ -32,15 +32,15 @@ pub(crate) fn run(
     };
     let mut count = 0u64;
     let limit = arguments.limit.unwrap_or(u64::MAX);
-    for entry in
-        open_range(&keyspace, arguments)?.take(usize::try_from(limit).unwrap_or(usize::MAX))
-    {
-        let (key, value) = entry?;
+    let mut cursor = open_cursor(&keyspace, arguments)?;
+    // Stop before the cursor reads a value beyond the limit, which may be corrupt.
+    while count < limit && if count == 0 { cursor.seek_to_first()? } else { cursor.next()? } {
         count += 1;
         if !arguments.count {
-            print(&key, &value, arguments, json, out)?;
+            print(cursor.key(), cursor.value(), arguments, json, out)?;
         }
     }
+    drop(cursor);
     if arguments.count && json {
         writeln!(out, "{}", json!({ "count": count }))?;
     } else if arguments.count {
@@ -66,18 +66,25 @@ pub(crate) fn run(
     Ok(Verdict::Intact)
 }
 
-fn open_range(keyspace: &Keyspace, arguments: &Scan) -> Result<Range, Error> {
-    let options = ReadOptions { fill_cache: false, ..ReadOptions::default() };
-    if let Some(prefix) = &arguments.prefix {
-        return keyspace.prefix(&prefix.0, &options);
+/// Opens a cursor over the requested keys. It reads blob files only if values are printed.
+fn open_cursor(keyspace: &Keyspace, arguments: &Scan) -> Result<Cursor, Error> {
+    let bytes = |key: &Option<Key>| key.as_ref().map(|key| key.0.clone());
+    let (lower_bound, upper_bound) = match &arguments.prefix {
+        Some(prefix) => (Some(prefix.0.clone()), prefix_end(&prefix.0)),
+        None => (bytes(&arguments.from), bytes(&arguments.to)),
+    };
+    let options =
+        ReadOptions { fill_cache: false, lower_bound, upper_bound, ..ReadOptions::default() };
+    match arguments.count || arguments.keys_only {
+        true => keyspace.inline_only().cursor(&options),
+        false => keyspace.cursor(&options),
     }
-    let (from, to) = (arguments.from.as_ref(), arguments.to.as_ref());
-    match (from.map(|key| &key.0[..]), to.map(|key| &key.0[..])) {
-        (Some(from), Some(to)) => keyspace.range(from..to, &options),
-        (Some(from), None) => keyspace.range(from.., &options),
-        (None, Some(to)) => keyspace.range(..to, &options),
-        (None, None) => keyspace.range(.., &options),
-    }
+}
+
+/// Returns the smallest key above all keys that start with `prefix`, if there is one.
+fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|&byte| byte < 0xff)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
 fn print(

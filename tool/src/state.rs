@@ -5,11 +5,12 @@
 //! inspection and repair: it opens no files, remembers removed tables, and rejects an edit that is
 //! inconsistent with earlier ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use treering_lsm::KeyspaceOptions;
 use treering_lsm::base::guard_keys::GuardKeys;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::range_tombstones::{RangeTombstone, RangeTombstones};
+use treering_lsm::format::blob::HEADER_BYTES;
 use treering_lsm::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
 use treering_lsm::format::table_info::TableInfo;
 use treering_lsm::limits::LEVEL_COUNT;
@@ -30,6 +31,20 @@ pub(crate) struct KeyspaceState {
     pub(crate) guard_keys: GuardKeys,
 }
 
+/// The size of a blob file, and how much of it the tables refer to.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BlobUsage {
+    pub(crate) file_bytes: u64,
+    pub(crate) live_bytes: u64,
+}
+
+impl BlobUsage {
+    /// Returns the size of the records that no table refers to.
+    pub(crate) fn garbage_bytes(self) -> u64 {
+        self.file_bytes.saturating_sub(self.live_bytes + HEADER_BYTES as u64)
+    }
+}
+
 impl KeyspaceState {
     fn new(record: KeyspaceRecord) -> KeyspaceState {
         KeyspaceState {
@@ -40,6 +55,17 @@ impl KeyspaceState {
             guard_keys: GuardKeys::default(),
             is_dropped: false,
         }
+    }
+
+    /// Returns the blob files that the keyspace's tables refer to, by number.
+    pub(crate) fn blob_files(&self) -> BTreeMap<u64, BlobUsage> {
+        let mut files: BTreeMap<u64, BlobUsage> = BTreeMap::new();
+        for reference in self.levels.iter().flatten().flat_map(|info| &info.blob_references) {
+            let usage = files.entry(reference.number).or_default();
+            usage.file_bytes = reference.file_bytes;
+            usage.live_bytes += reference.bytes;
+        }
+        files
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::database::Database;
 use crate::error::{CommandError, Verdict};
 use crate::manifest::Manifest;
-use crate::report::format_bytes;
+use crate::report::{format_bytes, format_count};
 use crate::table::compression_ratio;
 use serde_json::{Value, json};
 use std::io::Write;
@@ -23,6 +23,9 @@ struct LevelTotals {
     keys: u64,
     key_bytes: u64,
     value_bytes: u64,
+    /// The number and stored size of the values in blob files. `value_bytes` counts their pointers.
+    blob_values: u64,
+    blob_bytes: u64,
     filter_bytes: u64,
     /// Size of the data blocks before compression. `stored_bytes` is their size on disk.
     data_bytes: u64,
@@ -62,20 +65,37 @@ pub(crate) fn run(
                 totals.keys += properties.key_count;
                 totals.key_bytes += info.raw_key_bytes;
                 totals.value_bytes += info.raw_value_bytes;
+                totals.blob_values += info.blob_count;
+                totals.blob_bytes += info.blob_bytes;
                 totals.filter_bytes += properties.filter_bytes;
                 totals.data_bytes += properties.data_bytes;
                 totals.stored_bytes += properties.data_bytes as f64 / compression_ratio(properties);
             }
         }
         let record = &keyspace.record;
+        let blob_files = keyspace.blob_files();
+        let blob_file_bytes: u64 = blob_files.values().map(|usage| usage.file_bytes).sum();
+        let garbage_bytes: u64 = blob_files.values().map(|usage| usage.garbage_bytes()).sum();
         if json {
             documents.push(json!({
                 "id": record.id.0, "name": record.name,
                 "levels": levels.iter().map(level_json).collect::<Vec<_>>(),
+                "blob_files": blob_files.len(),
+                "blob_file_bytes": blob_file_bytes,
+                "blob_garbage_bytes": garbage_bytes,
             }));
         } else {
             writeln!(out, "keyspace {} \"{}\"", record.id.0, record.name.escape_debug())?;
             print(&levels, out)?;
+            if !blob_files.is_empty() {
+                writeln!(
+                    out,
+                    "  {}, {}, of which {} is garbage",
+                    format_count(blob_files.len() as u64, "blob file"),
+                    format_bytes(blob_file_bytes),
+                    format_bytes(garbage_bytes)
+                )?;
+            }
         }
     }
     if json {
@@ -107,6 +127,11 @@ fn print(levels: &[LevelTotals; LEVEL_COUNT], out: &mut dyn Write) -> std::io::R
             "#".repeat(columns)
         )?;
     }
+    for (level, totals) in levels.iter().enumerate().filter(|(_, totals)| totals.blob_values > 0) {
+        let (values, size) =
+            (format_count(totals.blob_values, "value"), format_bytes(totals.blob_bytes));
+        writeln!(out, "  L{level} points to {values} in blob files, {size}")?;
+    }
     if levels.iter().all(|totals| totals.tables == 0) {
         writeln!(out, "  no tables")?;
     }
@@ -119,6 +144,8 @@ fn level_json(totals: &LevelTotals) -> Value {
         "bytes": totals.bytes,
         "entries": totals.entries,
         "tombstones": totals.tombstones,
+        "blob_values": totals.blob_values,
+        "blob_bytes": totals.blob_bytes,
         "compression_ratio": totals.compression_ratio(),
         "filter_bits_per_key": LevelTotals::mean(totals.filter_bytes * 8, totals.keys),
         "key_bytes_mean": LevelTotals::mean(totals.key_bytes, totals.entries),

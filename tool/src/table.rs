@@ -2,6 +2,7 @@
 //! entries.
 
 use crate::arguments::Table;
+use crate::blobs::{blob_name, check_references};
 use crate::database::{Database, file_name};
 use crate::error::{CommandError, Verdict};
 use crate::key_text::{escape, escape_short};
@@ -15,6 +16,7 @@ use treering_lsm::base::cursor::EntryCursor;
 use treering_lsm::file::name::FileKind;
 use treering_lsm::file::table_cursor::{ReadAhead, TableCursorOptions};
 use treering_lsm::file::table_reader::{TableCheck, TableReader};
+use treering_lsm::format::blob::BlobPointer;
 use treering_lsm::format::properties::Properties;
 
 /// Cursor options for reading a whole table: read ahead, and do not fill the block cache.
@@ -43,7 +45,7 @@ pub(crate) fn run(
     let verify_result = arguments.verify.then(|| {
         let progress = Progress::new("verifying", table.properties().info.file_bytes);
         progress.set_file(&file_name(&arguments.file));
-        table.verify()
+        verify_table(&database, &table)
     });
     if json {
         print_json(table.properties(), verify_result.as_ref(), out)?;
@@ -63,6 +65,16 @@ pub(crate) fn run(
         }
         _ => Ok(Verdict::Intact),
     }
+}
+
+/// Verifies all contents of a table, including its references to blob files but not those files.
+pub(crate) fn verify_table(
+    database: &Database,
+    table: &Arc<TableReader>,
+) -> Result<TableCheck, Error> {
+    let check = table.verify()?;
+    check_references(database, table)?;
+    Ok(check)
 }
 
 /// Formats the counts from a table verification on one line.
@@ -132,6 +144,13 @@ fn print(properties: &Properties, out: &mut dyn Write) -> std::io::Result<()> {
         mean(info.raw_key_bytes)
     )?;
     writeln!(out, "  values         mean {:.1} bytes", mean(info.raw_value_bytes))?;
+    if info.blob_count > 0 {
+        writeln!(out, "  blob pointers  {}", report::blob_summary(info))?;
+    }
+    for reference in &info.blob_references {
+        let (name, bytes) = (blob_name(reference.number), reference.bytes);
+        writeln!(out, "    {name}  {bytes} of {} bytes", reference.file_bytes)?;
+    }
     writeln!(
         out,
         "  data           {} blocks of about {}, largest {}, compression {:?}, ratio {:.2}",
@@ -199,14 +218,31 @@ fn print_entries(
     cursor.seek_to_first()?;
     while cursor.valid() {
         let (key, tag) = (cursor.key(), cursor.tag());
-        let (kind, length) = (report::kind(tag.kind()), cursor.value().len());
+        let blob = tag.is_blob_pointer().then(|| BlobPointer::decode(cursor.value())).flatten();
+        let length = blob.map_or(cursor.value().len(), |(pointer, _)| pointer.value_bytes as usize);
+        let kind = report::kind(tag.kind());
         if json {
-            let line = json!({
+            let mut line = json!({
                 "key": escape(key), "sequence": tag.sequence(), "kind": kind, "value_bytes": length
             });
+            if tag.is_blob_pointer() {
+                line["blob"] = json!(blob.map(|(pointer, inline)| json!({
+                    "file": pointer.file,
+                    "offset": pointer.frame.offset,
+                    "stored_bytes": pointer.frame.bytes,
+                    "inline_bytes": inline.len(),
+                })));
+            }
             writeln!(out, "{line}")?;
         } else {
-            writeln!(out, "{} @{} {kind} {length}", escape(key), tag.sequence())?;
+            let location = match blob {
+                Some((pointer, _)) => {
+                    format!(" in {} at offset {}", blob_name(pointer.file), pointer.frame.offset)
+                }
+                None if tag.is_blob_pointer() => " (malformed blob pointer)".to_owned(),
+                None => String::new(),
+            };
+            writeln!(out, "{} @{} {kind} {length}{location}", escape(key), tag.sequence())?;
         }
         cursor.next()?;
     }

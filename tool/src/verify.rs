@@ -1,11 +1,12 @@
 //! The `verify` command: verifies individual files. A file's name determines its kind.
 
+use crate::blobs;
 use crate::database::Database;
 use crate::error::{CommandError, Verdict};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
 use crate::report::{self, format_bytes, format_count};
-use crate::table::check_line;
+use crate::table::{check_line, verify_table};
 use crate::wal::WalFiles;
 use serde_json::json;
 use std::io::Write;
@@ -61,9 +62,11 @@ pub(crate) fn run(
 fn verify_file(file: &Path) -> Result<String, CommandError> {
     let (database, kind) = Database::from_file(file)?;
     match kind {
-        Some(FileKind::Table(number)) => Ok(check_line(&database.open_table(number)?.verify()?)),
+        Some(FileKind::Table(number)) => {
+            Ok(check_line(&verify_table(&database, &database.open_table(number)?)?))
+        }
         Some(FileKind::Blob(number)) => {
-            let check = treering_lsm::file::blob::verify(&database.disk, file, number.0)?;
+            let check = blobs::verify_file(&database, number.0, &[])?;
             Ok(format!("{}, {}", format_count(check.values, "value"), format_bytes(check.bytes)))
         }
         Some(FileKind::Manifest(number)) => verify_manifest(&database, number),
@@ -99,8 +102,8 @@ fn verify_file(file: &Path) -> Result<String, CommandError> {
             Ok("incomplete temporary file; the next open deletes it".to_owned())
         }
         None => CommandError::usage(format!(
-            "{} is not a database file name; expected a table (n.sst), a manifest (MANIFEST-n) or \
-             a WAL segment (n.wal)",
+            "{} is not a database file name; expected a table (n.sst), a blob file (n.blob), a \
+             manifest (MANIFEST-n) or a WAL segment (n.wal)",
             file.display()
         )),
     }

@@ -1,6 +1,10 @@
-//! The `check` command: verifies `CURRENT`, the manifest, every table, the WAL and the change files
-//! (flushed commits retained for the change feed) of a closed database, without modifying it.
+//! The `check` command: verifies `CURRENT`, the manifest, every table and blob file, the WAL and
+//! the change files (flushed commits retained for the change feed) of a closed database, without
+//! modifying it.
 
+mod blob_files;
+
+use crate::blobs::{check_references, referenced_files};
 use crate::database::{Database, DirectoryEntry};
 use crate::error::{CommandError, Verdict};
 use crate::manifest::Manifest;
@@ -8,8 +12,9 @@ use crate::progress::Progress;
 use crate::repair::execute::find_interrupted_repair;
 use crate::report::{self, format_bytes, format_count};
 use crate::verify::read_changes;
+use blob_files::BlobTotals;
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::Path;
 use treering_lsm::Error;
@@ -30,6 +35,7 @@ pub(crate) struct Findings {
     table_count: u64,
     entry_count: u64,
     table_bytes: u64,
+    blobs: BlobTotals,
     wal: Recovered,
 }
 
@@ -50,6 +56,10 @@ pub(crate) fn run(
             "tables": findings.table_count,
             "entries": findings.entry_count,
             "table_bytes": findings.table_bytes,
+            "blob_files": findings.blobs.files,
+            "blob_file_bytes": findings.blobs.bytes,
+            "blob_values": findings.blobs.values,
+            "lost_blob_values": findings.blobs.lost_values,
             "log_records": findings.wal.records,
             "log_torn_tail": findings.wal.torn_tail,
             "damage": findings.errors.iter().map(report::error_json).collect::<Vec<_>>(),
@@ -73,6 +83,16 @@ pub(crate) fn run(
         format_bytes(findings.table_bytes),
         format_count(findings.wal.records, "record"),
     )?;
+    let BlobTotals { files, bytes, values, .. } = findings.blobs;
+    if files + values > 0 {
+        writeln!(
+            out,
+            "{}, {}; {} that the tables point to",
+            format_count(files, "intact blob file"),
+            format_bytes(bytes),
+            format_count(values, "readable value"),
+        )?;
+    }
     match is_intact {
         true => writeln!(out, "OK: {}", directory.display())?,
         false => writeln!(
@@ -112,7 +132,9 @@ pub(crate) fn check(database: &Database) -> Result<Findings, CommandError> {
     };
     findings.errors.extend(manifest.contents.corruption.clone());
     check_levels(database, &manifest, &mut findings);
-    check_tables(database, &manifest, &mut findings)?;
+    let intact_tables = check_tables(database, &manifest, &mut findings);
+    findings.blobs =
+        blob_files::check(database, &manifest.state, &intact_tables, &mut findings.errors)?;
     check_wal(database, &manifest, &mut findings)?;
     let entries = database.entries()?;
     for entry in &entries {
@@ -126,8 +148,9 @@ pub(crate) fn check(database: &Database) -> Result<Findings, CommandError> {
             }
         }
     }
+    let blob_files = referenced_files(manifest.state.tables().map(|(_, _, info)| info));
     findings.orphans =
-        entries.iter().filter_map(|entry| describe_orphan(entry, &manifest)).collect();
+        entries.iter().filter_map(|entry| describe_orphan(entry, &manifest, &blob_files)).collect();
     Ok(findings)
 }
 
@@ -160,11 +183,13 @@ fn check_levels(database: &Database, manifest: &Manifest, findings: &mut Finding
     }
 }
 
-fn check_tables(
+/// Checks every table in the manifest, and returns the intact ones.
+fn check_tables<'a>(
     database: &Database,
-    manifest: &Manifest,
+    manifest: &'a Manifest,
     findings: &mut Findings,
-) -> Result<(), CommandError> {
+) -> Vec<&'a TableInfo> {
+    let mut intact_tables = Vec::new();
     let total = manifest.state.tables().map(|(_, _, table)| table.file_bytes).sum();
     let progress = Progress::new("checking", total);
     for (keyspace, _, info) in manifest.state.tables() {
@@ -172,6 +197,7 @@ fn check_tables(
         progress.set_file(&format!("{:06}.sst", info.table_id));
         match check_table(database, info, keyspace.record.id.0) {
             Ok(()) => {
+                intact_tables.push(info);
                 findings.table_count += 1;
                 findings.entry_count += info.entry_count;
                 findings.table_bytes += info.file_bytes;
@@ -185,7 +211,7 @@ fn check_tables(
         }
         progress.add(info.file_bytes);
     }
-    Ok(())
+    intact_tables
 }
 
 /// Checks that a table matches its manifest entry, and verifies all of its contents.
@@ -201,7 +227,8 @@ fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(
         );
         return Err(Error::corruption(&path, info.tail_offset, detail));
     }
-    reader.verify().map(drop)
+    reader.verify()?;
+    check_references(database, &reader)
 }
 
 fn check_wal(
@@ -244,13 +271,20 @@ fn check_wal(
 }
 
 /// Returns the file's name and the reason if it is not part of the database, or `None` if it is.
-fn describe_orphan(entry: &DirectoryEntry, manifest: &Manifest) -> Option<String> {
+fn describe_orphan(
+    entry: &DirectoryEntry,
+    manifest: &Manifest,
+    blob_files: &BTreeMap<u64, Vec<u64>>,
+) -> Option<String> {
     let name = &entry.name;
     match entry.kind {
         Some(FileKind::Table(number))
             if !manifest.state.tables().any(|(_, _, table)| table.table_id == number.0) =>
         {
             Some(format!("{name} (not listed in the manifest; the next open deletes it)"))
+        }
+        Some(FileKind::Blob(number)) if !blob_files.contains_key(&number.0) => {
+            Some(format!("{name} (no table refers to it; the next open deletes it)"))
         }
         Some(FileKind::Manifest(number)) if number != manifest.number => {
             Some(format!("{name} (not the current manifest; the next open deletes it)"))

@@ -2,8 +2,8 @@
 //! can be run again:
 //!
 //! ```text
-//! 1. create lost-<n>, hard-link every file to be removed into it, and sync it
-//! 2. write the merged tables
+//! 1. create lost-<n>, and write the new tables and blob files
+//! 2. hard-link every file to be removed into lost-<n>, and sync it
 //! 3. if needed, write a new WAL and move it into place
 //! 4. write the new manifest, then CURRENT
 //! 5. unlink the removed files from the database directory
@@ -15,22 +15,21 @@
 //! ([`restore_old_wal`]) and starts over.
 
 use super::Plan;
-use super::placement::{MergingIterator, PlannedMerge};
+use super::rewrite::Rewriter;
 use super::wal_plan::WalAction;
+use crate::blobs::{blob_name, referenced_files};
 use crate::database::Database;
 use crate::error::CommandError;
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use treering_lsm::base::clock::SystemClock;
-use treering_lsm::base::key::{FileNumber, Kind};
-use treering_lsm::base::options::KeyspaceOptions;
 use treering_lsm::file::manifest::{ManifestWriter, walk as walk_manifest};
 use treering_lsm::file::name::{self, FileKind};
-use treering_lsm::file::table_writer::{TableSpec, TableWriter};
 use treering_lsm::file::wal::walk;
 use treering_lsm::file::wal::{Wal, WalOptions, WalStart};
-use treering_lsm::format::table_info::TableInfo;
+use treering_lsm::format::edit::VersionEdit;
 use treering_lsm::limits::LEVEL_COUNT;
 use treering_lsm::{Error, Result};
 
@@ -48,28 +47,22 @@ pub(super) fn execute_plan(
     mut plan: Plan,
 ) -> std::result::Result<PathBuf, CommandError> {
     let lost_directory = create_lost_directory(database)?;
-    let mut removed_names: Vec<String> =
+    let mut removed_names: BTreeSet<String> =
         plan.lost_files.iter().map(|(name, _)| name.clone()).collect();
     let is_wal_rewritten = matches!(plan.wal.action, WalAction::Rewrite { .. });
     if is_wal_rewritten {
         removed_names.extend(plan.wal.files.iter().cloned());
     }
+    write_tables(database, &mut plan, &lost_directory)?;
+    // A merge may have dropped the last pointer into a blob file, which the next open would delete.
+    let referenced = referenced_files(plan.edit.added_tables.iter().map(|(_, _, info)| info));
+    let unreferenced = plan.blobs.intact_files.keys().filter(|file| !referenced.contains_key(file));
+    removed_names.extend(unreferenced.map(|&number| blob_name(number)));
     for name in &removed_names {
         let (from, to) = (database.path.join(name), lost_directory.join(name));
         database.disk.hard_link(&from, &to).map_err(|error| Error::io("link", &to, error))?;
     }
     sync(database, &lost_directory)?;
-
-    let mut next_file = plan.manifest_number.0 + 1;
-    for merge in &plan.placement.merges {
-        let record = &plan.edit.keyspaces[merge.keyspace.0 as usize];
-        let outputs = write_merged(database, merge, &record.options, &mut next_file)?;
-        let last_level = (LEVEL_COUNT - 1) as u8;
-        plan.edit
-            .added_tables
-            .extend(outputs.into_iter().map(|info| (merge.keyspace, last_level, info)));
-    }
-    plan.edit.next_file_number = Some(next_file);
     sync(database, &database.path)?;
     if let WalAction::Rewrite { from } = plan.wal.action {
         rewrite_wal(database, &plan, from, &lost_directory)?;
@@ -184,59 +177,24 @@ fn create_lost_directory(database: &Database) -> std::result::Result<PathBuf, Co
     Ok(path)
 }
 
-/// Merges the input tables into new tables for the last level, numbered from `next_file`.
-/// Tombstones are dropped, because no older data remains below them.
-fn write_merged(
-    database: &Database,
-    merge: &PlannedMerge,
-    options: &KeyspaceOptions,
-    next_file: &mut u64,
-) -> Result<Vec<TableInfo>> {
-    let mut table_merge = MergingIterator::open(database, merge.inputs.iter())?;
-    let mut versions = Vec::new();
-    let mut outputs = Vec::new();
-    let mut writer: Option<TableWriter> = None;
-    while let Some(key) = table_merge.next_key(&mut versions)? {
-        // Keep the leading merge operands and the newest version that is not an operand.
-        let base_index = table_merge.values.iter().position(|(tag, _)| tag.kind() != Kind::Merge);
-        table_merge.values.truncate(base_index.map_or(usize::MAX, |base_index| base_index + 1));
-        table_merge.values.retain(|(tag, _)| tag.kind() != Kind::Delete);
-        if table_merge.values.is_empty() {
-            continue;
-        }
-        if let Some(full_writer) =
-            writer.take_if(|writer| writer.file_bytes() >= options.table_bytes)
-        {
-            outputs.push(full_writer.finish()?);
-        }
-        let open_writer = match &mut writer {
-            Some(open_writer) => open_writer,
-            None => {
-                let number = FileNumber(*next_file);
-                *next_file += 1;
-                let spec = TableSpec {
-                    table_id: number.0,
-                    block_bytes: options.block_bytes,
-                    compression: options.compression[LEVEL_COUNT - 1],
-                    filter: options.filter,
-                    prefix_bytes: options.prefix_bytes,
-                    keyspace: merge.keyspace,
-                    level: (LEVEL_COUNT - 1) as u8,
-                    direct: false,
-                    applied: 0,
-                };
-                let path = name::table(&database.path, number);
-                writer.insert(TableWriter::create(&database.disk, &path, spec)?)
-            }
-        };
-        for (tag, value) in &table_merge.values {
-            open_writer.add(&key, *tag, value)?;
-        }
+/// Writes the rewritten and merged tables, and adds them to the plan's edit.
+fn write_tables(database: &Database, plan: &mut Plan, lost_directory: &Path) -> Result<()> {
+    let first_number = plan.manifest_number.0 + 1;
+    let mut rewriter =
+        Rewriter::new(database, &plan.blobs.intact_files, lost_directory, first_number);
+    let VersionEdit { keyspaces, added_tables, .. } = &mut plan.edit;
+    for table @ (keyspace, level, _) in &plan.placement.rewrites {
+        let info = rewriter.rewrite(table, &keyspaces[keyspace.0 as usize].options)?;
+        added_tables.push((*keyspace, *level, info));
     }
-    if let Some(last_writer) = writer {
-        outputs.push(last_writer.finish()?);
+    for merge in &plan.placement.merges {
+        let outputs = rewriter.merge(merge, &keyspaces[merge.keyspace.0 as usize].options)?;
+        let last_level = (LEVEL_COUNT - 1) as u8;
+        added_tables.extend(outputs.into_iter().map(|info| (merge.keyspace, last_level, info)));
     }
-    Ok(outputs)
+    plan.copied_tables.iter().try_for_each(|info| rewriter.copy_with_values(info))?;
+    plan.edit.next_file_number = Some(rewriter.finish()?);
+    Ok(())
 }
 
 /// Copies the readable WAL records to a new WAL in a staging directory, syncs it, and moves it into

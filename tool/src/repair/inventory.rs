@@ -1,7 +1,10 @@
-//! The first phase of repair: reads every manifest, verifies every table and change file (flushed
-//! commits retained for the change feed), and records which of them are usable.
+//! The first phase of repair: reads every manifest, verifies every table, blob file and change
+//! file (flushed commits retained for the change feed), and records which of them are usable.
 
+use super::blob_inventory::BlobInventory;
 use super::placement::Placement;
+use super::rewrite::self_contained_name;
+use crate::blobs::{blob_name, referenced_files};
 use crate::database::Database;
 use crate::manifest::Manifest;
 use crate::progress::Progress;
@@ -44,10 +47,14 @@ pub(super) struct Inventory {
     pub(super) base_is_complete: bool,
     pub(super) tables: Vec<IntactTable>,
     pub(super) corrupt_tables: Vec<(FileNumber, Error)>,
+    /// The tables among `corrupt_tables` that are intact, but that no manifest describes and that
+    /// need their blob files to be ingested again.
+    pub(super) unlisted_tables: Vec<TableInfo>,
+    pub(super) blobs: BlobInventory,
     /// The name and error of each live change file that cannot be read.
     corrupt_change_files: Vec<(String, Error)>,
     pub(super) wal_files: WalFiles,
-    /// The largest file number of any table or manifest.
+    /// The largest file number of any table, blob file or manifest.
     pub(super) file_number_max: u64,
     /// Names of the files that repair replaces: manifests, `CURRENT` and temporary files.
     replaced_files: Vec<String>,
@@ -62,6 +69,8 @@ impl Inventory {
             base_is_complete: false,
             tables: Vec::new(),
             corrupt_tables: Vec::new(),
+            unlisted_tables: Vec::new(),
+            blobs: BlobInventory::default(),
             corrupt_change_files: Vec::new(),
             wal_files: WalFiles::read(database)?,
             file_number_max: 0,
@@ -81,6 +90,7 @@ impl Inventory {
             Err(error) => return Err(error),
         };
         let (mut table_numbers, mut change_files) = (Vec::new(), Vec::new());
+        let mut blob_numbers = Vec::new();
         for entry in database.entries()? {
             match entry.kind {
                 Some(FileKind::Manifest(number)) => {
@@ -91,6 +101,10 @@ impl Inventory {
                 Some(FileKind::Table(number)) => {
                     inventory.file_number_max = inventory.file_number_max.max(number.0);
                     table_numbers.push(number);
+                }
+                Some(FileKind::Blob(number)) => {
+                    inventory.file_number_max = inventory.file_number_max.max(number.0);
+                    blob_numbers.push(number.0);
                 }
                 Some(FileKind::Changes(first_sequence)) => {
                     change_files.push((first_sequence, entry.name))
@@ -103,8 +117,26 @@ impl Inventory {
         }
         inventory.read_tables(database, &table_numbers)?;
         inventory.base_is_complete = inventory.is_base_complete();
+        inventory.blobs =
+            BlobInventory::collect(database, &blob_numbers, &inventory.live_tables())?;
+        // The number of a missing blob file must not be reused either.
+        let referenced = referenced_files(inventory.tables.iter().map(|table| &table.info));
+        let referenced_max = referenced.last_key_value().map_or(0, |(number, _)| *number);
+        inventory.file_number_max = inventory.file_number_max.max(referenced_max);
         inventory.read_changes(database, change_files)?;
         Ok(inventory)
+    }
+
+    /// Returns the intact tables whose entries belong in the repaired database.
+    fn live_tables(&self) -> Vec<&IntactTable> {
+        let base = self.base.as_ref().filter(|_| self.base_is_complete);
+        let listed: Option<BTreeSet<u64>> =
+            base.map(|base| base.state.tables().map(|(_, _, info)| info.table_id).collect());
+        let is_live = |table: &&IntactTable| match &listed {
+            Some(listed) => listed.contains(&table.info.table_id),
+            None => !self.is_removed(table),
+        };
+        self.tables.iter().filter(is_live).collect()
     }
 
     /// Finds the live change files that are corrupt. Once they are removed, the change feed reports
@@ -185,10 +217,16 @@ impl Inventory {
                 match ingested_entry {
                     Some((keyspace, _)) => properties.keyspace = keyspace,
                     None if has_global_sequence(&properties) && !is_removed => {
-                        let detail =
+                        let mut source = "it".to_owned();
+                        if properties.info.blob_count > 0 {
+                            source = format!("its copy {}", self_contained_name(&properties.info));
+                            self.unlisted_tables.push(properties.info);
+                        }
+                        let detail = format!(
                             "the table was ingested or written by a batch larger than a memtable, \
                              and no manifest records its keyspace and sequence number; the file is \
-                             intact, so ingest it again";
+                             intact, so ingest {source} again"
+                        );
                         return Err(Error::corruption(&path_of(number), 0, detail));
                     }
                     None => {}
@@ -262,21 +300,47 @@ impl Inventory {
         let unused = self.tables.iter().filter(|table| !placed_ids.contains(&table.info.table_id));
         let unused = unused.map(|table| {
             let is_merged = placement.merges.iter().any(|merge| merge.inputs.contains(&table.info));
-            let reason =
-                if is_merged { "merged into new tables" } else { "the manifest has removed it" };
+            let is_rewritten = placement.rewrites.iter().any(|(_, _, info)| *info == table.info);
+            let reason = match (is_merged, is_rewritten) {
+                (true, _) => "merged into new tables",
+                (_, true) => "rewritten, because of its pointers into blob files",
+                _ => "the manifest has removed it",
+            };
             (format!("{:06}.sst", table.info.table_id), reason.to_owned())
         });
-        replaced.chain(corrupt).chain(changes).chain(unused).collect()
+        let blob_files = self.lost_blob_files(placement);
+        replaced.chain(corrupt).chain(changes).chain(unused).chain(blob_files).collect()
+    }
+
+    /// Returns the blob files that are corrupt or that no kept table points into, with the reason.
+    fn lost_blob_files(&self, placement: &Placement) -> Vec<(String, String)> {
+        let files_of = |info: &TableInfo| self.blobs.files_by_table.get(&info.table_id);
+        let used: BTreeSet<&u64> =
+            placement.source_tables().filter_map(files_of).flatten().collect();
+        let unused = self.blobs.intact_files.keys().filter(|number| !used.contains(number));
+        let unused = unused.map(|number| (number, "no kept table refers to it".to_owned()));
+        let corrupt = self.blobs.corrupt_files.iter();
+        let corrupt = corrupt.map(|(number, error)| (number, report::error_line(error)));
+        corrupt.chain(unused).map(|(number, reason)| (blob_name(*number), reason)).collect()
     }
 }
 
 /// Returns true if `table` appears to be the output of a compaction that was killed before its
 /// manifest edit. The manifest still lists the inputs, so the table is not needed.
 fn is_uncommitted_output(state: &ManifestState, table: &IntactTable) -> bool {
-    let listed = state.tables().filter(|(keyspace, ..)| keyspace.record.id.0 == table.keyspace);
+    let mut listed = state.tables().filter(|(keyspace, ..)| keyspace.record.id.0 == table.keyspace);
+    if table.properties.level == 0 {
+        // Blob garbage collection and repair rewrite an L0 table within its level. A flush writes
+        // only sequence numbers that no listed table has.
+        let new = &table.info;
+        return listed.any(|(_, level, old)| {
+            level == 0
+                && (old.sequence_min..=old.sequence_max).contains(&new.sequence_max)
+                && (&old.smallest..=&old.largest).contains(&&new.smallest)
+        });
+    }
     let listed: Vec<&TableInfo> = listed.map(|(_, _, info)| info).collect();
     let smallest_key = &table.info.smallest;
-    table.properties.level > 0
-        && listed.iter().any(|info| (&info.smallest..=&info.largest).contains(&smallest_key))
+    listed.iter().any(|info| (&info.smallest..=&info.largest).contains(&smallest_key))
         && listed.iter().any(|info| info.sequence_max >= table.info.sequence_max)
 }

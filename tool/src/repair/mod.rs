@@ -2,7 +2,7 @@
 //! these phases, which are named after their submodules:
 //!
 //! ```text
-//! inventory   read the manifests and WAL headers, and verify every table
+//! inventory   read the manifests and WAL headers, and verify every table and blob file
 //! placement   assign each table to a level
 //! wal_plan    decide where the next open starts to replay the WAL
 //! (plan)      print the plan; --dry-run stops here
@@ -12,6 +12,7 @@
 //! Guarantees:
 //! 1. The repaired database contains the data of every intact table and WAL record. The exception
 //!    is an ingested table that no manifest describes, which is set aside to be ingested again.
+//!    A corrupt or missing blob file loses only its unreadable values, whose keys are listed.
 //! 2. No data is deleted. A file is linked into `lost-<n>` before it is removed from the database,
 //!    and an interrupted repair can be run again.
 //! 3. A database that needs no repair is not modified.
@@ -20,32 +21,41 @@
 //! have been deleted. It looks like a newer table above the compaction's output. Repair keeps it,
 //! to avoid losing data, and the plan warns that deleted or overwritten entries may reappear.
 
+mod blob_inventory;
 pub(crate) mod execute;
 mod inventory;
 mod placement;
+mod rewrite;
 mod wal_plan;
 
 use crate::arguments::Repair;
 use crate::check;
 use crate::database::Database;
 use crate::error::{CommandError, Verdict};
+use crate::key_text::escape;
 use crate::report::{self, format_count};
+use blob_inventory::{BlobInventory, LostValues};
 use inventory::Inventory;
 use placement::{Placement, place_tables};
+use rewrite::LOST_VALUES_FILE;
 use serde_json::json;
 use std::io::Write;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
 use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
+use treering_lsm::format::table_info::TableInfo;
 use wal_plan::{WalAction, WalPlan};
 
 /// The changes that a repair will make.
 #[derive(Debug)]
 struct Plan {
-    /// The first edit of the new manifest. Merged tables are added to it after they are written.
+    /// The first edit of the new manifest. New tables are added to it after they are written.
     edit: VersionEdit,
     manifest_number: FileNumber,
     placement: Placement,
+    blobs: BlobInventory,
+    /// The tables to copy to `lost-<n>` together with their values.
+    copied_tables: Vec<TableInfo>,
     wal: WalPlan,
     /// The files to move to `lost-<n>`, each with the reason.
     lost_files: Vec<(String, String)>,
@@ -154,13 +164,23 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Comma
                 .to_owned(),
         );
     }
+    let blobs = inventory.blobs.clone();
+    if blobs.lost_values.count > 0 {
+        notes.push(format!(
+            "{} in blob files cannot be read; each is replaced by a delete, so its key is absent \
+             unless it has a newer version or an intact copy, newer merge operands apply to no \
+             value, and no older version reappears; see {LOST_VALUES_FILE} among the removed files",
+            format_count(blobs.lost_values.count, "value")
+        ));
+    }
     edit.added_tables = placement.placed.clone();
     // A table may have applied a range tombstone that is newer than every entry.
-    let applied_sequence = edit.added_tables.iter().map(|(_, _, info)| info.applied).max();
+    let applied_sequence = placement.source_tables().map(|info| info.applied).max();
     edit.last_sequence = edit.last_sequence.max(applied_sequence);
     let manifest_number = FileNumber(inventory.next_file());
     let lost_files = inventory.lost_files(&placement);
-    Ok(Plan { edit, manifest_number, placement, wal, lost_files, notes })
+    let copied_tables = inventory.unlisted_tables.clone();
+    Ok(Plan { edit, manifest_number, placement, blobs, copied_tables, wal, lost_files, notes })
 }
 
 /// Returns the keyspace records. Names and options come from the base manifest where possible.
@@ -212,6 +232,13 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
     for note in &plan.notes {
         writeln!(out, "note: {note}")?;
     }
+    let LostValues { count, listed } = &plan.blobs.lost_values;
+    for value in listed {
+        writeln!(out, "lost value: {value}")?;
+    }
+    if *count > listed.len() as u64 {
+        writeln!(out, "and {}", format_count(count - listed.len() as u64, "more lost value"))?;
+    }
     for (name, reason) in &plan.lost_files {
         writeln!(out, "set aside {name}: {reason}")?;
     }
@@ -222,9 +249,17 @@ fn print(plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
         {
             writeln!(out, "  L{level} {}", report::table_line(info))?;
         }
+        for (_, level, info) in
+            plan.placement.rewrites.iter().filter(|(keyspace, _, _)| *keyspace == record.id)
+        {
+            writeln!(out, "  L{level} rewrite of {}", report::table_line(info))?;
+        }
         for merge in plan.placement.merges.iter().filter(|merge| merge.keyspace == record.id) {
             let input_count = format_count(merge.inputs.len() as u64, "table");
-            writeln!(out, "  L6 merge of {input_count} that cannot be ordered by level")?;
+            writeln!(
+                out,
+                "  L6 merge of {input_count} that cannot be assigned to levels as they are"
+            )?;
         }
     }
     writeln!(out, "WAL: {}", plan.wal.describe())?;
@@ -257,6 +292,20 @@ fn json_document(plan: &Plan, dry_run: bool) -> serde_json::Value {
         "merges": merges.collect::<Vec<_>>(),
         "lost": plan.lost_files.iter()
             .map(|(name, reason)| json!({ "file": name, "why": reason }))
+            .collect::<Vec<_>>(),
+        "rewrites": plan.placement.rewrites.iter()
+            .map(|(keyspace, level, info)| json!({
+                "keyspace": keyspace.0, "level": level, "table": report::table_json(info)
+            }))
+            .collect::<Vec<_>>(),
+        "lost_value_count": plan.blobs.lost_values.count,
+        "lost_values": plan.blobs.lost_values.listed.iter()
+            .map(|value| json!({
+                "keyspace": value.keyspace,
+                "key": escape(&value.key),
+                "sequence": value.sequence,
+                "why": value.reason,
+            }))
             .collect::<Vec<_>>(),
         "notes": plan.notes,
     })

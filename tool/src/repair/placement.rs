@@ -23,7 +23,8 @@
 //!
 //! There may be no valid assignment, for example if leftover inputs of a compaction conflict with
 //! its outputs. The affected tables are then merged into new tables in the last level, keeping the
-//! newest version of each key.
+//! newest version of each key. Overlapping tables are also merged if one of them has lost values
+//! in blob files, because another may hold an intact copy of the same version.
 
 use super::inventory::{IntactTable, Inventory};
 use crate::database::Database;
@@ -48,7 +49,17 @@ pub(super) struct PlannedMerge {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Placement {
     pub(super) placed: Vec<(KeyspaceId, u8, TableInfo)>,
+    /// Tables that keep their level, but are rewritten because of their blob files.
+    pub(super) rewrites: Vec<(KeyspaceId, u8, TableInfo)>,
     pub(super) merges: Vec<PlannedMerge>,
+}
+
+impl Placement {
+    /// Returns every table whose entries are kept.
+    pub(super) fn source_tables(&self) -> impl Iterator<Item = &TableInfo> {
+        let assigned = self.placed.iter().chain(&self.rewrites).map(|(_, _, info)| info);
+        assigned.chain(self.merges.iter().flat_map(|merge| &merge.inputs))
+    }
 }
 
 /// Assigns every live table to a level or to a merge, and appends warnings to `notes`. If the
@@ -59,10 +70,13 @@ pub(super) fn place_tables(
     notes: &mut Vec<String>,
 ) -> Result<Placement> {
     let mut placement = Placement::default();
+    let is_affected = |info: &TableInfo| inventory.blobs.affected_tables.contains(&info.table_id);
     if let Some(base) = inventory.base.as_ref().filter(|_| inventory.base_is_complete) {
         for (keyspace, level, info) in base.state.tables() {
             if inventory.tables.iter().any(|table| table.info == *info) {
-                placement.placed.push((keyspace.record.id, level as u8, info.clone()));
+                let tables =
+                    if is_affected(info) { &mut placement.rewrites } else { &mut placement.placed };
+                tables.push((keyspace.record.id, level as u8, info.clone()));
             }
         }
         return Ok(placement);
@@ -84,7 +98,8 @@ pub(super) fn place_tables(
                 ));
             }
             let keyspace = KeyspaceId(id);
-            match levels(&group, &order_constraints) {
+            let must_merge = group.iter().any(|table| is_affected(&table.info));
+            match levels(&group, &order_constraints).filter(|_| !must_merge) {
                 Some(levels) => {
                     let placed = group.iter().zip(levels);
                     let placed = placed.map(|(table, level)| (keyspace, level, table.info.clone()));
@@ -211,7 +226,7 @@ pub(super) struct MergingIterator {
     cursors: Vec<TableCursor>,
     /// The current key and index of each cursor that is not exhausted.
     heads: BTreeSet<(Vec<u8>, usize)>,
-    /// The versions of the last returned key, newest first and without duplicates.
+    /// The versions of the last returned key, newest first. Only blob pointers can repeat a tag.
     pub(super) values: Vec<(Tag, Vec<u8>)>,
 }
 
@@ -254,7 +269,7 @@ impl MergingIterator {
         }
         versions.sort_by_key(|(tag, index)| (std::cmp::Reverse(*tag), *index));
         self.values.sort_by_key(|(tag, _)| std::cmp::Reverse(*tag));
-        self.values.dedup_by_key(|(tag, _)| *tag);
+        self.values.dedup_by(|a, b| a.0 == b.0 && (!a.0.is_blob_pointer() || a.1 == b.1));
         Ok(Some(key))
     }
 }
