@@ -1,7 +1,7 @@
-//! Generates the golden database for the current on-disk format version.
+//! Generates a golden database with the core of the on-disk format, as in `v1`.
 //!
 //! ```text
-//! cargo run -p treering-lsm --features zstd --example make_golden -- lsm/tests/golden/v1
+//! cargo run -p treering-lsm --features zstd --example make_golden -- lsm/tests/golden/NAME
 //! ```
 //!
 //! A golden database is generated once, by the release that introduces its format version. All

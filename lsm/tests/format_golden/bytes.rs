@@ -37,6 +37,13 @@ impl<'a> Reader<'a> {
         u32::from_le_bytes(self.take(4).try_into().unwrap())
     }
 
+    /// Reads a format version.
+    pub fn version(&mut self) -> u32 {
+        let version = self.u32();
+        assert!((1..=2).contains(&version), "{}: unknown version {version}", self.label);
+        version
+    }
+
     pub fn u64(&mut self) -> u64 {
         u64::from_le_bytes(self.take(8).try_into().unwrap())
     }

@@ -21,7 +21,7 @@ pub struct ChangeFileSummary {
 pub fn decode_change_file(first_sequence: u64, bytes: &[u8], summary: &mut ChangeFileSummary) {
     let mut reader = Reader::new("change file", bytes);
     assert_eq!(reader.take(8), b"TRCHANGE");
-    assert_eq!(reader.u32(), 1);
+    reader.version();
     reader.expect_zeros(4);
     assert_eq!(reader.u64(), first_sequence);
     let covered = &bytes[..reader.position];

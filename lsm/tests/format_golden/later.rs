@@ -25,7 +25,7 @@
 use crate::common::{other_options, tiny_options};
 use crate::{
     Contents, Files, assert_matches_golden_text, decode_database, engine_contents, files_of,
-    golden_files,
+    golden_files, save_golden_if_requested,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -132,17 +132,6 @@ fn build_database() -> treering_lsm::Result<(Files, Contents)> {
     Ok((files_of(&disk.after_kill()), engine_contents(&db)))
 }
 
-/// Formats `contents` as the `.txt` file that accompanies the golden database.
-fn describe(contents: &Contents) -> String {
-    let mut text =
-        "# keyspace TAB key TAB value; made by lsm/tests/format_golden/later.rs\n".to_owned();
-    for ((keyspace, key), value) in contents {
-        let line = format!("{keyspace}\t{}\t{}\n", key.escape_ascii(), value.escape_ascii());
-        text.push_str(&line);
-    }
-    text
-}
-
 /// Asserts that `files` covers every feature listed in the module documentation, and passes the
 /// decoded contents to `check_contents`.
 fn assert_covers_later_features(files: &Files, check_contents: impl Fn(&Contents)) {
@@ -186,13 +175,5 @@ fn independent_reader_decodes_golden_v1_later() {
 fn golden_v1_later_can_be_regenerated() {
     let (files, contents) = build_database().unwrap();
     assert_covers_later_features(&files, |decoded| assert_eq!(*decoded, contents));
-    let Some(target) = std::env::var_os("TREERING_GOLDEN") else { return };
-    let target = Path::new(&target);
-    std::fs::create_dir(target).expect(
-        "TREERING_GOLDEN must name a new directory, because golden files are never overwritten",
-    );
-    for (name, bytes) in files {
-        std::fs::write(target.join(name), bytes).unwrap();
-    }
-    std::fs::write(target.with_extension("txt"), describe(&contents)).unwrap();
+    save_golden_if_requested("TREERING_GOLDEN", file!(), &files, &contents);
 }

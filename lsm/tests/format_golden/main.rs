@@ -15,6 +15,7 @@
     reason = "test code"
 )]
 
+mod blob;
 mod bytes;
 mod changes;
 #[path = "../common/mod.rs"]
@@ -23,8 +24,11 @@ mod filter;
 mod later;
 mod manifest;
 mod table;
+mod upgrade;
+mod v2;
 mod wal;
 
+use blob::{BlobCoverage, POINTER_KIND, Pointer};
 use changes::ChangeFileSummary;
 use common::{Random, other_options, tiny_options};
 use manifest::{KeyspaceInfo, Manifest};
@@ -53,7 +57,8 @@ type Contents = BTreeMap<(String, Vec<u8>), Vec<u8>>;
 /// A table entry, a WAL operation or a range tombstone.
 ///
 /// `kind` is 0 for a delete, 1 for a put, 2 for a range tombstone and 3 for a merge operand. A
-/// range tombstone covers `key..value`, and an empty `value` means no upper bound.
+/// range tombstone covers `key..value`, and an empty `value` means no upper bound. A table entry
+/// has kind 4 until its blob pointer has been replaced by the value.
 #[derive(Debug)]
 pub struct Entry {
     pub keyspace: u64,
@@ -67,6 +72,7 @@ pub struct Entry {
 struct DecodedDatabase {
     contents: Contents,
     tables: TableCoverage,
+    blobs: BlobCoverage,
     wal: WalSummary,
     range_tombstones: RangeTombstoneCounts,
     /// The number of values computed from merge operands.
@@ -107,20 +113,32 @@ impl Entry {
 
 /// Decodes and checks every byte of every file in a database directory.
 ///
-/// `allow_orphans` permits tables and change files that the manifest does not reference, which a
-/// killed database may leave behind.
+/// `allow_orphans` permits tables, blob files and change files that the manifest does not
+/// reference, which a killed database may leave behind.
 fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
     let number = manifest::decode_current(&files["CURRENT"]);
     let manifest_name = format!("MANIFEST-{number:06}");
     let manifest = manifest::decode(number, &files[&manifest_name]);
     let mut tables = TableCoverage::default();
     let mut entries = Vec::new();
+    let (mut blob_files, mut blobs) = (BTreeMap::new(), BlobCoverage::default());
     for (id, (keyspace, _level, info)) in &manifest.tables {
         assert!(*id < manifest.next_file && info.sequence_max <= manifest.last_sequence);
         let bytes = &files[&format!("{id:06}.sst")];
-        let table_entries = table::decode(*keyspace, info, bytes, &mut tables);
+        let mut table_entries = table::decode(*keyspace, info, bytes, &mut tables);
+        for (&number, &(file_bytes, _)) in &info.blob_references {
+            let bytes = &files[&format!("{number:06}.blob")];
+            assert!(number < manifest.next_file && !manifest.tables.contains_key(&number));
+            assert_eq!(bytes.len() as u64, file_bytes);
+            blob_files.entry(number).or_insert_with(|| blob::decode_file(number, bytes));
+        }
+        for entry in table_entries.iter_mut().filter(|entry| entry.kind == POINTER_KIND) {
+            let value = Pointer::decode(&entry.value).resolve(&mut blob_files, &mut blobs);
+            (entry.kind, entry.value) = (1, value);
+        }
         entries.extend(table_entries.into_iter().map(|entry| (entry, info.applied_sequence)));
     }
+    blobs.garbage_records = blob::count_garbage(&blob_files);
     let wal = wal::decode(files, manifest.wal_epoch, manifest.wal_start, manifest.durable_lsn);
     let mut changes = ChangeFileSummary::default();
     for (name, bytes) in files {
@@ -141,6 +159,10 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
                     );
                 }
             }
+            name if name.ends_with(".blob") => assert!(
+                allow_orphans || blob_files.contains_key(&number.unwrap()),
+                "{name} is an orphaned blob file"
+            ),
             name => assert!(
                 name.ends_with(".sst")
                     && (allow_orphans || manifest.tables.contains_key(&number.unwrap())),
@@ -210,7 +232,16 @@ fn decode_database(files: &Files, allow_orphans: bool) -> DecodedDatabase {
         assert!(keyspace.compression.iter().all(|&kind| kind <= 2) && keyspace.filter[0] <= 2);
         assert!((1 << 10..=1 << 20).contains(&keyspace.block_bytes));
     }
-    DecodedDatabase { contents, tables, wal, range_tombstones, merged_values, manifest, changes }
+    DecodedDatabase {
+        contents,
+        tables,
+        blobs,
+        wal,
+        range_tombstones,
+        merged_values,
+        manifest,
+        changes,
+    }
 }
 
 /// Returns the contents as read by the engine, checking that scans and point gets agree.
@@ -254,7 +285,12 @@ fn golden_files(version: &str) -> Files {
 fn assert_matches_golden_text(version: &str, contents: &Contents) {
     let text = std::fs::read_to_string(golden_directory().join(format!("{version}.txt"))).unwrap();
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
-    let rendered = contents.iter().map(|((keyspace, key), value)| {
+    assert_eq!(text_lines(contents), lines);
+}
+
+/// Formats `contents` as the lines of a `.txt` file.
+fn text_lines(contents: &Contents) -> Vec<String> {
+    let lines = contents.iter().map(|((keyspace, key), value)| {
         let value = if value.len() <= 200 {
             value.escape_ascii().to_string()
         } else {
@@ -262,13 +298,27 @@ fn assert_matches_golden_text(version: &str, contents: &Contents) {
         };
         format!("{keyspace}\t{}\t{value}", key.escape_ascii())
     });
-    assert_eq!(rendered.collect::<Vec<_>>(), lines);
+    lines.collect()
+}
+
+/// Saves a new golden database in the directory that the environment variable `variable` names, if
+/// it is set. `generator` is the file that built the database.
+fn save_golden_if_requested(variable: &str, generator: &str, files: &Files, contents: &Contents) {
+    let Some(target) = std::env::var_os(variable).map(PathBuf::from) else { return };
+    std::fs::create_dir(&target).expect("golden files are never overwritten");
+    for (name, bytes) in files {
+        std::fs::write(target.join(name), bytes).unwrap();
+    }
+    let header =
+        format!("# keyspace TAB key TAB value, or #length and CRC-32C; made by {generator}");
+    let text = format!("{header}\n{}\n", text_lines(contents).join("\n"));
+    std::fs::write(target.with_extension("txt"), text).unwrap();
 }
 
 /// Every release must be able to read the files written by earlier releases.
 #[test]
 fn engine_reads_the_golden_databases() {
-    assert_eq!(versions(), ["v1", "v1-later"]);
+    assert_eq!(versions(), ["v1", "v1-later", "v2"]);
     for version in versions() {
         for io in [IoBackend::Posix, IoBackend::Auto] {
             let directory = tempfile::tempdir().unwrap();
@@ -318,8 +368,8 @@ fn independent_reader_decodes_golden_v1() {
     assert!(decoded.wal.entries.iter().any(|entry| entry.keyspace == 2));
 }
 
-/// The independent reader ignores no byte: it rejects a bit flip in any byte of a table, the
-/// manifest or a change file.
+/// The independent reader ignores no byte: it rejects a bit flip in any byte of a table, a blob
+/// file, the manifest or a change file.
 #[test]
 fn independent_reader_checks_every_byte() {
     for version in versions() {
@@ -341,6 +391,11 @@ fn independent_reader_checks_every_byte() {
             let read = |bytes: &[u8]| {
                 changes::decode_change_file(first, bytes, &mut ChangeFileSummary::default())
             };
+            flips += assert_every_flip_is_detected(name, bytes, read);
+        }
+        for (name, bytes) in files.iter().filter(|(name, _)| name.ends_with(".blob")) {
+            let number = name.trim_end_matches(".blob").parse().unwrap();
+            let read = |bytes: &[u8]| drop(blob::decode_file(number, bytes));
             flips += assert_every_flip_is_detected(name, bytes, read);
         }
         assert!(flips > 4000, "only {flips} bytes of {version} were flipped");
@@ -392,6 +447,9 @@ struct FeatureCoverage {
     merged_values: usize,
     dropped: usize,
     ingested: usize,
+    blob_values: usize,
+    inline_pointers: usize,
+    garbage_records: usize,
     /// The number of edits that changed keyspace options.
     option_changes: usize,
     /// The number of manifests with a keyspace whose TTL was set after its creation.
@@ -450,6 +508,8 @@ fn independent_reader_decodes_random_databases() {
         let mut model = Contents::new();
         let mut options = tiny_options();
         options.change_log_bytes = [0, 64 << 10][random.below(2) as usize];
+        options.default_keyspace.blob_min_bytes = [None, Some(16), Some(768)][seed as usize % 3];
+        options.default_keyspace.blob_inline_bytes = [0, 5][seed as usize % 2];
         for session in 0..3 {
             let environment = Environment::manual(Arc::new(disk.clone()));
             let environment =
@@ -561,6 +621,9 @@ fn independent_reader_decodes_random_databases() {
             );
             let is_expiry = |range: &&Entry| range.keyspace == u64::from(expiring.id().0);
             features.expired += decoded.manifest.range_tombstones.iter().filter(is_expiry).count();
+            features.blob_values += decoded.blobs.values_by_compression.iter().sum::<usize>();
+            features.inline_pointers += decoded.blobs.inline_pointers;
+            features.garbage_records += decoded.blobs.garbage_records;
             features.merged_values += decoded.merged_values;
             features.option_changes += decoded.manifest.option_changes;
             features.ttl_added_later += usize::from(decoded.manifest.ttl_added_later);
@@ -596,6 +659,10 @@ fn independent_reader_decodes_random_databases() {
     assert!(fragments[1..7].iter().all(|&count| count > 0), "{fragments:?}");
     assert!(
         features.expired > 0 && features.merged_values > 0 && features.dropped > 0,
+        "{features:?}"
+    );
+    assert!(
+        features.blob_values > 0 && features.inline_pointers > 0 && features.garbage_records > 0,
         "{features:?}"
     );
     assert!(features.option_changes > 0 && features.ttl_added_later > 0, "{features:?}");

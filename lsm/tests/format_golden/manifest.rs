@@ -23,6 +23,10 @@ pub struct TableInfo {
     /// For an ingested table: the id with which its file was created, and its assigned sequence
     /// number.
     pub ingested: Option<(u64, u64)>,
+    pub snapshot_bytes: u64,
+    pub blob_count: u64,
+    /// The file size and the referenced bytes of each blob file, by file number.
+    pub blob_references: BTreeMap<u64, (u64, u64)>,
 }
 
 pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
@@ -36,7 +40,20 @@ pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
     // The remaining fields are optional. Tables written by the first release omit them.
     let applied_sequence = if body.position == body.bytes.len() { 0 } else { body.varint() };
     let is_ingested = body.position < body.bytes.len();
-    let ingested = is_ingested.then(|| (body.varint(), body.varint()));
+    let mut ingested = is_ingested.then(|| (body.varint(), body.varint()));
+    let (mut snapshot_bytes, mut blob_count, mut blob_references) = (0, 0, BTreeMap::new());
+    if body.position < body.bytes.len() {
+        ingested = ingested.filter(|&fields| fields != (0, 0));
+        (snapshot_bytes, blob_count) = (body.varint(), body.varint());
+        let mut file = 0;
+        for _ in 0..body.varint() {
+            let [step, file_bytes, bytes] = [(); 3].map(|()| body.varint());
+            assert!(step > 0 && (1..=file_bytes).contains(&bytes));
+            file += step;
+            blob_references.insert(file, (file_bytes, bytes));
+        }
+        assert!(snapshot_bytes > 0 || blob_count > 0, "fields that are all 0 must be omitted");
+    }
     body.finish();
     TableInfo {
         table_id,
@@ -52,6 +69,9 @@ pub fn decode_table_info(reader: &mut Reader<'_>) -> TableInfo {
         largest,
         applied_sequence,
         ingested,
+        snapshot_bytes,
+        blob_count,
+        blob_references,
     }
 }
 
@@ -63,11 +83,14 @@ pub struct KeyspaceInfo {
     pub filter: [u8; 2],
     /// The name of the merge operator, or an empty string if there is none.
     pub operator: String,
+    /// The blob threshold (0 for none) and the inline bytes. Absent in version 1.
+    pub blob_options: Option<(u64, u64)>,
 }
 
 /// The state that results from applying all edits in a manifest.
 #[derive(Debug, Default)]
 pub struct Manifest {
+    pub version: u32,
     pub keyspaces: BTreeMap<u64, KeyspaceInfo>,
     /// The keyspace id, level and metadata of each table, by table number.
     pub tables: BTreeMap<u64, (u64, u8, TableInfo)>,
@@ -114,13 +137,13 @@ pub fn decode_current(bytes: &[u8]) -> u64 {
 pub fn decode(number: u64, bytes: &[u8]) -> Manifest {
     let mut reader = Reader::new("MANIFEST", bytes);
     assert_eq!(reader.take(8), b"TreeMANI");
-    assert_eq!(reader.u32(), 1);
+    let version = reader.version();
     reader.expect_zeros(4);
     assert_eq!(reader.u64(), number);
     let covered = &bytes[..reader.position];
     assert_eq!(reader.u32(), crc(number, 0, &[covered]));
     reader.expect_zeros(4);
-    let mut manifest = Manifest::default();
+    let mut manifest = Manifest { version, ..Manifest::default() };
     let mut durable_offset = 0;
     let mut edits = 0;
     while reader.position < bytes.len() {
@@ -201,7 +224,12 @@ fn apply_edit(payload: &[u8], manifest: &mut Manifest) {
                 if item.position < item.bytes.len() {
                     manifest.ttl_added_later |= item.varint() > 0;
                 }
-                let keyspace = KeyspaceInfo { name, block_bytes, compression, filter, operator };
+                let blob_options = (manifest.version >= 2).then(|| (item.varint(), item.varint()));
+                if let Some((min_bytes, inline_bytes)) = blob_options {
+                    assert!((min_bytes == 0 || min_bytes >= 16) && inline_bytes <= 1024);
+                }
+                let keyspace =
+                    KeyspaceInfo { name, block_bytes, compression, filter, operator, blob_options };
                 if let Some(old) = manifest.keyspaces.get(&id) {
                     assert_eq!((&old.name, &old.operator), (&keyspace.name, &keyspace.operator));
                     manifest.option_changes += 1;

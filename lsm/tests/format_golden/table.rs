@@ -2,6 +2,7 @@
 //! filter, index, properties and footer.
 
 use crate::Entry;
+use crate::blob::{POINTER_KIND, Pointer};
 use crate::bytes::{Reader, abbreviated_key, common_prefix_len, crc};
 use crate::filter::check_filter;
 use crate::manifest::{TableInfo, decode_table_info};
@@ -21,6 +22,7 @@ pub struct TableCoverage {
 }
 
 struct Footer {
+    version: u32,
     partitioned: bool,
     /// The offset and length of the filter block. The next two fields have the same form.
     filter: (usize, usize),
@@ -35,7 +37,7 @@ fn footer(id: u64, bytes: &[u8]) -> Footer {
     let offset = bytes.len() - 64;
     let mut reader = Reader::new("footer", &bytes[offset..]);
     assert_eq!(reader.take(8), b"TRTABLE\n");
-    assert_eq!(reader.u32(), 1);
+    let version = reader.version();
     let levels = reader.u32();
     assert!(levels == 1 || levels == 2);
     assert_eq!(reader.u64(), id);
@@ -45,11 +47,11 @@ fn footer(id: u64, bytes: &[u8]) -> Footer {
     reader.expect_zeros(4);
     assert_eq!(reader.u32(), crc(id, offset as u64, &[&bytes[offset..offset + 60]]));
     reader.finish();
-    Footer { partitioned: levels == 2, filter, index, properties, data_end, tail_offset }
+    Footer { version, partitioned: levels == 2, filter, index, properties, data_end, tail_offset }
 }
 
 /// Verifies the checksum of a stored block. Returns its compression type and uncompressed payload.
-fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
+pub fn decode_frame(id: u64, offset: usize, stored: &[u8]) -> (u8, Vec<u8>) {
     let (covered, checksum) = stored.split_at(stored.len() - 4);
     assert_eq!(
         u32::from_le_bytes(checksum.try_into().unwrap()),
@@ -286,6 +288,13 @@ pub fn decode(
 
     // Recompute the metadata from the entries, and compare it with the manifest and the properties.
     let count = |predicate: fn(&Entry) -> bool| entries.iter().filter(|e| predicate(e)).count();
+    let mut blob_references = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| entry.kind == POINTER_KIND) {
+        assert!(footer.version >= 2, "version 1 has no blob pointers");
+        let pointer = Pointer::decode(&entry.value);
+        let (file_bytes, _) = expected.blob_references[&pointer.file];
+        blob_references.entry(pointer.file).or_insert((file_bytes, 0)).1 += pointer.record_bytes();
+    }
     let computed_info = TableInfo {
         table_id: expected.table_id,
         file_bytes: bytes.len() as u64,
@@ -298,9 +307,12 @@ pub fn decode(
         raw_value_bytes: entries.iter().map(|entry| entry.value.len() as u64).sum(),
         smallest: keys[0].to_vec(),
         largest: keys[keys.len() - 1].to_vec(),
+        blob_count: count(|entry| entry.kind == POINTER_KIND) as u64,
+        blob_references,
         // These fields cannot be derived from the entries.
         applied_sequence: expected.applied_sequence,
         ingested: expected.ingested,
+        snapshot_bytes: expected.snapshot_bytes,
     };
     assert_eq!(computed_info, *expected);
     let mut stored_info = TableInfo { file_bytes: computed_info.tail_offset, ..computed_info };
@@ -311,7 +323,7 @@ pub fn decode(
     }
     assert_eq!(stored_info, properties.info);
     let number = |tag: u64| properties.numbers[&tag] as usize;
-    assert_eq!(number(2), 1);
+    assert_eq!(number(2), footer.version as usize);
     assert!(expected.ingested.is_some() || number(6) == keyspace as usize);
     assert!(number(3) <= 2 && number(7) < 7);
     assert_eq!((number(8), number(9), number(10)), (largest_block_bytes, blocks.len(), keys.len()));

@@ -45,7 +45,7 @@ fn decode_header(label: &str, magic: &[u8], owner: u64, bytes: &[u8]) -> Option<
     }
     let mut reader = Reader::new(label, &bytes[..HEADER_BYTES]);
     assert_eq!(reader.take(8), magic);
-    assert_eq!(reader.u32(), 1);
+    reader.version();
     let checksum = reader.u32();
     let words = [reader.u64(), reader.u64(), reader.u64(), reader.u64(), reader.u64()];
     reader.expect_zeros(512 - reader.position);
