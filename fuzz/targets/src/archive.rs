@@ -28,6 +28,8 @@ const FILES_MAX: usize = 24;
 /// Minimum length of a run of zeros that [`pack`] encodes as a count.
 const ZEROS_MIN: usize = 16;
 const KIND_COUNT: u8 = 8;
+/// The smallest kind byte that names a blob file.
+const BLOB_KIND_MIN: u8 = KIND_COUNT + 6;
 
 fn file_name(kind: u8, number: u8) -> String {
     let directory = Path::new("");
@@ -38,6 +40,8 @@ fn file_name(kind: u8, number: u8) -> String {
         3 => name::manifest(directory, FileNumber(number.into())),
         4 => name::table(directory, FileNumber(number.into())),
         5 => name::wal(directory, number.into()),
+        // Kind 6 is shared, because another kind would change the meaning of the saved inputs.
+        6 if kind >= BLOB_KIND_MIN => name::blob(directory, FileNumber(number.into())),
         6 => return format!("{number:06}.sst.tmp"),
         _ => return format!("note-{number}"),
     };
@@ -75,6 +79,7 @@ pub(crate) fn pack(files: &Files) -> Vec<u8> {
     for (name, bytes) in files {
         let of_kind = |kind| (0..=u8::MAX).map(move |number| (kind, number));
         let encoded_name = (0..KIND_COUNT)
+            .chain([BLOB_KIND_MIN])
             .flat_map(of_kind)
             .find(|&(kind, number)| file_name(kind, number) == *name);
         let Some((kind, number)) = encoded_name else { continue };
@@ -132,6 +137,7 @@ mod tests {
             ("CURRENT".into(), b"text\n".to_vec()),
             ("RING".into(), ring),
             ("000009.sst".into(), noise),
+            ("000010.blob".into(), vec![1]),
             ("000001.wal".into(), Vec::new()),
         ]);
         assert_eq!(unpack(&mut Input::new(&pack(&files))), files);

@@ -180,6 +180,9 @@ fn seeds() -> Vec<Vec<u8>> {
         }
     }
     seeds.extend(extreme_manifests().into_iter().map(|files| [&[0], &pack(&files)[..]].concat()));
+    for files in [10, 30, 60].map(samples::database_with_blob_files) {
+        seeds.extend([0, 1].map(|mode| [&[mode], &pack(&files)[..]].concat()));
+    }
     seeds
 }
 

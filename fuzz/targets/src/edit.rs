@@ -7,7 +7,7 @@ use crate::Target;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
 use treering_lsm::format::edit::{KeyspaceRecord, VersionEdit, WalPosition};
-use treering_lsm::format::table_info::TableInfo;
+use treering_lsm::format::table_info::{BlobReference, TableInfo};
 
 pub(crate) const TARGET: Target =
     Target { name: "edit", invariant: "a version edit is rejected or round-trips", run, seeds };
@@ -39,6 +39,23 @@ fn seeds() -> Vec<Vec<u8>> {
         applied: 250,
         ..TableInfo::default()
     };
+    let with_blobs = TableInfo {
+        snapshot_bytes: 40,
+        blob_count: 2,
+        blob_bytes: 1500,
+        blob_references: vec![
+            BlobReference { number: 4, file_bytes: 9000, bytes: 500 },
+            BlobReference { number: 10, file_bytes: 1016, bytes: 1000 },
+        ],
+        ..info.clone()
+    };
+    let flushed = VersionEdit {
+        added_tables: vec![
+            (KeyspaceId(0), 0, with_blobs.clone()),
+            (KeyspaceId(1), 0, with_blobs.ingested_as(9, 301)),
+        ],
+        ..VersionEdit::default()
+    };
     let numbers = VersionEdit {
         next_file_number: Some(300),
         last_sequence: Some(1 << 40),
@@ -66,5 +83,5 @@ fn seeds() -> Vec<Vec<u8>> {
         edit.encode(&mut bytes);
         bytes
     };
-    [VersionEdit::default(), numbers, created, moved].map(encode).into_iter().collect()
+    [VersionEdit::default(), numbers, created, moved, flushed].map(encode).into_iter().collect()
 }

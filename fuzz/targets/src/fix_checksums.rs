@@ -11,6 +11,7 @@ use treering_lsm::base::checksum::{context_checksum, extend};
 use treering_lsm::base::key::FileNumber;
 use treering_lsm::file::manifest::{HEADER_BYTES, RECORD_HEADER_BYTES};
 use treering_lsm::file::name::{self, FileKind};
+use treering_lsm::format::blob;
 use treering_lsm::format::block::frame::TRAILER_BYTES;
 use treering_lsm::format::change;
 use treering_lsm::format::edit::{VersionEdit, WalPosition};
@@ -96,6 +97,25 @@ pub fn table(bytes: &mut [u8]) {
     }
     for block in blocks {
         frame(bytes, table_id, block);
+    }
+}
+
+/// Returns the file ranges of the frames of a blob file, up to the first one that does not fit.
+pub(crate) fn blob_frames(bytes: &[u8]) -> Vec<Range<usize>> {
+    let frame_after = |offset: usize| {
+        let start = offset + blob::LENGTH_BYTES;
+        Some(start..start + u32_at(bytes, offset) as usize).filter(|frame| frame.end <= bytes.len())
+    };
+    std::iter::successors(frame_after(blob::HEADER_BYTES), |frame| frame_after(frame.end)).collect()
+}
+
+/// Fixes the checksums of the header and records of blob file `number`.
+pub fn blob_file(bytes: &mut [u8], number: u64) {
+    let Some(header) = bytes.get(..12) else { return };
+    let crc = context_checksum(number, 0, header);
+    put_checksum(bytes, 12, crc);
+    for range in blob_frames(bytes) {
+        frame(bytes, number, range);
     }
 }
 
@@ -253,6 +273,7 @@ pub(crate) fn files(files: &mut Files) {
             Some(FileKind::Current) => current(bytes),
             Some(FileKind::Manifest(number)) => manifest(bytes, number),
             Some(FileKind::Table(_)) => table(bytes),
+            Some(FileKind::Blob(number)) => blob_file(bytes, number.0),
             Some(FileKind::Wal(slot)) => segment(bytes, slot),
             Some(FileKind::Changes(_)) => changes(bytes),
             _ => {}
@@ -286,8 +307,11 @@ mod tests {
     /// Otherwise the modes that fix checksums would never test valid files.
     #[test]
     fn valid_files_are_unchanged() {
-        for close in [true, false] {
-            let original = samples::database(30, close);
+        for (close, original) in [
+            (true, samples::database(30, true)),
+            (false, samples::database(30, false)),
+            (true, samples::database_with_blob_files(30)),
+        ] {
             let mut repaired = original.clone();
             files(&mut repaired);
             for (name, bytes) in &original {

@@ -18,6 +18,7 @@
 
 mod archive;
 mod batch;
+mod blob;
 mod block;
 mod changes;
 mod compression;
@@ -53,7 +54,7 @@ pub struct Target {
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-/// All targets, from the smallest structure to the whole database.
+/// All targets. A target's position seeds its mutations, so new targets go last.
 pub const TARGETS: &[Target] = &[
     block::TARGET,
     filter::TARGET,
@@ -71,6 +72,7 @@ pub const TARGETS: &[Target] = &[
     changes::TARGET,
     database::TARGET,
     operations::TARGET,
+    blob::TARGET,
 ];
 
 /// Returns the target called `name`, if there is one.

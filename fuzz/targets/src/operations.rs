@@ -161,6 +161,7 @@ impl Harness {
                 let calls = u64::from(input.u8());
                 return self.disk.cut_power_at(self.disk.io_count() + calls);
             }
+            30 if code >= 128 => self.set_blob_options(code),
             30 => self.db().verify(),
             _ => self.fill(input),
         };
@@ -269,6 +270,17 @@ impl Harness {
         let change =
             |number: u8| (keyspace_index, key(number), Operation::Put(value(length, number)));
         self.write((0..KEY_COUNT).map(change).collect(), &WriteOptions::default())
+    }
+
+    /// Changes the blob options of both keyspaces, which must not change any result.
+    fn set_blob_options(&self, code: u8) -> Result<()> {
+        let choices = [(None, 0), (Some(16), 0), (Some(16), 8), (Some(100), 1)];
+        self.keyspaces.iter().try_for_each(|keyspace| {
+            let mut options = keyspace.options()?;
+            (options.blob_min_bytes, options.blob_inline_bytes) =
+                choices[usize::from(code / 32 % 4)];
+            keyspace.set_options(options)
+        })
     }
 
     fn flush(&mut self) -> Result<()> {
@@ -595,5 +607,11 @@ fn seeds() -> Vec<Vec<u8>> {
                 scan,
             ],
         ),
+        // Blob files: overwrite some values, relocate the others, and change the options.
+        list(
+            9,
+            &[&[190], fill, flush, &[0, 5, 30], compact, &[222], fill, &[29, 30], compact, scan],
+        ),
+        list(10, &[&[222], fill, &[25, 0], flush, &[158], &[0, 5, 30], compact, scan, &[30]]),
     ]
 }

@@ -6,7 +6,7 @@
 
 use crate::Target;
 use treering_lsm::format::properties::Properties;
-use treering_lsm::format::table_info::TableInfo;
+use treering_lsm::format::table_info::{BlobReference, TableInfo};
 use treering_lsm::{Compression, FilterPolicy};
 
 pub(crate) const TARGET: Target = Target {
@@ -38,6 +38,11 @@ fn run(data: &[u8]) {
 fn check(info: &TableInfo) {
     assert!(info.smallest <= info.largest && info.tail_offset <= info.file_bytes);
     assert!(info.tombstone_count <= info.entry_count && info.sequence_min <= info.sequence_max);
+    let references = &info.blob_references;
+    assert!(references.is_sorted_by(|a, b| a.number < b.number));
+    assert!(references.iter().all(|file| (1..=file.file_bytes).contains(&file.bytes)));
+    assert!((references.len() as u64..=info.entry_count).contains(&info.blob_count));
+    assert_eq!(references.iter().map(|file| file.bytes).sum::<u64>(), info.blob_bytes);
 }
 
 fn seeds() -> Vec<Vec<u8>> {
@@ -82,5 +87,13 @@ fn seeds() -> Vec<Vec<u8>> {
         };
         seeds.push(properties.encode());
     }
+    let blob_references = vec![
+        BlobReference { number: 2, file_bytes: 9000, bytes: 500 },
+        BlobReference { number: 5, file_bytes: 1016, bytes: 1000 },
+    ];
+    let mut bytes = Vec::new();
+    TableInfo { snapshot_bytes: 40, blob_count: 20, blob_bytes: 1500, blob_references, ..info }
+        .encode(&mut bytes);
+    seeds.push(bytes);
     seeds
 }

@@ -109,13 +109,29 @@ pub(crate) fn table(
 /// The database is closed cleanly if `close` is set, and killed otherwise.
 pub(crate) fn database(commits: u64, close: bool) -> Files {
     let disk = SimDisk::new(commits);
-    build(&disk, commits, close).expect("no faults are injected");
+    build(&disk, commits, close, false).expect("no faults are injected");
     read_files(&if close { disk } else { disk.after_kill() })
 }
 
-fn build(disk: &SimDisk, commits: u64, close: bool) -> Result<()> {
+/// Like [`database`], but the database is closed and keeps most of its values in blob files.
+pub(crate) fn database_with_blob_files(commits: u64) -> Files {
+    let disk = SimDisk::new(commits);
+    build(&disk, commits, true, true).expect("no faults are injected");
+    let files = read_files(&disk);
+    assert!(files.keys().any(|name| name.ends_with(".blob")), "too few commits for a blob file");
+    files
+}
+
+fn build(disk: &SimDisk, commits: u64, close: bool, has_blob_files: bool) -> Result<()> {
     let db = open(disk)?;
     let other = db.create_keyspace(KEYSPACE_NAMES[1], other_options())?;
+    if has_blob_files {
+        for (keyspace, inline_bytes) in [(db.default_keyspace(), 0), (&other, 4)] {
+            let mut options = keyspace.options()?;
+            (options.blob_min_bytes, options.blob_inline_bytes) = (Some(16), inline_bytes);
+            keyspace.set_options(options)?;
+        }
+    }
     let mut random = Random::new(commits);
     for number in 0..commits {
         let mut batch = WriteBatch::new();
