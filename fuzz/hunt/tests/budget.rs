@@ -10,6 +10,9 @@ fn run_with_ci_budget(name: &str) {
     let budget = Budget { seed: 1, cases: Some(suite.ci_cases), ..Budget::default() };
     let run_result = run(suite, &budget, &());
     println!("{run_result}");
+    // The runner's panic hook prints nothing, so a failed assertion would not show these.
+    run_result.failures.iter().for_each(|(seed, failure)| println!("seed {seed}: {failure}"));
+    run_result.missing_counters.iter().for_each(|name| println!("the counter {name} is 0"));
     if run_result.verdict == Verdict::Unsupported {
         println!("skipped: this machine cannot run suite {}", suite.number);
         return;

@@ -230,9 +230,9 @@ mod instrumented {
             // Only about 1 case in 700 triggers this bug. It needs a full disk during a write that
             // drains the WAL ring buffer while more data is pending.
             "drained-before-written" => 12,
-            // First triggered near case 53, which a slow machine does not reach in the normal
-            // budget.
-            "short-read-ignored" => 5,
+            // First triggered near cases 53 and 79, which a slow machine does not reach in the
+            // normal budget.
+            "short-read-ignored" | "short-write-ignored" => 5,
             _ => 1,
         }
     }
@@ -261,6 +261,7 @@ mod instrumented {
             "cancelled-io-succeeds" => 12,
             "batch-published-early" => 11,
             "wal-epoch-reused" | "wal-write-not-durable" | "wal-starts-too-late" => 2,
+            "inputs-removed-early" | "blob-files-removed-early" | "blob-sync-skipped" => 2,
             "checksum-ignores-location" => 8,
             "sequence-reused" => 4,
             _ => 1,

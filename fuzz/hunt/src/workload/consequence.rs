@@ -47,11 +47,12 @@ pub enum Consequence {
 /// Returns the counter name for the reason why the storage engine may hide this error from the
 /// caller, or `None` if it must report the error.
 ///
-/// If the error occurred while opening the database, `open_calls` holds the calls from the failed
-/// one onwards. Otherwise it is empty.
+/// `next` is the call that followed the failed one. If the error occurred while opening the
+/// database, `open_calls` holds the calls from the failed one onwards. Otherwise it is empty.
 pub(super) fn tolerated_reason(
     error: InjectedError,
     kind: InjectionKind,
+    next: Option<(Call, TargetFile)>,
     open_calls: &[(Call, TargetFile)],
 ) -> Option<&'static str> {
     let remove_ballast = (Call::Remove, Some(FileKind::Ballast));
@@ -62,6 +63,10 @@ pub(super) fn tolerated_reason(
         }
         // The file is orphaned. The next open deletes or reuses it.
         (Call::Remove, _) => Some("remove"),
+        // After a failed read-ahead, the engine reads only the value that it needs.
+        (Call::Read, Some(FileKind::Blob(_))) if next == Some((Call::Read, error.file)) => {
+            Some("read_ahead")
+        }
         // The ballast file is optional.
         (_, Some(FileKind::Ballast)) => Some("ballast"),
         // The free space check is retried later.

@@ -73,6 +73,11 @@ impl FaultProbe {
         lock(&self.log).calls.clone()
     }
 
+    /// Returns disk call number `index`, if it has happened.
+    pub fn call_at(&self, index: usize) -> Option<(Call, TargetFile)> {
+        lock(&self.log).calls.get(index).copied()
+    }
+
     /// Returns the injected errors, starting at index `start`. Faults that do not fail the call are
     /// not included.
     pub fn injected_errors(&self, start: usize) -> Vec<InjectedError> {

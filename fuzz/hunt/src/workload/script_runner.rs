@@ -135,8 +135,9 @@ impl<'a> ScriptRunner<'a> {
                     // the ballast file (space reserved for a full disk).
                     let trace = if self.db.is_none() { self.probe.trace() } else { Vec::new() };
                     let open_calls = trace.get(injected_error.index..).unwrap_or_default();
-                    let reason =
-                        tolerated_reason(injected_error, kind, open_calls).ok_or_else(|| {
+                    let next = self.probe.call_at(injected_error.index + 1);
+                    let reason = tolerated_reason(injected_error, kind, next, open_calls)
+                        .ok_or_else(|| {
                             format!("{injected_error:?} was not reported to the caller")
                         })?;
                     *self.tolerated_errors.entry(reason).or_default() += 1;
