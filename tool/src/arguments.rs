@@ -39,7 +39,8 @@ pub(crate) enum Command {
     /// Check a whole database without modifying it; exits with 1 if it is corrupt
     ///
     /// Verifies CURRENT, the current manifest, every table and blob file, every value that a table
-    /// points to, the WAL and the change files, and lists orphaned files. The database must be closed.
+    /// points to, the WAL and the change files, and lists orphaned files. The database must be
+    /// closed.
     Check {
         /// The database directory
         #[arg(value_name = "DIR")]

@@ -192,10 +192,11 @@ fn is_wal(name: &str) -> bool {
 /// refers to another, the engine cannot know which of the two is wrong.
 fn may_blame(modified: &str, name: &str) -> bool {
     let is_metadata = |name: &str| name == name::CURRENT || name.starts_with("MANIFEST-");
+    let is_data_file = DataFile::parse(name).is_some();
     modified == name
         || is_wal(modified) && is_wal(name)
         // Stale metadata refers to deleted files and does not match the newer WAL.
-        || is_metadata(modified) && (is_metadata(name) || is_wal(name) || DataFile::parse(name).is_some())
+        || is_metadata(modified) && (is_metadata(name) || is_wal(name) || is_data_file)
 }
 
 /// Checks that data discarded by recovery does not reappear. After one more write and a process
