@@ -134,8 +134,8 @@ pub struct Options {
     /// | `memory_limit` | Data | Growth of the RSS |
     /// | --- | --- | --- |
     /// | 16 MiB | 4 million keys of 8 bytes | 17 MiB |
-    /// | 32 MiB | 2,000 to 4,000 keys of 64 KiB | 31 to 43 MiB |
-    /// | 64 MiB | 32 values of 8 MiB | 35 to 67 MiB |
+    /// | 32 MiB | 2,000 to 4,000 keys of 64 KiB | 31 to 47 MiB |
+    /// | 64 MiB | 32 values of 8 MiB | 27 to 67 MiB |
     /// | 128 MiB | 8 values of 64 MiB | 87 to 360 MiB |
     ///
     /// Without `direct_io`, tables also occupy the page cache. The page cache is not part of RSS.
