@@ -8,6 +8,7 @@
 //! garbage, so it stays chosen until it is gone, and the collector needs no state.
 
 use crate::format::table_info::TableInfo;
+use crate::job::reclaim::REWRITE_YIELD_DIVISOR;
 use crate::version::blob_files::BlobUsage;
 use crate::version::table::Table;
 use crate::version::tables::Version;
@@ -26,12 +27,12 @@ const YIELD_PERCENT_MIN: u64 = 5;
 /// that many references. This bounds the manifest, the number of files and the cost of scans.
 const REFERENCES_MAX: usize = 512;
 
-/// The conditions that make the collector more thorough.
+/// The conditions that decide how much is collected.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Thoroughness {
     /// The idle threshold applies to the files with a smaller number than this.
     pub below_number: u64,
-    /// It applies only if the relocated values fit in this many bytes.
+    /// The disk space that relocated values may take.
     pub spare_bytes: u64,
 }
 
@@ -53,27 +54,29 @@ pub(super) struct Collection<'a> {
 impl<'a> Collection<'a> {
     pub(super) fn new(version: &'a Version, thoroughness: Thoroughness) -> Collection<'a> {
         let all_files = version.blob_files();
-        let choose = |below_number: u64| -> Vec<&BlobUsage> {
-            let is_chosen = |usage: &&BlobUsage| {
-                let is_thorough = usage.file.number().0 < below_number;
-                let percent = if is_thorough { IDLE_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
-                usage.garbage_bytes() * 100 >= usage.file.file_bytes() * percent
-            };
-            all_files.files().iter().filter(is_chosen).collect()
+        let is_thorough = |usage: &BlobUsage| usage.file.number().0 < thoroughness.below_number;
+        let is_due = |usage: &&BlobUsage| {
+            let percent = if is_thorough(usage) { IDLE_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
+            usage.garbage_bytes() * 100 >= usage.file.file_bytes() * percent
         };
-        let mut chosen = choose(thoroughness.below_number);
-        if chosen.iter().map(|usage| usage.live_bytes).sum::<u64>() > thoroughness.spare_bytes {
-            chosen = choose(0);
-        }
-        let garbage_bytes: u64 = chosen.iter().map(|usage| usage.garbage_bytes()).sum();
-        let files = chosen.iter().map(|usage| usage.file.number().0).collect();
-        let mut collection = Collection { version, files };
+        let mut due: Vec<&BlobUsage> = all_files.files().iter().filter(is_due).collect();
+        let garbage_bytes: u64 = due.iter().map(|usage| usage.garbage_bytes()).sum();
+        let numbers = |files: &[&BlobUsage]| files.iter().map(|u| u.file.number().0).collect();
+        let mut collection = Collection { version, files: numbers(&due) };
+        let cost_divisor =
+            if due.iter().any(|u| is_thorough(u)) { REWRITE_YIELD_DIVISOR } else { 1 };
         let is_worthwhile = garbage_bytes > 0
             && garbage_bytes * 100 >= all_files.file_bytes() * YIELD_PERCENT_MIN
-            && garbage_bytes >= collection.rewritten_table_bytes();
-        if !is_worthwhile {
-            collection.files.clear();
-        }
+            && garbage_bytes >= collection.rewritten_table_bytes() / cost_divisor;
+        // No file is freed until all its values have moved. If space is short, the emptiest files
+        // go first, and make room for the others.
+        due.sort_by_key(|usage| (usage.live_bytes << 20) / usage.file.file_bytes());
+        let mut needed_bytes = 0;
+        due.retain(|usage| {
+            needed_bytes += usage.live_bytes;
+            is_worthwhile && needed_bytes <= thoroughness.spare_bytes
+        });
+        collection.files = numbers(&due);
         // The intact values leave a corrupt file, so that it disappears with the corrupt ones.
         let corrupt_files =
             all_files.files().iter().filter(|usage| usage.file.reader_if_corrupt().is_some());
@@ -145,9 +148,8 @@ fn smallest_references(info: &TableInfo) -> impl Iterator<Item = u64> {
     references.into_iter().skip(REFERENCES_MAX / 2).map(|reference| reference.number)
 }
 
-/// Returns the garbage in excess of the live values. It is positive only if the collector has
-/// fallen behind, and then counts as compaction debt.
-pub(super) fn overdue_bytes(version: &Version) -> u64 {
-    let files = version.blob_files();
-    (2 * files.garbage_bytes()).saturating_sub(files.file_bytes())
+/// Returns true if the blob files hold more garbage than live values, so the collector has fallen
+/// behind.
+pub(super) fn is_overdue(version: &Version) -> bool {
+    2 * version.blob_files().garbage_bytes() > version.blob_files().file_bytes()
 }

@@ -10,6 +10,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::{FileNumber, Kind, Tag};
 use crate::file::blob::BlobReadAhead;
+use crate::format::blob::BlobPointer;
 use crate::format::block::Block;
 use crate::format::table_info::TableInfo;
 use crate::job::output::{JobContext, Output};
@@ -45,6 +46,16 @@ impl<'a> BlobInput<'a> {
             stuck_files: BTreeSet::new(),
             read_bytes: 0,
         }
+    }
+
+    /// Returns the size of the value behind the pointer `encoded` if the job relocates it or
+    /// `is_needed` is set, and otherwise 0.
+    pub(super) fn bytes_to_read(&self, encoded: &[u8], is_needed: bool) -> usize {
+        let is_read = |(pointer, _): &(BlobPointer, _)| {
+            is_needed || self.relocated_files.binary_search(&pointer.file).is_ok()
+        };
+        let pointer = BlobPointer::decode(encoded).filter(is_read);
+        pointer.map_or(0, |(pointer, _)| pointer.value_bytes as usize)
     }
 
     /// Reads the value behind the pointer `encoded`. Returns `None` if it is corrupt.

@@ -206,7 +206,7 @@ pub fn compaction_debt(version: &Version, options: &KeyspaceOptions) -> u64 {
                 (excess as f64 * (ratio.min(f64::from(options.level_fanout)) + 1.0)) as u64;
         }
     }
-    debt_bytes + blob_gc::overdue_bytes(version)
+    debt_bytes
 }
 
 /// The inputs of the picker other than the version and the options.
@@ -381,8 +381,9 @@ pub fn pick(
             Some(CompactionPlan { relocated_files, ..rewrite(candidate.level, candidate.table)? })
         })
     };
-    // A collector that has fallen behind goes first, unless a level has fallen far behind too.
-    if blob_gc::overdue_bytes(version) > 0
+    // A collector that has fallen behind goes first, unless a level has fallen far behind too. L0
+    // then grows until it throttles the writers.
+    if blob_gc::is_overdue(version)
         && scores.iter().all(|score| *score < SCORE_OVERDUE_GARBAGE)
         && let Some(plan) = collect_garbage()
     {

@@ -72,9 +72,15 @@ pub fn rewrite(
     cursor.seek_to_first()?;
     while cursor.valid() {
         let (key, tag, value) = (cursor.key(), cursor.tag(), cursor.value());
+        let held_bytes = match tag.is_blob_pointer() {
+            true => blobs.bytes_to_read(value, filter.is_enabled() || !operands.is_empty()),
+            false => value.len(),
+        };
         // A flush has no block to release, so it never waits here.
-        if value.len() >= HUGE_VALUE_BYTES && cursor.releasable_bytes() > 0 {
-            let bytes = HUGE_VALUE_COPIES * value.len() as u64;
+        if held_bytes >= HUGE_VALUE_BYTES
+            && (tag.is_blob_pointer() || cursor.releasable_bytes() > 0)
+        {
+            let bytes = HUGE_VALUE_COPIES * held_bytes as u64;
             if permit.as_ref().is_none_or(|permit| permit.bytes() < bytes) {
                 drop(permit.take());
                 permit = Some(wait_for_memory(context, cursor, bytes)?);
@@ -179,7 +185,7 @@ pub fn rewrite(
         }
         if bytes_since_pause >= PAUSE_EVERY_BYTES {
             bytes_since_pause = 0;
-            if value.len() < HUGE_VALUE_BYTES {
+            if held_bytes < HUGE_VALUE_BYTES {
                 permit = None;
             }
             context.check_open()?;

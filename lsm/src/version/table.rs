@@ -11,7 +11,7 @@
 use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
 use crate::base::sync::Mutex;
-use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::file::blob::BlobReader;
 use crate::file::drop_behind::DropBehind;
 use crate::file::name::{self, DataFile};
@@ -81,6 +81,8 @@ pub struct Table {
     /// Opening the file has failed because it is corrupt.
     is_unreadable: AtomicBool,
     is_much_deleted: AtomicBool,
+    /// The newest range tombstone that was considered for `is_much_deleted`.
+    measured_sequence: AtomicU64,
     /// Accounts for the handle and `info`, whose key range alone can have 128 KiB.
     _charge: Charge,
 }
@@ -101,6 +103,7 @@ impl Table {
             obsolete: AtomicBool::new(false),
             is_unreadable: AtomicBool::new(false),
             is_much_deleted: AtomicBool::new(false),
+            measured_sequence: AtomicU64::new(0),
         }
     }
 
@@ -247,6 +250,12 @@ impl Table {
 
     pub(super) fn context(&self) -> &Arc<TableContext> {
         &self.context
+    }
+
+    /// Returns true if the range tombstones up to `sequence` have yet to be measured against this
+    /// table, and records that they are.
+    pub(crate) fn begin_measuring(&self, sequence: u64) -> bool {
+        self.measured_sequence.swap(sequence, Ordering::Relaxed) != sequence
     }
 
     /// Records that range tombstones cover enough of the table to justify a rewrite.

@@ -77,3 +77,16 @@ fn a_requested_reclaim_frees_a_deleted_quarter_without_idleness() {
     assert!(fixture.data_bytes() < bytes_before * 3 / 4, "{}", fixture.db.stats());
     fixture.assert_contains(600..2000, 4000);
 }
+
+#[test]
+fn collection_makes_progress_on_a_nearly_full_disk() {
+    let fixture = Fixture::new(&options());
+    fixture.fill((0..8000).map(|number| number * 7919 % 8000), 4000);
+    let bytes_before = fixture.data_bytes();
+    // The live values of all files together would need 4 times as much.
+    fixture.disk.set_free_bytes(Some(bytes_before / 10));
+    (0..8000).filter(|n| n % 5 < 3).for_each(|number| fixture.db.delete(&key(number)).unwrap());
+    fixture.idle();
+    assert!(fixture.data_bytes() < bytes_before / 2, "{}", fixture.db.stats());
+    fixture.assert_contains((0..8000).filter(|number| number % 5 >= 3), 4000);
+}

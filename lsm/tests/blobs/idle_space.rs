@@ -109,3 +109,19 @@ fn a_dropped_keyspace_leaves_no_files_and_no_wal() {
         assert!(fixture.file_bytes(".wal") < wal_bytes / 2, "{durability:?}");
     }
 }
+
+#[test]
+fn large_values_among_many_small_ones_are_freed() {
+    for is_range in [false, true] {
+        let fixture = Fixture::new(&options());
+        fixture.fill(0..100, VALUE_BYTES);
+        fixture.fill(100..20_000, 20);
+        fixture.db.compact().unwrap();
+        match is_range {
+            true => fixture.db.delete_range(..key(100)).unwrap(),
+            false => (0..100).for_each(|number| fixture.db.delete(&key(number)).unwrap()),
+        }
+        fixture.idle();
+        assert_eq!(fixture.file_bytes(".blob"), 0);
+    }
+}

@@ -41,7 +41,10 @@ impl DbInner {
             self.events.dispatch_pending();
             return Ok(self.flush_ahead() || deleted_tables || did_expire || did_freeze);
         };
-        let result = self.run_plan(&plan, compaction_reason(&plan));
+        let (keyspace, result) = (plan.keyspace, self.run_plan(&plan, compaction_reason(&plan)));
+        // Release the inputs and delete them before the job counts as finished.
+        drop(plan);
+        self.delete_obsolete_tables();
         if let Err(error) = &result {
             self.record_job_error(error);
         }
@@ -66,7 +69,7 @@ impl DbInner {
                 |error: &Error| !matches!(error, Error::NoSpace { .. } | Error::Closed);
             state
                 .retry_backoff
-                .record_outcome(plan.keyspace, result.as_ref().is_err_and(is_keyspace_error));
+                .record_outcome(keyspace, result.as_ref().is_err_and(is_keyspace_error));
         }
         self.schedule.job_finished.notify_all();
         self.schedule.work_available.notify_all();
@@ -82,8 +85,8 @@ impl DbInner {
     ) -> impl Fn(&KeyspaceState) -> PickContext + use<> {
         let oldest_snapshot = self.snapshots.oldest();
         let is_idle = self.is_idle(state) || state.compaction_waiters > 0;
-        let is_reclaiming = versions.keyspaces().iter().any(|state| state.reclaim_file_number > 0);
-        let free_bytes = match is_idle || is_reclaiming {
+        let mut blob_files = versions.keyspaces().iter().map(|state| state.version.blob_files());
+        let free_bytes = match is_idle || blob_files.any(|files| files.garbage_bytes() > 0) {
             true => self.environment.disk.free_bytes(&self.directory).ok(),
             false => None,
         };
@@ -105,7 +108,7 @@ impl DbInner {
                 merge_bytes_max,
                 thoroughness: Thoroughness {
                     below_number,
-                    spare_bytes: free_bytes.unwrap_or(0) / 2,
+                    spare_bytes: free_bytes.unwrap_or(u64::MAX) / 2,
                 },
             }
         }

@@ -25,11 +25,7 @@ impl DbInner {
         if self.flush_if_it_frees_space() {
             return true;
         }
-        // A failure poisons the WAL or marks the disk as full, and the health state reports it.
-        if self.wal.has_undrained_release() {
-            let _recorded = self.wal.drain().map_err(|error| self.record_failure(error));
-        }
-        self.wal.delete_large_spares();
+        self.free_unused_wal();
         let keyspaces: Vec<(Arc<Version>, SequenceNumber)> = {
             let versions = self.versions.lock();
             let keyspaces = versions.keyspaces().iter();
@@ -38,9 +34,10 @@ impl DbInner {
             with_ranges.map(|state| (Arc::clone(&state.version), state.expired_sequence)).collect()
         };
         for (version, expired_sequence) in keyspaces {
+            let newest = version.range_tombstones().newest_visible(SequenceNumber::MAX);
             for (_, table) in version.tables_with_unapplied_tombstones() {
                 // A table that cannot be read stays unmarked. Reads of it report the error.
-                if !table.is_much_deleted()
+                if table.begin_measuring(newest)
                     && is_much_deleted(&version, table, expired_sequence).unwrap_or(false)
                 {
                     table.mark_much_deleted();
@@ -48,6 +45,15 @@ impl DbInner {
             }
         }
         false
+    }
+
+    /// Frees the WAL files that hold no live records.
+    pub(super) fn free_unused_wal(&self) {
+        // A failure poisons the WAL or marks the disk as full, and the health state reports it.
+        if self.wal.has_undrained_release() {
+            let _recorded = self.wal.drain().map_err(|error| self.record_failure(error));
+        }
+        self.wal.free_unused_space();
     }
 
     fn flush_if_it_frees_space(&self) -> bool {
@@ -81,7 +87,8 @@ fn flush_frees_space(memtable: &Memtable, version: Option<&Arc<Version>>) -> boo
         || hidden_in_memtable.min(memtable.data_bytes()) >= FLUSH_YIELD_BYTES_MIN
 }
 
-/// Returns true if range deletes touch enough of the table's blocks to justify a rewrite.
+/// Returns true if range deletes may free enough of the table, or of the values that it points to,
+/// to justify a rewrite.
 ///
 /// TTL expiries, which have sequence numbers up to `expired_sequence`, do not count. They soon
 /// cover the whole table, which is then dropped at no cost.
@@ -106,7 +113,12 @@ fn is_much_deleted(
         }
         match end {
             Some(end) => key = end,
-            None => return Ok(deleted_bytes * REWRITE_YIELD_DIVISOR >= info.tail_offset),
+            None => break,
         }
     }
+    // Assume that the deleted entries are the pointers, as far as there are any.
+    let deleted_entries = deleted_bytes as f64 / info.tail_offset as f64 * info.entry_count as f64;
+    let blob_share = (deleted_entries / info.blob_count.max(1) as f64).min(1.0);
+    let freed_bytes = deleted_bytes + (blob_share * info.blob_bytes as f64) as u64;
+    Ok(freed_bytes >= info.tail_offset / REWRITE_YIELD_DIVISOR)
 }

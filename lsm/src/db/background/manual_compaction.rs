@@ -43,6 +43,11 @@ impl DbInner {
                 // Any earlier failure is resolved: another compaction did the work, or the keyspace
                 // was dropped.
                 state.compaction_error = None;
+                drop(state);
+                let _file_operation = self.begin_file_operation()?;
+                self.delete_obsolete_tables();
+                self.free_unused_wal();
+                self.events.dispatch_pending();
                 return Ok(());
             }
             if let Some(error) = &state.compaction_error {

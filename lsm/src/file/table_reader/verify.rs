@@ -7,9 +7,11 @@ use crate::base::error::Result;
 use crate::base::hash::{key_hash, prefix_hash};
 use crate::base::key::{Kind, SEQUENCE_MAX, SequenceNumber, Tag};
 use crate::file::table_cursor::stream::Stream;
+use crate::format::blob::BlobPointer;
 use crate::format::block::{BlockPosition, fingerprint};
 use crate::format::filter::Filter;
 use crate::format::index::Index;
+use std::collections::BTreeMap;
 
 /// Size of each read.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -44,6 +46,9 @@ struct Verifier<'a> {
     /// Total size of the keys so far.
     key_bytes: u64,
     value_bytes: u64,
+    blob_count: u64,
+    /// The size of the records that the pointers so far refer to, by blob file.
+    blob_bytes: BTreeMap<u64, u64>,
     /// Separator of the previous block.
     last_separator: Option<Vec<u8>>,
     /// End offset of the previous block.
@@ -67,6 +72,8 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
         sequence_range: (SEQUENCE_MAX, 0),
         key_bytes: 0,
         value_bytes: 0,
+        blob_count: 0,
+        blob_bytes: BTreeMap::new(),
         last_separator: None,
         last_block_end: 0,
     };
@@ -97,6 +104,11 @@ pub(super) fn verify(table: &TableReader) -> Result<TableCheck> {
         || verifier.last_block_end != table.data_end
     {
         let detail = format!("the blocks contain {totals:?}, but the properties record {info:?}");
+        return Err(table.corruption(BlockHandle { offset: 0, bytes: 0 }, detail));
+    }
+    let references = info.blob_references.iter().map(|file| (file.number, file.bytes));
+    if verifier.blob_count != info.blob_count || !references.eq(verifier.blob_bytes) {
+        let detail = "the blob pointers do not match the references in the properties".to_owned();
         return Err(table.corruption(BlockHandle { offset: 0, bytes: 0 }, detail));
     }
     verify_padding(table, top_index)?;
@@ -179,6 +191,13 @@ impl Verifier<'_> {
                 && !self.filter.may_contain(prefix_hash(prefix))
             {
                 return corrupt("key prefix is missing from the filter");
+            }
+            if tag.is_blob_pointer() {
+                let Some((pointer, _)) = BlobPointer::decode(position.value(&block)) else {
+                    return corrupt("invalid blob pointer");
+                };
+                self.blob_count += 1;
+                *self.blob_bytes.entry(pointer.file).or_default() += pointer.record_bytes();
             }
             let hash = key_hash(key);
             self.filter.prefetch(hash);

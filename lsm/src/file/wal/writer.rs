@@ -121,10 +121,24 @@ impl Wal {
         self.writer.lock().release_before > self.drained.0.load(Ordering::Relaxed)
     }
 
-    /// Deletes the large spare segments, which only a busy database needs.
-    pub fn delete_large_spares(&self) {
+    /// Frees the recycled space that only a busy database needs: large spare segments, and the
+    /// stale end of the newest segment. Errors are ignored, since they only waste space.
+    pub fn free_unused_space(&self) {
         let is_large = |spare: &mut SegmentFile| spare.size > 2 * PREALLOCATE_BYTES;
-        let spares: Vec<_> = self.writer.lock().spares.extract_if(.., is_large).collect();
+        let mut writer = self.writer.lock();
+        if self.check_usable().is_err() {
+            return;
+        }
+        if let Some(segment) = writer.segments.back_mut() {
+            // Nothing has been written beyond the block at the drained position.
+            let size = self.preallocated_size(segment, PREALLOCATE_BYTES);
+            let file = &mut segment.segment_file;
+            if file.size > size + PREALLOCATE_BYTES && file.file.set_size(size).is_ok() {
+                (file.size, segment.unsynced) = (size, true);
+            }
+        }
+        let spares: Vec<_> = writer.spares.extract_if(.., is_large).collect();
+        drop(writer);
         unlink(&*self.disk, spares.iter().map(|spare| spare.file.path().to_owned()));
     }
 
