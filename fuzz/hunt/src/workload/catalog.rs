@@ -425,8 +425,8 @@ impl PreparedWorkload {
     }
 }
 
-/// Returns the blob options of a variant. Every workload runs with each of the three. The `io-error`
-/// regression seeds that predate blob files select variants without them.
+/// Returns the blob options of a variant. Every workload runs with each of the three. The
+/// `io-error` regression seeds that predate blob files select variants without them.
 fn blob_options(workload_index: usize, variant: u64) -> BlobOptions {
     match (workload_index as u64 + variant) % 3 {
         0 => BlobOptions::OFF,
