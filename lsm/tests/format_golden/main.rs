@@ -677,14 +677,16 @@ fn independent_reader_decodes_random_databases() {
 fn independent_reader_decodes_a_partitioned_index() {
     let disk = SimDisk::new(1);
     let mut options = tiny_options();
-    options.memory_limit = 16 << 20;
-    options.write_buffer_bytes = Some(4 << 20);
+    options.memory_limit = 128 << 20;
+    options.write_buffer_bytes = Some(32 << 20);
+    options.default_keyspace.blob_min_bytes = None;
     options.default_keyspace.table_bytes = 64 << 20;
     let db = common::open(&disk, &options).unwrap();
     for number in 0..40u32 {
         let mut key = vec![b'x'; 60_000];
         key.extend_from_slice(&number.to_be_bytes());
-        db.put(&key, &number.to_le_bytes()).unwrap();
+        // A block ends only once it is several times larger than its separator.
+        db.put(&key, &number.to_le_bytes().repeat(60_000)).unwrap();
     }
     db.flush().unwrap();
     let decoded = decode_database(&files_of(&disk.after_kill()), false);
