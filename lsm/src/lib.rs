@@ -23,7 +23,9 @@
 //! | --- | --- |
 //! | Open and close a database; create and drop keyspaces (column families) | [`Db`], [`Options`], [`KeyspaceOptions`] |
 //! | Put, get, delete, delete a range | [`Db`] for the default keyspace, [`Keyspace`] for any |
-//! | Choose when a write is durable | [`Durability`] |
+//! | Test for a key; read the first or last entry | [`Keyspace::contains_key`], [`Keyspace::first`], [`Keyspace::last`] |
+//! | Choose when a write is durable | [`Durability`], [`Db::sync_wal`] |
+//! | Store large values; read only their start | [`KeyspaceOptions::blob_min_bytes`], [`Keyspace::inline_only`] |
 //! | Write atomically | [`WriteBatch`], [`Db::write`], [`Db::indexed_batch`] |
 //! | Update a value without reading it | [`Keyspace::merge`], [`MergeOperator`], [`Counter`] |
 //! | Iterate in either direction | [`Cursor`], [`Keyspace::range`], [`Keyspace::prefix`] |
@@ -34,8 +36,8 @@
 //! | Expire or filter entries | [`KeyspaceOptions::ttl`], [`CompactionFilter`] |
 //! | Split table files at chosen keys | [`Keyspace::set_guard_keys`] |
 //! | Change the options of an open keyspace | [`Keyspace::options`], [`Keyspace::set_options`] |
-//! | Create a hard-linked copy | [`Db::checkpoint`] |
-//! | Subscribe to committed writes | [`Db::changes`], [`ChangeFeed`] |
+//! | Create a hard-linked copy; back up and restore | [`Db::checkpoint`], [`BackupEngine`] |
+//! | Subscribe to committed writes | [`Db::changes`], [`Db::changes_from`], [`ChangeFeed`] |
 //! | Export and ingest SST files | [`Keyspace::export`], [`Keyspace::ingest`], [`SstFileWriter`] |
 //! | Get statistics | [`Db::stats`], [`Keyspace::level_summary`], [`Db::histograms`] |
 //! | Profile one operation | [`Db::measure`] |

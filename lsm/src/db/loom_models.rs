@@ -217,7 +217,7 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
         let read_state = ReadState {
             active: generation(1, 0),
             frozen: Vec::new(),
-            versions: vec![Some(Arc::clone(&old))],
+            versions: [(KeyspaceId(0), Arc::clone(&old))].into_iter().collect(),
         };
         let current = Arc::new(CurrentReadState::new(read_state, 0));
         let compaction = {
@@ -232,7 +232,7 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
                 obsolete.mark_obsolete();
                 drop(obsolete);
                 current.update(|read_state| ReadState {
-                    versions: vec![Some(Arc::new(version))],
+                    versions: [(KeyspaceId(0), Arc::new(version))].into_iter().collect(),
                     ..read_state.clone()
                 });
                 while context.delete_next_obsolete().is_some() {}
@@ -242,8 +242,8 @@ fn loom_obsolete_table_is_deleted_once_after_its_last_reader() {
             let (current, context) = (Arc::clone(&current), Arc::clone(&context));
             move || {
                 let read_state = current.state();
-                for table in read_state.versions[0]
-                    .as_ref()
+                for table in read_state
+                    .version(KeyspaceId(0))
                     .expect("keyspace 0 should have a version")
                     .level(0)
                     .tables()

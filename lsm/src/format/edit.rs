@@ -390,7 +390,7 @@ mod tests {
             raw_key_bytes: 3,
             raw_value_bytes: 30,
             applied: 6,
-            ingested: None,
+            ..TableInfo::default()
         };
         let range = |start: &[u8], end: &[u8], sequence| RangeTombstone {
             start: start.to_vec(),

@@ -14,6 +14,13 @@
 //!    the range chosen above it. A newer version of a key therefore never moves below an older one.
 //! 2. A level needs compaction if its score is at least 1. The highest score is picked first.
 
+mod level_size;
+mod manual;
+
+pub(super) use level_size::blob_weight_divisor;
+pub use level_size::{LevelTargets, compaction_debt, level_bytes, scores, targets};
+pub use manual::{pick_level0_surplus, pick_manual_compaction, pick_manual_relocation};
+
 use crate::base::key::{KeyspaceId, SequenceNumber};
 use crate::base::limits::LEVEL_COUNT;
 use crate::base::options::KeyspaceOptions;
@@ -22,6 +29,7 @@ use crate::job::fan_in::mergeable_count;
 use crate::job::reclaim;
 use crate::version::table::Table;
 use crate::version::tables::Version;
+use level_size::level0_score;
 use std::sync::Arc;
 
 /// Once a keyspace's range tombstones use more memory than this, tables are rewritten just to apply
@@ -41,12 +49,6 @@ const SCORE_DROP: f64 = 1000.0;
 
 /// Score for collecting blob files that hold more garbage than live values.
 const SCORE_OVERDUE_GARBAGE: f64 = 2.0;
-
-/// The values in blob files count with their size divided by this.
-///
-/// A compaction does not rewrite them, so counting them in full would cause needless compactions.
-/// Ignoring them would let the upper levels hide any amount of overwritten data.
-const BLOB_WEIGHT_DIVISOR: u64 = 16;
 
 /// What a compaction does with its inputs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -99,114 +101,6 @@ impl CompactionPlan {
     pub fn key_range(&self) -> Option<(&[u8], &[u8])> {
         key_range_of(self.inputs.iter().map(|(_, table)| table))
     }
-}
-
-/// The target sizes of the levels.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct LevelTargets {
-    /// The level that L0 is compacted into.
-    pub base_level: usize,
-    /// Target size of each level in bytes. It is `u64::MAX` for L0 and the levels above the base
-    /// level.
-    pub bytes: [u64; LEVEL_COUNT],
-}
-
-/// Computes the target sizes from the current level sizes.
-pub fn targets(level_bytes: &[u64; LEVEL_COUNT], options: &KeyspaceOptions) -> LevelTargets {
-    let last = LEVEL_COUNT - 1;
-    let fanout = u64::from(options.level_fanout);
-    let base_max = options.level_base_bytes;
-    let base_min = base_max / fanout;
-    let mut bytes = [u64::MAX; LEVEL_COUNT];
-    let Some(first_nonempty_level) = (1..LEVEL_COUNT).find(|&level| level_bytes[level] > 0) else {
-        bytes[last] = base_max;
-        return LevelTargets { base_level: last, bytes };
-    };
-    let largest_level_bytes =
-        (first_nonempty_level..LEVEL_COUNT).map(|level| level_bytes[level]).max().unwrap_or(0);
-    let mut size = largest_level_bytes;
-    for _ in first_nonempty_level..last {
-        size /= fanout;
-    }
-    let mut base_level = first_nonempty_level;
-    if size <= base_min {
-        size = base_min + 1;
-    } else {
-        while base_level > 1 && size > base_max {
-            base_level -= 1;
-            size /= fanout;
-        }
-        size = size.min(base_max);
-    }
-    for target in &mut bytes[base_level..] {
-        // No level gets a target smaller than `level_base_bytes`.
-        *target = size.max(base_max);
-        size = size.saturating_mul(fanout);
-    }
-    LevelTargets { base_level, bytes }
-}
-
-/// Returns the compaction score of each level. A level needs compaction if its score is at least 1.
-/// The L0 score assumes that reads are active. Busy tables below L0 are not counted.
-pub fn scores(version: &Version, options: &KeyspaceOptions) -> [f64; LEVEL_COUNT] {
-    let targets = targets(&level_bytes(version), options);
-    let mut scores = [0.0; LEVEL_COUNT];
-    scores[0] = level0_score(version, options, options.level0_tables);
-    for (level, score) in scores.iter_mut().enumerate().take(LEVEL_COUNT - 1).skip(1) {
-        let unreserved_bytes: u64 =
-            unreserved_tables(version, level).map(|table| weight(version, table)).sum();
-        *score = match level < targets.base_level {
-            // These tables are left over from when the base level was higher, and must move down.
-            true if unreserved_bytes > 0 => 2.0,
-            true => 0.0,
-            false => unreserved_bytes as f64 / targets.bytes[level] as f64,
-        };
-    }
-    scores
-}
-
-fn level0_score(version: &Version, options: &KeyspaceOptions, tables_max: u32) -> f64 {
-    let by_count = version.level(0).tables().len() as f64 / f64::from(tables_max);
-    by_count.max(level_bytes(version)[0] as f64 / options.level_base_bytes as f64)
-}
-
-/// Returns the power of 2 by which the size of values in blob files is divided in a weight. A
-/// compaction filter reads the values, so they then count in full.
-pub(super) fn blob_weight_divisor(version: &Version) -> u64 {
-    if version.compaction_filter().is_some() { 1 } else { BLOB_WEIGHT_DIVISOR }
-}
-
-fn weight(version: &Version, table: &Table) -> u64 {
-    table.info().file_bytes + table.info().blob_bytes / blob_weight_divisor(version)
-}
-
-/// Returns the weight of each level in bytes.
-pub fn level_bytes(version: &Version) -> [u64; LEVEL_COUNT] {
-    version.levels().each_ref().map(|level| {
-        level.bytes() - level.blob_bytes() + level.blob_bytes() / blob_weight_divisor(version)
-    })
-}
-
-/// Estimates the compaction debt: the bytes that must be rewritten to bring every level within its
-/// target. Write throttling is based on it.
-pub fn compaction_debt(version: &Version, options: &KeyspaceOptions) -> u64 {
-    let bytes = level_bytes(version);
-    let targets = targets(&bytes, options);
-    let level0_needs_compaction =
-        level0_score(version, options, options.level0_tables * WRITE_ONLY_TRIGGER_FACTOR) >= 1.0;
-    let mut incoming_bytes = if level0_needs_compaction { bytes[0] } else { 0 };
-    let mut debt_bytes =
-        if level0_needs_compaction { bytes[0] + bytes[targets.base_level] } else { 0 };
-    for level in targets.base_level..LEVEL_COUNT - 1 {
-        let excess = (bytes[level] + incoming_bytes).saturating_sub(targets.bytes[level]);
-        incoming_bytes = excess;
-        if excess > 0 && bytes[level] > 0 {
-            let ratio = bytes[level + 1] as f64 / bytes[level] as f64;
-            debt_bytes +=
-                (excess as f64 * (ratio.min(f64::from(options.level_fanout)) + 1.0)) as u64;
-        }
-    }
-    debt_bytes
 }
 
 /// The inputs of the picker other than the version and the options.
@@ -557,147 +451,6 @@ fn spans_guard_key(version: &Version, table: &Table) -> bool {
     version.guard_keys().splits(&table.info().smallest, &table.info().largest)
 }
 
-/// Plans a compaction of the oldest L0 tables, if those that end at or before `sequence` are too
-/// many for a manual compaction to merge at once. No table may be busy.
-pub fn pick_level0_surplus(
-    keyspace: KeyspaceId,
-    version: &Arc<Version>,
-    options: &KeyspaceOptions,
-    merge_bytes_max: u64,
-    sequence: SequenceNumber,
-) -> Option<CompactionPlan> {
-    let tables = version.level(0).tables();
-    let count = mergeable_count(tables, options, merge_bytes_max);
-    tables.iter().rev().nth(count).filter(|table| table.info().sequence_max <= sequence)?;
-    let base_level = targets(&level_bytes(version), options).base_level;
-    let (output_level, inputs) = pick_level0(version, base_level, count)?;
-    Some(CompactionPlan {
-        keyspace,
-        output_level,
-        inputs,
-        action: CompactionAction::Merge,
-        relocated_files: Vec::new(),
-        version: Arc::clone(version),
-        options: options.clone(),
-    })
-}
-
-/// Plans a manual compaction into the last level of all tables that overlap `range`, or of the
-/// whole keyspace if `range` is `None`. Returns `None` if the tables are already in the last level
-/// and rewriting them would change nothing.
-///
-/// The range widens from level to level. Tables in deeper levels that overlap a chosen table are
-/// older and must be included, while tables in higher levels are newer and may stay. The caller
-/// must ensure that no table is busy. Only the oldest L0 tables that fit in `merge_bytes_max` are
-/// included, so first run the plans of [`pick_level0_surplus`].
-pub fn pick_manual_compaction(
-    keyspace: KeyspaceId,
-    version: &Arc<Version>,
-    options: &KeyspaceOptions,
-    range: Option<(&[u8], &[u8])>,
-    merge_bytes_max: u64,
-) -> Option<CompactionPlan> {
-    let all_tables = version.levels().iter().flat_map(|level| level.tables());
-    let (mut smallest, mut largest) = match range {
-        Some(range) => range,
-        None => key_range_of(all_tables)?,
-    };
-    let mut inputs: Inputs = Vec::new();
-    for level in 0..LEVEL_COUNT {
-        loop {
-            let overlapping = || version.level(level).overlapping_tables(smallest, largest);
-            let Some((low, high)) = key_range_of(overlapping()) else { break };
-            let range_grew = low < smallest || high > largest;
-            (smallest, largest) = (low.min(smallest), high.max(largest));
-            // In L0 a wider range may overlap more tables. A sorted level needs only one pass.
-            if !range_grew || level > 0 {
-                let chosen: Vec<_> = if level == 0 {
-                    let mut tables: Vec<_> = overlapping().collect();
-                    tables.split_off(
-                        tables.len() - mergeable_count(&tables, options, merge_bytes_max),
-                    )
-                } else {
-                    overlapping_in_level(version, level, low, high)
-                };
-                inputs.extend(chosen.into_iter().map(|table| (level, Arc::clone(table))));
-                break;
-            }
-        }
-    }
-    let last = LEVEL_COUNT - 1;
-    let is_clean = |table: &Table| {
-        let info = table.info();
-        info.tombstone_count == 0
-            && info.snapshot_bytes == 0
-            && !version.has_unapplied_tombstones(table)
-    };
-    // With a compaction filter, always rewrite: its decisions may have changed.
-    let is_fully_compacted = |(level, table): &(usize, Arc<Table>)| {
-        *level == last
-            && is_clean(table)
-            && !spans_guard_key(version, table)
-            && version.compaction_filter().is_none()
-    };
-    if inputs.iter().all(is_fully_compacted) {
-        return None;
-    }
-    let level = inputs.iter().map(|(level, _)| *level).min().unwrap_or(0);
-    // L0 tables may hold several versions of a key for snapshots that no longer exist, so merge
-    // them.
-    let is_move = level > 0
-        && can_trivially_move(version, level, last, &inputs, options)
-        && inputs.iter().all(|(_, table)| is_clean(table));
-    let action = if is_move { CompactionAction::TrivialMove } else { CompactionAction::Merge };
-    let (version, options) = (Arc::clone(version), options.clone());
-    let (output_level, relocated_files) = (last, Vec::new());
-    Some(CompactionPlan {
-        keyspace,
-        output_level,
-        inputs,
-        action,
-        relocated_files,
-        version,
-        options,
-    })
-}
-
-/// Plans the next step of relocating all values out of `files`, which must be in ascending order:
-/// the rewrite of one table that refers to them and has a number below `number_limit`.
-pub fn pick_manual_relocation(
-    keyspace: KeyspaceId,
-    version: &Arc<Version>,
-    options: &KeyspaceOptions,
-    files: &[u64],
-    number_limit: u64,
-) -> Option<CompactionPlan> {
-    let refers_to_files = |table: &&Arc<Table>| {
-        let mut references = table.info().blob_references.iter();
-        table.number().0 < number_limit
-            && references.any(|reference| files.binary_search(&reference.number).is_ok())
-    };
-    let (level, table) = (1..LEVEL_COUNT).find_map(|level| {
-        version.level(level).tables().iter().find(refers_to_files).map(|table| (level, table))
-    })?;
-    Some(CompactionPlan {
-        keyspace,
-        output_level: level,
-        inputs: vec![(level, Arc::clone(table))],
-        action: CompactionAction::Merge,
-        relocated_files: files.to_vec(),
-        version: Arc::clone(version),
-        options: options.clone(),
-    })
-}
-
-fn overlapping_in_level<'a>(
-    version: &'a Version,
-    level: usize,
-    smallest: &[u8],
-    largest: &[u8],
-) -> Vec<&'a Arc<Table>> {
-    version.level(level).overlapping_tables(smallest, largest).collect()
-}
-
 fn unreserved_tables(version: &Version, level: usize) -> impl Iterator<Item = &Arc<Table>> {
     version.level(level).tables().iter().filter(|table| !table.is_busy())
 }
@@ -730,6 +483,7 @@ mod tests {
             reads_active: true,
             writes_idle: false,
             merge_bytes_max: u64::MAX,
+            thoroughness: Thoroughness::default(),
         };
         let (_, plan) = pick(KeyspaceId(0), &version, &options, context).unwrap();
         let mut numbers: Vec<u64> = plan.inputs.iter().map(|(_, table)| table.number().0).collect();
