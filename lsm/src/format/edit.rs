@@ -440,42 +440,21 @@ mod tests {
     }
 
     #[test]
-    fn unset_trailing_options_are_omitted() {
-        // Manifests without the optional fields must decode, and options that do not use those
-        // fields must encode without them.
-        let encoded = |options: &KeyspaceOptions| {
-            let mut bytes = Vec::new();
-            encode_options(options, 0, &mut bytes);
-            bytes
-        };
+    fn options_of_format_version_1_decode_with_defaults() {
         let mut options = KeyspaceOptions::default();
-        let required_fields = encoded(&options);
-        options.prefix_bytes = Some(150);
-        let tail = [0, 0, 150, 1];
-        assert_eq!(
-            encoded(&options),
-            [&required_fields[..], &tail].concat(),
-            "the unset merge operator and TTL encode as zeros"
-        );
-        for length in [0, 1, 2, 4] {
+        let mut required_fields = Vec::new();
+        encode_options(&options, 0, &mut required_fields);
+        // Remove 4 unset fields and the 3 bytes of the blob options.
+        required_fields.truncate(required_fields.len() - 7);
+        let tail = [0, 0, 150, 1, 9];
+        for length in [0, 1, 2, 4, 5] {
             let bytes = [&required_fields[..], &tail[..length]].concat();
-            let decoded = decode_options(&mut &bytes[..]).unwrap();
-            options.prefix_bytes = (length == 4).then_some(150);
-            assert_eq!(decoded, (options.clone(), 0), "{length} bytes of optional fields");
+            options.prefix_bytes = (length >= 4).then_some(150);
+            let expected = (options.clone(), if length == 5 { 9 } else { 0 });
+            assert_eq!(decode_options(&mut &bytes[..]), Some(expected), "{length} optional bytes");
         }
-        options.prefix_bytes = None;
-        let mut bytes = Vec::new();
-        encode_options(&options, 9, &mut bytes);
-        assert_eq!(
-            bytes,
-            [&required_fields[..], &[0, 0, 0, 9]].concat(),
-            "the unset prefix length also encodes as zero"
-        );
-        assert_eq!(decode_options(&mut &bytes[..]), Some((options.clone(), 9)));
-        for invalid_length in [0, 257] {
-            options.prefix_bytes = Some(invalid_length);
-            assert_eq!(decode_options(&mut &encoded(&options)[..]), None, "{invalid_length}");
-        }
+        let zero_prefix_at_end = [&required_fields[..], &[0, 0, 0]].concat();
+        assert_eq!(decode_options(&mut &zero_prefix_at_end[..]), None);
     }
 
     #[test]

@@ -285,7 +285,10 @@ impl Generation {
             || recent.iter().next().is_some_and(|(_, oldest)| !is_newer(&self.entry(oldest)));
         let mut cursor = memtable.cursor();
         let mut moved = cursor.seek(lower.unwrap_or_default(), Tag::MAX);
-        for _ in 0..if is_recent { STEPS_BEFORE_RECENT_WRITES } else { steps_max } {
+        // Scan the range for as long as that may be cheaper than visiting the newer writes.
+        let newer_count = ((memtable.newest_sequence() - sequence) as usize).min(steps_max);
+        for _ in 0..if is_recent { STEPS_BEFORE_RECENT_WRITES.max(newer_count) } else { steps_max }
+        {
             assert!(moved.is_ok(), "memtable cursors are infallible");
             if !cursor.valid() || !is_below_upper(cursor.key()) {
                 return RangeWrites::None;

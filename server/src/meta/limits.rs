@@ -10,7 +10,7 @@ use treering_replication::placement::NODE_COUNT_MAX;
 
 /// Keyspaces that exist at the same time.
 const KEYSPACE_COUNT_MAX: u64 = 256;
-/// Keyspaces ever created. Each permanently uses 3 of the storage engine's 65,536 keyspace ids.
+/// Keyspaces ever created. On a node of 0.1.0, each permanently uses 3 of the 65,536 engine ids.
 const CREATED_KEYSPACE_COUNT_MAX: u64 = 20_000;
 /// Tablets (token ranges) of all keyspaces. Each takes about 150 bytes per copy of the state.
 const TABLET_COUNT_MAX: u64 = 1 << 17;

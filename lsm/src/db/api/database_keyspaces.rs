@@ -91,6 +91,8 @@ impl Db {
         }
         let db = self.inner();
         db.check_writable()?;
+        // Wait for a manifest write in progress before taking the lock that writers need.
+        drop(db.versions.lock());
         let mut commit = db.commit.lock();
         db.check_writable()?;
         let mut versions = db.versions.lock();

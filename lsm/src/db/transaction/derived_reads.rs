@@ -3,7 +3,9 @@
 use crate::base::error::Result;
 use crate::base::slice::PinnedSlice;
 use crate::db::api::{Keyspace, prefix_range};
-use crate::db::transaction::{IndexedBatch, OverlayRange, Transaction};
+use crate::db::transaction::indexed_batch::IndexedBatch;
+use crate::db::transaction::optimistic::Transaction;
+use crate::db::transaction::overlay::OverlayRange;
 
 impl Transaction {
     /// Returns true if `key` exists. It costs and conflicts like [`get`](Transaction::get).
