@@ -165,7 +165,7 @@ fn print_state(state: &ManifestState, out: &mut dyn Write) -> std::io::Result<()
         state.wal_start.lsn,
         state.durable_lsn
     )?;
-    for keyspace in &state.keyspaces {
+    for keyspace in state.keyspaces.values().filter(|keyspace| !keyspace.is_dropped) {
         let record = &keyspace.record;
         writeln!(out, "keyspace {} \"{}\"", record.id.0, record.name.escape_debug())?;
         writeln!(out, "  {}", report::options_line(&record.options))?;
@@ -327,7 +327,8 @@ fn json_document(manifest: &Manifest) -> Value {
         .collect();
     let keyspaces: Vec<Value> = state
         .keyspaces
-        .iter()
+        .values()
+        .filter(|keyspace| !keyspace.is_dropped)
         .map(|keyspace| {
             let levels: Vec<Vec<Value>> = keyspace
                 .levels

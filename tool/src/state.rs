@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use treering_lsm::KeyspaceOptions;
 use treering_lsm::base::guard_keys::GuardKeys;
-use treering_lsm::base::key::{FileNumber, KeyspaceId};
+use treering_lsm::base::key::FileNumber;
 use treering_lsm::base::range_tombstones::{RangeTombstone, RangeTombstones};
 use treering_lsm::format::blob::HEADER_BYTES;
 use treering_lsm::format::edit::{KeyspaceRecord, TimeMark, VersionEdit, WalPosition};
@@ -69,13 +69,11 @@ impl KeyspaceState {
     }
 }
 
-/// Bounds the memory of [`ManifestState`], which has an entry for every keyspace ever created.
-const KEYSPACE_ID_MAX: u32 = 1 << 22;
-
 /// The cumulative result of a sequence of version edits.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ManifestState {
-    pub(crate) keyspaces: Vec<KeyspaceState>,
+    /// The keyspaces that the manifest names, by id.
+    pub(crate) keyspaces: BTreeMap<u32, KeyspaceState>,
     pub(crate) next_file: u64,
     pub(crate) last_sequence: u64,
     pub(crate) wal_start: WalPosition,
@@ -98,31 +96,22 @@ impl ManifestState {
     pub(crate) fn apply(&mut self, edit: &VersionEdit) -> Result<(), String> {
         let mut next = self.clone();
         for record in &edit.keyspaces {
-            let existing = next.keyspaces.get_mut(record.id.0 as usize);
+            let existing = next.keyspaces.get_mut(&record.id.0);
             if let Some(state) = existing.filter(|state| !state.is_dropped) {
                 // A record for an existing keyspace changes its options.
                 state.record = record.clone();
                 continue;
             }
             // The first edit skips the ids of dropped keyspaces.
-            if self.keyspaces.is_empty() && !next.keyspaces.is_empty() {
-                if record.id.0 > KEYSPACE_ID_MAX {
-                    return Err(format!("this tool supports keyspace ids up to {KEYSPACE_ID_MAX}"));
-                }
-                for id in (next.keyspaces.len() as u32..record.id.0).map(KeyspaceId) {
-                    let (name, options) = (format!("number {}", id.0), KeyspaceOptions::default());
-                    let record = KeyspaceRecord { id, name, options, expires_from: 0 };
-                    next.keyspaces
-                        .push(KeyspaceState { is_dropped: true, ..KeyspaceState::new(record) });
-                }
+            let may_skip = self.keyspaces.is_empty() && !next.keyspaces.is_empty();
+            let id = u64::from(record.id.0);
+            if id < next.id_count() || id > next.id_count() && !may_skip {
+                return Err(format!("the edit creates keyspace {id} out of order"));
             }
-            if record.id.0 as usize != next.keyspaces.len() {
-                return Err(format!("the edit creates keyspace {} out of order", record.id.0));
-            }
-            next.keyspaces.push(KeyspaceState::new(record.clone()));
+            next.keyspaces.insert(record.id.0, KeyspaceState::new(record.clone()));
         }
         for id in &edit.dropped_keyspaces {
-            let state = next.keyspaces.get_mut(id.0 as usize).filter(|state| !state.is_dropped);
+            let state = next.keyspaces.get_mut(&id.0).filter(|state| !state.is_dropped);
             let state = state
                 .ok_or_else(|| format!("the edit drops keyspace {}, which does not exist", id.0))?;
             let tables = state.levels.iter_mut().flat_map(std::mem::take);
@@ -147,7 +136,7 @@ impl ManifestState {
             next.removed_tables.insert(number.0);
         }
         for (keyspace, level, info) in &edit.added_tables {
-            if next.keyspaces.get(keyspace.0 as usize).is_some_and(|state| state.is_dropped) {
+            if next.is_dropped(keyspace.0) {
                 return Err(format!(
                     "the edit adds a table to keyspace {}, which was dropped",
                     keyspace.0
@@ -176,7 +165,7 @@ impl ManifestState {
             next.range_tombstones_mut(keyspace.0)?.add_superseding(start, end, *sequence, 0);
         }
         for (keyspace, sequence) in &edit.expiry_sequences {
-            let state = next.keyspaces.get_mut(keyspace.0 as usize);
+            let state = next.keyspaces.get_mut(&keyspace.0);
             let unknown_keyspace_error = || {
                 format!("the edit expires entries in keyspace {}, which does not exist", keyspace.0)
             };
@@ -184,7 +173,7 @@ impl ManifestState {
             state.expiry_sequence = state.expiry_sequence.max(*sequence);
         }
         for (keyspace, guards) in &edit.guard_keys {
-            let state = next.keyspaces.get_mut(keyspace.0 as usize);
+            let state = next.keyspaces.get_mut(&keyspace.0);
             let unknown_keyspace_error = || {
                 format!(
                     "the edit sets guard keys for keyspace {}, which does not exist",
@@ -204,8 +193,18 @@ impl ManifestState {
         Ok(())
     }
 
+    /// Returns the number of keyspace ids that have been assigned.
+    pub(crate) fn id_count(&self) -> u64 {
+        self.keyspaces.last_key_value().map_or(0, |(id, _)| u64::from(*id) + 1)
+    }
+
+    /// Returns true if keyspace `id` existed and was dropped.
+    pub(crate) fn is_dropped(&self, id: u32) -> bool {
+        self.keyspaces.get(&id).map_or(u64::from(id) < self.id_count(), |state| state.is_dropped)
+    }
+
     fn range_tombstones_mut(&mut self, keyspace: u32) -> Result<&mut RangeTombstones, String> {
-        let state = self.keyspaces.get_mut(keyspace as usize);
+        let state = self.keyspaces.get_mut(&keyspace);
         state.map(|state| &mut state.range_tombstones).ok_or_else(|| {
             format!("the edit has a range delete for keyspace {keyspace}, which does not exist")
         })
@@ -213,7 +212,7 @@ impl ManifestState {
 
     fn level_mut(&mut self, keyspace: u32, level: u8) -> Result<&mut Vec<TableInfo>, String> {
         let keyspace_count = self.keyspaces.len();
-        let state = self.keyspaces.get_mut(keyspace as usize);
+        let state = self.keyspaces.get_mut(&keyspace);
         let levels = state.map(|state| &mut state.levels);
         levels.and_then(|levels| levels.get_mut(usize::from(level))).ok_or_else(|| {
             format!(
@@ -225,7 +224,7 @@ impl ManifestState {
 
     /// Returns every table with its keyspace and level.
     pub(crate) fn tables(&self) -> impl Iterator<Item = (&KeyspaceState, usize, &TableInfo)> {
-        self.keyspaces.iter().flat_map(|keyspace| {
+        self.keyspaces.values().flat_map(|keyspace| {
             let levels = keyspace.levels.iter().enumerate();
             levels.flat_map(move |(level, tables)| {
                 tables.iter().map(move |table| (keyspace, level, table))
@@ -243,7 +242,7 @@ impl ManifestState {
     /// table number, right table number).
     pub(crate) fn overlaps(&self) -> Vec<(String, usize, u64, u64)> {
         let mut overlapping_pairs = Vec::new();
-        for keyspace in &self.keyspaces {
+        for keyspace in self.keyspaces.values() {
             for (level, tables) in keyspace.levels.iter().enumerate().skip(1) {
                 for pair in tables.windows(2).filter(|pair| pair[0].largest >= pair[1].smallest) {
                     let name = keyspace.record.name.clone();

@@ -52,7 +52,7 @@ pub(crate) fn run(
     database.require_database_files()?;
     let manifest = Manifest::read_intact(&database)?;
     let mut documents: Vec<Value> = Vec::new();
-    for keyspace in &manifest.state.keyspaces {
+    for keyspace in manifest.state.keyspaces.values().filter(|keyspace| !keyspace.is_dropped) {
         let mut levels = [LevelTotals::default(); LEVEL_COUNT];
         for (totals, tables) in levels.iter_mut().zip(&keyspace.levels) {
             for info in tables {

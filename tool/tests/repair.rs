@@ -389,6 +389,20 @@ fn tables_of_a_dropped_keyspace_are_excluded() {
 }
 
 #[test]
+fn a_large_keyspace_id_does_not_create_the_ids_below_it() {
+    let fixture = Fixture::with_data(15);
+    let count = fixture.open().keyspace_names().len();
+    write_table_in(&fixture, 90_000, (4_000_000_000, 0), &[(b"a", 1 << 40, "found")]);
+    fs::remove_file(fixture.path().join("CURRENT")).unwrap();
+    repair(&fixture);
+    let db = Db::open(fixture.path(), options()).unwrap();
+    assert_eq!(db.keyspace_names().len(), count + 1);
+    assert_eq!(db.keyspace("recovered-4000000000").unwrap().get(b"a").unwrap().unwrap(), b"found");
+    db.close().unwrap();
+    run(0, &["check", fixture.path().to_str().unwrap()]);
+}
+
+#[test]
 fn corrupt_wal_keeps_all_readable_records() {
     let mut fixture = Fixture::new(11);
     let db = fixture.open();

@@ -238,7 +238,7 @@ fn check_wal(
 ) -> Result<(), CommandError> {
     let wal_start = manifest.state.wal_start;
     let start = WalStart { epoch: wal_start.epoch, lsn: wal_start.lsn };
-    let keyspace_count = manifest.state.keyspaces.len();
+    let keyspace_count = manifest.state.id_count();
     let path = &database.path;
     let mut order = RecordOrder::default();
     let apply = &mut |sequence: u64, count: u32, batch: &[u8]| {
@@ -252,7 +252,7 @@ fn check_wal(
         for item in BatchReader::new(batch, count) {
             match item {
                 Err(error) => return corruption(error.detail.to_owned()),
-                Ok(operation) if operation.keyspace.0 as usize >= keyspace_count => {
+                Ok(operation) if u64::from(operation.keyspace.0) >= keyspace_count => {
                     return corruption(format!("keyspace {} does not exist", operation.keyspace.0));
                 }
                 Ok(_) => {}

@@ -183,12 +183,14 @@ fn write_tables(database: &Database, plan: &mut Plan, lost_directory: &Path) -> 
     let mut rewriter =
         Rewriter::new(database, &plan.blobs.intact_files, lost_directory, first_number);
     let VersionEdit { keyspaces, added_tables, .. } = &mut plan.edit;
+    let options: std::collections::BTreeMap<_, _> =
+        keyspaces.iter().map(|record| (record.id, &record.options)).collect();
     for table @ (keyspace, level, _) in &plan.placement.rewrites {
-        let info = rewriter.rewrite(table, &keyspaces[keyspace.0 as usize].options)?;
+        let info = rewriter.rewrite(table, options[keyspace])?;
         added_tables.push((*keyspace, *level, info));
     }
     for merge in &plan.placement.merges {
-        let outputs = rewriter.merge(merge, &keyspaces[merge.keyspace.0 as usize].options)?;
+        let outputs = rewriter.merge(merge, options[&merge.keyspace])?;
         let last_level = (LEVEL_COUNT - 1) as u8;
         added_tables.extend(outputs.into_iter().map(|info| (merge.keyspace, last_level, info)));
     }

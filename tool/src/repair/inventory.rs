@@ -267,9 +267,8 @@ impl Inventory {
     /// Returns true if the base manifest removed the table or dropped its keyspace.
     pub(super) fn is_removed(&self, table: &IntactTable) -> bool {
         self.base.as_ref().is_some_and(|base| {
-            let keyspace = base.state.keyspaces.get(table.keyspace as usize);
             base.state.removed_tables.contains(&table.info.table_id)
-                || keyspace.is_some_and(|keyspace| keyspace.is_dropped)
+                || base.state.is_dropped(table.keyspace)
         })
     }
 

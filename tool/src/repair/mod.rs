@@ -39,6 +39,7 @@ use inventory::Inventory;
 use placement::{Placement, place_tables};
 use rewrite::LOST_VALUES_FILE;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::io::Write;
 use treering_lsm::base::key::{FileNumber, KeyspaceId};
 use treering_lsm::base::options::KeyspaceOptions;
@@ -137,7 +138,7 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Comma
         edit.valid_changes_sequence = live_sequence_max.filter(|_| inventory.base_is_complete);
         // Time marks, which drive TTL expiry, stay valid even if the manifest is incomplete.
         edit.time_marks = base.state.time_marks.clone();
-        for keyspace in &base.state.keyspaces {
+        for keyspace in base.state.keyspaces.values() {
             let ranges = keyspace
                 .range_tombstones
                 .iter_tombstones()
@@ -186,13 +187,14 @@ fn create_plan(database: &Database, inventory: &Inventory) -> Result<Plan, Comma
 /// Returns the keyspace records. Names and options come from the base manifest where possible.
 /// Otherwise the name is generated and the options are inferred from the tables.
 fn keyspaces(inventory: &Inventory, wal: &WalPlan, notes: &mut Vec<String>) -> Vec<KeyspaceRecord> {
-    let base = inventory.base.as_ref().map(|base| &base.state.keyspaces);
-    let known_count = base.map_or(0, Vec::len) as u32;
-    let count_from_tables =
-        inventory.tables.iter().map(|table| table.keyspace + 1).max().unwrap_or(0);
-    let keyspace_count = known_count.max(count_from_tables).max(wal.keyspace_count).max(1);
+    let base = inventory.base.as_ref().map(|base| &base.state);
+    let used_ids = inventory.tables.iter().map(|table| table.keyspace).chain(wal.keyspaces.clone());
+    // An id that is left out counts as dropped.
+    let mut ids: BTreeSet<u32> =
+        used_ids.filter(|&id| !base.is_some_and(|base| base.is_dropped(id))).chain([0]).collect();
+    ids.extend(base.iter().flat_map(|base| base.keyspaces.keys()));
     let record = |id: u32| {
-        if let Some(state) = base.and_then(|keyspaces| keyspaces.get(id as usize)) {
+        if let Some(state) = base.and_then(|base| base.keyspaces.get(&id)) {
             return state.record.clone();
         }
         let name = if id == 0 { "default".to_owned() } else { format!("recovered-{id}") };
@@ -207,7 +209,7 @@ fn keyspaces(inventory: &Inventory, wal: &WalPlan, notes: &mut Vec<String>) -> V
             expires_from: 0,
         }
     };
-    (0..keyspace_count).map(record).collect()
+    ids.into_iter().map(record).collect()
 }
 
 /// Infers a keyspace's options. The block size, filter and prefix length come from its newest

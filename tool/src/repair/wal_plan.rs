@@ -23,7 +23,7 @@ use super::inventory::Inventory;
 use crate::database::Database;
 use crate::report::format_count;
 use crate::wal::Segment;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use treering_lsm::file::wal::walk::{self, Gap};
 use treering_lsm::file::wal::{self, RecordOrder, WalStart};
 use treering_lsm::format::batch::BatchReader;
@@ -51,8 +51,8 @@ pub(super) struct WalPlan {
     pub(super) action: WalAction,
     /// Number of records that the next open will replay.
     pub(super) records: u64,
-    /// One more than the largest keyspace id in the WAL, or 0 if it has no operations.
-    pub(super) keyspace_count: u32,
+    /// The ids of the keyspaces that the WAL writes to.
+    pub(super) keyspaces: BTreeSet<u32>,
     /// Names of the existing WAL files.
     pub(super) files: Vec<String>,
 }
@@ -89,7 +89,7 @@ impl WalPlan {
             start: WalPosition { epoch, lsn },
             action: WalAction::Keep,
             records: 0,
-            keyspace_count: 0,
+            keyspaces: BTreeSet::new(),
             files: Vec::new(),
         };
         let slots = inventory.wal_files.segments.iter().map(|segment| segment.slot);
@@ -104,7 +104,7 @@ impl WalPlan {
                 BatchReader::new(record.batch, record.count).map_while(|item| item.ok());
             for (operation, sequence) in operations.zip(record.sequence..) {
                 let id = operation.keyspace.0;
-                plan.keyspace_count = plan.keyspace_count.max(id + 1);
+                plan.keyspaces.insert(id);
                 all_flushed &=
                     flushed_sequences.get(&id).is_some_and(|&flushed| sequence <= flushed);
             }
