@@ -1,5 +1,5 @@
-//! Checks blob files and the pointers that tables hold into them, for `check`, `verify`, `table`
-//! and `repair`.
+//! Checks blob files and the pointers that tables hold into them, for `check`, `verify` and
+//! `repair`.
 
 use crate::database::Database;
 use crate::key_text::escape_short;
@@ -98,7 +98,8 @@ impl<'a> ValueReader<'a> {
         encoded: &'e [u8],
     ) -> Result<Result<BlobValue<'e>>> {
         let Some((pointer, inline)) = BlobPointer::decode(encoded) else {
-            return Ok(Err(Error::corruption(&self.database.path, 0, malformed_pointer(key))));
+            let detail = format!("key \"{}\" has a malformed blob pointer", escape_short(key));
+            return Ok(Err(Error::corruption(&self.database.path, 0, detail)));
         };
         if self.readers.len() >= OPEN_FILES_MAX && !self.readers.contains_key(&pointer.file) {
             self.readers.pop_first();
@@ -123,10 +124,6 @@ impl<'a> ValueReader<'a> {
     }
 }
 
-fn malformed_pointer(key: &[u8]) -> String {
-    format!("key \"{}\" has a malformed blob pointer", escape_short(key))
-}
-
 /// Calls `visit` with the key, tag and stored value of each entry of a table.
 pub(crate) fn for_each_entry(
     table: &Arc<TableReader>,
@@ -137,41 +134,6 @@ pub(crate) fn for_each_entry(
     while cursor.valid() {
         visit(cursor.key(), cursor.tag(), cursor.value())?;
         cursor.next()?;
-    }
-    Ok(())
-}
-
-/// Checks that the references in a table's metadata match its blob pointers. Reads no blob file.
-pub(crate) fn check_references(database: &Database, table: &Arc<TableReader>) -> Result<()> {
-    let info = &table.properties().info;
-    let path = name::table(&database.path, FileNumber(info.table_id));
-    let corruption = |detail: String| Error::corruption(&path, info.tail_offset, detail);
-    let (mut pointer_count, mut bytes_by_file) = (0, BTreeMap::<u64, u64>::new());
-    for_each_entry(table, |key, tag, encoded| {
-        if tag.is_blob_pointer() {
-            let (pointer, _) =
-                BlobPointer::decode(encoded).ok_or_else(|| corruption(malformed_pointer(key)))?;
-            pointer_count += 1;
-            *bytes_by_file.entry(pointer.file).or_default() += pointer.record_bytes();
-        }
-        Ok(())
-    })?;
-    let recorded: BTreeMap<u64, u64> =
-        info.blob_references.iter().map(|reference| (reference.number, reference.bytes)).collect();
-    let mut files = bytes_by_file.keys().chain(recorded.keys());
-    if let Some(file) = files.find(|file| bytes_by_file.get(file) != recorded.get(file)) {
-        return Err(corruption(format!(
-            "the table points to {} bytes in {}, but its metadata records {}",
-            bytes_by_file.get(file).unwrap_or(&0),
-            blob_name(*file),
-            recorded.get(file).unwrap_or(&0)
-        )));
-    }
-    if pointer_count != info.blob_count {
-        return Err(corruption(format!(
-            "the table has {pointer_count} blob pointers, but its metadata records {}",
-            info.blob_count
-        )));
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! entries.
 
 use crate::arguments::Table;
-use crate::blobs::{blob_name, check_references};
+use crate::blobs::blob_name;
 use crate::database::{Database, file_name};
 use crate::error::{CommandError, Verdict};
 use crate::key_text::{escape, escape_short};
@@ -45,7 +45,7 @@ pub(crate) fn run(
     let verify_result = arguments.verify.then(|| {
         let progress = Progress::new("verifying", table.properties().info.file_bytes);
         progress.set_file(&file_name(&arguments.file));
-        verify_table(&database, &table)
+        table.verify()
     });
     if json {
         print_json(table.properties(), verify_result.as_ref(), out)?;
@@ -65,16 +65,6 @@ pub(crate) fn run(
         }
         _ => Ok(Verdict::Intact),
     }
-}
-
-/// Verifies all contents of a table, including its references to blob files but not those files.
-pub(crate) fn verify_table(
-    database: &Database,
-    table: &Arc<TableReader>,
-) -> Result<TableCheck, Error> {
-    let check = table.verify()?;
-    check_references(database, table)?;
-    Ok(check)
 }
 
 /// Formats the counts from a table verification on one line.

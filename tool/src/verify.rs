@@ -6,7 +6,7 @@ use crate::error::{CommandError, Verdict};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
 use crate::report::{self, format_bytes, format_count};
-use crate::table::{check_line, verify_table};
+use crate::table::check_line;
 use crate::wal::WalFiles;
 use serde_json::json;
 use std::io::Write;
@@ -62,9 +62,7 @@ pub(crate) fn run(
 fn verify_file(file: &Path) -> Result<String, CommandError> {
     let (database, kind) = Database::from_file(file)?;
     match kind {
-        Some(FileKind::Table(number)) => {
-            Ok(check_line(&verify_table(&database, &database.open_table(number)?)?))
-        }
+        Some(FileKind::Table(number)) => Ok(check_line(&database.open_table(number)?.verify()?)),
         Some(FileKind::Blob(number)) => {
             let check = blobs::verify_file(&database, number.0, &[])?;
             Ok(format!("{}, {}", format_count(check.values, "value"), format_bytes(check.bytes)))

@@ -329,9 +329,9 @@ fn a_large_batch_without_a_manifest_can_be_ingested_with_its_values() {
 }
 
 #[test]
-fn references_that_do_not_match_the_pointers_are_reported_and_rebuilt() {
+fn references_that_do_not_match_the_pointers_are_corruption_of_the_table() {
     for recorded_bytes in [None, Some(RECORD_BYTES - 1)] {
-        let mut fixture = two_versions();
+        let fixture = two_versions();
         let number: u64 = name(&blob_files(&fixture)[1])[..6].parse().unwrap();
         let path = fixture.path().join("000099.sst");
         let spec = TableSpec {
@@ -355,11 +355,10 @@ fn references_that_do_not_match_the_pointers_are_reported_and_rebuilt() {
         let reference = recorded_bytes.map(|bytes| BlobReference { number, file_bytes, bytes });
         writer.set_blob_references(reference.into_iter().collect());
         writer.finish().unwrap();
-        assert!(run_on(1, "verify", &path, &[]).contains("but its metadata records"));
+        assert!(run_on(1, "verify", &path, &[]).contains("do not match the references"));
 
-        let value = model(&mut fixture)[&key(0)].clone();
-        model(&mut fixture).insert(key(50), value);
         remove_manifest(&fixture);
-        assert_eq!(lost_keys(&fixture, &repair(&fixture)), [0; 0]);
+        repair(&fixture);
+        assert!(fixture.path().join("lost-1/000099.sst").exists());
     }
 }

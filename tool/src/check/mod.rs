@@ -4,7 +4,7 @@
 
 mod blob_files;
 
-use crate::blobs::{check_references, referenced_files};
+use crate::blobs::referenced_files;
 use crate::database::{Database, DirectoryEntry};
 use crate::error::{CommandError, Verdict};
 use crate::manifest::Manifest;
@@ -227,8 +227,7 @@ fn check_table(database: &Database, info: &TableInfo, keyspace: u32) -> Result<(
         );
         return Err(Error::corruption(&path, info.tail_offset, detail));
     }
-    reader.verify()?;
-    check_references(database, &reader)
+    reader.verify().map(drop)
 }
 
 fn check_wal(

@@ -2,9 +2,7 @@
 //! point into the others.
 
 use super::inventory::IntactTable;
-use crate::blobs::{
-    ValueReader, blob_name, check_references, for_each_entry, referenced_files, verify_file,
-};
+use crate::blobs::{ValueReader, blob_name, for_each_entry, referenced_files, verify_file};
 use crate::database::Database;
 use crate::key_text::escape;
 use crate::progress::Progress;
@@ -55,7 +53,7 @@ pub(super) struct BlobInventory {
     /// The size of each file that passed verification, by number.
     pub(super) intact_files: BTreeMap<u64, u64>,
     pub(super) corrupt_files: BTreeMap<u64, Error>,
-    /// The tables that point into a corrupt or missing file, or whose references are wrong.
+    /// The tables that point into a corrupt or missing file.
     pub(super) affected_tables: BTreeSet<u64>,
     /// The intact files that each table points into, by table number.
     pub(super) files_by_table: BTreeMap<u64, BTreeSet<u64>>,
@@ -86,7 +84,7 @@ impl BlobInventory {
             progress.add(sizes.first().copied().unwrap_or(0));
         }
         let mut values = ValueReader::new(database);
-        for table in tables {
+        for table in tables.iter().filter(|table| table.info.blob_count > 0) {
             progress.set_file(&format!("{:06}.sst", table.info.table_id));
             inventory.read_values(database, &mut values, table)?;
             progress.add(table.info.blob_bytes);
@@ -101,12 +99,7 @@ impl BlobInventory {
         table: &IntactTable,
     ) -> Result<()> {
         let reader = database.open_table_with_info(&table.info)?;
-        let mut is_affected = match check_references(database, &reader) {
-            Ok(()) if table.info.blob_count == 0 => return Ok(()),
-            Ok(()) => false,
-            Err(Error::Corruption { .. }) => true,
-            Err(error) => return Err(error),
-        };
+        let mut is_affected = false;
         let files = self.files_by_table.entry(table.info.table_id).or_default();
         for_each_entry(&reader, |key, tag, encoded| {
             if !tag.is_blob_pointer() {
