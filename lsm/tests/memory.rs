@@ -19,7 +19,7 @@ use std::time::Duration;
 use treering_lsm::io::sim::{Call, Fault, SimDisk};
 use treering_lsm::limits::KEY_BYTES_MAX;
 use treering_lsm::{
-    Db, Durability, Environment, Error, FilterPolicy, Options, ReadOptions, SharedResources,
+    Cached, Db, Durability, Environment, Error, FilterPolicy, Options, ReadOptions, SharedResources,
 };
 
 const MIB: usize = 1 << 20;
@@ -121,10 +121,58 @@ fn filters_larger_than_the_limit_are_paged_in_small_reads() {
 fn filters_that_fit_stay_pinned() {
     const KEY_COUNT: u64 = 200_000;
     let (disk, db) = open_with_large_filters(16 * MIB, KEY_COUNT);
-    db.verify().unwrap();
+    open_all_tables(&db);
     disk.take_trace();
     scattered(KEY_COUNT).take(1000).for_each(|number| check_get(&db, 2 * number + 1));
     assert_eq!(disk.take_trace().reads, []);
+}
+
+fn open_all_tables(db: &Db) {
+    let entries = db.default_keyspace().range(.., &ReadOptions::default()).unwrap();
+    entries.for_each(|entry| drop(entry.unwrap()));
+}
+
+#[test]
+fn verification_pins_no_metadata() {
+    let (_disk, db) = open_with_large_filters(16 * MIB, 50_000);
+    let bytes = db.stats().table_metadata_bytes;
+    db.verify().unwrap();
+    assert_eq!(db.stats().table_metadata_bytes, bytes);
+    open_all_tables(&db);
+    assert!(db.stats().table_metadata_bytes > bytes + 200_000);
+}
+
+#[test]
+fn cache_only_reads_never_read_paged_metadata() {
+    const KEY_COUNT: u64 = 800_000;
+    let (disk, db) = open_with_large_filters(4 * MIB, KEY_COUNT);
+    open_all_tables(&db);
+    let (keyspace, options) = (db.default_keyspace(), ReadOptions::default());
+    let mut unknown_count = 0;
+    // The keys are absent, so nearly all lookups need only the filter.
+    for number in scattered(KEY_COUNT).take(500).map(|number| 2 * number + 1) {
+        let key = number.to_be_bytes();
+        let is_resolved = |key: &[u8]| {
+            disk.take_trace();
+            let mut is_visited = false;
+            keyspace.visit_cached(&[key], &options, |_, _| is_visited = true).unwrap();
+            let batched = keyspace.multi_get_cached(&[key], &options).remove(0);
+            for result in [batched, keyspace.get_cached(key, &options)] {
+                assert_eq!(matches!(result.unwrap(), Cached::Unknown), !is_visited);
+            }
+            assert_eq!(disk.take_trace().reads, []);
+            is_visited
+        };
+        unknown_count += usize::from(!is_resolved(&key));
+        for number in [number, number - 1] {
+            let key = number.to_be_bytes();
+            is_resolved(&key);
+            (0..3).for_each(|_| check_get(&db, number));
+            assert!(is_resolved(&key));
+            common::assert_cached_reads_match(keyspace, &[&key], &options);
+        }
+    }
+    assert!(unknown_count > 10, "only {unknown_count} lookups met a page that was not cached");
 }
 
 /// Writes `key_count` keys out of order, compacts them and reads them, within `limit_bytes`.
@@ -205,6 +253,32 @@ fn large_level0_is_merged_in_bounded_steps_and_keeps_the_newest_versions() {
                 .eq(model)
         );
     }
+}
+
+#[test]
+fn level0_merges_that_can_run_concurrently_share_their_memory() {
+    let merge_count = |keyspace_count: usize, jobs: usize| {
+        let mut options = options_with_limit(64 * MIB);
+        options.background_jobs = Some(jobs);
+        options.default_keyspace.blob_min_bytes = None;
+        let db = common::open(&SimDisk::new(1), &options).unwrap();
+        for number in 1..keyspace_count {
+            db.create_keyspace(&format!("other{number}"), Default::default()).unwrap();
+        }
+        let mut random = Random::new(1);
+        for _ in 0..30 {
+            for key in 0..150u8 {
+                let value: Vec<u8> = (0..1000).map(|_| random.next_u64() as u8).collect();
+                db.put(&[key], &value).unwrap();
+            }
+            db.flush().unwrap();
+        }
+        db.compact().unwrap();
+        db.stats().compaction_count
+    };
+    // 8 MiB hold the buffers of all tables, and 1/15 of 16 MiB those of about 10.
+    assert_eq!((merge_count(1, 16), merge_count(16, 2)), (1, 1));
+    assert!(merge_count(16, 16) >= 3);
 }
 
 fn shared_options(limit_bytes: usize, databases_max: usize) -> Options {

@@ -321,9 +321,11 @@ impl Options {
         (self.total_memory_limit() / 4 / jobs as u64).max(1 << 20)
     }
 
-    /// Returns the memory that one compaction may use for the buffers of its L0 inputs.
-    pub(crate) fn merge_bytes_max(&self) -> u64 {
-        (self.total_memory_limit() / 8).max(2 << 20)
+    /// Returns the memory that each of `merges` concurrent L0 compactions may use for the buffers
+    /// of its inputs. One may take 1/8 of the limit, and all together 1/4.
+    pub(crate) fn merge_bytes_max(&self, merges: usize) -> u64 {
+        let total_bytes = (self.total_memory_limit() / 4).max(4 << 20);
+        (total_bytes / merges.max(2) as u64).max(1 << 20)
     }
 
     /// Checks that every option is in range and that the options are consistent with each other.
@@ -411,7 +413,8 @@ pub struct KeyspaceOptions {
     ///
     /// Under a write-only workload the trigger is 4 times higher, unless the keyspace has a
     /// compaction filter. A compaction also starts when L0 reaches `level_base_bytes`, or has more
-    /// tables than can be merged within 1/8 of [`Options::memory_limit`].
+    /// tables than can be merged within 1/8 of [`Options::memory_limit`]. If more than two
+    /// keyspaces can be compacted at once, they share 1/4 of the limit.
     ///
     /// Default: 4.
     pub level0_tables: u32,

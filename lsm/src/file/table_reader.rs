@@ -46,6 +46,7 @@ use crate::mem::cache::BlockCache;
 use buffer_pool::{recycle_buffer, take_buffer, with_scratch};
 use corrupt_blocks::CorruptBlocks;
 pub(crate) use corrupt_blocks::KeyBounds;
+pub(crate) use metadata::CachedLocation;
 use metadata::{LoadedMetadata, Metadata};
 use std::path::Path;
 use std::sync::Arc;
@@ -61,6 +62,8 @@ pub(crate) enum OpenPurpose {
     /// The table is read sequentially by its compaction. Its filter is not kept in memory, and its
     /// pages are evicted from the page cache once read.
     Compaction(Arc<DropBehind>),
+    /// The table is only verified. It never uses the block cache.
+    Verification,
 }
 
 /// An open table. Safe for concurrent use by any number of threads.
@@ -156,6 +159,7 @@ impl TableReader {
 
         let metadata = match purpose {
             OpenPurpose::Compaction(_) => Metadata::Pinned(loaded.without_filter()),
+            OpenPurpose::Verification => Metadata::Pinned(loaded),
             OpenPurpose::General if budget.can_pin_metadata(loaded.heap_bytes() as u64) => {
                 Metadata::Pinned(loaded)
             }
@@ -300,13 +304,6 @@ impl TableReader {
         }
         let index = self.top_index();
         Ok(index.search(key).map(|position| index.handle(position)))
-    }
-
-    #[cold]
-    fn locate_in_partition(&self, key: &[u8]) -> Result<Option<BlockHandle>> {
-        let Some(number) = self.with_top_index(|top| top.search(key))? else { return Ok(None) };
-        let partition = self.partition(number, true)?;
-        Ok(partition.search(key).map(|position| partition.handle(position)))
     }
 
     /// Returns the block if it is in the block cache.

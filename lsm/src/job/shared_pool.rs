@@ -7,7 +7,7 @@
 //! 1. A wakeup is never lost: a step starts after it, unless the database leaves first.
 //! 2. When [`Membership::leave`] returns, no other thread runs a step of that database. If it was
 //!    the last member, the threads have exited.
-//! 3. A wakeup does not shorten the backoff after a failed step.
+//! 3. A wakeup shortens the backoff after a failed step, but never starts a retry at once.
 //!
 //! The queue locks are last in the lock order, and are not held during a step.
 
@@ -23,6 +23,8 @@ use std::time::Duration;
 
 /// One in this many of the job threads flushes, and the others compact.
 const FLUSH_THREAD_DIVISOR: usize = 4;
+/// The longest backoff that remains after a wakeup, which may have brought unrelated work.
+const BACKOFF_AFTER_WAKEUP: Duration = Duration::from_millis(50);
 /// The longest single wait, which keeps deadlines far from overflow.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
@@ -41,7 +43,7 @@ pub(crate) enum NextStep {
     Now,
     /// There was nothing to do. The next step follows a wakeup or this delay.
     Idle(Duration),
-    /// The step failed. The next one follows this delay.
+    /// The step failed. The next one follows this delay, or never if it is `Duration::MAX`.
     Backoff(Duration),
 }
 
@@ -98,7 +100,11 @@ impl Membership {
     pub(crate) fn wake(&self, lane: Lane) {
         let queue = &self.queues[lane as usize];
         if let Some(entry) = queue.state.lock().entries.get_mut(&self.id) {
-            entry.due = entry.due.min(queue.clock.now());
+            let now = queue.clock.now();
+            entry.due = entry.due.min(now);
+            if entry.not_before < Duration::MAX {
+                entry.not_before = entry.not_before.min(now + BACKOFF_AFTER_WAKEUP);
+            }
             entry.wakeups = queue.thread_count;
         }
         queue.entry_due.notify_one();

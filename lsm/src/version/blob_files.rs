@@ -16,6 +16,7 @@ use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::file::blob::{self, BlobReader};
 use crate::file::name;
 use crate::format::blob::{BlobPointer, HEADER_BYTES};
+use crate::io::Disk;
 use crate::version::table::{ObsoleteFile, Table, TableContext};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -70,18 +71,21 @@ impl BlobFile {
     /// Same as [`blob::verify`].
     pub fn verify(&self) -> Result<()> {
         let path = name::blob(&self.context.directory, self.number);
-        let result = blob::verify(&self.context.disk, &path, self.number.0).and_then(|check| {
-            if check.bytes == self.file_bytes {
-                return Ok(());
-            }
-            let detail =
-                format!("the file has {} bytes, expected {}", check.bytes, self.file_bytes);
-            Err(Error::corruption(&path, check.bytes, detail))
-        });
+        let result = self.verify_file(&self.context.disk, &path);
         if let Err(Error::Corruption { .. }) = result {
             self.reader()?.mark_corrupt();
         }
         result
+    }
+
+    /// Verifies that the file at `path` is this blob file or an intact copy of it.
+    pub(crate) fn verify_file(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<()> {
+        let bytes = blob::verify(disk, path, self.number.0)?.bytes;
+        if bytes != self.file_bytes {
+            let detail = format!("the file has {bytes} bytes, expected {}", self.file_bytes);
+            return Err(Error::corruption(path, bytes, detail));
+        }
+        Ok(())
     }
 
     /// Records that rewriting `table` again would not release this file.

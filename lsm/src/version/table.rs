@@ -22,7 +22,7 @@ use crate::io::{Advice, Disk};
 use crate::mem::budget::{Charge, MemoryBudget, MemoryCategory};
 use crate::mem::cache::BlockCache;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 /// State shared by all tables of a database.
@@ -112,21 +112,36 @@ impl Table {
         FileNumber(self.info.table_id)
     }
 
-    /// Reads and verifies the whole table, and checks that its properties match the manifest.
+    /// Reads and verifies the whole table, and checks that its properties match the manifest. Any
+    /// corruption is recorded.
     ///
     /// # Errors
     /// Same as [`TableReader::open`] and [`TableReader::verify`]. A mismatch is
     /// [`Error::Corruption`].
     pub fn verify(&self) -> Result<()> {
-        let reader = self.reader()?;
+        let TableContext { disk, directory, direct, .. } = &*self.context;
+        self.verify_file(disk, &name::table(directory, self.number()), *direct)
+            .inspect_err(|error| self.record_error(error))
+    }
+
+    /// Verifies that the file at `path` is this table or an intact copy of it. Uses a private
+    /// reader, because the shared one would not reread the tail and would stay in memory.
+    pub(crate) fn verify_file(
+        &self,
+        disk: &Arc<dyn Disk>,
+        path: &Path,
+        direct: bool,
+    ) -> Result<()> {
+        let TableContext { cache, budget, .. } = &*self.context;
+        let (purpose, cache) = (OpenPurpose::Verification, Arc::clone(cache));
+        let reader = TableReader::open_for(purpose, disk, path, &self.info, direct, cache, budget)?;
         let stored_info = &reader.properties().info;
         if *stored_info != self.info {
-            let path = name::table(&self.context.directory, self.number());
             let detail = format!(
                 "the table's properties {stored_info:?} do not match the manifest entry {:?}",
                 self.info
             );
-            return Err(Error::corruption(&path, self.info.tail_offset, detail));
+            return Err(Error::corruption(path, self.info.tail_offset, detail));
         }
         reader.verify().map(drop)
     }
@@ -226,8 +241,8 @@ impl Table {
         }
     }
 
-    /// Remembers `error` if it reports corruption in this table. A compaction's private reader does
-    /// not outlive the failure.
+    /// Remembers `error` if it reports corruption in this table. A private reader does not outlive
+    /// the failure.
     pub(crate) fn record_error(&self, error: &Error) {
         if let Error::Corruption { path, offset, .. } = error
             && *path == name::table(&self.context.directory, self.number())

@@ -323,6 +323,47 @@ fn corrupt_database_files_are_not_backed_up() {
 }
 
 #[test]
+fn corrupt_tail_of_an_open_table_is_not_backed_up() {
+    let (source, disk) = (SimDisk::new(1), SimDisk::new(2));
+    let db = open(&source, &tiny_options()).unwrap();
+    db.put(b"oak", b"600").unwrap();
+    db.flush().unwrap();
+    db.get(b"oak").unwrap().unwrap();
+    let names = source.list(Path::new("/db")).unwrap();
+    let table = Path::new("/db").join(names.iter().find(|name| name.ends_with(".sst")).unwrap());
+    let bytes = source.open(&table, OpenMode::READ).unwrap().size().unwrap();
+    source.flip_bit(&table, (bytes - 1) * 8).unwrap();
+    let mut backups = open_backups(&disk);
+    for result in [backups.create(&db).map(drop), db.verify()] {
+        assert!(matches!(&result, Err(Error::Corruption { path, .. }) if *path == table));
+    }
+    assert_eq!(db.default_keyspace().corrupt_ranges().len(), 1);
+    assert!(ids(&backups).is_empty() && data_files(&disk).is_empty());
+}
+
+#[test]
+fn file_that_is_corrupted_while_it_is_copied_is_not_backed_up() {
+    let (source, disk) = (Source::new(2), SimDisk::new(2));
+    let db = &source.db;
+    db.flush().unwrap();
+    let mut backups = open_backups(&disk);
+    // Corrupt the next file after the backup has chosen it, when its copy is about to be created.
+    let (source_disk, is_first) = (source.disk.clone(), AtomicBool::new(true));
+    let corrupt = move |_, path: &Path| {
+        if path.ends_with("INCOMPLETE.tmp") && is_first.swap(false, Ordering::Relaxed) {
+            let names = source_disk.list(Path::new("/db")).unwrap();
+            for name in names.iter().filter(|name| name.ends_with(".sst")) {
+                source_disk.flip_bit(&Path::new("/db").join(name), 300).unwrap();
+            }
+        }
+        false
+    };
+    disk.fail_matching(corrupt, libc::EIO, false);
+    assert!(matches!(backups.create(db), Err(Error::Corruption { .. })));
+    assert_eq!(data_files(&disk).iter().find(|name| name.contains(".sst")), None);
+}
+
+#[test]
 fn corrupt_catalog_affects_only_its_own_backup() {
     let (source, disk, _) = source_with_older_backup();
     let mut backups = open_backups(&disk);

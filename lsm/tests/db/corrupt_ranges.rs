@@ -71,6 +71,16 @@ fn deleting_and_compacting_a_corrupt_range_keeps_all_other_keys() {
 }
 
 #[test]
+fn verification_records_the_corrupt_range() {
+    for position in [40, 100] {
+        let db = corrupt_database(position);
+        assert!(matches!(db.verify(), Err(Error::Corruption { .. })));
+        let [range] = &db.default_keyspace().corrupt_ranges()[..] else { panic!("expected one") };
+        assert_eq!(range.smallest == key(0), position == 100);
+    }
+}
+
+#[test]
 fn compaction_keeps_a_corrupt_block_that_is_still_visible() {
     let db = corrupt_database(40);
     let keyspace = db.default_keyspace();

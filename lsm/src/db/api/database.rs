@@ -332,7 +332,9 @@ impl Db {
     /// 1, so 0 means the same as 1.
     ///
     /// # Errors
-    /// Same as [`Db::changes`].
+    /// Same as [`Db::changes`]. After a crash that lost a commit that was not in the WAL, even a
+    /// consumer that missed nothing can get [`Error::ChangesGone`], because a position does not
+    /// show whether its consumer received the lost commit.
     ///
     /// # Examples
     ///

@@ -125,7 +125,7 @@ impl Keyspace {
     }
 
     /// Looks up `key` in the memtables and the block cache only. Returns [`Cached::Unknown`] if the
-    /// result depends on a block that is not cached.
+    /// result depends on a block, or a part of a filter or index, that is not cached.
     ///
     /// An event loop can use this as a fast path, and pass the misses to a thread that may block.
     ///

@@ -77,6 +77,16 @@ impl DbInner {
         result.map(|()| true)
     }
 
+    /// Returns the memory that one L0 compaction may use for the buffers of its inputs. Each
+    /// compaction thread can run one, and so can each keyspace of the databases that it serves.
+    pub(crate) fn merge_bytes_max(&self, keyspace_count: usize) -> u64 {
+        let thread_count = self.job_count - 1;
+        self.options.merge_bytes_max(match self.options.shared_resources {
+            Some(_) => thread_count,
+            None => thread_count.min(keyspace_count),
+        })
+    }
+
     /// Returns a function that gives the compaction picker the current conditions for a keyspace.
     pub(crate) fn pick_context(
         &self,
@@ -95,7 +105,7 @@ impl DbInner {
         let table_bytes = || levels.map(|level| level.bytes() - level.blob_bytes()).sum();
         let writes_idle = is_idle && free_bytes.is_some_and(|bytes| bytes >= table_bytes());
         let reads_active = self.reads_active();
-        let merge_bytes_max = self.options.merge_bytes_max();
+        let merge_bytes_max = self.merge_bytes_max(versions.keyspaces().len());
         move |keyspace| {
             let KeyspaceState { has_slow_scans, reclaim_sequence, .. } = *keyspace;
             let below_number = if writes_idle { u64::MAX } else { keyspace.reclaim_file_number };

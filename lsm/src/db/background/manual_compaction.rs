@@ -116,9 +116,14 @@ impl DbInner {
         keyspace: KeyspaceId,
         range: Option<(&[u8], &[u8])>,
     ) -> Result<()> {
-        let (bytes_max, sequence) =
-            (self.options.merge_bytes_max(), self.current.visible_sequence());
+        let bytes_max = self.merge_bytes_max(self.versions.lock().keyspaces().len());
+        let sequence = self.current.visible_sequence();
         while self.run_exclusive_plan(keyspace, |KeyspaceState { version, record, .. }| {
+            if let Some((smallest, largest)) = range
+                && !version.level(0).tables().iter().any(|table| table.overlaps(smallest, largest))
+            {
+                return None;
+            }
             pick::pick_level0_surplus(keyspace, version, &record.options, bytes_max, sequence)
         })? {
             self.delete_obsolete_tables();

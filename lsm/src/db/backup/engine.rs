@@ -106,7 +106,7 @@ impl BackupEngine {
     /// change log and the high-water mark. The backup is durable on return.
     ///
     /// # Errors
-    /// - [`Error::Corruption`] if a database file that has to be copied is corrupt.
+    /// - [`Error::Corruption`] if a database file that has to be copied, or its copy, is corrupt.
     /// - [`Error::NoSpace`] or [`Error::Io`] if a file cannot be read or written.
     /// - [`Error::Locked`] if the backup directory is in use.
     /// - The errors of [`BackupEngine::open`] and [`Db::flush`].
@@ -115,7 +115,7 @@ impl BackupEngine {
     /// are intact.
     ///
     /// # Cost
-    /// One flush. Each file that the directory lacks is verified and copied. The other files are
+    /// One flush. Each file that the directory lacks is copied and verified. The other files are
     /// read to compute their hashes, unless this `BackupEngine` has already seen them since `db`
     /// was opened. Reads and writes continue meanwhile, but the database keeps the files that
     /// compactions replace until the backup ends.
@@ -155,11 +155,10 @@ impl BackupEngine {
             };
             files.push(match candidate {
                 Some(file) if self.store.contains(&file)? => file,
-                _ => {
-                    // Otherwise a corrupt backup could displace the last good one unnoticed.
-                    data_file.verify()?;
-                    self.store.add_file(&source)?
-                }
+                // Without the check, a corrupt backup could displace the last good one unnoticed.
+                _ => self
+                    .store
+                    .add_file(&source, |copy| data_file.verify_copy(&self.store.disk, copy))?,
             });
         }
         let catalog = Catalog {

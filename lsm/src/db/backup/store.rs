@@ -184,14 +184,20 @@ impl Store {
         }
     }
 
-    /// Copies `source` into the directory and returns its identity.
-    pub(super) fn add_file(&self, source: &SourceFile<'_>) -> Result<BackupFile> {
+    /// Copies `source` into the directory and returns its identity. The copy is kept only if
+    /// `verify` accepts it.
+    pub(super) fn add_file(
+        &self,
+        source: &SourceFile<'_>,
+        verify: impl FnOnce(&Path) -> Result<()>,
+    ) -> Result<BackupFile> {
         let (from, to) = (source.directory.join(source.name), self.prepare_temporary()?);
         let mut digest = Digest::default();
         copy_between((source.disk, &from), (&self.disk, &to), |chunk| {
             digest.add(chunk);
             (source.check_open)()
         })?;
+        verify(&to)?;
         let file = digest.finish(source.name);
         self.rename_temporary(&self.path_of(&file))?;
         Ok(file)

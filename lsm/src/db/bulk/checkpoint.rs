@@ -51,12 +51,24 @@ impl PinnedFile {
         }
     }
 
-    /// Reads the whole file and verifies its checksums.
-    pub(crate) fn verify(&self) -> Result<()> {
+    /// Reads and verifies the copy of this file at `path`. If the copy is corrupt because the
+    /// original is, returns the original's error.
+    pub(crate) fn verify_copy(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<()> {
+        let result = match self {
+            // The copy is read once, so bypass the page cache.
+            PinnedFile::Table(table) => table.verify_file(disk, path, true),
+            PinnedFile::Blob(blob) => blob.verify_file(disk, path),
+        };
+        let Err(Error::Corruption { offset, detail, .. }) = result else { return result };
         match self {
-            PinnedFile::Table(table) => table.verify().map(drop),
-            PinnedFile::Blob(blob) => blob.verify(),
+            PinnedFile::Table(table) => table.verify()?,
+            PinnedFile::Blob(blob) => blob.verify()?,
         }
+        let detail = format!(
+            "the copy of {} is corrupt, but the original is not, so check both disks: {detail}",
+            self.path_in(Path::new("")).display()
+        );
+        Err(Error::corruption(path, offset, detail))
     }
 }
 

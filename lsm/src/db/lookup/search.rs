@@ -11,7 +11,7 @@ use crate::base::slice::PinnedSlice;
 use crate::db::lookup::merge_context::{BaseValue, MergeContext, Resolution};
 use crate::file::blob::{BlobRead, pin_value};
 use crate::file::block_source::BlockSource;
-use crate::file::table_reader::{BlockHandle, TableReader};
+use crate::file::table_reader::{BlockHandle, CachedLocation, TableReader};
 use crate::format::block::Block;
 use crate::version::blob_scan::ValueMode;
 use crate::version::read_state::ReadState;
@@ -124,11 +124,22 @@ impl KeySearch {
     ///
     /// # Errors
     /// Fails if a table cannot be opened, an index partition cannot be read, or the merge operator
-    /// fails. Tables and index partitions are read synchronously.
+    /// fails. Tables, filters and indexes are read synchronously.
     pub(crate) fn advance(&mut self, read_state: &ReadState, key: &[u8]) -> Result<SearchOutcome> {
+        let outcome = self.try_advance::<false>(read_state, key)?;
+        Ok(outcome.unwrap_or_else(|| unreachable!("only a cache-only search is abandoned")))
+    }
+
+    /// Like [`KeySearch::advance`]. If `CACHE_ONLY` is set, abandons the search and returns `None`
+    /// instead of reading a part of a filter or index.
+    pub(crate) fn try_advance<const CACHE_ONLY: bool>(
+        &mut self,
+        read_state: &ReadState,
+        key: &[u8],
+    ) -> Result<Option<SearchOutcome>> {
         let (keyspace, hash) = (self.keyspace, self.hash);
         let Some(version) = read_state.version(keyspace) else {
-            return Ok(SearchOutcome::Done(None));
+            return Ok(Some(SearchOutcome::Done(None)));
         };
         let merge_context = match &mut self.merge_context {
             Some(merge_context) => merge_context,
@@ -142,7 +153,7 @@ impl KeySearch {
                 {
                     return merge_context
                         .finish(version.merge_operator(), key, base)
-                        .map(SearchOutcome::Done);
+                        .map(|value| Some(SearchOutcome::Done(value)));
                 }
                 merge_context
             }
@@ -155,22 +166,31 @@ impl KeySearch {
             let Some(reader) = candidates.next()? else {
                 return merge_context
                     .finish(version.merge_operator(), key, None)
-                    .map(SearchOutcome::Done);
+                    .map(|value| Some(SearchOutcome::Done(value)));
             };
             (self.level, self.index) = (candidates.level, candidates.index);
-            if !reader.may_contain(hash) {
-                continue;
-            }
-            let Some(handle) = reader.locate(key)? else { continue };
+            let handle = if CACHE_ONLY && reader.is_partitioned() {
+                match reader.locate_cached(key, hash) {
+                    CachedLocation::Absent => continue,
+                    CachedLocation::Block(handle) => handle,
+                    CachedLocation::Unknown => return Ok(None),
+                }
+            } else {
+                if !reader.may_contain(hash) {
+                    continue;
+                }
+                let Some(handle) = reader.locate(key)? else { continue };
+                handle
+            };
             let Some(block) = reader.cached_block(handle) else {
-                return Ok(SearchOutcome::NeedsBlock(Arc::clone(reader) as _, handle));
+                return Ok(Some(SearchOutcome::NeedsBlock(Arc::clone(reader) as _, handle)));
             };
             if let Some(base) = merge_context
                 .search_source(|sequence_max| TableReader::find(&block, key, hash, sequence_max))?
             {
                 let outcome = finish_cached(merge_context, version, key, base, self.mode)?;
                 self.is_reading_blob = true;
-                return Ok(outcome);
+                return Ok(Some(outcome));
             }
         }
     }

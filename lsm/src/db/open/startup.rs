@@ -71,7 +71,8 @@ pub(crate) fn open(
     options.validate()?;
     let operators = MergeOperators::with_custom(&options.merge_operators)?;
     let filters = CompactionFilters::new(&options.compaction_filters)?;
-    let resources = Resources::acquire(&options, job_count(&options))?;
+    let job_count = job_count(&options);
+    let resources = Resources::acquire(&options, job_count)?;
     let _span = span!("open", directory = %directory.display());
     let open_started_at = environment.clock.now();
     let is_manual = environment.background == Background::Manual;
@@ -132,7 +133,7 @@ pub(crate) fn open(
             options.throttle_background_cpu,
             core_count(),
         ),
-        table_metadata_bytes_max: options.table_metadata_bytes_max(job_count(&options)),
+        table_metadata_bytes_max: options.table_metadata_bytes_max(job_count),
         next_file_number: AtomicU64::new(
             versions.next_file_number().max(highest_existing_number + 1),
         ),
@@ -219,6 +220,7 @@ pub(crate) fn open(
         expiry: ExpiryState::default(),
         schedule: Schedule::default(),
         write_controller: WriteController::default(),
+        job_count,
         job_counters: JobCounters::default(),
         write_counters: WriteCounters::default(),
         health,

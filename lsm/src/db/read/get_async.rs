@@ -1,7 +1,8 @@
 //! Point reads that do not wait for a data block to be read from disk: cache-only reads, and reads
 //! that continue on the reactor thread.
 //!
-//! Opening a table or reading an index partition still happens on the calling thread.
+//! Both open tables on the calling thread. An asynchronous read also loads the missing parts of
+//! filters and indexes there.
 
 use crate::base::error::Result;
 use crate::base::hash::key_hash;
@@ -41,29 +42,27 @@ impl DbInner {
         snapshot: Option<SequenceNumber>,
         mode: ValueMode,
     ) -> Result<Cached> {
-        let (_, _, outcome) = self.search_cached(keyspace, key, snapshot, mode)?;
-        Ok(match outcome {
-            SearchOutcome::Done(Some(value)) => Cached::Value(value),
-            SearchOutcome::Done(None) => Cached::Nothing,
-            SearchOutcome::NeedsBlock(..) => Cached::Unknown,
+        let (read_state, mut search) = self.begin_search(keyspace, key, snapshot, mode)?;
+        Ok(match search.try_advance::<true>(&read_state, key)? {
+            Some(SearchOutcome::Done(Some(value))) => Cached::Value(value),
+            Some(SearchOutcome::Done(None)) => Cached::Nothing,
+            Some(SearchOutcome::NeedsBlock(..)) | None => Cached::Unknown,
         })
     }
 
-    fn search_cached(
+    fn begin_search(
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
         snapshot: Option<SequenceNumber>,
         mode: ValueMode,
-    ) -> Result<(LoadGuard<ReadState>, KeySearch, SearchOutcome)> {
+    ) -> Result<(LoadGuard<ReadState>, KeySearch)> {
         self.health.check_open()?;
         let (read_state, sequence) = self.current.read(snapshot);
         if read_state.version(keyspace).is_none() {
             return Err(self.keyspace_dropped_error(keyspace));
         }
-        let mut search = KeySearch::new(keyspace, key_hash(key), sequence, mode);
-        let outcome = search.advance(&read_state, key)?;
-        Ok((read_state, search, outcome))
+        Ok((read_state, KeySearch::new(keyspace, key_hash(key), sequence, mode)))
     }
 
     fn start_async_get(
@@ -74,8 +73,8 @@ impl DbInner {
         options: &ReadOptions,
         mode: ValueMode,
     ) -> Result<GetFuture> {
-        let (read_state, search, outcome) = self.search_cached(keyspace, key, snapshot, mode)?;
-        let (reader, handle) = match outcome {
+        let (read_state, mut search) = self.begin_search(keyspace, key, snapshot, mode)?;
+        let (reader, handle) = match search.advance(&read_state, key)? {
             SearchOutcome::Done(value) => return Ok(GetFuture::ready(Ok(value))),
             SearchOutcome::NeedsBlock(reader, handle) => (reader, handle),
         };

@@ -16,7 +16,7 @@ use crate::db::read::get::Cached;
 use crate::db::state::DbInner;
 use crate::file::blob::pin_value;
 use crate::file::block_source::BlockSource;
-use crate::file::table_reader::{BlockHandle, TableReader};
+use crate::file::table_reader::{BlockHandle, CachedLocation, TableReader};
 use crate::format::block::Block;
 use crate::mem::generation::Generation;
 use crate::mem::memtable::Memtable;
@@ -89,7 +89,7 @@ impl DbInner {
         let on_hit = |index, value: IndexHit<'_>| results[index] = Ok(Cached::Value(value.pin()));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
         searches.iter_mut().for_each(|search| search.mode = mode);
-        searches.chunks_mut(LOCKSTEP_SEARCHES).for_each(advance_together);
+        searches.chunks_mut(LOCKSTEP_SEARCHES).for_each(advance_in_cache);
         for (index, result) in take_results(&mut searches) {
             results[index] = result.map(|value| value.map_or(Cached::Nothing, Cached::Value));
         }
@@ -107,7 +107,7 @@ impl DbInner {
         let on_hit = |index, hit: IndexHit<'_>| visit(index, Some(hit.value));
         let mut searches = self.search_memory(&read_state, keyspace, keys, sequence, on_hit)?;
         for group in searches.chunks_mut(LOCKSTEP_SEARCHES) {
-            advance_together(group);
+            advance_in_cache(group);
             for (index, result) in take_results(group) {
                 visit(index, result?.as_deref());
             }
@@ -179,6 +179,7 @@ impl DbInner {
                 candidates,
                 merge_context,
                 mode,
+                is_cache_only: false,
                 step,
                 result,
             });
@@ -326,6 +327,12 @@ fn advance_together(searches: &mut [Search<'_>]) {
     }
 }
 
+/// Like [`advance_together`], but does not read filters or indexes either.
+fn advance_in_cache(searches: &mut [Search<'_>]) {
+    searches.iter_mut().for_each(|search| search.is_cache_only = true);
+    advance_together(searches);
+}
+
 /// The state of the search for one key of a `multi_get`.
 #[derive(Debug)]
 struct Search<'a> {
@@ -336,6 +343,8 @@ struct Search<'a> {
     candidates: CandidateTables<'a>,
     merge_context: MergeContext,
     mode: ValueMode,
+    /// If true, the search ends without a result where it would read a filter or an index.
+    is_cache_only: bool,
     step: Step<'a>,
     /// Set when the search finishes.
     result: Option<GetResult>,
@@ -390,6 +399,13 @@ impl<'a> Search<'a> {
                 Ok(Step::Done)
             }
             Step::NextTable => self.next_table(),
+            Step::ProbeFilter(reader) if reader.is_partitioned() && self.is_cache_only => {
+                match reader.locate_cached(self.key, self.hash) {
+                    CachedLocation::Absent => self.next_table(),
+                    CachedLocation::Block(handle) => Ok(Step::ProbeCache(reader, handle)),
+                    CachedLocation::Unknown => Ok(Step::Done),
+                }
+            }
             Step::ProbeFilter(reader) if !reader.may_contain(self.hash) => self.next_table(),
             Step::ProbeFilter(reader) => {
                 reader.prefetch_index(self.key);

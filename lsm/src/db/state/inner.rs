@@ -76,6 +76,8 @@ pub(crate) struct DbInner {
     pub(crate) expiry: ExpiryState,
     pub(crate) schedule: Schedule,
     pub(crate) write_controller: WriteController,
+    /// The number of flush and compaction threads.
+    pub(crate) job_count: usize,
     pub(crate) job_counters: JobCounters,
     pub(crate) write_counters: WriteCounters,
     pub(crate) health: Health,

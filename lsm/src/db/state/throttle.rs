@@ -45,7 +45,8 @@ impl DbInner {
             let level0 = keyspace.version.level(0).tables();
             let waiting_tables = level0.iter().filter(|table| !table.is_busy()).count() as u64;
             let mut trigger = u64::from(options.level0_tables);
-            let mergeable = mergeable_count(level0, options, self.options.merge_bytes_max());
+            let mergeable =
+                mergeable_count(level0, options, self.merge_bytes_max(versions.keyspaces().len()));
             if mergeable < level0.len() && !backlog.reads_active {
                 // Memory has lowered the write-only trigger, and the limits follow it.
                 let factor = u64::from(pick::WRITE_ONLY_TRIGGER_FACTOR);

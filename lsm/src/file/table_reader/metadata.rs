@@ -33,6 +33,17 @@ pub(super) enum Metadata {
     Paged(Footer),
 }
 
+/// The result of [`TableReader::locate_cached`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CachedLocation {
+    /// The table does not contain the key.
+    Absent,
+    /// Only this block can contain the key.
+    Block(BlockHandle),
+    /// A part of the filter or index is not cached.
+    Unknown,
+}
+
 /// A filter and a flat or top-level index in memory.
 #[derive(Debug)]
 pub(super) struct LoadedMetadata {
@@ -130,7 +141,63 @@ impl TableReader {
             }
             Metadata::Paged(footer) => footer,
         };
-        let summary = self.summary(footer)?;
+        self.paged_partition(footer, &*self.summary(footer)?, number, fill_cache)
+    }
+
+    #[cold]
+    pub(super) fn locate_in_partition(&self, key: &[u8]) -> Result<Option<BlockHandle>> {
+        let partition = match &self.metadata {
+            Metadata::Pinned(pinned) => {
+                pinned.top_index.search(key).map(|number| self.partition(number, true))
+            }
+            Metadata::Paged(footer) => {
+                let summary = self.summary(footer)?;
+                let number = summary.top_index.search(key);
+                number.map(|number| self.paged_partition(footer, &summary, number, true))
+            }
+        };
+        let Some(partition) = partition.transpose()? else { return Ok(None) };
+        Ok(partition.search(key).map(|position| partition.handle(position)))
+    }
+
+    /// Queries the filter and the index of a [partitioned](Self::is_partitioned) table without
+    /// reading from the file. `hash` is the hash of `key`.
+    #[cold]
+    pub(crate) fn locate_cached(&self, key: &[u8], hash: u64) -> CachedLocation {
+        let summary;
+        let (may_contain, top_index) = match &self.metadata {
+            Metadata::Pinned(pinned) => (pinned.filter.may_contain(hash), &pinned.top_index),
+            Metadata::Paged(footer) => {
+                summary = self.cache.peek_summary(self.table_id, summary_offset(footer));
+                let Some(summary) = &summary else { return CachedLocation::Unknown };
+                let may_contain = summary.filter.as_ref().map_or(Some(true), |pages| {
+                    let offset = piece(&footer.filter, pages.range(pages.page_of(hash))).offset;
+                    let page = self.cache.peek_filter_page(self.table_id, offset)?;
+                    Some(pages.may_contain(hash, &page))
+                });
+                let Some(may_contain) = may_contain else { return CachedLocation::Unknown };
+                (may_contain, &summary.top_index)
+            }
+        };
+        if !may_contain {
+            return CachedLocation::Absent;
+        }
+        let Some(number) = top_index.search(key) else { return CachedLocation::Absent };
+        let offset = top_index.handle(number).offset;
+        let Some(partition) = self.cache.peek_partition(self.table_id, offset) else {
+            return CachedLocation::Unknown;
+        };
+        let handle = partition.search(key).map(|position| partition.handle(position));
+        handle.map_or(CachedLocation::Absent, CachedLocation::Block)
+    }
+
+    fn paged_partition(
+        &self,
+        footer: &Footer,
+        summary: &TailSummary,
+        number: usize,
+        fill_cache: bool,
+    ) -> Result<Arc<Index>> {
         let handle = summary.top_index.handle(number);
         self.cached_partition(handle, fill_cache, || {
             let Some(slices) = &summary.slices else { return self.read_partition(handle) };

@@ -1,6 +1,7 @@
 //! Deduplicates concurrent cache misses: one thread loads a missing block while the others wait for
 //! it.
 
+use super::sets::Key;
 use crate::base::sync::{Condvar, Mutex};
 
 /// The number of lock stripes.
@@ -8,7 +9,7 @@ const STRIPE_COUNT: usize = 16;
 
 #[derive(Default)]
 struct Stripe {
-    in_flight_keys: Mutex<Vec<u64>>,
+    in_flight_keys: Mutex<Vec<Key>>,
     load_finished: Condvar,
 }
 
@@ -21,14 +22,14 @@ pub(super) struct InFlightLoads {
 /// The exclusive right to load one block. Dropping it wakes the waiting threads.
 pub(super) struct LoadGuard<'a> {
     stripe: &'a Stripe,
-    key: u64,
+    key: Key,
 }
 
 impl InFlightLoads {
     /// Starts a load of `key`. If another thread is already loading it, waits for that load to
     /// finish and returns `None`.
-    pub(super) fn begin(&self, key: u64) -> Option<LoadGuard<'_>> {
-        let stripe = &self.stripes[(key ^ key >> 12) as usize % STRIPE_COUNT];
+    pub(super) fn begin(&self, key: Key) -> Option<LoadGuard<'_>> {
+        let stripe = &self.stripes[(key.id ^ key.id >> 12) as usize % STRIPE_COUNT];
         let mut in_flight_keys = stripe.in_flight_keys.lock();
         if !in_flight_keys.contains(&key) {
             in_flight_keys.push(key);

@@ -250,10 +250,7 @@ impl BlockCache {
         offset: u32,
         load: impl FnOnce() -> Result<Arc<Vec<u8>>, E>,
     ) -> Result<Arc<Vec<u8>>, E> {
-        let lookup = || match self.store.sets.get(self.key(table_id, offset)?) {
-            Some(Value::FilterPage(page)) => Some(page),
-            _ => None,
-        };
+        let lookup = || self.peek_filter_page(table_id, offset);
         lookup()
             .map_or_else(|| self.load_once(table_id, offset, lookup, load, Value::FilterPage), Ok)
     }
@@ -271,7 +268,7 @@ impl BlockCache {
     ) -> Result<Arc<T>, E> {
         let Some(key) = self.key(table_id, offset) else { return load() };
         for _ in 0..WAITS_MAX {
-            let guard = self.store.loads.begin(key.id);
+            let guard = self.store.loads.begin(key);
             if let Some(cached_value) = lookup() {
                 return Ok(cached_value);
             }
@@ -296,6 +293,14 @@ impl BlockCache {
     pub(crate) fn peek_summary(&self, table_id: u64, offset: u32) -> Option<Arc<TailSummary>> {
         match self.store.sets.get(self.key(table_id, offset)?) {
             Some(Value::Summary(summary)) => Some(summary),
+            _ => None,
+        }
+    }
+
+    /// Returns a page of a filter if it is cached.
+    pub(crate) fn peek_filter_page(&self, table_id: u64, offset: u32) -> Option<Arc<Vec<u8>>> {
+        match self.store.sets.get(self.key(table_id, offset)?) {
+            Some(Value::FilterPage(page)) => Some(page),
             _ => None,
         }
     }

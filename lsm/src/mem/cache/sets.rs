@@ -68,7 +68,7 @@ const CLOCK_PASSES_MAX: usize = 5;
 const SETS_MAX: u64 = 1 << 24;
 
 /// Identifies a cached value.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Key {
     /// The part that is stored in the slot.
     pub(super) id: u64,
@@ -181,7 +181,9 @@ impl Set {
     /// Stores a value in an empty slot. The caller must hold the set's lock.
     fn fill(&self, way: usize, key: u64, value: Value) {
         self.keys[way].store(key, Ordering::Relaxed);
-        let word = value.into_word();
+        // A missing summary costs a read of its table's whole tail, so it starts as often used.
+        let uses = if matches!(value, Value::Summary(_)) { USES_MASK } else { 0 };
+        let word = value.into_word() | uses;
         // A reader that was looking for the slot's previous key may briefly pin the empty word.
         while self.words[way]
             .compare_exchange(0, word, Ordering::Release, Ordering::Relaxed)
