@@ -12,7 +12,7 @@ use crate::base::key::{FileNumber, Kind, Tag};
 use crate::file::blob::BlobReadAhead;
 use crate::format::blob::BlobPointer;
 use crate::format::block::Block;
-use crate::format::table_info::TableInfo;
+use crate::format::table_info::{BlobReference, TableInfo};
 use crate::job::output::{JobContext, Output};
 use crate::version::blob_files::BlobFiles;
 use std::collections::BTreeSet;
@@ -50,7 +50,11 @@ impl<'a> BlobInput<'a> {
 
     /// Returns the size of the value behind the pointer `encoded` if the job relocates it or
     /// `is_needed` is set, and otherwise 0.
+    #[inline]
     pub(super) fn bytes_to_read(&self, encoded: &[u8], is_needed: bool) -> usize {
+        if !is_needed && self.relocated_files.is_empty() {
+            return 0;
+        }
         let is_read = |(pointer, _): &(BlobPointer, _)| {
             is_needed || self.relocated_files.binary_search(&pointer.file).is_ok()
         };
@@ -75,7 +79,8 @@ impl<'a> BlobInput<'a> {
         tag: Tag,
         encoded: &[u8],
     ) -> Result<()> {
-        let (file, pointer, inline) = self.files.locate(key, encoded)?;
+        let (index, pointer, inline) = self.files.locate_index(key, encoded)?;
+        let file = &self.files.files()[index].file;
         if self.relocated_files.binary_search(&pointer.file).is_ok() {
             let reader = file.reader()?;
             self.read_bytes += pointer.record_bytes();
@@ -96,7 +101,14 @@ impl<'a> BlobInput<'a> {
             }
             self.stuck_files.insert(pointer.file);
         }
-        output.add_blob_pointer(key, tag, pointer, file.file_bytes(), inline)
+        let (number, file_bytes, bytes) = (pointer.file, file.file_bytes(), pointer.record_bytes());
+        output.add_blob_pointer(
+            key,
+            tag,
+            encoded,
+            index,
+            BlobReference { number, file_bytes, bytes },
+        )
     }
 
     /// Keeps the garbage collector from retrying the corrupt values in the job's `outputs`.

@@ -8,11 +8,10 @@ use crate::base::options::{Compression, KeyspaceOptions};
 use crate::base::planted::{Bug, planted};
 use crate::file::blob::BlobWriter;
 use crate::file::name;
-use crate::format::blob::BlobPointer;
+use crate::format::blob::{BlobPointer, HEADER_BYTES};
 use crate::format::block::Block;
 use crate::format::table_info::BlobReference;
 use crate::job::output::JobContext;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -23,8 +22,10 @@ pub(super) struct BlobOutput<'a> {
     options: &'a KeyspaceOptions,
     compression: Compression,
     writer: Option<BlobWriter>,
-    /// The references of the current table, by file number.
-    references: BTreeMap<u64, BlobReference>,
+    /// The current table's use of the blob files of the job's input, in their order.
+    old_files: Vec<BlobReference>,
+    /// The finished blob files of the current table.
+    new_files: Vec<BlobReference>,
     /// The total size of the records that the current table refers to.
     pub(super) referenced_bytes: u64,
     created_paths: Vec<PathBuf>,
@@ -39,7 +40,8 @@ impl<'a> BlobOutput<'a> {
             // in the last level.
             compression: options.compression[options.compression.len() - 1],
             writer: None,
-            references: BTreeMap::new(),
+            old_files: Vec::new(),
+            new_files: Vec::new(),
             referenced_bytes: 0,
             created_paths: Vec::new(),
         }
@@ -48,7 +50,7 @@ impl<'a> BlobOutput<'a> {
     /// Writes a value. Also inserts it into the block cache if `warm_cache` is set.
     pub(super) fn add(&mut self, value: &[u8], warm_cache: bool) -> Result<BlobPointer> {
         let pointer = self.writer()?.add(value)?;
-        self.add_reference(pointer, 0);
+        self.referenced_bytes += pointer.record_bytes();
         if warm_cache && value.len() <= WARM_BYTES_MAX {
             let mut buffer = self.context.cache.take_buffer(value.len());
             value.clone_into(&mut buffer);
@@ -65,16 +67,20 @@ impl<'a> BlobOutput<'a> {
         value_bytes: u32,
     ) -> Result<BlobPointer> {
         let pointer = self.writer()?.add_stored(stored, value_bytes)?;
-        self.add_reference(pointer, 0);
+        self.referenced_bytes += pointer.record_bytes();
         Ok(pointer)
     }
 
-    /// Records a pointer of the current table. `file_bytes` is 0 for the file being written.
-    pub(super) fn add_reference(&mut self, pointer: BlobPointer, file_bytes: u64) {
-        let number = pointer.file;
-        let empty = BlobReference { number, file_bytes, bytes: 0 };
-        self.references.entry(number).or_insert(empty).bytes += pointer.record_bytes();
-        self.referenced_bytes += pointer.record_bytes();
+    /// Records that the current table keeps a pointer into `file`, which has the given index among
+    /// the blob files of the job's input.
+    #[inline]
+    pub(super) fn add_reference(&mut self, index: usize, file: BlobReference) {
+        if index >= self.old_files.len() {
+            self.old_files.resize(index + 1, BlobReference { number: 0, file_bytes: 0, bytes: 0 });
+        }
+        let bytes = self.old_files[index].bytes + file.bytes;
+        self.old_files[index] = BlobReference { bytes, ..file };
+        self.referenced_bytes += file.bytes;
     }
 
     fn writer(&mut self) -> Result<&mut BlobWriter> {
@@ -99,9 +105,9 @@ impl<'a> BlobOutput<'a> {
 
     fn finish_file(&mut self) -> Result<()> {
         let Some(writer) = self.writer.take() else { return Ok(()) };
-        if let Some(reference) = self.references.get_mut(&writer.number()) {
-            reference.file_bytes = writer.file_bytes();
-        }
+        let (number, file_bytes) = (writer.number(), writer.file_bytes());
+        let bytes = file_bytes - HEADER_BYTES as u64;
+        self.new_files.push(BlobReference { number, file_bytes, bytes });
         writer.finish()
     }
 
@@ -109,11 +115,14 @@ impl<'a> BlobOutput<'a> {
     pub(super) fn finish_table(&mut self) -> Result<Vec<BlobReference>> {
         self.finish_file()?;
         self.referenced_bytes = 0;
+        let old_files = self.old_files.drain(..).filter(|file| file.bytes > 0);
+        let mut references: Vec<_> = old_files.chain(self.new_files.drain(..)).collect();
         // `planted` is always false except in mutation-testing builds.
-        if planted(Bug::BlobReferenceOmitted) && self.references.len() > 2 {
-            self.references.pop_first();
+        if planted(Bug::BlobReferenceOmitted) && references.len() > 2 {
+            references.remove(0);
         }
-        Ok(std::mem::take(&mut self.references).into_values().collect())
+        references.shrink_to_fit();
+        Ok(references)
     }
 
     /// Closes the current file without finishing it, and returns all files for deletion.

@@ -9,7 +9,7 @@ use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::file::name;
 use crate::file::table_writer::{TableSpec, TableWriter};
 use crate::format::blob::BlobPointer;
-use crate::format::table_info::TableInfo;
+use crate::format::table_info::{BlobReference, TableInfo};
 use crate::io::Disk;
 use crate::job::blob_output::BlobOutput;
 use crate::job::cpu_throttle::CpuThrottle;
@@ -180,17 +180,19 @@ impl<'a> Output<'a> {
         self.add_pointer(key, tag, pointer, inline)
     }
 
-    /// Appends a put whose value stays in an existing blob file of `file_bytes`.
+    /// Appends a pointer whose value stays where it is. `file` describes that one value, and `index`
+    /// is the file's index among the blob files of the job's input.
+    #[inline]
     pub(super) fn add_blob_pointer(
         &mut self,
         key: &[u8],
         tag: Tag,
-        pointer: BlobPointer,
-        file_bytes: u64,
-        inline: &[u8],
+        encoded: &[u8],
+        index: usize,
+        file: BlobReference,
     ) -> Result<()> {
-        self.blobs.add_reference(pointer, file_bytes);
-        self.add_pointer(key, tag, pointer, inline)
+        self.blobs.add_reference(index, file);
+        self.add_to_table(key, tag, encoded)
     }
 
     fn add_pointer(

@@ -44,6 +44,9 @@ const DENSE_TOMBSTONES_MIN: u64 = 256;
 /// hurts only reads.
 pub(crate) const WRITE_ONLY_TRIGGER_FACTOR: u32 = 4;
 
+/// An idle database compacts L0 at this many times smaller a share of the data than other levels.
+const IDLE_LEVEL0_FACTOR: u64 = 4;
+
 /// Score for dropping tables that are entirely covered by range tombstones.
 const SCORE_DROP: f64 = 1000.0;
 
@@ -209,7 +212,9 @@ fn is_oversized(version: &Version, options: &KeyspaceOptions, level: usize) -> b
         overlapping.any(|overlapping| overlapping.number() != table.number())
     };
     let first_level = if level == 0 { 0 } else { level + 1 };
-    (bytes[level].saturating_mul(options.level_fanout.into()) > bytes[next_level]
+    // Each L0 table also costs every read a probe, so less of L0 is tolerated.
+    let ratio = u64::from(options.level_fanout) * if level == 0 { IDLE_LEVEL0_FACTOR } else { 1 };
+    (bytes[level].saturating_mul(ratio) > bytes[next_level]
         || bytes[level] > 0 && reclaim::hides_much_data(version, level, options.level_fanout))
         && version.level(level).tables().iter().any(|table| {
             (first_level..LEVEL_COUNT).any(|other_level| overlaps_level(other_level, table))

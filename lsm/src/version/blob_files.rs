@@ -187,9 +187,21 @@ impl BlobFiles {
         key: &[u8],
         encoded: &'a [u8],
     ) -> Result<(&BlobFile, BlobPointer, &'a [u8])> {
+        let (index, pointer, inline) = self.locate_index(key, encoded)?;
+        Ok((&self.files[index].file, pointer, inline))
+    }
+
+    /// Like [`BlobFiles::locate`], but returns the file's index in [`BlobFiles::files`].
+    #[inline]
+    pub fn locate_index<'a>(
+        &self,
+        key: &[u8],
+        encoded: &'a [u8],
+    ) -> Result<(usize, BlobPointer, &'a [u8])> {
         let located = BlobPointer::decode(encoded).and_then(|(pointer, inline)| {
-            let file = &*self.get(pointer.file)?.file;
-            (pointer.frame.end() <= file.file_bytes).then_some((file, pointer, inline))
+            let index = self.numbers.binary_search(&pointer.file).ok()?;
+            let is_inside = pointer.frame.end() <= self.files[index].file.file_bytes;
+            is_inside.then_some((index, pointer, inline))
         });
         located.ok_or_else(|| self.invalid_pointer(key))
     }
