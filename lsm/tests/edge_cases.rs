@@ -110,8 +110,7 @@ fn full_disk_during_manifest_rewrite_does_not_repeat_a_flush() {
         }
     }
     assert!(disk.fault_count() > 0);
-    let table_count: u64 = db.stats().keyspaces[0].levels.iter().map(|level| level.files).sum();
-    assert_eq!(table_count, 30);
+    assert_eq!(db.stats().flush_count, 30);
     let manifests = disk.list(Path::new("/db")).unwrap();
     let manifests = manifests.iter().filter(|name| is_manifest(Path::new(name))).count();
     assert_eq!(manifests, 1, "failed manifest rewrites left files behind");

@@ -18,6 +18,15 @@ extern "C" fn count_fork() {
     FORKS.fetch_add(1, Ordering::Relaxed);
 }
 
+/// Returns the stack size for a new thread: Rust's default, and a little more after each fork.
+///
+/// The C library reuses the stacks of the threads that a child did not inherit, if they are large
+/// enough. Those threads may still be linked into the wait queues of `parking_lot` through their
+/// stacks, and reusing one would corrupt the queue.
+pub(crate) fn thread_stack_bytes() -> usize {
+    (2 << 20) + (64 << 10) * FORKS.load(Ordering::Relaxed) as usize
+}
+
 /// Distinguishes a process from its forked descendants.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Process(u32);

@@ -55,6 +55,8 @@ impl Pool {
             body();
         };
         let builder = Builder::new().name(name.to_owned());
+        #[cfg(not(any(loom, shuttle)))]
+        let builder = builder.stack_size(crate::base::process::thread_stack_bytes());
         let thread =
             builder.spawn(body).map_err(|e| Error::io("spawn thread", Path::new(name), e))?;
         self.threads.lock().push(thread);

@@ -190,12 +190,17 @@ fn forked_child_can_open_a_database_of_its_own() {
         create_two_databases(directory.path());
         // This leaves an idle io_uring instance cached on the thread. The child does not inherit
         // its memory mappings.
-        let db = Db::open(directory.path().join("a/forest"), small_options()).unwrap();
+        let mut db = Db::open(directory.path().join("a/forest"), small_options()).unwrap();
         assert_eq!(db.get(b"owner").unwrap().unwrap(), b"a");
-        in_forked_child(db, |_inherited| {
-            let db = Db::open(directory.path().join("b/forest"), small_options()).unwrap();
-            assert_eq!(db.get(b"owner").unwrap().unwrap(), b"b");
-            db.close().unwrap();
-        });
+        // The parent's sleeping threads collide with the child's only at some addresses.
+        let mut allocations = Vec::new();
+        for round in 0..40 {
+            allocations.push(vec![0_u8; 1000 + 64 * round]);
+            db = in_forked_child(db, |_inherited| {
+                let db = Db::open(directory.path().join("b/forest"), small_options()).unwrap();
+                assert_eq!(db.get(b"owner").unwrap().unwrap(), b"b");
+                db.close().unwrap();
+            });
+        }
     });
 }

@@ -50,6 +50,7 @@ impl Pool {
         for _ in 0..threads_needed.min(THREAD_COUNT_MAX - state.threads.len()) {
             let shared = self.shared.clone();
             let thread = std::thread::Builder::new()
+                .stack_size(crate::base::process::thread_stack_bytes())
                 .name("treering-io".to_owned())
                 .spawn(move || shared.run());
             match thread {

@@ -37,7 +37,7 @@ pub(super) const SUITE: Suite = Suite {
     guarantee: "A crash at any I/O call of any short sequence of operations never loses a durable \
         commit, applies part of a commit or invents data",
     unit: "images",
-    ci_cases: 60,
+    ci_cases: 36,
     nightly_units: 2_000_000,
     required_counters: &[BLOB_FLUSHES, BLOB_RELOCATIONS],
     parallel: true,

@@ -15,11 +15,17 @@ const GROWTH_PERCENT_MAX: u64 = 5;
 /// The minimum number of samples needed to check for growth.
 const SAMPLES_MIN: usize = 20;
 
-/// Returns the number of open file descriptors.
+/// The number of io_uring instances that the main thread may keep for reuse. It creates one for each
+/// queue depth on first use, which can be in any round.
+const CACHED_RINGS_MAX: usize = 4;
+
+/// Returns the number of open file descriptors, other than those of cached io_uring instances.
 pub(super) fn descriptor_count() -> Result<u64, TestFailure> {
     let entries = fs::read_dir("/proc/self/fd").map_err(|error| error.to_string())?;
+    let targets: Vec<_> = entries.flatten().map(|entry| fs::read_link(entry.path())).collect();
+    let rings = targets.iter().flatten().filter(|target| target.ends_with("anon_inode:[io_uring]"));
     // Exclude the descriptor that the directory listing itself uses.
-    Ok(entries.count() as u64 - 1)
+    Ok((targets.len() - rings.count().min(CACHED_RINGS_MAX) - 1) as u64)
 }
 
 /// Samples of the resident set size, in kB.
