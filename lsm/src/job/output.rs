@@ -180,8 +180,8 @@ impl<'a> Output<'a> {
         self.add_pointer(key, tag, pointer, inline)
     }
 
-    /// Appends a pointer whose value stays where it is. `file` describes that one value, and `index`
-    /// is the file's index among the blob files of the job's input.
+    /// Appends a pointer whose value stays where it is. `file` describes that one value, and
+    /// `index` is the file's index among the blob files of the job's input.
     #[inline]
     pub(super) fn add_blob_pointer(
         &mut self,

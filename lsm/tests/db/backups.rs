@@ -292,14 +292,17 @@ fn corrupt_files_are_reported_and_never_restored() {
     for name in data_files(&intact) {
         for corrupt in corruptions {
             let (disk, file) = (intact.after_kill(), backup_path(&name));
+            // An engine that has not seen the copy checks it before sharing it.
             corrupt(&disk, &file);
             let mut backups = open_backups(&disk);
+            backups.create(&source.db).unwrap();
+            backups.verify(2).unwrap();
+
+            corrupt(&disk, &file);
             for result in [backups.verify(1), backups.restore(1, "/restored")] {
                 assert!(matches!(&result, Err(Error::Corruption { path, .. }) if *path == file));
             }
             assert!(disk.list(Path::new("/restored")).unwrap().is_empty());
-            // Follow the advice of the error message.
-            let _may_be_missing = disk.remove(&file);
             backups.create(&source.db).unwrap();
             backups.verify(1).unwrap();
         }

@@ -171,8 +171,8 @@ impl Engine for Treering {
     }
 
     fn written_bytes(&self) -> u64 {
-        // An unsynced WAL overwrites recycled pages that are still dirty, which Linux does not count
-        // again. The peers' WALs are counted in full, so this one must be too.
+        // An unsynced WAL overwrites recycled pages that are still dirty, which Linux does not
+        // count again. The peers' WALs are counted in full, so this one must be too.
         let stats = self.db.stats();
         crate::machine::written_bytes() + if stats.wal_syncs == 0 { stats.wal_bytes } else { 0 }
     }

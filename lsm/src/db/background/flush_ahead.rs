@@ -40,8 +40,8 @@ impl DbInner {
         succeeded
     }
 
-    /// Returns the output that [`DbInner::flush_ahead`] has written for generation `number`, if any.
-    /// Waits if it is still being written.
+    /// Returns the output that [`DbInner::flush_ahead`] has written for generation `number`, if
+    /// any. Waits if it is still being written.
     pub(super) fn take_flushed_ahead(&self, number: u64) -> Result<Option<FlushOutput>> {
         let mut state = self.schedule.state.lock();
         while matches!(state.flush_ahead, FlushAhead::Started(started) if started == number) {

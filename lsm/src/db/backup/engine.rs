@@ -11,6 +11,7 @@ use crate::io::Lock;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -76,6 +77,8 @@ pub struct BackupEngine {
     source: Weak<DbInner>,
     /// The files of the last backup of `source` by name, which need not be hashed again.
     known_files: BTreeMap<String, BackupFile>,
+    /// Set when a copy fails its check, so that the next backup does not trust `known_files`.
+    found_bad_copy: AtomicBool,
 }
 
 impl BackupEngine {
@@ -98,7 +101,8 @@ impl BackupEngine {
         let mut store = Store { disk: Arc::clone(&environment.disk), directory: PathBuf::new() };
         store.directory = absolute_path(&store, directory.as_ref())?;
         store.ids()?;
-        Ok(BackupEngine { store, source: Weak::new(), known_files: BTreeMap::new() })
+        let (known_files, found_bad_copy) = Default::default();
+        Ok(BackupEngine { store, source: Weak::new(), known_files, found_bad_copy })
     }
 
     /// Creates a backup of `db`, with the same contents as a [checkpoint](Db::checkpoint): all
@@ -115,10 +119,12 @@ impl BackupEngine {
     /// are intact.
     ///
     /// # Cost
-    /// One flush. Each file that the directory lacks is copied and verified. The other files are
-    /// read to compute their hashes, unless this `BackupEngine` has already seen them since `db`
-    /// was opened. Reads and writes continue meanwhile, but the database keeps the files that
-    /// compactions replace until the backup ends.
+    /// One flush. Each file that the directory lacks is copied and verified. The other files and
+    /// their copies are read to compare their hashes, and a corrupt copy is replaced. That check is
+    /// skipped for files that this `BackupEngine` has seen since `db` was opened, until
+    /// [`verify`](Self::verify) or [`restore`](Self::restore) finds a corrupt copy. Reads and
+    /// writes continue meanwhile, but the database keeps the files that compactions replace until
+    /// the backup ends.
     pub fn create(&mut self, db: &Db) -> Result<BackupInfo> {
         let db = &db.default_keyspace().handle.inner;
         db.check_writable()?;
@@ -131,7 +137,8 @@ impl BackupEngine {
     }
 
     fn add_backup(&mut self, db: &Arc<DbInner>) -> Result<BackupInfo> {
-        if !Weak::ptr_eq(&self.source, &Arc::downgrade(db)) {
+        let found_bad_copy = std::mem::take(self.found_bad_copy.get_mut());
+        if found_bad_copy || !Weak::ptr_eq(&self.source, &Arc::downgrade(db)) {
             self.source = Arc::downgrade(db);
             self.known_files.clear();
         }
@@ -148,15 +155,18 @@ impl BackupEngine {
                 name,
                 check_open: &|| db.jobs.check_open(),
             };
-            let candidate = match self.known_files.get(name) {
-                Some(file) => Some(file.clone()),
-                None if stored_names.contains(name) => Some(source.identify()?),
+            let reusable = match self.known_files.get(name) {
+                Some(file) => self.store.contains(file)?.then(|| file.clone()),
+                None if stored_names.contains(name) => {
+                    let file = source.identify()?;
+                    self.store.has_intact_copy(&file)?.then_some(file)
+                }
                 None => None,
             };
-            files.push(match candidate {
-                Some(file) if self.store.contains(&file)? => file,
+            files.push(match reusable {
+                Some(file) => file,
                 // Without the check, a corrupt backup could displace the last good one unnoticed.
-                _ => self
+                None => self
                     .store
                     .add_file(&source, |copy| data_file.verify_copy(&self.store.disk, copy))?,
             });
@@ -197,7 +207,7 @@ impl BackupEngine {
     /// - [`Error::NewerFormat`], [`Error::Locked`] or [`Error::Io`].
     pub fn verify(&self, id: u64) -> Result<()> {
         let (catalog, _lock) = self.read_backup(id)?;
-        catalog.files.iter().try_for_each(|file| self.store.read_file(file, None))
+        catalog.files.iter().try_for_each(|file| self.read_copy(file, None))
     }
 
     /// Copies backup `id` to `directory`, which must be missing or empty, and verifies each file on
@@ -223,7 +233,7 @@ impl BackupEngine {
             catalog.files.iter().try_for_each(|file| {
                 let path = directory.join(&file.name);
                 created_paths.push(path.clone());
-                self.store.read_file(file, Some(&path))
+                self.read_copy(file, Some(&path))
             })
         })
     }
@@ -256,6 +266,12 @@ impl BackupEngine {
         ids.iter().try_for_each(|id| self.store.remove_catalog(*id))?;
         self.store.remove_unused_files()?;
         Ok(ids)
+    }
+
+    /// Like [`Store::read_file`], but also makes the next backup check its copies after a failure.
+    fn read_copy(&self, file: &BackupFile, target: Option<&Path>) -> Result<()> {
+        let result = self.store.read_file(file, target);
+        result.inspect_err(|_| self.found_bad_copy.store(true, Ordering::Relaxed))
     }
 
     /// Returns the catalog of backup `id`, and a lock that keeps its files from being deleted.

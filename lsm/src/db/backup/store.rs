@@ -184,6 +184,14 @@ impl Store {
         }
     }
 
+    /// Returns true if the directory has a copy of `file` with the right contents.
+    pub(super) fn has_intact_copy(&self, file: &BackupFile) -> Result<bool> {
+        match self.read_file(file, None) {
+            Err(Error::Corruption { .. }) => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
     /// Copies `source` into the directory and returns its identity. The copy is kept only if
     /// `verify` accepts it.
     pub(super) fn add_file(
@@ -209,8 +217,8 @@ impl Store {
         let path = self.path_of(file);
         let corrupt = |problem: String| {
             let detail = format!(
-                "the backup's copy of {} {problem} (once the copy is deleted, the next backup \
-                 replaces it if the database still has that file)",
+                "the backup's copy of {} {problem} (the next backup replaces the copy if the \
+                 database still has that file)",
                 file.name
             );
             Err(Error::corruption(&path, 0, detail))

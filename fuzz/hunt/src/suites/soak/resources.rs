@@ -15,8 +15,8 @@ const GROWTH_PERCENT_MAX: u64 = 5;
 /// The minimum number of samples needed to check for growth.
 const SAMPLES_MIN: usize = 20;
 
-/// The number of io_uring instances that the main thread may keep for reuse. It creates one for each
-/// queue depth on first use, which can be in any round.
+/// The number of io_uring instances that the main thread may keep for reuse. It creates one for
+/// each queue depth on first use, which can be in any round.
 const CACHED_RINGS_MAX: usize = 4;
 
 /// Returns the number of open file descriptors, other than those of cached io_uring instances.
