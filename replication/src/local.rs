@@ -8,7 +8,7 @@
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, Level, PAGE_BYTES_MAX, Page, ReadEntry,
+    Capabilities, DirectReads, Engine, EngineContext, Level, MessageClassifier, MessageSubject, PAGE_BYTES_MAX, Page, ReadEntry,
     ReadTarget, Request, RequestError, RequestId, Response, Value, WriteReceipt,
 };
 use crate::store::{Change, ColumnFamily, Key, StoreError, StoreRequest, StoreResponse};
@@ -114,6 +114,10 @@ impl Local {
 impl Engine for Local {
     fn capabilities(&self) -> Capabilities {
         Capabilities { scans: true, ..Capabilities::default() }
+    }
+
+    fn message_classifier(&self) -> Option<MessageClassifier> {
+        Some(|_| MessageSubject::Any)
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {

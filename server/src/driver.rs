@@ -4,12 +4,13 @@
 //! returns: requests to the local store, messages to peers, responses to clients and proposals to
 //! the metadata (Raft) log.
 //!
-//! The state machine is guarded by a combining lock. A thread adds its input to an inbox and tries
-//! to take the lock. If it succeeds, it processes the inbox, including the inputs of other threads.
-//! If it fails, it returns at once, because the lock holder rechecks the inbox after unlocking. A
-//! thread that has processed its quota hands the remainder to a dedicated worker thread. Submitting
-//! an input therefore never blocks on the state machine, and a cached read completes on the thread
-//! that received it. A switch to another thread would cost 2 to 9 times as much as the read itself.
+//! The state machine is divided into shards by tablet, and each shard has a combining lock. A
+//! thread adds its input to the shard's inbox and tries to take the lock. If it succeeds, it
+//! processes the inbox, including the inputs of other threads. If it fails, it returns at once,
+//! because the lock holder rechecks the inbox after unlocking. A thread that has processed its
+//! quota hands the remainder to the shard's worker thread. Submitting an input therefore never
+//! blocks on the state machine, and a cached read completes on the thread that received it. A
+//! switch to another thread would cost 2 to 9 times as much as the read itself.
 //!
 //! Connection threads do not wait for the disk:
 //!
@@ -17,11 +18,11 @@
 //!   as a later event.
 //! - Scans run on a dedicated thread.
 //! - Synced writes are applied immediately, and one thread syncs the WAL for all of them.
-//! - While the storage engine throttles writes, only the worker thread runs the state machine.
+//! - While the storage engine throttles writes, only the worker threads run the state machine.
 //!   Writes cannot be deferred instead, because a message that follows a write must not be sent
 //!   before that write is applied.
 //!
-//! When the inbox is full, requests are rejected immediately with a retry delay.
+//! When an inbox is full, requests are rejected immediately with a retry delay.
 //!
 //! A read that the local replica can serve from memory on its own bypasses the state machine; see
 //! [`Driver::read_directly`].
@@ -33,48 +34,38 @@ mod corruption;
 mod direct;
 mod load;
 mod results;
+mod shard;
+mod start;
 mod sync;
 
 pub use direct::{DIRECT_BYTES_MAX, Get};
 
-use crate::admission::{Admission, MemoryPlan};
+use crate::admission::Admission;
 use crate::base::clock::Clock;
-use crate::base::semaphore::Permit;
-use crate::net::links::Links;
-use alarm::Alarm;
+use crate::net::links::Transport;
+use arc_swap::ArcSwap;
 use cluster_time::AtomicClusterTime;
-use combining_lock::CombiningLock;
 use load::LoadMeter;
-use parking_lot::RwLock;
+use parking_lot::Mutex;
 use results::ResultSink;
-use std::collections::{BTreeMap, VecDeque};
+use shard::{Input, ShardRunner};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use tokio::runtime::Handle;
-use treering_lsm::CorruptRange;
-use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{
-    Action, DirectReads, QuorumMode, Request, RequestError, RequestId, Response, Ticket,
-};
-use treering_replication::node::{Event, Node};
-use treering_replication::store::{
-    ColumnFamily, LsmStore, Progress, Span, StoreError, StoreRequest, StoreResponse,
-};
+use treering_replication::engine::{DirectReads, QuorumMode, Request, RequestError, Response, Ticket};
+use treering_replication::node::{Event, Gauges, Node, Routes, combine_gauges};
+use treering_replication::store::{LsmStore, StoreError, StoreResponse};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
 pub use self::ResponseCallback as Reaction;
 
-/// Capacity of the queue of proposals for the metadata log. Further proposals are dropped, and the
-/// state machine repeats them.
-const PROPOSAL_COUNT_MAX: usize = 4096;
-/// New requests and messages are rejected once the inbox holds this many inputs, which is about 100
-/// ms of work.
+/// New requests and messages are rejected once the inbox of their shard holds this many inputs,
+/// which is about 100 ms of work.
 const INBOX_COUNT_MAX: usize = 64 << 10;
 /// Limit on the bytes of peer messages in the inbox. Further messages are dropped, and their
 /// senders retransmit them.
@@ -82,10 +73,9 @@ const RECEIVED_BYTES_MAX: usize = 64 << 20;
 /// The inbox limit for requests while the storage engine throttles writes. Each write may then take
 /// up to 5 ms.
 const THROTTLED_INBOX_COUNT_MAX: usize = 1 << 10;
-/// Maximum number of inputs in one batch. A batch's outputs are sent before the next batch starts.
-const BATCH_COUNT_MAX: usize = 64;
-/// Messages of this size and above count against the memory of a batch.
-const LARGE_MESSAGE_BYTES: usize = 256 << 10;
+/// A thread that finds several shards with this many inputs runs one, and wakes the workers of the
+/// others. Fewer inputs take less time than the wake-up is worth.
+const PARALLEL_COUNT_MIN: usize = 32;
 /// The retry delay sent with an overload rejection.
 const RETRY_AFTER_MS: u32 = 100;
 
@@ -104,211 +94,43 @@ type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
 
 type CompletionCallback = Box<dyn FnOnce(Completion) + Send>;
 
-enum Input {
-    Request(KeyspaceId, Request, QuorumMode, CompletionCallback),
-    Event(Event),
-    Corruption(ColumnFamily, Box<CorruptRange>),
-    /// The memory permit of the preceding event. It is released once that event has been processed.
-    Release(Permit),
-}
+type ScanJob = (ResultSink, Ticket, Box<dyn FnOnce() -> Result<StoreResponse, StoreError> + Send>);
 
-type ScanJob = (Ticket, Box<dyn FnOnce() -> Result<StoreResponse, StoreError> + Send>);
+/// The state that request threads need from the control shard. It is replaced when the epoch (the
+/// version of the cluster metadata) changes.
+#[derive(Default)]
+struct PublishedRoutes {
+    /// The node's epoch, and the epoch that all of its shards had adopted.
+    epochs: (Epoch, Epoch),
+    shards: Arc<Routes>,
+    direct_reads: BTreeMap<KeyspaceId, KeyspaceReads>,
+}
 
 /// Owns a node's replication state machine and connects it to the store, the peer links and the
 /// clock.
 pub struct Driver {
-    node_lock: CombiningLock<DriverState, Input>,
-    /// The direct read handle of each keyspace. Refreshed when the epoch (the version of the
-    /// cluster metadata) changes.
-    direct_reads: RwLock<BTreeMap<KeyspaceId, KeyspaceReads>>,
+    /// The control shard, followed by the tablet shards.
+    shards: Box<[ShardRunner]>,
+    routes: ArcSwap<PublishedRoutes>,
     load: LoadMeter,
     cluster_time: AtomicClusterTime,
     store: Arc<LsmStore>,
-    links: Arc<Links>,
+    transport: Arc<dyn Transport>,
     admission: Arc<Admission>,
-    results: ResultSink,
     clock: Clock,
-    runtime: Handle,
-    sync_queue: mpsc::Sender<Vec<Ticket>>,
+    /// The writes that wait for a sync, with their shard.
+    sync_queue: mpsc::Sender<(usize, Vec<Ticket>)>,
     scan_queue: mpsc::Sender<ScanJob>,
     proposal_queue: tokio::sync::mpsc::Sender<Command>,
-    /// Wakes the state machine when its next timer is due.
-    alarm: Arc<Alarm>,
-    /// Total size of the peer messages in the inbox.
+    /// Total size of the peer messages in the inboxes.
     received_bytes: AtomicUsize,
+    /// Held around store requests while the storage engine throttles writes. It delays each writer
+    /// separately, so parallel shards would multiply the allowed rate.
+    throttle_lock: Mutex<()>,
     is_draining: AtomicBool,
 }
 
-/// The state behind the combining lock: the state machine and its buffered inputs and outputs.
-struct DriverState {
-    node: Node,
-    /// The epoch at which `Driver::direct_reads` was last refreshed.
-    epoch: Epoch,
-    last_request_id: u64,
-    callbacks: IdMap<CompletionCallback>,
-    /// The mode applies to requests only.
-    events: VecDeque<(Event, QuorumMode)>,
-    /// Reusable buffer for the state machine's actions. Empty between steps.
-    actions: Vec<Action>,
-    /// Store requests that have not been started yet, and their IDs in the same order.
-    store_requests: Vec<StoreRequest>,
-    store_tickets: Vec<Ticket>,
-    /// Writes that have been applied but not yet passed to the sync thread.
-    unsynced_tickets: Vec<Ticket>,
-    /// Buffered outputs for peers, clients and the metadata log. Empty between batches.
-    messages: Vec<(NodeId, bytes::Bytes)>,
-    responses: Vec<(CompletionCallback, Completion)>,
-    commands: Vec<Command>,
-    /// Total size of the large messages in `messages`.
-    message_bytes: usize,
-    /// Released at the end of the batch.
-    permits: Vec<Permit>,
-}
-
-impl DriverState {
-    /// Adds an action of the state machine to the matching output buffer.
-    fn buffer_action(&mut self, action: Action, message_bytes_max: usize) {
-        match action {
-            Action::Send { to, message } if message.len() < LARGE_MESSAGE_BYTES => {
-                self.messages.push((to, message));
-            }
-            // One batch can produce more than the links would accept. Drop the excess right away.
-            Action::Send { to, message } => {
-                // Copies of one message for several peers share a buffer, which counts once.
-                let is_shared = self
-                    .messages
-                    .last()
-                    .is_some_and(|previous| previous.1.as_ptr() == message.as_ptr());
-                if is_shared || self.message_bytes < message_bytes_max {
-                    self.message_bytes += if is_shared { 0 } else { message.len() };
-                    self.messages.push((to, message));
-                }
-            }
-            Action::Answer { request: request_id, answer: response } => {
-                if let Some(callback) = self.callbacks.remove(&request_id.0) {
-                    let substitute_count = self.node.substitute_count(request_id);
-                    self.responses.push((callback, Completion { response, substitute_count }));
-                }
-            }
-            Action::Propose(command) => self.commands.push(command),
-            Action::Store { ticket, call: store_request } => {
-                self.store_tickets.push(ticket);
-                self.store_requests.push(store_request);
-            }
-        }
-    }
-}
-
-/// Aborts the process if processing a batch panics. Otherwise the next lock holder would resume
-/// from a half-finished step and submit the same writes to the store again. A restart recovers
-/// correctly.
-struct AbortOnPanic;
-
-impl Drop for AbortOnPanic {
-    fn drop(&mut self) {
-        std::process::abort();
-    }
-}
-
 impl Driver {
-    /// Starts the driver and its background threads. Must be called inside a Tokio runtime.
-    ///
-    /// The returned receiver yields the commands that the state machine proposes for the metadata
-    /// log.
-    pub fn start(
-        node: Node,
-        store: Arc<LsmStore>,
-        links: Arc<Links>,
-        clock: Clock,
-    ) -> std::io::Result<(Arc<Driver>, tokio::sync::mpsc::Receiver<Command>)> {
-        Driver::start_with(node, store, links, Admission::new(MemoryPlan::default(), clock))
-    }
-
-    /// Like [`Driver::start`], within the limits of `admission`.
-    pub(crate) fn start_with(
-        mut node: Node,
-        store: Arc<LsmStore>,
-        links: Arc<Links>,
-        admission: Arc<Admission>,
-    ) -> std::io::Result<(Arc<Driver>, tokio::sync::mpsc::Receiver<Command>)> {
-        let clock = admission.clock;
-        node.limit_request_memory(admission.plan.replication_bytes);
-        let (sync_queue, sync_receiver) = mpsc::channel();
-        let (scan_queue, scan_receiver) = mpsc::channel::<ScanJob>();
-        let (proposal_queue, proposal_receiver) = tokio::sync::mpsc::channel(PROPOSAL_COUNT_MAX);
-        let state = DriverState {
-            node,
-            epoch: Epoch(0),
-            last_request_id: 0,
-            callbacks: IdMap::default(),
-            events: VecDeque::new(),
-            actions: Vec::new(),
-            store_requests: Vec::new(),
-            store_tickets: Vec::new(),
-            unsynced_tickets: Vec::new(),
-            messages: Vec::new(),
-            responses: Vec::new(),
-            commands: Vec::new(),
-            message_bytes: 0,
-            permits: Vec::new(),
-        };
-        let (wake_worker, wakeups) = mpsc::sync_channel(1);
-        let node_lock = CombiningLock::new(state, move || {
-            // If the channel is full, the pending wake-up covers this one too.
-            let _ = wake_worker.try_send(());
-        });
-        let driver = Arc::new_cyclic(|weak_driver| Driver {
-            node_lock,
-            direct_reads: RwLock::default(),
-            load: LoadMeter::new(),
-            cluster_time: AtomicClusterTime::default(),
-            store,
-            links,
-            admission,
-            results: ResultSink::new(Weak::clone(weak_driver)),
-            clock,
-            runtime: Handle::current(),
-            sync_queue,
-            scan_queue,
-            proposal_queue,
-            alarm: Arc::default(),
-            received_bytes: AtomicUsize::new(0),
-            is_draining: AtomicBool::new(false),
-        });
-        // The worker thread of the combining lock.
-        let worker_driver = Arc::downgrade(&driver);
-        std::thread::Builder::new().name("treering-worker".to_owned()).spawn(move || {
-            while let Ok(()) = wakeups.recv() {
-                let Some(driver) = worker_driver.upgrade() else { return };
-                driver.node_lock.process_all(|state, inputs| driver.process_inputs(state, inputs));
-            }
-        })?;
-        let sync_driver = Arc::downgrade(&driver);
-        std::thread::Builder::new().name("treering-sync".to_owned()).spawn(move || {
-            sync::run(&sync_driver, &sync_receiver);
-        })?;
-        let repair_driver = Arc::downgrade(&driver);
-        std::thread::Builder::new().name("treering-repair".to_owned()).spawn(move || {
-            corruption::run(&repair_driver);
-        })?;
-        let (results, runtime) = (driver.results.clone(), driver.runtime.clone());
-        std::thread::Builder::new().name("treering-scan".to_owned()).spawn(move || {
-            while let Ok((ticket, scan)) = scan_receiver.recv() {
-                runtime.block_on(results.await_capacity());
-                results.deliver(ticket, scan());
-            }
-        })?;
-        let (timer_driver, alarm) = (Arc::downgrade(&driver), Arc::clone(&driver.alarm));
-        driver.runtime.spawn(async move {
-            while let Some(driver) = timer_driver.upgrade() {
-                driver.notify(Event::Time);
-                drop(driver);
-                alarm.wait(clock.elapsed()).await;
-            }
-        });
-        Ok((driver, proposal_receiver))
-    }
-
     /// Submits a client request. `callback` is called once, on any thread. It must not block or
     /// submit another request.
     pub fn request(
@@ -355,11 +177,12 @@ impl Driver {
             return false;
         }
         let inbox_count_max = match self.is_write_throttled() {
-            true => THROTTLED_INBOX_COUNT_MAX,
+            true => THROTTLED_INBOX_COUNT_MAX / (self.shards.len() - 1).clamp(1, 4),
             false => INBOX_COUNT_MAX,
         };
+        let shard = self.routes.load().shards.shard_of_request(keyspace, &request);
         let input = Input::Request(keyspace, request, mode, Box::new(callback));
-        match self.node_lock.try_enqueue(inbox_count_max, input) {
+        match self.shards[shard].lock.try_enqueue(inbox_count_max, input) {
             Err(Input::Request(.., callback)) => {
                 self.load.count_rejection();
                 callback(overloaded(RETRY_AFTER_MS));
@@ -384,29 +207,85 @@ impl Driver {
         response.await.unwrap_or(Response::Refused(shutdown_error))
     }
 
-    /// Delivers an event to the state machine.
+    /// Delivers an event to the control shard.
     pub fn notify(&self, event: Event) {
-        self.submit([Input::Event(event)]);
+        if self.admit_event(0, &event) {
+            self.submit(0, [Input::Event(event)]);
+        }
     }
 
     /// Delivers messages from the peer `from`. Drops them if the inbox is full, which the protocols
     /// tolerate.
     pub fn receive(&self, from: NodeId, messages: Vec<bytes::Bytes>) {
-        let waiting_bytes = self.received_bytes.load(Ordering::Relaxed);
-        if self.node_lock.inbox_len() >= INBOX_COUNT_MAX || waiting_bytes >= RECEIVED_BYTES_MAX {
+        if self.received_bytes.load(Ordering::Relaxed) >= RECEIVED_BYTES_MAX {
             return;
         }
-        let bytes = messages.iter().map(bytes::Bytes::len).sum();
-        self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let event = |message| Input::Event(Event::Message { from, message });
-        self.submit(messages.into_iter().map(event));
+        let routes = self.routes.load();
+        let shard_of = |message: bytes::Bytes| (routes.shards.shard_of_message(&message), message);
+        let mut messages: Vec<_> = messages.into_iter().map(shard_of).collect();
+        drop(routes);
+        messages.sort_by_key(|(shard, _)| *shard);
+        for group in messages.chunk_by_mut(|one, next| one.0 == next.0) {
+            let lock = &self.shards[group[0].0].lock;
+            if lock.inbox_len() < INBOX_COUNT_MAX {
+                let bytes = group.iter().map(|(_, message)| message.len()).sum();
+                self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+                let messages = group.iter_mut().map(|(_, message)| std::mem::take(message));
+                lock.enqueue(messages.map(|message| Input::Event(Event::Message { from, message })));
+            }
+        }
+        self.process_inbox();
     }
 
-    /// Calls `inspect` with the state machine between two batches. Blocks until the lock is free.
+    /// Counts an event that is about to enter the inbox of `shard`. Returns false if it is a
+    /// message for which that inbox has no room.
+    fn admit_event(&self, shard: usize, event: &Event) -> bool {
+        let Event::Message { message, .. } = event else { return true };
+        let has_room = self.shards[shard].lock.inbox_len() < INBOX_COUNT_MAX;
+        if has_room {
+            self.received_bytes.fetch_add(message.len(), Ordering::Relaxed);
+        }
+        has_room
+    }
+
+    /// Calls `inspect` with the control shard between two batches. Blocks until its lock is free.
     pub fn inspect<T>(&self, inspect: impl FnOnce(&Node) -> T) -> T {
-        let result = self.node_lock.inspect(|state| inspect(&state.node));
-        self.process_inbox();
+        self.update(|node| inspect(node))
+    }
+
+    /// Like [`Driver::inspect`], with mutable access.
+    pub(crate) fn update<T>(&self, update: impl FnOnce(&mut Node) -> T) -> T {
+        self.with_shard(0, |state| {
+            update(state.shard.node_mut().expect("the first shard is the control shard"))
+        })
+    }
+
+    /// Returns the gauges and counters of each keyspace, over all shards.
+    pub fn gauges(&self) -> Gauges {
+        let of_shard = |index| self.with_shard(index, |state| state.shard.gauges());
+        combine_gauges((0..self.shards.len()).map(of_shard))
+    }
+
+    /// Calls `update` with a shard between two batches. Blocks until its lock is free.
+    fn with_shard<T>(&self, index: usize, update: impl FnOnce(&mut shard::ShardState) -> T) -> T {
+        let result = self.shards[index].lock.update(update);
+        self.process_shard(index);
         result
+    }
+
+    /// Makes the changes of the control shard visible to request threads.
+    fn publish(&self, node: &Node) {
+        let epochs = (node.cluster().epoch(), node.adopted_epoch());
+        if epochs != self.routes.load().epochs {
+            let with_tablets = |(id, reads)| {
+                Some((id, (reads, node.cluster().keyspace(id).ok()?.settings().tablets)))
+            };
+            let direct_reads = node.direct_reads().into_iter().filter_map(with_tablets).collect();
+            let shards = Arc::clone(node.routes());
+            self.routes.store(Arc::new(PublishedRoutes { epochs, shards, direct_reads }));
+        }
+        let peers = node.peers();
+        self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
     }
 
     pub(crate) fn admission(&self) -> &Arc<Admission> {
@@ -425,9 +304,10 @@ impl Driver {
         loop {
             // The order of the checks matters: a request that has left the inbox has either
             // completed or registered its callback.
-            let is_done = self.node_lock.inbox_len() == 0
-                && self.node_lock.inspect(|state| state.callbacks.is_empty());
-            self.process_inbox();
+            let is_done = (0..self.shards.len()).all(|index| {
+                self.shards[index].lock.inbox_len() == 0
+                    && self.with_shard(index, |state| state.callbacks.is_empty())
+            });
             if is_done || self.clock.elapsed() >= deadline {
                 return;
             }
@@ -444,139 +324,32 @@ impl Driver {
         self.store.db().is_slowing_writes()
     }
 
-    fn submit(&self, inputs: impl IntoIterator<Item = Input>) {
-        self.node_lock.enqueue(inputs);
-        self.process_inbox();
+    fn submit(&self, shard: usize, inputs: impl IntoIterator<Item = Input>) {
+        self.shards[shard].lock.enqueue(inputs);
+        self.process_shard(shard);
     }
 
     /// Ensures that the queued inputs get processed. The calling thread processes them, unless
-    /// another thread holds the lock or the storage engine is throttling writes.
+    /// another thread holds a shard's lock, several shards have much to do, or the storage engine
+    /// is throttling writes.
     pub fn process_inbox(&self) {
+        let mut own_shard = None;
+        for (index, shard) in self.shards.iter().enumerate() {
+            match shard.lock.inbox_len() {
+                0 => {}
+                PARALLEL_COUNT_MIN.. if own_shard.is_none() => own_shard = Some(index),
+                PARALLEL_COUNT_MIN.. => shard.lock.hand_off(),
+                _ => self.process_shard(index),
+            }
+        }
+        own_shard.into_iter().for_each(|index| self.process_shard(index));
+    }
+
+    fn process_shard(&self, index: usize) {
+        let lock = &self.shards[index].lock;
         match self.is_write_throttled() {
-            true => self.node_lock.hand_off(),
-            false => self.node_lock.try_process(|state, inputs| self.process_inputs(state, inputs)),
-        }
-    }
-
-    /// Feeds `inputs` to the state machine in batches, and executes the resulting actions.
-    fn process_inputs(&self, state: &mut DriverState, inputs: &mut VecDeque<Input>) {
-        let guard = AbortOnPanic;
-        for input in inputs.drain(..) {
-            let event = match input {
-                Input::Event(event) => {
-                    if let Event::Message { message, .. } = &event {
-                        self.received_bytes.fetch_sub(message.len(), Ordering::Relaxed);
-                    }
-                    (event, QuorumMode::Default)
-                }
-                Input::Corruption(family, range) => {
-                    let end = Some([&range.largest[..], &[0]].concat().into());
-                    let span = Span { start: range.smallest.into(), end };
-                    // The next step delivers these actions.
-                    state.node.report_corruption(
-                        self.clock.now(),
-                        family,
-                        &span,
-                        &mut state.actions,
-                    );
-                    (Event::Time, QuorumMode::Default)
-                }
-                Input::Release(permit) => {
-                    state.permits.push(permit);
-                    continue;
-                }
-                Input::Request(keyspace, request, mode, callback) => {
-                    state.last_request_id += 1;
-                    let id = RequestId(state.last_request_id);
-                    state.callbacks.insert(id.0, callback);
-                    (Event::Request { id, keyspace, request }, mode)
-                }
-            };
-            state.events.push_back(event);
-            if state.events.len() >= BATCH_COUNT_MAX || self.is_write_throttled() {
-                self.run_batch(state);
-            }
-        }
-        self.run_batch(state);
-        let epoch = state.node.cluster().epoch();
-        if epoch != state.epoch {
-            state.epoch = epoch;
-            let with_tablets = |(id, reads)| {
-                Some((id, (reads, state.node.cluster().keyspace(id).ok()?.settings().tablets)))
-            };
-            let direct_reads = state.node.direct_reads().into_iter().filter_map(with_tablets);
-            *self.direct_reads.write() = direct_reads.collect();
-        }
-        let peers = state.node.peers();
-        self.cluster_time.store(peers.cluster_time(), peers.time_uncertainty_ms());
-        self.alarm.set(state.node.next_us());
-        std::mem::forget(guard);
-    }
-
-    /// Steps the state machine until no store request completes synchronously, and then sends the
-    /// outputs.
-    ///
-    /// Every event takes its first step before any takes its second. The same code thus runs many
-    /// times in a row, and the store receives similar requests together.
-    fn run_batch(&self, state: &mut DriverState) {
-        let mut actions = std::mem::take(&mut state.actions);
-        while !state.events.is_empty() {
-            let now = self.clock.now();
-            while let Some((event, mode)) = state.events.pop_front() {
-                state.node.step_in_mode(now, event, mode, &mut actions);
-                actions
-                    .drain(..)
-                    .for_each(|action| state.buffer_action(action, self.admission.plan.link_bytes));
-            }
-            self.start_store_requests(state);
-        }
-        state.actions = actions;
-        self.send_outputs(state);
-    }
-
-    /// Sends the buffered outputs. All store requests that preceded them must have been started.
-    ///
-    /// The first message wakes the link's sender. Messages that follow immediately share its
-    /// packet, whereas later ones would need a packet of their own.
-    fn send_outputs(&self, state: &mut DriverState) {
-        state.message_bytes = 0;
-        state.permits.clear();
-        for (to, message) in state.messages.drain(..) {
-            self.links.send(to, message);
-        }
-        for (callback, response) in state.responses.drain(..) {
-            if matches!(response.response, Response::Refused(RequestError::Overloaded { .. })) {
-                self.load.count_rejection();
-            }
-            callback(response);
-        }
-        for command in state.commands.drain(..) {
-            // If the queue is full, the proposal is dropped. The state machine repeats it for as
-            // long as it is needed.
-            let _ = self.proposal_queue.try_send(command);
-        }
-        if !state.unsynced_tickets.is_empty() {
-            // Sending cannot fail: the sync thread runs until the driver is dropped.
-            let _ = self.sync_queue.send(std::mem::take(&mut state.unsynced_tickets));
-        }
-    }
-
-    /// Starts the buffered store requests. Those that complete immediately become new events.
-    fn start_store_requests(&self, state: &mut DriverState) {
-        let started = self.store.begin_all(&state.store_requests);
-        state.store_requests.clear();
-        for (ticket, progress) in state.store_tickets.drain(..).zip(started) {
-            match progress {
-                Progress::Done(store_response) => {
-                    let event = Event::Stored { ticket, reply: store_response };
-                    state.events.push_back((event, QuorumMode::Default));
-                }
-                Progress::Reading(read) => {
-                    drop(self.runtime.spawn(self.results.clone().read(ticket, read)))
-                }
-                Progress::Scanning(scan) => drop(self.scan_queue.send((ticket, scan))),
-                Progress::Unsynced => state.unsynced_tickets.push(ticket),
-            }
+            true => lock.hand_off(),
+            false => lock.try_process(|state, inputs| self.process_inputs(state, inputs)),
         }
     }
 }

@@ -122,11 +122,10 @@ pub async fn serve_with(
     let discovery =
         PeerDiscovery { meta: meta.clone(), dialer: dialer.clone(), seeds, own: own_address, node };
     let mut threads = Threads::start(settings.threads)?;
-    // Run the peer links on a serving thread. Most outgoing messages result from a request that
-    // arrived there, so sending them does not have to wake another thread.
-    let runtime = threads.runtimes[0].clone();
+    let runtimes = threads.runtimes.clone();
     let admission = Admission::new(MemoryPlan::new(settings.memory), clock);
-    let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtime);
+    let links = Links::new(identity.node, identity.cluster, dialer.clone(), runtimes[0].clone());
+    let links = links.with_runtimes(&runtimes);
     let fence = Arc::clone(meta.fence());
     let links = Arc::new(links.with_plan(&admission.plan).with_stamp(move || fence.stamp()));
     let mut node = Node::new(identity.node, incarnation, |name| match name {
@@ -138,7 +137,7 @@ pub async fn serve_with(
     });
     node.limit_substitute_space(crate::node::substitute_space::limit_bytes(&settings.data)?);
     let store = Arc::new(LsmStore::new(db.clone(), record_options()));
-    let (driver, proposals) = Driver::start_with(node, store, Arc::clone(&links), admission)
+    let (driver, proposals) = Driver::start_with(node, store, links.clone(), admission, &runtimes)
         .map_err(|error| Error::Refused(format!("cannot spawn a thread: {error}")))?;
     let names = Arc::new(KeyspaceNames::new_closed(meta.watch()));
     let (run_state, mut run_state_receiver) = watch::channel(RunState::Serving);

@@ -71,7 +71,7 @@ pub struct PartialSettings {
     /// physical memory or of the cgroup limit, whichever is lower]
     #[arg(long, env = "TREERING_MEMORY", value_name = "SIZE")]
     pub memory: Option<String>,
-    /// Number of threads that serve connections [default: one per CPU core]
+    /// Number of threads that serve connections and tablets [default: one per CPU core]
     #[arg(long, env = "TREERING_THREADS", value_name = "NUMBER")]
     pub threads: Option<usize>,
     /// Certificate of this node (PEM); enables TLS on the client and peer ports. It needs the
@@ -136,7 +136,7 @@ pub struct Settings {
     /// The memory budget of the process, in bytes.
     #[serde(serialize_with = "with_unit")]
     pub memory: u64,
-    /// The number of threads that serve connections.
+    /// The number of threads that serve connections, which is also the number of tablet shards.
     pub threads: usize,
     /// The TLS settings, or `None` for plaintext connections.
     #[serde(flatten)]

@@ -94,7 +94,9 @@ impl MoveThrottle {
     }
 
     fn add_debt(&mut self, now_us: u64, bytes: f64) {
-        (self.debt_bytes, self.updated_us) = (self.debt_at(now_us) + bytes, now_us);
+        self.debt_bytes = self.debt_at(now_us) + bytes;
+        // Another shard may have read the clock later.
+        self.updated_us = self.updated_us.max(now_us);
     }
 
     /// Returns how long the next step of a copy must wait.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit_bytes: usize,
-    /// Atomic only so that a node can move between threads; all access is serialised.
+    /// Shards that charge at the same moment can exceed the limit by one charge each.
     used_bytes: AtomicUsize,
 }
 
@@ -61,19 +61,23 @@ impl Charge {
     /// Grows the charge to `bytes` in total, even past the limit: the memory is already in use.
     pub(crate) fn grow_to(&mut self, bytes: usize) {
         let extra_bytes = self.budget.cap_charge(bytes).saturating_sub(self.bytes);
-        self.budget.used_bytes.store(self.budget.used_bytes() + extra_bytes, Ordering::Relaxed);
-        self.bytes += extra_bytes;
+        if extra_bytes > 0 {
+            self.budget.used_bytes.fetch_add(extra_bytes, Ordering::Relaxed);
+            self.bytes += extra_bytes;
+        }
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.used_bytes.store(self.budget.used_bytes() - self.bytes, Ordering::Relaxed);
+        if self.bytes > 0 {
+            self.budget.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        }
     }
 }
 
-/// The budgets of a node.
-#[derive(Debug)]
+/// The budgets of a node. Clones share them.
+#[derive(Clone, Debug)]
 pub(crate) struct Budgets {
     /// Writes that this node coordinates, until the response is sent and they are stored locally.
     pub(crate) writes: Arc<Budget>,

@@ -56,6 +56,8 @@ bugs! {
         "a read responds before its read repair has completed";
     SwitchNotFenced = "switch-not-fenced":
         "a tablet move finishes before the old replicas have stopped serving reads";
+    RequestOnWrongShard = "request-on-wrong-shard":
+        "one shard of a node coordinates the requests for the tablets of all shards";
     DuplicateCoordinated = "duplicate-coordinated":
         "a forwarded write that is delivered twice is coordinated twice";
     ReadDuringRebuild = "read-during-rebuild":

@@ -3,8 +3,8 @@
 //! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
 //! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
 
-use super::{RequestError, Response, Write};
-use crate::balance::{KeyspaceTraffic, MoveThrottle, Traffic};
+use super::{RequestError, Response, ShardPosition, SharedState, Write, shard_of_tablet};
+use crate::balance::{KeyspaceTraffic, Traffic};
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
 use crate::base::coding::put_varint;
@@ -126,6 +126,18 @@ impl Identity {
         Some(Dot { incarnation, counter: self.counter })
     }
 
+    /// Returns the counter of the last dot.
+    #[inline]
+    pub(crate) fn counter(&self) -> u64 {
+        self.counter
+    }
+
+    /// Makes all further dots of this incarnation follow `counter`.
+    #[inline]
+    pub(crate) fn skip_to(&mut self, counter: u64) {
+        self.counter = self.counter.max(counter);
+    }
+
     /// Returns the last dot assigned in this incarnation, with counter 0 if there is none yet.
     /// Returns `None` between incarnations.
     pub fn last_dot(&self) -> Option<Dot> {
@@ -160,32 +172,6 @@ impl Timers {
     }
 }
 
-/// The state of sloppy quorums that all keyspaces of a node share.
-#[derive(Debug)]
-pub(crate) struct SloppyState {
-    /// All nodes understand sloppy quorums.
-    pub(crate) is_allowed: bool,
-    /// The size of the records that this node holds as a substitute, and its limit.
-    pub(crate) held_bytes: u64,
-    pub(crate) held_bytes_max: u64,
-    /// The responses of the current step that counted substitutes, and how many.
-    pub(crate) substitute_counts: Vec<(RequestId, u8)>,
-}
-
-impl Default for SloppyState {
-    fn default() -> SloppyState {
-        let substitute_counts = Vec::new();
-        SloppyState { is_allowed: false, held_bytes: 0, held_bytes_max: 4 << 30, substitute_counts }
-    }
-}
-
-/// The load measurements and limits that all keyspaces of a node share.
-#[derive(Debug, Default)]
-pub(crate) struct LocalLoad {
-    pub(crate) traffic: Traffic,
-    pub(crate) moves: MoveThrottle,
-}
-
 /// The environment of one step of an engine: the node's state, and methods that queue [`Action`]s.
 #[derive(Debug)]
 pub struct EngineContext<'a> {
@@ -211,10 +197,15 @@ pub struct EngineContext<'a> {
     /// The newest epoch with a migration in progress that was synced to disk, or whose sync failed
     /// because the disk was full.
     pub(crate) synced_epoch: Epoch,
+    /// All nodes understand sloppy quorums.
+    pub(crate) allows_sloppy_quorums: bool,
+    pub(crate) shard: ShardPosition,
+    pub(crate) shared: &'a SharedState,
     pub(crate) timers: &'a mut Timers,
     pub(crate) budgets: &'a Budgets,
-    pub(crate) sloppy: &'a mut SloppyState,
-    pub(crate) load: &'a mut LocalLoad,
+    pub(crate) substitute_counts: &'a mut Vec<(RequestId, u8)>,
+    pub(crate) traffic: &'a mut Traffic,
+    pub(crate) passed_on: &'a mut Vec<(usize, NodeId, Bytes)>,
     pub(crate) arena: &'a mut BytesArena,
     pub(crate) actions: &'a mut Vec<Action>,
 }
@@ -225,11 +216,47 @@ impl<'a> EngineContext<'a> {
         self.keyspace
     }
 
+    /// Returns whether this engine is responsible for `tablet` on this node. That is always so
+    /// unless it has a [`message_classifier`](super::Engine::message_classifier).
+    #[inline]
+    pub fn owns(&self, tablet: TabletId) -> bool {
+        self.shard.owns(self.id, tablet)
+    }
+
+    /// Returns the number of engines that divide the keyspace on this node. Each should take that
+    /// fraction of any per-node limit.
+    pub fn engine_count(&self) -> usize {
+        match self.shard.index {
+            0 => 1,
+            _ => self.shard.count.min(self.keyspace.settings().tablets.count() as usize),
+        }
+    }
+
+    /// Returns the number from which this engine should count the ids of its requests. It differs
+    /// between shards and between processes, so that a response identifies its requester.
+    pub fn first_id(&self) -> u64 {
+        self.shard.first_id(self.identity.process())
+    }
+
+    /// Delivers `message` to the shard that owns `tablet`, as if `from` had sent it in `epoch`.
+    pub(crate) fn pass_on(
+        &mut self,
+        tablet: TabletId,
+        (from, epoch): (NodeId, Epoch),
+        message: &[u8],
+    ) {
+        let mut bytes = Vec::with_capacity(message.len() + 16);
+        put_envelope(&mut bytes, epoch, self.id);
+        bytes.extend_from_slice(message);
+        let shard = shard_of_tablet(self.id, tablet, self.shard.count);
+        self.passed_on.push((shard, from, bytes.into()));
+    }
+
     /// Returns the recorder for the requests that this node serves as a replica. Load balancing
     /// and autoscaling use these counts.
     #[inline]
     pub fn traffic(&mut self) -> KeyspaceTraffic<'_> {
-        self.load.traffic.keyspace(self.id, self.keyspace.settings().tablets)
+        self.traffic.keyspace(self.id, self.keyspace.settings().tablets)
     }
 
     /// Counts a read of `keys`, or a scan, that the store has answered with `response`.
@@ -376,7 +403,7 @@ impl<'a> EngineContext<'a> {
         substitute_count: u8,
     ) {
         if substitute_count > 0 {
-            self.sloppy.substitute_counts.push((request, substitute_count));
+            self.substitute_counts.push((request, substitute_count));
         }
         self.respond(request, response);
     }
@@ -392,9 +419,10 @@ impl<'a> EngineContext<'a> {
     /// periodically, because proposals can be lost. Otherwise the migrations never finish, and the
     /// old replicas cannot be drained.
     pub fn accept_tablets(&mut self) {
-        let (keyspace, node) = (self.id, self.node);
-        let incoming =
-            self.keyspace().tablets().filter(|(_, state)| state.copying().any(|new| new == node));
+        let (keyspace, node, shard) = (self.id, self.node, self.shard);
+        let incoming = self.keyspace().tablets().filter(|(tablet, state)| {
+            state.copying().any(|new| new == node) && shard.owns(keyspace, *tablet)
+        });
         let accepted = incoming.map(|(tablet, state)| {
             let since = state.members().since;
             Action::Propose(Command::Copied { keyspace, tablet, node, since })

@@ -30,6 +30,8 @@
 mod context;
 mod request;
 mod response;
+mod sharding;
+mod shared;
 
 pub use context::{Action, EngineContext, Identity, Now, RequestId, Ticket, Timers};
 pub use request::{
@@ -37,8 +39,11 @@ pub use request::{
     VALUE_BYTES_MAX, WRITE_BYTES_MAX, Write,
 };
 pub use response::{Page, ReadEntry, RequestError, Response, Value, WriteReceipt};
+pub use sharding::{MessageClassifier, MessageSubject, SHARD_COUNT_MAX};
 
-pub(crate) use context::{LocalLoad, SloppyState, put_envelope};
+pub(crate) use context::put_envelope;
+pub(crate) use sharding::{ShardPosition, shard_of_id, shard_of_tablet};
+pub(crate) use shared::SharedState;
 
 use crate::base::ids::{Epoch, NodeId};
 use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
@@ -96,6 +101,15 @@ pub trait DirectReads: std::fmt::Debug + Send + Sync {
 pub trait Engine: std::fmt::Debug {
     /// Returns the optional features that the engine supports.
     fn capabilities(&self) -> Capabilities;
+
+    /// Returns a classifier for this engine's messages if a keyspace can be divided by tablet. The
+    /// default is `None`, and the keyspace then has one engine on each node.
+    ///
+    /// Otherwise each [`Shard`](crate::node::Shard) that owns tablets of the keyspace creates an
+    /// engine, which must work only on the tablets that [`EngineContext::owns`].
+    fn message_classifier(&self) -> Option<MessageClassifier> {
+        None
+    }
 
     /// Starts the engine. Called once, before it receives any event.
     fn start(&mut self, cx: &mut EngineContext<'_>);

@@ -69,6 +69,11 @@ impl CounterHistory {
         }
     }
 
+    /// Returns the latest dot of each node.
+    pub(crate) fn last_dots(&self) -> impl Iterator<Item = Dot> {
+        self.by_node.values().filter_map(|samples| Some(samples.back()?.1))
+    }
+
     /// Returns a watermark of the writes that certainly had their dots before the client started a
     /// request with the reported age `age_us`.
     pub fn assigned_before(&self, now_us: u64, age_us: u64) -> Watermark {

@@ -45,10 +45,10 @@ impl Node {
 
     fn send_heartbeat(&self, now: Now, to: NodeId, flags: u8, actions: &mut Vec<Action>) {
         let heartbeat = Heartbeat {
-            birth: self.identity.process(),
+            birth: self.host.identity.process(),
             wall_ms: now.wall_ms(),
             steady_us: now.steady_us,
-            named: self.identity.last_dot(),
+            named: self.host.identity.last_dot(),
         };
         let load = self.loads.get(self.id).filter(|_| self.peers.answers_probes(to));
         let mut message = self.encode_control(&match load {
@@ -110,6 +110,9 @@ impl Node {
         if heartbeat.birth < known_process || !self.has_started() {
             return;
         }
+        if heartbeat.birth > known_process || !self.peers.is_reachable(from, now.steady_us) {
+            self.request_view();
+        }
         self.peers.record_heartbeat_with_trailer(from, now.steady_us, heartbeat, trailer);
         let flags = flags_of(trailer);
         self.features.record(from, flags);
@@ -122,7 +125,7 @@ impl Node {
         }
         // `named` is the last dot (write id) that the sender has assigned.
         if let Some(dot) = heartbeat.named.filter(|dot| dot.incarnation.node == from) {
-            self.counter_history.record(now.steady_us, dot);
+            self.host.counter_history.record(now.steady_us, dot);
         }
         if let Some(gossip) = &mut self.gossip
             && (heartbeat.birth > known_process || !gossip.is_up(from))
@@ -146,11 +149,13 @@ impl Node {
         self.set_timer(now.steady_us + HEARTBEAT_US, HEARTBEAT_TOKEN);
         self.peers.tick(now.steady_us);
         self.peers.check_clock(now.steady_us, now.wall_ms());
-        self.counter_history.tick(now.steady_us);
+        self.host.counter_history.tick(now.steady_us);
         // A dot with counter 0 still covers all earlier incarnations.
-        if let Some(dot) = self.identity.last_dot() {
-            self.counter_history.record(now.steady_us, dot);
+        if let Some(dot) = self.host.identity.last_dot() {
+            self.host.counter_history.record(now.steady_us, dot);
         }
+        self.request_view();
+        self.request_probes();
         for node in self.peers.start_probes(self.id, now.steady_us) {
             let is_unanswered = !self.peers.is_reachable(node, now.steady_us);
             let flags = IS_PROBE | (u8::from(is_unanswered) * IS_UNANSWERED);
@@ -177,7 +182,6 @@ impl Node {
             let request = StoreRequest::Write { changes: vec![change], is_synced: true };
             self.request_store(FEATURES_TOKEN, request, actions);
         }
-        self.sloppy.is_allowed = self.features.is_enabled;
     }
 
     pub(super) fn apply_gossip_actions(

@@ -16,38 +16,50 @@
 //! - **Failure detection and load reports**, with gossip and probes.
 //! - **Capabilities.** The node rejects requests that the keyspace's engine does not support.
 //!
+//! To use several threads, a driver divides the node with [`Node::into_shards`].
+//!
 //! Every message starts with an envelope. Keyspace 0 marks a control message between nodes.
 //!
 //! ```text
 //! epoch varint | keyspace varint | message
 //! ```
 
+mod board;
 mod control;
 mod features;
+mod host;
 mod journal;
 mod lagging_peers;
 mod persistence;
 mod requests;
+mod routes;
+mod shard;
+mod shard_control;
 mod state_transfer;
 mod tablet_load;
+mod tablet_shard;
 
-use crate::base::arena::BytesArena;
+pub use host::Gauges;
+pub use routes::Routes;
+pub use shard::{Shard, combine_gauges};
+
 use crate::base::budget::Budgets;
-use crate::base::coding::take_varint;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{
-    Action, DirectReads, Engine, EngineContext, Identity, LocalLoad, Now, QuorumMode, Request,
-    RequestId, SloppyState, Ticket, Timers,
+    Action, DirectReads, Engine, Now, QuorumMode, Request, RequestError, RequestId, Response, Ticket,
 };
-use crate::membership::{CounterHistory, Gossip, GossipTimer, Loads, NodeLoad, Peers};
+use crate::membership::{Gossip, GossipTimer, Loads, NodeLoad, Peers};
 use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use control::Control;
 use features::Features;
+use host::{EngineHost, NodeState};
 use journal::Journal;
 use lagging_peers::LaggingPeers;
 use persistence::PendingSave;
+use routes::split_envelope;
+use shard_control::ShardControl;
 use state_transfer::DeltaLog;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -120,20 +132,21 @@ pub struct Node {
     id: NodeId,
     seed: u64,
     engine_factory: EngineFactory,
-    identity: Identity,
+    /// The engines that are not divided between tablet shards.
+    host: EngineHost,
+    routes: Arc<Routes>,
+    /// Set if the node has tablet shards.
+    shards: Option<ShardControl>,
     /// The latest incarnation number.
     incarnation_number: u64,
     cluster: Cluster,
     /// The state that the engines were last notified of.
     announced_cluster: Cluster,
     journal: Journal,
-    engines: BTreeMap<KeyspaceId, Box<dyn Engine + Send>>,
     peers: Peers,
-    counter_history: CounterHistory,
     gossip: Option<Gossip>,
     gossip_timers: BTreeMap<u64, GossipTimer>,
     last_gossip_timer: u64,
-    timers: Timers,
     /// Messages from newer epochs, held until this node learns their epoch.
     deferred_messages: VecDeque<(NodeId, Bytes)>,
     /// The state loaded from the store, then the newest state received, held until the first
@@ -141,6 +154,8 @@ pub struct Node {
     startup_states: [Option<Cluster>; 2],
     /// Dropped keyspaces whose data has not been deleted from the store yet.
     dropped_keyspaces: Vec<KeyspaceId>,
+    /// The epoch in which this node last found a keyspace dropped.
+    drop_epoch: Epoch,
     /// The write of the cluster state that is in flight, if any.
     pending_save: Option<PendingSave>,
     /// Whether the cluster state must be saved again after that write.
@@ -155,18 +170,14 @@ pub struct Node {
     loads: Loads,
     is_loaded: bool,
     is_starting_incarnation: bool,
-    arena: BytesArena,
-    budgets: Budgets,
     features: Features,
-    sloppy: SloppyState,
-    local_load: LocalLoad,
 }
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let epoch = self.cluster.epoch();
         let mut node = f.debug_struct("Node");
-        node.field("id", &self.id).field("epoch", &epoch).field("engines", &self.engines);
+        node.field("id", &self.id).field("epoch", &epoch).field("engines", &self.host.engines);
         node.finish_non_exhaustive()
     }
 }
@@ -175,27 +186,27 @@ impl Node {
     /// Creates the node for a newly started process. The first step begins loading its state from
     /// the store. `seed` seeds the random choice of gossip targets.
     pub fn new(id: NodeId, seed: u64, engine_factory: EngineFactory) -> Node {
-        let mut timers = Timers::default();
-        timers.set(0, Ticket { keyspace: None, token: LOAD_TOKEN });
+        let mut host = EngineHost::default();
+        host.timers.set(0, Ticket { keyspace: None, token: LOAD_TOKEN });
         Node {
             id,
             seed,
             engine_factory,
-            identity: Identity::default(),
+            host,
+            routes: Arc::default(),
+            shards: None,
             incarnation_number: 0,
             cluster: Cluster::default(),
             announced_cluster: Cluster::default(),
             journal: Journal::default(),
-            engines: BTreeMap::new(),
             peers: Peers::default(),
-            counter_history: CounterHistory::default(),
             gossip: None,
             gossip_timers: BTreeMap::new(),
             last_gossip_timer: 0,
-            timers,
             deferred_messages: VecDeque::new(),
             startup_states: [None, None],
             dropped_keyspaces: Vec::new(),
+            drop_epoch: Epoch(0),
             pending_save: None,
             is_unsaved: false,
             saved_epoch: Epoch(0),
@@ -205,42 +216,37 @@ impl Node {
             loads: Loads::default(),
             is_loaded: false,
             is_starting_incarnation: false,
-            arena: BytesArena::default(),
-            budgets: Budgets::default(),
             features: Features::default(),
-            sloppy: SloppyState::default(),
-            local_load: LocalLoad::default(),
         }
     }
 
     /// Limits the memory of the requests that this node coordinates to about `bytes`. Requests
     /// beyond the limit fail with [`Overloaded`](crate::engine::RequestError::Overloaded). By
-    /// default there is no limit.
+    /// default there is no limit. Call this before [`Node::into_shards`].
     pub fn limit_request_memory(&mut self, bytes: usize) {
-        self.budgets = Budgets::new(bytes);
+        self.host.budgets = Budgets::new(bytes);
     }
 
     /// Limits the total size of the records that this node holds as a substitute for other nodes.
     /// Beyond it, the node refuses to substitute. The default is 4 GiB.
     pub fn limit_substitute_space(&mut self, bytes: u64) {
-        self.sloppy.held_bytes_max = bytes;
+        self.host.shared.limit_substitute_space(bytes);
     }
 
     /// Returns the size of the records that this node holds as a substitute, and its limit.
     pub fn substitute_space(&self) -> (u64, u64) {
-        (self.sloppy.held_bytes, self.sloppy.held_bytes_max)
+        self.host.shared.substitute_space()
     }
 
     /// Returns whether all nodes have reported that they understand sloppy quorums.
     pub fn allows_sloppy_quorums(&self) -> bool {
-        self.sloppy.is_allowed
+        self.features.is_enabled
     }
 
     /// Returns how many of the nodes that a response counts were substitutes. The response must
     /// come from the latest step.
     pub fn substitute_count(&self, request: RequestId) -> u8 {
-        let mut counts = self.sloppy.substitute_counts.iter();
-        counts.find(|(id, _)| *id == request).map_or(0, |(_, count)| *count)
+        self.host.substitute_count(request)
     }
 
     /// Returns the node's id.
@@ -260,7 +266,7 @@ impl Node {
 
     /// Returns whether the node and the engines of all its keyspaces have loaded their state.
     pub fn is_ready(&self) -> bool {
-        self.has_started() && self.engines.values().all(|engine| engine.has_started())
+        self.has_started() && self.host.engines.values().all(|engine| engine.has_started()) && self.are_shards_ready()
     }
 
     /// Returns the nodes that are down: gossip does not consider them alive, and this node's own
@@ -275,7 +281,7 @@ impl Node {
 
     /// Sets this node's load, which gossip spreads to the other nodes.
     pub fn report_load(&mut self, load: NodeLoad) {
-        self.loads.record_own(self.id, self.identity.process(), load);
+        self.loads.record_own(self.id, self.host.identity.process(), load);
     }
 
     /// Returns the latest load that `node` has reported, or `None` if none has arrived. The report
@@ -285,29 +291,26 @@ impl Node {
     }
 
     /// Returns the read fast path of each keyspace that has one. The result changes only when the
-    /// cluster state does.
+    /// cluster state or [`Node::adopted_epoch`] does.
     pub fn direct_reads(&self) -> BTreeMap<KeyspaceId, Arc<dyn DirectReads>> {
-        let reads = self.engines.iter().map(|(id, engine)| Some((*id, engine.direct_reads()?)));
-        reads.flatten().collect()
+        self.host.direct_reads().into_iter().chain(self.sharded_reads()).collect()
     }
 
     /// Returns the monotonic time of the next timer. The driver must call `step` with
     /// [`Event::Time`] at that time or soon after.
     pub fn next_us(&self) -> Option<u64> {
-        self.timers.next_us()
+        self.host.timers.next_us()
     }
 
-    /// Returns the gauges and counters of each keyspace, for status output and metrics.
+    /// Returns the gauges and counters of each keyspace, for status output and metrics. They
+    /// exclude those of tablet shards.
     pub fn gauges(&self) -> Vec<(KeyspaceId, Vec<(&'static str, u64)>)> {
-        self.engines
-            .iter()
-            .map(|(id, engine)| (*id, [engine.gauges(), engine.counters()].concat()))
-            .collect()
+        self.host.gauges()
     }
 
     /// Returns the names in [`Node::gauges`] that are monotonic counters.
     pub fn counter_names(&self) -> Vec<&'static str> {
-        self.engines.values().flat_map(|engine| engine.counters()).map(|(name, _)| name).collect()
+        self.host.engines.values().flat_map(|engine| engine.counters()).map(|(name, _)| name).collect()
     }
 
     /// Processes an event and any expired timers. Returns the actions that the driver must perform,
@@ -332,34 +335,48 @@ impl Node {
         mode: QuorumMode,
         actions: &mut Vec<Action>,
     ) {
-        self.sloppy.substitute_counts.clear();
+        self.host.substitute_counts.clear();
+        self.follow_shards(actions);
+        let counter = self.shards.as_ref().map(|it| it.board.load_counter(&mut self.host.identity));
         match event {
+            // The driver's routes were older than the keyspace.
+            Event::Request { id, keyspace, .. } if self.routes.keyspaces.contains_key(&keyspace) => {
+                let answer = Response::Refused(RequestError::Overloaded { retry_after_ms: 1 });
+                actions.push(Action::Answer { request: id, answer });
+            }
             Event::Request { id, keyspace, request } => {
-                self.request(now, id, keyspace, request, mode, actions);
+                let (host, node) = self.engines(now);
+                host.request(node, (id, keyspace), request, mode, actions);
             }
             Event::Message { from, message } => self.receive(now, from, message, actions),
             Event::Stored { ticket: Ticket { keyspace: None, token }, reply } => {
                 self.on_store_response(now, token, reply, actions);
             }
             Event::Stored { ticket: Ticket { keyspace: Some(id), token }, reply } => {
-                self.with_engine(now, id, actions, |engine, cx| engine.stored(cx, token, reply));
+                let (host, node) = self.engines(now);
+                host.with_engine(node, id, actions, |engine, cx| engine.stored(cx, token, reply));
             }
             Event::Cluster(cluster) => self.adopt(now, cluster, actions),
             Event::Time => {}
         }
-        while let Some(ticket) = self.timers.take_due(now.steady_us) {
+        while let Some(ticket) = self.host.timers.take_due(now.steady_us) {
             match ticket.keyspace {
-                Some(id) => self.with_engine(now, id, actions, |engine, cx| {
-                    engine.wake(cx, ticket.token);
-                }),
+                Some(id) => {
+                    let (host, node) = self.engines(now);
+                    host.with_engine(node, id, actions, |engine, cx| engine.wake(cx, ticket.token));
+                }
                 None => self.wake(now, ticket.token, actions),
             }
         }
-        if self.is_loaded && !self.is_starting_incarnation && self.identity.incarnation().is_none()
+        if self.is_loaded && !self.is_starting_incarnation && self.host.identity.incarnation().is_none()
         {
             // An engine has ended the current incarnation.
             self.start_incarnation(now, actions);
         }
+        if let Some((shards, counter)) = self.shards.as_ref().zip(counter) {
+            shards.board.store_counter(&self.host.identity, counter);
+        }
+        self.publish_view();
     }
 
     /// Reports that the store cannot read the keys in `span`. The node deletes them if it can copy
@@ -371,69 +388,34 @@ impl Node {
         span: &Span,
         actions: &mut Vec<Action>,
     ) {
-        if let ColumnFamily::Records(id) | ColumnFamily::Sums(id) | ColumnFamily::Graves(id) =
-            family
-        {
-            self.with_engine(now, id, actions, |engine, cx| {
-                engine.corruption_found(cx, family, span)
-            });
-        }
+        let (host, node) = self.engines(now);
+        host.report_corruption(node, family, span, actions);
     }
 
     fn has_started(&self) -> bool {
-        self.identity.process() != 0
+        self.host.identity.process() != 0
     }
 
-    /// Runs `step` on the engine of keyspace `id`, if there is one.
-    fn with_engine(
-        &mut self,
-        now: Now,
-        id: KeyspaceId,
-        actions: &mut Vec<Action>,
-        step: impl FnOnce(&mut dyn Engine, &mut EngineContext<'_>),
-    ) {
-        let Some(engine) = self.engines.get_mut(&id) else { return };
-        let keyspace =
-            self.cluster.keyspace(id).expect("an engine is removed together with its keyspace");
-        let mut cx = EngineContext {
+    /// Returns the engines of the control shard, and the state that they can read.
+    fn engines(&mut self, now: Now) -> (&mut EngineHost, NodeState<'_>) {
+        let state = NodeState {
             now,
-            node: self.id,
-            id,
+            id: self.id,
             cluster: &self.cluster,
             peers: &self.peers,
-            identity: &mut self.identity,
-            moments: &mut self.counter_history,
-            keyspace,
             saved_epoch: self.saved_epoch,
             synced_epoch: self.synced_epoch,
-            timers: &mut self.timers,
-            budgets: &self.budgets,
-            sloppy: &mut self.sloppy,
-            load: &mut self.local_load,
-            arena: &mut self.arena,
-            actions,
+            allows_sloppy_quorums: self.features.is_enabled,
         };
-        let action_count = cx.actions.len();
-        step(&mut **engine, &mut cx);
-        for action in &actions[action_count..] {
-            if let Action::Send { to, .. } = action {
-                self.peers.request_probe(*to);
-            }
-        }
+        (&mut self.host, state)
     }
 
-    fn receive(&mut self, now: Now, from: NodeId, mut message: Bytes, actions: &mut Vec<Action>) {
-        let mut rest = &message[..];
-        let header = take_varint(&mut rest).zip(take_varint(&mut rest));
+    fn receive(&mut self, now: Now, from: NodeId, message: Bytes, actions: &mut Vec<Action>) {
         // An invalid envelope means that the message was corrupted in transit. Drop it, because no
         // caller could act on an error.
-        let Some((epoch, keyspace)) = header else { return };
-        let (epoch, Ok(keyspace)) = (Epoch(epoch), u32::try_from(keyspace).map(KeyspaceId)) else {
-            return;
-        };
-        let envelope_bytes = message.len() - rest.len();
+        let Some((epoch, keyspace, body)) = split_envelope(&message) else { return };
         if keyspace == KeyspaceId(0) {
-            return self.receive_control(now, from, epoch, &message[envelope_bytes..], actions);
+            return self.receive_control(now, from, epoch, &body, actions);
         }
         if epoch > self.cluster.epoch() {
             let deferred_bytes: usize =
@@ -446,9 +428,12 @@ impl Node {
             return self.send_control(from, &Control::Behind, actions);
         }
         self.update_lagging_peer(now, from, epoch, actions);
-        message.advance(envelope_bytes);
-        self.with_engine(now, keyspace, actions, |engine, cx| {
-            engine.receive(cx, from, epoch, message);
+        if let shard @ 1.. = self.routes.shard_of_body(keyspace, &body) {
+            return self.host.passed_on.push((shard, from, message));
+        }
+        let (host, node) = self.engines(now);
+        host.with_engine(node, keyspace, actions, |engine, cx| {
+            engine.receive(cx, from, epoch, body);
         });
     }
 
@@ -463,21 +448,26 @@ impl Node {
             }
             return;
         }
-        if cluster.epoch() <= self.cluster.epoch() {
-            if cluster.epoch() == self.cluster.epoch() {
-                // Within an epoch, only migration progress changes, which affects no read or write.
-                self.cluster = cluster;
-            }
+        if cluster.epoch() < self.cluster.epoch() {
+            return;
+        }
+        let is_new_epoch = cluster.epoch() > self.cluster.epoch();
+        if let Some(shards) = &mut self.shards {
+            (shards.cluster, shards.is_view_due) = (None, true);
+            shards.wakes_shards |= is_new_epoch;
+        }
+        if !is_new_epoch {
+            // Within an epoch, only migration progress changes, which affects no read or write.
+            self.cluster = cluster;
             return;
         }
         let dropped = self.cluster.keyspaces().map(|(id, _)| id);
-        let dropped: Vec<KeyspaceId> =
-            dropped.filter(|id| cluster.keyspace(*id).is_err()).collect();
-        for id in dropped {
-            self.with_engine(now, id, actions, |engine, cx| engine.dropped(cx));
-            self.engines.remove(&id);
+        for id in dropped.filter(|id| cluster.keyspace(*id).is_err()) {
             self.dropped_keyspaces.push(id);
+            self.drop_epoch = cluster.epoch();
         }
+        let (host, node) = self.engines(now);
+        host.stop_dropped(node, &cluster, actions);
         self.cluster = cluster;
         self.save(actions);
         let is_member = |node| self.cluster.node(node).is_some();
@@ -490,38 +480,40 @@ impl Node {
             self.peers.expect(node.id, now.steady_us);
         }
         self.update_features(actions);
-        self.start_new_engines(now, actions);
-        let ids: Vec<KeyspaceId> = self.engines.keys().copied().collect();
         let previous = std::mem::replace(&mut self.announced_cluster, self.cluster.clone());
         self.deltas.push(&previous, &self.cluster);
-        let has_same_nodes = previous.nodes == self.cluster.nodes;
-        for id in ids {
-            let is_unchanged = has_same_nodes && self.cluster.has_same_keyspace(&previous, id);
-            self.with_engine(now, id, actions, |engine, cx| match is_unchanged {
-                true => engine.other_keyspace_changed(cx),
-                false => engine.cluster_changed(cx),
-            });
-        }
+        let new_engines = self.update_routes();
+        let (host, node) = self.engines(now);
+        host.announce(node, &previous, new_engines, actions);
         for (from, message) in std::mem::take(&mut self.deferred_messages) {
             self.receive(now, from, message, actions);
         }
     }
 
-    /// Creates and starts an engine for each keyspace that has none.
-    fn start_new_engines(&mut self, now: Now, actions: &mut Vec<Action>) {
-        let new_engines = self.cluster.keyspaces().filter(|(id, _)| !self.engines.contains_key(id));
-        let new_engines = new_engines.filter_map(|(id, keyspace)| {
-            Some((id, (self.engine_factory)(&keyspace.settings().engine)?))
-        });
-        let new_engines: Vec<(KeyspaceId, Box<dyn Engine + Send>)> = new_engines.collect();
-        for (id, engine) in new_engines {
-            self.engines.insert(id, engine);
-            self.with_engine(now, id, actions, |engine, cx| engine.start(cx));
+    /// Updates the routes for a new epoch. Returns an engine for each new keyspace that the tablet
+    /// shards do not take.
+    fn update_routes(&mut self) -> Vec<(KeyspaceId, Box<dyn Engine + Send>)> {
+        let (routes, mut engines) = (Arc::make_mut(&mut self.routes), Vec::new());
+        routes.epoch = self.cluster.epoch();
+        routes.keyspaces.retain(|id, _| self.cluster.keyspace(*id).is_ok());
+        for (id, keyspace) in self.cluster.keyspaces() {
+            if !self.host.engines.contains_key(&id)
+                && !routes.keyspaces.contains_key(&id)
+                && let Some(engine) = (self.engine_factory)(&keyspace.settings().engine)
+            {
+                match engine.message_classifier().filter(|_| routes.shard_count > 0) {
+                    Some(classify) => {
+                        routes.keyspaces.insert(id, (keyspace.settings().tablets, classify));
+                    }
+                    None => engines.push((id, engine)),
+                }
+            }
         }
+        engines
     }
 
     fn set_timer(&mut self, deadline_us: u64, token: u64) {
-        self.timers.set(deadline_us, Ticket { keyspace: None, token });
+        self.host.timers.set(deadline_us, Ticket { keyspace: None, token });
     }
 
     fn wake(&mut self, now: Now, token: u64, actions: &mut Vec<Action>) {

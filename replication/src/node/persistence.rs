@@ -38,7 +38,8 @@ impl Node {
     /// a crash before that write, the node loads the old state and repeats the deletion.
     pub(super) fn save(&mut self, actions: &mut Vec<Action>) {
         self.is_unsaved = true;
-        if self.pending_save.is_some() {
+        // A shard that has not stopped its engine could write after the deletion.
+        if self.pending_save.is_some() || self.adopted_epoch() < self.drop_epoch {
             return;
         }
         self.is_unsaved = false;
@@ -74,15 +75,21 @@ impl Node {
 
     /// Reports the adopted epoch if a migration is waiting for it.
     ///
-    /// The epoch must be synced first. Otherwise this node could restart with an older epoch and
-    /// serve reads of a tablet whose writes now go elsewhere.
+    /// The epoch must be synced first, and every shard must have adopted it. Otherwise this node
+    /// could serve reads of a tablet whose writes now go elsewhere.
     pub(super) fn report_epoch(&mut self, actions: &mut Vec<Action>) {
-        if self.is_adoption_awaited(self.synced_epoch) {
-            actions.push(Action::Propose(Command::Adopted {
-                node: self.id,
-                epoch: self.synced_epoch,
-            }));
+        let epoch = self.synced_epoch.min(self.adopted_epoch());
+        if self.is_adoption_awaited(epoch) {
+            actions.push(Action::Propose(Command::Adopted { node: self.id, epoch }));
         }
+    }
+
+    /// Continues the work that has waited for the tablet shards to adopt an epoch.
+    pub(super) fn on_epoch_adopted(&mut self, actions: &mut Vec<Action>) {
+        if self.is_unsaved && !self.dropped_keyspaces.is_empty() {
+            self.save(actions);
+        }
+        self.report_epoch(actions);
     }
 
     pub(super) fn request_store(
@@ -119,8 +126,11 @@ impl Node {
             (LOAD_TOKEN, _) => self.set_timer(now.steady_us + HEARTBEAT_US, LOAD_TOKEN),
             (INCARNATION_TOKEN, Ok(_)) => {
                 let incarnation = Incarnation { node: self.id, birth: self.incarnation_number };
-                self.identity.begin(incarnation);
+                self.host.identity.begin(incarnation);
                 self.is_starting_incarnation = false;
+                if let Some(shards) = &mut self.shards {
+                    shards.begin_incarnation(incarnation);
+                }
                 if self.gossip.is_none() {
                     self.gossip = Some(Gossip::new(incarnation, self.seed));
                     self.set_timer(now.steady_us, HEARTBEAT_TOKEN);
@@ -138,6 +148,7 @@ impl Node {
                 else {
                     return;
                 };
+                self.request_view();
                 // Do not wait for a full disk: it gains space only when tablets migrate away, which
                 // needs this report.
                 if is_synced && matches!(response, Ok(_) | Err(StoreError::NoSpace)) {

@@ -1,17 +1,16 @@
 //! Validates client requests, and passes them to the engine of their keyspace.
 
-use super::Node;
+use super::host::{EngineHost, NodeState};
 use crate::base::ids::KeyspaceId;
 use crate::engine::{
-    Action, Level, Now, QuorumMode, Read, Request, RequestError, RequestId, Write,
+    Action, Level, QuorumMode, Read, Request, RequestError, RequestId, Write,
 };
 
-impl Node {
+impl EngineHost {
     pub(super) fn request(
         &mut self,
-        now: Now,
-        id: RequestId,
-        keyspace: KeyspaceId,
+        node: NodeState<'_>,
+        (id, keyspace): (RequestId, KeyspaceId),
         mut request: Request,
         mode: QuorumMode,
         actions: &mut Vec<Action>,
@@ -22,7 +21,7 @@ impl Node {
         };
         // Only the first incarnation is required here. Later ones affect only the assignment of
         // dots, so the node keeps serving between them.
-        if !self.has_started() {
+        if self.identity.process() == 0 {
             return reject(RequestError::Overloaded { retry_after_ms: 50 });
         }
         if let Err(error) = request.check() {
@@ -34,7 +33,7 @@ impl Node {
             ));
         }
         let Some(engine) = self.engines.get(&keyspace) else {
-            let detail = match self.cluster.keyspace(keyspace) {
+            let detail = match node.cluster.keyspace(keyspace) {
                 Ok(state) => format!(
                     "the keyspace uses the replication engine {:?}, which this node does not have",
                     state.settings().engine
@@ -64,7 +63,7 @@ impl Node {
             _ => None,
         };
         if let Some(missing_feature) = missing_feature {
-            let settings = self.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
+            let settings = node.cluster.keyspace(keyspace).map(|keyspace| keyspace.settings());
             let name = settings.map_or("", |settings| &settings.engine);
             let detail = format!(
                 "the replication engine {name:?} of this keyspace does not support \
@@ -72,13 +71,13 @@ impl Node {
             );
             return reject(RequestError::invalid(detail));
         }
-        let retry_ms = self.cluster.keyspace(keyspace).map_or(0, |it| it.settings().retry_ms);
+        let retry_ms = node.cluster.keyspace(keyspace).map_or(0, |it| it.settings().retry_ms);
         let (Request::Write(Write { timeout_ms, .. }) | Request::Read(Read { timeout_ms, .. })) =
             &mut request;
         // The protocol assumes that no message of a request is in flight for longer than
         // `retry_ms`.
         *timeout_ms = (*timeout_ms).min(retry_ms);
-        self.with_engine(now, keyspace, actions, |engine, cx| {
+        self.with_engine(node, keyspace, actions, |engine, cx| {
             engine.request_in_mode(cx, id, request, mode)
         });
     }

@@ -35,7 +35,7 @@ impl Io {
     /// ranges do not overlap because incarnation numbers are seconds apart unless the process was
     /// short-lived. The restart tests check this; the simulator would need many hundreds of runs.
     pub(crate) fn start(&mut self, cx: &EngineContext<'_>) {
-        self.last_id = cx.identity.process() << 24;
+        self.last_id = cx.first_id();
     }
 
     pub(crate) fn next_id(&mut self) -> u64 {

@@ -20,7 +20,7 @@ pub(crate) fn is_sloppy(
     let (Request::Write(Write { level, .. }) | Request::Read(Read { level, .. })) = request;
     let obstacle = if *level == Level::Linearizable {
         Some("a sloppy quorum cannot be LINEARIZABLE; use another level, or a strict quorum")
-    } else if !cx.sloppy.is_allowed {
+    } else if !cx.allows_sloppy_quorums {
         Some("sloppy quorums are unavailable until every node has run a version later than 0.1.0")
     } else {
         None

@@ -33,10 +33,10 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-const POSTCARD: u8 = 1;
-const REPLICATE: u8 = 2;
-const REPLICATED: u8 = 3;
-const REPLICATE_IF: u8 = 4;
+pub(super) const POSTCARD: u8 = 1;
+pub(super) const REPLICATE: u8 = 2;
+pub(super) const REPLICATED: u8 = 3;
+pub(super) const REPLICATE_IF: u8 = 4;
 
 const IS_SYNCED: u8 = 1;
 const HAS_WATERMARK: u8 = 2;
@@ -338,13 +338,17 @@ fn take_records(message: &Bytes, rest: &mut &[u8]) -> Option<Records> {
     Some(records)
 }
 
+/// Reads the id, the flags and the encoded watermark of a `Replicate` or `ReplicateIf`.
+pub(super) fn take_header<'a>(rest: &mut &'a [u8]) -> Option<(u64, u8, Option<&'a [u8]>)> {
+    let (id, flags) = (take_varint(rest)?, take_u8(rest)?);
+    let watermark = if flags & HAS_WATERMARK == 0 { None } else { Some(take_bytes(rest)?) };
+    Some((id, flags, watermark))
+}
+
 fn take_replicate(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let rest = &mut rest;
-    let (id, flags) = (take_varint(rest)?, take_u8(rest)?);
-    let watermark = match flags & HAS_WATERMARK {
-        0 => None,
-        _ => Some(Watermark::decode(take_bytes(rest)?).ok()?),
-    };
+    let (id, flags, watermark) = take_header(rest)?;
+    let watermark = watermark.map(Watermark::decode).transpose().ok()?;
     let records = take_records(message, rest)?;
     let is_valid = rest.is_empty() && flags <= IS_SYNCED | HAS_WATERMARK | IS_BLIND;
     let (is_synced, is_blind) = (flags & IS_SYNCED != 0, flags & IS_BLIND != 0);

@@ -7,6 +7,9 @@
 //! repair and anti-entropy rounds. `docs/consistency.md` states the guarantees of each level, and
 //! `docs/internals/replication.md` describes the protocol.
 //!
+//! A node has one engine for each shard that owns tablets of the keyspace. The engines of a node
+//! never share a key, so each works on its own tablets as if the others did not exist.
+//!
 //! The engine consists of parts that own their state and return outcomes. [`Quorum`] only routes
 //! events to the parts, and outcomes between them.
 //!
@@ -36,6 +39,7 @@ mod repair;
 mod replica;
 mod router;
 mod startup;
+mod subject;
 mod substitute;
 mod system_keys;
 mod timing;

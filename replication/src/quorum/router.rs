@@ -3,7 +3,7 @@
 use super::coordinator::{Ack, Coordinator, ForwardedWrite, MissedWrite, Origin};
 use super::io::{Io, StoreCalls, StoreResult};
 use super::level;
-use super::limits::{BACKLOG_COUNT_MAX, OVERLOADED, REQUEST_COUNT_MAX};
+use super::limits::{OVERLOADED, REQUEST_COUNT_MAX, backlog_count_max};
 use super::message::Message;
 use super::metrics;
 use super::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester, RoundReport};
@@ -19,7 +19,7 @@ use super::transfer::{Copies, Handoffs};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, QuorumMode, Request, RequestId,
+    Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, QuorumMode, Request, RequestId,
 };
 use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
 use crate::version::{Actor, Watermark};
@@ -293,7 +293,7 @@ impl Quorum {
             }
             (owner, JobResult::Executed { status, records }) => match owner {
                 JobOwner::Peer(sender) => {
-                    incoming::acknowledge(cx, replica, sender, status, &records)
+                    incoming::acknowledge(cx, replica, (job.id, sender), status, &records)
                 }
                 JobOwner::ReadRepair(id) => {
                     coordinator.on_read_repaired(cx, io, replica, id, cx.node, status)
@@ -469,6 +469,10 @@ impl Engine for Quorum {
         Capabilities { siblings: true, linearizable: true, datacenters: true, scans: true }
     }
 
+    fn message_classifier(&self) -> Option<MessageClassifier> {
+        Some(super::subject::classify)
+    }
+
     fn start(&mut self, cx: &mut EngineContext<'_>) {
         self.io.start(cx);
         self.replica.start(cx);
@@ -507,7 +511,7 @@ impl Engine for Quorum {
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // Undecodable messages are corrupt or from a newer version. The sender will time out.
         let Ok(message) = Message::decode(&message) else { return };
-        let should_shed = message.is_request() && self.backlog_count() >= BACKLOG_COUNT_MAX;
+        let should_shed = message.is_request() && self.backlog_count() >= backlog_count_max(cx.engine_count());
         if self.startup.is_done() && !should_shed {
             self.on_message(cx, from, epoch, message);
         }
@@ -599,7 +603,7 @@ impl Engine for Quorum {
     fn dropped(&mut self, cx: &mut EngineContext<'_>) {
         self.replica.tablets.close_direct_reads();
         self.coordinator.on_keyspace_dropped(cx);
-        cx.sloppy.held_bytes -= self.replica.held.bytes();
+        cx.shared.resize_held(self.replica.held.bytes(), 0);
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

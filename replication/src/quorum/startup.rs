@@ -98,10 +98,11 @@ impl Startup {
             return None;
         };
         let last_key = entries.last().map(|(key, _)| key);
+        let own_tablet = |key: &[u8]| system_keys::tablet_of(key).filter(|it| cx.owns(*it));
         let (loaded, remaining_span) = match section {
             Section::Watermarks => {
                 let watermarks = entries.iter().filter_map(|(key, value)| {
-                    Some((system_keys::tablet_of(key)?, Watermark::decode(value).ok()?))
+                    Some((own_tablet(key)?, Watermark::decode(value).ok()?))
                 });
                 let remaining_span = last_key.map(|key| system_keys::watermarks(cx.id).after(key));
                 (Some(LoadedState::Watermarks(watermarks.collect())), remaining_span)
@@ -114,12 +115,12 @@ impl Startup {
                 (node.map(LoadedState::HintedNode), remaining_span)
             }
             Section::RebuildMarkers => {
-                let tablets = entries.iter().filter_map(|(key, _)| system_keys::tablet_of(key));
+                let tablets = entries.iter().filter_map(|(key, _)| own_tablet(key));
                 (Some(LoadedState::Rebuilds(tablets.collect())), None)
             }
             Section::HeldTablets => {
                 let tablets = entries.iter().filter_map(|(key, value)| {
-                    Some((system_keys::tablet_of(key)?, HeldTablet::decode(value)))
+                    Some((own_tablet(key)?, HeldTablet::decode(value)))
                 });
                 let remaining_span =
                     last_key.map(|key| system_keys::held_tablets(cx.id).after(key));

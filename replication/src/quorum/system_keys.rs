@@ -84,6 +84,12 @@ pub(crate) fn hints_for(keyspace: KeyspaceId, node: NodeId) -> Span {
     Span::prefix(&hint_prefix(keyspace, Some(node)))
 }
 
+/// Returns the span of the hints for `node` in the tablets from `first` on.
+pub(crate) fn hints_from(keyspace: KeyspaceId, node: NodeId, first: TabletId) -> Span {
+    let all = hints_for(keyspace, node);
+    Span { start: [&all.start[..], &first.0.to_be_bytes()].concat().into(), ..all }
+}
+
 pub(crate) fn hint(
     keyspace: KeyspaceId,
     node: NodeId,

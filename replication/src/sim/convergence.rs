@@ -17,7 +17,7 @@ impl Simulation<'_> {
     /// Returns why the cluster has not converged yet, or `None` if it has.
     pub(super) fn unconverged_reason(&self) -> Option<String> {
         for (id, machine) in &self.machines {
-            let epoch = machine.node.as_ref().map(|node| node.cluster().epoch());
+            let epoch = machine.node.as_ref().map(|node| node.epoch());
             if epoch != Some(self.cluster.epoch()) {
                 return Some(format!(
                     "{id} is at epoch {epoch:?}, expected {}",

@@ -29,6 +29,7 @@ mod key_log;
 mod memory;
 mod mini_cluster;
 mod network;
+mod process;
 mod run;
 mod sloppy;
 mod targeted_faults;

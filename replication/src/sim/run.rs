@@ -5,6 +5,7 @@ use super::corruption::CorruptRecords;
 use super::faults::Fault;
 use super::history::{Operation, WorkloadKind, WriteId};
 use super::network::{Network, NetworkConditions};
+use super::process::Process;
 use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
 use super::{SimRandom, Stores, check, heads};
 use crate::balance::MoveLimit;
@@ -12,7 +13,7 @@ use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Settings};
-use crate::engine::{Action, Now, QuorumMode, RequestId, Ticket};
+use crate::engine::{Action, Now, QuorumMode, RequestId};
 use crate::node::{Event, Node};
 use crate::placement::ReplicationFactor;
 use crate::store::{Store, StoreError, StoreRequest, StoreResponse, matches_hashes};
@@ -135,8 +136,9 @@ pub struct Report {
 pub(super) enum SimEvent {
     /// A message arrives: (sender, receiver, payload).
     Deliver(NodeId, NodeId, Bytes),
-    /// A store request completes: (node, process number, request id, response).
-    StoreResponse(NodeId, u64, Ticket, Result<StoreResponse, StoreError>),
+    /// A shard receives a store response, or an event from another shard: (node, process number,
+    /// shard, event).
+    Internal(NodeId, u64, usize, Event),
     /// A node's timer expires: (node, process number).
     Wake(NodeId, u64),
     /// The client with this index starts its next operation.
@@ -160,7 +162,7 @@ pub(super) enum SimEvent {
 
 /// A simulated host. `node` and `store` are `None` while its process is down.
 pub(super) struct Machine {
-    pub(super) node: Option<Node>,
+    pub(super) node: Option<Process>,
     pub(super) store: Option<Box<dyn Store>>,
     pub(super) corrupt_records: CorruptRecords,
     /// Incremented on every start and crash, so that events for an earlier process are dropped.
@@ -386,13 +388,13 @@ impl<'a> Simulation<'a> {
         self.now_us = at_us;
         match event {
             SimEvent::Deliver(from, to, message) => self.step(to, Event::Message { from, message }),
-            SimEvent::StoreResponse(node, process_number, ticket, reply) => {
+            SimEvent::Internal(node, process_number, shard, event) => {
                 if self
                     .machines
                     .get(&node)
                     .is_some_and(|machine| machine.process_number == process_number)
                 {
-                    self.step(node, Event::Stored { ticket, reply });
+                    self.step_shard(node, Some(shard), event, QuorumMode::Default);
                 }
             }
             SimEvent::Wake(node, process_number) => {
@@ -400,7 +402,9 @@ impl<'a> Simulation<'a> {
                     self.machines.get_mut(&node).filter(|it| it.process_number == process_number);
                 if let Some(machine) = machine {
                     machine.wake_us = u64::MAX;
-                    self.step(node, Event::Time);
+                    let timer = machine.node.as_ref().and_then(Process::next_timer);
+                    let shard = timer.map(|(_, shard)| shard);
+                    self.step_shard(node, shard, Event::Time, QuorumMode::Default);
                 }
             }
             SimEvent::StartOperation(client) => self.start_operation(client),
@@ -428,41 +432,53 @@ impl<'a> Simulation<'a> {
     }
 
     pub(super) fn step_in_mode(&mut self, id: NodeId, event: Event, mode: QuorumMode) {
+        self.step_shard(id, None, event, mode);
+    }
+
+    /// Steps `shard`, or the shard that the node's routes select.
+    fn step_shard(&mut self, id: NodeId, shard: Option<usize>, event: Event, mode: QuorumMode) {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         if machine.paused_until_us > self.now_us {
             let delay_us = machine.paused_until_us - self.now_us;
             let process_number = machine.process_number;
-            let deferred_event = match event {
-                Event::Message { from, message } => SimEvent::Deliver(from, id, message),
-                Event::Stored { ticket, reply } => {
-                    SimEvent::StoreResponse(id, process_number, ticket, reply)
-                }
-                Event::Time => SimEvent::Wake(id, process_number),
-                Event::Cluster(cluster) => SimEvent::Announce(id, Box::new(cluster)),
-                Event::Request { .. } => return,
+            let deferred_event = match (event, shard) {
+                (event, Some(shard)) => SimEvent::Internal(id, process_number, shard, event),
+                (Event::Time, None) => SimEvent::Wake(id, process_number),
+                (Event::Message { from, message }, None) => SimEvent::Deliver(from, id, message),
+                (Event::Cluster(cluster), None) => SimEvent::Announce(id, Box::new(cluster)),
+                (Event::Request { .. } | Event::Stored { .. }, None) => return,
             };
             return self.schedule(delay_us, deferred_event);
         }
-        let Some(node) = &mut machine.node else { return };
+        let Some(process) = &mut machine.node else { return };
         let wall_ms = wall_ms(self.now_us).saturating_add_signed(machine.wall_offset_ms);
         let offset_us = machine.monotonic_offset_us;
         let wall_us = wall_ms * 1000 + self.now_us % 1000;
         let now = Now { steady_us: self.now_us + offset_us, wall_us };
-        let mut actions = Vec::new();
-        node.step_in_mode(now, event, mode, &mut actions);
+        let (mut actions, mut transfers) = (Vec::new(), Vec::new());
+        let index = shard.unwrap_or_else(|| process.shard_of(&event));
+        let shard = &mut process.shards[index];
+        shard.step(now, event, mode, &mut actions);
+        shard.take_transfers(&mut transfers);
         for action in &actions {
             if let Action::Answer { request, .. } = action {
-                self.substituted_count += u64::from(node.substitute_count(*request) > 0);
+                self.substituted_count += u64::from(shard.substitute_count(*request) > 0);
             }
         }
-        let next_us = node.next_us().map(|next_us| next_us.saturating_sub(offset_us));
+        let next_us = process.next_timer().map(|(next_us, _)| next_us.saturating_sub(offset_us));
         let process_number = machine.process_number;
         if let Some(next_us) = next_us.filter(|next_us| *next_us < machine.wake_us) {
             machine.wake_us = next_us;
             self.schedule(next_us.saturating_sub(self.now_us), SimEvent::Wake(id, process_number));
         }
         for action in actions {
-            self.execute_action(id, process_number, action);
+            self.execute_action((id, process_number, index), action);
+        }
+        for (to, event) in transfers {
+            // The thread of the other shard may be busy.
+            let is_busy = self.is_fault_phase && self.random.per_mille(50);
+            let delay_us = self.random.below(if is_busy { 50_000 } else { 50 });
+            self.schedule(delay_us, SimEvent::Internal(id, process_number, to, event));
         }
     }
 
@@ -471,7 +487,7 @@ impl<'a> Simulation<'a> {
         wall_ms(self.now_us)
     }
 
-    fn execute_action(&mut self, id: NodeId, process_number: u64, action: Action) {
+    fn execute_action(&mut self, (id, process_number, shard): (NodeId, u64, usize), action: Action) {
         self.update_trace(id, &action);
         match action {
             Action::Send { to, message } => {
@@ -516,7 +532,8 @@ impl<'a> Simulation<'a> {
                 };
                 heads::cut_short(self.plan.seed, ticket.token, &call, &mut reply);
                 let delay_us = self.random.below(if is_slow { 400_000 } else { latency_max_us });
-                self.schedule(delay_us, SimEvent::StoreResponse(id, process_number, ticket, reply));
+                let event = Event::Stored { ticket, reply };
+                self.schedule(delay_us, SimEvent::Internal(id, process_number, shard, event));
             }
             Action::Answer { request, answer: response } => self.on_response(request, response),
             Action::Propose(command) => {
@@ -622,7 +639,7 @@ impl<'a> Simulation<'a> {
             // Slow enough that copies and exchanges have to wait.
             node.limit_moves(MoveLimit::Work(2 << 20));
         }
-        machine.node = Some(node);
+        machine.node = Some(Process::new(node, self.plan.seed, machine.process_number));
         let cluster = Box::new(self.cluster.clone());
         self.step(id, Event::Time);
         self.schedule(20_000, SimEvent::Announce(id, cluster));

@@ -78,7 +78,7 @@ impl Simulation<'_> {
         // check only operations that began after all nodes reached the current epoch.
         let epoch = self.cluster.epoch();
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
-        let mut epochs = nodes.map(|node| node.cluster().epoch());
+        let mut epochs = nodes.map(|node| node.epoch());
         self.agreed_epoch = match self.agreed_epoch {
             _ if epochs.any(|node_epoch| node_epoch != epoch) => None,
             Some((since, at_us)) if since == epoch => Some((since, at_us)),

@@ -19,12 +19,12 @@ pub struct Incarnation {
     pub birth: u64,
 }
 
-/// The globally unique id of a write, assigned by the replica that coordinates it.
+/// The id of a write, assigned by the replica that coordinates it. It is unique within its tablet.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct Dot {
     /// The coordinator's incarnation.
     pub incarnation: Incarnation,
-    /// The sequence number of the write within the incarnation, across all keys. Starts at 1.
+    /// The sequence number of the write within the incarnation, across all keys. It is at least 1.
     pub counter: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Causality tracking: decides whether one value of a key replaces another or is concurrent with
 //! it.
 //!
-//! Every write gets a globally unique id, its [`Dot`]. Each key stores a [`Record`], which holds
+//! Every write gets a unique id, its [`Dot`]. Each key stores a [`Record`], which holds
 //! the values that have not been replaced (*siblings*) and a [`VersionVector`] of the dots it has
 //! seen. Two records can be merged without coordination: if one record has seen a value's dot but
 //! no longer holds the value, then the value was replaced.

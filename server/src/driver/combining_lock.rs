@@ -21,6 +21,7 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The number of inputs that a combiner processes before it hands off to the worker. They take a
 /// fraction of a millisecond.
@@ -29,6 +30,8 @@ pub(super) const COMBINE_COUNT_MAX: usize = 256;
 /// A state `S` with an inbox of inputs `I`, which are processed by the thread that holds the lock.
 pub(super) struct CombiningLock<S, I> {
     inbox: Mutex<VecDeque<I>>,
+    /// The length of the inbox. It changes only under the inbox's mutex.
+    inbox_len: AtomicUsize,
     /// The state, and a buffer for the batch being processed. The buffer is empty between batches.
     state: Mutex<(S, VecDeque<I>)>,
     wake_worker: Box<dyn Fn() + Send + Sync>,
@@ -42,13 +45,15 @@ impl<S, I> CombiningLock<S, I> {
         wake_worker: impl Fn() + Send + Sync + 'static,
     ) -> CombiningLock<S, I> {
         let (inbox, state) = (Mutex::default(), Mutex::new((state, VecDeque::new())));
-        CombiningLock { inbox, state, wake_worker: Box::new(wake_worker) }
+        CombiningLock { inbox, inbox_len: AtomicUsize::new(0), state, wake_worker: Box::new(wake_worker) }
     }
 
     /// Adds inputs to the inbox. The caller must then call `try_process`, `hand_off` or
     /// `process_all`.
     pub(super) fn enqueue(&self, inputs: impl IntoIterator<Item = I>) {
-        self.inbox.lock().extend(inputs);
+        let mut inbox = self.inbox.lock();
+        inbox.extend(inputs);
+        self.inbox_len.store(inbox.len(), Ordering::Release);
     }
 
     /// Like `enqueue`, but returns the input as an error if the inbox already holds `count_max`
@@ -59,12 +64,14 @@ impl<S, I> CombiningLock<S, I> {
             return Err(input);
         }
         inbox.push_back(input);
+        self.inbox_len.store(inbox.len(), Ordering::Release);
         Ok(())
     }
 
-    /// Returns the number of inputs in the inbox.
+    /// Returns the number of inputs in the inbox, without taking a lock. It includes the calling
+    /// thread's own inputs until a lock holder has taken them.
     pub(super) fn inbox_len(&self) -> usize {
-        self.inbox.lock().len()
+        self.inbox_len.load(Ordering::Acquire)
     }
 
     /// Processes up to [`COMBINE_COUNT_MAX`] inputs and hands the remainder to the worker. Does
@@ -83,15 +90,10 @@ impl<S, I> CombiningLock<S, I> {
         self.process_up_to(usize::MAX, process);
     }
 
-    /// Calls `inspect` with the state between two batches, blocking until the lock is free.
+    /// Calls `update` with the state between two batches, blocking until the lock is free.
     ///
     /// Other threads may fail to take the lock meanwhile, so the caller must then call
     /// `try_process`, `hand_off` or `process_all`.
-    pub(super) fn inspect<T>(&self, inspect: impl FnOnce(&S) -> T) -> T {
-        inspect(&self.state.lock().0)
-    }
-
-    /// Like [`CombiningLock::inspect`], with mutable access.
     pub(super) fn update<T>(&self, update: impl FnOnce(&mut S) -> T) -> T {
         update(&mut self.state.lock().0)
     }
@@ -104,7 +106,7 @@ impl<S, I> CombiningLock<S, I> {
                 quota -= inputs.len();
                 process(state, inputs);
                 debug_assert!(inputs.is_empty());
-                // Yield the lock, or a thread blocked in `inspect` would starve under load.
+                // Yield the lock, or a thread blocked in `update` would starve under load.
                 MutexGuard::bump(&mut guard);
             }
             drop(guard);
@@ -124,6 +126,7 @@ impl<S, I> CombiningLock<S, I> {
             true => std::mem::swap(&mut *inbox, inputs),
             false => inputs.extend(inbox.drain(..count_max)),
         }
+        self.inbox_len.store(inbox.len(), Ordering::Release);
         !inputs.is_empty()
     }
 }
@@ -171,7 +174,7 @@ mod tests {
                             let count = if round % 8 == 0 { COMBINE_COUNT_MAX + 1 } else { 1 };
                             lock.enqueue(std::iter::repeat_n((), count));
                             if round % 16 == 0 {
-                                lock.inspect(|_| ());
+                                lock.update(|_| ());
                             }
                             match round % 3 {
                                 0 => lock.hand_off(),
@@ -190,7 +193,7 @@ mod tests {
             sender.lock().take();
             worker.join().unwrap();
         });
-        let [by_combiners, by_worker] = lock.inspect(|processed| *processed);
+        let [by_combiners, by_worker] = lock.update(|processed| *processed);
         let burst_count = ROUND_COUNT.div_ceil(8);
         let enqueued_count =
             THREAD_COUNT * (ROUND_COUNT - burst_count + burst_count * (COMBINE_COUNT_MAX + 1));
@@ -212,7 +215,7 @@ mod tests {
             lock.enqueue(inputs.drain(..));
         };
         lock.try_process(&mut process);
-        assert_eq!(lock.inspect(|processed| *processed), COMBINE_COUNT_MAX);
+        assert_eq!(lock.update(|processed| *processed), COMBINE_COUNT_MAX);
         assert_eq!(wakeups.try_recv(), Ok(()), "the worker was not woken");
         assert_eq!(lock.try_enqueue(3 * COMBINE_COUNT_MAX, ()), Err(()));
         assert_eq!(lock.try_enqueue(3 * COMBINE_COUNT_MAX + 1, ()), Ok(()));

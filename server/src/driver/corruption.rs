@@ -4,7 +4,8 @@
 //! thread has the state machine drop and rebuild every tablet in the block's key range, and then
 //! compacts the block away.
 
-use super::{Driver, Input};
+use super::Driver;
+use super::shard::Input;
 use std::sync::Weak;
 use std::time::Duration;
 use treering_replication::store::ColumnFamily;
@@ -29,7 +30,9 @@ pub(super) fn run(driver: &Weak<Driver>) {
                     );
                 }
             } else if !range.is_deleted {
-                driver.submit([Input::Corruption(family, Box::new(range))]);
+                for shard in 0..driver.shards.len() {
+                    driver.submit(shard, [Input::Corruption(family, Box::new(range.clone()))]);
+                }
             } else if let Err(error) = driver.store.discard(family, &range) {
                 tracing::warn!(%error, "cannot remove a corrupt block yet; retrying");
                 pause = RETRY_INTERVAL;

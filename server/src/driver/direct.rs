@@ -1,7 +1,7 @@
 //! Direct reads: the fast path for point reads that the local replica can serve from memory on its
 //! own.
 //!
-//! Direct reads bypass the state machine and its lock. They run in batches on the thread that
+//! Direct reads bypass the state machine and its locks. They run in batches on the thread that
 //! received them, concurrently with other threads.
 
 use super::Driver;
@@ -39,9 +39,8 @@ impl Driver {
         gets: impl ExactSizeIterator<Item = Get<'a>>,
         mut on_result: impl FnMut(usize, &RecordView<'_>),
     ) {
-        let Some((direct_reads, tablets)) = self.direct_reads.read().get(&keyspace).cloned() else {
-            return;
-        };
+        let routes = self.routes.load();
+        let Some((direct_reads, tablets)) = routes.direct_reads.get(&keyspace) else { return };
         let mut key_buffer = Vec::with_capacity(ESTIMATED_KEY_BYTES * gets.len());
         let mut started_reads = Vec::with_capacity(gets.len());
         for (index, Get { key, sort, level }) in gets.enumerate() {
@@ -61,7 +60,7 @@ impl Driver {
         let keys: Vec<&[u8]> =
             started_reads.iter().map(|(key, ..)| &key_buffer[key.clone()]).collect();
         let mut traffic = self.load.direct_reads();
-        let mut traffic = traffic.keyspace(keyspace, tablets);
+        let mut traffic = traffic.keyspace(keyspace, *tablets);
         self.store.visit_cached(ColumnFamily::Records(keyspace), &keys, |position, record| {
             let (_, index, level, token) = started_reads[position];
             if record.is_none_or(|record| record.len() <= DIRECT_BYTES_MAX)

@@ -5,7 +5,6 @@ use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use treering_replication::balance::{Rates, Traffic};
-use treering_replication::node::Node;
 
 /// The number of separate counts of direct reads. Threads share one only if there are more.
 const SHARD_COUNT: usize = 64;
@@ -48,18 +47,12 @@ impl LoadMeter {
 }
 
 impl Driver {
-    /// Calls `update` with the state machine between two batches. Blocks until the lock is free.
-    pub(crate) fn update<T>(&self, update: impl FnOnce(&mut Node) -> T) -> T {
-        let result = self.node_lock.update(|state| update(&mut state.node));
-        self.process_inbox();
-        result
-    }
-
     /// Adds the requests since the last call, `seconds` ago, to the rates.
     pub(crate) fn update_rates(&self, seconds: f64) {
         let shards = self.load.direct_reads.iter();
         let mut parts: Vec<Traffic> = shards.map(|it| it.0.lock().take()).collect();
-        parts.push(self.update(Node::take_traffic));
+        let of_shard = |index| self.with_shard(index, |state| state.shard.take_traffic());
+        parts.extend((0..self.shards.len()).map(of_shard));
         self.load.rates.lock().add(seconds, parts);
     }
 

@@ -3,7 +3,8 @@
 //! The size of a result is unknown until it has been read, so reading pauses while the inbox holds
 //! too many large results. The storage engine bounds the results that it has not returned yet.
 
-use super::{Driver, Input};
+use super::Driver;
+use super::shard::Input;
 use crate::base::semaphore::{ByteSemaphore, Permit};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,16 +21,22 @@ const COUNTED_BYTES_MIN: usize = 16 << 10;
 
 type StoreResult = Result<StoreResponse, StoreError>;
 
-/// Passes the results of asynchronous store requests to the state machine.
+/// Passes the results of asynchronous store requests to a shard.
 #[derive(Clone)]
 pub(super) struct ResultSink {
     driver: Weak<Driver>,
+    shard: usize,
+    /// Shared by all shards.
     inbox_bytes: Arc<ByteSemaphore>,
 }
 
 impl ResultSink {
     pub(super) fn new(driver: Weak<Driver>) -> ResultSink {
-        ResultSink { driver, inbox_bytes: ByteSemaphore::new(INBOX_BYTES_MAX) }
+        ResultSink { driver, shard: 0, inbox_bytes: ByteSemaphore::new(INBOX_BYTES_MAX) }
+    }
+
+    pub(super) fn for_shard(&self, shard: usize) -> ResultSink {
+        ResultSink { shard, ..self.clone() }
     }
 
     /// Waits until another result may be read.
@@ -61,7 +68,7 @@ impl ResultSink {
         let Some(driver) = self.driver.upgrade() else { return };
         let permit = self.reserve(&result);
         let event = Input::Event(Event::Stored { ticket, reply: result });
-        driver.submit([event].into_iter().chain(permit.map(Input::Release)));
+        driver.submit(self.shard, [event].into_iter().chain(permit.map(Input::Release)));
     }
 
     fn reserve(&self, result: &StoreResult) -> Option<Permit> {

@@ -1,4 +1,4 @@
-//! Group commit: one thread syncs the WAL for all writes that are waiting for durability.
+//! Group commit: one thread syncs the WAL for the waiting writes of all shards.
 //!
 //! Writes arrive in bursts, because most clients wait for a response before they write again. A
 //! sync therefore waits, for at most [`GROUP_WAIT_MAX`], until its group is half the size of the
@@ -6,7 +6,8 @@
 //! raises write throughput on 2 cores by about 17% on 1 node (8 or 64 clients) and by 5% on 3
 //! nodes. Waiting for a full-size group costs as much as it saves.
 
-use super::{Driver, Input};
+use super::Driver;
+use super::shard::Input;
 use crate::base::planted::{Bug, planted};
 use std::sync::Weak;
 use std::sync::mpsc::Receiver;
@@ -20,25 +21,29 @@ const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Syncs the writes received from `unsynced` and reports their completion, until the driver is
 /// dropped.
-pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Vec<Ticket>>) {
+pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<(usize, Vec<Ticket>)>) {
     let mut last_group_sizes = [0; 2];
-    while let Ok(mut request_ids) = unsynced.recv() {
+    while let Ok(first) = unsynced.recv() {
         let Some(driver) = driver.upgrade() else { return };
         let deadline = driver.clock.elapsed() + GROUP_WAIT_MAX;
         let target_size = last_group_sizes[0].max(last_group_sizes[1]) / 2;
-        while request_ids.len() < target_size
-            && let Ok(more_ids) =
-                unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
+        let (mut size, mut batches) = (first.1.len(), vec![first]);
+        while size < target_size
+            && let Ok(batch) = unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
         {
-            request_ids.extend(more_ids);
+            size += batch.1.len();
+            batches.push(batch);
         }
-        request_ids.extend(unsynced.try_iter().flatten());
-        last_group_sizes = [request_ids.len(), last_group_sizes[0]];
+        batches.extend(unsynced.try_iter().inspect(|batch| size += batch.1.len()));
+        last_group_sizes = [size, last_group_sizes[0]];
         // An empty synced write makes all earlier writes in the WAL durable.
         let is_synced = !planted(Bug::SyncSkipped);
         let response =
             driver.store.carry_out(&StoreRequest::Write { changes: Vec::new(), is_synced });
-        let completion = |id| Input::Event(Event::Stored { ticket: id, reply: response.clone() });
-        driver.submit(request_ids.into_iter().map(completion));
+        let completion = |ticket| Input::Event(Event::Stored { ticket, reply: response.clone() });
+        for (shard, tickets) in batches {
+            driver.shards[shard].lock.enqueue(tickets.into_iter().map(completion));
+        }
+        driver.process_inbox();
     }
 }

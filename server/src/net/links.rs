@@ -9,6 +9,9 @@
 //! Large messages use a second connection, which is opened on first use, so that heartbeats and
 //! acknowledgements do not wait behind them.
 //!
+//! The connections are spread over the serving threads. A node with fewer peers than threads opens
+//! several to each, and each shard uses one of them, so that its messages stay in order.
+//!
 //! Keep-alive pings find broken connections. In a large cluster they are rare, so that their total
 //! stays small, and the links that the failure detector finds broken are reopened instead.
 
@@ -73,6 +76,13 @@ pub(crate) const LINK_PATH: &str = "/treering.peer.v1.Peer/Link";
 /// Returns this node's current stamp.
 type StampSource = Arc<dyn Fn() -> Stamp + Send + Sync>;
 
+/// Carries messages to other nodes, which pass them to
+/// [`Driver::receive`](crate::driver::Driver::receive). It may drop them.
+pub trait Transport: Send + Sync {
+    /// Sends the messages of one shard without blocking, and leaves `messages` empty.
+    fn send_all(&self, shard: usize, messages: &mut Vec<(NodeId, Bytes)>);
+}
+
 /// The sending side of a queue.
 struct Sender {
     messages: mpsc::Sender<Bytes>,
@@ -127,7 +137,8 @@ impl Queue {
 struct Link {
     address: String,
     ping_interval: Duration,
-    small: Sender,
+    /// Not empty. The first carries the heartbeats.
+    small: Vec<Sender>,
     bulk: Sender,
 }
 
@@ -136,7 +147,9 @@ pub struct Links {
     from: NodeId,
     cluster: u64,
     dialer: Dialer,
-    runtime: Handle,
+    /// Not empty. Connections use them in turn.
+    runtimes: Vec<Handle>,
+    connection_count: AtomicUsize,
     /// The memory budget shared by the queues of all links.
     memory_bytes: usize,
     stamp: Option<StampSource>,
@@ -154,7 +167,8 @@ impl Links {
             from,
             cluster,
             dialer,
-            runtime,
+            runtimes: vec![runtime],
+            connection_count: AtomicUsize::new(0),
             memory_bytes,
             stamp: None,
             links: RwLock::default(),
@@ -166,6 +180,11 @@ impl Links {
         Links { stamp: Some(Arc::new(stamp)), ..self }
     }
 
+    /// Spreads the connections over `runtimes`, which must not be empty.
+    pub(crate) fn with_runtimes(self, runtimes: &[Handle]) -> Links {
+        Links { runtimes: runtimes.to_vec(), ..self }
+    }
+
     /// Limits the queues according to `plan`.
     pub(crate) fn with_plan(self, plan: &MemoryPlan) -> Links {
         Links { memory_bytes: plan.link_bytes, ..self }
@@ -174,12 +193,18 @@ impl Links {
     /// Queues a message for `to` without blocking. Drops it if the node is unknown or its queue is
     /// full.
     pub fn send(&self, to: NodeId, message: Bytes) {
-        let links = self.links.read();
+        self.send_on(&self.links.read(), 0, to, message);
+    }
+
+    fn send_on(&self, links: &HashMap<NodeId, Link>, shard: usize, to: NodeId, message: Bytes) {
         let Some(link) = links.get(&to) else { return };
         let queue_bytes_max =
             (self.memory_bytes / links.len()).clamp(QUEUE_BYTES_MIN, QUEUE_BYTES_MAX);
-        let sender = if message.len() <= SMALL_BYTES_MAX { &link.small } else { &link.bulk };
-        sender.send(message, queue_bytes_max);
+        let count = link.small.len();
+        match message.len() <= SMALL_BYTES_MAX {
+            true => link.small[shard % count].send(message, queue_bytes_max),
+            false => link.bulk.send(message, queue_bytes_max),
+        }
     }
 
     /// Replaces the set of peers and their addresses. Links whose address is unchanged stay open.
@@ -188,10 +213,11 @@ impl Links {
         let mut old_links = std::mem::take(&mut *links);
         let addresses: Vec<_> = addresses.into_iter().filter(|it| it.0 != self.from).collect();
         let ping_interval = PING_INTERVAL_MIN.max(PING_INTERVAL_PER_PEER * addresses.len() as u32);
+        let count = self.runtimes.len().div_ceil(addresses.len().max(1));
         for (node, address) in addresses {
             let link = match old_links.remove(&node) {
                 Some(link) if link.address == address => link,
-                _ => self.open_link(node, address, ping_interval),
+                _ => self.open_link(node, address, ping_interval, count),
             };
             links.insert(node, link);
         }
@@ -203,14 +229,17 @@ impl Links {
             if let Some(link) = self.links.write().get_mut(node)
                 && link.ping_interval > PING_INTERVAL_MIN
             {
-                *link = self.open_link(*node, link.address.clone(), link.ping_interval);
+                *link = self.open_link(*node, link.address.clone(), link.ping_interval, link.small.len());
             }
         }
     }
 
-    fn open_link(&self, target: NodeId, address: String, ping_interval: Duration) -> Link {
-        let [small, bulk] =
-            [false, true].map(|is_bulk| self.open(target, &address, ping_interval, is_bulk));
+    fn open_link(&self, target: NodeId, address: String, ping_interval: Duration, count: usize) -> Link {
+        // The queues of small messages share one limit.
+        let bytes = Arc::new(AtomicUsize::new(0));
+        let open = |is_bulk, bytes| self.open(target, &address, ping_interval, is_bulk, bytes);
+        let small = (0..count).map(|_| open(false, Arc::clone(&bytes))).collect();
+        let bulk = open(true, Arc::default());
         Link { address, ping_interval, small, bulk }
     }
 
@@ -220,9 +249,9 @@ impl Links {
         address: &str,
         ping_interval: Duration,
         is_bulk: bool,
+        bytes: Arc<AtomicUsize>,
     ) -> Sender {
         let (messages, queue) = mpsc::channel(QUEUE_COUNT_MAX);
-        let bytes = Arc::new(AtomicUsize::new(0));
         let mut queue = Queue { messages: queue, bytes: Arc::clone(&bytes) };
         let headers =
             [(NODE_HEADER, self.from.0), (TARGET_HEADER, target.0), (CLUSTER_HEADER, self.cluster)];
@@ -234,12 +263,21 @@ impl Links {
             ping_interval,
             is_bulk,
         };
-        self.runtime.spawn(async move {
+        // A bulk connection is mostly idle, so it does not take a turn.
+        let turn = self.connection_count.fetch_add(usize::from(!is_bulk), Ordering::Relaxed);
+        self.runtimes[turn % self.runtimes.len()].spawn(async move {
             while let Some(returned) = connection.run(queue).await {
                 queue = returned;
             }
         });
         Sender { messages, bytes }
+    }
+}
+
+impl Transport for Links {
+    fn send_all(&self, shard: usize, messages: &mut Vec<(NodeId, Bytes)>) {
+        let links = self.links.read();
+        messages.drain(..).for_each(|(to, message)| self.send_on(&links, shard, to, message));
     }
 }
 

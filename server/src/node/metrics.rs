@@ -409,7 +409,7 @@ impl Collector for ScrapeCollector {
         let skew =
             encoder.encode_descriptor("clock_skew_seconds", help, None, MetricType::Gauge)?;
         ConstGauge::new(skew_ms as f64 / 1000.0).encode(skew)?;
-        let keyspaces = self.driver.inspect(|node| node.gauges());
+        let keyspaces = self.driver.gauges();
         let name_of = |id| match state.cluster.keyspace(id) {
             Ok(keyspace) => label_value(&keyspace.settings().name),
             Err(_) => id.to_string(),

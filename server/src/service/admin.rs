@@ -189,8 +189,8 @@ impl AdminService {
         let state = self.meta.state();
         let stats = self.driver.store().db().stats();
         let fault = StorageFault::of(&self.driver.store().db().health());
-        let (gauges, (held_bytes, held_bytes_max)) =
-            self.driver.inspect(|node| (node.gauges(), node.substitute_space()));
+        let gauges = self.driver.gauges();
+        let (held_bytes, held_bytes_max) = self.driver.inspect(|node| node.substitute_space());
         let substitute_fault = (held_bytes >= held_bytes_max).then(|| {
             "the space for records held as a substitute is full; bring back or remove the nodes \
              that are down"

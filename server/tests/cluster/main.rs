@@ -33,6 +33,7 @@ mod rejoin;
 mod revocation;
 mod scale_out;
 mod security;
+mod shards;
 mod shutdown;
 mod single_node;
 mod sloppy;

@@ -103,7 +103,7 @@ impl Node {
         let mut command = self.program();
         command.arg("serve").arg("--data").arg(self.directory.path());
         command.args(["--listen", &self.client_address, "--peer-listen", &self.peer_address]);
-        for default in [["--memory", "64MiB"], ["--threads", "1"], ["--log", "error,openraft=off"]]
+        for default in [["--memory", "64MiB"], ["--threads", "2"], ["--log", "error,openraft=off"]]
         {
             if !self.flags.iter().any(|flag| flag == default[0]) {
                 command.args(default);

@@ -125,9 +125,13 @@ impl DeferredWrites {
         Vec::new()
     }
 
-    /// Prepares a stored write for resubmission, unless an attempt is in flight.
+    /// Prepares a stored write for resubmission, unless an attempt is in flight or the write
+    /// belongs to another shard.
     fn start_attempt(&mut self, cx: &EngineContext<'_>, encoded: &[u8]) -> Option<Write> {
         let mut write: Write = postcard::from_bytes(encoded).ok()?;
+        if !cx.owns(cx.keyspace().tablet_of(write.entries.first()?.key.token())) {
+            return None;
+        }
         let now_us = cx.now.steady_us;
         let initial = Attempts { first_attempt_us: now_us, is_in_flight: false };
         let attempts = self.attempts.entry(write.operation).or_insert(initial);

@@ -11,7 +11,7 @@ use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, Level, RequestError, RequestId, Response, Write};
+use crate::engine::{EngineContext, Level, RequestError, RequestId, Response, Write, shard_of_id};
 use crate::quorum::io::Io;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::Message;
@@ -132,6 +132,11 @@ impl Forwards {
                 return self.local_writes.extend(origin.map(|origin| (origin, write)));
             }
             Some(node) => {
+                // Version 0.1.0 has one replay window for all shards of the sender.
+                let message_id = match cx.shard.index == 0 || cx.peers.answers_probes(node) {
+                    true => message_id,
+                    false => cx.shared.next_ordered_id(cx.identity.process() << 24, cx.shard.index),
+                };
                 self.by_message.insert(message_id, id);
                 return forward.send(cx, node, message_id, replica.is_none());
             }
@@ -272,7 +277,7 @@ impl PendingForward {
             |node| cx.is_reachable(node) && is_near(node) && !self.tried.contains(&node);
         // This node comes last if it would refuse, because its refusal is final.
         let would_refuse =
-            cx.sloppy.held_bytes >= cx.sloppy.held_bytes_max || cx.identity.incarnation().is_none();
+            cx.shared.is_substitute_space_full() || cx.identity.incarnation().is_none();
         let is_preferred = |node| is_usable(node) && !(node == cx.node && would_refuse);
         if !substitutes.assign(cx, tablet, level, |_| true, is_preferred) {
             substitutes.assign(cx, tablet, level, |_| true, is_usable);
@@ -331,7 +336,8 @@ pub(crate) struct ForwardedWrite {
 /// Filters duplicate and stale messages out of the writes that peers forward to this node.
 #[derive(Debug, Default)]
 pub(super) struct ForwardFilter {
-    windows: BTreeMap<NodeId, ReplayWindow>,
+    /// By sender and its shard.
+    windows: BTreeMap<(NodeId, usize), ReplayWindow>,
 }
 
 impl ForwardFilter {
@@ -344,7 +350,7 @@ impl ForwardFilter {
         let ForwardedWrite {
             from, id, incarnation, sent_us, mut write, receiver_incarnation, ..
         } = forwarded;
-        let window = self.windows.entry(from).or_insert_with(ReplayWindow::new);
+        let window = self.windows.entry((from, shard_of_id(id))).or_insert_with(ReplayWindow::new);
         if !window.accept(incarnation, id) && !planted(Bug::DuplicateCoordinated) {
             return None;
         }

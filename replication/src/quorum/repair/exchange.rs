@@ -113,7 +113,7 @@ impl Exchanges {
     ) {
         let Some(request) = request else { return };
         if request.is_throttled() {
-            cx.load.moves.charge_exchange(cx.now.steady_us);
+            cx.shared.moves().charge_exchange(cx.now.steady_us);
         }
         let (id, call) = (io.next_id(), scan_digests(cx, request.tablet));
         let exchange = Exchange {
@@ -391,7 +391,7 @@ impl Exchanges {
     /// Reads the local records in a part of a leaf, once the move throttle allows it.
     fn read_records(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, id: u64, span: Span) {
         let Some(exchange) = self.running.get(&id) else { return };
-        if exchange.request.is_throttled() && !cx.load.moves.allows_exchange(cx.now.steady_us) {
+        if exchange.request.is_throttled() && !cx.shared.moves().allows_exchange(cx.now.steady_us) {
             return self.throttled_spans.push((id, span));
         }
         let call = StoreRequest::Scan(ColumnFamily::Records(cx.id), span.clone(), COMPARE_BYTES);
@@ -408,7 +408,7 @@ impl Exchanges {
     /// Charges the move throttle for records that the exchange `id` transfers.
     fn charge(&self, cx: &mut EngineContext<'_>, id: u64, records: &Records) {
         if self.running.get(&id).is_some_and(|exchange| exchange.request.is_throttled()) {
-            cx.load.moves.charge(cx.now.steady_us, records, 0);
+            cx.shared.moves().charge(cx.now.steady_us, records, 0);
         }
     }
 

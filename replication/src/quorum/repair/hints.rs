@@ -4,6 +4,8 @@
 //! written in between. Hints are limited in bytes per node. Beyond the limit only the key's tablet
 //! (token range) is recorded, and a Merkle tree exchange repairs it. Hints never fail a client's
 //! write. If one is lost, for example in a crash, the next repair round makes up for it.
+//!
+//! All shards keep their hints in one key range, and each delivers those of its own tablets.
 
 use crate::base::id_map::IdMap;
 use crate::base::ids::{NodeId, TabletId};
@@ -43,12 +45,32 @@ pub(crate) enum HintCall {
 struct Backlog {
     /// The bytes stored since this process started, minus those delivered.
     bytes: usize,
+    /// This shard has no hints for tablets below this number.
+    first_tablet: u32,
     is_delivering: bool,
     next_attempt_us: u64,
     /// Hints that were stored during the current delivery. It must not delete them.
     renewed: BTreeSet<Bytes>,
     /// How many records the next delivery reads, once their size is known.
     key_count: Option<usize>,
+}
+
+impl Backlog {
+    fn scan(&self, cx: &EngineContext<'_>, node: NodeId) -> StoreRequest {
+        let span = system_keys::hints_from(cx.id, node, TabletId(self.first_tablet));
+        StoreRequest::Scan(ColumnFamily::System, span, PAGE_BYTES)
+    }
+
+    /// Removes the hints of other shards from a page, and makes the next scan skip the leading
+    /// ones.
+    fn skip_other_shards(&mut self, cx: &EngineContext<'_>, entries: &mut Records) {
+        let tablet_of = |hint: &Bytes| system_keys::parse_hint(hint).map(|(_, tablet, _)| tablet);
+        let after_page = entries.last().and_then(|(hint, _)| Some(tablet_of(hint)?.0 + 1));
+        entries.retain(|(hint, _)| tablet_of(hint).is_none_or(|tablet| cx.owns(tablet)));
+        let next = entries.first().map_or(after_page, |(hint, _)| Some(tablet_of(hint)?.0));
+        let renewed = self.renewed.first().and_then(tablet_of).map_or(u32::MAX, |tablet| tablet.0);
+        self.first_tablet = next.unwrap_or(self.first_tablet).min(renewed);
+    }
 }
 
 /// The hints that this node holds for other replicas.
@@ -74,9 +96,10 @@ impl Hints {
     ) {
         for &node in nodes {
             let backlog = self.backlogs.entry(node).or_default();
+            backlog.first_tablet = backlog.first_tablet.min(tablet.0);
             let mut changes = Vec::new();
             for (key, _) in records {
-                let target = match backlog.bytes < HINT_BYTES_MAX {
+                let target = match backlog.bytes < HINT_BYTES_MAX / cx.engine_count() {
                     true => HintTarget::Key(key.clone()),
                     false => HintTarget::Tablet,
                 };
@@ -105,9 +128,7 @@ impl Hints {
             if !backlog.is_delivering && backlog.next_attempt_us <= cx.now.steady_us && can_drain()
             {
                 backlog.is_delivering = true;
-                let span = system_keys::hints_for(cx.id, node);
-                let call = StoreRequest::Scan(ColumnFamily::System, span, PAGE_BYTES);
-                self.calls.issue(cx, io, HintCall::Scan(node), call);
+                self.calls.issue(cx, io, HintCall::Scan(node), backlog.scan(cx, node));
             }
         }
     }
@@ -137,13 +158,17 @@ impl Hints {
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         node: NodeId,
-        entries: Vec<(Bytes, Bytes)>,
+        mut entries: Records,
     ) -> Option<ExchangeRequest> {
+        let backlog = self.backlogs.get_mut(&node)?;
+        let is_end = entries.is_empty();
+        backlog.skip_other_shards(cx, &mut entries);
         // Hints that were stored after the scan was issued are still pending.
-        if entries.is_empty()
-            && self.backlogs.get(&node).is_none_or(|backlog| backlog.renewed.is_empty())
-        {
-            self.backlogs.remove(&node);
+        if entries.is_empty() && backlog.renewed.is_empty() {
+            match is_end {
+                true => drop(self.backlogs.remove(&node)),
+                false => self.calls.issue(cx, io, HintCall::Scan(node), backlog.scan(cx, node)),
+            }
             return None;
         }
         // A hint is obsolete once either node has left the replica set. The migration carried over

@@ -50,7 +50,8 @@ pub(crate) struct Rebuilds {
 }
 
 impl Rebuilds {
-    /// Begins to check the sources of a corrupt tablet, unless it is closed or was just dropped.
+    /// Begins to check the sources of a corrupt tablet, unless it is closed, was just dropped or
+    /// belongs to another shard.
     pub(crate) fn request(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -58,7 +59,7 @@ impl Rebuilds {
         tablets: &TabletStates,
         tablet: TabletId,
     ) {
-        if !tablets.is_closed(tablet) && !self.dropped.contains(&tablet) {
+        if cx.owns(tablet) && !tablets.is_closed(tablet) && !self.dropped.contains(&tablet) {
             self.source_checks.start(cx, io, tablet);
         }
     }
@@ -80,10 +81,16 @@ impl Rebuilds {
 
     pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io) {
         self.source_checks.tick(cx, io);
-        if !self.source_checks.is_empty() && !self.dropped.is_empty() {
-            // A waiting tablet may share a block with the dropped ones.
-            self.discarded_us = cx.now.steady_us + DISCARD_US;
-        } else if self.discarded_us <= cx.now.steady_us {
+        if self.source_checks.is_empty() && self.dropped.is_empty() {
+            return;
+        }
+        let (now_us, mut waited_us) = (cx.now.steady_us, cx.shared.rebuilds_waited_us());
+        if !self.source_checks.is_empty() {
+            waited_us.insert(cx.id, now_us);
+        }
+        // A waiting tablet of any shard may share a block with the dropped ones.
+        let wait_end_us = waited_us.get(&cx.id).map_or(0, |waited_us| waited_us + DISCARD_US);
+        if self.discarded_us.max(wait_end_us) <= now_us {
             self.dropped.clear();
         }
     }

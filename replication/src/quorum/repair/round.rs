@@ -18,8 +18,8 @@
 //! watermark.
 //!
 //! The first reachable replica of a tablet leads its rounds. If a replica is unreachable, the rest
-//! are still made equal, but the watermark does not advance. A node leads one round at a time. When
-//! nothing differs, a round costs 3 short messages and a read of 4096 digests per replica.
+//! are still made equal, but the watermark does not advance. A shard leads one round at a time.
+//! When nothing differs, a round costs 3 short messages and a read of 4096 digests per replica.
 
 use super::purge::{FinishedPurge, PurgeRequest, Purges};
 use super::sloppy_dots::SloppyDots;
@@ -35,7 +35,7 @@ use crate::quorum::replica::{JobOwner, Replica};
 use crate::version::{Dot, Watermark};
 use std::collections::BTreeMap;
 
-/// Pause between two rounds that this node leads.
+/// Pause between two rounds of a keyspace that this node leads.
 const PAUSE_US: u64 = 100_000;
 
 #[derive(Debug)]
@@ -84,6 +84,8 @@ struct TabletHistory {
 pub(crate) struct Rounds {
     current: Option<Round>,
     next_round_us: u64,
+    /// The pause after the current round.
+    pause_us: u64,
     history: BTreeMap<TabletId, TabletHistory>,
     /// When each tablet was last equal on all replicas, or when this node became its leader.
     verified_us: BTreeMap<TabletId, u64>,
@@ -136,9 +138,16 @@ impl Rounds {
                 && !replica.tablets.is_rebuilding(*id)
                 && replicas.iter().find(|node| cx.is_reachable(**node)) == Some(&cx.node)
         });
-        self.verified_us = led_tablets
-            .map(|(id, _)| (id, self.verified_us.get(&id).copied().unwrap_or(now_us)))
+        let led_tablets: Vec<TabletId> = led_tablets.map(|(id, _)| id).collect();
+        self.verified_us = (led_tablets.iter().filter(|id| cx.owns(**id)))
+            .map(|id| (*id, self.verified_us.get(id).copied().unwrap_or(now_us)))
             .collect();
+        // Each shard takes the share of the node's rate that it has of the tablets.
+        let share = self.verified_us.len() as u64;
+        self.pause_us = (PAUSE_US * led_tablets.len() as u64).checked_div(share).unwrap_or(0);
+        if share == 0 {
+            self.next_round_us = now_us + PAUSE_US;
+        }
         let ended_us = |id: &&TabletId| self.history.get(id).map_or(0, |history| history.ended_us);
         let tablet = *self.verified_us.keys().min_by_key(ended_us)?;
         self.start(cx, io, replica, purges, tablet)
@@ -346,7 +355,7 @@ impl Rounds {
         let Round { tablet, replica_set_epoch, mut watermark, is_handoff_complete, .. } = round;
         watermark.merge(&round.confirmed_sloppy_dots.unwrap_or_default());
         let now_us = cx.now.steady_us;
-        self.next_round_us = now_us + PAUSE_US;
+        self.next_round_us = now_us + self.pause_us;
         // A failed tablet also moves to the back of the queue.
         self.history.entry(tablet).or_default().ended_us = now_us;
         if !has_succeeded || !round.has_all_replicas {

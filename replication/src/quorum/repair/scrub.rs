@@ -11,7 +11,7 @@ use crate::quorum::records::tablet_span;
 use crate::store::{ColumnFamily, Span, StoreRequest, StoreResponse};
 
 const PAGE_BYTES: usize = 256 << 10;
-/// Pause between two pages. The rate is 1 MiB/s, or 1 TB in 12 days.
+/// Pause between two pages of a keyspace. The rate is 1 MiB/s, or 1 TB in 12 days.
 const PAUSE_US: u64 = 250_000;
 
 /// The position of the background scan.
@@ -23,6 +23,7 @@ pub(crate) struct Scrubber {
     /// The unread part of the tablet, or `None` to move on to the next one.
     remaining_span: Option<Span>,
     next_page_us: u64,
+    pause_us: u64,
 }
 
 impl Scrubber {
@@ -30,13 +31,16 @@ impl Scrubber {
         if self.calls.len() > 0 || self.next_page_us > cx.now.steady_us {
             return;
         }
-        self.next_page_us = cx.now.steady_us + PAUSE_US;
+        self.next_page_us = cx.now.steady_us + self.pause_us.max(PAUSE_US);
         if self.remaining_span.is_none() {
-            let tablet_count = cx.keyspace().settings().tablets.count();
-            let mut candidates = (1..=tablet_count).map(|step| (self.tablet + step) % tablet_count);
-            let is_local = |id: &u32| cx.members(TabletId(*id)).contains(cx.node);
-            let Some(next) = candidates.find(is_local) else { return };
-            self.tablet = next;
+            let tablets = cx.keyspace().settings().tablets.all();
+            let mut local: Vec<_> = tablets.filter(|id| cx.members(*id).contains(cx.node)).collect();
+            let local_count = local.len() as u64;
+            local.retain(|id| cx.owns(*id));
+            let next = local.iter().find(|id| id.0 > self.tablet).or(local.first());
+            let Some(next) = next else { return };
+            // Each shard takes the share of the node's rate that it has of the tablets.
+            (self.tablet, self.pause_us) = (next.0, PAUSE_US * local_count / local.len() as u64);
         }
         let tablet = TabletId(self.tablet);
         let remaining_span =

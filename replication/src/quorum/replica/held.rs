@@ -128,15 +128,15 @@ impl HeldRecords {
         if cx.cluster.node(cx.node).is_none_or(|node| node.weight == 0) {
             return Some(StoreStatus::Failed);
         }
-        let is_full = cx.sloppy.held_bytes >= cx.sloppy.held_bytes_max;
+        let is_full = cx.shared.is_substitute_space_full();
         self.refused_count += u64::from(is_full);
         is_full.then_some(StoreStatus::NoSpace)
     }
 
     /// Registers the records that an earlier process stored.
-    pub(crate) fn restore(&mut self, cx: &mut EngineContext<'_>, id: TabletId, tablet: HeldTablet) {
-        cx.sloppy.held_bytes += tablet.bytes;
-        cx.sloppy.held_bytes -= self.tablets.insert(id, tablet).map_or(0, |old| old.bytes);
+    pub(crate) fn restore(&mut self, cx: &EngineContext<'_>, id: TabletId, tablet: HeldTablet) {
+        let bytes = tablet.bytes;
+        cx.shared.resize_held(self.tablets.insert(id, tablet).map_or(0, |old| old.bytes), bytes);
     }
 
     /// Removes the summary of a tablet that a scan found empty at `version`, unless a record may
@@ -194,7 +194,7 @@ impl HeldRecords {
             && reply.is_ok()
             && self.is_unchanged(tablet, version)
         {
-            cx.sloppy.held_bytes -= self.tablets.remove(&tablet).map_or(0, |old| old.bytes);
+            cx.shared.resize_held(self.tablets.remove(&tablet).map_or(0, |old| old.bytes), 0);
         }
         let Some(mut running) = self.jobs.remove(&id) else { return (None, None) };
         let is_read = matches!(reply, Ok(StoreResponse::Values(_)));
@@ -274,7 +274,7 @@ impl HeldRecords {
     ) -> &mut HeldTablet {
         let summary = self.tablets.entry(tablet).or_default();
         let bytes = summary.bytes.saturating_add_signed(sign * growth.bytes);
-        cx.sloppy.held_bytes = cx.sloppy.held_bytes - summary.bytes + bytes;
+        cx.shared.resize_held(summary.bytes, bytes);
         summary.bytes = bytes;
         summary.record_count =
             summary.record_count.saturating_add_signed(sign * growth.record_count);

@@ -1,7 +1,7 @@
 //! Stores the records that peers send for writes and repairs, and acknowledges them.
 
 use super::fast_path;
-use super::job::{Job, JobOwner, Sender};
+use super::job::{Job, JobOwner, Remainder, Sender};
 use super::local::Replica;
 use crate::base::ids::{Epoch, NodeId};
 use crate::engine::EngineContext;
@@ -35,7 +35,15 @@ pub(crate) fn accept(
     epoch: Epoch,
     incoming: IncomingRecords,
 ) {
-    let IncomingRecords { id, records, transitions, watermark, is_synced, is_blind } = incoming;
+    let IncomingRecords { id, mut records, transitions, watermark, is_synced, is_blind } = incoming;
+    let others: Records = records.extract_if(.., |(key, _)| !cx.owns(tablet_of(cx, key))).collect();
+    let remainder = others.first().map(|(key, _)| tablet_of(cx, key)).map(|tablet| {
+        let watermark = watermark.clone();
+        let message = Message::Replicate { id, records: others, is_synced, watermark, is_blind };
+        Remainder { tablet, epoch, message }
+    });
+    // The shards share the WAL, so the sync of the last one covers all.
+    let is_synced = is_synced && remainder.is_none();
     let is_acceptable = |(key, _): &(Bytes, Bytes)| {
         let tablet = tablet_of(cx, key);
         cx.members(tablet).contains(cx.node)
@@ -54,7 +62,7 @@ pub(crate) fn accept(
     let was_rebuilding = tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
     let sender = Sender { node: from, request_id: id, tablet, is_blind, was_rebuilding };
     let is_small = || !records.iter().any(|(_, record)| replica.heads.is_large(record));
-    let job = match transitions {
+    let job = match transitions.filter(|_| remainder.is_none()) {
         Some(transitions) if is_small() && fast_path::is_valid(&records, &transitions) => {
             Job::StoreIf { records, transitions, is_synced }
         }
@@ -73,17 +81,23 @@ pub(crate) fn accept(
             Job::Merge { records: decoded, encoded: records, watermark, is_synced }
         }
     };
-    replica.enqueue(cx, io, JobOwner::Peer(sender), job);
+    let job_id = replica.enqueue(cx, io, JobOwner::Peer(sender), job);
+    replica.remainders.extend(remainder.map(|remainder| (job_id, remainder)));
 }
 
-/// Sends the result of a job to the peer that sent its records.
+/// Sends the result of a job to the peer that sent its records, or passes the remaining ones on.
 pub(crate) fn acknowledge(
     cx: &mut EngineContext<'_>,
-    replica: &Replica,
-    sender: Sender,
+    replica: &mut Replica,
+    (job_id, sender): (u64, Sender),
     status: StoreStatus,
     records: &[(Bytes, Record)],
 ) {
+    if let Some(Remainder { tablet, epoch, message }) = replica.remainders.remove(&job_id)
+        && status.is_stored()
+    {
+        return cx.pass_on(tablet, (sender.node, epoch), &message.encode());
+    }
     let is_incomplete = sender.was_rebuilding
         || sender.tablet.is_some_and(|tablet| replica.tablets.is_rebuilding(tablet));
     let siblings = || if sender.is_blind { records_with_siblings(records) } else { Records::new() };

@@ -4,10 +4,10 @@
 //! the writes that all its replicas have received.
 
 use super::held_format::HeldEntry;
-use crate::base::ids::{NodeId, TabletId};
+use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::time::Timestamp;
 use crate::engine::{RequestError, Write};
-use crate::quorum::message::{Records, StoreStatus, Transitions};
+use crate::quorum::message::{Message, Records, StoreStatus, Transitions};
 use crate::quorum::records::DecodedRecords;
 use crate::store::Keys;
 use crate::version::{Actor, CausalContext, Dot, Watermark};
@@ -132,6 +132,15 @@ pub(crate) struct Sender {
     pub(super) is_blind: bool,
     /// The tablet was being rebuilt when the records arrived, so the siblings are unknown.
     pub(super) was_rebuilding: bool,
+}
+
+/// The part of a message that is for the tablets of other shards. Only a delivery of hints spans
+/// tablets. It passes from shard to shard, and the last one acknowledges it.
+#[derive(Debug)]
+pub(super) struct Remainder {
+    pub(super) tablet: TabletId,
+    pub(super) epoch: Epoch,
+    pub(super) message: Message,
 }
 
 /// A coordinated write that has its dots and was submitted to the store.

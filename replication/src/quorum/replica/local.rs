@@ -18,11 +18,11 @@ use super::apply::Update;
 use super::fast_path;
 use super::heads::{RecordHeads, needs_values};
 use super::held::HeldRecords;
-use super::job::{FinishedJob, Job, JobOwner, JobResult, Progress, TabletClosed};
+use super::job::{FinishedJob, Job, JobOwner, JobResult, Progress, Remainder, TabletClosed};
 use super::locks::{LockSet, LockTable, locks_of};
 use super::summary::OldRecord;
 use super::tablets::TabletStates;
-use super::unsynced::UnsyncedKeys;
+use super::unsynced::{SharedCounts, UnsyncedKeys};
 use crate::base::budget::Charge;
 use crate::base::id_map::IdMap;
 use crate::base::ids::TabletId;
@@ -65,6 +65,8 @@ pub(crate) struct Replica {
     pub(crate) tablets: TabletStates,
     pub(crate) held: HeldRecords,
     pub(crate) heads: RecordHeads,
+    /// The records of peers' messages that other shards must store, by the id of this shard's job.
+    pub(super) remainders: IdMap<Remainder>,
     /// Keyed by job id, which is also the token of the job's store calls.
     jobs: IdMap<RunningJob>,
     newest_job_id: u64,
@@ -76,6 +78,7 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn start(&mut self, cx: &EngineContext<'_>) {
+        self.unsynced.shared = SharedCounts::new(cx.engine_count());
         self.tablets.open_direct_reads(cx, self.unsynced.shared.clone());
     }
 

@@ -163,7 +163,8 @@ impl TabletStates {
         let Some(direct) = &self.direct else { return };
         direct.update(|tablet| {
             let replicas = cx.members(tablet);
-            if !self.is_loaded || !replicas.read.contains(&cx.node) || self.is_rebuilding(tablet) {
+            let is_here = self.is_loaded && replicas.read.contains(&cx.node) && cx.owns(tablet);
+            if !is_here || self.is_rebuilding(tablet) {
                 Access::Denied
             } else if replicas.write_sets().all(|set| set == [cx.node]) {
                 Access::SoleReplica

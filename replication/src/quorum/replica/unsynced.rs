@@ -9,10 +9,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Keys share this many counters. A collision only sends a direct read to the slow path.
+/// The keys of a keyspace share this many counters. A collision only sends a direct read to the
+/// slow path.
 const BUCKET_COUNT: usize = 4096;
 
-/// Counts of unsynced writes for reader threads: one per bucket of keys, followed by the total.
+/// Counts of unsynced writes for reader threads: the total, followed by one per bucket of keys.
 #[derive(Clone)]
 pub(super) struct SharedCounts(Arc<[AtomicU32]>);
 
@@ -24,30 +25,36 @@ impl fmt::Debug for SharedCounts {
 
 impl Default for SharedCounts {
     fn default() -> SharedCounts {
-        SharedCounts((0..=BUCKET_COUNT).map(|_| AtomicU32::new(0)).collect())
+        SharedCounts::new(BUCKET_COUNT)
     }
 }
 
 impl SharedCounts {
+    /// Creates the counts for one of `engine_count` engines that divide a keyspace.
+    pub(super) fn new(engine_count: usize) -> SharedCounts {
+        let bucket_count = (BUCKET_COUNT / engine_count).next_power_of_two();
+        SharedCounts((0..=bucket_count).map(|_| AtomicU32::new(0)).collect())
+    }
+
     fn bucket(&self, lock: u64) -> &AtomicU32 {
-        &self.0[lock as usize % BUCKET_COUNT]
+        &self.0[1 + (lock as usize & (self.0.len() - 2))]
     }
 
     fn add(&self, lock: u64) {
         self.bucket(lock).fetch_add(1, Ordering::Release);
-        self.0[BUCKET_COUNT].fetch_add(1, Ordering::Release);
+        self.0[0].fetch_add(1, Ordering::Release);
     }
 
     fn remove(&self, lock: u64) {
         self.bucket(lock).fetch_sub(1, Ordering::Release);
-        self.0[BUCKET_COUNT].fetch_sub(1, Ordering::Release);
+        self.0[0].fetch_sub(1, Ordering::Release);
     }
 
     /// Returns false only if `key` has no unsynced write. Skips hashing while the total is 0.
     #[inline]
     pub(super) fn may_contain(&self, key: &[u8]) -> bool {
         let is_nonzero = |count: &AtomicU32| count.load(Ordering::Acquire) != 0;
-        is_nonzero(&self.0[BUCKET_COUNT]) && is_nonzero(self.bucket(lock_of(key)))
+        is_nonzero(&self.0[0]) && is_nonzero(self.bucket(lock_of(key)))
     }
 }
 

@@ -162,7 +162,7 @@ impl Copies {
             let replicas = tablet.members();
             let is_migration = tablet.copying().any(|node| node == cx.node);
             let is_rebuild = tablets.rebuild_stage(id) == Some(RebuildStage::Copying);
-            if replicas.contains(cx.node) && (is_migration || is_rebuild) {
+            if replicas.contains(cx.node) && (is_migration || is_rebuild) && cx.owns(id) {
                 let running =
                     previous.remove(&id).filter(|copy| copy.replica_set_epoch == replicas.since);
                 let copy = running.unwrap_or_else(|| {
@@ -198,10 +198,10 @@ impl Copies {
         let has_enough = copy.has_enough_sources(cx);
         let source = copy.next_source(cx, has_enough);
         let now_us = cx.now.steady_us;
-        let delay_us = cx.load.moves.delay_us(now_us);
+        let delay_us = cx.shared.moves().delay_us(now_us);
         // Restoring the replicas of a dead node is more urgent than foreground latency.
         let is_degraded = copy.sources.iter().any(|node| cx.cluster.node(*node).is_none());
-        copy.is_throttled &= !(is_degraded && cx.load.moves.is_automatic());
+        copy.is_throttled &= !(is_degraded && cx.shared.moves().is_automatic());
         if copy.is_throttled && source.is_some() && delay_us > 0 {
             // The limit may change, so every tick checks again.
             copy.next_step_us = now_us;
@@ -216,7 +216,7 @@ impl Copies {
         match (source, &copy.remaining_span) {
             (Some(source), Some(remaining_span)) => {
                 let bytes_max = match copy.is_throttled {
-                    true => cx.load.moves.reserve_page(now_us, copy.last_page_us),
+                    true => cx.shared.moves().reserve_page(now_us, copy.last_page_us),
                     false => REBUILD_PAGE_BYTES,
                 };
                 copy.page_request = (now_us, bytes_max);
@@ -257,7 +257,7 @@ impl Copies {
         let (now_us, (requested_us, reserved_bytes)) = (cx.now.steady_us, copy.page_request);
         copy.last_page_us = now_us.saturating_sub(requested_us);
         if copy.is_throttled {
-            cx.load.moves.charge(now_us, &records, reserved_bytes);
+            cx.shared.moves().charge(now_us, &records, reserved_bytes);
         }
         let Some(records) = records::decode(&records) else { return };
         let end = copy.remaining_span.take().and_then(|remaining_span| remaining_span.end);
@@ -312,7 +312,7 @@ impl Copies {
     /// copies are therefore reported together, when the last one finishes or one is due to repeat
     /// its report.
     pub(crate) fn report(&mut self, cx: &mut EngineContext<'_>, finished: FinishedCopy) {
-        let copy = self.running.get_mut(&finished.tablet).filter(|_| cx.load.moves.is_limited());
+        let copy = self.running.get_mut(&finished.tablet).filter(|_| cx.shared.moves().is_limited());
         let Some(copy) = copy else { return finished.report(cx) };
         let is_repeated = std::mem::replace(&mut copy.is_finished, true);
         if is_repeated || self.running.values().all(|copy| copy.is_finished) {

@@ -1,5 +1,5 @@
 //! Hands off and drops the tablets (token ranges) that this node no longer replicates, one at a
-//! time.
+//! time in each shard.
 //!
 //! The node runs a Merkle tree exchange with 2 current replicas before it drops a tablet. This
 //! preserves the writes that only a minority acknowledged; the new replicas have copied all others.
@@ -67,7 +67,7 @@ impl Handoffs {
 
     pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
         let now_us = cx.now.steady_us;
-        if !self.is_busy && self.next_attempt_us <= now_us && cx.load.moves.allows_exchange(now_us)
+        if !self.is_busy && self.next_attempt_us <= now_us && cx.shared.moves().allows_exchange(now_us)
         {
             self.probe_next(cx, io, replica);
         }
@@ -76,7 +76,7 @@ impl Handoffs {
     /// Checks whether the next tablet of another node still has records here.
     fn probe_next(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
         let is_candidate = |(id, tablet): &(TabletId, &Tablet)| {
-            !tablet.members().contains(cx.node) && !self.empty_tablets.contains(id)
+            !tablet.members().contains(cx.node) && cx.owns(*id) && !self.empty_tablets.contains(id)
         };
         let mut following = cx.keyspace().tablets().filter(|(id, _)| Some(*id) > self.last_tried);
         let next =

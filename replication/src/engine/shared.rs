@@ -1,0 +1,84 @@
+//! The limits and counters that all keyspaces and shards of a node share. Client requests use only
+//! atomic operations on them.
+
+use crate::balance::MoveThrottle;
+use crate::base::ids::KeyspaceId;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+
+/// The number of recent ordered ids whose shard is remembered. The response to an older one may
+/// reach the wrong shard, which drops it like any late response.
+const ORDERED_ID_COUNT: usize = 1 << 16;
+
+#[derive(Debug)]
+pub(crate) struct SharedState {
+    /// The size of the records that this node holds as a substitute, and its limit.
+    held_bytes: AtomicU64,
+    held_bytes_max: AtomicU64,
+    moves: Mutex<MoveThrottle>,
+    ordered_id_count: AtomicU64,
+    /// The shard of each recent ordered id. Allocated on first use.
+    ordered_id_shards: OnceLock<Box<[AtomicU8]>>,
+    /// When a corrupt tablet of each keyspace was last waiting for other replicas.
+    rebuilds_waited_us: Mutex<BTreeMap<KeyspaceId, u64>>,
+}
+
+impl Default for SharedState {
+    fn default() -> SharedState {
+        SharedState {
+            held_bytes: AtomicU64::new(0),
+            held_bytes_max: AtomicU64::new(4 << 30),
+            moves: Mutex::default(),
+            ordered_id_count: AtomicU64::new(0),
+            ordered_id_shards: OnceLock::new(),
+            rebuilds_waited_us: Mutex::default(),
+        }
+    }
+}
+
+impl SharedState {
+    pub(crate) fn limit_substitute_space(&self, bytes: u64) {
+        self.held_bytes_max.store(bytes, Relaxed);
+    }
+
+    /// Returns the size of the held records, and its limit.
+    pub(crate) fn substitute_space(&self) -> (u64, u64) {
+        (self.held_bytes.load(Relaxed), self.held_bytes_max.load(Relaxed))
+    }
+
+    pub(crate) fn is_substitute_space_full(&self) -> bool {
+        let (bytes, bytes_max) = self.substitute_space();
+        bytes >= bytes_max
+    }
+
+    /// Records that held records of `old_bytes` now take `new_bytes`.
+    pub(crate) fn resize_held(&self, old_bytes: u64, new_bytes: u64) {
+        self.held_bytes.fetch_add(new_bytes.wrapping_sub(old_bytes), Relaxed);
+    }
+
+    pub(crate) fn rebuilds_waited_us(&self) -> MutexGuard<'_, BTreeMap<KeyspaceId, u64>> {
+        self.rebuilds_waited_us.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the throttle of tablet moves.
+    pub(crate) fn moves(&self) -> MutexGuard<'_, MoveThrottle> {
+        self.moves.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns an *ordered id*, for a peer that needs the ids of all shards to ascend together. The
+    /// id follows `base` and does not name its `shard`, which is remembered instead.
+    pub(crate) fn next_ordered_id(&self, base: u64, shard: usize) -> u64 {
+        let id = base + self.ordered_id_count.fetch_add(1, Relaxed) + 1;
+        let allocate = || (0..ORDERED_ID_COUNT).map(|_| AtomicU8::new(0)).collect();
+        let shards = self.ordered_id_shards.get_or_init(allocate);
+        shards[id as usize % ORDERED_ID_COUNT].store(shard as u8, Relaxed);
+        id
+    }
+
+    /// Returns the shard that took the ordered id `id`.
+    pub(crate) fn shard_of_ordered_id(&self, id: u64) -> usize {
+        let shards = self.ordered_id_shards.get();
+        shards.map_or(0, |shards| shards[id as usize % ORDERED_ID_COUNT].load(Relaxed).into())
+    }
+}

@@ -1,0 +1,81 @@
+//! Chooses the shard for each request and message.
+
+use crate::base::coding::take_varint;
+use crate::base::ids::{Epoch, KeyspaceId, TabletId};
+use crate::base::planted::{Bug, planted};
+use crate::base::token::Tablets;
+use crate::engine::{
+    MessageClassifier, MessageSubject, ReadTarget, Request, SharedState, shard_of_id,
+    shard_of_tablet,
+};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The assignment of tablets to shards in one epoch. It is immutable, so any thread can use it.
+///
+/// Outdated routes are safe. Whatever they do not cover goes to the control shard, which passes a
+/// message on and rejects a request with a retry delay.
+#[derive(Clone, Debug, Default)]
+pub struct Routes {
+    pub(super) epoch: Epoch,
+    /// The number of shards besides the control shard.
+    pub(super) shard_count: usize,
+    /// The keyspaces that are divided between those shards.
+    pub(super) keyspaces: BTreeMap<KeyspaceId, (Tablets, MessageClassifier)>,
+    pub(super) shared: Arc<SharedState>,
+}
+
+impl Routes {
+    /// Returns the shard that serves a client request.
+    pub fn shard_of_request(&self, keyspace: KeyspaceId, request: &Request) -> usize {
+        let Some((tablets, _)) = self.keyspaces.get(&keyspace) else { return 0 };
+        let token = match request {
+            Request::Write(write) => write.entries.first().map(|entry| entry.key.token()),
+            Request::Read(read) => match &read.what {
+                ReadTarget::Keys(keys) => keys.first().map(|key| key.token()),
+                ReadTarget::Span { span, .. } => Some(span.first_token()),
+            },
+        };
+        let token = token.filter(|_| !planted(Bug::RequestOnWrongShard));
+        let tablet = token.map_or(TabletId(0), |token| tablets.of(token));
+        shard_of_tablet(keyspace, tablet, self.shard_count)
+    }
+
+    /// Returns the shard that handles a message from a peer.
+    pub fn shard_of_message(&self, message: &Bytes) -> usize {
+        match split_envelope(message) {
+            // In any other epoch, the control shard must first update one of the two nodes.
+            Some((epoch, keyspace, body)) if epoch == self.epoch => {
+                self.shard_of_body(keyspace, &body)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Like [`Routes::shard_of_message`], for a message without its envelope.
+    pub(super) fn shard_of_body(&self, keyspace: KeyspaceId, body: &Bytes) -> usize {
+        let Some((tablets, classify)) = self.keyspaces.get(&keyspace) else { return 0 };
+        let of_tablet = |tablet| shard_of_tablet(keyspace, tablet, self.shard_count);
+        let shard = match classify(body) {
+            MessageSubject::Token(token) => of_tablet(tablets.of(token)),
+            MessageSubject::Tablet(tablet) => of_tablet(tablet),
+            MessageSubject::Response(id) => match shard_of_id(id) {
+                0 => self.shared.shard_of_ordered_id(id),
+                shard => shard,
+            },
+            MessageSubject::Any => of_tablet(TabletId(0)),
+        };
+        // The response may be for an earlier process, which had more shards.
+        if shard <= self.shard_count { shard } else { 0 }
+    }
+}
+
+/// Returns the sender's epoch, the keyspace and the body of a message, or `None` if the envelope is
+/// invalid.
+pub(super) fn split_envelope(message: &Bytes) -> Option<(Epoch, KeyspaceId, Bytes)> {
+    let mut rest = &message[..];
+    let (epoch, keyspace) = (take_varint(&mut rest)?, take_varint(&mut rest)?);
+    let body = message.slice(message.len() - rest.len()..);
+    Some((Epoch(epoch), KeyspaceId(u32::try_from(keyspace).ok()?), body))
+}

@@ -1,0 +1,111 @@
+//! Finds the tablet or the request that a message refers to, so that it reaches the right shard.
+//!
+//! The messages of reads and writes are classified by their first bytes, without copying their
+//! records. All others are decoded.
+
+use super::message::{Message, POSTCARD, REPLICATE, REPLICATE_IF, REPLICATED, Records, take_header};
+use crate::base::coding::{take_bytes, take_u8, take_varint};
+use crate::engine::{MessageSubject, ReadTarget};
+use crate::store::{Key, token_of};
+use bytes::Bytes;
+
+/// The positions of variants in [`Message`], which postcard writes first.
+const FORWARD: u64 = 0;
+const FORWARDED: u64 = 1;
+const FETCH: u64 = 4;
+const FETCHED: u64 = 5;
+
+/// Returns the subject of an encoded message. Any shard can drop a malformed one.
+pub(super) fn classify(message: &Bytes) -> MessageSubject {
+    let decoded = || Message::decode(message).ok().map(|message| subject_of(&message));
+    peek(message).or_else(decoded).unwrap_or(MessageSubject::Any)
+}
+
+fn peek(mut rest: &[u8]) -> Option<MessageSubject> {
+    let rest = &mut rest;
+    match take_u8(rest)? {
+        REPLICATE | REPLICATE_IF => take_header(rest).and_then(|_| take_first_key(rest)),
+        REPLICATED => take_varint(rest).map(MessageSubject::Response),
+        POSTCARD => match (take_varint(rest)?, take_varint(rest)?) {
+            // The sender's incarnation and clock precede the entries.
+            (FORWARD, _) => take_varint(rest).and(take_varint(rest)).and(take_first_key(rest)),
+            (FETCH, _) => take_varint(rest).filter(|target| *target == 0).and(take_first_key(rest)),
+            (FORWARDED | FETCHED, id) => Some(MessageSubject::Response(id)),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// Reads the start of a list whose items begin with a key.
+fn take_first_key(rest: &mut &[u8]) -> Option<MessageSubject> {
+    take_varint(rest).filter(|count| *count > 0)?;
+    Some(MessageSubject::Token(token_of(take_bytes(rest)?)))
+}
+
+fn subject_of(message: &Message) -> MessageSubject {
+    let of_key = |key: Option<&Key>| {
+        key.map_or(MessageSubject::Any, |key| MessageSubject::Token(key.token()))
+    };
+    let of_records = |records: &Records| {
+        records.first().map_or(MessageSubject::Any, |(key, _)| MessageSubject::Token(token_of(key)))
+    };
+    match message {
+        Message::Forward { write, .. } | Message::ForwardSloppy { write, .. } => {
+            of_key(write.entries.first().map(|entry| &entry.key))
+        }
+        Message::Replicate { records, .. }
+        | Message::ReplicateIf { records, .. }
+        | Message::Hold { records, .. } => of_records(records),
+        Message::Fetch { target, .. } | Message::FetchHeld { target, .. } => match target {
+            ReadTarget::Keys(keys) => of_key(keys.first()),
+            ReadTarget::Span { span, .. } => MessageSubject::Token(span.first_token()),
+        },
+        Message::Compare { span, .. } => MessageSubject::Token(span.first_token()),
+        Message::Digest { tablet, .. }
+        | Message::BeginRound { tablet, .. }
+        | Message::RaiseWatermark { tablet, .. }
+        | Message::CheckHandoff { tablet, .. }
+        | Message::HandBack { tablet, .. }
+        | Message::CheckHeld { tablet, .. } => MessageSubject::Tablet(*tablet),
+        Message::Forwarded { id, .. }
+        | Message::ForwardedSloppy { id, .. }
+        | Message::Replicated { id, .. }
+        | Message::Fetched { id, .. }
+        | Message::Digests { id, .. }
+        | Message::Compared { id, .. }
+        | Message::RoundBegun { id, .. }
+        | Message::Held { id, .. } => MessageSubject::Response(*id),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::message::Transition;
+    use super::*;
+    use crate::engine::{Entry, Level, RequestError, Response, Write};
+    use crate::version::Watermark;
+
+    #[test]
+    fn first_bytes_give_the_same_subject_as_decoding() {
+        let (id, key) = (u64::MAX - 5, Key::new(b"oak", b"age").unwrap());
+        let record = (key.stored().clone(), Bytes::from_static(b"record"));
+        let write = Write::new(vec![Entry::put(&key, "600")], Level::Quorum);
+        let (is_synced, is_blind, records) = (true, true, vec![record.clone()]);
+        let transitions = [Transition::new(1, 2, (false, true), &record)].into();
+        let watermark = Some(Watermark::NONE);
+        let messages = [
+            Message::Forward { id, incarnation: 300, sent_us: 1 << 40, write, receiver_incarnation: 9 },
+            Message::Forwarded { id, response: Response::Refused(RequestError::NoSpace) },
+            Message::Fetch { id, target: ReadTarget::Keys(vec![key]) },
+            Message::Fetched { id, page: Some((records.clone(), None)) },
+            Message::replicate_synced(id, records.clone()),
+            Message::Replicate { id, records: records.clone(), is_synced, watermark, is_blind },
+            Message::ReplicateIf { id, records, transitions, is_synced, is_blind },
+            Message::confirmation(id, true),
+        ];
+        for message in messages {
+            assert_eq!(peek(&message.encode()), Some(subject_of(&message)), "{message:?}");
+        }
+    }
+}

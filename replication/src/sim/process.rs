@@ -1,0 +1,48 @@
+//! The running process of a simulated node: its shards, and the routing of events between them.
+
+use crate::base::ids::{Epoch, NodeId};
+use crate::node::{Event, Gauges, Node, Shard, combine_gauges};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A node that is divided into shards, like that of a server.
+#[derive(Debug)]
+pub(super) struct Process {
+    pub(super) shards: Vec<Shard>,
+}
+
+impl Process {
+    /// Divides `node` into 0 to 3 tablet shards. The count varies between nodes and restarts.
+    pub(super) fn new(node: Node, seed: u64, process_number: u64) -> Process {
+        let NodeId(id) = node.id();
+        let hash = xxh3_64([seed, id, process_number].map(u64::to_le_bytes).as_flattened());
+        Process { shards: node.into_shards([0, 1, 2, 2, 2, 3][hash as usize % 6]) }
+    }
+
+    fn node(&self) -> &Node {
+        self.shards[0].node().expect("the first shard is the control shard")
+    }
+
+    pub(super) fn epoch(&self) -> Epoch {
+        self.node().cluster().epoch()
+    }
+
+    /// Returns the shard for an event from outside the node.
+    pub(super) fn shard_of(&self, event: &Event) -> usize {
+        let routes = self.node().routes();
+        match event {
+            Event::Request { keyspace, request, .. } => routes.shard_of_request(*keyspace, request),
+            Event::Message { message, .. } => routes.shard_of_message(message),
+            Event::Stored { .. } | Event::Cluster(_) | Event::Time => 0,
+        }
+    }
+
+    /// Returns the earliest timer of all shards, and its shard.
+    pub(super) fn next_timer(&self) -> Option<(u64, usize)> {
+        let shards = self.shards.iter().enumerate();
+        shards.filter_map(|(index, shard)| Some((shard.next_us()?, index))).min()
+    }
+
+    pub(super) fn gauges(&self) -> Gauges {
+        combine_gauges(self.shards.iter().map(Shard::gauges))
+    }
+}
