@@ -25,8 +25,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
+/// The methods that `service` routes itself. The released server traits must not gain methods.
+const ROUTED: [&str; 4] = ["Pipe", "Link", "BatchWrite", "DeleteRange"];
+
 /// Generates tonic's stubs with `SmallCodec`. The client stubs of the public API are in
-/// `treering-client`. `Pipe` and `Link` get no server stubs, because `service` routes them itself.
+/// `treering-client`. The [`ROUTED`] methods get no server stubs.
 struct Stubs;
 
 impl ServiceGenerator for Stubs {
@@ -35,7 +38,7 @@ impl ServiceGenerator for Stubs {
         if service.package != "treering.v1" {
             tonic.clone().build_server(false).service_generator().generate(service.clone(), code);
         }
-        service.methods.retain(|method| !["Pipe", "Link"].contains(&&*method.proto_name));
+        service.methods.retain(|method| !ROUTED.contains(&&*method.proto_name));
         tonic.build_client(false).service_generator().generate(service, code);
     }
 }

@@ -99,6 +99,7 @@ pub mod mem;
 #[doc(hidden)]
 pub mod version;
 
+pub use base::cache_only::scan_cached;
 pub use base::clock::{Clock, ManualClock, SystemClock};
 pub use base::compaction_filter::{CompactionFilter, FilterDecision, FilterEntry};
 pub use base::error::{Error, Result};

@@ -93,6 +93,7 @@
 //! | [`balance`] | tablet load, hot keys, and the swaps that even out load |
 //! | [`autoscale`] | the policy that derives a node count from the load |
 //! | [`engine`] | the replication engine interface, requests and responses |
+//! | [`bulk`] | operations that take many requests: scans, range deletes and batches |
 //! | [`quorum`] | the Dynamo-style engine: quorums, hints, anti-entropy and data transfer |
 //! | [`local`] | an engine without replication |
 //! | [`node`] | the state machine of one node, which hosts the engines |
@@ -101,6 +102,7 @@
 pub mod autoscale;
 pub mod balance;
 pub mod base;
+pub mod bulk;
 pub mod cluster;
 mod compat;
 pub mod engine;

@@ -8,10 +8,12 @@
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, Level, MessageClassifier, MessageSubject, PAGE_BYTES_MAX, Page, ReadEntry,
-    ReadTarget, Request, RequestError, RequestId, Response, Value, WriteReceipt,
+    Capabilities, DirectReads, Engine, EngineContext, Level, MessageClassifier, MessageSubject, Page, ReadEntry, ReadTarget, Request,
+    RequestError, RequestId, Response, Value, WriteReceipt,
 };
-use crate::store::{Change, ColumnFamily, Key, StoreError, StoreRequest, StoreResponse};
+use crate::store::{
+    Change, ColumnFamily, Key, PageLimits, StoreError, StoreRequest, StoreResponse,
+};
 use crate::version::{CausalContext, OperationId, RecordView};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -78,6 +80,7 @@ fn page(entries: impl Iterator<Item = (Key, Option<Bytes>)>) -> Page {
 enum PendingRequest {
     Write { operation: OperationId, is_synced: bool },
     Read(Vec<Key>),
+    Scan(PageLimits),
 }
 
 impl Local {
@@ -118,6 +121,10 @@ impl Engine for Local {
 
     fn message_classifier(&self) -> Option<MessageClassifier> {
         Some(|_| MessageSubject::Any)
+    }
+
+    fn supports_page_limits(&self) -> bool {
+        true
     }
 
     fn start(&mut self, cx: &mut EngineContext<'_>) {
@@ -166,17 +173,17 @@ impl Engine for Local {
                     StoreRequest::Write { changes, is_synced },
                 )
             }
-            Request::Read(read) => match read.what {
-                ReadTarget::Keys(keys) => {
+            Request::Read(read) => match (read.what.page_limits(), read.what) {
+                (_, ReadTarget::Keys(keys)) => {
                     let stored_keys = keys.iter().map(|key| key.stored().clone()).collect();
                     (PendingRequest::Read(keys), StoreRequest::Read(column_family, stored_keys))
                 }
-                ReadTarget::Span { span, bytes_max } => {
-                    let bytes_max = bytes_max.min(PAGE_BYTES_MAX) as usize;
-                    (
-                        PendingRequest::Read(Vec::new()),
-                        StoreRequest::Scan(column_family, span, bytes_max),
-                    )
+                (limits, ReadTarget::Span { span, .. }) => {
+                    let mut limits = limits.expect("a span has page limits");
+                    // The values are not records, so they have no heads and no tombstones.
+                    (limits.reads_heads, limits.counts_values) = (false, false);
+                    let scan = StoreRequest::Scan(column_family, span, limits.to_byte_limit());
+                    (PendingRequest::Scan(limits), scan)
                 }
             },
         };
@@ -200,8 +207,12 @@ impl Engine for Local {
             self.is_disk_full = store_response == Err(StoreError::NoSpace);
         }
         let Some((request, pending)) = self.in_flight.remove(&token) else { return };
-        if let PendingRequest::Read(keys) = &pending {
-            cx.count_read(keys.iter().map(Key::stored), &store_response);
+        match &pending {
+            PendingRequest::Read(keys) => {
+                cx.count_read(keys.iter().map(Key::stored), &store_response);
+            }
+            PendingRequest::Scan(_) => cx.count_read([], &store_response),
+            PendingRequest::Write { .. } => {}
         }
         let response = match (pending, store_response) {
             (PendingRequest::Write { is_synced, .. }, Ok(_)) => {
@@ -217,18 +228,22 @@ impl Engine for Local {
             (PendingRequest::Read(keys), Ok(StoreResponse::Values(values))) => {
                 Response::Read(page(keys.into_iter().zip(values)))
             }
-            (PendingRequest::Read(_), Ok(StoreResponse::Page { entries, is_last })) => {
-                let last = entries.last().filter(|_| !is_last);
-                let next = last.map(|(key, _)| Bytes::from([&key[..], &[0]].concat()));
+            (PendingRequest::Scan(limits), Ok(StoreResponse::Page { mut entries, is_last })) => {
+                let next = limits.boundary(&entries, is_last);
+                if limits.is_reverse {
+                    entries.reverse();
+                }
                 let entry = |(key, value)| Some((Key::from_stored(key).ok()?, Some(value)));
                 Response::Read(Page { next, ..page(entries.into_iter().filter_map(entry)) })
             }
-            (PendingRequest::Read(_), Ok(StoreResponse::Written)) => {
-                unreachable!("the store returned a write reply to a read")
+            (PendingRequest::Read(_) | PendingRequest::Scan(_), Ok(_)) => {
+                unreachable!("the store's reply does not match the read")
             }
             // Excludes synced writes, which may have been applied before the sync ran out of space.
             (
-                PendingRequest::Read(_) | PendingRequest::Write { is_synced: false, .. },
+                PendingRequest::Read(_)
+                | PendingRequest::Scan(_)
+                | PendingRequest::Write { is_synced: false, .. },
                 Err(StoreError::NoSpace),
             ) => Response::Refused(RequestError::NoSpace),
             (PendingRequest::Write { operation, .. }, Err(StoreError::NoSpace)) => {
@@ -238,7 +253,7 @@ impl Engine for Local {
             (PendingRequest::Write { operation, .. }, Err(_)) => {
                 Response::Refused(RequestError::Unknown { operation, acknowledged: 0 })
             }
-            (PendingRequest::Read(_), Err(error)) => {
+            (PendingRequest::Read(_) | PendingRequest::Scan(_), Err(error)) => {
                 Response::Refused(RequestError::StoreFailed { detail: error.to_string() })
             }
         };

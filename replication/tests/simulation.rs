@@ -6,7 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 use std::collections::BTreeMap;
-use treering_replication::quorum::metrics::{HEAD_FALLBACKS, HEAD_UPDATES};
+use treering_replication::quorum::metrics::{DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES};
 use treering_replication::sim::{
     MemoryStores, NetworkConditions, Plan, Report, Stores, WorkloadKind, run, run_sloppy,
 };
@@ -53,6 +53,16 @@ fn guarantees_hold_under_random_faults() {
 fn sloppy_quorums_lose_and_revive_nothing() {
     let counts = run_seeds(0..10, Plan::sloppy_from_seed, run_sloppy);
     assert!(counts["responses with substitutes"] > 0 && counts["records handed back"] > 0);
+}
+
+#[test]
+fn scans_range_deletes_and_batches_keep_their_guarantees() {
+    // The bulk clients run in every fourth seed.
+    let counts = run_seeds(15..30, |number| Plan::from_seed(4 * number + 2), run);
+    let steps = ["scans", "scans resumed", "pages read ahead", "range deletes", "pages deleted"];
+    for step in steps.into_iter().chain(["batch writes retried", DIGEST_MISMATCHES]) {
+        assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts[step] > 20, "{step}");
+    }
 }
 
 /// Runs each seed, and returns the totals of the fault counts and gauges.

@@ -16,7 +16,7 @@
 //!
 //! - Uncached blocks are read through the storage engine's asynchronous I/O, and the result arrives
 //!   as a later event.
-//! - Scans run on a dedicated thread.
+//! - Scans run on a pool of threads, unless they are small and find everything in memory.
 //! - Synced writes are applied immediately, and one thread syncs the WAL for all of them.
 //! - While the storage engine throttles writes, only the worker threads run the state machine.
 //!   Writes cannot be deferred instead, because a message that follows a write must not be sent
@@ -34,6 +34,7 @@ mod corruption;
 mod direct;
 mod load;
 mod results;
+mod scan_pool;
 mod shard;
 mod start;
 mod sync;
@@ -48,6 +49,7 @@ use cluster_time::AtomicClusterTime;
 use load::LoadMeter;
 use parking_lot::Mutex;
 use results::ResultSink;
+use scan_pool::ScanJob;
 use shard::{Input, ShardRunner};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -58,7 +60,7 @@ use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
 use treering_replication::engine::{DirectReads, QuorumMode, Request, RequestError, Response, Ticket};
 use treering_replication::node::{Event, Gauges, Node, Routes, combine_gauges};
-use treering_replication::store::{LsmStore, StoreError, StoreResponse};
+use treering_replication::store::LsmStore;
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]
@@ -93,8 +95,6 @@ pub(crate) struct Completion {
 type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
 
 type CompletionCallback = Box<dyn FnOnce(Completion) + Send>;
-
-type ScanJob = (ResultSink, Ticket, Box<dyn FnOnce() -> Result<StoreResponse, StoreError> + Send>);
 
 /// The state that request threads need from the control shard. It is replaced when the epoch (the
 /// version of the cluster metadata) changes.

@@ -8,12 +8,12 @@ use super::nodes::{Node, Nodes};
 use super::pipe::{Pipe, with_headers};
 use super::route::Routes;
 use super::single_flight::{SingleFlight, find_or_create};
-use super::{Error, ErrorReason, Options, ScannedEntry};
+use super::{Error, ErrorReason, Options};
 use crate::clock::Clock;
 use crate::proto::kv_client::KvClient;
 use crate::proto::pipe_request::Operation;
 use crate::proto::pipe_response::Outcome;
-use crate::proto::{RouteRequest, ScanRequest, WriteOptions};
+use crate::proto::{RouteRequest, WriteOptions};
 use crate::wire::MESSAGE_BYTES_MAX;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -49,8 +49,8 @@ type SharedMap<T> = Mutex<BTreeMap<String, T>>;
 /// The state that all clones of a `Client` share.
 pub(super) struct Inner {
     seeds: Vec<String>,
-    options: Options,
-    clock: Clock,
+    pub(super) options: Options,
+    pub(super) clock: Clock,
     /// The cluster ID from the first routing table, or 0 before that. Requests carry it, because
     /// another cluster may later take over a node's address.
     cluster: AtomicU64,
@@ -87,7 +87,7 @@ enum AttemptError {
 }
 
 /// Returns the error reason in `status`, or `None` if the status did not come from a Treering node.
-fn reason(status: &tonic::Status) -> Option<ErrorReason> {
+pub(super) fn reason(status: &tonic::Status) -> Option<ErrorReason> {
     let info = status.get_details_error_info()?;
     ErrorReason::from_str_name(&format!("ERROR_REASON_{}", info.reason))
 }
@@ -195,6 +195,12 @@ impl Inner {
         Ok(channel)
     }
 
+    /// Returns a client for the streaming calls to `address`.
+    pub(super) fn stream_client(&self, address: &str) -> Result<KvClient<Channel>, Error> {
+        let channel = self.channel(address).map_err(AttemptError::into_error)?;
+        Ok(KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
     /// Fetches and caches the routing table of a keyspace from the first node that responds. Tries
     /// the nodes of the previous table, then the seeds.
     async fn fetch_routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
@@ -259,11 +265,11 @@ impl Inner {
     }
 
     /// Wraps `message` in a request with the access token and cluster ID headers.
-    fn request<T>(&self, message: T) -> Result<tonic::Request<T>, Error> {
+    pub(super) fn request<T>(&self, message: T) -> Result<tonic::Request<T>, Error> {
         with_headers(message, &self.options, self.cluster.load(Ordering::Relaxed))
     }
 
-    async fn routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
+    pub(super) async fn routes(&self, keyspace: &str) -> Result<Arc<Routes>, Error> {
         let cached = self.routes.lock().get(keyspace).cloned();
         match cached {
             Some((requested_at, routes)) if self.clock.elapsed() < requested_at + ROUTES_TTL => {
@@ -365,7 +371,7 @@ impl Inner {
     ) -> Result<Outcome, AttemptError> {
         let failure_threshold =
             self.options.hedge.min(self.options.timeout / 2).min(ATTEMPT_TIMEOUT / 2);
-        let is_write = !matches!(operation, Operation::Get(_));
+        let is_write = !is_read(&operation);
         let in_flight = node.begin(self.clock, now, failure_threshold, is_write);
         let result = self.send(&node.address, operation, first_attempt_at).await;
         match &result {
@@ -445,7 +451,7 @@ impl Inner {
                 Some(options) => options.timeout_ms = remaining.as_millis() as u32 + 1,
                 None => set_read_timeout(&mut operation, remaining),
             }
-            let is_read = matches!(operation, Operation::Get(_));
+            let is_read = is_read(&operation);
             // The size of a read's response is unknown, so its timeout doubles with each attempt.
             let attempt_timeout = match is_read {
                 true => remaining.min(ATTEMPT_TIMEOUT * (1 << attempt_index.min(10))),
@@ -508,66 +514,6 @@ impl Inner {
         Err(last_error.into_final_error(may_be_applied))
     }
 
-    /// Reads all pages of a scan from one node. The timeout applies to each page.
-    async fn scan_node(
-        &self,
-        routes: &Routes,
-        node: &str,
-        scan: ScanRequest,
-    ) -> Result<Vec<ScannedEntry>, Error> {
-        let request = self.request(scan)?;
-        let channel = self.channel(node).map_err(AttemptError::into_error)?;
-        let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let timed_out = |_| Error::Unreachable(format!("{node}: the scan timed out"));
-        let convert_status = |status: tonic::Status| {
-            let message = format!("{node}: {}", status.message());
-            match reason(&status) {
-                Some(reason) => Error::Refused { reason, message },
-                None => Error::Unreachable(message),
-            }
-        };
-        let (timeout, mut entries) = (self.options.timeout, Vec::new());
-        let response = tokio::time::timeout(timeout, client.scan(request)).await;
-        let mut pages = response.map_err(timed_out)?.map_err(convert_status)?.into_inner();
-        loop {
-            let page = tokio::time::timeout(timeout, pages.message()).await;
-            match page.map_err(timed_out)?.map_err(convert_status)? {
-                Some(page) => {
-                    routes.latest_timestamp.fetch_max(page.time, Ordering::Relaxed);
-                    entries.extend(page.entries);
-                }
-                None => return Ok(entries),
-            }
-        }
-    }
-
-    /// Returns all entries of a scan from the first node that completes it.
-    pub(super) async fn scan(
-        &self,
-        keyspace: &str,
-        scan: ScanRequest,
-    ) -> Result<Vec<ScannedEntry>, Error> {
-        let routes = self.routes(keyspace).await?;
-        let mut last_error = Error::Unreachable("the routing table has no nodes".to_owned());
-        for node in routes.nodes_for(&scan.key, self.clock.elapsed()) {
-            let in_flight =
-                node.begin(self.clock, self.clock.elapsed(), self.options.timeout, false);
-            match self.scan_node(&routes, &node.address, scan.clone()).await {
-                Ok(entries) => {
-                    in_flight.succeed();
-                    return Ok(entries);
-                }
-                Err(error) => {
-                    if let Error::Unreachable(_) = error {
-                        in_flight.fail();
-                    }
-                    last_error = error;
-                }
-            }
-        }
-        Err(last_error)
-    }
-
     /// Waits for a read, and also sends it to `next_node` if it takes longer than `Options::hedge`.
     ///
     /// Hedging is limited to 1 in [`READS_PER_HEDGE`] reads, so that it adds little load to a
@@ -628,13 +574,14 @@ fn timestamp(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Found(response) => response.time,
         Outcome::Written(response) => response.time,
+        Outcome::Scanned(response) => response.time,
         Outcome::Error(_) => 0,
     }
 }
 
 fn write_options(operation: &mut Operation) -> Option<&mut WriteOptions> {
     match operation {
-        Operation::Get(_) => None,
+        Operation::Get(_) | Operation::Scan(_) => None,
         Operation::Put(put) => Some(put.options.get_or_insert_default()),
         Operation::Delete(delete) => Some(delete.options.get_or_insert_default()),
         Operation::Write(write) => Some(write.options.get_or_insert_default()),
@@ -642,9 +589,16 @@ fn write_options(operation: &mut Operation) -> Option<&mut WriteOptions> {
 }
 
 fn set_read_timeout(operation: &mut Operation, remaining: Duration) {
-    if let Operation::Get(get) = operation {
-        get.options.get_or_insert_default().timeout_ms = remaining.as_millis() as u32 + 1;
-    }
+    let options = match operation {
+        Operation::Get(get) => &mut get.options,
+        Operation::Scan(scan) => &mut scan.options,
+        _ => return,
+    };
+    options.get_or_insert_default().timeout_ms = remaining.as_millis() as u32 + 1;
+}
+
+fn is_read(operation: &Operation) -> bool {
+    matches!(operation, Operation::Get(_) | Operation::Scan(_))
 }
 
 #[cfg(test)]

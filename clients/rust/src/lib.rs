@@ -27,7 +27,8 @@
 //! An entry is identified by a partition key, which determines its replicas, and an optional sort
 //! key, which orders the entries of a partition. [`Keyspace::get`], [`Keyspace::put`] and
 //! [`Keyspace::delete`] use an empty sort key. Use [`Keyspace::get_sorted`], [`Keyspace::write`]
-//! and [`Keyspace::scan`] for partitions with several entries.
+//! and [`Keyspace::scan`] for partitions with several entries. [`Keyspace::scan_pages`],
+//! [`Keyspace::write_batch`] and [`Keyspace::delete_range`] handle many entries at once.
 //!
 //! Unless the keyspace uses last-writer-wins, concurrent writes to an entry are all kept, as
 //! *siblings*. [`Entry::values`] returns them, and [`Keyspace::replace`] replaces them with a
@@ -54,12 +55,15 @@
 //! multiplexed over a few long-lived gRPC streams per node, and cost the server less when many are
 //! in flight on the same stream.
 
+mod bulk;
 mod call;
 mod clock;
 mod dial;
 mod nodes;
+mod pages;
 mod pipe;
 mod route;
+mod scan;
 mod single_flight;
 #[doc(hidden)]
 pub mod wire;
@@ -73,12 +77,13 @@ pub mod proto {
 pub use crate::dial::{DialError, Dialer};
 pub use crate::proto::scan_response::Entry as ScannedEntry;
 pub use crate::proto::{ErrorReason, Level, Mutation, Value};
+pub use crate::scan::{Scan, ScanPage, ScanPages, SortRange};
 
 use crate::proto::pipe_request::Operation;
 use crate::proto::pipe_response::Outcome;
 use crate::proto::{
-    DeleteRequest, GetRequest, GetResponse, PutRequest, ReadOptions, ScanRequest, WriteOptions,
-    WriteRequest, WriteResponse,
+    DeleteRequest, GetRequest, GetResponse, PutRequest, ReadOptions, WriteOptions, WriteRequest,
+    WriteResponse,
 };
 use bytes::Bytes;
 use std::sync::Arc;
@@ -330,7 +335,7 @@ impl Keyspace {
     }
 
     /// Deletes the entry of `key` that has an empty sort key. Other entries of the partition
-    /// remain.
+    /// remain; see [`Keyspace::delete_range`].
     ///
     /// # Errors
     /// See [`Keyspace::put`].
@@ -357,27 +362,6 @@ impl Keyspace {
             expires_ms: Vec::new(),
         };
         self.send_write(&key, Operation::Write(write)).await
-    }
-
-    /// Returns the entries of the partition `key` in sort key order, starting at `sort_from`
-    /// (inclusive). Returns at most `limit` entries, or all of them if `limit` is 0.
-    ///
-    /// If `key` and `sort_from` are empty, this scans the whole keyspace in token (key hash) order.
-    /// The entire result is buffered in memory.
-    ///
-    /// # Errors
-    /// If a node fails, the scan restarts on the next one. Returns the last error if all nodes
-    /// fail.
-    pub async fn scan(
-        &self,
-        key: impl Into<Bytes>,
-        sort_from: impl Into<Bytes>,
-        limit: u64,
-    ) -> Result<Vec<ScannedEntry>, Error> {
-        let options = self.read_options();
-        let (keyspace, key, sort_from) = (self.name.to_string(), key.into(), sort_from.into());
-        let scan = ScanRequest { keyspace, key, sort_from, limit, options, ..Default::default() };
-        self.client.0.scan(&self.name, scan).await
     }
 
     async fn write_one(

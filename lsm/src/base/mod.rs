@@ -1,6 +1,7 @@
 //! The lowest layer of the storage engine: keys, errors, options, encodings and other types that
 //! all other layers use. Nothing here does I/O or starts a thread.
 
+pub(crate) mod cache_only;
 pub mod checksum;
 pub mod clock;
 pub mod coding;

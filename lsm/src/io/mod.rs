@@ -37,6 +37,7 @@ pub mod uring;
 
 mod choose;
 
+use crate::base::cache_only::check_may_block;
 use crate::base::limits::IO_ALIGN;
 use crate::base::planted::{Bug, planted};
 use std::any::Any;
@@ -376,6 +377,7 @@ fn transfer_all(
 
 /// Reads until `buffer` is full or the file ends. Returns the number of bytes read.
 pub fn read_full(file: &dyn File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+    check_may_block()?;
     transfer_all(file, Operation::Read, offset, buffer.len(), |transferred| {
         file.read_at(offset + transferred as u64, &mut buffer[transferred..])
     })

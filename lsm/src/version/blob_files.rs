@@ -9,6 +9,7 @@
 //! 2. Like a table, it is deleted only after the edit that removes it is durable and the last
 //!    version that contains it has been dropped.
 
+use crate::base::cache_only::check_may_read;
 use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
 use crate::base::sync::Mutex;
@@ -56,6 +57,7 @@ impl BlobFile {
         }
         let TableContext { disk, directory, direct, cache, .. } = &*self.context;
         let path = name::blob(directory, self.number);
+        check_may_read(&path)?;
         let reader = BlobReader::open(disk, &path, self.number.0, *direct, Arc::clone(cache))?;
         Ok(self.reader.get_or_init(|| Arc::new(reader)))
     }

@@ -20,6 +20,7 @@
 //! Each source still performs its own I/O to open tables and index partitions, to read ahead after
 //! the first block, and to stream compaction input.
 
+use crate::base::cache_only::check_may_read;
 use crate::base::cursor::{EntryCursor, SeekTarget};
 use crate::base::error::{Error, Result};
 use crate::file::table_cursor::TableCursor;
@@ -114,6 +115,7 @@ fn read_single(source: &mut Source, handle: BlockHandle) -> Result<()> {
 #[cold]
 fn read_batch(sources: &mut [Source], missing: &[MissingBlock]) -> Result<()> {
     let Some(first) = table_cursor_of(&mut sources[missing[0].0]) else { return Ok(()) };
+    check_may_read(first.table().file().path())?;
     let mut queue = first.table().disk().queue(READ_DEPTH.min(missing.len()));
     for (token, &(source_index, handle)) in missing.iter().enumerate() {
         if let Some(table) = table_cursor_of(&mut sources[source_index]) {

@@ -8,6 +8,7 @@
 //!    its reference, and never earlier. A background job then deletes the file by calling
 //!    [`TableContext::delete_next_obsolete`].
 
+use crate::base::cache_only::check_may_read;
 use crate::base::error::{Error, Result};
 use crate::base::key::FileNumber;
 use crate::base::sync::Mutex;
@@ -208,6 +209,7 @@ impl Table {
 
     #[cold]
     fn open(&self) -> Result<&Arc<TableReader>> {
+        check_may_read(&self.context.directory)?;
         let _open_guard = self.open_lock.lock();
         if let Some(reader) = self.reader.get() {
             return Ok(reader);

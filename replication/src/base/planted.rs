@@ -76,6 +76,14 @@ bugs! {
         "a substitute deletes its records after a handback that the replicas did not acknowledge";
     ReleaseKeepsIncarnation = "release-keeps-incarnation":
         "a substitute that handed back its own writes keeps assigning dots of that incarnation";
+    DigestMismatchIgnored = "digest-mismatch-ignored":
+        "a read counts a replica whose digest differs from the records that it has";
+    CursorAfterReadAhead = "cursor-after-read-ahead":
+        "a scan's cursor points behind the pages that were read ahead but not returned";
+    RangeDeleteBlind = "range-delete-blind":
+        "a range delete omits the causal contexts, and so deletes concurrent writes";
+    BatchRetryRenumbered = "batch-retry-renumbered":
+        "the retry of a write in a batch gets a new operation id";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.

@@ -111,6 +111,12 @@ pub trait Engine: std::fmt::Debug {
         None
     }
 
+    /// Returns whether the engine understands [`ReadTarget::page_limits`]. By default, it receives
+    /// only byte limits, and the node rejects reverse scans.
+    fn supports_page_limits(&self) -> bool {
+        false
+    }
+
     /// Starts the engine. Called once, before it receives any event.
     fn start(&mut self, cx: &mut EngineContext<'_>);
 

@@ -2,7 +2,7 @@
 
 use super::RequestError;
 use crate::base::time::Timestamp;
-use crate::store::{Key, Span};
+use crate::store::{Key, PageLimits, Span};
 use crate::version::{CausalContext, OperationId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -200,9 +200,31 @@ pub enum ReadTarget {
         /// The key range.
         span: Span,
         /// The page ends after this many bytes have been scanned, including tombstones. A page can
-        /// therefore be empty without being the last.
+        /// therefore be empty without being the last. It may be an encoded [`PageLimits`].
         bytes_max: u32,
     },
+}
+
+impl ReadTarget {
+    /// Returns the options of a scan's page, within [`PAGE_BYTES_MAX`], or `None` for a point read.
+    pub fn page_limits(&self) -> Option<PageLimits> {
+        let ReadTarget::Span { bytes_max, .. } = self else { return None };
+        let mut limits = PageLimits::of(*bytes_max as usize);
+        limits.bytes_max = limits.bytes_max.min(PAGE_BYTES_MAX as usize);
+        Some(limits)
+    }
+
+    /// Returns whether this is a scan from the end of its span.
+    pub fn is_reverse(&self) -> bool {
+        self.page_limits().is_some_and(|limits| limits.is_reverse)
+    }
+
+    /// Replaces an encoded [`PageLimits`] with its byte limit, for a receiver that knows no more.
+    pub(crate) fn keep_only_byte_limit(&mut self) {
+        if let (Some(limits), ReadTarget::Span { bytes_max, .. }) = (self.page_limits(), self) {
+            *bytes_max = limits.bytes_max as u32;
+        }
+    }
 }
 
 /// A point read or a scan.

@@ -95,9 +95,10 @@ impl ReadEntry {
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Page {
     /// For a point read, one entry per key, in request order. For a scan, the keys that have
-    /// values, in key order.
+    /// values, in the order of the scan.
     pub entries: Vec<ReadEntry>,
-    /// The start of the span for the next page, or `None` if this is the last page.
+    /// The start of the span for the next page, or its end in a reverse scan. `None` if this is the
+    /// last page.
     pub next: Option<Bytes>,
     /// The number of replicas that responded.
     pub replica_count: u8,

@@ -38,6 +38,8 @@ struct Peer {
     is_awaited: bool,
     /// Whether the peer sends heartbeats on request, instead of at every tick.
     answers_probes: bool,
+    /// Whether the peer serves digests and page limits, or `None` before its first heartbeat.
+    serves_digests: Option<bool>,
     /// Whether the peer is due for a probe, usually because of other traffic.
     is_probe_due: bool,
     /// The number of the peer's consecutive probes that reported this node as unreachable.
@@ -138,6 +140,17 @@ impl Peers {
         peer.min_transit_us[0] = peer.min_transit_us[0].min(transit);
         let confirmed = trailer.first_chunk().map(|bytes| i64::from_le_bytes(*bytes));
         peer.clock.record_sample(monotonic_us, heartbeat.steady_us, heartbeat.wall_ms, confirmed);
+    }
+
+    pub(crate) fn record_digest_support(&mut self, node: NodeId, is_supported: bool) {
+        if let Some(peer) = self.by_node.get_mut(&node) {
+            peer.serves_digests = Some(is_supported);
+        }
+    }
+
+    /// Returns whether `node` serves digests and page limits, or `None` if it has not reported yet.
+    pub(crate) fn serves_digests(&self, node: NodeId) -> Option<bool> {
+        self.by_node.get(&node)?.serves_digests
     }
 
     /// Appends this node's confirmed cluster time, if it has one, to an encoded heartbeat.
@@ -373,6 +386,7 @@ impl Peer {
             silent_since_us: monotonic_us,
             is_awaited: true,
             answers_probes: false,
+            serves_digests: None,
             is_probe_due: false,
             unanswered_count: 0,
             mean_interval_us: HEARTBEAT_US as f64,

@@ -1,7 +1,9 @@
 //! Control messages, which nodes exchange independently of any keyspace: heartbeats, gossip and the
 //! cluster state.
 
-use super::features::{ANSWERS_PROBES, IS_PROBE, IS_UNANSWERED, SLOPPY_KEY, flags_of};
+use super::features::{
+    ANSWERS_PROBES, IS_PROBE, IS_UNANSWERED, SERVES_DIGESTS, SLOPPY_KEY, flags_of,
+};
 use super::state_transfer::Deltas;
 use super::{FEATURES_TOKEN, GOSSIP_TOKEN_BASE, HEARTBEAT_TOKEN, Node};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
@@ -119,6 +121,7 @@ impl Node {
         if flags & ANSWERS_PROBES != 0 {
             self.peers.record_probe_support(from, flags & IS_PROBE != 0);
         }
+        self.peers.record_digest_support(from, flags & SERVES_DIGESTS != 0);
         self.peers.record_unanswered(from, flags & IS_UNANSWERED != 0);
         if flags & IS_PROBE != 0 {
             self.send_heartbeat(now, from, 0, actions);

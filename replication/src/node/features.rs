@@ -20,6 +20,8 @@ pub(super) const ANSWERS_PROBES: u8 = 4;
 pub(super) const IS_PROBE: u8 = 8;
 /// The sender considers the receiver unreachable.
 pub(super) const IS_UNANSWERED: u8 = 16;
+/// The sender serves digests, and pages with [`PageLimits`](crate::store::PageLimits).
+pub(super) const SERVES_DIGESTS: u8 = 64;
 
 /// Reads the flags from the bytes after a heartbeat. The cluster time, if present, precedes them
 /// and takes 8 bytes.
@@ -38,7 +40,7 @@ pub(super) struct Features {
 impl Features {
     /// Returns the byte to append to a heartbeat.
     pub(super) fn trailer(&self) -> u8 {
-        IS_SUPPORTED | ANSWERS_PROBES | (u8::from(self.is_enabled) * IS_ENABLED)
+        IS_SUPPORTED | ANSWERS_PROBES | SERVES_DIGESTS | (u8::from(self.is_enabled) * IS_ENABLED)
     }
 
     /// Records the flags of a heartbeat from `peer`.

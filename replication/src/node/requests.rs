@@ -43,6 +43,13 @@ impl EngineHost {
             return reject(RequestError::invalid(detail));
         };
         let capabilities = engine.capabilities();
+        let mut lacks_reverse = false;
+        if let Request::Read(read) = &mut request
+            && !engine.supports_page_limits()
+        {
+            lacks_reverse = read.what.is_reverse();
+            read.what.keep_only_byte_limit();
+        }
         let (level, has_context, is_scan) = match &request {
             Request::Write(write) => {
                 (write.level, write.entries.iter().any(|entry| entry.seen.is_some()), false)
@@ -60,6 +67,7 @@ impl EngineHost {
             }
             _ if has_context && !capabilities.siblings => Some("contexts"),
             _ if is_scan && !capabilities.scans => Some("scans"),
+            _ if lacks_reverse => Some("reverse scans"),
             _ => None,
         };
         if let Some(missing_feature) = missing_feature {

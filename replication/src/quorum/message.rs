@@ -38,6 +38,9 @@ pub(super) const REPLICATE: u8 = 2;
 pub(super) const REPLICATED: u8 = 3;
 pub(super) const REPLICATE_IF: u8 = 4;
 
+/// The position of `Fetched` in [`Message`], which postcard writes first.
+const FETCHED_VARIANT: u8 = 5;
+
 const IS_SYNCED: u8 = 1;
 const HAS_WATERMARK: u8 = 2;
 const IS_BLIND: u8 = 4;
@@ -52,7 +55,8 @@ const IS_TOMBSTONE: u8 = 2;
 /// Pairs of stored key and encoded record.
 pub(crate) type Records = Vec<(Bytes, Bytes)>;
 
-/// Records in key order, and the key at which the next page starts if there is one.
+/// Records in key order, and the key at which the next page starts if there is one. After a
+/// reverse page, the next one ends before that key.
 pub(crate) type RecordPage = (Records, Option<Bytes>);
 
 /// Describes how a coordinator derived a record from its predecessor. A replica that stores exactly
@@ -217,6 +221,11 @@ pub(crate) enum Message {
     /// Asks any node to confirm, with `Replicated`, that the replicas have all its sloppy writes of
     /// the tablet up to `watermark`.
     CheckHeld { id: u64, tablet: TabletId, watermark: Watermark },
+    /// Requests the sum of the version hashes of the records that a `Fetch` would return.
+    FetchDigest { id: u64, target: ReadTarget },
+    /// The response to `FetchDigest`. It is `None` if the records could not be read, or exceed the
+    /// limits of the page.
+    FetchedDigest { id: u64, digest: Option<u64> },
 }
 
 impl Message {
@@ -244,6 +253,7 @@ impl Message {
             Message::Forwarded { .. }
                 | Message::Replicated { .. }
                 | Message::Fetched { .. }
+                | Message::FetchedDigest { .. }
                 | Message::Digests { .. }
                 | Message::Compared { .. }
                 | Message::RoundBegun { .. }
@@ -305,6 +315,9 @@ impl Message {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Message> {
         let malformed = |detail| Error::malformed("message", detail);
         let (message, kind) = match bytes.split_first() {
+            Some((&POSTCARD, [FETCHED_VARIANT, rest @ ..])) => {
+                (take_fetched(bytes, rest), "Fetched")
+            }
             Some((&POSTCARD, rest)) => {
                 return postcard::from_bytes(rest).map_err(|error| malformed(error.to_string()));
             }
@@ -376,6 +389,20 @@ fn take_replicate_if(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
     let is_valid = rest.is_empty() && flags & !(IS_SYNCED | IS_BLIND) == 0;
     let (is_synced, is_blind) = (flags & IS_SYNCED != 0, flags & IS_BLIND != 0);
     is_valid.then_some(Message::ReplicateIf { id, records, transitions, is_synced, is_blind })
+}
+
+/// Decodes the postcard encoding of `Fetched` without copying its records.
+fn take_fetched(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
+    let rest = &mut rest;
+    let take_is_some = |rest: &mut &[u8]| take_u8(rest).filter(|tag| *tag <= 1).map(|tag| tag == 1);
+    let (id, mut page) = (take_varint(rest)?, None);
+    if take_is_some(rest)? {
+        let records = take_records(message, rest)?;
+        // The key may outlive the page, so it must not share the message's memory.
+        let until = if take_is_some(rest)? { Some(take_bytes(rest)?) } else { None };
+        page = Some((records, until.map(Bytes::copy_from_slice)));
+    }
+    rest.is_empty().then_some(Message::Fetched { id, page })
 }
 
 fn take_replicated(message: &Bytes, mut rest: &[u8]) -> Option<Message> {
@@ -472,6 +499,10 @@ mod tests {
             let status = StoreStatus::Stored { is_synced, is_superseded };
             let siblings = (0..flags).map(|_| record(b"key", b"record")).collect();
             messages.push(Message::Replicated { id: u64::MAX, status, siblings: Some(siblings) });
+        }
+        let records = vec![record(b"one", &[7; 300]), record(b"two", b"")];
+        for page in [None, Some((Vec::new(), None)), Some((records, Some("until".into())))] {
+            messages.push(Message::Fetched { id: u64::MAX, page });
         }
         for message in messages {
             let bytes = Bytes::from(message.encode());

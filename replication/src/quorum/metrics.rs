@@ -18,6 +18,8 @@ pub const HELD_BYTES: &str = "bytes held as substitute";
 
 /// Counter: reads that wrote their merged result back to replicas.
 pub const READ_REPAIRS: &str = "read repairs";
+/// Counter: reads that fetched the records from further replicas, because their digests differed.
+pub const DIGEST_MISMATCHES: &str = "digest mismatches";
 /// Counter: hints stored for replicas that missed a write.
 pub const HINTS_STORED: &str = "hints noted";
 /// Counter: hints whose records the target replica has acknowledged.

@@ -8,7 +8,7 @@ use super::message::Message;
 use super::metrics;
 use super::peer_requests::{CompletedRequest, Difference, PeerResponse, Requester, RoundReport};
 use super::repair::{CompareRequest, DigestRequest, PurgeRequest, Repair, RepairOutcome, rebuild};
-use super::replica::fetch::FetchServer;
+use super::replica::fetch::{FetchRequest, FetchServer};
 use super::replica::incoming::{self, IncomingRecords};
 use super::replica::{FinishedJob, JobOwner, JobResult, Replica};
 use super::startup::{LoadedState, Section, Startup};
@@ -153,7 +153,15 @@ impl Quorum {
             Message::Fetch { target, .. } if repair.rebuilds.source_checks.ignores(cx, &target) => {
             }
             Message::Fetch { id, target } => {
-                self.fetch_server.on_request(cx, io, replica, (from, id), epoch, &target)
+                let request = FetchRequest { peer: from, id, is_digest: false };
+                self.fetch_server.on_request(cx, io, replica, request, epoch, target)
+            }
+            Message::FetchDigest { id, target } => {
+                let request = FetchRequest { peer: from, id, is_digest: true };
+                self.fetch_server.on_request(cx, io, replica, request, epoch, target)
+            }
+            Message::FetchedDigest { id, digest } => {
+                coordinator.on_read_digest(cx, io, replica, id, from, digest)
             }
             Message::Fetched { id, page } if coordinator.has_read(id) => {
                 coordinator.on_read_response(cx, io, replica, id, from, page)
@@ -473,6 +481,10 @@ impl Engine for Quorum {
         Some(super::subject::classify)
     }
 
+    fn supports_page_limits(&self) -> bool {
+        true
+    }
+
     fn start(&mut self, cx: &mut EngineContext<'_>) {
         self.io.start(cx);
         self.replica.start(cx);
@@ -620,6 +632,7 @@ impl Engine for Quorum {
         let repair = &self.repair;
         vec![
             (metrics::READ_REPAIRS, self.coordinator.read_repair_count()),
+            (metrics::DIGEST_MISMATCHES, self.coordinator.digest_mismatch_count()),
             (metrics::HINTS_STORED, repair.hints.stored_count),
             (metrics::HINTS_DELIVERED, repair.hints.delivered_count),
             (metrics::EXCHANGES, repair.exchanges.started_count),

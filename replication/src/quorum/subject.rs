@@ -14,6 +14,8 @@ const FORWARD: u64 = 0;
 const FORWARDED: u64 = 1;
 const FETCH: u64 = 4;
 const FETCHED: u64 = 5;
+const FETCH_DIGEST: u64 = 22;
+const FETCHED_DIGEST: u64 = 23;
 
 /// Returns the subject of an encoded message. Any shard can drop a malformed one.
 pub(super) fn classify(message: &Bytes) -> MessageSubject {
@@ -29,8 +31,8 @@ fn peek(mut rest: &[u8]) -> Option<MessageSubject> {
         POSTCARD => match (take_varint(rest)?, take_varint(rest)?) {
             // The sender's incarnation and clock precede the entries.
             (FORWARD, _) => take_varint(rest).and(take_varint(rest)).and(take_first_key(rest)),
-            (FETCH, _) => take_varint(rest).filter(|target| *target == 0).and(take_first_key(rest)),
-            (FORWARDED | FETCHED, id) => Some(MessageSubject::Response(id)),
+            (FETCH | FETCH_DIGEST, _) => take_varint(rest).filter(|target| *target == 0).and(take_first_key(rest)),
+            (FORWARDED | FETCHED | FETCHED_DIGEST, id) => Some(MessageSubject::Response(id)),
             _ => None,
         },
         _ => None,
@@ -57,7 +59,7 @@ fn subject_of(message: &Message) -> MessageSubject {
         Message::Replicate { records, .. }
         | Message::ReplicateIf { records, .. }
         | Message::Hold { records, .. } => of_records(records),
-        Message::Fetch { target, .. } | Message::FetchHeld { target, .. } => match target {
+        Message::Fetch { target, .. } | Message::FetchDigest { target, .. } | Message::FetchHeld { target, .. } => match target {
             ReadTarget::Keys(keys) => of_key(keys.first()),
             ReadTarget::Span { span, .. } => MessageSubject::Token(span.first_token()),
         },
@@ -72,6 +74,7 @@ fn subject_of(message: &Message) -> MessageSubject {
         | Message::ForwardedSloppy { id, .. }
         | Message::Replicated { id, .. }
         | Message::Fetched { id, .. }
+        | Message::FetchedDigest { id, .. }
         | Message::Digests { id, .. }
         | Message::Compared { id, .. }
         | Message::RoundBegun { id, .. }
@@ -97,6 +100,8 @@ mod tests {
         let messages = [
             Message::Forward { id, incarnation: 300, sent_us: 1 << 40, write, receiver_incarnation: 9 },
             Message::Forwarded { id, response: Response::Refused(RequestError::NoSpace) },
+            Message::FetchDigest { id, target: ReadTarget::Keys(vec![key.clone()]) },
+            Message::FetchedDigest { id, digest: Some(7) },
             Message::Fetch { id, target: ReadTarget::Keys(vec![key]) },
             Message::Fetched { id, page: Some((records.clone(), None)) },
             Message::replicate_synced(id, records.clone()),

@@ -258,7 +258,9 @@ impl Simulation<'_> {
 
     /// Delivers a response to its client, which records the outcome and continues.
     pub(super) fn on_response(&mut self, request: RequestId, response: Response) {
-        let Some(client) = self.requests.remove(&request) else { return };
+        let Some(client) = self.requests.remove(&request) else {
+            return self.on_bulk_response(request, response);
+        };
         let Some(mut pending) = self.clients[client].take_if(|it| it.request == request) else {
             return;
         };

@@ -6,7 +6,8 @@
 use crate::engine::Engine;
 use crate::node::{EngineFactory, create_engine};
 use crate::quorum::{Quorum, SLOPPY_QUORUM};
-use crate::store::{LARGE_RECORD_BYTES, StoreError, StoreRequest, StoreResponse};
+use crate::store::{LARGE_RECORD_BYTES, PageLimits, StoreError, StoreRequest, StoreResponse};
+use bytes::Bytes;
 
 /// A record reaches this size after one or two overwrites.
 const SCALED_LARGE_RECORD_BYTES: u32 = 64;
@@ -32,20 +33,28 @@ fn create_with_heads<const MIN_BYTES: u32>(name: &str) -> Option<Box<dyn Engine 
     }
 }
 
-/// Removes up to 11 bytes from the large records that a conditional write returns. Depending on
-/// `token`, that leaves a whole record, its whole head, or less.
+/// Removes up to 11 bytes from the large records that a conditional write or a scan of heads
+/// returns. Depending on `token`, that leaves a whole record, its whole head, or less.
 pub(super) fn cut_short(
     seed: u64,
     token: u64,
     request: &StoreRequest,
     reply: &mut Result<StoreResponse, StoreError>,
 ) {
-    if let (StoreRequest::WriteIf { .. }, Ok(StoreResponse::Values(values))) = (request, reply)
-        && is_scaled(seed)
-    {
-        let records = values.iter_mut().flatten();
-        for record in records.filter(|it| it.len() >= SCALED_LARGE_RECORD_BYTES as usize) {
+    let cut = |record: &mut Bytes| {
+        if is_scaled(seed) && record.len() >= SCALED_LARGE_RECORD_BYTES as usize {
             record.truncate(record.len() - (token % 12) as usize);
         }
+    };
+    match (request, reply) {
+        (StoreRequest::WriteIf { .. }, Ok(StoreResponse::Values(values))) => {
+            values.iter_mut().flatten().for_each(cut);
+        }
+        (StoreRequest::Scan(.., limits), Ok(StoreResponse::Page { entries, .. }))
+            if PageLimits::of(*limits).reads_heads =>
+        {
+            entries.iter_mut().for_each(|(_, record)| cut(record));
+        }
+        _ => {}
     }
 }

@@ -4,7 +4,8 @@
 use super::{SimRandom, Stores};
 use crate::base::ids::NodeId;
 use crate::store::{
-    Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse, matches_hashes,
+    Change, ColumnFamily, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse,
+    matches_hashes,
 };
 use bytes::Bytes;
 use std::cell::RefCell;
@@ -78,6 +79,27 @@ fn is_empty(span: &Span) -> bool {
     span.end.as_ref().is_some_and(|end| *end <= span.start)
 }
 
+/// Takes one page from `entries`, which are in the order of the scan.
+fn read_page<'a>(
+    entries: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
+    limits: PageLimits,
+) -> StoreResponse {
+    let (mut page, mut bytes, mut count, mut is_last) = (Vec::new(), 0, 0, true);
+    for (key, value) in entries {
+        if !page.is_empty() && (bytes >= limits.bytes_max || count >= limits.count_max) {
+            is_last = false;
+            break;
+        }
+        bytes += key.len() + value.len();
+        count += u32::from(limits.counts(value));
+        page.push((key.clone(), value.clone()));
+    }
+    if limits.is_reverse {
+        page.reverse();
+    }
+    StoreResponse::Page { entries: page, is_last }
+}
+
 impl Contents {
     fn apply(&mut self, change: &Change, undo: &mut Undo) {
         let mut set = |column_family: ColumnFamily, key: &Bytes, value: Option<Bytes>| {
@@ -130,18 +152,12 @@ impl Store for MemoryStore {
             }
             StoreRequest::Scan(column_family, span, bytes_max) => {
                 let map = contents.maps.get(column_family).filter(|_| !is_empty(span));
-                let mut entries_in_span =
-                    map.into_iter().flat_map(|map| map.range(range(span))).peekable();
-                let (mut entries, mut bytes) = (Vec::new(), 0);
-                while let Some((key, value)) = entries_in_span.peek() {
-                    if !entries.is_empty() && bytes >= *bytes_max {
-                        break;
-                    }
-                    bytes += key.len() + value.len();
-                    entries.push(((*key).clone(), (*value).clone()));
-                    entries_in_span.next();
+                let entries = map.into_iter().flat_map(|map| map.range(range(span)));
+                let limits = PageLimits::of(*bytes_max);
+                match limits.is_reverse {
+                    true => read_page(entries.rev(), limits),
+                    false => read_page(entries, limits),
                 }
-                StoreResponse::Page { entries, is_last: entries_in_span.next().is_none() }
             }
             StoreRequest::Write { changes, is_synced } => {
                 contents.write(changes);

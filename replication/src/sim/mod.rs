@@ -18,10 +18,12 @@
 //!
 //! For scripted tests without randomness, use [`MiniCluster`].
 
+mod bulk;
 pub mod check;
 mod clients;
 mod convergence;
 mod corruption;
+mod coverage;
 mod faults;
 mod heads;
 mod history;

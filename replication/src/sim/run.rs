@@ -1,5 +1,6 @@
 //! The simulator's event loop, which executes a [`Plan`] and produces a [`Report`].
 
+use super::bulk::BulkClients;
 use super::clients::PendingRequest;
 use super::corruption::CorruptRecords;
 use super::faults::Fault;
@@ -143,6 +144,8 @@ pub(super) enum SimEvent {
     Wake(NodeId, u64),
     /// The client with this index starts its next operation.
     StartOperation(usize),
+    /// The bulk client with this index continues its task, if it can.
+    PollBulk(usize),
     TargetedFault(Box<CompletedOperation>),
     /// A witness client accesses a key: (key, nodes to choose from, whether to write).
     Probe((WorkloadKind, u64), Vec<NodeId>, bool),
@@ -198,6 +201,7 @@ pub(super) struct Simulation<'a> {
     pub(super) siblings_keyspace: KeyspaceId,
     pub(super) lww_keyspace: KeyspaceId,
     pub(super) clients: Vec<Option<PendingRequest>>,
+    pub(super) bulk: BulkClients,
     /// The latest timestamp that each client has received, per keyspace.
     pub(super) latest_timestamps: BTreeMap<(usize, KeyspaceId), Timestamp>,
     /// The client that sent each request in flight.
@@ -283,6 +287,7 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
     }
     let convergence_us = simulation.now_us - healed_us;
     simulation.abandon_requests();
+    simulation.check_bulk_clients()?;
     simulation.read_all()?;
     if let Some(mismatch) =
         simulation.find_digest_mismatch(&[simulation.siblings_keyspace, simulation.lww_keyspace])
@@ -319,6 +324,7 @@ impl<'a> Simulation<'a> {
             siblings_keyspace: KeyspaceId(0),
             lww_keyspace: KeyspaceId(0),
             clients: vec![None; plan.clients + WITNESS_COUNT],
+            bulk: BulkClients::default(),
             latest_timestamps: BTreeMap::new(),
             requests: BTreeMap::new(),
             last_request: 0,
@@ -348,6 +354,7 @@ impl<'a> Simulation<'a> {
         for client in 0..plan.clients {
             simulation.schedule(1_000_000 + 1000 * client as u64, SimEvent::StartOperation(client));
         }
+        simulation.start_bulk_clients();
         simulation.schedule(1_500_000, SimEvent::InjectFault);
         simulation.schedule(plan.chaos_us, SimEvent::Heal);
         Ok(simulation)
@@ -408,6 +415,7 @@ impl<'a> Simulation<'a> {
                 }
             }
             SimEvent::StartOperation(client) => self.start_operation(client),
+            SimEvent::PollBulk(client) => self.poll_bulk_client(client),
             SimEvent::TargetedFault(completed) => self.inject_after_response(&completed),
             SimEvent::Probe(key, nodes, writes) => self.probe(key, nodes, writes),
             SimEvent::ClientTimeout(client, request) => self.on_client_timeout(client, request),
@@ -659,7 +667,7 @@ impl<'a> Simulation<'a> {
     }
 
     fn report(&self, convergence_us: u64) -> Report {
-        let mut gauges: BTreeMap<&'static str, u64> = BTreeMap::new();
+        let mut gauges = self.bulk.counts.clone();
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         for (name, value) in nodes.flat_map(|node| node.gauges()).flat_map(|(_, list)| list) {
             *gauges.entry(name).or_default() += value;

@@ -9,8 +9,8 @@
 
 use super::lsm_options::{self, options_of};
 use super::{
-    Change, ColumnFamily, Span, Store, StoreError, StoreRequest, StoreResponse, hash_of,
-    matches_hashes,
+    Change, ColumnFamily, PageLimits, Span, Store, StoreError, StoreRequest, StoreResponse,
+    hash_of, lsm_page, matches_hashes,
 };
 use crate::base::ids::{KeyspaceId, TabletId};
 use crate::base::token::Tablets;
@@ -453,6 +453,14 @@ impl LsmStore {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
             return Ok(Progress::Done(Ok(EMPTY_PAGE)));
         };
+        if let Some(limits) = PageLimits::decode(bytes_max) {
+            if let Some(page) = lsm_page::read_cached(&keyspace, span, limits) {
+                return Ok(Progress::Done(Ok(page)));
+            }
+            let (span, snapshot) = (span.clone(), Some(self.db.snapshot()));
+            let scan = move || lsm_page::read(&keyspace, &span, limits, snapshot);
+            return Ok(Progress::Scanning(Box::new(|| scan().map_err(store_error))));
+        }
         let options = ReadOptions { snapshot: Some(self.db.snapshot()), ..ReadOptions::default() };
         let span = span.clone();
         let scan = move || scan_page(&keyspace, &span, bytes_max, &options).map_err(store_error);
@@ -493,7 +501,10 @@ impl LsmStore {
         bytes_max: usize,
     ) -> Result<StoreResponse, Error> {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else { return Ok(EMPTY_PAGE) };
-        scan_page(&keyspace, span, bytes_max, &ReadOptions::default())
+        match PageLimits::decode(bytes_max) {
+            Some(limits) => lsm_page::read(&keyspace, span, limits, None),
+            None => scan_page(&keyspace, span, bytes_max, &ReadOptions::default()),
+        }
     }
 
     fn write<'a>(

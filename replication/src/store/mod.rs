@@ -17,6 +17,9 @@ mod key;
 mod lsm;
 #[cfg(feature = "lsm")]
 mod lsm_options;
+#[cfg(feature = "lsm")]
+mod lsm_page;
+mod page_limits;
 mod roots;
 
 #[cfg(feature = "lsm")]
@@ -24,6 +27,7 @@ pub use lsm::{LsmStore, Progress};
 #[cfg(feature = "lsm")]
 pub use lsm_options::{open_without_blobs, record_options};
 
+pub use page_limits::PageLimits;
 pub use roots::roots;
 
 pub use key::{KEY_BYTES_MAX, Key, LEAVES_PER_TABLET, Leaf, Span, token_of};
@@ -90,7 +94,7 @@ pub enum StoreRequest {
     Read(ColumnFamily, Keys),
     /// Scans a key range: `Scan(column family, range, byte limit)`. Reads entries from the start of
     /// the range until their size reaches the limit. Returns at least one entry unless the range is
-    /// empty.
+    /// empty. The limit may be an encoded [`PageLimits`].
     Scan(ColumnFamily, Span, usize),
     /// Applies changes atomically.
     Write {

@@ -34,7 +34,7 @@ pub use watermark::Watermark;
 
 pub(crate) use actor::Actor;
 pub(crate) use blind::CLOCK_MARGIN_MS;
-pub(crate) use stored::to_wire;
+pub(crate) use stored::{to_head, to_wire};
 
 // Former names, kept so that existing programs still compile.
 #[doc(hidden)]

@@ -42,6 +42,19 @@ pub(crate) fn to_wire(stored: Bytes) -> Bytes {
     Record::decode_stored(&stored).map_or(stored, |record| record.encode().into())
 }
 
+/// Converts the start of a stored record to a record in the wire encoding whose values may be
+/// empty. Returns `None` if version data is missing.
+#[inline]
+pub(crate) fn to_head(start: &Bytes) -> Option<Bytes> {
+    match split(start) {
+        Some((head, _)) => Some(start.slice_ref(head)),
+        None => {
+            let is_whole = RecordView::parse(start, 0).is_some() || Record::decode(start).is_ok();
+            is_whole.then(|| start.clone())
+        }
+    }
+}
+
 impl Record {
     /// Decodes a value of [`ColumnFamily::Records`](crate::store::ColumnFamily::Records). Unlike
     /// [`Record::decode`], this also accepts the form that

@@ -71,6 +71,12 @@ impl ResponseMemory {
         }
     }
 
+    /// Returns true if a stream may read ahead without nearing the limits of the connection or the
+    /// node.
+    pub(crate) fn allows_read_ahead(&self) -> bool {
+        self.connection.used() <= self.node.limit() / 8 && self.node.used() <= self.node.limit() / 4
+    }
+
     /// Returns true if more than half of the node's response memory is in use.
     pub(crate) fn is_scarce(&self) -> bool {
         self.node.used() > self.node.limit() / 2

@@ -10,6 +10,7 @@ mod export;
 mod import;
 mod input;
 mod session;
+mod writer;
 
 use super::exit::{Exit, Result};
 use crate::base::clock::Clock;

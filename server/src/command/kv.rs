@@ -1,16 +1,20 @@
-//! The key-value commands: `get`, `put`, `delete` and `scan`.
+//! The key-value commands: `get`, `put`, `delete`, `scan`, `delete-range` and `batch`.
+
+mod batch;
+mod delete_range;
+mod range;
+mod scan;
 
 use super::encoding::{HexOptions, from_hex};
 use super::exit::{Exit, Result};
 use super::level::Consistency;
 use super::output;
-use super::target::{Effect, Target, classify_status};
+use super::target::{Effect, Target};
 use crate::base::error::Error;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_client::KvClient;
-use crate::base::wire::v1::scan_response::Entry;
 use crate::base::wire::v1::{
-    DeleteRequest, GetRequest, PutRequest, ReadOptions, ScanRequest, WriteOptions, WriteResponse,
+    DeleteRequest, GetRequest, PutRequest, ReadOptions, WriteOptions, WriteResponse,
 };
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -20,6 +24,7 @@ use std::io::{IsTerminal, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 use treering_replication::engine::VALUE_BYTES_MAX;
 
 /// The limit on standard input: the largest value in hexadecimal, with room for whitespace.
@@ -92,6 +97,9 @@ pub(super) enum KvCommand {
         context: Option<Bytes>,
     },
     /// Delete a key
+    ///
+    /// Only the entry with the given sort key is deleted. To delete a whole partition, use
+    /// `delete-range`.
     Delete {
         #[command(flatten)]
         common: KvOptions,
@@ -110,18 +118,20 @@ pub(super) enum KvCommand {
     /// Partitions are printed in token (key hash) order, and their entries in sort key order. Each
     /// entry is one line, KEY = VALUE or KEY/SORT = VALUE, with backslashes and unprintable bytes
     /// escaped. Programs should use --json or --hex.
-    Scan {
-        #[command(flatten)]
-        common: KvOptions,
-        /// Partition key; the whole keyspace is scanned if omitted
-        key: Option<OsString>,
-        /// Maximum number of entries; 0 means no limit [default: no limit]
-        #[arg(long, short = 'n', default_value_t = 0, hide_default_value = true)]
-        limit: u64,
-        /// Do not escape keys and values; an entry may then span several lines
-        #[arg(long, conflicts_with = "json")]
-        raw: bool,
-    },
+    Scan(scan::Scan),
+    /// Delete a partition, or a range of its sort keys
+    ///
+    /// Without --from, --to or --prefix, the whole partition is deleted. The deletion is not
+    /// atomic: the entries are read and deleted a page at a time, and a concurrent write may
+    /// survive. If the command fails, part of the range may be deleted; repeat it.
+    DeleteRange(delete_range::DeleteRange),
+    /// Apply puts and deletes to any partitions, and print the outcome of each
+    ///
+    /// Standard input has up to 1,024 lines such as {"key":"oak","sort":"2024","value":"3 mm"} or
+    /// {"key":"elm","delete":true}. A put may have a "ttl" in seconds. The writes are independent
+    /// and unordered, and those that fail temporarily are retried safely. For more rows, use
+    /// `import`.
+    Batch(batch::Batch),
 }
 
 impl KvCommand {
@@ -166,7 +176,9 @@ impl KvCommand {
                     common.target.call(Effect::Write, delete, send).await?.into_inner(),
                 )
             }
-            KvCommand::Scan { common, key, limit, raw } => scan(&common, key, limit, raw).await,
+            KvCommand::Scan(scan) => scan.run().await,
+            KvCommand::DeleteRange(delete) => delete.run().await,
+            KvCommand::Batch(batch) => batch.run().await,
         }
     }
 }
@@ -175,6 +187,17 @@ fn client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// Explains the status with which version 0.1.0 rejects a call that it lacks.
+fn explain_unimplemented(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::unimplemented(
+            "the server does not support this command; check that --node is a client port (default \
+             4200) of a node that runs a version after 0.1.0",
+        ),
+        _ => status,
+    }
 }
 
 impl KvOptions {
@@ -245,30 +268,6 @@ impl KvOptions {
         }
         Ok(())
     }
-
-    /// Formats an entry of a scan, including the newline.
-    fn scan_line(&self, entry: &Entry, is_raw: bool) -> Vec<u8> {
-        let (keys, values) = (self.encoding.keys(), self.encoding.values());
-        let value = entry.values.first().map(|newest| newest.value.clone()).unwrap_or_default();
-        if self.target.json {
-            let document = serde_json::Value::from_iter([
-                keys.json_field("key", &entry.key),
-                keys.json_field("sort", &entry.sort),
-                values.json_field("value", &value),
-                ("values".to_owned(), entry.values.len().into()),
-            ]);
-            return output::json_line(&document).into_bytes();
-        }
-        let separator = if entry.sort.is_empty() { "" } else { "/" };
-        if is_raw {
-            let (key, sort) = (keys.raw(&entry.key), keys.raw(&entry.sort));
-            return [&key, separator.as_bytes(), &sort, b" = ", &values.raw(&value), b"\n"]
-                .concat();
-        }
-        let key = format!("{}{separator}{}", keys.display(&entry.key), keys.display(&entry.sort));
-        // The first " = " of a line always ends the key.
-        format!("{} = {}\n", key.replace(" =", r" \x3d"), values.display(&value)).into_bytes()
-    }
 }
 
 async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) -> Result<()> {
@@ -316,36 +315,6 @@ async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) ->
             "the key has {} concurrent values; printed the newest (use --json to see all of them)",
             response.values.len()
         ));
-    }
-    Ok(())
-}
-
-async fn scan(common: &KvOptions, key: Option<OsString>, limit: u64, is_raw: bool) -> Result<()> {
-    let request = ScanRequest {
-        keyspace: common.keyspace.clone(),
-        key: common.decode_key("key", key.unwrap_or_default())?,
-        limit,
-        options: Some(common.read_options()),
-        ..ScanRequest::default()
-    };
-    // Failover ends with the first page: another node would repeat the printed entries.
-    let open = async |channel, request| {
-        let mut pages = client(channel).scan(request).await?.into_inner();
-        Ok((pages.message().await?, pages))
-    };
-    let (mut next_page, mut pages) = common.target.call(Effect::Read, request, open).await?;
-    let mut has_warned = false;
-    while let Some(page) = next_page {
-        if page.substitutes > 0 && !std::mem::replace(&mut has_warned, true) {
-            output::print_stderr(SUBSTITUTES_WARNING);
-        }
-        let lines: Vec<_> =
-            page.entries.iter().map(|entry| common.scan_line(entry, is_raw)).collect();
-        if !output::write(&lines.concat())? {
-            break;
-        }
-        next_page =
-            pages.message().await.map_err(|status| classify_status(&status, Effect::Read))?;
     }
     Ok(())
 }

@@ -17,6 +17,7 @@ mod output;
 mod recover;
 mod render;
 mod restore;
+mod segment;
 mod target;
 
 use crate::base::error::Error;

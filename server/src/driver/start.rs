@@ -4,7 +4,7 @@ use super::combining_lock::CombiningLock;
 use super::load::LoadMeter;
 use super::results::ResultSink;
 use super::shard::{Input, ShardRunner, ShardState};
-use super::{Driver, ScanJob, corruption, sync};
+use super::{Driver, ScanJob, corruption, scan_pool, sync};
 use crate::admission::{Admission, MemoryPlan};
 use crate::base::clock::Clock;
 use crate::net::links::{Links, Transport};
@@ -99,13 +99,7 @@ impl Driver {
         let (sync_driver, repair_driver) = (Arc::downgrade(&driver), Arc::downgrade(&driver));
         spawn("treering-sync", move || sync::run(&sync_driver, &sync_receiver))?;
         spawn("treering-repair", move || corruption::run(&repair_driver))?;
-        let runtime = Handle::current();
-        spawn("treering-scan", move || {
-            while let Ok((results, ticket, scan)) = scan_receiver.recv() {
-                runtime.block_on(results.await_capacity());
-                results.deliver(ticket, scan());
-            }
-        })?;
+        scan_pool::start(scan_receiver, &Handle::current())?;
         Ok((driver, proposal_receiver))
     }
 

@@ -56,7 +56,7 @@ struct ReplicationMetric {
 /// The replication metrics. Each has one series per keyspace whose engine reports it.
 ///
 /// Dashboards and alerts depend on the names, so they must not change.
-static REPLICATION_METRICS: [ReplicationMetric; 18] = [
+static REPLICATION_METRICS: [ReplicationMetric; 19] = [
     ReplicationMetric {
         label: quorum::REQUESTS_IN_FLIGHT,
         name: "replication_requests_in_work",
@@ -97,6 +97,12 @@ static REPLICATION_METRICS: [ReplicationMetric; 18] = [
         label: quorum::HOLDS_REFUSED,
         name: "replication_substitute_refusals",
         help: "Writes that this node refused to hold, because its space for them was full",
+        kind: MetricType::Counter,
+    },
+    ReplicationMetric {
+        label: quorum::DIGEST_MISMATCHES,
+        name: "replication_digest_mismatches",
+        help: "Reads that fetched records from further replicas because their digests differed",
         kind: MetricType::Counter,
     },
     ReplicationMetric {

@@ -1,4 +1,5 @@
-//! HTTP routes for the `Kv` calls that have a single request message: the unary calls and `Scan`.
+//! HTTP routes for the `Kv` calls that have a single request message: the unary calls, `Scan` and
+//! `DeleteRange`.
 //!
 //! They replace tonic's generated server, which allocates a message buffer as soon as it has read
 //! the length prefix, and does not report when a response has been sent. These routes reserve
@@ -12,8 +13,8 @@ use super::response::{denial_error, reject_overloaded, to_status};
 use super::{operation, request, scan};
 use crate::admission::{Admission, ResponseMemory};
 use crate::base::semaphore::{Permit, attach_guard};
+use crate::base::wire::v1::Error;
 use crate::base::wire::v1::kv_server::{Kv, SERVICE_NAME};
-use crate::base::wire::v1::{Error, ScanRequest};
 use axum::Router;
 use axum::body::Body;
 use axum::http::{self, HeaderMap};
@@ -70,13 +71,18 @@ impl KvService {
             .route(&path("Put"), unary!(put, unchecked))
             .route(&path("Delete"), unary!(delete, unchecked))
             .route(&path("Write"), unary!(write, operation::check_write))
+            .route(&path("BatchWrite"), unary!(batch_write, operation::check_batch_write))
             .route(&path("MultiGet"), unary!(multi_get, operation::check_multi_get))
             .route(&path("Route"), unary!(route, unchecked))
             .route(PIPE_PATH, self.pipe_route());
+        let deleter = Arc::clone(&service);
+        let delete_range = move |request: http::Request<Body>| async move {
+            deleter.serve_delete_range(request).await.unwrap_or_else(Status::into_http)
+        };
         let scan = move |request: http::Request<Body>| async move {
             service.serve_scan(request).await.unwrap_or_else(Status::into_http)
         };
-        router.route(&path("Scan"), post(scan))
+        router.route(&path("Scan"), post(scan)).route(&path("DeleteRange"), post(delete_range))
     }
 
     /// Admits a call that needs `bytes` of memory in addition to its headers. Returns its permit
@@ -164,14 +170,15 @@ impl KvService {
         Ok((permit.map_err(|_| rejected())?, self.clock.elapsed() - started_at))
     }
 
-    async fn serve_scan(
+    /// Receives the request of a call that streams its responses, and opens that stream.
+    async fn receive_for_stream<T: Message + Default>(
         &self,
         request: http::Request<Body>,
-    ) -> Result<http::Response<Body>, Status> {
-        let Received::<ScanRequest> { request, state, mut slot, message } =
+    ) -> Result<(Request<T>, Outbox, http::Response<Body>), Status> {
+        let Received::<T> { request, state, mut slot, message } =
             self.receive(request, |_| Ok(())).await?;
         if message.is_some() {
-            // A long-running scan must not hold memory from the message pool, which writes need.
+            // A long-running call must not hold memory from the message pool, which writes need.
             // Charge its key bounds to the call instead.
             let bounds = self.admission().calls.try_acquire(request.get_ref().encoded_len());
             slot.merge(
@@ -179,10 +186,28 @@ impl KvService {
                     .ok_or_else(|| to_status(reject_overloaded(self.admission(), "open calls")))?,
             );
         }
-        let (scanner, abort_conditions) = self.open_scan(request).await?;
         let (outbox, response) =
             Outbox::open(Arc::clone(&state.response_memory), scan::UNSENT_BYTES_MAX, slot);
+        Ok((request, outbox, response))
+    }
+
+    async fn serve_scan(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
+        let (request, outbox, response) = self.receive_for_stream(request).await?;
+        let (scanner, abort_conditions) = self.open_scan(request).await?;
         tokio::spawn(scanner.send_to_outbox(abort_conditions, outbox));
+        Ok(response)
+    }
+
+    async fn serve_delete_range(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
+        let (request, outbox, response) = self.receive_for_stream(request).await?;
+        let (deleter, abort_conditions) = self.open_delete_range(request).await?;
+        tokio::spawn(deleter.run(abort_conditions, outbox));
         Ok(response)
     }
 }

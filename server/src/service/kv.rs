@@ -71,13 +71,13 @@ impl CallState {
     }
 
     /// Returns how much longer an operation with this timeout option may wait for admission.
-    fn max_wait(&self, timeout_ms: u32) -> Duration {
+    pub(super) fn max_wait(&self, timeout_ms: u32) -> Duration {
         let timeout = Duration::from_millis(request::timeout_ms(timeout_ms, self.timeout).into());
         ADMISSION_WAIT_MAX.min(timeout / 2).saturating_sub(self.waited)
     }
 
     /// Returns the timing of an operation that has waited `waited` for the in-flight window.
-    fn timing(&self, timeout_ms: u32, waited: Duration) -> Timing {
+    pub(super) fn timing(&self, timeout_ms: u32, waited: Duration) -> Timing {
         let waited = self.waited + waited;
         let timeout_ms = request::timeout_ms(timeout_ms, self.timeout);
         Timing { waited, timeout_ms: timeout_ms.saturating_sub(waited.as_millis() as u32).max(1) }
@@ -118,7 +118,8 @@ pub struct KvService {
     pub(super) tokens: Option<Arc<Tokens>>,
     pub(super) metrics: Arc<Metrics>,
     /// The cluster id.
-    cluster: u64,
+    pub(super) cluster: u64,
+    pub(super) node: NodeId,
 }
 
 impl KvService {
@@ -131,7 +132,8 @@ impl KvService {
         metrics: Arc<Metrics>,
         cluster: u64,
     ) -> KvService {
-        KvService { driver, names, clock, tokens, metrics, cluster }
+        let node = driver.inspect(|node| node.id());
+        KvService { driver, names, clock, tokens, metrics, cluster, node }
     }
 
     pub(super) fn admission(&self) -> &Arc<Admission> {

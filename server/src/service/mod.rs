@@ -4,7 +4,9 @@
 mod admin;
 mod authorize;
 mod autoscale;
+mod batch;
 mod calls;
+mod delete_range;
 mod framing;
 mod get_codec;
 mod kv;
@@ -17,6 +19,8 @@ mod recovery;
 mod request;
 mod response;
 mod scan;
+mod scan_page;
+mod streaming;
 
 pub use admin::AdminService;
 pub(crate) use autoscale::AutoscaleService;

@@ -45,11 +45,18 @@ struct PipeOutline {
     write: Option<WriteOutline>,
 }
 
-/// The outline of a `MultiGetRequest`, which counts its keys.
+/// The outline of a `MultiGetRequest` or a `BatchWriteRequest`, which counts its keys or writes.
 #[derive(Message)]
-struct MultiGetOutline {
+struct ListOutline {
     #[prost(message, repeated, tag = "2")]
-    keys: Vec<()>,
+    items: Vec<()>,
+}
+
+/// The outline of a `BatchWriteRequest` whose number of writes is within the limit.
+#[derive(Message)]
+struct BatchOutline {
+    #[prost(message, repeated, tag = "2")]
+    writes: Vec<WriteOutline>,
 }
 
 /// Decodes the outline of a message that is long enough to have too many elements. Errors are left
@@ -78,7 +85,14 @@ pub(super) fn check_write(message: &[u8]) -> Result<(), Error> {
 
 /// Checks the number of keys in an encoded `MultiGetRequest`.
 pub(super) fn check_multi_get(message: &[u8]) -> Result<(), Error> {
-    check_count(outline::<MultiGetOutline>(message).keys.len(), "keys")
+    check_count(outline::<ListOutline>(message).items.len(), "keys")
+}
+
+/// Checks the number of writes and mutations in an encoded `BatchWriteRequest`.
+pub(super) fn check_batch_write(message: &[u8]) -> Result<(), Error> {
+    check_count(outline::<ListOutline>(message).items.len(), "writes")?;
+    let BatchOutline { writes } = outline(message);
+    check_count(writes.iter().map(|write| write.mutations.len()).sum(), "entries")
 }
 
 /// Checks the number of mutations in an encoded `PipeRequest`. On failure, also returns the request
@@ -108,7 +122,7 @@ pub(super) trait OperationExt {
 
 impl OperationExt for Operation {
     fn is_read(&self) -> bool {
-        matches!(self, Operation::Get(_))
+        matches!(self, Operation::Get(_) | Operation::Scan(_))
     }
 
     fn keyspace(&self) -> &str {
@@ -117,6 +131,7 @@ impl OperationExt for Operation {
             Operation::Put(put) => &put.keyspace,
             Operation::Delete(delete) => &delete.keyspace,
             Operation::Write(write) => &write.keyspace,
+            Operation::Scan(scan) => &scan.keyspace,
         }
     }
 
@@ -128,6 +143,7 @@ impl OperationExt for Operation {
             Operation::Put(put) => write_timeout_ms(put.options),
             Operation::Delete(delete) => write_timeout_ms(delete.options),
             Operation::Write(write) => write_timeout_ms(write.options),
+            Operation::Scan(scan) => scan.options.map_or(0, |options| options.timeout_ms),
         }
     }
 }
@@ -184,6 +200,7 @@ impl KvService {
             |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
         let bytes = match operation {
             Operation::Get(it) => return Ok(Cost::Get(it.key.len() + it.sort.len())),
+            Operation::Scan(_) => return Ok(Cost::Scan),
             Operation::Put(it) => {
                 it.key.len() + it.sort.len() + it.value.len() + context_bytes(&it.context)
             }
@@ -227,24 +244,29 @@ impl KvService {
         }
     }
 
-    /// Converts an admitted operation to a request of the replication layer.
+    /// Converts an admitted operation, other than a scan, to a request of the replication layer.
     pub(super) fn build_request(
         &self,
         operation: Operation,
         timing: Timing,
     ) -> Result<(Request, QuorumMode), Error> {
-        let mode = match &operation {
-            Operation::Get(get) => request::read_mode(get.options),
-            Operation::Put(put) => request::write_mode(put.options),
-            Operation::Delete(delete) => request::write_mode(delete.options),
-            Operation::Write(write) => request::write_mode(write.options),
-        }?;
-        let mut request = match operation {
-            Operation::Get(get) => request::from_get(&get, timing.timeout_ms),
-            Operation::Put(put) => request::from_put(put, &self.driver, timing.timeout_ms),
-            Operation::Delete(delete) => request::from_delete(&delete, timing.timeout_ms),
-            Operation::Write(write) => request::from_batch(write, &self.driver, timing.timeout_ms),
-        }?;
+        let (driver, timeout_ms) = (&self.driver, timing.timeout_ms);
+        let (mode, mut request) = match operation {
+            Operation::Get(get) => {
+                (request::read_mode(get.options)?, request::from_get(&get, timeout_ms)?)
+            }
+            Operation::Put(put) => {
+                (request::write_mode(put.options)?, request::from_put(put, driver, timeout_ms)?)
+            }
+            Operation::Delete(delete) => {
+                (request::write_mode(delete.options)?, request::from_delete(&delete, timeout_ms)?)
+            }
+            Operation::Write(write) => (
+                request::write_mode(write.options)?,
+                request::from_batch(write, driver, timeout_ms)?,
+            ),
+            Operation::Scan(_) => unreachable!("a scan builds the request for each of its pages"),
+        };
         if planted(Bug::OperationIdDropped)
             && let Request::Write(write) = &mut request
         {

@@ -12,13 +12,15 @@ use super::operation::{self, DeferredProcessing, OperationExt, Timing};
 use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::request;
 use super::response::{self, new_error, reject_overloaded, to_status};
+use super::scan_page::to_scan_response;
 use crate::admission::Cost;
 use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::pipe_response::Outcome;
-use crate::base::wire::v1::{Error, ErrorReason, PipeRequest, PipeResponse};
+use crate::base::wire::v1::{Error, ErrorReason, PipeRequest, PipeResponse, ScanRequest};
+use crate::driver::Completion;
 use crate::meta::keyspace_name;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
 use crate::node::metrics::Method;
@@ -34,6 +36,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use treering_replication::base::coding::take_varint;
 use treering_replication::base::ids::KeyspaceId;
+use treering_replication::base::token::Tablets;
 
 /// The HTTP path of the `Pipe` call.
 pub const PIPE_PATH: &str = "/treering.v1.Kv/Pipe";
@@ -143,7 +146,7 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
 struct PendingOperation {
     stream: Arc<Stream>,
     id: u64,
-    is_read: bool,
+    method: Method,
     started_at: Duration,
     /// The memory reservation of a large request message.
     _memory: Option<Permit>,
@@ -156,7 +159,7 @@ impl PendingOperation {
         let respond = |outcome| PipeResponse { id, outcome: Some(outcome) };
         let mut response = respond(outcome.unwrap_or_else(Outcome::Error));
         let mut reservation = None;
-        if let Some(Outcome::Found(_)) = response.outcome {
+        if let Some(Outcome::Found(_) | Outcome::Scanned(_)) = response.outcome {
             let bytes = response.encoded_len();
             if bytes > MESSAGE_BYTES_MAX {
                 // An oversized message would fail the stream and every operation on it.
@@ -175,9 +178,8 @@ impl PendingOperation {
         let reservation = reservation.unwrap_or_else(|| {
             outbox.response_memory.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
         });
-        let method = if self.is_read { Method::Get } else { Method::Write };
         service.metrics.end(
-            method,
+            self.method,
             self.started_at,
             !matches!(response.outcome, Some(Outcome::Error(_))),
         );
@@ -187,7 +189,12 @@ impl PendingOperation {
     /// Queues an admitted operation. Returns true if the caller must then call
     /// `Driver::process_inbox`.
     #[must_use]
-    fn submit(self, keyspace: KeyspaceId, operation: Operation, admitted: (Cost, Permit)) -> bool {
+    fn submit(
+        self,
+        keyspace: (KeyspaceId, Tablets),
+        operation: Operation,
+        admitted: (Cost, Permit),
+    ) -> bool {
         let stream = Arc::clone(&self.stream);
         let (service, now) = (&stream.service, stream.service.clock.elapsed());
         // The stream's deadline shortens the timeout of an operation, but never extends it.
@@ -197,15 +204,16 @@ impl PendingOperation {
             stream.deadline.map(|deadline| deadline.saturating_sub(now)),
         );
         let timing = Timing { waited: now.saturating_sub(self.started_at), timeout_ms };
-        let request = match service.driver.is_draining() {
-            true => Err(draining_error()),
-            false => service.build_request(operation, timing),
+        let request = match operation {
+            _ if service.driver.is_draining() => Err(draining_error()),
+            Operation::Scan(scan) => return self.submit_scan(keyspace, scan, timeout_ms, admitted),
+            operation => service.build_request(operation, timing),
         };
         match request {
-            Ok(request) => service.submit(keyspace, request, admitted, move |response| {
-                let outcome = match self.is_read {
-                    true => response::into_get_response(response).map(Outcome::Found),
-                    false => response::into_write_response(response).map(Outcome::Written),
+            Ok(request) => service.submit(keyspace.0, request, admitted, move |response| {
+                let outcome = match self.method {
+                    Method::Get => response::into_get_response(response).map(Outcome::Found),
+                    _ => response::into_write_response(response).map(Outcome::Written),
                 };
                 self.complete(outcome);
             }),
@@ -214,6 +222,35 @@ impl PendingOperation {
                 false
             }
         }
+    }
+
+    /// Like [`PendingOperation::submit`], for the first page of a scan.
+    fn submit_scan(
+        self,
+        keyspace: (KeyspaceId, Tablets),
+        request: ScanRequest,
+        timeout_ms: u32,
+        admitted: (Cost, Permit),
+    ) -> bool {
+        let (stream, options) = (Arc::clone(&self.stream), request.options);
+        let prepared = stream.service.new_scan(keyspace, request).and_then(|mut scan| {
+            let read = scan.next_read(1).map(|(_, it)| request::for_page(it, options, timeout_ms));
+            Ok((scan, read.transpose()?))
+        });
+        let outcome = match prepared {
+            Ok((mut scan, Some(read))) => {
+                let callback = move |Completion { response, substitute_count }| {
+                    let page = response::into_page(response).map(|page| scan.advance(page));
+                    let page = page.map(|page| to_scan_response(page, substitute_count));
+                    self.complete(page.map(Outcome::Scanned));
+                };
+                return stream.service.submit(keyspace.0, read, admitted, callback);
+            }
+            Ok((scan, None)) => Ok(Outcome::Scanned(to_scan_response(scan.empty_page(), 0))),
+            Err(error) => Err(error),
+        };
+        self.complete(outcome);
+        false
     }
 
     /// Waits in a separate task for a keyspace that may have just been created, so that the stream
@@ -227,7 +264,7 @@ impl PendingOperation {
         };
         tokio::spawn(async move {
             let admitting = async {
-                let (keyspace, _) = service.resolve_keyspace(operation.keyspace()).await?;
+                let keyspace = service.resolve_keyspace(operation.keyspace()).await?;
                 Ok((keyspace, service.admit(cost, Duration::MAX).await?.0))
             };
             match admitting.await {
@@ -316,7 +353,9 @@ impl Reader<'_> {
         };
         let head = self.deferred.wait(input.skip_large(bytes)).await?;
         match parse_request_id(&head, bytes) {
-            Some(id) => self.new_pending(id, false, started_at, None).complete(Err(rejection)),
+            Some(id) => {
+                self.new_pending(id, Method::Write, started_at, None).complete(Err(rejection))
+            }
             None => return Err(to_status(rejection)),
         }
         Ok(())
@@ -367,14 +406,14 @@ impl Reader<'_> {
     fn new_pending(
         &self,
         id: u64,
-        is_read: bool,
+        method: Method,
         started_at: Duration,
         memory: Option<Permit>,
     ) -> PendingOperation {
         PendingOperation {
             stream: Arc::clone(self.stream),
             id,
-            is_read,
+            method,
             started_at,
             _memory: memory,
         }
@@ -391,13 +430,18 @@ impl Reader<'_> {
     ) -> Result<(), Status> {
         let service = &self.stream.service;
         if let Err((id, error)) = operation::check_pipe_request(&message) {
-            self.new_pending(id, false, started_at, None).complete(Err(error));
+            self.new_pending(id, Method::Write, started_at, None).complete(Err(error));
             return Ok(());
         }
         let PipeRequest { id, operation } =
             PipeRequest::decode(message).map_err(|error| Status::internal(error.to_string()))?;
         let is_read = operation.as_ref().is_some_and(Operation::is_read);
-        let pending = self.new_pending(id, is_read, started_at, memory);
+        let method = match &operation {
+            Some(Operation::Scan(_)) => Method::Scan,
+            _ if is_read => Method::Get,
+            _ => Method::Write,
+        };
+        let pending = self.new_pending(id, method, started_at, memory);
         let checked = operation.ok_or_else(unknown_operation).and_then(|operation| {
             self.caller
                 .check(is_read, operation.keyspace())
@@ -408,7 +452,7 @@ impl Reader<'_> {
             Err(error) => pending.complete(Err(error)),
             Ok((cost, operation)) => match service.names.find(operation.keyspace()) {
                 None => pending.await_keyspace(operation, cost),
-                Some((keyspace, _)) => match self.admit(cost, pending_count).await {
+                Some(keyspace) => match self.admit(cost, pending_count).await {
                     Some(permit) => {
                         self.deferred.has_queued |=
                             pending.submit(keyspace, operation, (cost, permit));

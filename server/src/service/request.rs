@@ -1,37 +1,30 @@
 //! Validates clients' protobuf requests and converts them to requests of the replication layer.
 //!
 //! [`Entry::seen`] is a write's causal context: it identifies the values that the client has read
-//! and that the write replaces. A [`Span`] is a key range, and a tablet is a token range of a
-//! keyspace.
+//! and that the write replaces.
 
 use super::response::new_error;
 use crate::base::planted::{Bug, planted};
 use crate::base::wire::v1::{
     DeleteRequest, Error, ErrorReason, GetRequest, Level as WireLevel, PutRequest, ReadOptions,
-    ScanRequest, WriteOptions, WriteRequest,
+    WriteOptions, WriteRequest,
 };
 use crate::driver::Driver;
 use bytes::Bytes;
 use std::time::Duration;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
-use treering_replication::base::ids::TabletId;
 use treering_replication::base::time::Timestamp;
-use treering_replication::base::token::Tablets;
 use treering_replication::engine::{Entry, Level, QuorumMode, Read, ReadTarget, Request, Write};
-use treering_replication::store::{Key, Span};
+use treering_replication::store::Key;
 use treering_replication::version::{CausalContext, OperationId};
 
 /// The timeout of an operation if the client sets neither a timeout nor a deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer timeouts are clamped to this value.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// Size limit of one page of a scan.
-const PAGE_BYTES: u32 = 1 << 20;
-/// Longer scan bounds are truncated to this length, which exceeds the length of any key.
-const BOUND_BYTES_MAX: usize = 64 << 10;
 
-fn invalid_argument(message: impl Into<String>) -> Error {
+pub(super) fn invalid_argument(message: impl Into<String>) -> Error {
     new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }
 
@@ -152,8 +145,16 @@ fn write_request(
     options: Option<&WriteOptions>,
     timeout_ms: u32,
 ) -> Result<Request, Error> {
+    build_write(entries, options, timeout_ms).map(Request::Write)
+}
+
+pub(super) fn build_write(
+    entries: Vec<Entry>,
+    options: Option<&WriteOptions>,
+    timeout_ms: u32,
+) -> Result<Write, Error> {
     let options = options.copied().unwrap_or_default();
-    Ok(Request::Write(Write {
+    Ok(Write {
         entries,
         operation: OperationId(options.operation),
         age_ms: (options.age_ms > 0).then_some(options.age_ms),
@@ -163,7 +164,7 @@ fn write_request(
         // Set only for a deferred write, by the node that stores it for later delivery.
         taken: None,
         after: Timestamp(options.after),
-    }))
+    })
 }
 
 /// Converts a point read.
@@ -227,48 +228,13 @@ pub(super) fn from_batch(
     write_request(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
 }
 
-/// Returns the key ranges of a scan: one range within a partition or, if the request has no
-/// partition key, the range of each tablet.
-pub(super) fn scan_spans(
-    request: &ScanRequest,
-    tablets: Tablets,
-) -> Result<Box<dyn Iterator<Item = Span> + Send + Sync>, Error> {
-    if request.key.is_empty() {
-        if !request.sort_from.is_empty() || !request.sort_to.is_empty() {
-            return Err(invalid_argument("sort key bounds require a partition key"));
-        }
-        let (only, count) = (request.tablet, tablets.count());
-        if let Some(index) = only.filter(|index| *index >= count) {
-            return Err(invalid_argument(format!(
-                "tablet {index} does not exist; the keyspace has {count} tablets"
-            )));
-        }
-        let selected = only.map_or(0..count, |index| index..index + 1);
-        return Ok(Box::new(selected.map(move |index| Span::tablet(tablets, TabletId(index)))));
-    }
-    if request.tablet.is_some() {
-        return Err(invalid_argument("a scan takes either a partition key or a tablet, not both"));
-    }
-    let partition =
-        Span::partition(build_key(&request.key, b"")?.parts().map_or(&[][..], |parts| parts.0));
-    // No stored key is as long as a truncated bound, so truncation changes no comparison.
-    let bound = |sort: &[u8]| {
-        Bytes::from([&partition.start[..], &sort[..sort.len().min(BOUND_BYTES_MAX)]].concat())
-    };
-    let end = match request.sort_to.is_empty() {
-        true => partition.end.clone(),
-        false => Some(bound(&request.sort_to)),
-    };
-    let start = bound(&request.sort_from);
-    let is_empty = end.as_ref().is_some_and(|end| *end <= start);
-    Ok(Box::new((!is_empty).then_some(Span { start, end }).into_iter()))
-}
-
-/// Builds the request for the first page of `span`.
-pub(super) fn for_scan_page(span: Span, options: Option<ReadOptions>) -> Result<Request, Error> {
-    // The deadline is for the whole stream; each page has its own timeout.
-    let timeout_ms = timeout_ms(options.map_or(0, |it| it.timeout_ms), None);
-    read_request(ReadTarget::Span { span, bytes_max: PAGE_BYTES }, options.as_ref(), timeout_ms)
+/// Builds the read of one page of a scan.
+pub(super) fn for_page(
+    target: ReadTarget,
+    options: Option<ReadOptions>,
+    timeout_ms: u32,
+) -> Result<(Request, QuorumMode), Error> {
+    Ok((read_request(target, options.as_ref(), timeout_ms)?, read_mode(options)?))
 }
 
 #[cfg(test)]
@@ -291,22 +257,5 @@ mod tests {
         assert_eq!(timeout_ms(300, Some(Duration::from_secs(1))), 300);
         assert_eq!(timeout_ms(u32::MAX, None), 3_600_000);
         assert_eq!(timeout_ms(0, Some(Duration::ZERO)), 1);
-    }
-
-    #[test]
-    fn partition_scan_respects_its_bounds() {
-        let tablets = Tablets::new(4).unwrap();
-        let request = |key: &'static [u8], from: &'static [u8], to: &'static [u8]| ScanRequest {
-            key: Bytes::from_static(key),
-            sort_from: Bytes::from_static(from),
-            sort_to: Bytes::from_static(to),
-            ..ScanRequest::default()
-        };
-        let spans = scan_spans(&request(b"oak", b"b", b"d"), tablets).unwrap().collect::<Vec<_>>();
-        let contains = |sort: &[u8]| spans[0].contains(Key::new(b"oak", sort).unwrap().stored());
-        assert!(!contains(b"a") && contains(b"b") && contains(b"cc") && !contains(b"d"));
-        assert_eq!(super::scan_spans(&request(b"", b"", b""), tablets).unwrap().count(), 4);
-        assert!(super::scan_spans(&request(b"", b"a", b""), tablets).is_err());
-        assert!(super::scan_spans(&request(b"oak", b"d", b"b"), tablets).unwrap().next().is_none());
     }
 }

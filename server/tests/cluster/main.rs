@@ -11,6 +11,7 @@ mod address_reuse;
 mod autoscale;
 mod backup;
 mod balancing;
+mod bulk;
 mod cli;
 mod configuration;
 mod founders;

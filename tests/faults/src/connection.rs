@@ -56,6 +56,7 @@ impl Connection {
             Operation::Put(put) => client.put(put).await.map(written),
             Operation::Delete(delete) => client.delete(delete).await.map(written),
             Operation::Write(write) => client.write(write).await.map(written),
+            Operation::Scan(_) => unreachable!("the workloads do not scan"),
         };
         outcome.unwrap_or_else(|status| Outcome::Error(to_error(&status)))
     }

@@ -33,6 +33,7 @@ mod shared_pool;
 mod store;
 
 use super::budget::MemoryBudget;
+use crate::base::cache_only::is_cache_only;
 use crate::format::block::Block;
 use crate::format::index::Index;
 use crate::format::tail_summary::TailSummary;
@@ -266,7 +267,9 @@ impl BlockCache {
         load: impl FnOnce() -> Result<Arc<T>, E>,
         into_value: fn(Arc<T>) -> Value,
     ) -> Result<Arc<T>, E> {
-        let Some(key) = self.key(table_id, offset) else { return load() };
+        // A thread that must not wait for the disk must not wait for another thread's read either.
+        let key = self.key(table_id, offset).filter(|_| !is_cache_only());
+        let Some(key) = key else { return load() };
         for _ in 0..WAITS_MAX {
             let guard = self.store.loads.begin(key);
             if let Some(cached_value) = lookup() {

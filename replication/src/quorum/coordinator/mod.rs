@@ -14,6 +14,7 @@ mod origin;
 mod pending_read;
 mod pending_write;
 mod read;
+mod read_result;
 mod replay_window;
 mod sloppy_write;
 mod substitutes;
@@ -291,6 +292,19 @@ impl Coordinator {
         self.on_read_outcome(cx, io, replica, outcome);
     }
 
+    pub(super) fn on_read_digest(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        node: NodeId,
+        digest: Option<u64>,
+    ) {
+        let outcome = self.reads.on_digest(cx, io, replica, id, node, digest);
+        self.on_read_outcome(cx, io, replica, outcome);
+    }
+
     pub(super) fn on_read_repaired(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -426,6 +440,10 @@ impl Coordinator {
 
     pub(super) fn read_repair_count(&self) -> u64 {
         self.reads.repair_count
+    }
+
+    pub(super) fn digest_mismatch_count(&self) -> u64 {
+        self.reads.mismatch_count
     }
 }
 

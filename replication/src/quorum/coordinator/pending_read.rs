@@ -3,24 +3,30 @@
 //! A read stays within one tablet, a token range with its own replica set. A record may hold
 //! several siblings (concurrent values), each identified by a dot (a unique version).
 
+use super::read_result::{MergedResponses, ReplicaResponse};
 use super::substitutes::Substitutes;
 use crate::base::budget::Charge;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, Level, Page, Read, ReadEntry, ReadTarget, RequestId, Value};
+use crate::engine::{EngineContext, Level, PAGE_BYTES_MAX, Page, Read, ReadTarget, RequestId};
 use crate::quorum::level::is_satisfied;
-use crate::quorum::message::{RecordPage, Records};
-use crate::quorum::records::{DecodedRecords, index_of_key, size_bytes};
+use crate::quorum::message::RecordPage;
+use crate::quorum::records::{DecodedRecords, size_bytes};
 use crate::quorum::timing::cap_queueing_delay_us;
-use crate::store::Key;
-use crate::version::{Conflict, Record, Sibling, Watermark};
-use bytes::Bytes;
-use std::collections::BTreeMap;
+use crate::store::{PageLimits, Span};
+use crate::version::Conflict;
+use smallvec::SmallVec;
 
 /// After this long without enough responses, the remaining replicas are asked too.
 const HEDGE_DELAY_US: u64 = 40_000;
+/// The same for a full page of many partitions, which takes longer and is more costly to repeat.
+const BULK_HEDGE_DELAY_US: u64 = 400_000;
+/// Reads prefer the same replicas for this long, so that their messages share packets.
+const ROTATION_US: u64 = 8_000;
 /// How long a read with substitutes waits for more responses than its level requires, at most.
 const PATIENCE_US: u64 = 1_000_000;
+
+pub(super) type Nodes = SmallVec<[NodeId; 3]>;
 
 /// The requester of a read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -44,38 +50,30 @@ pub(super) enum Fanout {
 }
 
 #[derive(Debug)]
-struct ReplicaResponse {
-    node: NodeId,
-    records: Records,
-    until: Option<Bytes>,
-}
-
-/// The merged responses, which cover the keys below `until`.
-#[derive(Debug)]
-pub(super) struct MergedResponses {
-    pub(super) records: DecodedRecords,
-    until: Option<Bytes>,
-}
-
-#[derive(Debug)]
 pub(super) struct PendingRead {
     pub(super) owner: ReadOwner,
     pub(super) read: Read,
     pub(super) tablet: TabletId,
     /// The epoch of the replica set that the responses refer to.
     pub(super) replica_set_epoch: Epoch,
-    pub(super) asked: Vec<NodeId>,
+    /// Only the first node in `asked` returns records, and the others return digests. The records
+    /// may then lack their values, so they are never used for a repair.
+    pub(super) uses_digests: bool,
+    pub(super) asked: Nodes,
+    /// Selects among equally near replicas.
+    rotation: usize,
     is_sloppy: bool,
     /// Empty unless the read is sloppy, and too few replicas are available for its level.
     pub(super) substitutes: Substitutes,
     /// Until this time, a read with substitutes waits for every reachable node. Any of them may
     /// have the only copy.
     patience_end_us: u64,
-    responses: Vec<ReplicaResponse>,
+    responses: SmallVec<[ReplicaResponse; 1]>,
+    digests: SmallVec<[(NodeId, u64); 1]>,
     /// Set once enough replicas have responded.
     pub(super) merged: Option<MergedResponses>,
     /// The replicas that are known to store the merged records.
-    pub(super) holders: Vec<NodeId>,
+    pub(super) holders: Nodes,
     /// The result is complete, but has a value with a TTL and the cluster time is not known yet.
     pub(super) awaits_time: bool,
     pub(super) resend_us: u64,
@@ -97,20 +95,24 @@ impl PendingRead {
             owner,
             tablet,
             replica_set_epoch: cx.members(tablet).since,
-            asked: Vec::new(),
+            uses_digests: false,
+            asked: Nodes::new(),
+            rotation: (cx.now.steady_us / ROTATION_US) as usize,
             is_sloppy,
             substitutes: Substitutes::default(),
             patience_end_us: cx.now.steady_us + PATIENCE_US.min(timeout_us / 2),
-            responses: Vec::new(),
+            responses: SmallVec::new(),
+            digests: SmallVec::new(),
             merged: None,
-            holders: Vec::new(),
+            holders: Nodes::new(),
             awaits_time: false,
             resend_us: 0,
             deadline_us: cx.now.steady_us + timeout_us,
             charge: cx.budgets.records.empty_charge(),
             read,
         };
-        pending.schedule_resend(cx, HEDGE_DELAY_US);
+        pending.choose_method(cx);
+        pending.schedule_hedge(cx);
         pending
     }
 
@@ -118,7 +120,87 @@ impl PendingRead {
     pub(super) fn reset(&mut self, cx: &EngineContext<'_>) {
         self.replica_set_epoch = cx.members(self.tablet).since;
         (self.asked, self.responses, self.holders, self.substitutes) = Default::default();
-        (self.merged, self.awaits_time) = (None, false);
+        (self.merged, self.awaits_time, self.digests) = Default::default();
+        self.choose_method(cx);
+    }
+
+    /// Uses digests unless the read needs the records of several replicas. A write needs their
+    /// superseded operations, and during a move the result is usually written to further replicas.
+    fn choose_method(&mut self, cx: &EngineContext<'_>) {
+        self.uses_digests = matches!(self.owner, ReadOwner::Client(_))
+            && cx.members(self.tablet).write_sets().nth(1).is_none();
+        if !self.uses_digests {
+            self.stop_digests();
+        }
+    }
+
+    /// Returns true if the read can go on with digests when it asks `targets`.
+    pub(super) fn can_use_digests(
+        &self,
+        cx: &EngineContext<'_>,
+        fanout: Fanout,
+        targets: &[NodeId],
+    ) -> bool {
+        let can_respond = |node: &NodeId| match *node == cx.node {
+            true => self.asked.is_empty(),
+            false => cx.peers.serves_digests(*node) == Some(true),
+        };
+        // A hedge must not depend on the node that has not delivered the records.
+        (fanout == Fanout::Minimal || !self.responses.is_empty())
+            && self.substitutes.pairs().is_empty()
+            && targets.iter().all(can_respond)
+    }
+
+    /// Switches to whole records from every replica. Returns true if the read had asked for records
+    /// without values. It then needs a new id, so that no such response is taken for whole records.
+    pub(super) fn stop_digests(&mut self) -> bool {
+        (self.uses_digests, self.merged) = (false, None);
+        self.digests.clear();
+        self.asked.truncate(1);
+        let limits = self.read.what.page_limits().filter(|limits| limits.reads_heads);
+        let (Some(limits), ReadTarget::Span { bytes_max, .. }) = (limits, &mut self.read.what)
+        else {
+            return false;
+        };
+        *bytes_max = PageLimits { reads_heads: false, ..limits }.encode();
+        (self.asked, self.responses) = Default::default();
+        true
+    }
+
+    /// Returns what a digest must cover: the keys, or exactly the span of the page that has
+    /// arrived. Returns `None` for a scan until then.
+    pub(super) fn digest_target(&self) -> Option<ReadTarget> {
+        let ReadTarget::Span { span, .. } = &self.read.what else {
+            return Some(self.read.what.clone());
+        };
+        let page = self.responses.first()?;
+        let span = match page.until.clone() {
+            None => span.clone(),
+            Some(start) if self.read.what.is_reverse() => Span { start, end: span.end.clone() },
+            end => Span { start: span.start.clone(), end },
+        };
+        // A replica with more records differs anyway, and need not read them all.
+        let count_max = u32::try_from(page.records.len() + 1).unwrap_or(u32::MAX);
+        let limits = PageLimits { count_max, ..PageLimits::bytes(PAGE_BYTES_MAX as usize) };
+        Some(ReadTarget::Span { span, bytes_max: limits.encode() })
+    }
+
+    /// Returns the target of a request for records, as far as `node` understands it.
+    pub(super) fn target_for(&self, cx: &EngineContext<'_>, node: NodeId) -> ReadTarget {
+        let mut target = self.read.what.clone();
+        if cx.peers.serves_digests(node) != Some(true) {
+            target.keep_only_byte_limit();
+        }
+        target
+    }
+
+    /// Schedules the request to the remaining replicas.
+    pub(super) fn schedule_hedge(&mut self, cx: &EngineContext<'_>) {
+        let is_bulk = matches!(&self.read.what, ReadTarget::Span { span, .. }
+            if span.first_token() != span.last_token())
+            && self.read.what.page_limits().is_some_and(|it| it.count_max == PageLimits::NO_COUNT);
+        let bulk_delay_us = cap_queueing_delay_us(BULK_HEDGE_DELAY_US, self.read.timeout_ms);
+        self.schedule_resend(cx, if is_bulk { bulk_delay_us } else { HEDGE_DELAY_US });
     }
 
     /// Schedules the next retransmission, allowing for the current queueing delay.
@@ -131,8 +213,12 @@ impl PendingRead {
     /// nodes satisfy the level. `skips_local` is set if the local replica cannot respond.
     pub(super) fn assign_substitutes(&mut self, cx: &EngineContext<'_>, skips_local: bool) -> bool {
         let (level, replicas) = (self.read.level, cx.members(self.tablet).read);
-        let responses = &self.responses;
-        let is_up = |node| cx.is_reachable(node) || responses.iter().any(|it| it.node == node);
+        let (responses, digests) = (&self.responses, &self.digests);
+        let is_up = |node| {
+            cx.is_reachable(node)
+                || responses.iter().any(|it| it.node == node)
+                || digests.iter().any(|it| it.0 == node)
+        };
         let is_available = |node| is_up(node) && !(skips_local && node == cx.node);
         if is_satisfied(cx, level, replicas, is_available) {
             return true;
@@ -149,40 +235,40 @@ impl PendingRead {
         self.responses.iter().filter(|it| self.substitutes.contains(it.node)).count() as u8
     }
 
-    /// Returns the nodes to ask, nearest first. `id` spreads the load over equally near ones.
+    /// Returns the nodes to ask, nearest first.
     pub(super) fn select_targets(
         &self,
         cx: &EngineContext<'_>,
-        id: u64,
         fanout: Fanout,
         skips_local: bool,
-    ) -> Vec<NodeId> {
-        let mut candidates = cx.members(self.tablet).read.to_vec();
-        if skips_local {
-            candidates.retain(|node| *node != cx.node);
-        }
-        if self.read.level == Level::LocalQuorum {
-            candidates.retain(|node| cx.is_in_same_datacenter(*node));
-        }
-        let start_index = id as usize % candidates.len().max(1);
-        candidates.rotate_left(start_index);
-        candidates.sort_by_key(|node| {
-            (*node != cx.node, !cx.is_reachable(*node), !cx.is_in_same_datacenter(*node))
-        });
+    ) -> Nodes {
+        let (level, replicas) = (self.read.level, cx.members(self.tablet).read);
+        let mut peers: Nodes = replicas.iter().copied().filter(|node| *node != cx.node).collect();
+        let local = (peers.len() < replicas.len() && !skips_local).then_some(cx.node);
+        peers.sort_unstable();
+        let start_index = self.rotation % peers.len().max(1);
+        peers.rotate_left(start_index);
+        let rank = |node| (!cx.is_reachable(node), !cx.is_in_same_datacenter(node));
+        let mut peers: SmallVec<[_; 3]> = peers.iter().map(|node| (rank(*node), *node)).collect();
+        peers.retain(|((_, is_remote), _)| !(*is_remote && level == Level::LocalQuorum));
+        peers.sort_by_key(|(rank, _)| *rank);
         let pairs = self.substitutes.pairs();
-        candidates.extend(pairs.iter().map(|(_, substitute)| substitute));
-        let mut targets: Vec<NodeId> = Vec::new();
-        for node in &candidates {
+        let candidates = local.into_iter().chain(peers.iter().map(|(_, node)| *node));
+        let is_reverse = self.read.what.is_reverse();
+        let mut targets = Nodes::new();
+        for node in candidates.chain(pairs.iter().map(|(_, substitute)| *substitute)) {
+            let is_chosen = |node| targets.contains(&node) || self.asked.contains(&node);
             if fanout == Fanout::Minimal
                 && pairs.is_empty()
-                && is_satisfied(cx, self.read.level, &candidates, |node| targets.contains(&node))
+                && is_satisfied(cx, level, replicas, is_chosen)
             {
                 break;
             }
-            let is_skipped =
-                self.has_responded(*node) || fanout == Fanout::Unasked && self.asked.contains(node);
+            let is_skipped = self.has_responded(node)
+                || fanout != Fanout::Unanswered && self.asked.contains(&node)
+                || is_reverse && node != cx.node && cx.peers.serves_digests(node) != Some(true);
             if !is_skipped {
-                targets.push(*node);
+                targets.push(node);
             }
         }
         targets
@@ -190,10 +276,24 @@ impl PendingRead {
 
     pub(super) fn has_responded(&self, node: NodeId) -> bool {
         self.responses.iter().any(|response| response.node == node)
+            || self.digests.iter().any(|digest| digest.0 == node)
     }
 
     pub(super) fn response_count(&self) -> u8 {
-        self.responses.len() as u8
+        (self.responses.len() + self.digests.len()) as u8
+    }
+
+    pub(super) fn add_digest(&mut self, node: NodeId, digest: u64) {
+        self.digests.push((node, digest));
+    }
+
+    /// Returns true if every digest equals that of the merged records.
+    pub(super) fn digests_match(&self) -> bool {
+        if self.digests.is_empty() || planted(Bug::DigestMismatchIgnored) {
+            return true;
+        }
+        let expected = self.merged.as_ref().map(MergedResponses::digest);
+        self.digests.iter().all(|(_, digest)| Some(*digest) == expected)
     }
 
     /// Adds a response. Returns false if it exceeds the memory budget.
@@ -204,6 +304,9 @@ impl PendingRead {
     }
 
     pub(super) fn has_enough_responses(&self, cx: &EngineContext<'_>) -> bool {
+        if self.responses.is_empty() {
+            return false;
+        }
         let replicas = cx.members(self.tablet).read;
         let has_responded = |node| self.has_responded(node);
         let is_done_waiting = || {
@@ -224,22 +327,24 @@ impl PendingRead {
         &mut self,
         cx: &EngineContext<'_>,
     ) -> Option<Vec<(NodeId, DecodedRecords)>> {
-        let merged = merge_responses(&self.responses, cx.keyspace().settings().conflict)?;
+        let conflict = cx.keyspace().settings().conflict;
+        let merged = MergedResponses::new(&self.responses, self.read.what.is_reverse(), conflict)?;
         let mut stale = Vec::new();
         if !matches!(self.owner, ReadOwner::PreRead(_))
             && self.responses.len() > 1
             && !planted(Bug::ReadRepairSkipped)
         {
             for response in &self.responses {
-                let missing = missing_from(response, &merged.records);
+                let missing = response.missing(&merged.records);
                 if !missing.is_empty() {
                     stale.push((response.node, missing));
                 }
             }
         }
         let is_current = |node: &NodeId| stale.iter().all(|(stale, _)| stale != node);
+        let responders = self.responses.iter().map(|response| response.node);
         self.holders =
-            self.responses.iter().map(|response| response.node).filter(is_current).collect();
+            responders.filter(is_current).chain(self.digests.iter().map(|it| it.0)).collect();
         self.merged = Some(merged);
         Some(stale)
     }
@@ -272,79 +377,9 @@ impl PendingRead {
         merged: MergedResponses,
         wall_ms: u64,
     ) -> Page {
-        let MergedResponses { records, until } = merged;
         let latest_only = self.read.level == Level::Linearizable
             || cx.keyspace().settings().conflict == Conflict::LastWriterWins;
-        let view = |key: Key, record: &Record| client_view(key, record, latest_only, wall_ms);
-        let entries = match &self.read.what {
-            ReadTarget::Keys(keys) => keys
-                .iter()
-                .map(|key| match index_of_key(&records, key.stored()) {
-                    Some(index) => view(key.clone(), &records[index].1),
-                    None => view(key.clone(), &Record::default()),
-                })
-                .collect(),
-            ReadTarget::Span { .. } => records
-                .iter()
-                .filter_map(|(key, record)| {
-                    let entry = view(Key::from_stored(key.clone()).ok()?, record);
-                    (!entry.values.is_empty()).then_some(entry)
-                })
-                .collect(),
-        };
-        Page { entries, next: until, replica_count: self.response_count() }
+        let entries = merged.entries(&self.read.what, latest_only, wall_ms);
+        Page { entries, next: merged.until, replica_count: self.response_count() }
     }
-}
-
-/// Merges the records in the key range that all responses cover.
-fn merge_responses(responses: &[ReplicaResponse], conflict: Conflict) -> Option<MergedResponses> {
-    let until = responses.iter().filter_map(|response| response.until.clone()).min();
-    let mut merged: BTreeMap<Bytes, (Bytes, Record)> = BTreeMap::new();
-    for (key, bytes) in responses.iter().flat_map(|response| &response.records) {
-        if until.as_ref().is_some_and(|until| key >= until) {
-            continue;
-        }
-        match merged.get_mut(key) {
-            Some((first_encoding, _)) if first_encoding == bytes => {}
-            Some((_, record)) => {
-                record.merge(
-                    &Record::decode(bytes).ok()?,
-                    conflict,
-                    &Watermark::NONE,
-                    &Watermark::NONE,
-                );
-            }
-            None => {
-                merged.insert(key.clone(), (bytes.clone(), Record::decode(bytes).ok()?));
-            }
-        }
-    }
-    let records = merged.into_iter().map(|(key, (_, record))| (key, record)).collect();
-    Some(MergedResponses { records, until })
-}
-
-/// Returns the merged records that a replica lacks or has in another version.
-fn missing_from(response: &ReplicaResponse, merged: &[(Bytes, Record)]) -> DecodedRecords {
-    let is_missing = |(key, record): &&(Bytes, Record)| {
-        let index = index_of_key(&response.records, key);
-        let stored = index.and_then(|index| Record::decode(&response.records[index].1).ok());
-        stored.is_none_or(|stored| !stored.is_same_version(record))
-    };
-    merged.iter().filter(is_missing).cloned().collect()
-}
-
-/// Returns the live values of a record, or only the latest one.
-fn client_view(key: Key, record: &Record, latest_only: bool, wall_ms: u64) -> ReadEntry {
-    let value = |sibling: &Sibling| {
-        let value = sibling.value.clone()?;
-        Some(Value { value, time: sibling.time, expires: sibling.expires })
-    };
-    let values = if latest_only {
-        let latest = record.latest().filter(|sibling| sibling.is_live(wall_ms));
-        latest.and_then(value).into_iter().collect()
-    } else {
-        record.live(wall_ms).into_iter().filter_map(value).collect()
-    };
-    let time = record.latest().map(|sibling| sibling.time).unwrap_or_default();
-    ReadEntry { key, values, seen: record.causal_context(), time }
 }

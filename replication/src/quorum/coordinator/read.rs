@@ -1,6 +1,11 @@
 //! Coordinates reads: asks as many replicas as the level requires, merges their records, and
 //! repairs stale replicas before it responds.
 //!
+//! Usually only the nearest replica returns the records, and the others return a digest of their
+//! versions. If all digests match, every replica that was asked holds the result. In any other case
+//! the read fetches the records from all of them. A scan asks for digests once its page has
+//! arrived, so that they cover exactly the same keys.
+//!
 //! Repairing first makes reads monotonic. A value that was returned once is stored on a majority,
 //! which every later majority intersects (Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in
 //! Message-Passing Systems", 1995). Any replica that stores the result counts, even one that was
@@ -15,6 +20,7 @@
 //! of this, and repairs nothing: the handback does that.
 
 use super::pending_read::{Fanout, PendingRead, ReadOwner};
+use crate::base::id_map::IdMap;
 use crate::base::ids::{NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{EngineContext, Level, Read, ReadTarget, RequestError, RequestId, Response};
@@ -23,12 +29,11 @@ use crate::quorum::level;
 use crate::quorum::limits::OVERLOADED;
 use crate::quorum::message::{Message, RecordPage, StoreStatus};
 use crate::quorum::records::{DecodedRecords, encode};
-use crate::quorum::replica::fetch::{page_of, read_call};
 use crate::quorum::replica::held_read::{held_page_of, read_held_call};
+use crate::quorum::replica::local_read::{LocalPage, LocalRead};
 use crate::quorum::replica::{Job, JobOwner, Replica};
 use crate::quorum::timing::RESEND_US;
 use bytes::Bytes;
-use std::collections::BTreeMap;
 
 /// The result of a read on behalf of a write. Client reads are answered directly.
 #[derive(Debug)]
@@ -42,9 +47,9 @@ pub(super) enum ReadOutcome {
 #[derive(Debug)]
 pub(crate) enum ReadCall {
     /// Reads the local records.
-    Read { id: u64, keys: Vec<Bytes> },
+    Read { id: u64, read: LocalRead },
     /// Reads the records that this node holds as a substitute.
-    ReadHeld { id: u64, keys: Vec<Bytes> },
+    ReadHeld { id: u64, keys: Vec<Bytes>, is_reverse: bool },
     /// Waits until the records that were read are synced.
     Sync { id: u64, page: RecordPage },
 }
@@ -52,9 +57,10 @@ pub(crate) enum ReadCall {
 /// The reads that this node is coordinating, by id.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    pending: BTreeMap<u64, PendingRead>,
+    pending: IdMap<PendingRead>,
     pub(super) calls: StoreCalls<ReadCall>,
     pub(super) repair_count: u64,
+    pub(super) mismatch_count: u64,
 }
 
 impl Reads {
@@ -74,7 +80,10 @@ impl Reads {
     }
 
     fn matching_ids(&self, matches: impl Fn(&PendingRead) -> bool) -> Vec<u64> {
-        self.pending.iter().filter(|(_, pending)| matches(pending)).map(|(id, _)| *id).collect()
+        let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
+        let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        ids
     }
 
     pub(super) fn start(
@@ -95,7 +104,7 @@ impl Reads {
         None
     }
 
-    /// Requests the records from replicas.
+    /// Requests records or digests from replicas.
     fn fetch(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -109,32 +118,58 @@ impl Reads {
         if fanout != Fanout::Minimal {
             pending.assign_substitutes(cx, skips_local);
         }
-        let targets = pending.select_targets(cx, id, fanout, skips_local);
-        let message = match targets == [cx.node] {
-            true => Vec::new(),
-            false => Message::Fetch { id, target: pending.read.what.clone() }.encode(),
-        };
+        let targets = pending.select_targets(cx, fanout, skips_local);
+        if pending.uses_digests && !pending.can_use_digests(cx, fanout, &targets) {
+            return self.fetch_records(cx, io, replica, id, fanout);
+        }
         for node in targets {
             let is_first = !pending.asked.contains(&node);
             let is_substitute = pending.substitutes.contains(node);
-            if node != cx.node && is_substitute {
-                cx.send(
-                    node,
-                    &Message::FetchHeld { id, target: pending.read.what.clone() }.encode(),
-                );
+            let send = |cx: &mut EngineContext<'_>, message: Message| {
+                cx.send_all([node], |bytes| message.encode_to(bytes));
+            };
+            if pending.uses_digests && !pending.asked.is_empty() {
+                let Some(target) = pending.digest_target() else { return };
+                send(cx, Message::FetchDigest { id, target });
             } else if node != cx.node {
-                cx.send(node, &message);
+                let target = pending.target_for(cx, node);
+                match is_substitute {
+                    true => send(cx, Message::FetchHeld { id, target }),
+                    false => send(cx, Message::Fetch { id, target }),
+                }
             } else if is_first && is_substitute {
                 let (keys, call) = read_held_call(cx, &pending.read.what);
-                self.calls.issue(cx, io, ReadCall::ReadHeld { id, keys }, call);
+                let is_reverse = pending.read.what.is_reverse();
+                self.calls.issue(cx, io, ReadCall::ReadHeld { id, keys, is_reverse }, call);
             } else if is_first {
-                let (keys, call) = read_call(cx, &pending.read.what);
-                self.calls.issue(cx, io, ReadCall::Read { id, keys }, call);
+                let read = LocalRead::new(pending.read.what.clone());
+                let call = read.call(cx);
+                self.calls.issue(cx, io, ReadCall::Read { id, read }, call);
             }
             if is_first {
                 pending.asked.push(node);
             }
         }
+    }
+
+    /// Makes a read that uses digests request the records instead.
+    fn fetch_records(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &Replica,
+        mut id: u64,
+        fanout: Fanout,
+    ) {
+        let Some(mut pending) = self.pending.remove(&id) else { return };
+        if pending.stop_digests() {
+            id = io.next_id();
+        }
+        if fanout == Fanout::Minimal {
+            pending.schedule_hedge(cx);
+        }
+        self.pending.insert(id, pending);
+        self.fetch(cx, io, replica, id, fanout);
     }
 
     /// Returns the tablet whose records a store call reads.
@@ -153,25 +188,29 @@ impl Reads {
         call: ReadCall,
         reply: StoreResult,
     ) -> Option<ReadOutcome> {
-        if let ReadCall::Read { keys, .. } = &call {
-            cx.count_read(keys, &reply);
-        }
         let (id, page) = match call {
-            ReadCall::Read { id, keys } => match page_of(&keys, reply) {
-                // Above level `ONE`, a value that was read must survive a power failure.
-                Some(page)
-                    if self
-                        .pending
-                        .get(&id)
-                        .is_none_or(|pending| pending.read.level != Level::ONE)
-                        && replica.has_unsynced(&page.0) =>
-                {
-                    self.calls.issue(cx, io, ReadCall::Sync { id, page }, sync_call());
-                    return None;
+            ReadCall::Read { id, mut read } => {
+                read.count(cx, &reply);
+                let level = self.pending.get(&id)?.read.level;
+                match read.on_reply(reply) {
+                    LocalPage::Repeat => {
+                        let call = read.call(cx);
+                        self.calls.issue(cx, io, ReadCall::Read { id, read }, call);
+                        return None;
+                    }
+                    // Above level `ONE`, a value that was read must survive a power failure.
+                    LocalPage::Done(Some(page))
+                        if level != Level::ONE && replica.has_unsynced(&page.0) =>
+                    {
+                        self.calls.issue(cx, io, ReadCall::Sync { id, page }, sync_call());
+                        return None;
+                    }
+                    LocalPage::Done(page) => (id, page),
                 }
-                page => (id, page),
-            },
-            ReadCall::ReadHeld { id, keys } => (id, held_page_of(&keys, reply)),
+            }
+            ReadCall::ReadHeld { id, keys, is_reverse } => {
+                (id, held_page_of(&keys, is_reverse, reply))
+            }
             ReadCall::Sync { id, page } => (id, reply.is_ok().then_some(page)),
         };
         self.on_response(cx, io, replica, id, cx.node, page)
@@ -190,6 +229,8 @@ impl Reads {
         let pending = self.pending.get_mut(&id)?;
         let is_expected =
             cx.members(pending.tablet).read.contains(&node) || pending.substitutes.contains(node);
+        let is_expected =
+            is_expected && (!pending.uses_digests || pending.asked.first() == Some(&node));
         if !is_expected || pending.has_responded(node) || pending.merged.is_some() {
             return None;
         }
@@ -201,6 +242,34 @@ impl Reads {
         if !pending.add_response(node, page) {
             return self.fail(cx, id, OVERLOADED);
         }
+        if pending.uses_digests && matches!(pending.read.what, ReadTarget::Span { .. }) {
+            pending.schedule_hedge(cx);
+            self.fetch(cx, io, replica, id, Fanout::Minimal);
+        }
+        self.merge_if_enough(cx, io, replica, id)
+    }
+
+    /// Handles a replica's digest. `None` means that it has other records, or could not read them.
+    pub(super) fn on_digest(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        io: &mut Io,
+        replica: &mut Replica,
+        id: u64,
+        node: NodeId,
+        digest: Option<u64>,
+    ) -> Option<ReadOutcome> {
+        let pending = self.pending.get_mut(&id)?;
+        let is_expected = pending.uses_digests && pending.asked.get(1..)?.contains(&node);
+        if !is_expected || pending.has_responded(node) || pending.merged.is_some() {
+            return None;
+        }
+        let Some(digest) = digest else {
+            self.mismatch_count += 1;
+            self.fetch_records(cx, io, replica, id, Fanout::Minimal);
+            return None;
+        };
+        pending.add_digest(node, digest);
         self.merge_if_enough(cx, io, replica, id)
     }
 
@@ -221,6 +290,14 @@ impl Reads {
             let detail = "a stored record is corrupt and cannot be decoded".to_owned();
             return self.fail(cx, id, RequestError::StoreFailed { detail });
         };
+        if pending.uses_digests {
+            if pending.digests_match() {
+                return self.finish(cx, id);
+            }
+            self.mismatch_count += 1;
+            self.fetch_records(cx, io, replica, id, Fanout::Minimal);
+            return None;
+        }
         pending.schedule_resend(cx, RESEND_US);
         if pending.substitute_count() > 0 {
             return self.finish(cx, id);
@@ -305,7 +382,7 @@ impl Reads {
                 Some(ReadOutcome::PreRead { write_id, records: merged.records })
             }
             ReadOwner::Lookup(write_id) => {
-                let (records, holders) = (merged.records, pending.holders);
+                let (records, holders) = (merged.records, pending.holders.into_vec());
                 Some(ReadOutcome::Lookup { write_id, records, holders })
             }
         }
@@ -403,6 +480,16 @@ fn admit(
     })?;
     let replicas = cx.members(tablet).read;
     level::check(read.level, replicas)?;
+    let is_upgraded = |node| cx.peers.serves_digests(node) != Some(false);
+    if read.what.is_reverse()
+        && !level::is_satisfied(cx, read.level, replicas, is_upgraded)
+        && !replicas.iter().copied().all(is_upgraded)
+    {
+        return Err(RequestError::invalid(
+            "too many replicas run an older version that cannot scan in reverse; upgrade them, or \
+             scan forward",
+        ));
+    }
     let skips_local = replica.tablets.is_rebuilding(tablet);
     let mut pending = PendingRead::new(cx, owner, read, tablet, is_sloppy);
     if !pending.assign_substitutes(cx, skips_local) {

@@ -1,27 +1,36 @@
-//! Reads local records for a read coordinator or for a replica that is copying a tablet.
+//! Reads local records, or their digest, for a read coordinator or for a replica that is copying a
+//! tablet.
 //!
-//! A replica that returns a value counts as holding it, so the value must survive a power failure.
-//! If a record is still waiting for its sync, the response waits too.
+//! A replica that returns a value or its digest counts as holding it, so the value must survive a
+//! power failure. If a record is still waiting for its sync, the response waits too.
 
 use super::local::Replica;
+use super::local_read::{LocalPage, LocalRead};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
-use crate::engine::{EngineContext, PAGE_BYTES_MAX, ReadTarget};
+use crate::engine::{EngineContext, ReadTarget};
 use crate::quorum::io::{Io, StoreCalls, StoreResult, sync_call};
-use crate::quorum::message::{Message, RecordPage, Records};
-use crate::quorum::records::next_page_start;
-use crate::store::{ColumnFamily, Key, StoreRequest, StoreResponse};
-use crate::version::to_wire;
+use crate::quorum::message::{Message, RecordPage};
+use crate::store::Key;
+use crate::version::{Record, to_wire};
 use bytes::Bytes;
 
-/// The continuation of a store call that serves the request `id` of `peer`.
-#[derive(Debug)]
-pub(crate) enum FetchCall {
-    Read { peer: NodeId, id: u64, keys: Vec<Bytes>, tablet: TabletId },
-    Sync { peer: NodeId, id: u64, page: RecordPage },
+/// A peer's `Fetch` or `FetchDigest` request, without its target.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FetchRequest {
+    pub(crate) peer: NodeId,
+    pub(crate) id: u64,
+    pub(crate) is_digest: bool,
 }
 
-/// Serves the `Fetch` requests of peers.
+/// The continuation of a store call that serves a request.
+#[derive(Debug)]
+pub(crate) enum FetchCall {
+    Read { request: FetchRequest, read: LocalRead, tablet: TabletId },
+    Sync { request: FetchRequest, page: RecordPage },
+}
+
+/// Serves the `Fetch` and `FetchDigest` requests of peers.
 #[derive(Debug, Default)]
 pub(crate) struct FetchServer {
     pub(crate) calls: StoreCalls<FetchCall>,
@@ -34,11 +43,11 @@ impl FetchServer {
         cx: &mut EngineContext<'_>,
         io: &mut Io,
         replica: &Replica,
-        (peer, id): (NodeId, u64),
+        request: FetchRequest,
         epoch: Epoch,
-        target: &ReadTarget,
+        target: ReadTarget,
     ) {
-        let token = match target {
+        let token = match &target {
             ReadTarget::Keys(keys) => keys.first().map(Key::token),
             ReadTarget::Span { span, .. } => Some(span.first_token()),
         };
@@ -46,8 +55,12 @@ impl FetchServer {
         let is_complete = !replica.tablets.is_rebuilding(tablet) || planted(Bug::ReadDuringRebuild);
         if cx.members(tablet).read.contains(&cx.node) && is_complete && cx.is_current(tablet, epoch)
         {
-            let (keys, call) = read_call(cx, target);
-            self.calls.issue(cx, io, FetchCall::Read { peer, id, keys, tablet }, call);
+            let read = match request.is_digest && replica.heads.min_bytes.is_some() {
+                true => LocalRead::of_heads(target),
+                false => LocalRead::new(target),
+            };
+            let call = read.call(cx);
+            self.calls.issue(cx, io, FetchCall::Read { request, read, tablet }, call);
         }
     }
 
@@ -67,64 +80,47 @@ impl FetchServer {
         call: FetchCall,
         reply: StoreResult,
     ) {
-        if let FetchCall::Read { peer, keys, tablet, .. } = &call {
-            let is_copy = || cx.keyspace().tablet(*tablet).copying().any(|node| node == *peer);
-            if !keys.is_empty() || !is_copy() {
-                cx.count_read(keys, &reply);
+        let (request, mut read, tablet) = match call {
+            FetchCall::Read { request, read, tablet } => (request, read, tablet),
+            FetchCall::Sync { request, page } => {
+                return respond(cx, request, reply.is_ok().then_some(page));
             }
-        }
-        let (peer, id, page) = match call {
-            FetchCall::Read { peer, id, keys, .. } => match page_of(&keys, reply) {
-                Some(page) if replica.has_unsynced(&page.0) => {
-                    let continuation = FetchCall::Sync { peer, id, page };
-                    return self.calls.issue(cx, io, continuation, sync_call());
-                }
-                page => (peer, id, page),
-            },
-            FetchCall::Sync { peer, id, page } => (peer, id, reply.is_ok().then_some(page)),
         };
-        cx.send_all([peer], |bytes| Message::Fetched { id, page }.encode_to(bytes));
-    }
-}
-
-/// Returns the store call that reads `target`, and the keys to pass to [`page_of`].
-pub(crate) fn read_call(cx: &EngineContext<'_>, target: &ReadTarget) -> (Vec<Bytes>, StoreRequest) {
-    let table = ColumnFamily::Records(cx.id);
-    match target {
-        ReadTarget::Keys(keys) => {
-            let keys: Vec<Bytes> = keys.iter().map(|key| key.stored().clone()).collect();
-            (keys.clone(), StoreRequest::Read(table, keys.into()))
+        let is_copy = || cx.keyspace().tablet(tablet).copying().any(|node| node == request.peer);
+        if !read.is_scan() || !is_copy() {
+            read.count(cx, &reply);
         }
-        ReadTarget::Span { span, bytes_max } => {
-            let bytes_max = (*bytes_max).min(PAGE_BYTES_MAX) as usize;
-            (Vec::new(), StoreRequest::Scan(table, span.clone(), bytes_max))
+        match read.on_reply(reply) {
+            LocalPage::Repeat => {
+                let call = read.call(cx);
+                self.calls.issue(cx, io, FetchCall::Read { request, read, tablet }, call);
+            }
+            LocalPage::Done(Some(page)) if replica.has_unsynced(&page.0) => {
+                self.calls.issue(cx, io, FetchCall::Sync { request, page }, sync_call());
+            }
+            LocalPage::Done(page) => respond(cx, request, page),
         }
     }
 }
 
-/// Converts the reply to a [`read_call`] into a page of records in the wire encoding. Returns
-/// `None` if the read failed.
-pub(crate) fn page_of(keys: &[Bytes], reply: StoreResult) -> Option<RecordPage> {
-    let (mut records, until) = stored_page_of(keys, reply)?;
-    records.iter_mut().for_each(|(_, record)| *record = to_wire(std::mem::take(record)));
-    Some((records, until))
+fn respond(cx: &mut EngineContext<'_>, request: FetchRequest, mut page: Option<RecordPage>) {
+    let FetchRequest { peer, id, is_digest } = request;
+    let message = if is_digest {
+        Message::FetchedDigest { id, digest: page.and_then(digest_of) }
+    } else {
+        for (_, record) in page.iter_mut().flat_map(|page| &mut page.0) {
+            *record = to_wire(std::mem::take(record));
+        }
+        Message::Fetched { id, page }
+    };
+    cx.send_all([peer], |bytes| message.encode_to(bytes));
 }
 
-/// Like [`page_of`], but returns the entries as they are stored.
-pub(super) fn stored_page_of(keys: &[Bytes], reply: StoreResult) -> Option<RecordPage> {
-    match reply.ok()? {
-        StoreResponse::Values(values) => {
-            let entries = keys.iter().zip(values);
-            let entries = entries.filter_map(|(key, value)| Some((key.clone(), value?)));
-            let mut records: Records = entries.collect();
-            // Pages are in key order, regardless of the order of the requested keys.
-            records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-            Some((records, None))
-        }
-        StoreResponse::Page { entries, is_last } => {
-            let until = next_page_start(&entries, is_last);
-            Some((entries, until))
-        }
-        StoreResponse::Written => None,
-    }
+/// Returns the sum of the version hashes of a page. Returns `None` if a record cannot be decoded,
+/// or if the page ends before its span does.
+fn digest_of((records, until): RecordPage) -> Option<u64> {
+    let add = |digest: u64, (key, record): &(Bytes, Bytes)| {
+        Some(digest.wrapping_add(Record::decode_stored(record).ok()?.version_hash(key)))
+    };
+    records.iter().try_fold(0, add).filter(|_| until.is_none())
 }

@@ -14,6 +14,7 @@ pub(crate) mod held_read;
 pub(crate) mod incoming;
 mod job;
 mod local;
+pub(crate) mod local_read;
 mod locks;
 mod summary;
 mod tablets;

@@ -166,7 +166,7 @@ impl Handbacks {
         reply: StoreResult,
     ) {
         let Some(pass) = self.passes.get_mut(&id) else { return };
-        let Some((entries, next_key)) = held_entries_of(&[], reply) else {
+        let Some((entries, next_key)) = held_entries_of(&[], false, reply) else {
             return self.finish(cx, io, replica, id, false);
         };
         let tablet = pass.tablet;

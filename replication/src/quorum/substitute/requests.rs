@@ -58,6 +58,7 @@ pub(crate) struct HeldFetch {
     peer: NodeId,
     id: u64,
     keys: Vec<Bytes>,
+    is_reverse: bool,
 }
 
 impl HeldFetch {
@@ -69,11 +70,11 @@ impl HeldFetch {
         target: &ReadTarget,
     ) {
         let (keys, call) = read_held_call(cx, target);
-        calls.issue(cx, io, HeldFetch { peer, id, keys }, call);
+        calls.issue(cx, io, HeldFetch { peer, id, keys, is_reverse: target.is_reverse() }, call);
     }
 
     pub(crate) fn respond(self, cx: &mut EngineContext<'_>, reply: StoreResult) {
-        let page = held_page_of(&self.keys, reply);
+        let page = held_page_of(&self.keys, self.is_reverse, reply);
         cx.send(self.peer, &Message::Fetched { id: self.id, page }.encode());
     }
 }

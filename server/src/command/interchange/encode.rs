@@ -58,11 +58,29 @@ fn format_expiry(expires_ms: u64) -> String {
 fn put_json_row(row: [&[u8]; 4], is_sibling: bool, output: &mut Vec<u8>) {
     let members = ["key", "sort", "value", "expires"].into_iter().zip(row);
     let members = members.filter(|(name, bytes)| *name == "value" || !bytes.is_empty());
-    let mut members: Vec<String> = members.map(|(name, bytes)| json_member(name, bytes)).collect();
-    members.extend(is_sibling.then(|| r#""sibling":true"#.to_owned()));
-    output.extend_from_slice(format!("{{{}}}\n", members.join(",")).as_bytes());
+    for (index, (name, bytes)) in members.enumerate() {
+        output.push(if index == 0 { b'{' } else { b',' });
+        put_json_member(name, bytes, output);
+    }
+    output.extend_from_slice(if is_sibling { b",\"sibling\":true}\n" } else { b"}\n" });
 }
 
+fn put_json_member(name: &str, bytes: &[u8], output: &mut Vec<u8>) {
+    // Unlike `all`, a fold has no early exit, so it checks many bytes per instruction.
+    if !bytes.iter().fold(true, |all, byte| all & matches!(byte, b' '..=b'~')) {
+        return output.extend_from_slice(json_member(name, bytes).as_bytes());
+    }
+    for part in ["\"", name, "\":"] {
+        output.extend_from_slice(part.as_bytes());
+    }
+    if memchr::memchr2(b'"', b'\\', bytes).is_none() {
+        return [b"\"", bytes, b"\""].into_iter().for_each(|part| output.extend_from_slice(part));
+    }
+    let text = String::from_utf8_lossy(bytes);
+    serde_json::to_writer(output, &text).expect("writing to memory cannot fail");
+}
+
+/// Returns the member for any bytes.
 fn json_member(name: &str, bytes: &[u8]) -> String {
     let is_readable = |text: &&str| {
         !text.contains('\0') && text.matches(is_unprintable).nth(JSON_ESCAPE_COUNT_MAX).is_none()

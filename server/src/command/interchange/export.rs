@@ -1,7 +1,7 @@
-//! `treering export`: scans a keyspace one tablet at a time, and writes its entries as rows.
+//! `treering export`: scans a keyspace, and writes its entries as rows.
 //!
-//! After a failure, the scan of the current tablet restarts on another node and skips the entries
-//! up to the last one written. No entry is therefore repeated or lost.
+//! After a failure, the scan continues from its cursor on another node. No entry is therefore
+//! repeated or lost.
 
 use super::destination::PartialFile;
 use super::encode::Encoder;
@@ -13,17 +13,17 @@ use super::{
 use crate::base::clock::Clock;
 use crate::base::text::escape;
 use crate::base::wire::v1::scan_response::Entry;
-use crate::base::wire::v1::{ReadOptions, ScanRequest, ScanResponse};
+use crate::base::wire::v1::{ReadOptions, ScanRequest, ScanResponse, Segment};
 use crate::command::exit::{Exit, Result};
 use crate::command::level::Consistency;
 use crate::command::output;
-use bytes::Bytes;
+use crate::command::segment::parse_segment;
+use futures_util::stream::{self, TryStreamExt};
 use serde_json::json;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use tonic::Streaming;
 use treering_replication::engine::VALUE_BYTES_MAX;
-use treering_replication::store::Key;
 use treering_replication::version::SIBLING_COUNT_MAX;
 
 /// The arguments of `treering export`.
@@ -49,6 +49,19 @@ pub(in crate::command) struct Export {
     /// open in a spreadsheet
     #[arg(long)]
     no_escape: bool,
+    /// Export only one of COUNT disjoint parts of the keyspace, numbered from 0, so that several
+    /// processes can share the work
+    #[arg(long, value_name = "INDEX/COUNT", value_parser = parse_segment)]
+    segment: Option<Segment>,
+    /// Number of segments to read at once, each through another node. Above 1, the order of the
+    /// entries varies
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..=64)
+    )]
+    parallel: u32,
 }
 
 /// The size of an export.
@@ -118,6 +131,20 @@ impl Export {
         })
     }
 
+    /// Divides the segment to export into one for each parallel scan.
+    async fn scanners(&self) -> Result<Vec<Scanner>> {
+        let Segment { index, count } = self.segment.unwrap_or(Segment { index: 0, count: 1 });
+        let count = count.checked_mul(self.parallel).ok_or_else(|| {
+            Exit::Usage.with_message("--segment has too many parts for --parallel; use fewer")
+        })?;
+        let session = Session::open(&self.session).await?;
+        let scanner = |number| {
+            let segment = Segment { index: index * self.parallel + number, count };
+            Scanner::new(session.starting_at(number as usize), segment)
+        };
+        Ok((0..self.parallel).map(scanner).collect())
+    }
+
     /// Passes all rows to `write`. Returns `None` if that returns false because of a closed pipe.
     async fn copy(
         &self,
@@ -125,7 +152,12 @@ impl Export {
         shows_progress: bool,
         mut write: impl FnMut(&[u8]) -> Result<bool>,
     ) -> Result<Option<Totals>> {
-        let mut scanner = Scanner::new(Session::open(&self.session).await?);
+        let pages_of = |scanner| {
+            Box::pin(stream::try_unfold(scanner, async |mut scanner: Scanner| {
+                Result::Ok(scanner.next_page().await?.map(|entries| (entries, scanner)))
+            }))
+        };
+        let mut pages = stream::select_all(self.scanners().await?.into_iter().map(pages_of));
         let progress = progress_counter(shows_progress && !self.session.is_json());
         let mut totals = Totals::default();
         let mut rows = if self.bom { "\u{feff}".into() } else { Vec::new() };
@@ -136,7 +168,7 @@ impl Export {
             }
             totals.bytes += rows.len() as u64;
             rows.clear();
-            let page = scanner.next_page().await.map_err(|error| {
+            let page = pages.try_next().await.map_err(|error| {
                 let (cause, rows) = (error.message, counted(totals.row_count, "row"));
                 error.exit.with_message(format!("the export stopped after {rows}: {cause}"))
             })?;
@@ -164,37 +196,36 @@ fn warn_if_too_large(entry: &Entry) {
     }
 }
 
-/// Reads all entries of a keyspace in the order of their stored keys.
+/// Reads the entries of one segment in the order of their stored keys.
 struct Scanner {
     session: Session,
-    tablet: u32,
+    /// The request for the rest of the segment, or `None` at its end.
+    request: Option<ScanRequest>,
     pages: Option<Streaming<ScanResponse>>,
-    /// The stored key of the last entry that was returned.
-    last_key: Bytes,
 }
 
 impl Scanner {
-    fn new(session: Session) -> Scanner {
-        Scanner { session, tablet: 0, pages: None, last_key: Bytes::new() }
+    fn new(session: Session, segment: Segment) -> Scanner {
+        let Consistency { level, replicas } = session.level;
+        let options =
+            ReadOptions { level: level.into(), replicas, strict: true, ..Default::default() };
+        let request = ScanRequest {
+            keyspace: session.keyspace.clone(),
+            segment: Some(segment),
+            options: Some(options),
+            ..ScanRequest::default()
+        };
+        Scanner { session, request: Some(request), pages: None }
     }
 
-    /// Returns the next entries, or `None` at the end of the keyspace.
+    /// Returns the next entries, or `None` at the end of the segment.
     async fn next_page(&mut self) -> Result<Option<Vec<Entry>>> {
-        while self.tablet < self.session.tablet_count {
-            match self.read_page().await {
-                Ok(Some(ScanResponse { mut entries, .. })) => {
-                    let is_repeated =
-                        |entry: &Entry| stored_key(entry).is_some_and(|key| key <= self.last_key);
-                    entries.drain(..entries.partition_point(is_repeated));
-                    let Some(last) = entries.last() else { continue };
-                    self.last_key = stored_key(last)
-                        .ok_or_else(|| Exit::Failed.with_message("a node sent an invalid key"))?;
+        while let Some(request) = self.request.clone() {
+            match self.read_page(&request).await {
+                Ok(ScanResponse { entries, cursor, is_last, .. }) => {
+                    self.request = (!is_last).then_some(ScanRequest { cursor, ..request });
                     self.session.record_progress();
                     return Ok(Some(entries));
-                }
-                Ok(None) => {
-                    self.tablet += 1;
-                    self.session.record_progress();
                 }
                 Err(failure) => self.session.recover(failure).await?,
             }
@@ -202,34 +233,23 @@ impl Scanner {
         Ok(None)
     }
 
-    /// Returns the next page of the current tablet. After an error, the tablet starts over.
-    async fn read_page(&mut self) -> std::result::Result<Option<ScanResponse>, Failure> {
+    /// Returns the next page of the open stream, or else the first one of `request`.
+    async fn read_page(
+        &mut self,
+        request: &ScanRequest,
+    ) -> std::result::Result<ScanResponse, Failure> {
         let mut pages = match self.pages.take() {
             Some(pages) => pages,
             None => {
-                let Consistency { level, replicas } = self.session.level;
-                let level = level.into();
-                let request = self.session.request(ScanRequest {
-                    keyspace: self.session.keyspace.clone(),
-                    tablet: Some(self.tablet),
-                    options: Some(ReadOptions {
-                        level,
-                        replicas,
-                        strict: true,
-                        ..Default::default()
-                    }),
-                    ..ScanRequest::default()
-                });
                 let mut client = self.session.client().await.map_err(Failure::Permanent)?;
-                receive(client.scan(request)).await?.into_inner()
+                receive(client.scan(self.session.request(request.clone()))).await?.into_inner()
             }
         };
-        let page = receive(pages.message()).await?;
+        // Another process may have taken over the address since the node was checked.
+        let page = receive(pages.message()).await?.filter(|page| !page.cursor.is_empty());
         self.pages = page.is_some().then_some(pages);
-        Ok(page)
+        page.ok_or_else(|| {
+            Failure::Unavailable(Exit::Unreachable.with_message("the node sent no cursor"))
+        })
     }
-}
-
-fn stored_key(entry: &Entry) -> Option<Bytes> {
-    Key::new(&entry.key, &entry.sort).ok().map(|key| key.stored().clone())
 }

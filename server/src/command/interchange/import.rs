@@ -1,23 +1,28 @@
 //! `treering import`: parses the input on one thread, and writes it in batches on another.
 
-use super::batch::{Batch, Writer};
+use super::batch::Batch;
 use super::input::{Entries, Entry, InputError, InputOptions, Tallies};
 use super::session::{Session, SessionOptions};
+use super::writer::Writer;
 use super::{Format, counted, describe_rate, progress_counter, until_interrupted};
 use crate::base::clock::Clock;
 use crate::base::error::Error;
 use crate::command::exit::{CommandError, Exit, Result};
 use crate::command::output;
 use serde_json::json;
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use treering_replication::engine::ENTRY_COUNT_MAX;
 
 /// The maximum number of entries in a batch, and of those that are read ahead of it.
-const BATCH_ENTRY_COUNT_MAX: usize = 2048;
+const BATCH_ENTRY_COUNT_MAX: usize = ENTRY_COUNT_MAX;
+/// The maximum number of batches in flight.
+const BATCH_COUNT_MAX: usize = 8;
 /// The maximum size of all entries that are in flight or read ahead. It exceeds the largest entry.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
 
@@ -54,8 +59,8 @@ struct State {
     /// All rows before this line were written or skipped.
     next_line: u64,
     tallies: Tallies,
-    /// The batch in flight.
-    batch: Batch,
+    /// The batches that are not written yet, or follow one that is not.
+    batches: VecDeque<Batch>,
 }
 
 impl Import {
@@ -73,7 +78,7 @@ impl Import {
         };
         let writer = match self.dry_run {
             true => None,
-            false => Some(Writer::new(Session::open(&self.session).await?)?),
+            false => Some(Writer::connect(Session::open(&self.session).await?).await?),
         };
         let parsed = spawn_reader(source, format, self.input.clone(), clock);
         let mut state = State { next_line: self.input.from_line, ..State::default() };
@@ -113,53 +118,62 @@ impl Import {
         state: &mut State,
     ) -> Result<()> {
         let progress = progress_counter(!self.session.is_json());
-        let mut messages = Vec::new();
-        while parsed.recv_many(&mut messages, BATCH_ENTRY_COUNT_MAX).await > 0 {
-            let (mut entries, mut permits, mut end) = (Vec::new(), Vec::new(), None);
-            for message in messages.drain(..) {
-                match message {
-                    Parsed::Entry(entry, permit) => {
-                        entries.push(entry);
-                        permits.push(permit);
-                    }
-                    Parsed::End(tallies, error) => end = Some((tallies, error)),
-                }
+        let (mut messages, mut end) = (Vec::new(), None);
+        let (tallies, error) = loop {
+            let is_done = |batch: &Batch| writer.is_none() || batch.pending().next().is_none();
+            while state.batches.front().is_some_and(is_done) {
+                let batch = state.batches.pop_front();
+                batch.iter().flat_map(Batch::entries).for_each(|entry| state.advance(entry));
+                progress.set_position(state.row_count);
             }
-            state.batch = Batch::new(entries);
+            if let Some(end) = end.take_if(|_| state.batches.is_empty()) {
+                break end;
+            }
             if let Some(writer) = &mut writer {
-                writer.write(&mut state.batch).await?;
+                writer.send_due(&mut state.batches).await?;
             }
-            std::mem::take(&mut state.batch)
-                .entries()
-                .iter()
-                .for_each(|entry| state.advance(entry));
-            progress.set_position(state.row_count);
-            if let Some((tallies, error)) = end {
-                state.tallies = tallies;
-                let Some(InputError { line, message }) = error else { return Ok(()) };
-                state.next_line = state.next_line.max(line);
-                return Err(Exit::Failed.with_message(format!("line {line}: {message}")));
+            let has_room = end.is_none() && state.batches.len() < BATCH_COUNT_MAX;
+            let call = tokio::select! {
+                biased;
+                Some(call) = async { writer.as_mut()?.next_call().await } => Some(call),
+                _ = parsed.recv_many(&mut messages, BATCH_ENTRY_COUNT_MAX), if has_room => None,
+            };
+            match (call, &mut writer) {
+                (Some(call), Some(writer)) => writer.finish(call, &mut state.batches).await?,
+                _ if messages.is_empty() => {
+                    let message = "internal error: the thread that reads the input failed";
+                    return Err(Exit::Failed.with_message(message));
+                }
+                _ => end = state.add_batch(messages.drain(..)),
             }
-        }
-        Err(Exit::Failed.with_message("internal error: the thread that reads the input failed"))
+        };
+        state.tallies = tallies;
+        let Some(InputError { line, message }) = error else { return Ok(()) };
+        state.next_line = state.next_line.max(line);
+        Err(Exit::Failed.with_message(format!("line {line}: {message}")))
     }
 
-    /// Accounts for the unfinished batch, and adds to `error` what was written and how to continue.
+    /// Accounts for unfinished batches, and adds to `error` what was written and how to continue.
     fn explain(&self, error: CommandError, state: &mut State) -> CommandError {
         let cause = error.message;
         if self.dry_run {
             return error.exit.with_message(format!("{cause}. Nothing was written (--dry-run)"));
         }
-        let batch = std::mem::take(&mut state.batch);
-        let entries = batch.entries();
-        let written_count = (0..entries.len()).take_while(|index| batch.is_written(*index)).count();
-        entries[..written_count].iter().for_each(|entry| state.advance(entry));
-        if let Some(entry) = entries.get(written_count) {
+        let batches = std::mem::take(&mut state.batches);
+        let entries = batches.iter().flat_map(|batch| {
+            batch.entries().iter().enumerate().map(move |(index, entry)| (batch, index, entry))
+        });
+        let mut entries = entries.peekable();
+        while let Some((.., entry)) = entries.next_if(|(batch, index, _)| batch.is_written(*index))
+        {
+            state.advance(entry);
+        }
+        if let Some((.., entry)) = entries.peek() {
             state.next_line = entry.first_line;
         }
         let (line, rows) = (state.next_line, counted(state.row_count, "row"));
-        let last_touched = (written_count..entries.len()).rfind(|index| batch.is_touched(*index));
-        let written = match last_touched.map(|index| entries[index].last_line) {
+        let last_touched = entries.rfind(|(batch, index, _)| batch.is_touched(*index));
+        let written = match last_touched.map(|(.., entry)| entry.last_line) {
             None if state.row_count == 0 => {
                 return error.exit.with_message(format!("{cause}. Nothing was written"));
             }
@@ -174,7 +188,8 @@ impl Import {
                  nothing after them"
             ),
         };
-        let exit = if batch.is_uncertain() { Exit::UnknownOutcome } else { error.exit };
+        let exit =
+            if batches.iter().any(Batch::is_uncertain) { Exit::UnknownOutcome } else { error.exit };
         exit.with_message(format!(
             "{cause}. {written}. To continue, repeat the command with --from-line {line}"
         ))
@@ -182,6 +197,28 @@ impl Import {
 }
 
 impl State {
+    /// Adds the entries among `messages` as a batch. Returns the end of the input if it follows.
+    fn add_batch(
+        &mut self,
+        messages: impl Iterator<Item = Parsed>,
+    ) -> Option<(Tallies, Option<InputError>)> {
+        let (mut entries, mut permits, mut end) = (Vec::new(), Vec::new(), None);
+        for message in messages {
+            match message {
+                Parsed::Entry(entry, permit) => {
+                    entries.push(entry);
+                    permits.push(permit);
+                }
+                Parsed::End(tallies, error) => end = Some((tallies, error)),
+            }
+        }
+        if !entries.is_empty() {
+            let batch = Batch::new(entries, permits, &self.batches);
+            self.batches.push_back(batch);
+        }
+        end
+    }
+
     /// Records that `entry` and all entries before it are written.
     fn advance(&mut self, entry: &Entry) {
         self.row_count += entry.values.len() as u64;
@@ -211,8 +248,13 @@ fn spawn_reader(
         loop {
             match entries.next(now_ms()) {
                 Ok(Some(entry)) => {
-                    let permit = Arc::clone(&memory).acquire_many_owned(entry.bytes() as u32);
-                    let permit = runtime.block_on(permit).ok()?;
+                    let bytes = entry.bytes() as u32;
+                    let permit = match Arc::clone(&memory).try_acquire_many_owned(bytes) {
+                        Ok(permit) => permit,
+                        Err(_) => {
+                            runtime.block_on(Arc::clone(&memory).acquire_many_owned(bytes)).ok()?
+                        }
+                    };
                     sender.blocking_send(Parsed::Entry(entry, permit)).ok()?;
                 }
                 end => return sender.blocking_send(Parsed::End(entries.tallies(), end.err())).ok(),

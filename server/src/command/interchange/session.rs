@@ -1,12 +1,12 @@
 //! The connection of an export or import, which outlasts the failure of nodes.
 //!
-//! All requests go to one node at a time. That node is first checked for support of
-//! `ScanRequest.tablet` and `WriteRequest.expires_ms`, because 0.1.0 silently ignores both.
+//! A session uses one node at a time. That node's version is checked first, because 0.1.0 silently
+//! ignores the cursor of a scan and the expiry times of a write.
 
 use crate::base::clock::Clock;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_client::KvClient;
-use crate::base::wire::v1::{Level, RouteRequest, ScanRequest};
+use crate::base::wire::v1::{Level, RouteRequest, RouteResponse, ScanRequest};
 use crate::command::exit::{CommandError, Exit, Result};
 use crate::command::level::Consistency;
 use crate::command::output;
@@ -128,10 +128,12 @@ pub(super) async fn receive<T>(
 }
 
 /// A connection to one keyspace, through one node at a time.
+#[derive(Clone)]
 pub(super) struct Session {
     pub(super) keyspace: String,
     pub(super) level: Consistency,
-    pub(super) tablet_count: u32,
+    /// The routing table of the current node.
+    pub(super) routes: RouteResponse,
     pub(super) clock: Clock,
     /// The access token and the cluster ID.
     headers: MetadataMap,
@@ -175,7 +177,7 @@ impl Session {
         let mut session = Session {
             keyspace: options.keyspace.clone(),
             level: options.level,
-            tablet_count: routes.tablets.len() as u32,
+            routes,
             clock: Clock::start(),
             headers,
             dialer: options.nodes.dialer.clone(),
@@ -188,6 +190,16 @@ impl Session {
         };
         session.client().await?;
         Ok(session)
+    }
+
+    /// Returns a copy that uses the node `offset` places later, unless the keyspace is local.
+    pub(super) fn starting_at(&self, offset: usize) -> Session {
+        let (mut session, offset) = (self.clone(), offset % self.addresses.len());
+        if offset > 0 && !self.routes.is_local {
+            session.addresses.rotate_left(offset);
+            session.client = None;
+        }
+        session
     }
 
     /// Wraps `message` in a request with the session's headers.
@@ -226,13 +238,10 @@ impl Session {
         address: &str,
         client: &mut KvClient<Channel>,
     ) -> std::result::Result<bool, Failure> {
-        // Only a node that knows the field rejects a tablet that does not exist.
-        let (keyspace, tablet) = (self.keyspace.clone(), Some(u32::MAX));
-        let scan = self.request(ScanRequest { keyspace, tablet, limit: 1, ..Default::default() });
-        let scan = async { client.scan(scan).await?.into_inner().message().await };
-        let is_supported = receive(is_rejected(scan)).await?;
+        let is_supported = self.is_supported(client).await?;
         let route = self.request(RouteRequest { keyspace: self.keyspace.clone() });
-        if receive(client.route(route)).await?.get_ref().is_local {
+        self.routes = receive(client.route(route)).await?.into_inner();
+        if self.routes.is_local {
             let first = &self.first_address;
             if address != first {
                 return Err(Failure::Permanent(Exit::Unreachable.with_message(format!(
@@ -245,6 +254,23 @@ impl Session {
             ));
         }
         Ok(is_supported)
+    }
+
+    async fn is_supported(
+        &self,
+        client: &mut KvClient<Channel>,
+    ) -> std::result::Result<bool, Failure> {
+        // Only a node that knows the field rejects a malformed cursor.
+        let (keyspace, cursor) = (self.keyspace.clone(), "probe".into());
+        let scan = self.request(ScanRequest { keyspace, cursor, limit: 1, ..Default::default() });
+        let scan = async { client.scan(scan).await?.into_inner().message().await };
+        receive(is_rejected(scan)).await
+    }
+
+    /// Returns a client of the node at `address`, if that responds and is not too old.
+    pub(super) async fn try_connect(&self, address: &str) -> Option<KvClient<Channel>> {
+        let mut client = client(self.dialer.dial(address).ok()?);
+        self.is_supported(&mut client).await.ok()?.then_some(client)
     }
 
     /// Records that a request succeeded, which restarts the time limit for retries.
@@ -270,6 +296,11 @@ impl Session {
                 error
             }
         };
+        self.pause(&address, error).await
+    }
+
+    /// Waits before the retry of a request that failed at `address`. Fails if the time is up.
+    pub(super) async fn pause(&mut self, address: &str, error: CommandError) -> Result<()> {
         let cause = format!("{address}: {}", error.message);
         if error.exit == Exit::Unavailable {
             self.last_rejection = Some(cause.clone());

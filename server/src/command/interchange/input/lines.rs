@@ -68,7 +68,7 @@ impl Lines {
                 row.push(b'\n');
                 break;
             }
-            let end = buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+            let end = memchr::memchr2(b'\n', b'\r', buffer);
             let length = end.map_or(buffer.len(), |end| end + 1);
             if row.len() + length > ROW_BYTES_MAX {
                 let message = format!(

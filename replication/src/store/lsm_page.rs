@@ -1,0 +1,107 @@
+//! Reads a page with [`PageLimits`] from the storage engine.
+
+use super::{PageLimits, Span, StoreResponse};
+use bytes::{Bytes, BytesMut};
+use treering_lsm::{Error, Keyspace, ReadOptions, Snapshot, scan_cached};
+
+/// A page with a higher count limit is never read on the thread that requests it.
+const CACHED_COUNT_MAX: u32 = 256;
+/// That thread gives up after this many bytes, which take it about 50 µs.
+const CACHED_BYTES_MAX: usize = 256 << 10;
+/// The entries of a page share buffers, which double in size up to this.
+const BUFFER_BYTES_MAX: usize = 256 << 10;
+
+/// Returns the page if it is small and in memory. Never waits for the disk.
+pub(super) fn read_cached(
+    keyspace: &Keyspace,
+    span: &Span,
+    limits: PageLimits,
+) -> Option<StoreResponse> {
+    if limits.count_max > CACHED_COUNT_MAX {
+        return None;
+    }
+    // The blocking read that follows reports any error.
+    scan_cached(|| read_within(keyspace, span, limits, None, CACHED_BYTES_MAX)).ok()??
+}
+
+/// Returns the page as of `snapshot`, or of now.
+pub(super) fn read(
+    keyspace: &Keyspace,
+    span: &Span,
+    limits: PageLimits,
+    snapshot: Option<Snapshot>,
+) -> Result<StoreResponse, Error> {
+    let page = read_within(keyspace, span, limits, snapshot, usize::MAX)?;
+    Ok(page.expect("no page exceeds an unlimited budget"))
+}
+
+/// Returns the page, or `None` if it would exceed `budget_bytes`.
+fn read_within(
+    keyspace: &Keyspace,
+    span: &Span,
+    limits: PageLimits,
+    snapshot: Option<Snapshot>,
+    budget_bytes: usize,
+) -> Result<Option<StoreResponse>, Error> {
+    let options = ReadOptions {
+        snapshot,
+        lower_bound: Some(span.start.to_vec()),
+        upper_bound: span.end.as_deref().map(<[u8]>::to_vec),
+        // A scan across partitions reads each block once, and would evict the working set.
+        fill_cache: span.first_token() == span.last_token(),
+        read_ahead: true,
+    };
+    let mut cursor = match limits.reads_heads {
+        true => keyspace.inline_only().cursor(&options)?,
+        false => keyspace.cursor(&options)?,
+    };
+    let mut page = PageBuffer::default();
+    let (mut bytes, mut count) = (0, 0);
+    let mut has_entry =
+        if limits.is_reverse { cursor.seek_to_last()? } else { cursor.seek_to_first()? };
+    while has_entry && bytes < limits.bytes_max.max(1) {
+        let (key, value) = (cursor.key(), cursor.value());
+        bytes += key.len() + value.len();
+        if bytes > budget_bytes {
+            return Ok(None);
+        }
+        page.push(key, value, limits.count_max - count);
+        count += u32::from(limits.counts(value));
+        // A look at the next entry could cost a disk read, so a full page is never the last.
+        if count >= limits.count_max {
+            break;
+        }
+        has_entry = if limits.is_reverse { cursor.prev()? } else { cursor.next()? };
+    }
+    if limits.is_reverse {
+        page.entries.reverse();
+    }
+    Ok(Some(StoreResponse::Page { entries: page.entries, is_last: !has_entry }))
+}
+
+/// The entries of a page, copied into a few shared buffers. Without a copy, each small value could
+/// pin a whole block.
+#[derive(Default)]
+struct PageBuffer {
+    entries: Vec<(Bytes, Bytes)>,
+    buffer: BytesMut,
+    /// The size of the last allocation.
+    buffer_bytes: usize,
+}
+
+impl PageBuffer {
+    /// Adds an entry. At most about `remaining_count` entries are to come, including this one.
+    fn push(&mut self, key: &[u8], value: &[u8], remaining_count: u32) {
+        let bytes = key.len() + value.len();
+        if self.buffer.capacity() < bytes {
+            let expected_bytes = bytes.saturating_mul(remaining_count.min(16) as usize);
+            self.buffer_bytes =
+                expected_bytes.max(2 * self.buffer_bytes).min(BUFFER_BYTES_MAX).max(bytes);
+            self.buffer = BytesMut::with_capacity(self.buffer_bytes / bytes * bytes);
+        }
+        self.buffer.extend_from_slice(key);
+        self.buffer.extend_from_slice(value);
+        let mut value = self.buffer.split().freeze();
+        self.entries.push((value.split_to(key.len()), value));
+    }
+}

@@ -1,0 +1,98 @@
+//! `treering delete-range`.
+
+use super::range::RangeOptions;
+use super::{KvOptions, client};
+use crate::base::wire::v1::DeleteRangeRequest;
+use crate::command::exit::{Exit, Result};
+use crate::command::output;
+use crate::command::target::{Effect, classify_status};
+use serde_json::json;
+use std::ffi::OsString;
+
+/// The arguments of `treering delete-range`.
+#[derive(clap::Args, Debug)]
+pub(in crate::command) struct DeleteRange {
+    #[command(flatten)]
+    common: KvOptions,
+    /// Partition key
+    key: OsString,
+    #[command(flatten)]
+    range: RangeOptions,
+}
+
+/// What the nodes have reported so far.
+#[derive(Default)]
+struct Totals {
+    deleted_count: u64,
+    substitute_count: u32,
+}
+
+impl DeleteRange {
+    pub(super) async fn run(self) -> Result<()> {
+        let common = &self.common;
+        let [sort_from, sort_to, sort_prefix] = self.range.decode(common)?;
+        let request = DeleteRangeRequest {
+            keyspace: common.keyspace.clone(),
+            key: common.decode_key("key", self.key.clone())?,
+            sort_from,
+            sort_to,
+            sort_prefix,
+            options: Some(common.write_options()?),
+            cursor: Default::default(),
+        };
+        let mut totals = Totals::default();
+        let result = self.delete(request, &mut totals).await;
+        let Totals { deleted_count, substitute_count } = totals;
+        let entries =
+            format!("{deleted_count} entr{}", if deleted_count == 1 { "y" } else { "ies" });
+        result.map_err(|error| match error.exit {
+            Exit::Failed | Exit::Denied | Exit::Usage if deleted_count == 0 => error,
+            exit => exit.with_message(format!(
+                "{}. The range may be partly deleted ({entries} confirmed); repeat the command",
+                error.message
+            )),
+        })?;
+        if common.target.json {
+            let summary = json!({ "deleted": deleted_count, "substitutes": substitute_count });
+            return output::print_json(&summary);
+        }
+        if substitute_count > 0 {
+            output::print_stderr(
+                "substitutes responded for unavailable replicas, so some entries may remain",
+            );
+        }
+        output::print_line(&format!("deleted {entries}"))
+    }
+
+    /// Deletes all pages. A range delete is safe to repeat, so it fails over like a read.
+    async fn delete(&self, mut request: DeleteRangeRequest, totals: &mut Totals) -> Result<()> {
+        let open = async |channel, request| {
+            let response = client(channel).delete_range(request).await;
+            let mut pages = response.map_err(super::explain_unimplemented)?.into_inner();
+            Ok((pages.message().await?, pages))
+        };
+        loop {
+            let (mut page, mut pages) =
+                self.common.target.call(Effect::Read, request.clone(), open).await?;
+            let error = loop {
+                let Some(current) = page else {
+                    let message = "the node ended the stream before its last page";
+                    return Err(Exit::UnknownOutcome.with_message(message));
+                };
+                totals.deleted_count += current.deleted;
+                totals.substitute_count = totals.substitute_count.max(current.substitutes);
+                if current.is_last {
+                    return Ok(());
+                }
+                request.cursor = current.cursor;
+                page = match pages.message().await {
+                    Ok(page) => page,
+                    Err(status) => break classify_status(&status, Effect::Read),
+                };
+            };
+            if !matches!(error.exit, Exit::Unreachable | Exit::Unavailable) {
+                return Err(error);
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The `BatchWrite` call: independent writes to many partitions, with an outcome for each.
+
+use super::kv::{CallState, KvService, draining_error};
+use super::operation::{DeferredProcessing, OperationExt};
+use super::request::invalid_argument;
+use super::response::{self, reject_overloaded, to_status};
+use crate::admission::Cost;
+use crate::base::semaphore::Permit;
+use crate::base::wire::v1::batch_write_response::{Outcome, outcome};
+use crate::base::wire::v1::pipe_request::Operation;
+use crate::base::wire::v1::{
+    BatchWriteRequest, BatchWriteResponse, Error, WriteOptions, WriteRequest, WriteResponse,
+};
+use crate::net::tokens::Right;
+use crate::node::metrics::Method;
+use bytes::Bytes;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tonic::{Request, Response, Status};
+use treering_replication::base::ids::KeyspaceId;
+use treering_replication::bulk::batch_operation;
+use treering_replication::engine::RequestError;
+use treering_replication::version::OperationId;
+
+/// A call reserves up to this much of the in-flight window at once, so that its writes stay batched
+/// when several calls compete for the window.
+const CREDIT_BYTES_MAX: usize = 256 << 10;
+
+type Submitted = Result<oneshot::Receiver<Result<WriteResponse, Error>>, Error>;
+
+impl KvService {
+    pub(super) async fn batch_write(
+        &self,
+        request: Request<BatchWriteRequest>,
+    ) -> Result<Response<BatchWriteResponse>, Status> {
+        let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
+        if request.writes.iter().any(|write| !write.keyspace.is_empty()) {
+            let message = "the writes of a batch must not name a keyspace; set it in the request";
+            return Err(to_status(invalid_argument(message)));
+        }
+        let (keyspace, _) = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
+        if self.driver.is_draining() {
+            return Err(to_status(draining_error()));
+        }
+        let started_at = self.metrics.begin();
+        let mut submitter = Submitter {
+            service: self,
+            keyspace,
+            call: &call,
+            deferred: DeferredProcessing::new(&self.driver),
+            credit: None,
+            started_at: self.clock.elapsed(),
+        };
+        let (count, options) = (request.writes.len(), request.options.unwrap_or_default());
+        let mut results = Vec::with_capacity(count);
+        for (index, mut write) in request.writes.into_iter().enumerate() {
+            let operation = batch_operation(OperationId(options.operation), index).0;
+            write.options.get_or_insert(WriteOptions { operation, ..options });
+            results.push(submitter.submit(write, count - index).await);
+        }
+        drop(submitter);
+        let mut outcomes = Vec::with_capacity(count);
+        for result in results {
+            let result = match result {
+                Ok(receiver) => receiver.await.unwrap_or_else(|_| Err(shutdown_error())),
+                Err(error) => Err(error),
+            };
+            self.metrics.end(Method::Write, started_at, result.is_ok());
+            let outcome = result.map_or_else(outcome::Outcome::Error, outcome::Outcome::Written);
+            outcomes.push(Outcome { outcome: Some(outcome) });
+        }
+        Ok(Response::new(BatchWriteResponse { outcomes }))
+    }
+}
+
+/// Returns the error for a write whose node shuts down before it responds.
+fn shutdown_error() -> Error {
+    let operation = OperationId::NONE;
+    response::from_request_error(&RequestError::Unknown { operation, acknowledged: 0 })
+}
+
+/// Admits and queues the writes of one call.
+struct Submitter<'a> {
+    service: &'a KvService,
+    keyspace: KeyspaceId,
+    call: &'a CallState,
+    deferred: DeferredProcessing<'a>,
+    /// The part of the in-flight window that is reserved for the next writes.
+    credit: Option<Permit>,
+    started_at: Duration,
+}
+
+impl Submitter<'_> {
+    /// Queues a write. `remaining_count` counts it and the writes after it.
+    async fn submit(&mut self, mut write: WriteRequest, remaining_count: usize) -> Submitted {
+        // A slice would keep the whole message in memory until the slowest replica has responded.
+        for value in write.mutations.iter_mut().filter_map(|mutation| mutation.value.as_mut()) {
+            if value.len() <= CREDIT_BYTES_MAX {
+                *value = Bytes::copy_from_slice(value);
+            }
+        }
+        let (service, operation) = (self.service, Operation::Write(write));
+        let (cost, timeout_ms) = (service.cost(&operation)?, operation.timeout_ms());
+        let permit = self.admit(cost, remaining_count, timeout_ms).await?;
+        let request =
+            service.build_request(operation, self.call.timing(timeout_ms, self.waited()))?;
+        let (sender, receiver) = oneshot::channel();
+        // Sending fails only if the client has gone.
+        let callback =
+            move |completion| drop(sender.send(response::into_write_response(completion)));
+        self.deferred.has_queued |=
+            service.submit(self.keyspace, request, (cost, permit), callback);
+        Ok(receiver)
+    }
+
+    fn waited(&self) -> Duration {
+        self.service.clock.elapsed().saturating_sub(self.started_at)
+    }
+
+    /// Takes a write's permit from the credit, which it first renews if that is too small.
+    async fn admit(&mut self, cost: Cost, count: usize, timeout_ms: u32) -> Result<Permit, Error> {
+        let admission = self.service.admission();
+        let bytes = admission.window.bytes_of(cost);
+        let mut credit = match self.credit.take().filter(|credit| credit.bytes() >= bytes) {
+            Some(credit) => credit,
+            None => {
+                let credit_bytes = (bytes * count).min(CREDIT_BYTES_MAX).max(bytes);
+                let max_wait = self.call.max_wait(timeout_ms).saturating_sub(self.waited());
+                let credit = match admission.window.try_admit(credit_bytes) {
+                    None if !max_wait.is_zero() => {
+                        let admitting = admission.window.admit(|| credit_bytes);
+                        self.deferred.wait(tokio::time::timeout(max_wait, admitting)).await.ok()
+                    }
+                    credit => credit,
+                };
+                credit.ok_or_else(|| reject_overloaded(admission, "requests in flight"))?
+            }
+        };
+        let permit = credit.split(bytes);
+        self.credit = Some(credit);
+        Ok(permit)
+    }
+}

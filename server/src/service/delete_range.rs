@@ -1,0 +1,144 @@
+//! The `DeleteRange` call: reads and deletes one page at a time, and reports each to the client.
+
+use super::framing;
+use super::kv::KvService;
+use super::outbox::Outbox;
+use super::request;
+use super::response::{self, from_request_error, to_status};
+use super::streaming::{AbortConditions, Retries};
+use crate::admission::Cost;
+use crate::base::wire::v1::{
+    DeleteRangeRequest, DeleteRangeResponse, Error, ReadOptions, WriteOptions,
+};
+use crate::driver::Completion;
+use crate::net::tokens::Right;
+use crate::node::metrics::Method;
+use tonic::{Request, Status};
+use treering_replication::base::ids::KeyspaceId;
+use treering_replication::bulk::{RangeDelete, ScanOptions, ScanPage, Selection};
+use treering_replication::engine::{self, Level, QuorumMode, ReadTarget, Write};
+
+/// Memory of one deletion in a write, beyond its key.
+const ENTRY_BYTES: usize = 512;
+
+/// A range delete in progress.
+pub(super) struct Deleter {
+    service: KvService,
+    keyspace: KeyspaceId,
+    options: WriteOptions,
+    /// The write of every page, without its entries.
+    empty_write: Write,
+    delete: RangeDelete,
+}
+
+impl KvService {
+    /// Checks a request and prepares its range delete.
+    pub(super) async fn open_delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<(Deleter, AbortConditions), Status> {
+        let headers = request.metadata().clone();
+        let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
+        let (keyspace, tablets) =
+            self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
+        // A page is never sent twice. After a failure, it is read again.
+        let options =
+            WriteOptions { operation: 0, age_ms: 0, ..request.options.unwrap_or_default() };
+        let timeout_ms = request::timeout_ms(options.timeout_ms, None);
+        let empty_write =
+            request::build_write(Vec::new(), Some(&options), timeout_ms).map_err(to_status)?;
+        if empty_write.level == Level::Any {
+            let message = "a range delete reads the entries first, so its level cannot be ANY";
+            return Err(to_status(request::invalid_argument(message)));
+        }
+        let mut selection = Selection::default();
+        (selection.partition, selection.sort_prefix) = (request.key, request.sort_prefix);
+        (selection.sort_from, selection.sort_to) = (request.sort_from, request.sort_to);
+        let mut scan_options = ScanOptions::default();
+        scan_options.cursor = request.cursor;
+        let delete =
+            RangeDelete::new(self.cursor_scope(keyspace), tablets, &selection, scan_options)
+                .map_err(|error| to_status(from_request_error(&error)))?;
+        let deleter = Deleter { service: self.clone(), keyspace, options, empty_write, delete };
+        Ok((deleter, AbortConditions::new(self, headers, (Right::Write, request.keyspace), &call)))
+    }
+}
+
+impl Deleter {
+    /// Deletes all pages, unless the client goes away.
+    pub(super) async fn run(mut self, abort_conditions: AbortConditions, outbox: Outbox) {
+        let deleting = async {
+            loop {
+                let response = match self.delete.next_read() {
+                    Some(target) => self.delete_page(target).await?,
+                    None => to_response(self.delete.empty_page(), 0, 0),
+                };
+                let mut encoded = Vec::new();
+                framing::put_message(&mut encoded, &response);
+                let reservation = outbox.response_memory.reserve(encoded.len());
+                outbox.send_encoded(encoded, reservation);
+                if response.is_last {
+                    return Ok(());
+                }
+                outbox.await_capacity().await;
+            }
+        };
+        tokio::select! {
+            result = abort_conditions.run(deleting) => outbox.finish(result),
+            () = outbox.closed() => {}
+        }
+    }
+
+    async fn delete_page(&mut self, target: ReadTarget) -> Result<DeleteRangeResponse, Error> {
+        let WriteOptions { level, replicas, timeout_ms, sloppy, strict, .. } = self.options;
+        let options = Some(ReadOptions { level, replicas, timeout_ms, sloppy, strict });
+        let read = request::for_page(target, options, self.empty_write.timeout_ms)?;
+        let mode = read.1;
+        let convert = |Completion { response, substitute_count }| {
+            Ok((response::into_page(response)?, substitute_count))
+        };
+        let (page, substitute_count) =
+            self.execute(Method::Scan, read, Cost::Scan, convert).await?;
+        let mut write = self.empty_write.clone();
+        let page = self.delete.advance(page, &mut write);
+        if page.entries.is_empty() {
+            return Ok(to_response(page, 0, substitute_count));
+        }
+        let bytes = write.entries.iter().map(|entry| ENTRY_BYTES + entry.key.stored().len());
+        let (cost, convert) = (Cost::Write(bytes.sum()), response::into_write_response);
+        let written = self.execute(Method::Write, (write.into(), mode), cost, convert).await?;
+        Ok(to_response(page, written.time, substitute_count))
+    }
+
+    /// Executes a request, and repeats it after an overload rejection.
+    async fn execute<T: Send + 'static>(
+        &self,
+        method: Method,
+        request: (engine::Request, QuorumMode),
+        cost: Cost,
+        convert: fn(Completion) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let (service, mut retries) = (&self.service, Retries::default());
+        loop {
+            let started_at = service.metrics.begin();
+            let submitted =
+                service.submit_when_admitted(self.keyspace, request.clone(), cost, convert);
+            let result = submitted.await?.result().await;
+            service.metrics.end(method, started_at, result.is_ok());
+            match result {
+                Ok(result) => return Ok(result),
+                Err(error) => retries.pause(error).await?,
+            }
+        }
+    }
+}
+
+fn to_response(page: ScanPage, time: u64, substitute_count: u8) -> DeleteRangeResponse {
+    DeleteRangeResponse {
+        deleted: page.entries.len() as u64,
+        cursor: page.cursor,
+        is_last: page.is_last,
+        time,
+        substitutes: substitute_count.into(),
+    }
+}

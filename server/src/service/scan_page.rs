@@ -1,0 +1,72 @@
+//! Converts between the protobuf messages of a scan and [`Scan`].
+
+use super::kv::KvService;
+use super::response::{self, from_request_error};
+use crate::base::wire::v1::{Error, ScanRequest, ScanResponse, scan_response};
+use bytes::Bytes;
+use treering_replication::base::ids::KeyspaceId;
+use treering_replication::base::token::Tablets;
+use treering_replication::bulk::{Scan, ScanOptions, ScanPage, Segment, Selection};
+use treering_replication::engine::ReadEntry;
+use treering_replication::store::hash_of;
+
+/// The usual size of an encoded causal context.
+const CONTEXT_BYTES: usize = 32;
+
+impl KvService {
+    /// Checks a request, and returns its scan.
+    pub(super) fn new_scan(
+        &self,
+        (keyspace, tablets): (KeyspaceId, Tablets),
+        request: ScanRequest,
+    ) -> Result<Scan, Error> {
+        let mut selection = Selection::default();
+        (selection.partition, selection.sort_prefix) = (request.key, request.sort_prefix);
+        (selection.sort_from, selection.sort_to) = (request.sort_from, request.sort_to);
+        selection.tablet = request.tablet;
+        selection.segment = request.segment.map(|it| Segment { index: it.index, count: it.count });
+        let mut options = ScanOptions::default();
+        (options.is_reverse, options.is_keys_only) = (request.reverse, request.keys_only);
+        options.limit = (request.limit > 0).then_some(request.limit);
+        options.cursor = request.cursor;
+        let scan = Scan::new(self.cursor_scope(keyspace), tablets, &selection, options);
+        scan.map_err(|error| from_request_error(&error))
+    }
+
+    /// Identifies the data that a cursor refers to. With the `local` engine, each node has its own.
+    pub(super) fn cursor_scope(&self, keyspace: KeyspaceId) -> u64 {
+        let state = self.names.state();
+        let is_local =
+            state.cluster.keyspace(keyspace).is_ok_and(|it| it.settings().engine == "local");
+        let words = [self.cluster, keyspace.0.into(), if is_local { self.node.0 } else { 0 }];
+        hash_of(words.map(u64::to_le_bytes).as_flattened())
+    }
+}
+
+/// Converts a page. Its keys and values are not copied, and its contexts share one buffer.
+pub(super) fn to_scan_response(page: ScanPage, substitute_count: u8) -> ScanResponse {
+    let mut contexts = Vec::with_capacity(CONTEXT_BYTES * page.entries.len());
+    let mut ends = Vec::with_capacity(page.entries.len());
+    for entry in &page.entries {
+        contexts =
+            postcard::to_extend(&entry.seen, contexts).expect("a causal context is serializable");
+        ends.push(contexts.len());
+    }
+    let (contexts, mut start) = (Bytes::from(contexts), 0);
+    let convert = |(entry, end): (ReadEntry, usize)| {
+        let (key, sort) = entry.key.parts().unwrap_or_default();
+        scan_response::Entry {
+            key: entry.key.stored().slice_ref(key),
+            sort: entry.key.stored().slice_ref(sort),
+            context: contexts.slice(std::mem::replace(&mut start, end)..end),
+            values: entry.values.into_iter().map(response::to_proto_value).collect(),
+        }
+    };
+    ScanResponse {
+        entries: page.entries.into_iter().zip(ends).map(convert).collect(),
+        time: page.time.0,
+        substitutes: substitute_count.into(),
+        cursor: page.cursor,
+        is_last: page.is_last,
+    }
+}
