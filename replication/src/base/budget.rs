@@ -22,7 +22,7 @@ pub(crate) struct Charge {
 }
 
 impl Budget {
-    fn new(limit_bytes: usize) -> Arc<Budget> {
+    pub(crate) fn new(limit_bytes: usize) -> Arc<Budget> {
         Arc::new(Budget { limit_bytes, used_bytes: AtomicUsize::new(0) })
     }
 

@@ -10,6 +10,7 @@
 //!
 //! The pages and exchanges of a migration wait for the node's move throttle.
 
+use super::pages::Pages;
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Command;
@@ -21,11 +22,9 @@ use crate::quorum::peer_requests::{PeerResponse, Requester};
 use crate::quorum::records::{self, tablet_span};
 use crate::quorum::replica::{Job, JobOwner, RebuildStage, Replica, TabletStates};
 use crate::quorum::timing::{COPY_TOKEN, TICK_US};
-use crate::store::Span;
+use crate::version::Watermark;
 use std::collections::BTreeMap;
 
-/// The page size of a rebuild, which is not throttled.
-const REBUILD_PAGE_BYTES: u32 = 256 << 10;
 /// Pause after a failed step, and between two reports of the same finished copy.
 const RETRY_US: u64 = 500_000;
 /// After this many failed exchanges a source is skipped, if the others suffice. A node whose disk
@@ -63,19 +62,15 @@ struct TabletCopy {
     required_count: usize,
     /// The same for the sources in this datacenter and writes at a local quorum.
     required_local_count: usize,
-    /// The span that remains to be fetched in bulk, or `None` when that is done.
-    remaining_span: Option<Span>,
+    pages: Pages,
     /// Sources whose records are all here.
     verified: Vec<NodeId>,
     /// The number of failed exchanges per source.
     failure_counts: BTreeMap<NodeId, u64>,
     is_throttled: bool,
-    /// When the latest page was requested, and the bytes that the throttle charged for it.
-    page_request: (u64, u32),
-    /// The time that the latest page took to arrive.
-    last_page_us: u64,
     /// The copy is complete and synced.
     is_finished: bool,
+    /// A fetch, an exchange or the sync is in flight.
     is_busy: bool,
     next_step_us: u64,
 }
@@ -111,16 +106,18 @@ impl TabletCopy {
             sources: others,
             required_count: required(sources.len()),
             required_local_count: required(local_count),
-            remaining_span: (!is_own_source).then(|| tablet_span(cx, tablet)),
+            pages: Pages::new((!is_own_source).then(|| tablet_span(cx, tablet))),
             verified: Vec::new(),
             failure_counts: BTreeMap::new(),
             is_throttled: !is_rebuild,
-            page_request: (0, 0),
-            last_page_us: 0,
             is_finished: false,
             is_busy: false,
             next_step_us: 0,
         }
+    }
+
+    fn can_advance(&self) -> bool {
+        !self.is_busy && !self.pages.is_blocked()
     }
 
     fn has_enough_sources(&self, cx: &EngineContext<'_>) -> bool {
@@ -181,8 +178,10 @@ impl Copies {
 
     /// Returns the tablets whose copy is ready for [`Self::advance`].
     pub(crate) fn due_tablets(&self, now_us: u64) -> Vec<TabletId> {
-        let due =
-            self.running.iter().filter(|(_, copy)| !copy.is_busy && copy.next_step_us <= now_us);
+        let due = self
+            .running
+            .iter()
+            .filter(|(_, copy)| copy.can_advance() && copy.next_step_us <= now_us);
         due.map(|(tablet, _)| *tablet).collect()
     }
 
@@ -194,7 +193,7 @@ impl Copies {
         replica: &mut Replica,
         tablet: TabletId,
     ) -> Option<ExchangeRequest> {
-        let copy = self.running.get_mut(&tablet)?;
+        let copy = self.running.get_mut(&tablet).filter(|copy| copy.can_advance())?;
         let has_enough = copy.has_enough_sources(cx);
         let source = copy.next_source(cx, has_enough);
         let now_us = cx.now.steady_us;
@@ -212,38 +211,39 @@ impl Copies {
             return None;
         }
         copy.next_step_us = now_us + RETRY_US;
-        copy.is_busy = source.is_some() || has_enough;
-        match (source, &copy.remaining_span) {
-            (Some(source), Some(remaining_span)) => {
-                let bytes_max = match copy.is_throttled {
-                    true => cx.shared.moves().reserve_page(now_us, copy.last_page_us),
-                    false => REBUILD_PAGE_BYTES,
-                };
-                copy.page_request = (now_us, bytes_max);
-                let target = ReadTarget::Span { span: remaining_span.clone(), bytes_max };
-                io.request(cx, source, Requester::Copy(copy.id), |id| Message::Fetch {
-                    id,
-                    target,
-                });
+        let Some(peer) = source else {
+            // If too few sources are reachable, a later tick retries.
+            copy.pages.on_stalled();
+            copy.is_busy = has_enough && !copy.pages.is_storing();
+            if copy.is_busy {
+                replica.sync(cx, io, JobOwner::CopySync(copy.id));
             }
-            (Some(peer), None) => {
-                return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Copy(copy.id) });
-            }
-            (None, _) if has_enough => replica.sync(cx, io, JobOwner::CopySync(copy.id)),
-            // Too few sources are reachable. A later tick retries.
-            (None, _) => {}
-        }
+            return None;
+        };
+        copy.is_busy = true;
+        let page = copy.pages.request(&mut cx.shared.moves(), now_us, copy.is_throttled);
+        let Some((span, bytes_max)) = page else {
+            return Some(ExchangeRequest { tablet, peer, owner: ExchangeOwner::Copy(copy.id) });
+        };
+        let target = ReadTarget::Span { span, bytes_max };
+        io.request(cx, peer, Requester::Copy(copy.id), |id| Message::Fetch { id, target });
         None
+    }
+
+    /// Returns the copy `id` if it still runs.
+    fn find(&mut self, id: u64) -> Option<(TabletId, &mut TabletCopy)> {
+        let (tablet, copy) = self.running.iter_mut().find(|(_, copy)| copy.id == id)?;
+        Some((*tablet, copy))
     }
 
     /// Marks the current step of the copy `id` as ended, and returns the copy if it still runs.
     fn end_step(&mut self, id: u64) -> Option<(TabletId, &mut TabletCopy)> {
-        let (tablet, copy) = self.running.iter_mut().find(|(_, copy)| copy.id == id)?;
+        let (tablet, copy) = self.find(id)?;
         copy.is_busy = false;
-        Some((*tablet, copy))
+        Some((tablet, copy))
     }
 
-    /// Submits a fetched page to the replica.
+    /// Submits a fetched page to the replica, and fetches the next one if the copy reads ahead.
     pub(crate) fn on_page(
         &mut self,
         cx: &mut EngineContext<'_>,
@@ -253,19 +253,24 @@ impl Copies {
         response: Option<PeerResponse>,
     ) {
         let Some((tablet, copy)) = self.end_step(id) else { return };
-        let Some(PeerResponse::Page(Some((records, until)))) = response else { return };
-        let (now_us, (requested_us, reserved_bytes)) = (cx.now.steady_us, copy.page_request);
-        copy.last_page_us = now_us.saturating_sub(requested_us);
+        let Some(PeerResponse::Page(Some(page))) = response else { return copy.pages.on_stalled() };
+        let now_us = cx.now.steady_us;
         if copy.is_throttled {
-            cx.shared.moves().charge(now_us, &records, reserved_bytes);
+            cx.shared.moves().charge(now_us, &page.0, copy.pages.requested_bytes());
         }
-        let Some(records) = records::decode(&records) else { return };
-        let end = copy.remaining_span.take().and_then(|remaining_span| remaining_span.end);
-        copy.remaining_span = until.map(|start| Span { start, end });
-        match replica.submit(cx, io, JobOwner::CopyPage(id), Job::merge(records, false)) {
-            Ok(_) => copy.is_busy = true,
-            Err(_) => copy.remaining_span = Some(tablet_span(cx, tablet)),
+        let Some(records) = records::decode(&page.0) else { return copy.pages.on_stalled() };
+        if !copy.pages.accept(now_us, &page) {
+            return;
         }
+        // The replica stores the received bytes of each record that the merge leaves unchanged.
+        let (encoded, watermark) = (page.0, Watermark::NONE);
+        let job = Job::Merge { records, encoded, watermark, is_synced: false };
+        if replica.submit(cx, io, JobOwner::CopyPage(id), job).is_err() {
+            copy.pages.on_stored();
+            return copy.pages.restart(tablet_span(cx, tablet));
+        }
+        let exchange = self.advance(cx, io, replica, tablet);
+        debug_assert!(exchange.is_none(), "an exchange must wait until all pages are stored");
     }
 
     pub(crate) fn on_page_stored(
@@ -276,10 +281,10 @@ impl Copies {
         id: u64,
         status: StoreStatus,
     ) -> Option<ExchangeRequest> {
-        let (tablet, copy) = self.end_step(id)?;
+        let (tablet, copy) = self.find(id)?;
+        copy.pages.on_stored();
         if !status.is_stored() {
-            // Start over, so that the lost page is fetched again.
-            copy.remaining_span = Some(tablet_span(cx, tablet));
+            copy.pages.restart(tablet_span(cx, tablet));
             return None;
         }
         self.advance(cx, io, replica, tablet)

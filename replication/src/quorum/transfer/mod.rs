@@ -6,6 +6,7 @@
 
 mod copy;
 mod handoff;
+mod pages;
 
 pub(super) use copy::{Copies, rebuild_source_count};
 pub(super) use handoff::Handoffs;
