@@ -1,11 +1,13 @@
 //! Adapters for the systems under test: Treering, etcd and Redis. Each is accessed through the kind
 //! of client that its users would use.
 
+use crate::settings::Settings;
 use bytes::Bytes;
 use clap::ValueEnum;
+use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 use treering_client::proto::{self as v1, kv_client::KvClient as TreeringClient};
-use treering_client::{Client, Keyspace, Level, Mutation};
+use treering_client::{Client, Keyspace, Mutation, Options};
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from etcd.proto")]
 mod etcd {
@@ -14,8 +16,12 @@ mod etcd {
 
 use etcd::kv_client::KvClient;
 
-/// Number of connections per node for `TargetKind::Calls`.
-const CONNECTIONS_PER_NODE: usize = 4;
+/// The default number of connections per node for `TargetKind::Calls`. Several connections spread
+/// the load over the server's threads.
+const CALLS_CONNECTION_COUNT: usize = 4;
+/// The timeout of Treering's client. A stall should appear as latency, and not end the benchmark.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const NO_SCANS: &str = "workloads with scans require --target treering or --target etcd";
 
 /// The system under test and the way to access it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
@@ -26,7 +32,7 @@ pub(crate) enum TargetKind {
     Calls,
     /// etcd 3, through gRPC
     Etcd,
-    /// Redis, through one multiplexed connection per node
+    /// Redis, Valkey or Kvrocks, through multiplexed connections
     Redis,
 }
 
@@ -47,47 +53,41 @@ pub(crate) enum Target {
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 impl Target {
-    /// Connects to `nodes`. Returns one target for the Treering client, which manages its own
+    /// Connects to the nodes. Returns one target for the Treering client, which manages its own
     /// connections, and otherwise one target per connection.
-    pub(crate) async fn connect(
-        kind: TargetKind,
-        nodes: &[String],
-        keyspace: &str,
-        level: Level,
-        is_synced: bool,
-    ) -> Result<Vec<Target>, BoxError> {
+    pub(crate) async fn connect(settings: &Settings) -> Result<Vec<Target>, BoxError> {
+        let Settings { nodes, keyspace, connections, .. } = settings;
+        let repeated_nodes = |default_count| {
+            std::iter::repeat_n(nodes, connections.unwrap_or(default_count)).flatten()
+        };
         let mut targets = Vec::new();
-        match kind {
+        match settings.target {
             TargetKind::Treering => {
-                let keyspace = Client::connect(nodes.to_vec()).await?.keyspace(keyspace).at(level);
-                targets.push(Target::Treering(if is_synced {
-                    keyspace
-                } else {
-                    keyspace.unsynced()
-                }));
+                let mut options = Options::default();
+                options.timeout = TIMEOUT;
+                options.streams = connections.unwrap_or(options.streams);
+                let client = Client::connect_with(nodes.clone(), options).await?;
+                let keyspace = client.keyspace(keyspace).at(settings.level());
+                let keyspace = if settings.unsynced { keyspace.unsynced() } else { keyspace };
+                targets.push(Target::Treering(keyspace));
             }
             TargetKind::Calls => {
-                for node in nodes {
-                    // Use several connections to spread the load over the server's threads.
-                    for _ in 0..CONNECTIONS_PER_NODE {
-                        let endpoint =
-                            Endpoint::from_shared(format!("http://{node}"))?.tcp_nodelay(true);
-                        let client = TreeringClient::new(endpoint.connect().await?);
-                        targets.push(Target::Calls(client, keyspace.to_owned()));
-                    }
+                for node in repeated_nodes(CALLS_CONNECTION_COUNT) {
+                    let client = TreeringClient::new(connect_channel(node).await?);
+                    targets.push(Target::Calls(client, keyspace.clone()));
                 }
             }
             TargetKind::Etcd => {
-                for node in nodes {
-                    let endpoint =
-                        Endpoint::from_shared(format!("http://{node}"))?.tcp_nodelay(true);
-                    targets.push(Target::Etcd(KvClient::new(endpoint.connect().await?)));
+                for node in repeated_nodes(1) {
+                    targets.push(Target::Etcd(KvClient::new(connect_channel(node).await?)));
                 }
             }
             TargetKind::Redis => {
-                for node in nodes {
+                for node in repeated_nodes(1) {
                     let client = redis::Client::open(format!("redis://{node}"))?;
-                    targets.push(Target::Redis(client.get_multiplexed_async_connection().await?));
+                    let connection = client.get_multiplexed_async_connection().await;
+                    let connection = connection.map_err(|error| format!("{node}: {error}"))?;
+                    targets.push(Target::Redis(connection));
                 }
             }
         }
@@ -136,55 +136,75 @@ impl Target {
         Ok(())
     }
 
-    /// Writes a record for the scan workload. Treering stores it in partition `partition`, with
-    /// `key` as the sort key. etcd orders all keys and ignores the partition.
+    /// Writes several records: with one command in Redis, and otherwise one after another.
+    pub(crate) async fn write_all(&self, records: Vec<(Bytes, Bytes)>) -> Result<(), BoxError> {
+        if let Target::Redis(connection) = self {
+            let mut set = redis::cmd("MSET");
+            for (key, value) in &records {
+                set.arg(&key[..]).arg(&value[..]);
+            }
+            return Ok(set.query_async::<()>(&mut connection.clone()).await?);
+        }
+        for (key, value) in records {
+            self.write(key, value).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes records for the scan workloads. Treering stores them in partition `partition`, with
+    /// their keys as sort keys. etcd orders all keys and ignores the partition.
     pub(crate) async fn insert_sorted(
         &self,
         partition: u64,
-        key: Bytes,
-        value: Bytes,
+        records: Vec<(Bytes, Bytes)>,
     ) -> Result<(), BoxError> {
         match self {
             Target::Treering(keyspace) => {
-                let entry = Mutation { sort: key, value: Some(value), ..Mutation::default() };
-                keyspace.write(format!("group{partition}"), vec![entry]).await?;
+                let put =
+                    |(sort, value)| Mutation { sort, value: Some(value), ..Mutation::default() };
+                let puts = records.into_iter().map(put).collect();
+                keyspace.write(format!("group{partition}"), puts).await?;
                 Ok(())
             }
-            Target::Etcd(_) => self.write(key, value).await,
-            Target::Calls(..) => {
-                Err("workload E does not support --target calls; use --target treering".into())
-            }
-            Target::Redis(_) => {
-                Err("workload E does not support Redis, which has no ordered keys".into())
-            }
+            Target::Etcd(_) => self.write_all(records).await,
+            Target::Calls(..) | Target::Redis(_) => Err(NO_SCANS.into()),
         }
     }
 
-    /// Reads up to `count` records in key order, starting at `key`. In Treering the scan is limited
-    /// to `partition`.
+    /// Reads up to `count` records in key order, starting at `key`, and returns their number. In
+    /// Treering the scan is limited to `partition`.
     pub(crate) async fn scan(
         &self,
         partition: u64,
         key: Bytes,
         count: u64,
-    ) -> Result<(), BoxError> {
+    ) -> Result<u64, BoxError> {
         match self {
             Target::Treering(keyspace) => {
-                keyspace.scan(format!("group{partition}"), key, count).await?;
-                Ok(())
+                Ok(keyspace.scan(format!("group{partition}"), key, count).await?.len() as u64)
             }
             Target::Etcd(client) => {
                 let range_end = Bytes::from_static(&[0]);
                 let request = etcd::RangeRequest { key, range_end, limit: count as i64 };
-                client.clone().range(request).await?;
-                Ok(())
+                Ok(client.clone().range(request).await?.into_inner().kvs.len() as u64)
             }
-            Target::Calls(..) => {
-                Err("workload E does not support --target calls; use --target treering".into())
-            }
-            Target::Redis(_) => {
-                Err("workload E does not support Redis, which has no ordered keys".into())
-            }
+            Target::Calls(..) | Target::Redis(_) => Err(NO_SCANS.into()),
         }
     }
+
+    /// Reads the whole keyspace with one scan. Returns the number of entries whose newest value has
+    /// `value_bytes` bytes.
+    pub(crate) async fn read_all(&self, value_bytes: usize) -> Result<u64, BoxError> {
+        let Target::Treering(keyspace) = self else {
+            return Err("workload read-all requires --target treering".into());
+        };
+        let entries = keyspace.scan(Bytes::new(), Bytes::new(), 0).await?;
+        let newest = entries.iter().filter_map(|entry| entry.values.first());
+        Ok(newest.filter(|newest| newest.value.len() == value_bytes).count() as u64)
+    }
+}
+
+async fn connect_channel(node: &str) -> Result<Channel, BoxError> {
+    let endpoint = Endpoint::from_shared(format!("http://{node}"))?.tcp_nodelay(true);
+    Ok(endpoint.connect().await.map_err(|error| format!("cannot connect to {node}: {error}"))?)
 }

@@ -6,6 +6,8 @@ use treering_random::Random;
 
 /// Maximum number of records per scan. This is YCSB's default.
 const SCAN_COUNT_MAX: u64 = 100;
+/// Number of records per scan in [`Workload::ShortScans`].
+const SHORT_SCAN_COUNT: u64 = 5;
 
 /// A mix of operations.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
@@ -24,6 +26,10 @@ pub(crate) enum Workload {
     F,
     /// 100% updates (not a YCSB workload)
     Puts,
+    /// 100% scans of 5 records (not a YCSB workload)
+    ShortScans,
+    /// One scan of the whole keyspace, regardless of --seconds (not a YCSB workload)
+    ReadAll,
 }
 
 /// One operation of a workload. The first field is the record number.
@@ -55,6 +61,11 @@ impl Operation {
 }
 
 impl Workload {
+    /// Returns whether the workload uses the records whose keys sort by record number.
+    pub(crate) fn has_sorted_keys(self) -> bool {
+        matches!(self, Workload::E | Workload::ShortScans)
+    }
+
     /// Returns a random operation over `record_count` existing records. Records are selected
     /// uniformly if `zipf` is `None`.
     pub(crate) fn random_operation(
@@ -78,6 +89,7 @@ impl Workload {
                 None => random_record(rng),
             }),
             Workload::E => Operation::Scan(random_record(rng), 1 + rng.next_u64() % SCAN_COUNT_MAX),
+            Workload::ShortScans => Operation::Scan(random_record(rng), SHORT_SCAN_COUNT),
             Workload::F if sample < 0.5 => Operation::ReadModifyWrite(random_record(rng)),
             _ => Operation::Read(random_record(rng)),
         }
@@ -103,6 +115,7 @@ mod tests {
             (Workload::C, "read", 1.0),
             (Workload::D, "insert", 0.05),
             (Workload::E, "scan", 0.95),
+            (Workload::ShortScans, "scan", 1.0),
             (Workload::F, "read-modify-write", 0.5),
         ] {
             assert!((fraction_of(workload, name) - expected).abs() < 0.02, "{workload:?}");
