@@ -1,0 +1,214 @@
+"""Takes the measurements of one setup on one data set."""
+
+import base64
+import contextlib
+import json
+import os
+import random
+import time
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import page_cache
+from plan import (
+    E_QUORUM,
+    JOIN,
+    LOAD,
+    READ_ALL,
+    SHORT_SCANS,
+    BenchmarkError,
+    DataSet,
+    Measurement,
+    Parameters,
+    Setup,
+    Step,
+)
+from programs import KV_BENCH, Program, run
+from results import Sample
+from systems import KINDS, Client, System, Treering, running, wait_until_idle
+
+# The number of operations in flight during a load.
+LOAD_CLIENT_COUNT = 256
+FAILURES = (BenchmarkError, OSError)
+
+# The steps that each round still needs, in order, by round index.
+Schedule = dict[int, list[Step]]
+Outcomes = Generator[tuple[int, Step, Sample], None, None]
+
+
+@dataclass
+class Session:
+    setup: Setup
+    data_set: DataSet
+    parameters: Parameters
+    programs: dict[str, Program]
+    directory: Path
+
+    def run(self, schedule: Schedule) -> Outcomes:
+        """Yields each sample as soon as it is taken. A failure yields a sample with its error."""
+        return self.run_bulk(schedule) if self.setup is Setup.BULK else self.run_timed(schedule)
+
+    def run_timed(self, schedule: Schedule) -> Outcomes:
+        """Loads every system once. The systems then take turns, while the others are idle."""
+        steps = list(dict.fromkeys(step for it in schedule.values() for step in it))
+        has_scans = any(measurement in (E_QUORUM, SHORT_SCANS) for measurement, _ in steps)
+        systems: dict[str, System] = {}
+        errors: dict[str, str] = {}
+        clients: dict[Step, Client] = {}
+        with contextlib.ExitStack() as stack:
+            for name in dict.fromkeys(name for _, name in steps):
+                system = KINDS[name](
+                    self.programs[name].path, self.directory / name, self.parameters
+                )
+                try:
+                    stack.enter_context(running(system, 1 if self.setup is Setup.SINGLE else 3))
+                    systems[name] = system
+                    # At `ALL`, so that reads at `ONE` find every record.
+                    flags = (
+                        "--level",
+                        "all",
+                        "--unsynced",
+                        "--workload",
+                        "e" if has_scans else "c",
+                    )
+                    self.load_with_client(system, *flags)
+                except FAILURES as error:
+                    errors[name] = str(error)
+            self.settle(list(systems.values()))
+            for round_index, round_steps in schedule.items():
+                for step in round_steps:
+                    measurement, name = step
+                    try:
+                        if name in errors:
+                            raise BenchmarkError(errors[name])
+                        if step not in clients:
+                            clients[step] = self.fastest_client(systems[name], measurement)
+                        wait_until_idle(list(systems.values()), 2 * self.parameters.seconds)
+                        sample = self.time_workload(
+                            systems[name], measurement, clients[step], self.parameters.seconds
+                        )
+                    except FAILURES as error:
+                        sample = Sample(error=str(error))
+                    yield round_index, step, sample
+
+    def run_bulk(self, schedule: Schedule) -> Outcomes:
+        """Gives each build a new cluster in each round."""
+        for round_index, round_steps in schedule.items():
+            for name in dict.fromkeys(name for _, name in round_steps):
+                pending = [measurement for measurement, it in round_steps if it == name]
+                system = Treering(self.programs[name].path, self.directory / name, self.parameters)
+                try:
+                    with running(system, 3):
+                        for measurement, sample in self.transfer(system, pending.copy()):
+                            pending.remove(measurement)
+                            yield round_index, (measurement, name), sample
+                except FAILURES as error:
+                    for measurement in pending:
+                        yield round_index, (measurement, name), Sample(error=str(error))
+
+    def transfer(
+        self, system: Treering, measurements: list[Measurement]
+    ) -> Iterator[tuple[Measurement, Sample]]:
+        file = self.import_file() if system.has_import() else None
+        os.sync()
+        loaded = self.observe(
+            system,
+            lambda: self.import_records(system, file) if file else self.load_with_client(system),
+        )
+        if LOAD in measurements:
+            yield LOAD, loaded
+        if READ_ALL in measurements:
+            self.settle([system])
+            flags = ("--loaded", "--workload", "read-all")
+            client = system.clients()[0]
+            yield READ_ALL, self.observe(system, lambda: self.kv_bench(client, *flags))
+        if JOIN in measurements:
+            self.settle([system])
+            joined = self.observe(system, lambda: self.join(system))
+            system.cli("compare", "--wait", timeout_s=60 + joined.seconds)
+            yield JOIN, joined
+
+    def settle(self, systems: list[System]) -> None:
+        """Waits for the background work that follows a load."""
+        wait_until_idle(systems, 20 * self.parameters.seconds)
+        os.sync()
+
+    def observe(self, system: System, work: Callable[[], Sample]) -> Sample:
+        """Runs `work`, and adds the resources that the servers used to its sample."""
+        with contextlib.ExitStack() as stack:
+            if self.data_set.exceeds_memory:
+                stack.enter_context(page_cache.evicting(system.directory))
+            cpu_s, read_bytes = system.cpu_s(), system.disk_read_bytes()
+            try:
+                sample = work()
+            finally:
+                system.check_running()
+            cpu_s, read_bytes = system.cpu_s() - cpu_s, system.disk_read_bytes() - read_bytes
+        return replace(sample, cpu_s=round(cpu_s, 2), disk_read_bytes=read_bytes)
+
+    def kv_bench(self, client: Client, *flags: str) -> Sample:
+        records, value_bytes = str(self.parameters.records), str(self.parameters.value_bytes)
+        command = ("--json", "--records", records, "--value-bytes", value_bytes, *flags)
+        report = json.loads(run(self.programs[KV_BENCH].path, *client.arguments, *command))
+        if not report["completed"]:
+            raise BenchmarkError("no operation completed; raise --seconds")
+        latency = max(report["operations"].values(), key=lambda it: it["count"], default={})
+        return Sample(
+            seconds=round(report["seconds"], 6),
+            count=report["completed"],
+            p50_us=latency.get("p50_us", 0),
+            p99_us=latency.get("p99_us", 0),
+            client=client.title,
+        )
+
+    def time_workload(
+        self, system: System, measurement: Measurement, client: Client, seconds: float
+    ) -> Sample:
+        flags = [*measurement.arguments, "--loaded", "--clients", str(self.parameters.clients)]
+        # With a repeated seed, a run would read the records that the previous one has cached.
+        flags += ["--seconds", str(seconds), "--seed", str(random.getrandbits(31))]
+        flags += ["--uniform"] if self.data_set.exceeds_memory else []
+        return self.observe(system, lambda: self.kv_bench(client, *flags))
+
+    def fastest_client(self, system: System, measurement: Measurement) -> Client:
+        """Tries each candidate briefly, after a warm-up that spares the first one cold caches."""
+
+        def rate(client: Client) -> float:
+            seconds = self.parameters.seconds / 3
+            return self.time_workload(system, measurement, client, seconds).get("rate")
+
+        clients = system.clients()
+        rate(clients[0])
+        return max(clients, key=rate)
+
+    def load_with_client(self, system: System, *flags: str) -> Sample:
+        client = system.clients()[0]
+        sample = self.kv_bench(client, "--load-only", "--clients", str(LOAD_CLIENT_COUNT), *flags)
+        return replace(sample, client=f"{LOAD_CLIENT_COUNT} concurrent puts")
+
+    def import_file(self) -> Path:
+        """Returns a JSON Lines file with records like those of `kv_bench`, and writes it once."""
+        path = self.directory / "records.jsonl"
+        if not path.exists():
+            with path.open("wb") as file:
+                for record in range(self.parameters.records):
+                    key = record * 0x9E3779B97F4A7C15 % 2**64
+                    value = base64.b64encode(random.randbytes(self.parameters.value_bytes))
+                    file.write(b'{"key":"user%016x","value_base64":"%s"}\n' % (key, value))
+        return path
+
+    def import_records(self, system: Treering, file: Path) -> Sample:
+        start = time.monotonic()
+        count = json.loads(system.cli("import", file, "--json"))["rows"]
+        seconds = round(time.monotonic() - start, 6)
+        if count != self.parameters.records:
+            raise BenchmarkError(f"the import wrote {count} of {self.parameters.records} rows")
+        return Sample(seconds, count, client="`treering import`")
+
+    def join(self, system: Treering) -> Sample:
+        start = time.monotonic()
+        system.add_node()
+        system.wait_for_moves()
+        # The new node takes a quarter of the 3 replicas of each record.
+        return Sample(round(time.monotonic() - start, 6), self.parameters.records * 3 // 4)

@@ -1,0 +1,112 @@
+"""Builds or finds the programs under test, and describes them and the machine."""
+
+import hashlib
+import json
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from plan import CURRENT, ETCD, GIB, KVROCKS, RELEASE, VALKEY, BenchmarkError
+
+REPOSITORY = Path(__file__).resolve().parents[3]
+sys.path.append(str(REPOSITORY / "tests" / "compat"))
+
+from history import RELEASE_COMMIT, export_release  # noqa: E402
+
+KV_BENCH = "kv_bench"
+PEER_PROGRAMS = {VALKEY: "valkey-server", KVROCKS: "kvrocks", ETCD: "etcd"}
+CORE_COUNT = len(os.sched_getaffinity(0))
+# Settings in the caller's environment must not reach the servers.
+ENVIRONMENT = {k: v for k, v in os.environ.items() if not k.startswith(("TREERING_", "ETCD_"))}
+
+
+@dataclass(frozen=True)
+class Program:
+    path: Path
+    version: str
+    checksum: str
+
+
+def run(*command: str | Path, timeout_s: float = 3600) -> str:
+    """Runs a command that must succeed, and returns its standard output."""
+    name = " ".join([Path(command[0]).name, *map(str, command[1:])])
+    try:
+        result = subprocess.run(
+            command, capture_output=True, errors="replace", env=ENVIRONMENT, timeout=timeout_s
+        )
+    except subprocess.TimeoutExpired:
+        raise BenchmarkError(f"`{name}` did not finish in {timeout_s} s") from None
+    if result.returncode:
+        message = result.stderr.strip()[-500:]
+        raise BenchmarkError(f"`{name}` exited with {result.returncode}: {message}")
+    return result.stdout
+
+
+def find_programs(
+    systems: set[str], given: dict[str, Path | None], peers: Path | None, profile: str
+) -> dict[str, Program]:
+    """Returns `kv_bench` and the servers of `systems`. Builds those that are not `given`."""
+    paths = {name: find_peer(name, peers) for name in PEER_PROGRAMS if name in systems}
+    for name, path in given.items():
+        if path and not (path.is_file() and os.access(path, os.X_OK)):
+            raise BenchmarkError(f"{path} is not an executable file")
+        if path:
+            paths[name] = path.resolve()
+    if RELEASE not in paths:
+        paths[RELEASE] = build(export_release(), "treering-server", "treering", profile)
+    if CURRENT not in paths:
+        paths[CURRENT] = build(REPOSITORY, "treering-server", "treering", profile)
+    if KV_BENCH not in paths:
+        paths[KV_BENCH] = build(REPOSITORY, "treering-kv-bench", KV_BENCH, profile)
+    return {name: describe(name, path) for name, path in paths.items()}
+
+
+def find_peer(name: str, directory: Path | None) -> Path:
+    path = shutil.which(PEER_PROGRAMS[name], path=directory)
+    if not path:
+        raise BenchmarkError(
+            f"{PEER_PROGRAMS[name]} was not found in {directory or 'PATH'}. Install the peers with "
+            "`micromamba create -p DIR -c conda-forge valkey-server kvrocks etcd` and pass "
+            "`--peers DIR/bin`, or select other rows with --rows"
+        )
+    return Path(path).absolute()
+
+
+def build(sources: Path, package: str, binary: str, profile: str) -> Path:
+    command = ["cargo", "build", "--locked", "--profile", profile, "-p", package, "--bin", binary]
+    command += ["--target-dir", "target", "--message-format=json-render-diagnostics"]
+    result = subprocess.run(command, cwd=sources, stdout=subprocess.PIPE)
+    if result.returncode:
+        raise BenchmarkError(f"cannot build {binary} in {sources}")
+    messages = map(json.loads, result.stdout.splitlines())
+    return next(Path(it["executable"]) for it in messages if it.get("executable"))
+
+
+def describe(name: str, path: Path) -> Program:
+    with path.open("rb") as file:
+        checksum = hashlib.file_digest(file, "sha256").hexdigest()[:12]
+    if name == RELEASE:
+        return Program(path, RELEASE_COMMIT, checksum)
+    version = re.search(r"\d+\.\d+\.\d+", run(path, "--version", timeout_s=60))
+    return Program(path, version[0] if version else "of unknown version", checksum)
+
+
+def describe_commit() -> str:
+    commit = run("git", "-C", REPOSITORY, "rev-parse", "--short=12", "HEAD").strip()
+    changes = run("git", "-C", REPOSITORY, "status", "--porcelain", "--", "*.rs", "*.proto")
+    return f"{commit} with changes" if changes else commit
+
+
+def describe_machine(directory: Path) -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / GIB
+    file_system = run("df", "--output=fstype", directory).split()[-1]
+    return (
+        f"{model[1] if model else platform.machine()}, {CORE_COUNT} cores, "
+        f"{memory_gib:.0f} GiB of memory, Linux {platform.release()}, {file_system}"
+    )

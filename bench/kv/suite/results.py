@@ -1,0 +1,124 @@
+"""The results file: the samples of each row and data set, by round."""
+
+import json
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from plan import BenchmarkError, DataSet, Parameters, Quantity, Ratio, Row, Step
+
+
+@dataclass(frozen=True)
+class Sample:
+    """One measurement. If it failed, only `error` is set."""
+
+    seconds: float = 0
+    # Operations that succeeded, or records of a bulk transfer.
+    count: int = 0
+    cpu_s: float = 0
+    disk_read_bytes: int = 0
+    # The latency of the most frequent kind of operation.
+    p50_us: int = 0
+    p99_us: int = 0
+    client: str = ""
+    error: str = ""
+
+    def get(self, quantity: Quantity) -> float:
+        if quantity == "seconds":
+            return self.seconds
+        return self.count / self.seconds if quantity == "rate" else self.cpu_s / self.count
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Where and with what an entry was measured."""
+
+    date: str
+    commit: str
+    machine: str
+    versions: dict[str, str]
+    checksums: dict[str, str]
+
+
+@dataclass
+class Entry:
+    """The rounds of one row on one data set."""
+
+    parameters: Parameters
+    origin: Origin
+    rounds: list[dict[str, Sample]] = field(default_factory=list)
+
+    def get(self, round_index: int, step: Step) -> Sample | None:
+        is_started = round_index < len(self.rounds)
+        return self.rounds[round_index].get(key_of(step)) if is_started else None
+
+    def succeeded(self, round_index: int, step: Step) -> Sample | None:
+        sample = self.get(round_index, step)
+        return None if sample is None or sample.error else sample
+
+    def put(self, round_index: int, step: Step, sample: Sample) -> None:
+        self.rounds += [{} for _ in range(round_index + 1 - len(self.rounds))]
+        self.rounds[round_index][key_of(step)] = sample
+
+    def samples(self, step: Step) -> list[Sample]:
+        """Returns all samples of a step, including failures."""
+        return [it for index in range(len(self.rounds)) if (it := self.get(index, step))]
+
+    def ratios(self, ratio: Ratio, build: str) -> list[float]:
+        """Returns the ratio of each round in which both of its measurements succeeded."""
+        values = []
+        for index in range(len(self.rounds)):
+            top, bottom = (self.succeeded(index, step) for step in ratio.steps(build))
+            if top and bottom and bottom.get(ratio.quantity):
+                values.append(top.get(ratio.quantity) / bottom.get(ratio.quantity))
+        return values
+
+
+def key_of(step: Step) -> str:
+    return f"{step[0].name}/{step[1]}"
+
+
+class Results:
+    def __init__(self, path: Path) -> None:
+        """Reads the file at `path`, if it exists."""
+        self.path = path
+        self.entries: dict[str, Entry] = {}
+        try:
+            for key, it in json.loads(path.read_text()).items():
+                rounds = [{k: Sample(**v) for k, v in one.items()} for one in it["rounds"]]
+                parameters, origin = Parameters(**it["parameters"]), Origin(**it["origin"])
+                self.entries[key] = Entry(parameters, origin, rounds)
+        except FileNotFoundError:
+            pass
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise BenchmarkError(f"{path} is not a results file: {error!r}") from None
+
+    def get(self, row: Row, data_set: DataSet) -> Entry | None:
+        return self.entries.get(f"{row.name}/{data_set.name}")
+
+    def put(self, row: Row, data_set: DataSet, entry: Entry) -> None:
+        self.entries[f"{row.name}/{data_set.name}"] = entry
+
+    def resume(self, row: Row, data_set: DataSet, new: Entry) -> Entry:
+        """Returns the recorded entry, which must be comparable with `new`, or else `new`."""
+        old = self.get(row, data_set) or new
+        for name, is_same in (
+            ("settings", old.parameters == new.parameters),
+            ("programs", old.origin.checksums == new.origin.checksums),
+            ("hardware", old.origin.machine == new.origin.machine),
+        ):
+            if not is_same:
+                raise BenchmarkError(
+                    f"cannot resume row {row.name} on data set {data_set.name}: it was measured "
+                    f"with different {name}; omit --resume to replace it"
+                )
+        return old
+
+    def save(self) -> None:
+        document = {key: asdict(entry) for key, entry in sorted(self.entries.items())}
+        write_atomically(self.path, json.dumps(document, indent=1) + "\n")
+
+
+def write_atomically(path: Path, text: str) -> None:
+    partial = path.with_name(path.name + ".partial")
+    partial.write_text(text)
+    partial.replace(path)

@@ -1,0 +1,290 @@
+"""Starts and stops the servers, and lists the client settings that may suit each system."""
+
+import contextlib
+import http.client
+import json
+import os
+import random
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from plan import BUILDS, ETCD, KVROCKS, MIB, VALKEY, BenchmarkError, Parameters
+from programs import CORE_COUNT, ENVIRONMENT, run
+
+START_TIMEOUT_S = 120
+# Below the ephemeral range, so that no outgoing connection takes one of the ports.
+FIRST_PORT = 23700
+
+
+@dataclass(frozen=True)
+class Client:
+    """One way for `kv_bench` to connect to a system."""
+
+    title: str
+    arguments: tuple[str, ...]
+
+
+class System:
+    """The server processes of one system, on a loopback address of their own."""
+
+    def __init__(self, program: Path, directory: Path, parameters: Parameters) -> None:
+        self.program = program
+        self.directory = directory
+        self.parameters = parameters
+        self.host = "127." + ".".join(str(random.randint(100, 250)) for _ in range(3))
+        self.processes: list[subprocess.Popen[bytes]] = []
+
+    def start(self, node_count: int) -> None:
+        """Starts the servers and waits until they serve."""
+        raise NotImplementedError
+
+    def clients(self) -> list[Client]:
+        """Returns the candidates for the fastest client. The first one loads the records."""
+        raise NotImplementedError
+
+    def address(self, node: int, is_peer: bool = False) -> str:
+        return f"{self.host}:{port_of(node) + is_peer}"
+
+    def addresses(self) -> str:
+        return ",".join(self.address(node) for node in range(len(self.processes)))
+
+    def thread_counts(self) -> list[int]:
+        counts = (1, CORE_COUNT // 4, CORE_COUNT // 2, CORE_COUNT)
+        return sorted({min(max(count, 1), self.parameters.clients) for count in counts})
+
+    def spawn(self, *arguments: object) -> None:
+        """Starts the process of the next node."""
+        node = len(self.processes)
+        for port in (port_of(node), port_of(node) + 1):
+            socket.create_server((self.host, port)).close()  # Fails if the port is in use.
+        command = [str(self.program), *map(str, arguments)]
+        # The release has no such setting, and no limit.
+        environment = {**ENVIRONMENT, "TREERING_MOVE_BANDWIDTH": "0"}
+        with self.log(node).open("wb") as log:
+            self.processes.append(
+                subprocess.Popen(
+                    command, stdout=log, stderr=log, env=environment, cwd=self.directory
+                )
+            )
+
+    def log(self, node: int) -> Path:
+        return self.directory / f"{node}.log"
+
+    def check_running(self) -> None:
+        for node, process in enumerate(self.processes):
+            if process.poll() is not None:
+                log = self.log(node).read_text(errors="replace").strip()[-500:]
+                raise BenchmarkError(f"{self.program.name} exited with {process.returncode}: {log}")
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while True:
+            self.check_running()
+            # A server that does not listen yet refuses the connection.
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                if condition():
+                    return
+            if time.monotonic() > deadline:
+                raise BenchmarkError(f"{self.program.name} did not start in {START_TIMEOUT_S} s")
+            time.sleep(0.02)
+
+    def cpu_s(self) -> float:
+        """Returns the user and system time of all servers so far."""
+        fields = (it.rpartition(")")[2].split() for it in self.read_proc("stat"))
+        return sum(int(it[11]) + int(it[12]) for it in fields) / os.sysconf("SC_CLK_TCK")
+
+    def disk_read_bytes(self) -> int:
+        """Returns the bytes that the servers have read from the device, not the page cache."""
+        return sum(int(it.partition("read_bytes:")[2].split()[0]) for it in self.read_proc("io"))
+
+    def read_proc(self, name: str) -> list[str]:
+        running = (it for it in self.processes if it.poll() is None)
+        return [Path(f"/proc/{it.pid}/{name}").read_text() for it in running]
+
+    def kill(self) -> None:
+        for process in self.processes:
+            process.kill()
+        for process in self.processes:
+            process.wait()
+
+
+def port_of(node: int) -> int:
+    return FIRST_PORT + 2 * node
+
+
+def threads_title(count: int) -> str:
+    return "1 thread" if count == 1 else f"{count} threads"
+
+
+class Treering(System):
+    def start(self, node_count: int) -> None:
+        for _ in range(node_count):
+            self.add_node()
+        self.wait_for_moves()
+        voter_count = min(node_count, 3)
+        self.wait_until(lambda: sum(it["is_voter"] for it in self.status()["nodes"]) == voter_count)
+
+    def add_node(self) -> None:
+        node = len(self.processes)
+        join = ["--join", self.address(0, is_peer=True)] if node else []
+        memory = f"{self.parameters.memory_bytes // MIB}MiB"
+        self.spawn(
+            "serve", "--data", node, "--listen", self.address(node), "--memory", memory, *join
+        )
+        self.wait_until(lambda: b"treering node " in self.log(node).read_bytes())
+
+    def cli(self, *arguments: str | Path, timeout_s: float = 3600) -> str:
+        """Runs a command through the newest node."""
+        node = self.address(len(self.processes) - 1)
+        return run(self.program, *arguments, "--node", node, timeout_s=timeout_s)
+
+    def status(self, *flags: str) -> Any:
+        return json.loads(self.cli("status", "--json", *flags))
+
+    def wait_for_moves(self) -> None:
+        """Waits until the newest node has its share, and every tablet has all its replicas."""
+        node_count = len(self.processes)
+
+        def is_done() -> bool:
+            (keyspace,) = self.status("--wait")["keyspaces"]
+            replicas = [tablet["members"] for tablet in keyspace["tablets"]]
+            return (
+                not keyspace["moves_left"]
+                and all(len(it) == min(node_count, 3) for it in replicas)
+                and any(node_count in it for it in replicas)
+            )
+
+        self.wait_until(is_done)
+
+    def has_import(self) -> bool:
+        command = [str(self.program), "import", "--help"]
+        return subprocess.run(command, capture_output=True, env=ENVIRONMENT).returncode == 0
+
+    def clients(self) -> list[Client]:
+        return [
+            Client(threads_title(count), ("--nodes", self.addresses(), "--threads", str(count)))
+            for count in self.thread_counts()
+        ]
+
+
+class RespServer(System):
+    """A single server that uses the Redis protocol."""
+
+    def responds(self) -> bool:
+        with socket.create_connection((self.host, port_of(0)), timeout=5) as connection:
+            connection.sendall(b"*1\r\n$4\r\nPING\r\n")
+            return connection.recv(16).startswith(b"+PONG")
+
+    def clients(self) -> list[Client]:
+        # Shared connections pipeline requests, but Kvrocks syncs those of a connection one by one.
+        return [
+            Client(
+                f"{threads_title(count)}, a connection per {owner}",
+                ("--target", "redis", "--nodes", self.addresses(), "--threads", str(count))
+                + ("--connections", str(connections)),
+            )
+            for count in self.thread_counts()
+            for owner, connections in (
+                ("thread", 1),
+                ("client", -(-self.parameters.clients // count)),
+            )
+        ]
+
+
+class Valkey(RespServer):
+    def start(self, node_count: int) -> None:
+        self.spawn(
+            *("--bind", self.host, "--port", port_of(0), "--io-threads", max(CORE_COUNT // 2, 1)),
+            *("--appendonly", "yes", "--appendfsync", "always", "--save", ""),
+        )
+        self.wait_until(self.responds)
+
+
+class Kvrocks(RespServer):
+    def start(self, node_count: int) -> None:
+        memory_mib = self.parameters.memory_bytes // MIB
+        settings = {
+            "bind": self.host,
+            "port": port_of(0),
+            "dir": self.directory,
+            "log-dir": "stdout",
+            # A worker blocks while it syncs, so only the writes of different workers share a sync.
+            "workers": min(self.parameters.clients, 256),
+            "rocksdb.write_options.sync": "yes",
+            "rocksdb.block_cache_size": memory_mib // 2,
+            "rocksdb.write_buffer_size": min(memory_mib // 4, 64),
+            "rocksdb.enable_blob_files": "yes",
+        }
+        configuration = self.directory / "kvrocks.conf"
+        configuration.write_text("".join(f"{key} {value}\n" for key, value in settings.items()))
+        self.spawn("-c", configuration)
+        self.wait_until(self.responds)
+
+
+class Etcd(System):
+    def start(self, node_count: int) -> None:
+        peers = [f"http://{self.address(node, is_peer=True)}" for node in range(node_count)]
+        cluster = ",".join(f"e{node}={url}" for node, url in enumerate(peers))
+        for node, peer in enumerate(peers):
+            client = f"http://{self.address(node)}"
+            self.spawn(
+                *("--name", f"e{node}", "--data-dir", node, "--initial-cluster", cluster),
+                *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
+                *("--listen-client-urls", client, "--advertise-client-urls", client),
+                *("--quota-backend-bytes", 8 << 30, "--log-level", "error"),
+            )
+        self.wait_until(lambda: len(self.nodes_with("etcd_server_has_leader")) == node_count)
+
+    def nodes_with(self, gauge: str) -> list[str]:
+        """Returns the addresses of the nodes on which `gauge` is 1."""
+
+        def has_gauge(address: str) -> bool:
+            with contextlib.closing(http.client.HTTPConnection(address, timeout=10)) as connection:
+                connection.request("GET", "/metrics")
+                return f"\n{gauge} 1\n".encode() in connection.getresponse().read()
+
+        return list(filter(has_gauge, self.addresses().split(",")))
+
+    def clients(self) -> list[Client]:
+        routes = [("all nodes", self.addresses())]
+        routes += [("the leader", it) for it in self.nodes_with("etcd_server_is_leader")]
+        return [
+            Client(
+                f"{threads_title(count)}, to {route}",
+                ("--target", "etcd", "--nodes", nodes, "--threads", str(count)),
+            )
+            for count in self.thread_counts()
+            for route, nodes in routes
+        ]
+
+
+KINDS: dict[str, type[System]] = {VALKEY: Valkey, KVROCKS: Kvrocks, ETCD: Etcd}
+KINDS |= dict.fromkeys(BUILDS, Treering)
+
+
+@contextlib.contextmanager
+def running(system: System, node_count: int) -> Iterator[None]:
+    """Starts a system in a new directory. Kills it and deletes the directory afterwards."""
+    system.directory.mkdir()
+    try:
+        system.start(node_count)
+        yield
+    finally:
+        system.kill()
+        shutil.rmtree(system.directory)
+
+
+def wait_until_idle(systems: list[System], timeout_s: float) -> None:
+    """Waits until the servers together use under 25% of a core, so compactions have ended."""
+    deadline, interval_s = time.monotonic() + timeout_s, 0.2
+    while time.monotonic() < deadline:
+        before_s = sum(it.cpu_s() for it in systems)
+        time.sleep(interval_s)
+        if sum(it.cpu_s() for it in systems) - before_s < interval_s / 4:
+            return
