@@ -8,8 +8,8 @@
 use crate::base::ids::{Epoch, NodeId};
 use crate::base::time::Timestamp;
 use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, Level, MessageClassifier, MessageSubject, Page, ReadEntry, ReadTarget, Request,
-    RequestError, RequestId, Response, Value, WriteReceipt,
+    Capabilities, DirectReads, Engine, EngineContext, Level, MessageClassifier, MessageSubject,
+    Page, ReadEntry, ReadTarget, Request, RequestError, RequestId, Response, Value, WriteReceipt,
 };
 use crate::store::{
     Change, ColumnFamily, Key, PageLimits, StoreError, StoreRequest, StoreResponse,

@@ -36,7 +36,8 @@ impl Sharded {
         let mut cluster = Cluster::default();
         let (datacenter, rack) = ("east".to_owned(), "a".to_owned());
         cluster.apply(&Command::AddNode { weight: 100, datacenter, rack }).unwrap();
-        let created = cluster.apply(&Command::CreateKeyspace(MiniCluster::settings("quorum", 1, 8)));
+        let created =
+            cluster.apply(&Command::CreateKeyspace(MiniCluster::settings("quorum", 1, 8)));
         let Ok(Outcome::Keyspace(keyspace)) = created else { panic!("{created:?}") };
         let mut node = Sharded {
             shards: Node::new(NODE, 1, create_engine).into_shards(count),

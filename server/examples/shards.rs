@@ -189,7 +189,10 @@ fn measure(arguments: &Arguments, threads: usize, shards: usize) -> Result<f64> 
         let (drivers, seconds) = (&drivers, arguments.seconds);
         let spawn = |seat| scope.spawn(move || drive(drivers, keyspace, seat, seconds));
         let threads: Vec<_> = mailboxes.iter().zip(1..).map(spawn).collect();
-        threads.into_iter().map(|it| it.join().map_err(|_| "a thread panicked")?).sum::<Result<u64>>()
+        threads
+            .into_iter()
+            .map(|it| it.join().map_err(|_| "a thread panicked")?)
+            .sum::<Result<u64>>()
     })?;
     runtime.shutdown_background();
     drivers.iter().try_for_each(|driver| driver.store().db().clone().close())?;

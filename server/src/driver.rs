@@ -48,7 +48,6 @@ use arc_swap::ArcSwap;
 use cluster_time::AtomicClusterTime;
 use load::LoadMeter;
 use parking_lot::Mutex;
-use results::ResultSink;
 use scan_pool::ScanJob;
 use shard::{Input, ShardRunner};
 use std::collections::BTreeMap;
@@ -58,7 +57,9 @@ use std::time::Duration;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{DirectReads, QuorumMode, Request, RequestError, Response, Ticket};
+use treering_replication::engine::{
+    DirectReads, QuorumMode, Request, RequestError, Response, Ticket,
+};
 use treering_replication::node::{Event, Gauges, Node, Routes, combine_gauges};
 use treering_replication::store::LsmStore;
 
@@ -231,7 +232,9 @@ impl Driver {
                 let bytes = group.iter().map(|(_, message)| message.len()).sum();
                 self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
                 let messages = group.iter_mut().map(|(_, message)| std::mem::take(message));
-                lock.enqueue(messages.map(|message| Input::Event(Event::Message { from, message })));
+                lock.enqueue(
+                    messages.map(|message| Input::Event(Event::Message { from, message })),
+                );
             }
         }
         self.process_inbox();

@@ -9,11 +9,14 @@
 //! cursor names no node, replica set or epoch, so it stays valid when tablets move.
 
 use crate::engine::RequestError;
-use crate::store::Span;
+use crate::store::{KEY_BYTES_MAX, Span};
 use bytes::Bytes;
+use std::ops::RangeInclusive;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 const VERSION: u8 = 1;
+/// A position has a token, and at most a key with its length and a terminator after that.
+const POSITION_BYTES: RangeInclusive<usize> = 8..=KEY_BYTES_MAX + 16;
 
 /// Writes and checks the cursors of one scan.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +64,7 @@ impl Cursors {
             return Ok(None);
         }
         // The checksum is no secret, so the position has to be checked too.
-        if position.len() < 8 || !span.contains(position) {
+        if !POSITION_BYTES.contains(&position.len()) || !span.contains(position) {
             return Err(malformed());
         }
         let position = Bytes::copy_from_slice(position);
@@ -74,4 +77,21 @@ impl Cursors {
 
 fn checksum(bytes: &[u8]) -> [u8; 4] {
     (xxh3_64(bytes) as u32).to_le_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::Key;
+
+    #[test]
+    fn position_after_the_longest_key_is_accepted_and_a_longer_one_is_not() {
+        let span = Span { start: Bytes::new(), end: None };
+        let cursors = Cursors::new(1, &span, false);
+        let half = [b'k'; KEY_BYTES_MAX / 2];
+        let position = span.after(Key::new(&half, &half).unwrap().stored()).start;
+        let rest = cursors.resume(span.clone(), &cursors.encode(Some(&position)));
+        assert_eq!(rest.unwrap().unwrap().start, position);
+        assert!(cursors.resume(span, &cursors.encode(Some(&vec![1; 2 * KEY_BYTES_MAX]))).is_err());
+    }
 }

@@ -186,6 +186,7 @@ impl Scan {
             // Replicas with different keys can return more entries together than each was asked.
             Some(count_max) if entries.len() as u64 > count_max => {
                 entries.truncate(count_max as usize);
+                self.count_min = 1;
                 next = entries.last().map(|entry| match self.options.is_reverse {
                     true => entry.key.stored().clone(),
                     false => span.after(entry.key.stored()).start,

@@ -47,7 +47,8 @@ use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{
-    Action, DirectReads, Engine, Now, QuorumMode, Request, RequestError, RequestId, Response, Ticket,
+    Action, DirectReads, Engine, Now, QuorumMode, Request, RequestError, RequestId, Response,
+    Ticket,
 };
 use crate::membership::{Gossip, GossipTimer, Loads, NodeLoad, Peers};
 use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
@@ -266,7 +267,9 @@ impl Node {
 
     /// Returns whether the node and the engines of all its keyspaces have loaded their state.
     pub fn is_ready(&self) -> bool {
-        self.has_started() && self.host.engines.values().all(|engine| engine.has_started()) && self.are_shards_ready()
+        self.has_started()
+            && self.host.engines.values().all(|engine| engine.has_started())
+            && self.are_shards_ready()
     }
 
     /// Returns the nodes that are down: gossip does not consider them alive, and this node's own
@@ -310,7 +313,12 @@ impl Node {
 
     /// Returns the names in [`Node::gauges`] that are monotonic counters.
     pub fn counter_names(&self) -> Vec<&'static str> {
-        self.host.engines.values().flat_map(|engine| engine.counters()).map(|(name, _)| name).collect()
+        self.host
+            .engines
+            .values()
+            .flat_map(|engine| engine.counters())
+            .map(|(name, _)| name)
+            .collect()
     }
 
     /// Processes an event and any expired timers. Returns the actions that the driver must perform,
@@ -340,7 +348,9 @@ impl Node {
         let counter = self.shards.as_ref().map(|it| it.board.load_counter(&mut self.host.identity));
         match event {
             // The driver's routes were older than the keyspace.
-            Event::Request { id, keyspace, .. } if self.routes.keyspaces.contains_key(&keyspace) => {
+            Event::Request { id, keyspace, .. }
+                if self.routes.keyspaces.contains_key(&keyspace) =>
+            {
                 let answer = Response::Refused(RequestError::Overloaded { retry_after_ms: 1 });
                 actions.push(Action::Answer { request: id, answer });
             }
@@ -368,7 +378,9 @@ impl Node {
                 None => self.wake(now, ticket.token, actions),
             }
         }
-        if self.is_loaded && !self.is_starting_incarnation && self.host.identity.incarnation().is_none()
+        if self.is_loaded
+            && !self.is_starting_incarnation
+            && self.host.identity.incarnation().is_none()
         {
             // An engine has ended the current incarnation.
             self.start_incarnation(now, actions);

@@ -2,9 +2,7 @@
 
 use super::host::{EngineHost, NodeState};
 use crate::base::ids::KeyspaceId;
-use crate::engine::{
-    Action, Level, QuorumMode, Read, Request, RequestError, RequestId, Write,
-};
+use crate::engine::{Action, Level, QuorumMode, Read, Request, RequestError, RequestId, Write};
 
 impl EngineHost {
     pub(super) fn request(

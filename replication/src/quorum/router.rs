@@ -19,7 +19,8 @@ use super::transfer::{Copies, Handoffs};
 use crate::base::ids::{Epoch, NodeId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::engine::{
-    Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, QuorumMode, Request, RequestId,
+    Capabilities, DirectReads, Engine, EngineContext, MessageClassifier, QuorumMode, Request,
+    RequestId,
 };
 use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
 use crate::version::{Actor, Watermark};
@@ -523,7 +524,8 @@ impl Engine for Quorum {
     fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, epoch: Epoch, message: Bytes) {
         // Undecodable messages are corrupt or from a newer version. The sender will time out.
         let Ok(message) = Message::decode(&message) else { return };
-        let should_shed = message.is_request() && self.backlog_count() >= backlog_count_max(cx.engine_count());
+        let should_shed =
+            message.is_request() && self.backlog_count() >= backlog_count_max(cx.engine_count());
         if self.startup.is_done() && !should_shed {
             self.on_message(cx, from, epoch, message);
         }

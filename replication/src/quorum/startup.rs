@@ -119,9 +119,9 @@ impl Startup {
                 (Some(LoadedState::Rebuilds(tablets.collect())), None)
             }
             Section::HeldTablets => {
-                let tablets = entries.iter().filter_map(|(key, value)| {
-                    Some((own_tablet(key)?, HeldTablet::decode(value)))
-                });
+                let tablets = entries
+                    .iter()
+                    .filter_map(|(key, value)| Some((own_tablet(key)?, HeldTablet::decode(value))));
                 let remaining_span =
                     last_key.map(|key| system_keys::held_tablets(cx.id).after(key));
                 (Some(LoadedState::HeldTablets(tablets.collect())), remaining_span)

@@ -3,7 +3,9 @@
 //! The messages of reads and writes are classified by their first bytes, without copying their
 //! records. All others are decoded.
 
-use super::message::{Message, POSTCARD, REPLICATE, REPLICATE_IF, REPLICATED, Records, take_header};
+use super::message::{
+    Message, POSTCARD, REPLICATE, REPLICATE_IF, REPLICATED, Records, take_header,
+};
 use crate::base::coding::{take_bytes, take_u8, take_varint};
 use crate::engine::{MessageSubject, ReadTarget};
 use crate::store::{Key, token_of};
@@ -31,7 +33,9 @@ fn peek(mut rest: &[u8]) -> Option<MessageSubject> {
         POSTCARD => match (take_varint(rest)?, take_varint(rest)?) {
             // The sender's incarnation and clock precede the entries.
             (FORWARD, _) => take_varint(rest).and(take_varint(rest)).and(take_first_key(rest)),
-            (FETCH | FETCH_DIGEST, _) => take_varint(rest).filter(|target| *target == 0).and(take_first_key(rest)),
+            (FETCH | FETCH_DIGEST, _) => {
+                take_varint(rest).filter(|target| *target == 0).and(take_first_key(rest))
+            }
             (FORWARDED | FETCHED | FETCHED_DIGEST, id) => Some(MessageSubject::Response(id)),
             _ => None,
         },
@@ -59,7 +63,9 @@ fn subject_of(message: &Message) -> MessageSubject {
         Message::Replicate { records, .. }
         | Message::ReplicateIf { records, .. }
         | Message::Hold { records, .. } => of_records(records),
-        Message::Fetch { target, .. } | Message::FetchDigest { target, .. } | Message::FetchHeld { target, .. } => match target {
+        Message::Fetch { target, .. }
+        | Message::FetchDigest { target, .. }
+        | Message::FetchHeld { target, .. } => match target {
             ReadTarget::Keys(keys) => of_key(keys.first()),
             ReadTarget::Span { span, .. } => MessageSubject::Token(span.first_token()),
         },
@@ -98,7 +104,13 @@ mod tests {
         let transitions = [Transition::new(1, 2, (false, true), &record)].into();
         let watermark = Some(Watermark::NONE);
         let messages = [
-            Message::Forward { id, incarnation: 300, sent_us: 1 << 40, write, receiver_incarnation: 9 },
+            Message::Forward {
+                id,
+                incarnation: 300,
+                sent_us: 1 << 40,
+                write,
+                receiver_incarnation: 9,
+            },
             Message::Forwarded { id, response: Response::Refused(RequestError::NoSpace) },
             Message::FetchDigest { id, target: ReadTarget::Keys(vec![key.clone()]) },
             Message::FetchedDigest { id, digest: Some(7) },

@@ -70,6 +70,7 @@ struct Progress {
 }
 
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a run has few range deletes")]
 enum DeleteStep {
     Read(RequestId),
     /// The write of a page, with the coverage after it and its operations in the history.

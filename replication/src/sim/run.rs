@@ -495,7 +495,11 @@ impl<'a> Simulation<'a> {
         wall_ms(self.now_us)
     }
 
-    fn execute_action(&mut self, (id, process_number, shard): (NodeId, u64, usize), action: Action) {
+    fn execute_action(
+        &mut self,
+        (id, process_number, shard): (NodeId, u64, usize),
+        action: Action,
+    ) {
         self.update_trace(id, &action);
         match action {
             Action::Send { to, message } => {

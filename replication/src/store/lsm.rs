@@ -453,7 +453,10 @@ impl LsmStore {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
             return Ok(Progress::Done(Ok(EMPTY_PAGE)));
         };
-        if let Some(limits) = PageLimits::decode(bytes_max) {
+        // The entries of such a page share buffers, which suits records because nothing keeps them.
+        let of_records = matches!(column_family, ColumnFamily::Records(_));
+        if of_records || PageLimits::decode(bytes_max).is_some() {
+            let limits = PageLimits::of(bytes_max);
             if let Some(page) = lsm_page::read_cached(&keyspace, span, limits) {
                 return Ok(Progress::Done(Ok(page)));
             }

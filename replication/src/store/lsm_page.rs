@@ -4,9 +4,7 @@ use super::{PageLimits, Span, StoreResponse};
 use bytes::{Bytes, BytesMut};
 use treering_lsm::{Error, Keyspace, ReadOptions, Snapshot, scan_cached};
 
-/// A page with a higher count limit is never read on the thread that requests it.
-const CACHED_COUNT_MAX: u32 = 256;
-/// That thread gives up after this many bytes, which take it about 50 µs.
+/// The thread that requests a short page gives up after this many bytes, which take about 50 µs.
 const CACHED_BYTES_MAX: usize = 256 << 10;
 /// The entries of a page share buffers, which double in size up to this.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -17,7 +15,7 @@ pub(super) fn read_cached(
     span: &Span,
     limits: PageLimits,
 ) -> Option<StoreResponse> {
-    if limits.count_max > CACHED_COUNT_MAX {
+    if !limits.is_short() {
         return None;
     }
     // The blocking read that follows reports any error.

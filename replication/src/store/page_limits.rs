@@ -42,6 +42,9 @@ impl PageLimits {
     /// The value of `count_max` from which the count is not limited.
     pub const NO_COUNT: u32 = (1 << BYTES_SHIFT) - 1;
 
+    /// The largest `count_max` of a [short](PageLimits::is_short) page.
+    pub const SHORT_COUNT_MAX: u32 = 256;
+
     /// Returns the options of a forward page that is limited only in bytes.
     pub fn bytes(bytes_max: usize) -> PageLimits {
         PageLimits {
@@ -86,6 +89,11 @@ impl PageLimits {
     /// Like [`PageLimits::decode`], but also accepts a plain number of bytes.
     pub fn of(number: usize) -> PageLimits {
         PageLimits::decode(number).unwrap_or(PageLimits::bytes(number))
+    }
+
+    /// Returns true if the page has so few entries that it costs about as much as a point read.
+    pub fn is_short(&self) -> bool {
+        self.count_max <= PageLimits::SHORT_COUNT_MAX
     }
 
     /// Returns whether the entry with this value counts towards `count_max`.

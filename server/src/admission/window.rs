@@ -32,6 +32,8 @@ pub(crate) enum Cost {
     Get(usize),
     /// One page of a scan. The result size is estimated from recent pages.
     Scan,
+    /// A page with a low count limit. It is far smaller than others, so it has its own estimate.
+    ShortScan,
     /// A write of this many bytes.
     Write(usize),
 }
@@ -51,6 +53,7 @@ pub(crate) struct Window {
     /// Moving averages of the size of a result. They rise quickly and fall slowly.
     get_result_bytes: AtomicUsize,
     scan_result_bytes: AtomicUsize,
+    short_scan_result_bytes: AtomicUsize,
 }
 
 impl Window {
@@ -64,6 +67,7 @@ impl Window {
             interval_start: Mutex::new(clock.elapsed()),
             get_result_bytes: AtomicUsize::new(0),
             scan_result_bytes: AtomicUsize::new(0),
+            short_scan_result_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -79,6 +83,7 @@ impl Window {
             + match cost {
                 Cost::Get(key_bytes) => key_bytes + self.get_result_bytes.load(Relaxed),
                 Cost::Scan => self.scan_result_bytes.load(Relaxed),
+                Cost::ShortScan => self.short_scan_result_bytes.load(Relaxed),
                 Cost::Write(bytes) => bytes,
             }
     }
@@ -104,6 +109,7 @@ impl Window {
         let estimate = match cost {
             Cost::Get(_) => &self.get_result_bytes,
             Cost::Scan => &self.scan_result_bytes,
+            Cost::ShortScan => &self.short_scan_result_bytes,
             Cost::Write(_) => return,
         };
         // Concurrent updates may overwrite each other, which an estimate tolerates.

@@ -45,7 +45,12 @@ impl<S, I> CombiningLock<S, I> {
         wake_worker: impl Fn() + Send + Sync + 'static,
     ) -> CombiningLock<S, I> {
         let (inbox, state) = (Mutex::default(), Mutex::new((state, VecDeque::new())));
-        CombiningLock { inbox, inbox_len: AtomicUsize::new(0), state, wake_worker: Box::new(wake_worker) }
+        CombiningLock {
+            inbox,
+            inbox_len: AtomicUsize::new(0),
+            state,
+            wake_worker: Box::new(wake_worker),
+        }
     }
 
     /// Adds inputs to the inbox. The caller must then call `try_process`, `hand_off` or

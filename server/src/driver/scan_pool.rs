@@ -13,14 +13,12 @@ const THREAD_COUNT_MIN: usize = 4;
 const THREAD_COUNT_MAX: usize = 16;
 
 /// A scan, with the destination and the ticket of its result.
-pub(super) type ScanJob = (ResultSink, Ticket, Box<dyn FnOnce() -> Result<StoreResponse, StoreError> + Send>);
+pub(super) type ScanJob =
+    (ResultSink, Ticket, Box<dyn FnOnce() -> Result<StoreResponse, StoreError> + Send>);
 
 /// Starts the threads, which end when the sender of `jobs` is dropped. Admission control and the
 /// backlog limit of the replication engines bound the queue.
-pub(super) fn start(
-    jobs: mpsc::Receiver<ScanJob>,
-    runtime: &Handle,
-) -> std::io::Result<()> {
+pub(super) fn start(jobs: mpsc::Receiver<ScanJob>, runtime: &Handle) -> std::io::Result<()> {
     let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = Arc::new(Mutex::new(jobs));
     for _ in 0..core_count.clamp(THREAD_COUNT_MIN, THREAD_COUNT_MAX) {

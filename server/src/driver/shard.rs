@@ -257,10 +257,10 @@ impl Driver {
                     let event = Event::Stored { ticket, reply: store_response };
                     state.events.push_back((event, QuorumMode::Default));
                 }
-                Progress::Reading(read) => {
-                    drop(runtime.spawn(results.clone().read(ticket, read)))
+                Progress::Reading(read) => drop(runtime.spawn(results.clone().read(ticket, read))),
+                Progress::Scanning(scan) => {
+                    drop(self.scan_queue.send((results.clone(), ticket, scan)))
                 }
-                Progress::Scanning(scan) => drop(self.scan_queue.send((results.clone(), ticket, scan))),
                 Progress::Unsynced => state.unsynced_tickets.push(ticket),
             }
         }

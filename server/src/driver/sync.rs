@@ -29,7 +29,8 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<(usize, Vec<Ticket>
         let target_size = last_group_sizes[0].max(last_group_sizes[1]) / 2;
         let (mut size, mut batches) = (first.1.len(), vec![first]);
         while size < target_size
-            && let Ok(batch) = unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
+            && let Ok(batch) =
+                unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
         {
             size += batch.1.len();
             batches.push(batch);

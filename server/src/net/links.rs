@@ -229,12 +229,23 @@ impl Links {
             if let Some(link) = self.links.write().get_mut(node)
                 && link.ping_interval > PING_INTERVAL_MIN
             {
-                *link = self.open_link(*node, link.address.clone(), link.ping_interval, link.small.len());
+                *link = self.open_link(
+                    *node,
+                    link.address.clone(),
+                    link.ping_interval,
+                    link.small.len(),
+                );
             }
         }
     }
 
-    fn open_link(&self, target: NodeId, address: String, ping_interval: Duration, count: usize) -> Link {
+    fn open_link(
+        &self,
+        target: NodeId,
+        address: String,
+        ping_interval: Duration,
+        count: usize,
+    ) -> Link {
         // The queues of small messages share one limit.
         let bytes = Arc::new(AtomicUsize::new(0));
         let open = |is_bulk, bytes| self.open(target, &address, ping_interval, is_bulk, bytes);

@@ -22,6 +22,7 @@ use std::time::Duration;
 use tonic::Code;
 use treering_replication::base::ids::KeyspaceId;
 use treering_replication::engine::{ENTRY_COUNT_MAX, QuorumMode, Request};
+use treering_replication::store::PageLimits;
 use treering_replication::version::OperationId;
 
 /// A decoded context takes up to this many times its encoded size.
@@ -200,7 +201,10 @@ impl KvService {
             |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len) * CONTEXT_EXPANSION;
         let bytes = match operation {
             Operation::Get(it) => return Ok(Cost::Get(it.key.len() + it.sort.len())),
-            Operation::Scan(_) => return Ok(Cost::Scan),
+            Operation::Scan(it) => {
+                let is_short = (1..=PageLimits::SHORT_COUNT_MAX.into()).contains(&it.limit);
+                return Ok(if is_short { Cost::ShortScan } else { Cost::Scan });
+            }
             Operation::Put(it) => {
                 it.key.len() + it.sort.len() + it.value.len() + context_bytes(&it.context)
             }

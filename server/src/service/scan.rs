@@ -146,6 +146,8 @@ impl Scanner {
     async fn start_read(&self, target: ReadTarget) -> Result<Submitted<ReadPage>, Error> {
         // The deadline is for the whole stream; each page has its own timeout.
         let timeout_ms = request::timeout_ms(self.options.map_or(0, |it| it.timeout_ms), None);
+        let is_short = target.page_limits().is_some_and(|limits| limits.is_short());
+        let cost = if is_short { Cost::ShortScan } else { Cost::Scan };
         let request = request::for_page(target, self.options, timeout_ms)?;
         let (response_memory, admission) =
             (Arc::clone(&self.response_memory), Arc::clone(self.service.admission()));
@@ -157,6 +159,6 @@ impl Scanner {
                 None => Err(reject_overloaded(&admission, "unsent responses")),
             }
         };
-        self.service.submit_when_admitted(self.keyspace, request, Cost::Scan, reserve).await
+        self.service.submit_when_admitted(self.keyspace, request, cost, reserve).await
     }
 }

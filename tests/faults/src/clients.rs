@@ -195,6 +195,7 @@ impl Clients {
             Response::Written(mut it) => {
                 (Outcome::Acknowledged, it.contexts.pop(), it.time, it.substitutes)
             }
+            Response::Scanned(_) => unreachable!("the workloads do not scan"),
         };
         self.time.fetch_max(time, SeqCst);
         self.substitute_count.fetch_add((substitutes > 0).into(), SeqCst);

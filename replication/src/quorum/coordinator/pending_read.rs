@@ -196,9 +196,14 @@ impl PendingRead {
 
     /// Schedules the request to the remaining replicas.
     pub(super) fn schedule_hedge(&mut self, cx: &EngineContext<'_>) {
-        let is_bulk = matches!(&self.read.what, ReadTarget::Span { span, .. }
-            if span.first_token() != span.last_token())
-            && self.read.what.page_limits().is_some_and(|it| it.count_max == PageLimits::NO_COUNT);
+        let is_wide = matches!(&self.read.what, ReadTarget::Span { span, .. }
+            if span.first_token() != span.last_token());
+        // A hedge of a read without values starts again with them, which is slower still.
+        let is_bulk = self
+            .read
+            .what
+            .page_limits()
+            .is_some_and(|limits| !limits.is_short() && (limits.reads_heads || is_wide));
         let bulk_delay_us = cap_queueing_delay_us(BULK_HEDGE_DELAY_US, self.read.timeout_ms);
         self.schedule_resend(cx, if is_bulk { bulk_delay_us } else { HEDGE_DELAY_US });
     }
@@ -285,6 +290,15 @@ impl PendingRead {
 
     pub(super) fn add_digest(&mut self, node: NodeId, digest: u64) {
         self.digests.push((node, digest));
+    }
+
+    /// Returns whom to ask for records after a digest differed. `unrecorded_count` replicas have
+    /// responded without being recorded. A replica that is silent must not delay the read again.
+    pub(super) fn fanout_after_mismatch(&self, unrecorded_count: usize) -> Fanout {
+        match self.asked.len() > usize::from(self.response_count()) + unrecorded_count {
+            true => Fanout::Unanswered,
+            false => Fanout::Minimal,
+        }
     }
 
     /// Returns true if every digest equals that of the merged records.

@@ -266,7 +266,8 @@ impl Reads {
         }
         let Some(digest) = digest else {
             self.mismatch_count += 1;
-            self.fetch_records(cx, io, replica, id, Fanout::Minimal);
+            let fanout = pending.fanout_after_mismatch(1);
+            self.fetch_records(cx, io, replica, id, fanout);
             return None;
         };
         pending.add_digest(node, digest);
@@ -295,7 +296,8 @@ impl Reads {
                 return self.finish(cx, id);
             }
             self.mismatch_count += 1;
-            self.fetch_records(cx, io, replica, id, Fanout::Minimal);
+            let fanout = pending.fanout_after_mismatch(0);
+            self.fetch_records(cx, io, replica, id, fanout);
             return None;
         }
         pending.schedule_resend(cx, RESEND_US);
@@ -481,14 +483,18 @@ fn admit(
     let replicas = cx.members(tablet).read;
     level::check(read.level, replicas)?;
     let is_upgraded = |node| cx.peers.serves_digests(node) != Some(false);
-    if read.what.is_reverse()
-        && !level::is_satisfied(cx, read.level, replicas, is_upgraded)
-        && !replicas.iter().copied().all(is_upgraded)
-    {
-        return Err(RequestError::invalid(
-            "too many replicas run an older version that cannot scan in reverse; upgrade them, or \
-             scan forward",
-        ));
+    if read.what.is_reverse() && !replicas.iter().copied().all(is_upgraded) {
+        if !level::is_satisfied(cx, read.level, replicas, is_upgraded) {
+            return Err(RequestError::invalid(
+                "too many replicas run an older version that cannot scan in reverse; upgrade them, \
+                 or scan forward",
+            ));
+        }
+        let can_respond = |node| is_upgraded(node) && cx.is_reachable(node);
+        if !is_sloppy && !level::is_satisfied(cx, read.level, replicas, can_respond) {
+            let reachable = replicas.iter().filter(|node| can_respond(**node)).count() as u8;
+            return Err(RequestError::Unavailable { reachable, members: replicas.len() as u8 });
+        }
     }
     let skips_local = replica.tablets.is_rebuilding(tablet);
     let mut pending = PendingRead::new(cx, owner, read, tablet, is_sloppy);

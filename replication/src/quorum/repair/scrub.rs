@@ -34,7 +34,8 @@ impl Scrubber {
         self.next_page_us = cx.now.steady_us + self.pause_us.max(PAUSE_US);
         if self.remaining_span.is_none() {
             let tablets = cx.keyspace().settings().tablets.all();
-            let mut local: Vec<_> = tablets.filter(|id| cx.members(*id).contains(cx.node)).collect();
+            let mut local: Vec<_> =
+                tablets.filter(|id| cx.members(*id).contains(cx.node)).collect();
             let local_count = local.len() as u64;
             local.retain(|id| cx.owns(*id));
             let next = local.iter().find(|id| id.0 > self.tablet).or(local.first());

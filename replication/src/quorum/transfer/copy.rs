@@ -317,7 +317,8 @@ impl Copies {
     /// copies are therefore reported together, when the last one finishes or one is due to repeat
     /// its report.
     pub(crate) fn report(&mut self, cx: &mut EngineContext<'_>, finished: FinishedCopy) {
-        let copy = self.running.get_mut(&finished.tablet).filter(|_| cx.shared.moves().is_limited());
+        let copy =
+            self.running.get_mut(&finished.tablet).filter(|_| cx.shared.moves().is_limited());
         let Some(copy) = copy else { return finished.report(cx) };
         let is_repeated = std::mem::replace(&mut copy.is_finished, true);
         if is_repeated || self.running.values().all(|copy| copy.is_finished) {

@@ -67,7 +67,9 @@ impl Handoffs {
 
     pub(crate) fn tick(&mut self, cx: &mut EngineContext<'_>, io: &mut Io, replica: &Replica) {
         let now_us = cx.now.steady_us;
-        if !self.is_busy && self.next_attempt_us <= now_us && cx.shared.moves().allows_exchange(now_us)
+        if !self.is_busy
+            && self.next_attempt_us <= now_us
+            && cx.shared.moves().allows_exchange(now_us)
         {
             self.probe_next(cx, io, replica);
         }

@@ -28,8 +28,10 @@ const CALL_BYTES_MAX: usize = 448 << 10;
 const REPLICA_COUNT_MAX: usize = 32;
 /// A replica that does not respond within this time at the start is not used directly.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a replica is not used directly after a failure.
+/// How long a replica is not used directly after a call to it has failed.
 const AVOID_DURATION: Duration = Duration::from_secs(120);
+/// The same, if it responded that some writes failed. The cause is often brief, or another node.
+const BRIEF_AVOID_DURATION: Duration = Duration::from_secs(2);
 
 /// A direct connection to a node.
 struct Replica {
@@ -176,6 +178,7 @@ impl Writer {
         let batch = batches.iter_mut().find(|batch| batch.id() == call.batch);
         let batch = batch.expect("a batch remains until its calls have ended");
         batch.call_count -= 1;
+        let avoid_for = if call.result.is_ok() { BRIEF_AVOID_DURATION } else { AVOID_DURATION };
         let failure = match call.result {
             Ok(response) => self.record_outcomes(batch, &call.indexes, response),
             Err(failure @ Failure::Unavailable(_)) => Some(failure),
@@ -193,7 +196,7 @@ impl Writer {
             }
         };
         match failure {
-            Some(failure) => self.retry(call.node, call.pause_count, failure).await,
+            Some(failure) => self.retry((call.node, avoid_for), call.pause_count, failure).await,
             None => Ok(()),
         }
     }
@@ -236,12 +239,17 @@ impl Writer {
     }
 
     /// Prepares the retry of a call to `node`. Fails if there has been no progress for too long.
-    async fn retry(&mut self, node: Option<u64>, pause_count: u64, failure: Failure) -> Result<()> {
+    async fn retry(
+        &mut self,
+        (node, avoid_for): (Option<u64>, Duration),
+        pause_count: u64,
+        failure: Failure,
+    ) -> Result<()> {
         let now = self.session.clock.elapsed();
         let replica = node.and_then(|node| self.replicas.get_mut(&node));
         let address = replica.as_ref().map(|replica| replica.address.clone());
         if let (Some(replica), Failure::Unavailable(error)) = (replica, &failure)
-            && std::mem::replace(&mut replica.avoided_until, now + AVOID_DURATION) <= now
+            && std::mem::replace(&mut replica.avoided_until, now + avoid_for) <= now
         {
             let (address, cause) = (&replica.address, &error.message);
             output::print_stderr(&format!("retrying after a failure at {address}: {cause}"));
