@@ -153,7 +153,8 @@ class Session:
         report = json.loads(run(self.programs[KV_BENCH].path, *client.arguments, *command))
         if not report["completed"]:
             raise BenchmarkError("no operation completed; raise --seconds")
-        latency = max(report["operations"].values(), key=lambda it: it["count"], default={})
+        operations: list[dict[str, int]] = list(report["operations"].values())
+        latency = max(operations, key=lambda it: it["count"], default={})
         return Sample(
             seconds=round(report["seconds"], 6),
             count=report["completed"],

@@ -72,7 +72,7 @@ impl<P: Send> Pages<P> {
             }
         }
         if !can_resume {
-            let message = "the scan broke off on a node that runs Treering 0.1.0; start it again";
+            let message = "the scan broke off on a node that runs an older version; start it again";
             return Err(Error::Unreachable(message.to_owned()));
         }
         let (keyspace, key) = request.target();
@@ -172,7 +172,7 @@ async fn receive<T>(
 
 fn unsupported(node: &Node) -> Failure {
     let message = format!(
-        "{} runs Treering 0.1.0, which has no range deletes and no cursors, reverse order, \
+        "{} runs an older version, which has no range deletes and no cursors, reverse order, \
          prefixes, key-only scans or segments; upgrade the nodes",
         node.address
     );

@@ -194,7 +194,7 @@ fn explain_unimplemented(status: Status) -> Status {
     match status.code() {
         Code::Unimplemented => Status::unimplemented(
             "the server does not support this command; check that --node is a client port (default \
-             4200) of a node that runs a version after 0.1.0",
+             4200) and lists only upgraded nodes",
         ),
         _ => status,
     }

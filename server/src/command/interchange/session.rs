@@ -219,12 +219,12 @@ impl Session {
                 Ok(true) => self.client = Some(client),
                 Ok(false) if self.addresses.len() == 1 => {
                     return Err(Exit::Failed.with_message(
-                        "the nodes run Treering 0.1.0, which can neither resume a scan nor store \
+                        "the nodes run an older version, which can neither resume a scan nor store \
                          an absolute expiry time; upgrade at least one node",
                     ));
                 }
                 Ok(false) => {
-                    output::print_stderr(&format!("skipping {address}, which runs Treering 0.1.0"));
+                    output::print_stderr(&format!("skipping {address}, which runs an older version"));
                     self.addresses.pop_front();
                 }
                 Err(failure) => self.recover(failure).await?,

@@ -34,8 +34,7 @@ pub(in crate::command) struct Batch {
 #[serde(deny_unknown_fields)]
 struct Row {
     key: String,
-    #[serde(default)]
-    sort: String,
+    sort: Option<String>,
     value: Option<String>,
     #[serde(default)]
     delete: bool,
@@ -128,9 +127,19 @@ impl Batch {
     }
 
     fn parse_row(&self, text: &[u8]) -> Result<WriteRequest> {
-        let row: Row = serde_json::from_slice(text).map_err(|error| {
-            Exit::Failed
-                .with_message(error.to_string().replace(" at line 1 column ", " at column "))
+        let malformed = |cause: &str| {
+            let cause = cause.replace(" at line 1 column ", " at column ");
+            Exit::Failed.with_message(format!(
+                r#"{cause}; each line must be one JSON object, such as {{"key":"k","value":"v"}}"#
+            ))
+        };
+        // The parser would take the items of an array for the fields.
+        if !text.trim_ascii_start().starts_with(b"{") {
+            return Err(malformed("not an object"));
+        }
+        let row: Row = serde_json::from_slice(text).map_err(|error| match error.is_data() {
+            true => malformed(&error.to_string()),
+            false => malformed(&format!("invalid JSON at column {}", error.column())),
         })?;
         if row.delete == row.value.is_some() || row.ttl.is_some_and(|ttl| row.delete || ttl == 0) {
             return Err(Exit::Failed.with_message(
@@ -139,7 +148,7 @@ impl Batch {
         }
         let common = &self.common;
         let mutation = Mutation {
-            sort: common.decode_key("sort", row.sort.into())?,
+            sort: common.decode_key("sort", row.sort.unwrap_or_default().into())?,
             value: row.value.map(|value| common.decode_value(Some(value.into()))).transpose()?,
             context: None,
             ttl_ms: row.ttl.map_or(0, |ttl| u64::from(ttl) * 1000),

@@ -32,6 +32,11 @@ impl RangeOptions {
                 },
             )
         };
-        Ok([decode("from", &self.from)?, decode("to", &self.to)?, decode("prefix", &self.prefix)?])
+        let (from, to) = (decode("from", &self.from)?, decode("to", &self.to)?);
+        if !to.is_empty() && from > to {
+            let message = "--from sorts after --to; swap them. --from is always the lower bound";
+            return Err(Exit::Usage.with_message(message));
+        }
+        Ok([from, to, decode("prefix", &self.prefix)?])
     }
 }

@@ -17,7 +17,7 @@ use std::ffi::OsString;
 pub(in crate::command) struct Scan {
     #[command(flatten)]
     common: KvOptions,
-    /// Partition key; the whole keyspace is scanned if omitted
+    /// Partition key; the whole keyspace is scanned if it is omitted or empty
     key: Option<OsString>,
     /// Maximum number of entries; 0 means no limit [default: no limit]
     #[arg(long, short = 'n', default_value_t = 0, hide_default_value = true)]
@@ -55,6 +55,10 @@ impl Scan {
     pub(super) async fn run(self) -> Result<()> {
         let common = &self.common;
         let [sort_from, sort_to, sort_prefix] = self.range.decode(common)?;
+        // A paging loop whose scan has printed no cursor must not start again.
+        if self.cursor.as_ref().is_some_and(Bytes::is_empty) {
+            return Err(Exit::Usage.with_message("--cursor is empty; omit it for the first page"));
+        }
         let request = ScanRequest {
             keyspace: common.keyspace.clone(),
             key: common.decode_key("key", self.key.clone().unwrap_or_default())?,
@@ -164,7 +168,7 @@ impl Scan {
 
 fn unsupported() -> CommandError {
     Exit::Failed.with_message(
-        "the node runs Treering 0.1.0, which has no cursors, --reverse, --prefix, --keys-only or \
-         --segment; use an upgraded node",
+        "the node runs an older version, which has no cursors, --reverse, --prefix, --keys-only or \
+         --segment; pass only upgraded nodes to --node",
     )
 }
