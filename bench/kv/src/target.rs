@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 use treering_client::proto::{self as v1, kv_client::KvClient as TreeringClient};
-use treering_client::{Client, Keyspace, Mutation, Options};
+use treering_client::{Client, Keyspace, Mutation, Options, Scan};
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from etcd.proto")]
 mod etcd {
@@ -198,9 +198,12 @@ impl Target {
         let Target::Treering(keyspace) = self else {
             return Err("workload read-all requires --target treering".into());
         };
-        let entries = keyspace.scan(Bytes::new(), Bytes::new(), 0).await?;
-        let newest = entries.iter().filter_map(|entry| entry.values.first());
-        Ok(newest.filter(|newest| newest.value.len() == value_bytes).count() as u64)
+        let (mut pages, mut count) = (keyspace.scan_pages(Scan::keyspace()), 0);
+        while let Some(page) = pages.next_page().await? {
+            let newest = page.entries.iter().filter_map(|entry| entry.values.first());
+            count += newest.filter(|newest| newest.value.len() == value_bytes).count() as u64;
+        }
+        Ok(count)
     }
 }
 

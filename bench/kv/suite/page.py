@@ -70,7 +70,7 @@ shows the bytes that the servers then read from the device. Valkey and etcd skip
 1,000. Server CPU is the user and system time of all nodes, per operation or record.
 
 **Bulk data.** A build loads with `treering import` from a JSON Lines file. The release has no such
-command, so it receives concurrent puts. One call of the client's `scan` then reads the whole
+command, so it receives concurrent puts. The client's `scan_pages` then streams the whole
 keyspace. The join lasts from the start of the fourth process until no tablet moves, with no
 bandwidth limit and no other load. That node takes 75% of the records, and `treering compare` must
 then find all replicas equal."""

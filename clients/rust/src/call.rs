@@ -15,8 +15,8 @@ use crate::proto::pipe_request::Operation;
 use crate::proto::pipe_response::Outcome;
 use crate::proto::{RouteRequest, WriteOptions};
 use crate::wire::MESSAGE_BYTES_MAX;
+use foldhash::HashMap;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -44,7 +44,7 @@ const PIPE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// the client adds.
 const OPERATION_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 1024;
 
-type SharedMap<T> = Mutex<BTreeMap<String, T>>;
+type SharedMap<T> = Mutex<HashMap<String, T>>;
 
 /// The state that all clones of a `Client` share.
 pub(super) struct Inner {
@@ -350,13 +350,14 @@ impl Inner {
     fn pick_pipe(&self, address: &str) -> Option<Arc<Pipe>> {
         let mut pipes = self.pipes.lock();
         let pipes = pipes.get_mut(address)?;
-        pipes.retain(|pipe| pipe.load().is_some());
-        let has_all_streams = pipes.len() >= self.options.streams.max(1);
-        pipes
-            .iter()
-            .min_by_key(|pipe| pipe.load().unwrap_or(usize::MAX))
-            .filter(|_| has_all_streams)
-            .cloned()
+        let (mut best, mut kept_count) = ((usize::MAX, 0), 0);
+        pipes.retain(|pipe| {
+            let Some(load) = pipe.load() else { return false };
+            best = best.min((load, kept_count));
+            kept_count += 1;
+            true
+        });
+        (kept_count >= self.options.streams.max(1)).then(|| Arc::clone(&pipes[best.1]))
     }
 
     /// Makes one attempt on `node`, and records the outcome in the node's health state.

@@ -453,15 +453,19 @@ impl LsmStore {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
             return Ok(Progress::Done(Ok(EMPTY_PAGE)));
         };
-        // The entries of such a page share buffers, which suits records because nothing keeps them.
-        let of_records = matches!(column_family, ColumnFamily::Records(_));
-        if of_records || PageLimits::decode(bytes_max).is_some() {
+        // The entries of such a page share buffers, so it suits only readers that keep none of them.
+        let is_digests = matches!(column_family, ColumnFamily::Sums(_));
+        let is_records = matches!(column_family, ColumnFamily::Records(_));
+        if is_records || is_digests || PageLimits::decode(bytes_max).is_some() {
             let limits = PageLimits::of(bytes_max);
             if let Some(page) = lsm_page::read_cached(&keyspace, span, limits) {
                 return Ok(Progress::Done(Ok(page)));
             }
             let (span, snapshot) = (span.clone(), Some(self.db.snapshot()));
-            let scan = move || lsm_page::read(&keyspace, &span, limits, snapshot);
+            // A scan of many partitions reads each block once, and would evict the working set.
+            let fill_cache = is_digests || span.first_token() == span.last_token();
+            let options = ReadOptions { snapshot, fill_cache, ..ReadOptions::default() };
+            let scan = move || lsm_page::read(&keyspace, &span, limits, options);
             return Ok(Progress::Scanning(Box::new(|| scan().map_err(store_error))));
         }
         let options = ReadOptions { snapshot: Some(self.db.snapshot()), ..ReadOptions::default() };
@@ -505,7 +509,7 @@ impl LsmStore {
     ) -> Result<StoreResponse, Error> {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else { return Ok(EMPTY_PAGE) };
         match PageLimits::decode(bytes_max) {
-            Some(limits) => lsm_page::read(&keyspace, span, limits, None),
+            Some(limits) => lsm_page::read(&keyspace, span, limits, ReadOptions::default()),
             None => scan_page(&keyspace, span, bytes_max, &ReadOptions::default()),
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{PageLimits, Span, StoreResponse};
 use bytes::{Bytes, BytesMut};
-use treering_lsm::{Error, Keyspace, ReadOptions, Snapshot, scan_cached};
+use treering_lsm::{Error, Keyspace, ReadOptions, scan_cached};
 
 /// The thread that requests a short page gives up after this many bytes, which take about 50 µs.
 const CACHED_BYTES_MAX: usize = 256 << 10;
@@ -19,17 +19,18 @@ pub(super) fn read_cached(
         return None;
     }
     // The blocking read that follows reports any error.
-    scan_cached(|| read_within(keyspace, span, limits, None, CACHED_BYTES_MAX)).ok()??
+    scan_cached(|| read_within(keyspace, span, limits, ReadOptions::default(), CACHED_BYTES_MAX))
+        .ok()??
 }
 
-/// Returns the page as of `snapshot`, or of now.
+/// Returns the page. `span` replaces the bounds in `options`.
 pub(super) fn read(
     keyspace: &Keyspace,
     span: &Span,
     limits: PageLimits,
-    snapshot: Option<Snapshot>,
+    options: ReadOptions,
 ) -> Result<StoreResponse, Error> {
-    let page = read_within(keyspace, span, limits, snapshot, usize::MAX)?;
+    let page = read_within(keyspace, span, limits, options, usize::MAX)?;
     Ok(page.expect("no page exceeds an unlimited budget"))
 }
 
@@ -38,16 +39,14 @@ fn read_within(
     keyspace: &Keyspace,
     span: &Span,
     limits: PageLimits,
-    snapshot: Option<Snapshot>,
+    options: ReadOptions,
     budget_bytes: usize,
 ) -> Result<Option<StoreResponse>, Error> {
     let options = ReadOptions {
-        snapshot,
         lower_bound: Some(span.start.to_vec()),
         upper_bound: span.end.as_deref().map(<[u8]>::to_vec),
-        // A scan across partitions reads each block once, and would evict the working set.
-        fill_cache: span.first_token() == span.last_token(),
         read_ahead: true,
+        ..options
     };
     let mut cursor = match limits.reads_heads {
         true => keyspace.inline_only().cursor(&options)?,

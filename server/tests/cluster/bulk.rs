@@ -187,9 +187,12 @@ fn commands_write_batches_scan_with_options_and_delete_ranges() {
     let (code, outcomes, _) = batch(&node, &rows.concat());
     assert_eq!((code, outcomes.matches("written").count()), (Some(4), 5), "{outcomes}");
     assert!(outcomes.contains("line 3: failed: "), "{outcomes}");
-    for (input, cause) in
-        [(row("u", "").repeat(2), "same key"), (r#"{"key":"u"}"#.into(), "either"), (r#"["u","s","v",false,5]"#.into(), "not an object"), ("{bad".into(), "invalid JSON at column 2")]
-    {
+    for (input, cause) in [
+        (row("u", "").repeat(2), "same key"),
+        (r#"{"key":"u"}"#.into(), "either"),
+        (r#"["u","s","v",false,5]"#.into(), "not an object"),
+        ("{bad".into(), "invalid JSON at column 2"),
+    ] {
         let (code, _, error) = batch(&node, &input);
         assert!(code == Some(4) && error.contains(cause), "{error}");
     }
@@ -199,7 +202,8 @@ fn commands_write_batches_scan_with_options_and_delete_ranges() {
         (&["scan", "s", "--cursor", ""], "--cursor is empty"),
     ] {
         let mut command = node.program();
-        let output = command.args(arguments).args(["--node", &node.client_address]).output().unwrap();
+        let output =
+            command.args(arguments).args(["--node", &node.client_address]).output().unwrap();
         let error = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.code() == Some(2) && error.contains(cause), "{error}");
     }

@@ -224,7 +224,9 @@ impl Session {
                     ));
                 }
                 Ok(false) => {
-                    output::print_stderr(&format!("skipping {address}, which runs an older version"));
+                    output::print_stderr(&format!(
+                        "skipping {address}, which runs an older version"
+                    ));
                     self.addresses.pop_front();
                 }
                 Err(failure) => self.recover(failure).await?,
