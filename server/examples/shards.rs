@@ -1,14 +1,16 @@
 //! Measures how quorum writes scale with threads, without the network.
 //!
 //! ```text
-//! cargo run --release --example shards -- DIRECTORY [THREADS] [ROUNDS] [SECONDS]
+//! cargo run --release --example shards -- DIRECTORY [THREADS] [ROUNDS] [PUTS]
 //! ```
 //!
 //! Three nodes run in one process, each with the server's driver and its own database. Queues in
 //! memory replace the peer links. Each thread keeps a window of unsynced `QUORUM` puts in flight,
 //! and delivers the messages of one shard. A run uses one core per thread, also for flushes and
-//! compactions. Runs with 1 thread, with all threads but 1 shard, and with a shard per thread
-//! alternate.
+//! compactions. Every run makes the same number of puts, so it does the same background work.
+//!
+//! These runs alternate: 1 thread, all threads with 1 shard, a shard per thread, and a separate
+//! cluster per thread. The last shares nothing, so it shows how well the machine itself scales.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
@@ -44,7 +46,7 @@ const KEY_COUNT: u64 = 100_000;
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 100]);
 /// The puts that one thread has in flight.
 const WINDOW: u64 = 192;
-const WARM_UP: Duration = Duration::from_secs(1);
+const WARM_UP_COUNT: u64 = 20_000;
 
 #[derive(Parser)]
 struct Arguments {
@@ -56,9 +58,9 @@ struct Arguments {
     /// Number of rounds
     #[arg(default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Duration of each measurement
-    #[arg(default_value_t = 3)]
-    seconds: u64,
+    /// Number of puts in each run
+    #[arg(default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(WARM_UP_COUNT + 1..))]
+    puts: u64,
 }
 
 /// The messages in transit for one thread, indexed by sender and receiver.
@@ -119,21 +121,27 @@ fn create_cluster() -> Result<(Cluster, KeyspaceId)> {
     }
 }
 
-/// Writes and delivers messages for `seconds` after the warm-up. Returns the number of puts.
+/// Writes and delivers messages until all threads together have completed `count` puts.
 fn drive(
     drivers: &[Arc<Driver>],
     keyspace: KeyspaceId,
     (mailbox, seed): (&Mailbox, u64),
-    seconds: u64,
-) -> Result<u64> {
+    (total, count): (&AtomicU64, u64),
+) -> Result<()> {
     let (completions, mut random) = (Arc::new(Completions::default()), Random::new(seed));
-    let counts = || [&completions.succeeded, &completions.failed].map(|it| it.load(Relaxed));
-    let (started, mut sent_count, mut warm_counts) = (Instant::now(), 0, None);
-    while started.elapsed() < WARM_UP + Duration::from_secs(seconds) {
-        if started.elapsed() >= WARM_UP {
-            warm_counts.get_or_insert_with(counts);
+    let (mut sent_count, mut reported_count) = (0, 0);
+    loop {
+        let succeeded = completions.succeeded.load(Relaxed);
+        let new_count = succeeded - std::mem::replace(&mut reported_count, succeeded);
+        if total.fetch_add(new_count, Relaxed) >= count {
+            return Ok(());
         }
-        let end = counts().iter().sum::<u64>() + WINDOW;
+        // A node refuses puts until it has started.
+        let failed = completions.failed.load(Relaxed);
+        if failed > 0 && count != WARM_UP_COUNT {
+            return Err(format!("{failed} puts failed").into());
+        }
+        let end = succeeded + failed + WINDOW;
         let mut is_idle = sent_count == end;
         for _ in std::mem::replace(&mut sent_count, end)..end {
             let number = random.below(KEY_COUNT);
@@ -160,16 +168,22 @@ fn drive(
             std::thread::sleep(Duration::from_micros(20));
         }
     }
-    let ([succeeded, failed], warm) = (counts(), warm_counts.ok_or("the run is too short")?);
-    match failed - warm[1] {
-        0 => Ok(succeeded - warm[0]),
-        count => Err(format!("{count} puts failed").into()),
-    }
 }
 
-/// Returns the puts per second.
+/// Runs `work` on a thread for each of `items`, and returns the results.
+fn in_parallel<I: Send, T: Send>(
+    items: impl Iterator<Item = I>,
+    work: impl Fn(I) -> Result<T> + Sync,
+) -> Result<Vec<T>> {
+    std::thread::scope(|scope| {
+        let work = &work;
+        let threads: Vec<_> = items.map(|item| scope.spawn(move || work(item))).collect();
+        threads.into_iter().map(|it| it.join().map_err(|_| "a thread panicked")?).collect()
+    })
+}
+
+/// Returns the puts per second of one cluster.
 fn measure(arguments: &Arguments, threads: usize, shards: usize) -> Result<f64> {
-    use_cores(threads)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let _context = runtime.enter();
     let directory = tempfile::tempdir_in(&arguments.directory)?;
@@ -185,18 +199,18 @@ fn measure(arguments: &Arguments, threads: usize, shards: usize) -> Result<f64> 
         driver.notify(Event::Cluster(cluster.clone()));
         drivers.push(driver);
     }
-    let count = std::thread::scope(|scope| {
-        let (drivers, seconds) = (&drivers, arguments.seconds);
-        let spawn = |seat| scope.spawn(move || drive(drivers, keyspace, seat, seconds));
-        let threads: Vec<_> = mailboxes.iter().zip(1..).map(spawn).collect();
-        threads
-            .into_iter()
-            .map(|it| it.join().map_err(|_| "a thread panicked")?)
-            .sum::<Result<u64>>()
-    })?;
+    let run = |count: u64, first_seed: u64| {
+        let total = AtomicU64::new(0);
+        let seats = mailboxes.iter().zip(first_seed..);
+        in_parallel(seats, |seat| drive(&drivers, keyspace, seat, (&total, count)))
+    };
+    run(WARM_UP_COUNT, 1)?;
+    let started = Instant::now();
+    run(arguments.puts, 1 + threads as u64)?;
+    let seconds = started.elapsed().as_secs_f64();
     runtime.shutdown_background();
     drivers.iter().try_for_each(|driver| driver.store().db().clone().close())?;
-    Ok(count as f64 / arguments.seconds as f64)
+    Ok(arguments.puts as f64 / seconds)
 }
 
 /// Formats the median and the range.
@@ -212,17 +226,22 @@ fn main() -> Result<()> {
     if !(2..=core_count).contains(&threads) {
         return Err(format!("THREADS must be from 2 to the {core_count} available cores").into());
     }
-    let layouts = [(1, 1), (threads, 1), (threads, threads)];
+    let layouts = [(1, 1, 1), (1, threads, 1), (1, threads, threads), (threads, 1, 1)];
+    let measure_all = |(clusters, threads, shards): (usize, usize, usize)| {
+        use_cores(clusters * threads)?;
+        let rates = in_parallel(0..clusters, |_| measure(&arguments, threads, shards))?;
+        Ok(rates.into_iter().sum())
+    };
     let mut rounds = Vec::new();
     for _ in 0..arguments.rounds {
-        let rates = layouts.iter().map(|(threads, shards)| measure(&arguments, *threads, *shards));
-        rounds.push(rates.collect::<Result<Vec<f64>>>()?);
+        rounds.push(layouts.map(measure_all).into_iter().collect::<Result<Vec<f64>>>()?);
     }
-    println!("| Threads | Shards | Puts per second | To 1 thread |\n| --- | --- | --- | --- |");
-    for (index, (threads, shards)) in layouts.into_iter().enumerate() {
+    println!("| Clusters | Threads in each | Shards | Puts per second | Relative to 1 thread |");
+    println!("| --- | --- | --- | --- | --- |");
+    for (index, (clusters, threads, shards)) in layouts.into_iter().enumerate() {
         let rate = summarize(rounds.iter().map(|round| round[index]).collect(), 0);
         let ratio = summarize(rounds.iter().map(|round| round[index] / round[0]).collect(), 2);
-        println!("| {threads} | {shards} | {rate} | {ratio} |");
+        println!("| {clusters} | {threads} | {shards} | {rate} | {ratio} |");
     }
     Ok(())
 }

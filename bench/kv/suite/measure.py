@@ -12,6 +12,7 @@ from pathlib import Path
 
 import page_cache
 from plan import (
+    C_ALL,
     E_QUORUM,
     JOIN,
     LOAD,
@@ -76,6 +77,11 @@ class Session:
                 except FAILURES as error:
                     errors[name] = str(error)
             self.settle(list(systems.values()))
+            for name in systems.keys() - errors.keys() if self.setup is Setup.YCSB else ():
+                try:
+                    self.warm_up(systems[name])
+                except FAILURES as error:
+                    errors[name] = str(error)
             for round_index, round_steps in schedule.items():
                 for step in round_steps:
                     measurement, name = step
@@ -133,6 +139,11 @@ class Session:
         """Waits for the background work that follows a load."""
         wait_until_idle(systems, 20 * self.parameters.seconds)
         os.sync()
+
+    def warm_up(self, system: System) -> None:
+        """Fills the caches of all replicas. Each later client prefers a node of its own."""
+        seconds = 3 * self.parameters.seconds
+        self.time_workload(system, C_ALL, system.clients()[-1], seconds)
 
     def observe(self, system: System, work: Callable[[], Sample]) -> Sample:
         """Runs `work`, and adds the resources that the servers used to its sample."""

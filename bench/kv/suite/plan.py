@@ -76,6 +76,7 @@ class Measurement:
 
 C_QUORUM = Measurement("c", "YCSB C, `QUORUM`", ("--workload", "c"))
 C_ONE = Measurement("c-one", "YCSB C, `ONE`", ("--workload", "c", "--level", "one"))
+C_ALL = Measurement("c-all", "YCSB C, `ALL`", ("--workload", "c", "--level", "all"))
 C_UNARY = Measurement("c-unary", "YCSB C, unary calls", ("--workload", "c", "--target", "calls"))
 E_QUORUM = Measurement("e", "YCSB E", ("--workload", "e"))
 SHORT_SCANS = Measurement("short-scans", "Scans of 5", ("--workload", "short-scans"))
