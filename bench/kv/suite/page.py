@@ -48,7 +48,7 @@ measurement. At full size it needs about 40 GB of disk. `--help` lists all optio
 **Rounds.** All servers and the load generator share one machine. The order of the systems rotates
 from round to round. Each bulk round starts a new cluster. For the other rows each system is loaded
 once, and stays idle while another is measured. A measurement first waits a limited time for the
-compactions of all systems to end.
+compactions of all systems to end. Before the YCSB rounds, reads at `ALL` warm the caches.
 
 **Load generator.** `kv_bench` runs a closed loop with random values, and uses the current Rust
 client for both builds. Keys follow a Zipfian distribution. A short trial picks the fastest client

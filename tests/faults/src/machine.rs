@@ -36,6 +36,7 @@ pub(crate) struct Machine {
     directory: PathBuf,
     disk: Option<Ext4Image>,
     process: Option<Child>,
+    start_count: usize,
     /// Set until the node has served for the first time.
     admission: Option<Admission>,
     /// The ID of the node, once it has served.
@@ -61,6 +62,7 @@ impl Machine {
             directory,
             disk: None,
             process: None,
+            start_count: 0,
             admission: None,
             node: None,
             is_leaving: false,
@@ -94,7 +96,10 @@ impl Machine {
         command.arg(format!("FAKETIME_TIMESTAMP_FILE={}/clock", self.directory.display()));
         command.args(["FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"]);
         command.args(self.program.bug.iter().map(|bug| format!("TREERING_PLANTED={bug}")));
-        command.arg(&self.program.path).args(["serve", "--insecure", "--threads", "1"]);
+        // The number of shards differs between nodes, and changes with every restart.
+        self.start_count += 1;
+        let threads = (1 + (self.index + self.start_count) % 3).to_string();
+        command.arg(&self.program.path).args(["serve", "--insecure", "--threads", &threads]);
         command.args(["--memory", MEMORY, "--data"]).arg(self.directory.join("disk/data"));
         command.args(["--listen", &format!("{}:{CLIENT_PORT}", address(self.index))]);
         command.args(["--datacenter", &format!("dc{}", self.datacenter)]);

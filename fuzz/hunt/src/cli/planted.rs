@@ -63,7 +63,7 @@ mod instrumented {
     const NO_BUG: &str = "none";
 
     /// The bugs that `--quick` skips. They need a separate build, or take many cases to trigger.
-    const SLOW_BUGS: [&str; 9] = [
+    const SLOW_BUGS: [&str; 10] = [
         "batch-published-early",
         "drained-before-written",
         "incarnation-not-renewed",
@@ -73,6 +73,7 @@ mod instrumented {
         "duplicate-coordinated",
         "read-during-rebuild",
         "held-records-ignored",
+        "request-on-wrong-shard",
     ];
 
     pub(crate) fn run(arguments: &PlantedArguments) -> Result<ExitCode, String> {
