@@ -59,7 +59,8 @@ struct Arguments {
     #[arg(default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Number of puts in each run
-    #[arg(default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(WARM_UP_COUNT + 1..))]
+    #[arg(default_value_t = 200_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(WARM_UP_COUNT + 1..))]
     puts: u64,
 }
 

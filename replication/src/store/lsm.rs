@@ -453,7 +453,7 @@ impl LsmStore {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
             return Ok(Progress::Done(Ok(EMPTY_PAGE)));
         };
-        // The entries of such a page share buffers, so it suits only readers that keep none of them.
+        // The entries of such a page share buffers, so its reader must keep none of them.
         let is_digests = matches!(column_family, ColumnFamily::Sums(_));
         let is_records = matches!(column_family, ColumnFamily::Records(_));
         if is_records || is_digests || PageLimits::decode(bytes_max).is_some() {
