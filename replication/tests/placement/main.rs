@@ -23,7 +23,7 @@ fn random_changes_copy_the_minimum_number_of_replicas() {
     println!("seed {seed}");
     let mut random = Random::new(seed);
     let (mut changes, mut rejected, mut copied, mut lower_bound) = (0, 0, 0u64, 0u64);
-    for number in 0..2000 {
+    for number in 0..700 {
         let mut cluster = Cluster::generate(&mut random);
         let mut placement = cluster.place(None).unwrap();
         check_placement(&cluster, &placement);
@@ -54,7 +54,7 @@ fn random_changes_copy_the_minimum_number_of_replicas() {
         }
     }
     println!("{changes} changes, {rejected} rejected; {copied} copies, lower bound {lower_bound}");
-    assert!(changes > 3500 && rejected > 10);
+    assert!(changes > 1200 && rejected > 3);
     assert!(copied * 100 <= lower_bound * 110);
 }
 

@@ -63,7 +63,7 @@ mod instrumented {
     const NO_BUG: &str = "none";
 
     /// The bugs that `--quick` skips. They need a separate build, or take many cases to trigger.
-    const SLOW_BUGS: [&str; 10] = [
+    const SLOW_BUGS: [&str; 11] = [
         "batch-published-early",
         "drained-before-written",
         "incarnation-not-renewed",
@@ -73,6 +73,7 @@ mod instrumented {
         "duplicate-coordinated",
         "read-during-rebuild",
         "held-records-ignored",
+        "release-keeps-incarnation",
         "request-on-wrong-shard",
     ];
 

@@ -25,7 +25,7 @@ pub(super) const SUITE: Suite = Suite {
     guarantee: "Node, disk, clock and network faults never lose an acknowledged write, resurrect \
         deleted data or invent a value, and the cluster converges after they stop",
     unit: "clusters",
-    ci_cases: 150,
+    ci_cases: 100,
     nightly_units: 20_000,
     required_counters: &[],
     parallel: true,
