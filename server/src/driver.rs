@@ -50,6 +50,7 @@ use load::LoadMeter;
 use parking_lot::Mutex;
 use scan_pool::ScanJob;
 use shard::{Input, ShardRunner};
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -57,9 +58,7 @@ use std::time::Duration;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{
-    DirectReads, QuorumMode, Request, RequestError, Response, Ticket,
-};
+use treering_replication::engine::{DirectReads, QuorumMode, Request, RequestError, Response};
 use treering_replication::node::{Event, Gauges, Node, Routes, combine_gauges};
 use treering_replication::store::LsmStore;
 
@@ -77,8 +76,8 @@ const RECEIVED_BYTES_MAX: usize = 64 << 20;
 /// up to 5 ms.
 const THROTTLED_INBOX_COUNT_MAX: usize = 1 << 10;
 /// A thread that finds several shards with this many inputs runs one, and wakes the workers of the
-/// others. Fewer inputs take less time than the wake-up is worth.
-const PARALLEL_COUNT_MIN: usize = 32;
+/// others. Fewer inputs do not repay the wake-up, and the packets and syncs of a divided batch.
+const PARALLEL_COUNT_MIN: usize = 64;
 /// The retry delay sent with an overload rejection.
 const RETRY_AFTER_MS: u32 = 100;
 
@@ -119,8 +118,7 @@ pub struct Driver {
     transport: Arc<dyn Transport>,
     admission: Arc<Admission>,
     clock: Clock,
-    /// The writes that wait for a sync, with their shard.
-    sync_queue: mpsc::Sender<(usize, Vec<Ticket>)>,
+    sync_queue: mpsc::Sender<sync::Writes>,
     scan_queue: mpsc::Sender<ScanJob>,
     proposal_queue: tokio::sync::mpsc::Sender<Command>,
     /// Total size of the peer messages in the inboxes.
@@ -309,7 +307,7 @@ impl Driver {
             // completed or registered its callback.
             let is_done = (0..self.shards.len()).all(|index| {
                 self.shards[index].lock.inbox_len() == 0
-                    && self.with_shard(index, |state| state.callbacks.is_empty())
+                    && self.with_shard(index, |state| !state.has_requests())
             });
             if is_done || self.clock.elapsed() >= deadline {
                 return;
@@ -336,16 +334,21 @@ impl Driver {
     /// another thread holds a shard's lock, several shards have much to do, or the storage engine
     /// is throttling writes.
     pub fn process_inbox(&self) {
-        let mut own_shard = None;
+        let (mut own_shards, mut has_long_inbox) = (SmallVec::<[usize; 8]>::new(), false);
         for (index, shard) in self.shards.iter().enumerate() {
             match shard.lock.inbox_len() {
                 0 => {}
-                PARALLEL_COUNT_MIN.. if own_shard.is_none() => own_shard = Some(index),
-                PARALLEL_COUNT_MIN.. => shard.lock.hand_off(),
-                _ => self.process_shard(index),
+                PARALLEL_COUNT_MIN.. if has_long_inbox => shard.lock.hand_off(),
+                length => {
+                    has_long_inbox |= length >= PARALLEL_COUNT_MIN;
+                    own_shards.push(index);
+                }
             }
         }
-        own_shard.into_iter().for_each(|index| self.process_shard(index));
+        if own_shards.len() > 1 && !self.is_write_throttled() {
+            return self.process_together(&own_shards);
+        }
+        own_shards.into_iter().for_each(|index| self.process_shard(index));
     }
 
     fn process_shard(&self, index: usize) {

@@ -19,7 +19,7 @@
 //! or wakes the worker (case 3). A thread that takes the lock only to inspect the state is also in
 //! case 2, so it must process the inbox afterwards.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -101,6 +101,12 @@ impl<S, I> CombiningLock<S, I> {
     /// `try_process`, `hand_off` or `process_all`.
     pub(super) fn update<T>(&self, update: impl FnOnce(&mut S) -> T) -> T {
         update(&mut self.state.lock().0)
+    }
+
+    /// Returns the state, unless another thread holds the lock. After dropping it, the caller has
+    /// the same duty as after [`CombiningLock::update`].
+    pub(super) fn try_lock(&self) -> Option<MappedMutexGuard<'_, S>> {
+        Some(MutexGuard::map(self.state.try_lock()?, |(state, _)| state))
     }
 
     fn process_up_to(&self, mut quota: usize, mut process: impl FnMut(&mut S, &mut VecDeque<I>)) {

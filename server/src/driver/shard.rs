@@ -5,7 +5,9 @@ use super::combining_lock::CombiningLock;
 use super::results::ResultSink;
 use super::{Completion, CompletionCallback, Driver};
 use crate::base::semaphore::Permit;
+use smallvec::SmallVec;
 use std::collections::VecDeque;
+use std::ops::DerefMut;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
@@ -30,6 +32,8 @@ pub(super) enum Input {
     Corruption(ColumnFamily, Box<CorruptRange>),
     /// The memory permit of the preceding event. It is released once that event has been processed.
     Release(Permit),
+    /// Causes a batch, which sends the outputs that earlier ones have held.
+    SendOutputs,
 }
 
 /// A shard behind its lock, and the resources that serve it.
@@ -48,7 +52,7 @@ pub(super) struct ShardState {
     index: usize,
     pub(super) shard: Shard,
     last_request_id: u64,
-    pub(super) callbacks: IdMap<CompletionCallback>,
+    callbacks: IdMap<CompletionCallback>,
     /// The mode applies to requests only.
     events: VecDeque<(Event, QuorumMode)>,
     /// Reusable buffer for the state machine's actions. Empty between steps.
@@ -58,7 +62,7 @@ pub(super) struct ShardState {
     store_tickets: Vec<Ticket>,
     /// Writes that have been applied but not yet passed to the sync thread.
     unsynced_tickets: Vec<Ticket>,
-    /// Buffered outputs for peers, clients and the metadata log. Empty between batches.
+    /// Buffered outputs for peers, clients and the metadata log.
     messages: Vec<(NodeId, bytes::Bytes)>,
     responses: Vec<(CompletionCallback, Completion)>,
     commands: Vec<Command>,
@@ -68,6 +72,8 @@ pub(super) struct ShardState {
     message_bytes: usize,
     /// Released at the end of the batch.
     permits: Vec<Permit>,
+    /// Batches leave their outputs in the buffers. See [`Driver::process_together`].
+    holds_outputs: bool,
 }
 
 impl ShardState {
@@ -88,7 +94,13 @@ impl ShardState {
             transfers: Vec::new(),
             message_bytes: 0,
             permits: Vec::new(),
+            holds_outputs: false,
         }
+    }
+
+    /// Returns true if a client has yet to get its response.
+    pub(super) fn has_requests(&self) -> bool {
+        !self.callbacks.is_empty() || !self.responses.is_empty()
     }
 
     /// Adds an action of the state machine to the matching output buffer.
@@ -136,6 +148,31 @@ impl Drop for AbortOnPanic {
 }
 
 impl Driver {
+    /// Runs several shards in turn, and then sends all their outputs at once. Otherwise a burst of
+    /// requests would take a packet and a sync for each shard, and would stay divided.
+    pub(super) fn process_together(&self, shards: &[usize]) {
+        for index in shards {
+            self.shards[*index].lock.try_process(|state, inputs| {
+                state.holds_outputs = true;
+                self.process_inputs(state, inputs);
+                state.holds_outputs = false;
+            });
+        }
+        // Outputs leave under their shard's lock, which keeps them in order.
+        let mut states = SmallVec::<[_; 8]>::new();
+        for lock in shards.iter().map(|index| &self.shards[*index].lock) {
+            match lock.try_lock() {
+                Some(state) => states.push(state),
+                None => lock.enqueue([Input::SendOutputs]),
+            }
+        }
+        let guard = AbortOnPanic;
+        self.send_outputs(&mut states);
+        std::mem::forget(guard);
+        drop(states);
+        shards.iter().for_each(|index| self.process_shard(*index));
+    }
+
     /// Feeds `inputs` to the state machine in batches, and executes the resulting actions.
     pub(super) fn process_inputs(&self, state: &mut ShardState, inputs: &mut VecDeque<Input>) {
         let (guard, mut received_bytes) = (AbortOnPanic, 0);
@@ -163,6 +200,7 @@ impl Driver {
                     state.permits.push(permit);
                     continue;
                 }
+                Input::SendOutputs => continue,
                 Input::Request(keyspace, request, mode, callback) => {
                     state.last_request_id += 1;
                     let id = RequestId(state.last_request_id);
@@ -204,19 +242,36 @@ impl Driver {
             self.start_store_requests(state);
         }
         state.actions = actions;
-        self.send_outputs(state);
+        if !state.holds_outputs {
+            self.send_outputs(&mut [state]);
+        }
     }
 
     /// Sends the buffered outputs. All store requests that preceded them must have been started.
     ///
     /// The first message wakes the link's sender. Messages that follow immediately share its
     /// packet, whereas later ones would need a packet of their own.
-    fn send_outputs(&self, state: &mut ShardState) {
-        state.message_bytes = 0;
-        state.permits.clear();
-        if !state.messages.is_empty() {
+    fn send_outputs(&self, states: &mut [impl DerefMut<Target = ShardState>]) {
+        for state in states.iter_mut().filter(|state| !state.messages.is_empty()) {
             self.transport.send_all(state.index, &mut state.messages);
         }
+        let mut unsynced = Vec::new();
+        for state in states {
+            self.send_local_outputs(state);
+            if !state.unsynced_tickets.is_empty() {
+                unsynced.push((state.index, std::mem::take(&mut state.unsynced_tickets)));
+            }
+        }
+        if !unsynced.is_empty() {
+            // Sending cannot fail: the sync thread runs until the driver is dropped.
+            let _ = self.sync_queue.send(unsynced);
+        }
+    }
+
+    /// Delivers the outputs for other shards, for clients and for the metadata log.
+    fn send_local_outputs(&self, state: &mut ShardState) {
+        state.message_bytes = 0;
+        state.permits.clear();
         state.shard.take_transfers(&mut state.transfers);
         for (to, event) in state.transfers.drain(..) {
             if self.admit_event(to, &event) {
@@ -235,11 +290,6 @@ impl Driver {
             // If the queue is full, the proposal is dropped. The state machine repeats it for as
             // long as it is needed.
             let _ = self.proposal_queue.try_send(command);
-        }
-        if !state.unsynced_tickets.is_empty() {
-            // Sending cannot fail: the sync thread runs until the driver is dropped.
-            let tickets = std::mem::take(&mut state.unsynced_tickets);
-            let _ = self.sync_queue.send((state.index, tickets));
         }
     }
 

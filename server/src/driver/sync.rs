@@ -19,23 +19,30 @@ use treering_replication::store::{Store, StoreRequest};
 /// The longest time that a sync waits for more writes to join its group.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(1);
 
+/// Writes that wait for a sync, by shard.
+pub(super) type Writes = Vec<(usize, Vec<Ticket>)>;
+
+fn count(writes: &Writes) -> usize {
+    writes.iter().map(|(_, tickets)| tickets.len()).sum()
+}
+
 /// Syncs the writes received from `unsynced` and reports their completion, until the driver is
 /// dropped.
-pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<(usize, Vec<Ticket>)>) {
+pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Writes>) {
     let mut last_group_sizes = [0; 2];
     while let Ok(first) = unsynced.recv() {
         let Some(driver) = driver.upgrade() else { return };
         let deadline = driver.clock.elapsed() + GROUP_WAIT_MAX;
         let target_size = last_group_sizes[0].max(last_group_sizes[1]) / 2;
-        let (mut size, mut batches) = (first.1.len(), vec![first]);
+        let (mut size, mut batches) = (count(&first), first);
         while size < target_size
             && let Ok(batch) =
                 unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
         {
-            size += batch.1.len();
-            batches.push(batch);
+            size += count(&batch);
+            batches.extend(batch);
         }
-        batches.extend(unsynced.try_iter().inspect(|batch| size += batch.1.len()));
+        batches.extend(unsynced.try_iter().inspect(|batch| size += count(batch)).flatten());
         last_group_sizes = [size, last_group_sizes[0]];
         // An empty synced write makes all earlier writes in the WAL durable.
         let is_synced = !planted(Bug::SyncSkipped);
