@@ -95,6 +95,7 @@
 //! | [`engine`] | the replication engine interface, requests and responses |
 //! | [`bulk`] | operations that take many requests: scans, range deletes and batches |
 //! | [`quorum`] | the Dynamo-style engine: quorums, hints, anti-entropy and data transfer |
+//! | [`raft`] | the strongly consistent engine: one Raft group per tablet |
 //! | [`local`] | an engine without replication |
 //! | [`node`] | the state machine of one node, which hosts the engines |
 //! | [`sim`] | deterministic simulation of a cluster, with fault injection |
@@ -111,6 +112,7 @@ pub mod membership;
 pub mod node;
 pub mod placement;
 pub mod quorum;
+pub mod raft;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod store;

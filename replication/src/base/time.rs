@@ -46,6 +46,13 @@ impl Timestamp {
         Timestamp(self.0.saturating_add(1))
     }
 
+    /// Returns the microseconds since the Unix epoch.
+    #[inline]
+    pub fn micros(self) -> u64 {
+        let counter = self.0 & ((1 << COUNTER_BITS) - 1);
+        self.millis() * 1000 + (counter / COUNTS_PER_MICRO).min(999)
+    }
+
     /// Returns the milliseconds since the Unix epoch.
     #[inline]
     pub fn millis(self) -> u64 {

@@ -54,7 +54,8 @@ pub enum Command {
     /// removed nodes are still replaced. A change of the replication factor that has not taken
     /// effect is reverted.
     StopMoves,
-    /// Reports that a new replica has finished copying a tablet.
+    /// Reports that a new replica has finished copying a tablet. The groups of a
+    /// [`RAFT`](super::RAFT) keyspace also report their membership changes with it.
     Copied {
         /// The tablet's keyspace.
         keyspace: KeyspaceId,
@@ -125,7 +126,9 @@ impl Cluster {
     pub fn is_redundant(&self, command: &Command) -> bool {
         match *command {
             Command::Copied { keyspace, tablet, node, since } => {
-                since <= self.epoch && !self.awaits_copy(keyspace, tablet, node, since)
+                since <= self.epoch
+                    && !self.awaits_copy(keyspace, tablet, node, since)
+                    && self.reported_replicas(keyspace, tablet, node, since).is_none()
             }
             Command::Adopted { node, epoch } => {
                 self.adopted.get(&node).is_some_and(|adopted| *adopted >= epoch)
@@ -239,7 +242,7 @@ impl Cluster {
             }
             Command::Copied { keyspace, tablet, node, since } => {
                 self.record_copied(*keyspace, *tablet, *node, *since);
-                Ok((Outcome::Done, false))
+                Ok((Outcome::Done, self.record_group_report(*keyspace, *tablet, *node, *since)))
             }
             Command::Adopted { node, epoch } => {
                 if self.nodes.contains_key(node) {

@@ -4,6 +4,7 @@
 //! [`Keyspace::advance`] migrates the tablets towards the goal. The parent module describes the
 //! phases of a migration.
 
+use super::consensus::FOUNDING_EPOCH;
 use super::tablet::{Phase, Tablet};
 use crate::base::error::{Error, Result};
 use crate::base::ids::{Epoch, NodeId, TabletId};
@@ -30,7 +31,7 @@ const CONCURRENT_COPIES_MAX: usize = 4;
 pub struct Settings {
     /// The keyspace name, 1 to [`NAME_BYTES_MAX`] bytes.
     pub name: String,
-    /// The name of the replication engine: `quorum`, `local` or a custom engine.
+    /// The name of the replication engine: `quorum`, `raft`, `local` or a custom engine.
     pub engine: String,
     /// The number of replicas of each tablet (N).
     pub factor: ReplicationFactor,
@@ -113,6 +114,7 @@ impl Keyspace {
         }
         let (factor, tablets) = (&settings.factor, settings.tablets);
         let goal = place(&Request { nodes, factor, tablets, holders: &[] })?;
+        let epoch = if settings.uses_consensus() { FOUNDING_EPOCH } else { epoch };
         let tablets =
             goal.lists().map(|(_, replicas)| Tablet::settled(replicas.to_vec(), epoch)).collect();
         let (goal, progress) = (Arc::new(goal), ProgressCache::default());
@@ -282,7 +284,8 @@ impl Keyspace {
         datacenter: impl Fn(NodeId) -> Option<&'a str>,
     ) -> bool {
         self.moving().any(|tablet| {
-            tablet.phase == Phase::Switched
+            !self.settings.uses_consensus()
+                && tablet.phase == Phase::Switched
                 && !has_stale_read_quorum(
                     &tablet.old,
                     |node| adopted(node) < tablet.since,
@@ -305,9 +308,12 @@ impl Keyspace {
         for node in self.tablets.iter().flat_map(Tablet::copying) {
             *copying.entry(node).or_default() += 1;
         }
-        let mut is_changed = false;
+        let (mut is_changed, uses_consensus) = (false, self.settings.uses_consensus());
         for (tablet, goal) in self.tablets.iter_mut().zip(self.goal.lists().map(|list| list.1)) {
+            let is_lost =
+                uses_consensus && tablet.has_lost_majority(|node| datacenter(node).is_some());
             match tablet.phase {
+                Phase::Switched if uses_consensus => {}
                 Phase::Switched => {
                     let since = tablet.since;
                     let is_readable = has_stale_read_quorum(
@@ -320,9 +326,8 @@ impl Keyspace {
                         is_changed = true;
                     }
                 }
-                Phase::Copying if !same_nodes(&tablet.new, goal) => {
-                    // The goal changed during the copy, so abort. The copied data is dropped, or
-                    // reused by the next migration.
+                Phase::Copying if is_lost || !same_nodes(&tablet.new, goal) => {
+                    // Abort. The copied data is dropped, or reused by the next migration.
                     *tablet = Tablet::settled(std::mem::take(&mut tablet.old), next_epoch);
                     is_changed = true;
                 }
@@ -338,6 +343,7 @@ impl Keyspace {
                     tablet.old = goal.to_vec();
                     is_changed = true;
                 }
+                Phase::Settled if is_lost || tablet.since == FOUNDING_EPOCH => {}
                 Phase::Settled => {
                     let (old, new, copied) = (tablet.old.clone(), goal.to_vec(), Vec::new());
                     let moving =
@@ -380,6 +386,6 @@ fn has_stale_read_quorum<'a>(
         })
 }
 
-fn same_nodes(a: &[NodeId], b: &[NodeId]) -> bool {
+pub(super) fn same_nodes(a: &[NodeId], b: &[NodeId]) -> bool {
     a.len() == b.len() && a.iter().all(|node| b.contains(node))
 }

@@ -33,8 +33,12 @@
 //! A migration does not wait for old replicas that were removed as dead. They count as rejecting
 //! all reads, and data that only they held is lost. `docs/internals/replication.md` explains the
 //! condition of each phase.
+//!
+//! The tablets of a [`RAFT`] keyspace pass through the same phases, but their Raft groups decide
+//! when each ends; see the `consensus` module.
 
 mod command;
+mod consensus;
 mod delta;
 mod keyspace;
 mod swap;
@@ -43,6 +47,8 @@ mod tablet;
 mod tests;
 
 pub use command::{Command, Outcome};
+pub use consensus::RAFT;
+pub(crate) use consensus::{FOUNDING_EPOCH, GROUP};
 pub use keyspace::{Keyspace, NAME_BYTES_MAX, RETRY_MS, Settings};
 pub use swap::ReplicaSwap;
 pub use tablet::{Phase, ReplicaSet, Tablet};

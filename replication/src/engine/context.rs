@@ -3,7 +3,7 @@
 //! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
 //! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
 
-use super::{RequestError, Response, ShardPosition, SharedState, Write, shard_of_tablet};
+use super::{OrderedResponse, RequestError, Response, ShardPosition, SharedState, Write, shard_of_tablet};
 use crate::balance::{KeyspaceTraffic, Traffic};
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;
@@ -204,6 +204,7 @@ pub struct EngineContext<'a> {
     pub(crate) timers: &'a mut Timers,
     pub(crate) budgets: &'a Budgets,
     pub(crate) substitute_counts: &'a mut Vec<(RequestId, u8)>,
+    pub(crate) ordered_responses: &'a mut Vec<(RequestId, OrderedResponse)>,
     pub(crate) traffic: &'a mut Traffic,
     pub(crate) passed_on: &'a mut Vec<(usize, NodeId, Bytes)>,
     pub(crate) arena: &'a mut BytesArena,
@@ -393,6 +394,11 @@ impl<'a> EngineContext<'a> {
     /// Sends the response to a client request.
     pub fn respond(&mut self, request: RequestId, response: Response) {
         self.actions.push(Action::Answer { request, answer: response });
+    }
+
+    /// Sends the response to an [`OrderedRequest`](super::OrderedRequest).
+    pub fn respond_ordered(&mut self, request: RequestId, response: OrderedResponse) {
+        self.ordered_responses.push((request, response));
     }
 
     /// Sends a response for which `substitute_count` substitutes were counted.

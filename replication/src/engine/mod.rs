@@ -24,16 +24,25 @@
 //!    ([`EngineContext::is_current`]), no read or write for it may count towards a consistency
 //!    level.
 //!
+//! An engine stores its data in [`ColumnFamily::Records`], and anything else, such as a log, in
+//! [`ColumnFamily::engine_state`]. Both are deleted with the keyspace.
+//!
 //! The process can crash at any time. All state outside the store is then lost, and `start` is
 //! called on a new engine.
 
 mod context;
+mod ordered;
 mod request;
 mod response;
 mod sharding;
 mod shared;
 
 pub use context::{Action, EngineContext, Identity, Now, RequestId, Ticket, Timers};
+pub use ordered::{
+    CHANGES_WAIT_MS_MAX, ChangePage, ChangesRequest, Condition, Expectation, KeyChange, LogHint,
+    OrderedRequest, OrderedResponse, RESULT_BYTES_MAX, Step, Transaction, TransactionResult,
+    Verdict, Version, VersionedValue,
+};
 pub use request::{
     ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, QuorumMode, Read, ReadTarget, Request,
     VALUE_BYTES_MAX, WRITE_BYTES_MAX, Write,
@@ -137,6 +146,23 @@ pub trait Engine: std::fmt::Debug {
             return cx.respond_error(id, RequestError::invalid(detail));
         }
         self.request(cx, id, request);
+    }
+
+    /// Handles a request that has passed [`OrderedRequest::check`]. The engine must call
+    /// [`EngineContext::respond_ordered`] for it exactly once. The default rejects it.
+    fn ordered_request(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        id: RequestId,
+        _request: OrderedRequest,
+    ) {
+        let settings = cx.keyspace().settings();
+        let detail = format!(
+            "keyspace {:?} uses the replication engine {:?}, which has no versions, conditions, \
+             counters, transactions or watches; create a keyspace with `--engine raft` for these",
+            settings.name, settings.engine
+        );
+        cx.respond_ordered(id, OrderedResponse::Refused(RequestError::invalid(detail)));
     }
 
     /// Handles a message from this keyspace's engine on another node. `epoch` is the sender's epoch

@@ -244,6 +244,17 @@ impl Read {
         Read { what: ReadTarget::Keys(keys), level, timeout_ms: DEFAULT_TIMEOUT_MS }
     }
 
+    pub(super) fn check(&self) -> Result<(), RequestError> {
+        match &self.what {
+            ReadTarget::Keys(keys) if keys.len() > ENTRY_COUNT_MAX => {
+                let detail =
+                    format!("the read has {} keys; the limit is {ENTRY_COUNT_MAX}", keys.len());
+                Err(RequestError::invalid(detail))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the key if this is a point read of exactly one key.
     pub fn only_key(&self) -> Option<&Key> {
         match &self.what {
@@ -261,14 +272,7 @@ impl Request {
     pub fn check(&self) -> Result<(), RequestError> {
         match self {
             Request::Write(write) => write.check(),
-            Request::Read(Read { what: ReadTarget::Keys(keys), .. })
-                if keys.len() > ENTRY_COUNT_MAX =>
-            {
-                let detail =
-                    format!("the read has {} keys; the limit is {ENTRY_COUNT_MAX}", keys.len());
-                Err(RequestError::invalid(detail))
-            }
-            Request::Read(_) => Ok(()),
+            Request::Read(read) => read.check(),
         }
     }
 }

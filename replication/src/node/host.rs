@@ -6,7 +6,7 @@ use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{
-    Action, DirectReads, Engine, EngineContext, Identity, Now, RequestId, ShardPosition,
+    Action, DirectReads, Engine, EngineContext, Identity, Now, OrderedResponse, RequestId, ShardPosition,
     SharedState, Timers,
 };
 use crate::membership::{CounterHistory, Peers};
@@ -42,6 +42,8 @@ pub(super) struct EngineHost {
     pub(super) traffic: Traffic,
     /// The responses of the current step that counted substitutes, and how many.
     pub(super) substitute_counts: Vec<(RequestId, u8)>,
+    /// The responses to ordered requests that the driver has yet to take.
+    pub(super) ordered_responses: Vec<(RequestId, OrderedResponse)>,
     /// The peers that engines have sent messages to. They are due for a probe.
     pub(super) contacted: BTreeSet<NodeId>,
     /// Messages for other shards, as (shard, sender, message with its envelope).
@@ -78,6 +80,7 @@ impl EngineHost {
             timers: &mut self.timers,
             budgets: &self.budgets,
             substitute_counts: &mut self.substitute_counts,
+            ordered_responses: &mut self.ordered_responses,
             traffic: &mut self.traffic,
             passed_on: &mut self.passed_on,
             arena: &mut self.arena,

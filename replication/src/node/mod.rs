@@ -47,7 +47,7 @@ use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{
-    Action, DirectReads, Engine, Now, QuorumMode, Request, RequestError, RequestId, Response,
+    Action, DirectReads, Engine, Now, OrderedRequest, OrderedResponse, QuorumMode, Request, RequestError, RequestId, Response,
     Ticket,
 };
 use crate::membership::{Gossip, GossipTimer, Loads, NodeLoad, Peers};
@@ -118,11 +118,12 @@ pub enum Event {
 /// A function that creates a replication engine by name. It returns `None` for an unknown name.
 pub type EngineFactory = fn(&str) -> Option<Box<dyn Engine + Send>>;
 
-/// Creates one of the built-in engines: `quorum`, `sloppy-quorum` or `local`. Returns `None` for
-/// any other name.
+/// Creates one of the built-in engines: `quorum`, `sloppy-quorum`, `raft` or `local`. Returns
+/// `None` for any other name.
 pub fn create_engine(name: &str) -> Option<Box<dyn Engine + Send>> {
     match name {
         "quorum" | crate::quorum::SLOPPY_QUORUM => Some(Box::new(crate::quorum::Quorum::new())),
+        crate::cluster::RAFT => Some(Box::new(crate::raft::Raft::new())),
         "local" => Some(Box::new(crate::local::Local::new())),
         _ => None,
     }
@@ -389,6 +390,32 @@ impl Node {
             shards.board.store_counter(&self.host.identity, counter);
         }
         self.publish_view();
+    }
+
+    /// Like [`Node::step_into`], for an [`OrderedRequest`]. Its one response appears in
+    /// [`Node::take_ordered_responses`] after this step or a later one.
+    pub fn step_ordered(
+        &mut self,
+        now: Now,
+        (id, keyspace): (RequestId, KeyspaceId),
+        request: OrderedRequest,
+        actions: &mut Vec<Action>,
+    ) {
+        if self.routes.keyspaces.contains_key(&keyspace) {
+            // The driver's routes were older than the keyspace.
+            let error = RequestError::Overloaded { retry_after_ms: 1 };
+            return self.host.ordered_responses.push((id, OrderedResponse::Refused(error)));
+        }
+        let (host, node) = self.engines(now);
+        host.ordered_request(node, (id, keyspace), request, actions);
+    }
+
+    /// Removes and returns the responses to ordered requests. A driver that submits such requests
+    /// must call this after every step.
+    pub fn take_ordered_responses(
+        &mut self,
+    ) -> impl Iterator<Item = (RequestId, OrderedResponse)> + '_ {
+        self.host.ordered_responses.drain(..)
     }
 
     /// Reports that the store cannot read the keys in `span`. The node deletes them if it can copy

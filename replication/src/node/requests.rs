@@ -2,9 +2,42 @@
 
 use super::host::{EngineHost, NodeState};
 use crate::base::ids::KeyspaceId;
-use crate::engine::{Action, Level, QuorumMode, Read, Request, RequestError, RequestId, Write};
+use crate::engine::{
+    Action, Level, OrderedRequest, OrderedResponse, QuorumMode, Read, Request, RequestError,
+    RequestId, Write,
+};
+
+fn missing_engine(node: NodeState<'_>, keyspace: KeyspaceId) -> RequestError {
+    RequestError::invalid(match node.cluster.keyspace(keyspace) {
+        Ok(state) => format!(
+            "the keyspace uses the replication engine {:?}, which this node does not have",
+            state.settings().engine
+        ),
+        Err(_) => format!("keyspace {keyspace} is not known on this node"),
+    })
+}
 
 impl EngineHost {
+    pub(super) fn ordered_request(
+        &mut self,
+        node: NodeState<'_>,
+        (id, keyspace): (RequestId, KeyspaceId),
+        request: OrderedRequest,
+        actions: &mut Vec<Action>,
+    ) {
+        let error = match request.check() {
+            Err(error) => error,
+            _ if self.identity.process() == 0 => RequestError::Overloaded { retry_after_ms: 50 },
+            _ if !self.engines.contains_key(&keyspace) => missing_engine(node, keyspace),
+            _ => {
+                return self.with_engine(node, keyspace, actions, |engine, cx| {
+                    engine.ordered_request(cx, id, request)
+                });
+            }
+        };
+        self.ordered_responses.push((id, OrderedResponse::Refused(error)));
+    }
+
     pub(super) fn request(
         &mut self,
         node: NodeState<'_>,
@@ -31,14 +64,7 @@ impl EngineHost {
             ));
         }
         let Some(engine) = self.engines.get(&keyspace) else {
-            let detail = match node.cluster.keyspace(keyspace) {
-                Ok(state) => format!(
-                    "the keyspace uses the replication engine {:?}, which this node does not have",
-                    state.settings().engine
-                ),
-                Err(_) => format!("keyspace {keyspace} is not known on this node"),
-            };
-            return reject(RequestError::invalid(detail));
+            return reject(missing_engine(node, keyspace));
         };
         let capabilities = engine.capabilities();
         let mut lacks_reverse = false;

@@ -5,7 +5,7 @@ use crate::base::ids::{Epoch, KeyspaceId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::Tablets;
 use crate::engine::{
-    MessageClassifier, MessageSubject, ReadTarget, Request, SharedState, shard_of_id,
+    MessageClassifier, MessageSubject, OrderedRequest, ReadTarget, Request, SharedState, shard_of_id,
     shard_of_tablet,
 };
 use bytes::Bytes;
@@ -39,6 +39,13 @@ impl Routes {
         };
         let token = token.filter(|_| !planted(Bug::RequestOnWrongShard));
         let tablet = token.map_or(TabletId(0), |token| tablets.of(token));
+        shard_of_tablet(keyspace, tablet, self.shard_count)
+    }
+
+    /// Like [`Routes::shard_of_request`], for an ordered request.
+    pub fn shard_of_ordered(&self, keyspace: KeyspaceId, request: &OrderedRequest) -> usize {
+        let Some((tablets, _)) = self.keyspaces.get(&keyspace) else { return 0 };
+        let tablet = request.token().map_or(TabletId(0), |token| tablets.of(token));
         shard_of_tablet(keyspace, tablet, self.shard_count)
     }
 

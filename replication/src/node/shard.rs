@@ -8,7 +8,7 @@ use super::tablet_shard::TabletShard;
 use super::{Event, Node};
 use crate::balance::Traffic;
 use crate::base::ids::KeyspaceId;
-use crate::engine::{Action, Now, QuorumMode, RequestId, SHARD_COUNT_MAX, ShardPosition};
+use crate::engine::{Action, Now, OrderedRequest, OrderedResponse, QuorumMode, RequestId, SHARD_COUNT_MAX, ShardPosition};
 use crate::quorum::metrics::OLDEST_UNVERIFIED_MS;
 use crate::store::{ColumnFamily, Span};
 use std::collections::BTreeMap;
@@ -93,6 +93,27 @@ impl Shard {
             Role::Control(node) => node.step_in_mode(now, event, mode, actions),
             Role::Tablets(shard) => shard.step(now, event, mode, actions),
         }
+    }
+
+    /// Like [`Node::step_ordered`]. [`Routes::shard_of_ordered`] selects the shard.
+    pub fn step_ordered(
+        &mut self,
+        now: Now,
+        ids: (RequestId, KeyspaceId),
+        request: OrderedRequest,
+        actions: &mut Vec<Action>,
+    ) {
+        match &mut self.0 {
+            Role::Control(node) => node.step_ordered(now, ids, request, actions),
+            Role::Tablets(shard) => shard.step_ordered(now, ids, request, actions),
+        }
+    }
+
+    /// Like [`Node::take_ordered_responses`].
+    pub fn take_ordered_responses(
+        &mut self,
+    ) -> impl Iterator<Item = (RequestId, OrderedResponse)> + '_ {
+        self.host_mut().ordered_responses.drain(..)
     }
 
     /// Appends the events that this shard has for others, each with the index of its recipient.

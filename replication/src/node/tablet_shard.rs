@@ -6,7 +6,7 @@ use super::routes::split_envelope;
 use super::{EngineFactory, Event};
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Keyspace;
-use crate::engine::{Action, Now, QuorumMode, Ticket};
+use crate::engine::{Action, Now, OrderedRequest, QuorumMode, RequestId, Ticket};
 use crate::store::{ColumnFamily, Keys, Span, StoreRequest};
 use std::sync::Arc;
 
@@ -104,6 +104,18 @@ impl TabletShard {
             host.with_engine(node, id, actions, |engine, cx| engine.wake(cx, token));
         }
         self.board.store_counter(&self.host.identity, counter);
+        self.report_status();
+    }
+
+    pub(super) fn step_ordered(
+        &mut self,
+        now: Now,
+        ids: (RequestId, KeyspaceId),
+        request: OrderedRequest,
+        actions: &mut Vec<Action>,
+    ) {
+        self.follow_view(now, actions);
+        self.host.ordered_request(state_of(now, self.node, &self.view), ids, request, actions);
         self.report_status();
     }
 

@@ -69,6 +69,14 @@ pub enum ColumnFamily {
     System,
 }
 
+impl ColumnFamily {
+    /// Returns the column family for an engine's own state in a keyspace, such as its log. The
+    /// engine chooses the keys. The `quorum` engine keeps its tombstone index there.
+    pub const fn engine_state(keyspace: KeyspaceId) -> ColumnFamily {
+        ColumnFamily::Graves(keyspace)
+    }
+}
+
 /// A list of stored keys. The common case of one key needs no allocation.
 pub type Keys = SmallVec<[Bytes; 1]>;
 

@@ -9,7 +9,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "replication",
         "base version placement cluster store membership balance autoscale engine bulk quorum \
-         local node sim compat",
+         raft local node sim compat",
     ),
     (
         "server",
@@ -50,8 +50,8 @@ fn no_module_uses_a_higher_layer() {
 }
 
 #[test]
-fn db_and_quorum_have_no_import_cycles() {
-    for (package, root) in [("lsm", "db"), ("replication", "quorum")] {
+fn db_and_the_engines_have_no_import_cycles() {
+    for (package, root) in [("lsm", "db"), ("replication", "quorum"), ("replication", "raft")] {
         let imports = imports_of(package);
         let parents = imports.modules.iter().filter(|module| module.starts_with(&path(root)));
         let cycles: Vec<String> = parents.flat_map(|parent| imports.cycles(parent)).collect();
