@@ -11,9 +11,9 @@ use treering_replication::engine::Level;
 use treering_replication::store::{ColumnFamily, Key};
 use treering_replication::version::RecordView;
 
-/// Maximum size of a record that is read directly. A direct read copies the record, so larger
-/// records go through the state machine, which passes them on without copying.
-pub const DIRECT_BYTES_MAX: usize = 8 << 10;
+/// Maximum size of a record that is read directly. A direct read copies the record before memory is
+/// reserved for its response. Larger records go through the state machine, which reserves first.
+pub const DIRECT_BYTES_MAX: usize = 15 << 10;
 /// Estimated size of an encoded key, for preallocation.
 const ESTIMATED_KEY_BYTES: usize = 48;
 

@@ -102,7 +102,10 @@ pub(super) struct GetEncoder {
     count_max: usize,
 }
 
-/// Estimated size of a response, for preallocation.
+/// An encoder is full at this size. A larger buffer would be copied as it grows, and would leave
+/// the CPU cache before it is sent.
+const FULL_BYTES: usize = 64 << 10;
+/// Lower bound on the estimated size of a response, for preallocation.
 const ESTIMATED_RESPONSE_BYTES: usize = 256;
 /// The buffer is zeroed in chunks of this size, which are still in the L1 cache when they are
 /// overwritten.
@@ -160,10 +163,18 @@ impl GetEncoder {
     #[cold]
     fn grow(&mut self, bytes: usize) {
         if self.end == 0 {
-            self.bytes.reserve_exact(bytes + self.count_max * ESTIMATED_RESPONSE_BYTES);
+            let later_bytes =
+                self.count_max.saturating_sub(1) * bytes.max(ESTIMATED_RESPONSE_BYTES);
+            self.bytes.reserve_exact(bytes + later_bytes.min(FULL_BYTES));
         }
         let length = (self.end + ZEROED_BYTES).min(self.bytes.capacity());
         self.bytes.resize(length.max(self.end + bytes), 0);
+    }
+
+    /// Returns true if further responses should go to a new encoder.
+    #[inline]
+    pub(super) fn is_full(&self) -> bool {
+        self.end >= FULL_BYTES
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {

@@ -379,25 +379,36 @@ impl Reader<'_> {
             let Some(keyspace) = name.and_then(|name| service.direct_read_keyspace(name)) else {
                 continue;
             };
-            let (mut bytes, mut count) = (GetEncoder::new(gets.len()), 0);
+            // Gets whose responses find no memory stay pending, and are executed individually.
+            let mut send = |encoder: GetEncoder, indexes: &[usize]| {
+                let bytes = encoder.finish();
+                if let Some(memory) =
+                    outbox.response_memory.try_reserve_for_stream(bytes.capacity())
+                {
+                    indexes.iter().for_each(|index| is_pending[*index] = false);
+                    service.metrics.count_direct_reads(indexes.len());
+                    outbox.send_encoded(bytes, memory);
+                }
+            };
+            let (mut encoder, mut encoded) =
+                (GetEncoder::new(gets.len()), Vec::with_capacity(gets.len()));
+            let mut remaining_count = gets.len();
             let reads = gets.iter().map(|(pipe_get, _)| pipe_get.get);
             service.driver.read_directly(keyspace, reads, |position, view| {
                 let (pipe_get, index) = &gets[position];
-                bytes.put(pipe_get.id, view);
-                is_pending[*index] = false;
-                count += 1;
-            });
-            if count == 0 {
-                continue;
-            }
-            let bytes = bytes.finish();
-            match outbox.response_memory.try_reserve_for_stream(bytes.capacity()) {
-                Some(reservation) => {
-                    service.metrics.count_direct_reads(count);
-                    outbox.send_encoded(bytes, reservation);
+                encoder.put(pipe_get.id, view);
+                encoded.push(*index);
+                if encoder.is_full() {
+                    remaining_count -= encoded.len();
+                    send(
+                        std::mem::replace(&mut encoder, GetEncoder::new(remaining_count)),
+                        &encoded,
+                    );
+                    encoded.clear();
                 }
-                // Fall back to executing them individually, as far as memory allows.
-                None => gets.iter().for_each(|(_, index)| is_pending[*index] = true),
+            });
+            if !encoded.is_empty() {
+                send(encoder, &encoded);
             }
         }
         is_pending

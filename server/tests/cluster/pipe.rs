@@ -198,10 +198,10 @@ fn batched_reads_each_get_their_own_response() {
         let client = Client::connect([node.client_address.clone()]).await.unwrap();
         let keyspaces = ["default", "forest"].map(|name| client.keyspace(name));
         // Alternate between two keyspaces. Some keys are missing, and some values are too large for
-        // the server's fast path for reads from memory.
+        // the server's fast path for reads from memory. The others fill several of its buffers.
         let locate = |number: usize| (&keyspaces[number / 3 % 2], format!("{number}"));
         let value = |number: usize| {
-            (!number.is_multiple_of(7)).then(|| vec![number as u8; number % 100 * 100])
+            (!number.is_multiple_of(7)).then(|| vec![number as u8; number % 100 * 200])
         };
         let puts = (0..600)
             .filter_map(|number| Some(locate(number).0.put(locate(number).1, value(number)?)));
