@@ -453,25 +453,13 @@ impl LsmStore {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else {
             return Ok(Progress::Done(Ok(EMPTY_PAGE)));
         };
-        // The entries of such a page share buffers, so its reader must keep none of them.
-        let is_digests = matches!(column_family, ColumnFamily::Sums(_));
-        let is_records = matches!(column_family, ColumnFamily::Records(_));
-        if is_records || is_digests || PageLimits::decode(bytes_max).is_some() {
-            let limits = PageLimits::of(bytes_max);
-            if let Some(page) = lsm_page::read_cached(&keyspace, span, limits) {
-                return Ok(Progress::Done(Ok(page)));
-            }
-            let (span, snapshot) = (span.clone(), Some(self.db.snapshot()));
-            // A scan of many partitions reads each block once, and would evict the working set.
-            let fill_cache = is_digests || span.first_token() == span.last_token();
-            let options = ReadOptions { snapshot, fill_cache, ..ReadOptions::default() };
-            let scan = move || lsm_page::read(&keyspace, &span, limits, options);
-            return Ok(Progress::Scanning(Box::new(|| scan().map_err(store_error))));
+        let limits = PageLimits::of(bytes_max);
+        if let Some(page) = lsm_page::read_cached(&keyspace, column_family, span, limits) {
+            return Ok(Progress::Done(Ok(page)));
         }
-        let options = ReadOptions { snapshot: Some(self.db.snapshot()), ..ReadOptions::default() };
-        let span = span.clone();
-        let scan = move || scan_page(&keyspace, &span, bytes_max, &options).map_err(store_error);
-        Ok(Progress::Scanning(Box::new(scan)))
+        let (span, snapshot) = (span.clone(), Some(self.db.snapshot()));
+        let scan = move || lsm_page::read(&keyspace, column_family, &span, limits, snapshot);
+        Ok(Progress::Scanning(Box::new(|| scan().map_err(store_error))))
     }
 
     fn read(
@@ -508,10 +496,7 @@ impl LsmStore {
         bytes_max: usize,
     ) -> Result<StoreResponse, Error> {
         let Some(keyspace) = self.keyspace_to_read(column_family)? else { return Ok(EMPTY_PAGE) };
-        match PageLimits::decode(bytes_max) {
-            Some(limits) => lsm_page::read(&keyspace, span, limits, ReadOptions::default()),
-            None => scan_page(&keyspace, span, bytes_max, &ReadOptions::default()),
-        }
+        lsm_page::read(&keyspace, column_family, span, PageLimits::of(bytes_max), None)
     }
 
     fn write<'a>(
@@ -568,25 +553,6 @@ fn reads_incarnation(column_family: ColumnFamily, keys: &[Bytes]) -> bool {
 
 fn decode_incarnation(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_le_bytes)
-}
-
-fn scan_page(
-    keyspace: &Keyspace,
-    span: &Span,
-    bytes_max: usize,
-    options: &ReadOptions,
-) -> Result<StoreResponse, Error> {
-    let (mut entries, mut bytes) = (Vec::new(), 0);
-    for entry in keyspace.range(span_bounds(span), options)? {
-        if !entries.is_empty() && bytes >= bytes_max {
-            return Ok(StoreResponse::Page { entries, is_last: false });
-        }
-        let (key, value) = entry?;
-        bytes += key.len() + value.len();
-        // Copy the value. Otherwise each small value could pin a whole block.
-        entries.push((Bytes::from(key), Bytes::copy_from_slice(&value)));
-    }
-    Ok(StoreResponse::Page { entries, is_last: true })
 }
 
 fn keys_of(request: &StoreRequest) -> &[Bytes] {

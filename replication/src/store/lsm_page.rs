@@ -1,8 +1,8 @@
 //! Reads a page with [`PageLimits`] from the storage engine.
 
-use super::{PageLimits, Span, StoreResponse};
+use super::{ColumnFamily, PageLimits, Span, StoreResponse};
 use bytes::{Bytes, BytesMut};
-use treering_lsm::{Error, Keyspace, ReadOptions, scan_cached};
+use treering_lsm::{Error, Keyspace, ReadOptions, Snapshot, scan_cached};
 
 /// The thread that requests a short page gives up after this many bytes, which take about 50 µs.
 const CACHED_BYTES_MAX: usize = 256 << 10;
@@ -12,6 +12,7 @@ const BUFFER_BYTES_MAX: usize = 256 << 10;
 /// Returns the page if it is small and in memory. Never waits for the disk.
 pub(super) fn read_cached(
     keyspace: &Keyspace,
+    family: ColumnFamily,
     span: &Span,
     limits: PageLimits,
 ) -> Option<StoreResponse> {
@@ -19,34 +20,41 @@ pub(super) fn read_cached(
         return None;
     }
     // The blocking read that follows reports any error.
-    scan_cached(|| read_within(keyspace, span, limits, ReadOptions::default(), CACHED_BYTES_MAX))
-        .ok()??
+    scan_cached(|| read_within(keyspace, family, span, limits, None, CACHED_BYTES_MAX)).ok()??
 }
 
-/// Returns the page. `span` replaces the bounds in `options`.
+/// Returns the page as of `snapshot`, or else as of now.
 pub(super) fn read(
     keyspace: &Keyspace,
+    family: ColumnFamily,
     span: &Span,
     limits: PageLimits,
-    options: ReadOptions,
+    snapshot: Option<Snapshot>,
 ) -> Result<StoreResponse, Error> {
-    let page = read_within(keyspace, span, limits, options, usize::MAX)?;
+    let page = read_within(keyspace, family, span, limits, snapshot, usize::MAX)?;
     Ok(page.expect("no page exceeds an unlimited budget"))
 }
 
 /// Returns the page, or `None` if it would exceed `budget_bytes`.
 fn read_within(
     keyspace: &Keyspace,
+    family: ColumnFamily,
     span: &Span,
     limits: PageLimits,
-    options: ReadOptions,
+    snapshot: Option<Snapshot>,
     budget_bytes: usize,
 ) -> Result<Option<StoreResponse>, Error> {
+    let is_records = matches!(family, ColumnFamily::Records(_));
+    // Readers keep single entries of the other column families, which would pin a shared buffer.
+    let shares_buffers = is_records || matches!(family, ColumnFamily::Sums(_));
     let options = ReadOptions {
+        snapshot,
+        // A scan of many partitions reads each block once, and would evict the working set.
+        fill_cache: !is_records || span.first_token() == span.last_token(),
         lower_bound: Some(span.start.to_vec()),
         upper_bound: span.end.as_deref().map(<[u8]>::to_vec),
         read_ahead: true,
-        ..options
+        ..ReadOptions::default()
     };
     let mut cursor = match limits.reads_heads {
         true => keyspace.inline_only().cursor(&options)?,
@@ -62,7 +70,12 @@ fn read_within(
         if bytes > budget_bytes {
             return Ok(None);
         }
-        page.push(key, value, limits.count_max - count);
+        match shares_buffers {
+            true => page.push(key, value, limits.count_max - count),
+            false => {
+                page.entries.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
+            }
+        }
         count += u32::from(limits.counts(value));
         // A look at the next entry could cost a disk read, so a full page is never the last.
         if count >= limits.count_max {

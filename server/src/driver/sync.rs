@@ -34,16 +34,15 @@ pub(super) fn run(driver: &Weak<Driver>, unsynced: &Receiver<Writes>) {
         let Some(driver) = driver.upgrade() else { return };
         let deadline = driver.clock.elapsed() + GROUP_WAIT_MAX;
         let target_size = last_group_sizes[0].max(last_group_sizes[1]) / 2;
-        let (mut size, mut batches) = (count(&first), first);
-        while size < target_size
+        let mut batches = first;
+        while count(&batches) < target_size
             && let Ok(batch) =
                 unsynced.recv_timeout(deadline.saturating_sub(driver.clock.elapsed()))
         {
-            size += count(&batch);
             batches.extend(batch);
         }
-        batches.extend(unsynced.try_iter().inspect(|batch| size += count(batch)).flatten());
-        last_group_sizes = [size, last_group_sizes[0]];
+        batches.extend(unsynced.try_iter().flatten());
+        last_group_sizes = [count(&batches), last_group_sizes[0]];
         // An empty synced write makes all earlier writes in the WAL durable.
         let is_synced = !planted(Bug::SyncSkipped);
         let response =
