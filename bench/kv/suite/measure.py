@@ -125,19 +125,19 @@ class Session:
         if LOAD in measurements:
             yield LOAD, loaded
         if READ_ALL in measurements:
-            self.settle([system])
+            self.settle([system], loaded.seconds)
             flags = ("--loaded", "--workload", "read-all")
             client = system.clients()[0]
             yield READ_ALL, self.observe(system, lambda: self.kv_bench(client, *flags))
         if JOIN in measurements:
-            self.settle([system])
+            self.settle([system], loaded.seconds)
             joined = self.observe(system, lambda: self.join(system))
             system.cli("compare", "--wait", timeout_s=60 + joined.seconds)
             yield JOIN, joined
 
-    def settle(self, systems: list[System]) -> None:
-        """Waits for the background work that follows a load."""
-        wait_until_idle(systems, 20 * self.parameters.seconds)
+    def settle(self, systems: list[System], load_s: float = 0) -> None:
+        """Waits for the background work that follows a load, which grows with its duration."""
+        wait_until_idle(systems, max(20 * self.parameters.seconds, load_s))
         os.sync()
 
     def warm_up(self, system: System) -> None:

@@ -87,20 +87,24 @@ def render(results: Results) -> str:
 
 
 def origins(results: Results) -> str:
-    versions: dict[str, dict[str, str]] = {}
+    by_machine: dict[str, list[Origin]] = {}
     for entry in results.entries.values():
-        versions.setdefault(place_of(entry.origin), {}).update(entry.origin.versions)
-    paragraphs = []
-    for place, programs in versions.items():
-        compared = [
-            f"{NAMES[it]} {programs[it]}" for it in NAMES if it in programs.keys() - {CURRENT}
-        ]
-        paragraphs.append(textwrap.fill(f"{place}. Compared: {', '.join(compared)}.", 100))
-    return "\n\n".join(paragraphs) or "No results have been recorded."
+        by_machine.setdefault(entry.origin.machine, []).append(entry.origin)
+    return "\n\n".join(map(describe, by_machine.values())) or "No results have been recorded."
 
 
-def place_of(origin: Origin) -> str:
-    return f"Measured on {origin.date} at commit {origin.commit}: {origin.machine}"
+def describe(origins: list[Origin]) -> str:
+    """Describes the measurements of one machine."""
+    dates = sorted({it.date for it in origins})
+    period = f"on {dates[0]}" if len(dates) == 1 else f"from {dates[0]} to {dates[-1]}"
+    compared = dict.fromkeys(
+        f"{NAMES[name]} {it.versions[name]}"
+        for name in NAMES
+        for it in origins
+        if name != CURRENT and name in it.versions
+    )
+    text = f"Measured {period}: {origins[0].machine}. Compared: {', '.join(compared)}."
+    return textwrap.fill(f"{text} The results file has the commit of each row.", 100)
 
 
 def summary(results: Results) -> str:

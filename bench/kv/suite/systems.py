@@ -281,10 +281,13 @@ def running(system: System, node_count: int) -> Iterator[None]:
 
 
 def wait_until_idle(systems: list[System], timeout_s: float) -> None:
-    """Waits until the servers together use under 25% of a core, so compactions have ended."""
+    """Waits until the servers together use under 50% of a core, so compactions have ended.
+
+    An idle cluster that holds gigabytes uses about 30% for anti-entropy.
+    """
     deadline, interval_s = time.monotonic() + timeout_s, 0.2
     while time.monotonic() < deadline:
         before_s = sum(it.cpu_s() for it in systems)
         time.sleep(interval_s)
-        if sum(it.cpu_s() for it in systems) - before_s < interval_s / 4:
+        if sum(it.cpu_s() for it in systems) - before_s < interval_s / 2:
             return
