@@ -84,6 +84,28 @@ bugs! {
         "a range delete omits the causal contexts, and so deletes concurrent writes";
     BatchRetryRenumbered = "batch-retry-renumbered":
         "the retry of a write in a batch gets a new operation id";
+    RaftStaleReadIndex = "raft-stale-read-index":
+        "a leader reuses the context of a ReadIndex, so a late response confirms a later read";
+    RaftRetryAppliedTwice = "raft-retry-applied-twice":
+        "a leader ignores the receipt of an earlier attempt, and applies the retry again";
+    RaftAckBeforeSync = "raft-ack-before-sync":
+        "a replica acknowledges entries and votes without syncing them";
+    RaftReadWithoutQuorum = "raft-read-without-quorum":
+        "a leader serves linearizable reads without confirming its leadership";
+    RaftLeaderServesEarly = "raft-leader-serves-early":
+        "a new leader evaluates writes before it has applied the entries of earlier leaders";
+    RaftOverlayIgnored = "raft-overlay-ignored":
+        "a leader evaluates conditions without the writes that it has proposed but not applied";
+    RaftSessionTokenIgnored = "raft-session-token-ignored":
+        "a replica serves a session read although it has not applied the session's version";
+    RaftSnapshotOmitsReceipts = "raft-snapshot-omits-receipts":
+        "a snapshot has the records, but not the receipts that deduplicate retries";
+    RaftReadDuringSnapshot = "raft-read-during-snapshot":
+        "a replica serves reads at level ONE while it installs a snapshot";
+    RaftWatchGapIgnored = "raft-watch-gap-ignored":
+        "a watch skips the changes that were truncated from the log, instead of reporting a gap";
+    RaftSettledEarly = "raft-settled-early":
+        "a tablet move finishes although the group's voters have not changed";
 }
 
 /// The enabled bug's index in `BUGS` plus 1, or 0 if no bug is enabled.

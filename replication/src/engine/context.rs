@@ -3,7 +3,9 @@
 //! An engine does no I/O. It reads the time and the cluster state from an [`EngineContext`], and
 //! queues [`Action`]s there. The *driver* (the server or the simulator) performs them.
 
-use super::{OrderedResponse, RequestError, Response, ShardPosition, SharedState, Write, shard_of_tablet};
+use super::{
+    OrderedResponse, RequestError, Response, ShardPosition, SharedState, Write, shard_of_tablet,
+};
 use crate::balance::{KeyspaceTraffic, Traffic};
 use crate::base::arena::BytesArena;
 use crate::base::budget::Budgets;

@@ -6,8 +6,8 @@ use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{
-    Action, DirectReads, Engine, EngineContext, Identity, Now, OrderedResponse, RequestId, ShardPosition,
-    SharedState, Timers,
+    Action, DirectReads, Engine, EngineContext, Identity, Now, OrderedResponse, RequestId,
+    ShardPosition, SharedState, Timers,
 };
 use crate::membership::{CounterHistory, Peers};
 use crate::store::{ColumnFamily, Span};

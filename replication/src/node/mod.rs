@@ -47,8 +47,8 @@ use crate::base::budget::Budgets;
 use crate::base::ids::{Epoch, KeyspaceId, NodeId};
 use crate::cluster::Cluster;
 use crate::engine::{
-    Action, DirectReads, Engine, Now, OrderedRequest, OrderedResponse, QuorumMode, Request, RequestError, RequestId, Response,
-    Ticket,
+    Action, DirectReads, Engine, Now, OrderedRequest, OrderedResponse, QuorumMode, Request,
+    RequestError, RequestId, Response, Ticket,
 };
 use crate::membership::{Gossip, GossipTimer, Loads, NodeLoad, Peers};
 use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};

@@ -5,8 +5,8 @@ use crate::base::ids::{Epoch, KeyspaceId, TabletId};
 use crate::base::planted::{Bug, planted};
 use crate::base::token::Tablets;
 use crate::engine::{
-    MessageClassifier, MessageSubject, OrderedRequest, ReadTarget, Request, SharedState, shard_of_id,
-    shard_of_tablet,
+    MessageClassifier, MessageSubject, OrderedRequest, ReadTarget, Request, SharedState,
+    shard_of_id, shard_of_tablet,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;

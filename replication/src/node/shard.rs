@@ -8,7 +8,10 @@ use super::tablet_shard::TabletShard;
 use super::{Event, Node};
 use crate::balance::Traffic;
 use crate::base::ids::KeyspaceId;
-use crate::engine::{Action, Now, OrderedRequest, OrderedResponse, QuorumMode, RequestId, SHARD_COUNT_MAX, ShardPosition};
+use crate::engine::{
+    Action, Now, OrderedRequest, OrderedResponse, QuorumMode, RequestId, SHARD_COUNT_MAX,
+    ShardPosition,
+};
 use crate::quorum::metrics::OLDEST_UNVERIFIED_MS;
 use crate::store::{ColumnFamily, Span};
 use std::collections::BTreeMap;

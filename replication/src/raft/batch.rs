@@ -1,0 +1,145 @@
+//! The payload of a log entry: the effects of the transactions that a leader has evaluated.
+//!
+//! Every effect is a blind write, so replaying a log over newer data yields the same final state.
+//! Snapshots rely on that. This is a stored format, in which byte strings have a varint length:
+//!
+//! ```text
+//! batch:   last version u64 | generation varint | effect...
+//! effect:  0 | key | record            a put
+//!          1 | key | version u64       a deletion
+//!          2 | operation u64 | result  a receipt
+//!          3 | key | expiry u64        a removal from the expiry index
+//! ```
+
+use super::layout::put_record_head;
+use crate::base::coding::{put_bytes, put_varint, take_bytes, take_u8, take_u64, take_varint};
+use crate::engine::{TransactionResult, Version, VersionedValue};
+use crate::version::OperationId;
+use bytes::Bytes;
+
+const PUT: u8 = 0;
+const DELETE: u8 = 1;
+const RECEIPT: u8 = 2;
+const UNINDEX: u8 = 3;
+
+#[derive(Debug, Eq, PartialEq)]
+pub(super) enum Effect {
+    Put { key: Bytes, record: Bytes },
+    Delete { key: Bytes, version: Version },
+    Receipt { operation: OperationId, result: Bytes },
+    Unindex { key: Bytes, expires_ms: u64 },
+}
+
+#[derive(Debug)]
+pub(super) struct Batch {
+    /// The tablet's version after this batch.
+    pub(super) version: Version,
+    /// The generation of its receipts.
+    pub(super) generation: u64,
+    pub(super) effects: Vec<Effect>,
+}
+
+impl Batch {
+    /// Decodes a batch without copying its keys and values. Returns `None` if it is malformed.
+    pub(super) fn decode(data: &Bytes) -> Option<Batch> {
+        let rest = &mut &data[..];
+        let take = |rest: &mut &[u8]| take_bytes(rest).map(|bytes| data.slice_ref(bytes));
+        let (version, generation) = (Version(take_u64(rest)?), take_varint(rest)?);
+        let mut effects = Vec::new();
+        while let Some(kind) = take_u8(rest) {
+            effects.push(match kind {
+                PUT => Effect::Put { key: take(rest)?, record: take(rest)? },
+                DELETE => Effect::Delete { key: take(rest)?, version: Version(take_u64(rest)?) },
+                RECEIPT => {
+                    Effect::Receipt { operation: OperationId(take_u64(rest)?), result: take(rest)? }
+                }
+                UNINDEX => Effect::Unindex { key: take(rest)?, expires_ms: take_u64(rest)? },
+                _ => return None,
+            });
+        }
+        Some(Batch { version, generation, effects })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct BatchBuilder {
+    bytes: Vec<u8>,
+    scratch: Vec<u8>,
+}
+
+impl BatchBuilder {
+    pub(super) fn new(generation: u64) -> BatchBuilder {
+        let mut bytes = Vec::with_capacity(256);
+        bytes.extend_from_slice(&[0; 8]);
+        put_varint(&mut bytes, generation);
+        BatchBuilder { bytes, scratch: Vec::with_capacity(32) }
+    }
+
+    pub(super) fn byte_count(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Adds a put of `value`, or for `None` a deletion at `version`.
+    pub(super) fn write(&mut self, key: &[u8], value: Option<&VersionedValue>, version: Version) {
+        self.bytes.push(if value.is_some() { PUT } else { DELETE });
+        put_bytes(&mut self.bytes, key);
+        let Some(value) = value else {
+            return self.bytes.extend_from_slice(&version.0.to_le_bytes());
+        };
+        self.scratch.clear();
+        put_record_head(&mut self.scratch, value);
+        // Leave room for a receipt, so that it does not double the buffer of a large value.
+        self.bytes.reserve(value.value.len() + 64);
+        put_varint(&mut self.bytes, (self.scratch.len() + value.value.len()) as u64);
+        self.bytes.extend_from_slice(&self.scratch);
+        self.bytes.extend_from_slice(&value.value);
+    }
+
+    pub(super) fn receipt(&mut self, operation: OperationId, result: &TransactionResult) {
+        self.scratch.clear();
+        self.scratch = postcard::to_extend(result, std::mem::take(&mut self.scratch))
+            .expect("encoding into memory cannot fail");
+        self.bytes.push(RECEIPT);
+        self.bytes.extend_from_slice(&operation.0.to_le_bytes());
+        put_bytes(&mut self.bytes, &self.scratch);
+    }
+
+    pub(super) fn unindex(&mut self, key: &[u8], expires_ms: u64) {
+        self.bytes.push(UNINDEX);
+        put_bytes(&mut self.bytes, key);
+        self.bytes.extend_from_slice(&expires_ms.to_le_bytes());
+    }
+
+    pub(super) fn finish(mut self, version: Version) -> Bytes {
+        self.bytes[..8].copy_from_slice(&version.0.to_le_bytes());
+        self.bytes.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Verdict;
+
+    #[test]
+    fn stored_encoding_is_stable() {
+        let value = VersionedValue { value: "v".into(), version: Version(7), expires: Some(9) };
+        let verdict = Verdict::Committed(vec![Some(value.clone())]);
+        let mut builder = BatchBuilder::new(3);
+        builder.write(b"a", Some(&value), Version(7));
+        builder.write(b"b", None, Version(7));
+        builder.receipt(OperationId(5), &TransactionResult { verdict, version: Version(7) });
+        builder.unindex(b"c", 4);
+        let bytes = builder.finish(Version(7));
+        let expected: [&[u8]; 5] = [
+            b"\x07\0\0\0\0\0\0\0\x03",
+            b"\0\x01a\x0a\x07\0\0\0\0\0\0\0\x09v",
+            b"\x01\x01b\x07\0\0\0\0\0\0\0",
+            b"\x02\x05\0\0\0\0\0\0\0\x09\0\x01\x01\x01v\x07\x01\x09\x07",
+            b"\x03\x01c\x04\0\0\0\0\0\0\0",
+        ];
+        assert_eq!(bytes, expected.concat());
+        assert_eq!(Batch::decode(&bytes).unwrap().effects.len(), 4);
+        assert!(Batch::decode(&bytes.slice(..bytes.len() - 1)).is_none());
+    }
+}

@@ -1,0 +1,186 @@
+//! The in-memory view of a group's log, which raft-rs reads synchronously.
+//!
+//! It knows the term of every retained entry, and holds the entries that are not applied yet.
+//! Older entries are read from the store when a lagging follower needs them.
+
+use crate::base::coding::{put_varint, take_u8, take_varint};
+use bytes::Bytes;
+use raft_rs::eraftpb::{self, ConfState, EntryType, HardState, Snapshot};
+use raft_rs::{Error, GetEntriesContext, RaftState, Storage, StorageError};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+
+/// Identifies a log entry.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub(in crate::raft) struct Position {
+    pub(in crate::raft) term: u64,
+    pub(in crate::raft) index: u64,
+}
+
+/// A log entry. The first entry of each leader has no data.
+#[derive(Clone, Debug)]
+pub(in crate::raft) struct Entry {
+    pub(in crate::raft) position: Position,
+    /// The data is a configuration, not a batch.
+    pub(in crate::raft) is_config: bool,
+    pub(in crate::raft) data: Bytes,
+}
+
+impl Entry {
+    /// Appends the stored encoding: `term varint | is_config u8 | data`.
+    pub(in crate::raft) fn encode(&self, bytes: &mut Vec<u8>) {
+        bytes.reserve(11 + self.data.len());
+        put_varint(bytes, self.position.term);
+        bytes.push(self.is_config.into());
+        bytes.extend_from_slice(&self.data);
+    }
+
+    pub(in crate::raft) fn decode(index: u64, bytes: &Bytes) -> Option<Entry> {
+        let mut rest = &bytes[..];
+        let (term, kind) = (take_varint(&mut rest)?, take_u8(&mut rest).filter(|it| *it <= 1)?);
+        let data = bytes.slice(bytes.len() - rest.len()..);
+        Some(Entry { position: Position { term, index }, is_config: kind == 1, data })
+    }
+
+    pub(super) fn from_raft(entry: eraftpb::Entry) -> Entry {
+        let position = Position { term: entry.term, index: entry.index };
+        Entry { position, is_config: entry.entry_type != EntryType::EntryNormal, data: entry.data }
+    }
+
+    pub(super) fn to_raft(&self) -> eraftpb::Entry {
+        let entry_type = match self.is_config {
+            true => EntryType::EntryConfChangeV2,
+            false => EntryType::EntryNormal,
+        };
+        let (Position { term, index }, data) = (self.position, self.data.clone());
+        eraftpb::Entry { entry_type, term, index, data, ..eraftpb::Entry::default() }
+    }
+}
+
+/// The durable Raft state of a replica, apart from its entries.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(in crate::raft) struct StoredLog {
+    pub(super) term: u64,
+    pub(super) vote: u64,
+    /// A lower bound of the commit index.
+    pub(super) commit: u64,
+    /// The last entry that was truncated.
+    pub(super) base: Position,
+    /// The first entry of each term after that of `base`.
+    pub(super) term_starts: Vec<Position>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Log {
+    pub(super) stored: StoredLog,
+    pub(super) initial_config: ConfState,
+    pub(super) last_index: u64,
+    /// The last entries of the log.
+    pub(super) cache: VecDeque<Entry>,
+    /// Older entries, for the duration of one append to a follower.
+    pub(super) fetched: Vec<Entry>,
+}
+
+impl Log {
+    pub(super) fn first_cached(&self) -> u64 {
+        self.last_index + 1 - self.cache.len() as u64
+    }
+
+    pub(super) fn term_of(&self, index: u64) -> Option<u64> {
+        let StoredLog { base, term_starts, .. } = &self.stored;
+        let start = term_starts.iter().rev().find(|start| start.index <= index).unwrap_or(base);
+        (base.index..=self.last_index).contains(&index).then_some(start.term)
+    }
+
+    /// Appends `entry` in place of any entries from its index on. Returns whether that changed
+    /// `stored`.
+    pub(super) fn append(&mut self, entry: Entry) -> bool {
+        let position = entry.position;
+        self.cache.truncate((position.index - self.first_cached()) as usize);
+        self.cache.push_back(entry);
+        self.last_index = position.index;
+        let StoredLog { base, term_starts, .. } = &mut self.stored;
+        let mut is_changed = false;
+        while term_starts.pop_if(|start| start.index >= position.index).is_some() {
+            is_changed = true;
+        }
+        if term_starts.last().unwrap_or(base).term != position.term {
+            term_starts.push(position);
+            is_changed = true;
+        }
+        is_changed
+    }
+
+    /// Drops the entries up to `index` from memory.
+    pub(super) fn evict(&mut self, index: u64) {
+        let count = (index + 1).saturating_sub(self.first_cached()) as usize;
+        self.cache.drain(..count.min(self.cache.len()));
+    }
+
+    /// Makes the log start after `base`. It keeps the later entries only if it contains `base`.
+    pub(super) fn truncate(&mut self, base: Position) {
+        if self.term_of(base.index) == Some(base.term) {
+            self.evict(base.index);
+            self.stored.term_starts.retain(|start| start.index > base.index);
+        } else {
+            self.cache.clear();
+            self.stored.term_starts.clear();
+            self.last_index = base.index;
+        }
+        self.stored.base = base;
+    }
+}
+
+impl Storage for Log {
+    fn initial_state(&self) -> raft_rs::Result<RaftState> {
+        let StoredLog { term, vote, commit, .. } = self.stored;
+        let hard_state = HardState { term, vote, commit, ..HardState::default() };
+        Ok(RaftState::new(hard_state, self.initial_config.clone()))
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        _: GetEntriesContext,
+    ) -> raft_rs::Result<Vec<eraftpb::Entry>> {
+        let (bytes_max, mut bytes) = (max_size.into().unwrap_or(u64::MAX), 0);
+        let is_wanted = |entry: &&Entry| {
+            let has_room = bytes <= bytes_max;
+            bytes += entry.data.len() as u64;
+            has_room && entry.position.index < high
+        };
+        if let Some(offset) = low.checked_sub(self.first_cached()) {
+            let entries = self.cache.iter().skip(offset as usize);
+            Ok(entries.take_while(is_wanted).map(Entry::to_raft).collect())
+        } else if self.fetched.first().is_some_and(|entry| entry.position.index == low) {
+            Ok(self.fetched.iter().take_while(is_wanted).map(Entry::to_raft).collect())
+        } else {
+            Err(Error::Store(StorageError::LogTemporarilyUnavailable))
+        }
+    }
+
+    fn term(&self, index: u64) -> raft_rs::Result<u64> {
+        self.term_of(index).ok_or(Error::Store(match index < self.stored.base.index {
+            true => StorageError::Compacted,
+            false => StorageError::Unavailable,
+        }))
+    }
+
+    fn first_index(&self) -> raft_rs::Result<u64> {
+        Ok(self.stored.base.index + 1)
+    }
+
+    fn last_index(&self) -> raft_rs::Result<u64> {
+        Ok(self.last_index)
+    }
+
+    /// Returns only the position at which the log starts. Followers pull the data themselves.
+    fn snapshot(&self, _: u64, _: u64) -> raft_rs::Result<Snapshot> {
+        let mut snapshot = Snapshot::default();
+        let metadata = snapshot.mut_metadata();
+        (metadata.index, metadata.term) = (self.stored.base.index, self.stored.base.term);
+        Ok(snapshot)
+    }
+}

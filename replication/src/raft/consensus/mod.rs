@@ -1,0 +1,377 @@
+//! The Raft protocol of one replica. This is the only module that uses raft-rs.
+//!
+//! raft-rs decides votes, replicates the log, commits, confirms reads and changes voters by joint
+//! consensus. Its clock never ticks: the engine decides when to campaign and to send heartbeats. An
+//! idle group therefore costs nothing, and no random timeout affects a simulation.
+
+mod log;
+mod wire;
+
+pub(super) use log::{Entry, Position, StoredLog};
+pub(super) use wire::{Class, RaftMessage};
+
+use super::config::{Config, Member};
+use bytes::Bytes;
+use log::Log;
+use raft_rs::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, MessageType,
+};
+use raft_rs::{ProgressState, RawNode, SnapshotStatus, StateRole};
+use std::ops::Range;
+
+/// The size at which an append message is full.
+const APPEND_BYTES_MAX: u64 = 256 << 10;
+/// The number of unacknowledged append messages per follower.
+const IN_FLIGHT_COUNT_MAX: usize = 64;
+/// The size of the entries that one store write applies.
+const APPLY_BYTES_MAX: u64 = 1 << 20;
+
+/// The work that has accumulated since the last [`Consensus::take_ready`].
+#[derive(Debug, Default)]
+pub(super) struct Ready {
+    /// Pass this to [`Consensus::on_durable`] once the entries and the state are durable.
+    pub(super) number: u64,
+    pub(super) entries: Vec<Entry>,
+    /// The indexes of stored entries that are no longer part of the log.
+    pub(super) discarded: Range<u64>,
+    /// [`Consensus::stored`] has changed.
+    pub(super) is_state_changed: bool,
+    pub(super) committed: Vec<Entry>,
+    /// The context and the index of each confirmed read.
+    pub(super) reads: Vec<(u64, u64)>,
+    pub(super) messages: Vec<RaftMessage>,
+}
+
+/// What a leader knows about the log of a member.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Progress {
+    pub(super) member: Member,
+    /// The member has synced the leader's log up to this index.
+    pub(super) matched: u64,
+    /// The commit index that it has reported.
+    pub(super) committed: u64,
+}
+
+pub(super) struct Consensus {
+    node: RawNode<Log>,
+}
+
+impl std::fmt::Debug for Consensus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let raft = &self.node.raft;
+        let (role, term, leader) = (raft.state, raft.term, Member(raft.leader_id).node());
+        write!(f, "{role:?} in term {term}, leader {leader}, {}", raft.raft_log.to_string())
+    }
+}
+
+impl Consensus {
+    /// Starts a follower. `entries` are those after `applied`, without gaps.
+    pub(super) fn new(
+        id: Member,
+        config: &Config,
+        stored: StoredLog,
+        applied: u64,
+        entries: Vec<Entry>,
+    ) -> Option<Consensus> {
+        let last_index = applied + entries.len() as u64;
+        let log = Log { stored, last_index, cache: entries.into(), ..Log::default() };
+        let is_valid = log.stored.base.index <= applied && log.stored.commit <= last_index;
+        is_valid.then(|| Consensus::start(id, config, log, applied))?
+    }
+
+    fn start(id: Member, config: &Config, mut log: Log, applied: u64) -> Option<Consensus> {
+        let ids = |members: &std::collections::BTreeSet<Member>| -> Vec<u64> {
+            members.iter().map(|member| member.0).collect()
+        };
+        log.stored.commit = log.stored.commit.max(applied);
+        log.initial_config = ConfState {
+            voters: ids(&config.voters),
+            voters_outgoing: ids(&config.outgoing),
+            learners: ids(&config.learners),
+            ..ConfState::default()
+        };
+        let settings = raft_rs::Config {
+            applied,
+            pre_vote: true,
+            // The next append or heartbeat carries the commit index.
+            skip_bcast_commit: true,
+            max_size_per_msg: APPEND_BYTES_MAX,
+            max_inflight_msgs: IN_FLIGHT_COUNT_MAX,
+            max_committed_size_per_ready: APPLY_BYTES_MAX,
+            ..raft_rs::Config::new(id.0)
+        };
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        Some(Consensus { node: RawNode::new(&settings, log, &logger).ok()? })
+    }
+
+    /// Restarts as a follower with `config`, at least in `term`, that has applied up to `applied`.
+    /// If `is_snapshot`, the log then starts there. The caller must store and sync the new state
+    /// before it sends any message.
+    pub(super) fn restart(
+        &mut self,
+        config: &Config,
+        term: u64,
+        applied: Position,
+        is_snapshot: bool,
+    ) {
+        let (id, raft) = (self.id(), &self.node.raft);
+        let (term, vote) = if term > raft.term { (term, 0) } else { (raft.term, raft.vote) };
+        let mut log = std::mem::take(self.node.mut_store());
+        if is_snapshot {
+            log.truncate(applied);
+        }
+        (log.stored.term, log.stored.vote) = (term, vote);
+        *self = Consensus::start(id, config, log, applied.index)
+            .expect("a committed configuration is valid");
+    }
+
+    pub(super) fn id(&self) -> Member {
+        Member(self.node.raft.id)
+    }
+
+    pub(super) fn term(&self) -> u64 {
+        self.node.raft.term
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    pub(super) fn leader(&self) -> Option<Member> {
+        Some(Member(self.node.raft.leader_id)).filter(|leader| leader.0 != 0)
+    }
+
+    pub(super) fn last(&self) -> Position {
+        let log = &self.node.raft.raft_log;
+        Position { term: log.last_term(), index: log.last_index() }
+    }
+
+    pub(super) fn committed(&self) -> u64 {
+        self.node.raft.raft_log.committed
+    }
+
+    /// Returns the last entry that was truncated.
+    pub(super) fn base(&self) -> Position {
+        self.stored().base
+    }
+
+    /// Returns whether the retained log, or its base, has this entry.
+    pub(super) fn contains(&self, position: Position) -> bool {
+        position.term > 0 && self.node.raft.raft_log.match_term(position.index, position.term)
+    }
+
+    pub(super) fn stored(&self) -> &StoredLog {
+        &self.node.store().stored
+    }
+
+    /// Returns the progress of the other members. It is meaningful only on a leader.
+    pub(super) fn followers(&self) -> impl Iterator<Item = Progress> + '_ {
+        let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.node.raft.id);
+        others.map(|(id, it)| Progress {
+            member: Member(*id),
+            matched: it.matched,
+            committed: it.committed_index,
+        })
+    }
+
+    /// Processes a message. With `follows_only`, a heartbeat names the leader but commits nothing.
+    pub(super) fn step(&mut self, message: RaftMessage, follows_only: bool) {
+        let (class, mut message) = (message.class(), message.inner);
+        let raft = &mut self.node.raft;
+        let (last_index, is_current) = (raft.raft_log.last_index(), message.term == raft.term);
+        match class {
+            // A log can be shorter than acknowledged if its disk was restored from a copy.
+            Class::Heartbeat if follows_only || message.commit > last_index => message.commit = 0,
+            Class::Progress if is_current && message.index > last_index => return,
+            Class::Progress if is_current && raft.state == StateRole::Leader => {
+                let first_cached = raft.store().first_cached();
+                let Some(progress) = raft.mut_prs().get_mut(message.from) else { return };
+                let lost = message.reject_hint + 1..=message.index;
+                if message.reject && lost.contains(&progress.matched) {
+                    progress.matched = message.reject_hint;
+                    progress.become_probe();
+                } else if message.msg_type == MessageType::MsgHeartbeatResponse
+                    && progress.state == ProgressState::Replicate
+                    && progress.next_idx < first_cached
+                {
+                    // raft-rs detects lost appends with another one, which needs cached entries.
+                    progress.become_probe();
+                }
+            }
+            // raft-rs requires that a new leader's log is durable.
+            Class::Transfer if raft.raft_log.persisted < last_index => return,
+            _ => {}
+        }
+        // The only error is a response from a former member, which has no effect.
+        let _ = self.node.step(message);
+    }
+
+    /// Starts a pre-vote. The caller must be a voter, and its log must be durable.
+    pub(super) fn campaign(&mut self) {
+        if self.node.raft.raft_log.persisted == self.last().index {
+            self.node.campaign().expect("a campaign is a local step");
+        }
+    }
+
+    /// Becomes a follower without a leader, in the same term.
+    pub(super) fn step_down(&mut self) {
+        self.node.raft.become_follower(self.term(), 0);
+    }
+
+    pub(super) fn send_heartbeats(&mut self) {
+        self.node.ping();
+    }
+
+    /// Appends an entry on the leader, and returns its index.
+    pub(super) fn propose(&mut self, is_config: bool, data: Bytes) -> u64 {
+        debug_assert!(self.is_leader());
+        let entry = Entry { position: Position::default(), is_config, data };
+        let raft = &mut self.node.raft;
+        let is_appended = raft.append_entry(&mut [entry.to_raft()]);
+        assert!(is_appended, "the size of uncommitted entries is not limited in raft-rs");
+        let index = raft.raft_log.last_index();
+        if is_config {
+            raft.pending_conf_index = index;
+        }
+        raft.bcast_append();
+        index
+    }
+
+    /// Returns whether the leader's log may hold a configuration that is not applied yet.
+    pub(super) fn has_pending_config(&self) -> bool {
+        self.node.raft.has_pending_conf()
+    }
+
+    /// Starts confirming the leadership for a read. `context` must never have been used before.
+    pub(super) fn confirm_leadership(&mut self, context: u64) {
+        self.node.read_index(context.to_le_bytes().to_vec());
+    }
+
+    pub(super) fn transfer_leadership(&mut self, to: Member) {
+        self.node.transfer_leader(to.0);
+    }
+
+    pub(super) fn is_transferring(&self) -> bool {
+        self.node.raft.lead_transferee.is_some()
+    }
+
+    pub(super) fn abort_transfer(&mut self) {
+        self.node.raft.abort_leader_transfer();
+    }
+
+    /// Replaces the configuration `old` with its successor `new`. Returns false if it is none.
+    pub(super) fn apply_config(&mut self, old: &Config, new: &Config) -> bool {
+        let change = |change_type| {
+            move |member: &Member| ConfChangeSingle {
+                change_type,
+                node_id: member.0,
+                ..ConfChangeSingle::default()
+            }
+        };
+        let mut request = ConfChangeV2::default();
+        if !old.is_joint() {
+            let stays = |it: &&Member| new.voters.contains(it) || new.learners.contains(it);
+            let removed = old.voters.union(&old.learners).filter(|it| !stays(it));
+            request.changes = (removed.map(change(ConfChangeType::RemoveNode)))
+                .chain(new.voters.difference(&old.voters).map(change(ConfChangeType::AddNode)))
+                .chain(new.learners.iter().map(change(ConfChangeType::AddLearnerNode)))
+                .collect();
+        }
+        let is_applied = if old.is_joint() || new.is_joint() {
+            if new.is_joint() {
+                request.transition = ConfChangeTransition::Explicit;
+            }
+            self.node.apply_conf_change(&request).is_ok()
+        } else {
+            // Several changes at once would enter joint consensus, which learners do not need.
+            request.take_changes().into_iter().all(|change| {
+                request.changes = vec![change].into();
+                self.node.apply_conf_change(&request).is_ok()
+            })
+        };
+        if self.is_leader() && !new.is_voter(self.id()) {
+            self.step_down();
+        }
+        is_applied
+    }
+
+    /// Takes the accumulated work, or returns `None` if there is none.
+    pub(super) fn take_ready(&mut self) -> Option<Ready> {
+        if !self.node.has_ready() {
+            return None;
+        }
+        let mut ready = self.node.ready();
+        let (term, vote, commit) = (self.term(), self.node.raft.vote, self.committed());
+        let entries: Vec<Entry> = ready.take_entries().into_iter().map(Entry::from_raft).collect();
+        let log = self.node.mut_store();
+        let old_end = log.last_index + 1;
+        let mut is_state_changed = (log.stored.term, log.stored.vote) != (term, vote);
+        entries.iter().for_each(|entry| is_state_changed |= log.append(entry.clone()));
+        // A replica that forgot that a configuration is committed could campaign with an outdated
+        // one, so the commit index is durable before the replica reports it.
+        let is_unsaved_config =
+            |entry: &Entry| entry.is_config && entry.position.index > log.stored.commit;
+        is_state_changed |= commit > log.stored.commit && log.cache.iter().any(is_unsaved_config);
+        if is_state_changed {
+            (log.stored.term, log.stored.vote, log.stored.commit) = (term, vote, commit);
+        }
+        let discarded = log.last_index + 1..old_end;
+        let reads = ready.take_read_states().into_iter().filter_map(|read| {
+            Some((u64::from_le_bytes(read.request_ctx.try_into().ok()?), read.index))
+        });
+        let messages = ready.take_messages().into_iter().chain(ready.take_persisted_messages());
+        let work = Ready {
+            number: ready.number(),
+            entries,
+            discarded,
+            is_state_changed,
+            committed: ready.take_committed_entries().into_iter().map(Entry::from_raft).collect(),
+            reads: reads.collect(),
+            messages: messages.map(RaftMessage::from_raft).collect(),
+        };
+        self.node.advance_append_async(ready);
+        for message in work.messages.iter().filter(|message| message.starts_log) {
+            // The follower pulls its snapshot, so the leader only keeps probing.
+            self.node.report_snapshot(message.inner.to, SnapshotStatus::Failure);
+        }
+        Some(work)
+    }
+
+    pub(super) fn on_durable(&mut self, ready_number: u64) {
+        self.node.on_persist_ready(ready_number);
+    }
+
+    pub(super) fn on_applied(&mut self, index: u64) {
+        self.node.advance_apply_to(index);
+    }
+
+    /// Drops the applied entries up to `index` from memory.
+    pub(super) fn evict(&mut self, index: u64) {
+        self.node.mut_store().evict(index);
+    }
+
+    /// Drops the applied entries up to `base` from the log.
+    pub(super) fn truncate(&mut self, base: Position) {
+        self.node.mut_store().truncate(base);
+    }
+
+    /// Returns a follower that awaits entries from the store, and their indexes.
+    pub(super) fn missing_entries(&self) -> Option<(Member, Range<u64>)> {
+        let log = self.node.store();
+        let on_disk = log.stored.base.index + 1..log.first_cached();
+        let mut followers = self.node.raft.prs().iter().filter(|(id, _)| **id != self.node.raft.id);
+        let (id, progress) = followers.find(|(_, it)| {
+            on_disk.contains(&it.next_idx) && !it.is_paused() && it.ins.count() < 2
+        })?;
+        Some((Member(*id), progress.next_idx..on_disk.end))
+    }
+
+    /// Sends `entries`, which were read from the store, to a follower.
+    pub(super) fn send_entries(&mut self, to: Member, entries: Vec<Entry>) {
+        if self.is_leader() && self.node.raft.prs().get(to.0).is_some() {
+            self.node.mut_store().fetched = entries;
+            self.node.raft.send_append(to.0);
+            self.node.mut_store().fetched = Vec::new();
+        }
+    }
+}

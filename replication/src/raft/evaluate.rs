@@ -1,0 +1,101 @@
+//! Runs a transaction against the current values of its keys. This does no I/O.
+
+use crate::engine::{
+    Expectation, RESULT_BYTES_MAX, Step, Transaction, Verdict, Version, VersionedValue,
+};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// Values by stored key. `None` is an absent or deleted key.
+pub(super) type Values = BTreeMap<Bytes, Option<VersionedValue>>;
+
+/// Returns the stored keys whose current values [`evaluate`] needs, with repetitions.
+pub(super) fn read_set(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
+    let steps = transaction.steps.iter();
+    let reads = steps.filter(|step| matches!(step, Step::Get(_) | Step::Increment { .. }));
+    let conditions = transaction.conditions.iter().map(|condition| &condition.key);
+    conditions.chain(reads.map(Step::key)).map(|key| key.stored())
+}
+
+pub(super) fn is_live(value: &VersionedValue, now_ms: u64) -> bool {
+    value.expires.is_none_or(|expires| now_ms < expires)
+}
+
+/// Returns the verdict of `transaction`, and its writes if it commits. They get `version`.
+pub(super) fn evaluate(
+    transaction: &Transaction,
+    values: &Values,
+    version: Version,
+    now_ms: u64,
+) -> (Verdict, Values) {
+    let mut writes = Values::new();
+    let verdict = run(transaction, values, (version, now_ms), &mut writes);
+    let returned = match &verdict {
+        Verdict::Committed(values) | Verdict::ConditionFailed { current: values, .. } => {
+            &values[..]
+        }
+        _ => &[],
+    };
+    let returned_bytes: usize = returned.iter().flatten().map(|it| it.value.len()).sum();
+    match verdict {
+        _ if returned_bytes > RESULT_BYTES_MAX => (Verdict::ResultTooLarge, Values::new()),
+        Verdict::Committed(_) => (verdict, writes),
+        _ => (verdict, Values::new()),
+    }
+}
+
+fn run(
+    transaction: &Transaction,
+    values: &Values,
+    (version, now_ms): (Version, u64),
+    writes: &mut Values,
+) -> Verdict {
+    let get = |writes: &Values, key: &Bytes| {
+        writes.get(key).or(values.get(key))?.clone().filter(|value| is_live(value, now_ms))
+    };
+    let conditions = || transaction.conditions.iter();
+    let current: Vec<_> = conditions().map(|it| get(writes, it.key.stored())).collect();
+    let failed = conditions().zip(&current).position(|(condition, current)| {
+        match (&condition.expectation, current) {
+            (Expectation::Absent, current) => current.is_some(),
+            (_, None) => true,
+            (Expectation::Present, Some(_)) => false,
+            (Expectation::Version(version), Some(current)) => current.version != *version,
+            (Expectation::Value(value), Some(current)) => current.value != *value,
+        }
+    });
+    if let Some(index) = failed {
+        return Verdict::ConditionFailed { index: index as u32, current };
+    }
+    let mut results = Vec::with_capacity(transaction.steps.len());
+    for (index, step) in (0..).zip(&transaction.steps) {
+        let key = step.key().stored();
+        let (written, result) = match step {
+            Step::Get(_) => {
+                results.push(get(writes, key));
+                continue;
+            }
+            Step::Put { value, expires, .. } => {
+                (Some(VersionedValue { value: value.clone(), version, expires: *expires }), None)
+            }
+            Step::Delete(_) => (None, None),
+            Step::Increment { delta, expires, .. } => {
+                let (count, expires) = match get(writes, key) {
+                    Some(current) => (parse_counter(&current.value), current.expires),
+                    None => (Some(0), *expires),
+                };
+                let Some(count) = count else { return Verdict::NotACounter(index) };
+                let Some(sum) = count.checked_add(*delta) else { return Verdict::Overflow(index) };
+                let counter = VersionedValue { value: sum.to_string().into(), version, expires };
+                (Some(counter.clone()), Some(counter))
+            }
+        };
+        writes.insert(key.clone(), written);
+        results.push(result);
+    }
+    Verdict::Committed(results)
+}
+
+fn parse_counter(value: &[u8]) -> Option<i64> {
+    str::from_utf8(value).ok()?.parse().ok()
+}

@@ -1,0 +1,268 @@
+//! This node's part in the group of one tablet: loads its replica, and creates, recovers or deletes
+//! it as the cluster state requires.
+
+use super::config::{Config, Member};
+use super::consensus::{Entry, StoredLog};
+use super::io::{Call, Io, Purpose};
+use super::layout::{self, Applied, ReplicaState, StoredGroup};
+use super::message::{Incoming, Message};
+use super::reads;
+use super::recovery::Survey;
+use super::replica::{Replica, decode_entries};
+use super::writer::Writer;
+use crate::base::ids::{Epoch, NodeId};
+use crate::cluster::{FOUNDING_EPOCH, Phase};
+use crate::store::{Change, StoreError, StoreRequest, StoreResponse};
+
+/// A replica whose unapplied entries are being read.
+#[derive(Debug)]
+struct Opening {
+    stored: (ReplicaState, StoredLog),
+    applied: Applied,
+    entries: Vec<Entry>,
+}
+
+#[derive(Debug, Default)]
+enum Role {
+    #[default]
+    Unloaded,
+    Loading(Option<Box<Opening>>),
+    /// A read has failed, and the next tick repeats it.
+    LoadFailed,
+    /// The node has no replica. If it had one, it deleted it in this epoch.
+    Absent(Option<Epoch>),
+    /// The replica's votes or log are corrupt, so it could break its promises. It stays silent until
+    /// the tablet moves away.
+    Unusable,
+    Replica(Box<Replica>),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    role: Role,
+    /// It outlives the replica, so that a successor's writes follow the deletion.
+    writer: Writer,
+    survey: Option<Survey>,
+    /// The group is in the engine's list for the next tick.
+    pub(super) is_active: bool,
+}
+
+impl Group {
+    pub(super) fn replica(&self) -> Option<&Replica> {
+        if let Role::Replica(replica) = &self.role { Some(replica) } else { None }
+    }
+
+    pub(super) fn is_loaded(&self) -> bool {
+        !matches!(self.role, Role::Unloaded | Role::Loading(_) | Role::LoadFailed)
+    }
+
+    pub(super) fn is_unusable(&self) -> bool {
+        matches!(self.role, Role::Unusable)
+            || self.writer.error().is_some()
+            || self.replica().is_some_and(Replica::is_damaged)
+    }
+
+    pub(super) fn mark_damaged(&mut self) {
+        if let Role::Replica(replica) = &mut self.role {
+            replica.mark_damaged();
+        }
+    }
+
+    pub(super) fn load(&mut self, io: &mut Io<'_, '_>) {
+        self.role = Role::Loading(None);
+        let keys = [layout::group_key(io.tablet), layout::applied_key(io.tablet)];
+        io.store(Purpose::LoadState, StoreRequest::Read(io.state(), keys.into_iter().collect()));
+    }
+
+    /// Continues loading. Returns `None` if the stored state is corrupt.
+    fn on_loaded(&mut self, io: &mut Io<'_, '_>, response: StoreResponse) -> Option<Role> {
+        let opening = match (std::mem::take(&mut self.role), response) {
+            (Role::Loading(None), StoreResponse::Values(values)) => {
+                let [stored, applied] = &values[..] else { return None };
+                let Some(stored) = stored else { return Some(Role::Absent(None)) };
+                let stored = match layout::decode_state(stored)? {
+                    StoredGroup::Retired(epoch) => return Some(Role::Absent(Some(epoch))),
+                    StoredGroup::Replica(state, log) => (state, log),
+                };
+                let applied = applied.as_ref().map(|it| layout::decode_state(it));
+                let applied = applied.unwrap_or(Some(Applied::default()))?;
+                Box::new(Opening { stored, applied, entries: Vec::new() })
+            }
+            (Role::Loading(Some(mut opening)), StoreResponse::Page { entries, is_last }) => {
+                let entries = decode_entries(&entries)?;
+                let expected = opening.next_index();
+                entries.first().is_none_or(|it| it.position.index == expected).then_some(())?;
+                opening.entries.extend(entries);
+                if is_last {
+                    let Opening { stored, applied, entries } = *opening;
+                    let replica = Replica::open(io, &mut self.writer, stored, applied, entries)?;
+                    return Some(Role::Replica(Box::new(replica)));
+                }
+                opening
+            }
+            _ => return None,
+        };
+        let span = layout::log_span(io.tablet, opening.next_index(), u64::MAX);
+        let page_bytes = io.shared.limits.page_bytes as usize;
+        io.store(Purpose::LoadLog, StoreRequest::Scan(io.state(), span, page_bytes));
+        Some(Role::Loading(Some(opening)))
+    }
+
+    /// Creates, recovers or deletes the replica according to the cluster state. That state may be
+    /// older than the replica after a restart, and then has no effect.
+    pub(super) fn follow_placement(&mut self, io: &mut Io<'_, '_>) {
+        if !self.is_loaded() {
+            return;
+        }
+        let (node, tablet) = (io.cx.node, io.placement());
+        let ([old, new], since) = (tablet.members().write, tablet.members().since);
+        let is_voter =
+            old.contains(&node) || tablet.phase() == Phase::Switched && new.contains(&node);
+        let is_outdated = match &self.role {
+            Role::Replica(it) => since > it.state().created && since >= it.state().config.epoch,
+            role => matches!(role, Role::Unusable) && !new.contains(&node),
+        };
+        if is_outdated && !is_voter {
+            self.retire(io, since);
+        }
+        let is_sole_voter = old == [node] && tablet.phase() != Phase::Switched;
+        if let Role::Absent(retired) = self.role {
+            let is_new = tablet.phase() == Phase::Copying && !is_voter && new.contains(&node);
+            let replica = match retired {
+                Some(retired) if since < retired => None,
+                None if old.contains(&node) => {
+                    let founders = old.iter().map(|node| Member::new(*node, FOUNDING_EPOCH));
+                    let config =
+                        (since == FOUNDING_EPOCH).then(|| Config::of_voters(since, founders));
+                    Some((FOUNDING_EPOCH, config))
+                }
+                _ => (is_new || is_sole_voter).then_some((since, None)),
+            };
+            if let Some((created, founders)) = replica {
+                let replica = Replica::create(io, &mut self.writer, created, founders);
+                self.role = Role::Replica(Box::new(replica));
+            }
+        }
+        let is_lost = io.has_lost_majority();
+        self.survey.take_if(|survey| !is_lost || survey.since != since);
+        if is_lost {
+            self.survey.get_or_insert_with(|| Survey::new(since));
+        }
+        if let Role::Replica(replica) = &mut self.role {
+            replica.set_frozen(is_lost);
+            let ReplicaState { created, config, .. } = replica.state();
+            if is_sole_voter && since >= config.epoch.max(*created) && !config.has_voters(&[node]) {
+                replica.recover(io, &mut self.writer, since);
+            }
+        }
+    }
+
+    fn retire(&mut self, io: &mut Io<'_, '_>, since: Epoch) {
+        if let Role::Replica(replica) = std::mem::replace(&mut self.role, Role::Absent(Some(since)))
+        {
+            replica.close(io);
+        }
+        self.writer.drop_held();
+        self.writer.push(Change::DeleteSpan(io.records(), io.record_span()));
+        self.writer.push(Change::DeleteSpan(io.state(), layout::tablet_span(io.tablet)));
+        let marker = layout::encode_state(&StoredGroup::Retired(since));
+        self.writer.push(Change::Put(io.state(), layout::group_key(io.tablet), marker));
+    }
+
+    pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, call: Call, prefers_leader: bool) {
+        match &mut self.role {
+            Role::Replica(replica) => replica.submit(io, &self.writer, call, prefers_leader),
+            _ => io.decline(call.caller),
+        }
+    }
+
+    /// Handles a message that does not carry a client request or its reply.
+    pub(super) fn receive(&mut self, io: &mut Io<'_, '_>, from: NodeId, message: Incoming) {
+        if let Incoming::Other(Message::Survivor { since, recency }) = message {
+            return self.survey.iter_mut().for_each(|survey| survey.record(from, since, recency));
+        }
+        let Role::Replica(replica) = &mut self.role else { return };
+        match message {
+            Incoming::Raft(message) if message.sender().node() == from => {
+                replica.receive_raft(io, &self.writer, message);
+            }
+            Incoming::Other(Message::Probe) => replica.on_probe(),
+            Incoming::Other(Message::PageRequest(request)) => {
+                replica.on_page_request(io, from, request)
+            }
+            Incoming::Other(Message::Page(page)) => replica.on_page(io, &mut self.writer, page),
+            _ => {}
+        }
+    }
+
+    pub(super) fn stored(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        purpose: Purpose,
+        response: Result<StoreResponse, StoreError>,
+    ) {
+        match (purpose, &mut self.role) {
+            (Purpose::LoadState | Purpose::LoadLog, _) => {
+                self.role = match response {
+                    Ok(response) => self.on_loaded(io, response).unwrap_or(Role::Unusable),
+                    Err(StoreError::Damaged) => Role::Unusable,
+                    Err(_) => Role::LoadFailed,
+                };
+                self.follow_placement(io);
+            }
+            (Purpose::Write, role) => {
+                self.writer.on_written(io, response.err());
+                if let Role::Replica(replica) = role {
+                    replica.on_written(io, &self.writer);
+                }
+            }
+            (Purpose::Sync(write), _) => self.writer.on_synced(io, write, response.err()),
+            (Purpose::Read(call, version), _) => {
+                match response.and_then(|it| reads::finish(io, &call.request, version, it)) {
+                    Ok(response) => io.respond(call, response),
+                    Err(error) => {
+                        if error == StoreError::Damaged {
+                            self.mark_damaged();
+                        }
+                        reads::fail(io, call, error);
+                    }
+                }
+            }
+            (purpose, Role::Replica(replica)) => {
+                replica.on_read(io, &mut self.writer, purpose, response);
+            }
+            (Purpose::Changes(call, _), _) => io.decline(call.caller),
+            _ => {}
+        }
+    }
+
+    /// Does the periodic work. Returns whether the group needs the next tick.
+    pub(super) fn tick(&mut self, io: &mut Io<'_, '_>, is_idle_check: bool) -> bool {
+        self.writer.tick(io);
+        let recency = self.replica().map(Replica::recency).unwrap_or_default();
+        self.survey.iter_mut().for_each(|survey| survey.tick(io, recency));
+        let is_busy = match &mut self.role {
+            Role::LoadFailed => {
+                self.load(io);
+                false
+            }
+            Role::Replica(replica) => replica.tick(io, &mut self.writer, is_idle_check),
+            _ => false,
+        };
+        is_busy || self.survey.is_some() || !self.writer.is_idle()
+    }
+
+    /// Does all work that the last event has made possible. It must follow every other call.
+    pub(super) fn advance(&mut self, io: &mut Io<'_, '_>) {
+        if let Role::Replica(replica) = &mut self.role {
+            replica.advance(io, &mut self.writer);
+        }
+        self.writer.start(io);
+    }
+}
+
+impl Opening {
+    fn next_index(&self) -> u64 {
+        self.applied.position.index + self.entries.len() as u64 + 1
+    }
+}

@@ -1,0 +1,228 @@
+//! The environment of one group: the state that all groups of an engine share, and their outputs.
+
+use super::config::Member;
+use super::consensus::RaftMessage;
+use super::message::{self, Message, Reply, SnapshotPage};
+use crate::base::budget::Charge;
+use crate::base::id_map::IdMap;
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::cluster::{Command, Tablet};
+use crate::engine::{EngineContext, Level, OrderedRequest, OrderedResponse, Version};
+use crate::store::{ColumnFamily, Span, StoreRequest};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+/// The timer token of tablet 0. Lower tokens belong to the engine.
+pub(super) const TABLET_TOKEN_BASE: u64 = 2;
+/// The memory of a request in addition to its keys and values.
+const CALL_OVERHEAD_BYTES: usize = 512;
+
+/// The sizes of a Raft group's log and snapshots. Tests lower them.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct RaftLimits {
+    /// A replica retains applied entries, for lagging followers and for watches, until this many
+    /// bytes follow them or until they are older than `retained_log_us`.
+    pub retained_log_bytes: u64,
+    /// See `retained_log_bytes`.
+    pub retained_log_us: u64,
+    /// The size of one page of a snapshot or of the log.
+    pub page_bytes: u32,
+}
+
+impl Default for RaftLimits {
+    fn default() -> RaftLimits {
+        RaftLimits {
+            retained_log_bytes: 8 << 20,
+            retained_log_us: 300_000_000,
+            page_bytes: 256 << 10,
+        }
+    }
+}
+
+/// The node that received a request from its client, and that node's id for the request.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Caller {
+    pub(super) node: NodeId,
+    pub(super) id: u64,
+}
+
+/// One attempt of a client request at a replica. It may be dropped after its deadline.
+#[derive(Debug)]
+pub(super) struct Call {
+    pub(super) caller: Caller,
+    pub(super) request: Arc<OrderedRequest>,
+    pub(super) deadline_us: u64,
+    pub(super) _charge: Charge,
+}
+
+/// Returns the memory that a request takes.
+pub(super) fn request_bytes(request: &OrderedRequest) -> usize {
+    CALL_OVERHEAD_BYTES
+        + match request {
+            OrderedRequest::Transaction(transaction) => transaction.byte_count(),
+            OrderedRequest::Read { .. } => 0,
+            OrderedRequest::Changes(request) => 2 * request.span.start.len(),
+        }
+}
+
+/// Returns the version that a replica must have applied if any replica can serve `request`, or
+/// `None` if only the leader can.
+pub(super) fn timeline_version(request: &OrderedRequest) -> Option<Version> {
+    match request {
+        OrderedRequest::Read { read, min_version } => {
+            (read.level == Level::ONE).then_some(*min_version)
+        }
+        OrderedRequest::Transaction(it) => {
+            (it.level == Level::ONE && !it.has_writes()).then_some(it.min_version)
+        }
+        OrderedRequest::Changes(_) => Some(Version(0)),
+    }
+}
+
+/// The continuation of a store request.
+#[derive(Debug)]
+pub(super) enum Purpose {
+    LoadState,
+    LoadLog,
+    Write,
+    /// Makes the writes up to this number durable.
+    Sync(u64),
+    /// A client's read, of data that is not newer than this version.
+    Read(Call, Version),
+    /// The log entries with the changes after this version.
+    Changes(Call, Version),
+    /// The log entries for a lagging follower, which the leader of this term requested.
+    Entries(Member, u64),
+    /// The entries of a page for this node.
+    Page(NodeId, Box<SnapshotPage>),
+    /// The inputs of the evaluation with this id.
+    Receipts(u64),
+    Records(u64),
+    /// The start of the expiry index, which the leader of this term requested.
+    Expiries(u64),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub(super) elections: u64,
+    pub(super) snapshots: u64,
+    pub(super) truncations: u64,
+    pub(super) deduplicated: u64,
+    pub(super) config_changes: u64,
+    pub(super) recoveries: u64,
+    pub(super) expired: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    pub(super) limits: RaftLimits,
+    pub(super) last_id: u64,
+    pub(super) store_requests: IdMap<(TabletId, Purpose)>,
+    /// Replies to the requests of this node's own clients.
+    pub(super) replies: VecDeque<(u64, Reply)>,
+    /// The tablets that have a request for a page of a snapshot in flight, or are about to.
+    pub(super) copying: BTreeSet<TabletId>,
+    pub(super) counters: Counters,
+}
+
+impl Shared {
+    /// Returns an id that no engine of this node has used for this keyspace.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+}
+
+/// Returns whether `node` is removed, or has not answered probes for about 1 s.
+pub(super) fn is_suspect(cx: &EngineContext<'_>, node: NodeId) -> bool {
+    node != cx.node && (cx.cluster.node(node).is_none() || cx.peers.has_failed_probes(node))
+}
+
+#[derive(Debug)]
+pub(super) struct Io<'a, 'b> {
+    pub(super) cx: &'a mut EngineContext<'b>,
+    pub(super) shared: &'a mut Shared,
+    pub(super) tablet: TabletId,
+}
+
+impl<'b> Io<'_, 'b> {
+    pub(super) fn now_us(&self) -> u64 {
+        self.cx.now.steady_us
+    }
+
+    /// Returns the cluster time in microseconds.
+    pub(super) fn wall_us(&self) -> u64 {
+        self.cx.peers.wall_us(self.cx.now.steady_us, self.cx.now.wall_us)
+    }
+
+    /// Returns the tablet's replicas according to the cluster state.
+    pub(super) fn placement(&self) -> &'b Tablet {
+        self.cx.keyspace().tablet(self.tablet)
+    }
+
+    pub(super) fn has_lost_majority(&self) -> bool {
+        self.placement().has_lost_majority(|node| self.cx.cluster.node(node).is_some())
+    }
+
+    pub(super) fn is_suspect(&self, member: Member) -> bool {
+        is_suspect(self.cx, member.node())
+    }
+
+    pub(super) fn records(&self) -> ColumnFamily {
+        ColumnFamily::Records(self.cx.id)
+    }
+
+    pub(super) fn state(&self) -> ColumnFamily {
+        ColumnFamily::engine_state(self.cx.id)
+    }
+
+    pub(super) fn record_span(&self) -> Span {
+        Span::tablet(self.cx.keyspace().settings().tablets, self.tablet)
+    }
+
+    pub(super) fn store(&mut self, purpose: Purpose, request: StoreRequest) {
+        let token = self.shared.next_id();
+        self.shared.store_requests.insert(token, (self.tablet, purpose));
+        self.cx.store(token, request);
+    }
+
+    /// Makes the engine advance this group after `after_us`.
+    pub(super) fn wake_after(&mut self, after_us: u64) {
+        self.cx.wake_after(after_us, TABLET_TOKEN_BASE + u64::from(self.tablet.0));
+    }
+
+    fn recipient(&self, node: NodeId) -> Option<NodeId> {
+        (node != self.cx.node && self.cx.cluster.node(node).is_some()).then_some(node)
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, message: &Message) {
+        let (to, tablet) = (self.recipient(to), self.tablet);
+        self.cx.send_all(to, |bytes| message::encode(bytes, tablet, message));
+    }
+
+    pub(super) fn send_raft(&mut self, message: &RaftMessage) {
+        let (to, tablet) = (self.recipient(message.recipient().node()), self.tablet);
+        self.cx.send_all(to, |bytes| message::encode_raft(bytes, tablet, message));
+    }
+
+    pub(super) fn reply(&mut self, Caller { node, id }: Caller, reply: Reply) {
+        match node == self.cx.node {
+            true => self.shared.replies.push_back((id, reply)),
+            false => self.send(node, &Message::Reply { id, reply }),
+        }
+    }
+
+    pub(super) fn respond(&mut self, call: Call, response: OrderedResponse) {
+        self.reply(call.caller, Reply::Done(response));
+    }
+
+    /// Returns a request that has had no effect here, for a retry elsewhere or later.
+    pub(super) fn decline(&mut self, caller: Caller) {
+        self.reply(caller, Reply::Retry { leader: None, was_proposed: false, is_disk_full: false });
+    }
+
+    /// Reports the end of the tablet's phase that began in `since`; see `cluster::consensus`.
+    pub(super) fn report(&mut self, node: NodeId, since: Epoch) {
+        self.cx.propose(Command::Copied { keyspace: self.cx.id, tablet: self.tablet, node, since });
+    }
+}

@@ -1,0 +1,154 @@
+//! The keys and records that the engine stores. This is a stored format.
+//!
+//! The records column family maps each key to `version u64 | expiry varint, or 0 | value`. The
+//! column family of the engine's state holds these keys, whose numbers are big-endian:
+//!
+//! ```text
+//! tablet u32 | 0                                  -> format u8 = 1 | postcard(StoredGroup)
+//! tablet u32 | 1                                  -> format u8 = 1 | postcard(Applied)
+//! tablet u32 | 2 | index u64                      -> a log entry
+//! tablet u32 | 3 | generation u64 | operation u64 -> postcard(TransactionResult), a *receipt*
+//! tablet u32 | 4 | expiry u64 | key               -> empty, the expiry index
+//! ```
+//!
+//! The records, the receipts and the expiry index are the group's *data*, which a snapshot copies.
+
+use super::config::Config;
+use super::consensus::{Position, StoredLog};
+use crate::base::coding::{put_varint, take_u64, take_varint};
+use crate::base::ids::{Epoch, TabletId};
+use crate::engine::{Version, VersionedValue};
+use crate::store::Span;
+use crate::version::OperationId;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+const FORMAT: u8 = 1;
+
+const GROUP: u8 = 0;
+const APPLIED: u8 = 1;
+const LOG: u8 = 2;
+const RECEIPT: u8 = 3;
+const EXPIRY: u8 = 4;
+/// The length of a key's tablet and kind.
+const PREFIX_BYTES: usize = 5;
+
+/// What a node stores about its part in a group.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) enum StoredGroup {
+    Replica(ReplicaState, StoredLog),
+    /// The node deleted its replica because of the tablet state of this epoch. The marker keeps it
+    /// from recreating that replica, without its votes, from an older cluster state.
+    Retired(Epoch),
+}
+
+/// The state of a replica that changes rarely.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct ReplicaState {
+    /// The epoch in its [`Member`](super::config::Member) id.
+    pub(super) created: Epoch,
+    pub(super) config: Config,
+    /// The data is incomplete, and only a snapshot can replace it.
+    pub(super) lacks_data: bool,
+    /// The data of a snapshot is consistent once the log is applied up to this index.
+    pub(super) consistent_index: u64,
+    /// The version at which the retained log starts.
+    pub(super) truncated_version: Version,
+}
+
+/// How far a replica has applied its log.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) struct Applied {
+    pub(super) position: Position,
+    pub(super) version: Version,
+    /// The generation that receives new receipts. The one before it is also retained.
+    pub(super) generation: u64,
+    /// There are no receipts once `generation` has reached this number.
+    pub(super) empty_generation: u64,
+}
+
+pub(super) fn encode_state(state: &impl Serialize) -> Bytes {
+    postcard::to_extend(state, vec![FORMAT]).expect("encoding into memory cannot fail").into()
+}
+
+pub(super) fn decode_state<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
+}
+
+pub(super) fn put_record_head(bytes: &mut Vec<u8>, value: &VersionedValue) {
+    bytes.extend_from_slice(&value.version.0.to_le_bytes());
+    put_varint(bytes, value.expires.map_or(0, |expires| expires.max(1)));
+}
+
+/// Decodes a value from the records of a Raft keyspace. Returns `None` if it is malformed. The
+/// value may have expired.
+pub fn decode_record(record: Bytes) -> Option<VersionedValue> {
+    let mut rest = &record[..];
+    let (version, expires) = (Version(take_u64(&mut rest)?), take_varint(&mut rest)?);
+    let value = record.slice(record.len() - rest.len()..);
+    Some(VersionedValue { value, version, expires: (expires > 0).then_some(expires) })
+}
+
+fn key(tablet: TabletId, kind: u8, numbers: &[u64], suffix: &[u8]) -> Bytes {
+    let mut key = Vec::with_capacity(PREFIX_BYTES + size_of_val(numbers) + suffix.len());
+    key.extend_from_slice(&tablet.0.to_be_bytes());
+    key.push(kind);
+    numbers.iter().for_each(|number| key.extend_from_slice(&number.to_be_bytes()));
+    key.extend_from_slice(suffix);
+    key.into()
+}
+
+fn span(start: Bytes, end: Bytes) -> Span {
+    Span { start, end: Some(end) }
+}
+
+pub(super) fn group_key(tablet: TabletId) -> Bytes {
+    key(tablet, GROUP, &[], &[])
+}
+
+pub(super) fn applied_key(tablet: TabletId) -> Bytes {
+    key(tablet, APPLIED, &[], &[])
+}
+
+pub(super) fn log_key(tablet: TabletId, index: u64) -> Bytes {
+    key(tablet, LOG, &[index], &[])
+}
+
+pub(super) fn receipt_key(tablet: TabletId, generation: u64, operation: OperationId) -> Bytes {
+    key(tablet, RECEIPT, &[generation, operation.0], &[])
+}
+
+pub(super) fn expiry_key(tablet: TabletId, expires_ms: u64, record_key: &[u8]) -> Bytes {
+    key(tablet, EXPIRY, &[expires_ms], record_key)
+}
+
+/// Splits a key of the log or the expiry index into its number and the bytes that follow.
+pub(super) fn split_key(key: &Bytes) -> Option<(u64, Bytes)> {
+    let number = u64::from_be_bytes(*key.get(PREFIX_BYTES..)?.first_chunk()?);
+    Some((number, key.slice(PREFIX_BYTES + 8..)))
+}
+
+/// Returns the span of all state keys of a tablet.
+pub(super) fn tablet_span(tablet: TabletId) -> Span {
+    Span::prefix(&tablet.0.to_be_bytes())
+}
+
+/// Returns the span of the log entries from `first` up to but excluding `end`.
+pub(super) fn log_span(tablet: TabletId, first: u64, end: u64) -> Span {
+    span(log_key(tablet, first), log_key(tablet, end))
+}
+
+/// Returns the span of the receipts of all generations before `end`.
+pub(super) fn receipts_before(tablet: TabletId, end: u64) -> Span {
+    span(key(tablet, RECEIPT, &[], &[]), key(tablet, RECEIPT, &[end], &[]))
+}
+
+pub(super) fn expiry_span(tablet: TabletId) -> Span {
+    Span::prefix(&key(tablet, EXPIRY, &[], &[]))
+}
+
+/// Returns the span of the receipts and the expiry index.
+pub(super) fn data_span(tablet: TabletId) -> Span {
+    span(key(tablet, RECEIPT, &[], &[]), key(tablet, EXPIRY + 1, &[], &[]))
+}

@@ -1,0 +1,242 @@
+//! The work of a replica for the duration of one term as the leader.
+
+mod proposer;
+mod read_barrier;
+mod steward;
+
+use super::config::{Config, Member};
+use super::consensus::Consensus;
+use super::io::{Call, Io, Purpose};
+use super::layout::{Applied, expiry_span, split_key};
+use super::reads;
+use crate::base::ids::NodeId;
+use crate::base::planted::{Bug, planted};
+use crate::store::{PageLimits, StoreError, StoreRequest};
+use bytes::Bytes;
+use proposer::Proposer;
+use read_barrier::ReadBarrier;
+use steward::Steward;
+
+/// The number of expired keys that one entry deletes.
+const EXPIRY_COUNT_MAX: u32 = 128;
+/// A group with an expiry this close stays active, which must cover the interval of idle checks.
+const EXPIRY_LEAD_MS: u64 = 10_000;
+/// A generation of receipts lasts this many times the keyspace's `retry_ms`: once each for the age
+/// of a retry, its timeout, and the delay of a message.
+const GENERATION_FACTOR: u64 = 3;
+
+/// The state of the replica that its leadership reads.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReplicaView<'a> {
+    pub(super) config: &'a Config,
+    /// The entries whose write has been issued.
+    pub(super) applied: &'a Applied,
+    /// The index up to which that write has completed.
+    pub(super) visible_index: u64,
+    /// When the replica applied the start of the current generation of receipts, or later.
+    pub(super) generation_since_us: u64,
+    /// The replica's data is complete and not known to be corrupt.
+    pub(super) is_fit: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Leadership {
+    pub(super) term: u64,
+    /// The first entry of this term. The store lacks writes of earlier leaders until it is applied.
+    start_index: u64,
+    proposer: Proposer,
+    reads: ReadBarrier,
+    steward: Steward,
+    /// A lower bound of the times in the expiry index, or `None` if no check is due.
+    next_expiry_ms: Option<u64>,
+    is_reading_expiries: bool,
+}
+
+impl Leadership {
+    pub(super) fn new(io: &mut Io<'_, '_>, consensus: &Consensus) -> Leadership {
+        io.shared.counters.elections += 1;
+        let start_index = consensus.last().index;
+        Leadership {
+            term: consensus.term(),
+            start_index,
+            proposer: Proposer::default(),
+            reads: ReadBarrier::default(),
+            steward: Steward::new(io.now_us(), start_index),
+            next_expiry_ms: Some(0),
+            is_reading_expiries: false,
+        }
+    }
+
+    fn is_ready(&self, replica: ReplicaView<'_>) -> bool {
+        replica.visible_index >= self.start_index
+    }
+
+    /// Accepts a write or a linearizable read.
+    pub(super) fn submit(&mut self, io: &mut Io<'_, '_>, replica: ReplicaView<'_>, call: Call) {
+        // A sole voter cannot have been deposed, so it also serves reads while its disk is full.
+        let needs_no_round =
+            replica.config.has_voters(&[io.cx.node]) || planted(Bug::RaftReadWithoutQuorum);
+        if call.request.has_writes() {
+            self.proposer.submit(call);
+        } else if needs_no_round && self.is_ready(replica) {
+            reads::start(io, call, replica.applied.version);
+        } else {
+            self.reads.submit(call);
+        }
+    }
+
+    /// Continues the client requests as far as possible.
+    pub(super) fn advance(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        replica: ReplicaView<'_>,
+    ) {
+        if planted(Bug::RaftLeaderServesEarly) {
+            self.proposer.start_batch(io, replica.applied);
+        }
+        if !self.is_ready(replica) {
+            return;
+        }
+        let expires_ms = self.proposer.on_applied(io, replica.visible_index);
+        self.note_expiry(expires_ms);
+        while let Some(calls) = self.reads.release(replica.visible_index) {
+            calls.into_iter().for_each(|call| reads::start(io, call, replica.applied.version));
+        }
+        self.reads.start_round(io, consensus);
+        if !consensus.is_transferring() {
+            self.proposer.start_batch(io, replica.applied);
+        }
+    }
+
+    pub(super) fn on_read_confirmed(&mut self, context: u64, index: u64) {
+        self.reads.on_confirmed(context, index);
+    }
+
+    pub(super) fn on_response(&mut self, now_us: u64, from: Member, declines_leadership: bool) {
+        self.steward.on_response(now_us, from, declines_leadership);
+    }
+
+    /// See [`Proposer::on_input`].
+    pub(super) fn on_input(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        batch: (u64, bool),
+        input: Result<Vec<Option<Bytes>>, StoreError>,
+    ) -> Result<(), StoreError> {
+        let result = self.proposer.on_input(io, consensus, batch, input);
+        // The failed batch may have held expiries.
+        result.inspect_err(|_| self.note_expiry(Some(io.wall_us() / 1000 + EXPIRY_LEAD_MS)))
+    }
+
+    /// Returns whether all voters on other nodes than `node` are healthy.
+    pub(super) fn can_spare(
+        &self,
+        io: &Io<'_, '_>,
+        consensus: &Consensus,
+        config: &Config,
+        node: NodeId,
+    ) -> bool {
+        let is_healthy =
+            |it: &Member| it.node() == node || self.steward.is_healthy(io, consensus, *it);
+        !config.is_joint() && config.voters.iter().all(is_healthy)
+    }
+
+    fn note_expiry(&mut self, expires_ms: Option<u64>) {
+        self.next_expiry_ms = self.next_expiry_ms.into_iter().chain(expires_ms).min();
+    }
+
+    /// Handles the first keys of the expiry index, or `None` if the read failed.
+    pub(super) fn on_expiries(&mut self, io: &Io<'_, '_>, entries: Option<Vec<(Bytes, Bytes)>>) {
+        self.is_reading_expiries = false;
+        let Some(entries) = entries else {
+            return self.note_expiry(Some(io.wall_us() / 1000 + EXPIRY_LEAD_MS));
+        };
+        let horizon_ms = purge_horizon_ms(io);
+        let expiries = entries.iter().filter_map(|(key, _)| split_key(key));
+        let (due, later): (Vec<_>, Vec<_>) = expiries.partition(|it| it.0 <= horizon_ms);
+        self.note_expiry(later.first().map(|(expires_ms, _)| *expires_ms));
+        self.proposer.expire(due);
+    }
+
+    /// Starts reading the expiry index if an entry may be due.
+    pub(super) fn purge_expired(&mut self, io: &mut Io<'_, '_>, replica: ReplicaView<'_>) {
+        if self.is_ready(replica)
+            && !self.is_reading_expiries
+            && self.next_expiry_ms.take_if(|due_ms| *due_ms <= purge_horizon_ms(io)).is_some()
+        {
+            self.is_reading_expiries = true;
+            let limits = PageLimits { count_max: EXPIRY_COUNT_MAX, ..PageLimits::bytes(256 << 10) };
+            let scan =
+                StoreRequest::Scan(io.state(), expiry_span(io.tablet), limits.to_byte_limit());
+            io.store(Purpose::Expiries(self.term), scan);
+        }
+    }
+
+    /// Returns whether the last purge left more entries that may be due.
+    pub(super) fn has_expiry_backlog(&self) -> bool {
+        self.next_expiry_ms == Some(0)
+    }
+
+    /// Advances a move of the tablet. Returns whether it still needs this leader.
+    pub(super) fn change_members(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        replica: ReplicaView<'_>,
+    ) -> bool {
+        !self.is_ready(replica) || self.steward.change_members(io, consensus, replica.config)
+    }
+
+    /// Does the periodic work. Sends heartbeats if `is_idle_check`, or if the group has work in
+    /// progress. Returns whether it needs the next tick.
+    pub(super) fn tick(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        replica: ReplicaView<'_>,
+        is_idle_check: bool,
+    ) -> bool {
+        let now_us = io.now_us();
+        self.proposer.drop_expired(now_us);
+        self.reads.drop_expired(now_us);
+        self.purge_expired(io, replica);
+        let applied = replica.applied;
+        let generation_us =
+            GENERATION_FACTOR * 1000 * u64::from(io.cx.keyspace().settings().retry_ms);
+        if self.is_ready(replica)
+            && applied.generation < applied.empty_generation
+            && now_us >= replica.generation_since_us + generation_us
+        {
+            self.proposer.advance_generation(consensus, applied);
+        }
+        let is_moving = self.change_members(io, consensus, replica);
+        let is_misplaced = self.steward.place_leader(io, consensus, replica.config, replica.is_fit);
+        let (last, committed) = (consensus.last().index, consensus.committed());
+        let has_lagging_follower = consensus
+            .followers()
+            .any(|it| (it.matched < last || it.committed < committed) && !io.is_suspect(it.member));
+        let is_busy = is_moving
+            || is_misplaced
+            || has_lagging_follower
+            || committed < last
+            || !self.reads.is_idle();
+        if is_busy || is_idle_check {
+            consensus.send_heartbeats();
+        }
+        let expires_soon =
+            self.next_expiry_ms.is_some_and(|it| it <= io.wall_us() / 1000 + EXPIRY_LEAD_MS);
+        is_busy || expires_soon || !self.proposer.is_idle()
+    }
+
+    /// Returns all calls to their callers.
+    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
+        self.proposer.abandon(io);
+        self.reads.abandon(io);
+    }
+}
+
+fn purge_horizon_ms(io: &Io<'_, '_>) -> u64 {
+    io.cx.peers.purge_horizon_ms(io.cx.now.steady_us, io.cx.now.wall_us)
+}

@@ -1,0 +1,310 @@
+//! Turns the writes that reach a leader into log entries.
+//!
+//! The leader evaluates transactions in batches, one batch at a time, and logs their effects and
+//! results. It does not wait for a commit before the next batch: the effects that are not applied
+//! yet form an overlay on the store. That is safe because an entry commits only with all earlier
+//! ones. Every result is logged, also a failed condition, so that a retry returns the same one.
+
+use crate::base::planted::{Bug, planted};
+use crate::engine::VersionedValue;
+use crate::engine::{OrderedRequest, OrderedResponse, Transaction, TransactionResult, Version};
+use crate::raft::batch::BatchBuilder;
+use crate::raft::consensus::Consensus;
+use crate::raft::evaluate::{Values, evaluate, read_set};
+use crate::raft::io::{Call, Io, Purpose};
+use crate::raft::layout::{Applied, receipt_key};
+use crate::raft::message::Reply;
+use crate::raft::reads;
+use crate::store::{Keys, StoreError, StoreRequest};
+use crate::version::OperationId;
+use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Limits of one batch: its transactions, the records that it reads, and its encoded size.
+const CALL_COUNT_MAX: usize = 128;
+const READ_COUNT_MAX: usize = 256;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// No batch starts while this many bytes are proposed and not applied.
+const UNAPPLIED_BYTES_MAX: usize = 4 << 20;
+
+/// An entry of the expiry index that is due: the expiry time and the record's key.
+pub(super) type Expiry = (u64, Bytes);
+
+/// A batch that waits for its inputs from the store.
+#[derive(Debug, Default)]
+struct Evaluation {
+    id: u64,
+    calls: Vec<Call>,
+    expiries: Vec<Expiry>,
+    /// The values that the batch reads, and the keys among them that come from the store.
+    values: Values,
+    stored_keys: Keys,
+    /// For each call, its receipt in the current and in the previous generation.
+    receipts: Vec<Option<Bytes>>,
+    awaited_count: u8,
+}
+
+/// An entry that is not applied yet.
+#[derive(Debug, Default)]
+struct Proposal {
+    index: u64,
+    byte_count: usize,
+    operations: Vec<OperationId>,
+    keys: Vec<Bytes>,
+    /// The earliest time at which the expiry index needs attention because of this entry.
+    expires_ms: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Proposer {
+    queue: VecDeque<Call>,
+    expiries: Vec<Expiry>,
+    evaluation: Option<Evaluation>,
+    proposals: VecDeque<Proposal>,
+    unapplied_bytes: usize,
+    /// The latest value of each key in `proposals`, with the index of its entry.
+    overlay: BTreeMap<Bytes, (u64, Option<VersionedValue>)>,
+    /// The result of each operation in `proposals`, and the attempts that wait for it.
+    results: BTreeMap<OperationId, (TransactionResult, SmallVec<[Call; 1]>)>,
+    /// The latest version and generation that this leader has proposed.
+    version: Version,
+    generation: u64,
+}
+
+fn transaction(call: &Call) -> &Transaction {
+    match &*call.request {
+        OrderedRequest::Transaction(transaction) => transaction,
+        _ => unreachable!("only transactions write"),
+    }
+}
+
+impl Proposer {
+    pub(super) fn submit(&mut self, call: Call) {
+        self.queue.push_back(call);
+    }
+
+    pub(super) fn expire(&mut self, expiries: Vec<Expiry>) {
+        self.expiries = expiries;
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.queue.is_empty()
+            && self.expiries.is_empty()
+            && self.evaluation.is_none()
+            && self.proposals.is_empty()
+    }
+
+    pub(super) fn drop_expired(&mut self, now_us: u64) {
+        self.queue.retain(|call| now_us < call.deadline_us);
+    }
+
+    /// Adds `call` to an earlier attempt that is in the log, or returns it.
+    fn join_earlier_attempt(&mut self, io: &mut Io<'_, '_>, call: Call) -> Option<Call> {
+        let Some((_, calls)) = self.results.get_mut(&transaction(&call).operation) else {
+            return Some(call);
+        };
+        io.shared.counters.deduplicated += 1;
+        calls.retain(|earlier| earlier.caller != call.caller);
+        calls.push(call);
+        None
+    }
+
+    /// Starts reading the inputs of the next batch, if there is work and room for it. All entries
+    /// of earlier leaders must be in the store.
+    pub(super) fn start_batch(&mut self, io: &mut Io<'_, '_>, applied: &Applied) {
+        let has_work = !self.queue.is_empty() || !self.expiries.is_empty();
+        if !has_work || self.evaluation.is_some() || self.unapplied_bytes >= UNAPPLIED_BYTES_MAX {
+            return;
+        }
+        self.version = self.version.max(applied.version);
+        self.generation = self.generation.max(applied.generation);
+        let (id, expiries) = (io.shared.next_id(), std::mem::take(&mut self.expiries));
+        let mut batch = Evaluation { id, ..Evaluation::default() };
+        expiries.iter().for_each(|(_, key)| self.add_input(&mut batch, key));
+        batch.expiries = expiries;
+        let mut receipt_keys = Keys::new();
+        while batch.calls.len() < CALL_COUNT_MAX
+            && batch.stored_keys.len() < READ_COUNT_MAX
+            && let Some(call) = self.queue.pop_front()
+        {
+            let call = Some(call).filter(|call| io.now_us() < call.deadline_us);
+            let Some(call) = call.and_then(|it| self.join_earlier_attempt(io, it)) else {
+                continue;
+            };
+            read_set(transaction(&call)).for_each(|key| self.add_input(&mut batch, key));
+            for generation in [self.generation, self.generation.saturating_sub(1)] {
+                receipt_keys.push(receipt_key(io.tablet, generation, transaction(&call).operation));
+            }
+            batch.calls.push(call);
+        }
+        if batch.calls.is_empty() && batch.expiries.is_empty() {
+            return;
+        }
+        io.store(Purpose::Receipts(id), StoreRequest::Read(io.state(), receipt_keys));
+        batch.awaited_count = 1;
+        if !batch.stored_keys.is_empty() {
+            let request = StoreRequest::Read(io.records(), batch.stored_keys.clone());
+            io.store(Purpose::Records(id), request);
+            batch.awaited_count += 1;
+        }
+        self.evaluation = Some(batch);
+    }
+
+    fn add_input(&self, batch: &mut Evaluation, key: &Bytes) {
+        let proposed = self.overlay.get(key).filter(|_| !planted(Bug::RaftOverlayIgnored));
+        let value = proposed.and_then(|(_, value)| value.clone());
+        if batch.values.insert(key.clone(), value).is_none() && proposed.is_none() {
+            batch.stored_keys.push(key.clone());
+        }
+    }
+
+    /// Handles the receipts or the records of the batch `id`, and proposes it once it has both.
+    ///
+    /// # Errors
+    /// The store's error, after the calls of the batch have been failed.
+    pub(super) fn on_input(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        (id, is_receipts): (u64, bool),
+        input: Result<Vec<Option<Bytes>>, StoreError>,
+    ) -> Result<(), StoreError> {
+        let Some(mut batch) = self.evaluation.take_if(|batch| batch.id == id) else {
+            return Ok(());
+        };
+        let stored = input.and_then(|input| {
+            if is_receipts {
+                batch.receipts = input;
+                return Ok(());
+            }
+            for (key, record) in batch.stored_keys.iter().zip(input) {
+                batch.values.insert(key.clone(), reads::decode(record)?);
+            }
+            Ok(())
+        });
+        batch.awaited_count -= 1;
+        match stored {
+            Err(error) => batch.calls.into_iter().for_each(|call| reads::fail(io, call, error)),
+            Ok(()) if batch.awaited_count > 0 => self.evaluation = Some(batch),
+            Ok(()) => self.propose(io, consensus, batch),
+        }
+        stored
+    }
+
+    fn next_version(&self, io: &Io<'_, '_>) -> Version {
+        Version(io.wall_us().max(self.version.0 + 1))
+    }
+
+    fn propose(&mut self, io: &mut Io<'_, '_>, consensus: &mut Consensus, batch: Evaluation) {
+        let Evaluation { calls, expiries, mut values, receipts, .. } = batch;
+        let mut builder = BatchBuilder::new(self.generation);
+        let mut proposal = Proposal { index: consensus.last().index + 1, ..Proposal::default() };
+        for (expires_ms, key) in expiries {
+            builder.unindex(&key, expires_ms);
+            // More entries of the index may be due.
+            proposal.expires_ms = Some(0);
+            let value = values.get(&key).and_then(Option::as_ref);
+            if value.is_some_and(|value| value.expires == Some(expires_ms)) {
+                io.shared.counters.expired += 1;
+                self.version = self.next_version(io);
+                self.add_write((&mut builder, &mut proposal), &mut values, key, None);
+            }
+        }
+        let mut calls = calls.into_iter().zip(receipts.chunks(2));
+        while builder.byte_count() < BATCH_BYTES_MAX
+            && let Some((call, receipts)) = calls.next()
+        {
+            let receipt = receipts.iter().flatten().next();
+            if let Some(receipt) = receipt.filter(|_| !planted(Bug::RaftRetryAppliedTwice)) {
+                io.shared.counters.deduplicated += 1;
+                match postcard::from_bytes(receipt) {
+                    Ok(result) => io.respond(call, OrderedResponse::Transaction(result)),
+                    Err(_) => reads::fail(io, call, StoreError::Damaged),
+                }
+                continue;
+            }
+            let Some(call) = self.join_earlier_attempt(io, call) else { continue };
+            let (version, operation) = (self.next_version(io), transaction(&call).operation);
+            let now_ms = io.wall_us() / 1000;
+            let (verdict, writes) = evaluate(transaction(&call), &values, version, now_ms);
+            for (key, value) in writes {
+                self.version = version;
+                self.add_write((&mut builder, &mut proposal), &mut values, key, value);
+            }
+            let result = TransactionResult { verdict, version: self.version };
+            builder.receipt(operation, &result);
+            proposal.operations.push(operation);
+            self.results.insert(operation, (result, smallvec![call]));
+        }
+        calls.rev().for_each(|(call, _)| self.queue.push_front(call));
+        if !proposal.operations.is_empty() || proposal.expires_ms.is_some() {
+            proposal.byte_count = builder.byte_count();
+            self.unapplied_bytes += proposal.byte_count;
+            consensus.propose(false, builder.finish(self.version));
+            self.proposals.push_back(proposal);
+        }
+    }
+
+    /// Adds a write at the current version to the entry, and makes it visible to later ones.
+    fn add_write(
+        &mut self,
+        (builder, proposal): (&mut BatchBuilder, &mut Proposal),
+        values: &mut Values,
+        key: Bytes,
+        value: Option<VersionedValue>,
+    ) {
+        builder.write(&key, value.as_ref(), self.version);
+        let expires_ms = value.as_ref().and_then(|value| value.expires);
+        proposal.expires_ms = proposal.expires_ms.into_iter().chain(expires_ms).min();
+        if let Some(input) = values.get_mut(&key) {
+            input.clone_from(&value);
+        }
+        self.overlay.insert(key.clone(), (proposal.index, value));
+        proposal.keys.push(key);
+    }
+
+    /// Starts the next generation of receipts, which deletes those before the current one.
+    pub(super) fn advance_generation(&mut self, consensus: &mut Consensus, applied: &Applied) {
+        if self.generation <= applied.generation {
+            self.generation = applied.generation + 1;
+            self.version = self.version.max(applied.version);
+            consensus.propose(false, BatchBuilder::new(self.generation).finish(self.version));
+        }
+    }
+
+    /// Responds to the writes up to `index`, which are now in the store. Returns the earliest
+    /// expiry among them.
+    pub(super) fn on_applied(&mut self, io: &mut Io<'_, '_>, index: u64) -> Option<u64> {
+        let mut expires_ms = None;
+        while self.proposals.front().is_some_and(|proposal| proposal.index <= index)
+            && let Some(proposal) = self.proposals.pop_front()
+        {
+            self.unapplied_bytes -= proposal.byte_count;
+            expires_ms = proposal.expires_ms.into_iter().chain(expires_ms).min();
+            for key in &proposal.keys {
+                if self.overlay.get(key).is_some_and(|(written, _)| *written <= index) {
+                    self.overlay.remove(key);
+                }
+            }
+            for operation in &proposal.operations {
+                let Some((result, calls)) = self.results.remove(operation) else { continue };
+                let results = std::iter::repeat_n(result, calls.len());
+                for (call, result) in calls.into_iter().zip(results) {
+                    io.respond(call, OrderedResponse::Transaction(result));
+                }
+            }
+        }
+        expires_ms
+    }
+
+    /// Returns all calls to their callers, because the leadership has ended.
+    pub(super) fn abandon(self, io: &mut Io<'_, '_>) {
+        let evaluated = self.evaluation.into_iter().flat_map(|batch| batch.calls);
+        evaluated.chain(self.queue).for_each(|call| io.decline(call.caller));
+        for call in self.results.into_values().flat_map(|(_, calls)| calls) {
+            let reply = Reply::Retry { leader: None, was_proposed: true, is_disk_full: false };
+            io.reply(call.caller, reply);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Moves a group towards the cluster state: changes its members, reports the changes, and hands
+//! the leadership to the preferred replica.
+
+use crate::base::planted::{Bug, planted};
+use crate::cluster::{GROUP, Phase};
+use crate::raft::config::{Config, Member};
+use crate::raft::consensus::Consensus;
+use crate::raft::io::Io;
+use crate::raft::layout::encode_state;
+use std::collections::BTreeMap;
+
+/// A follower counts as responsive for this long after its last response.
+const RESPONSIVE_US: u64 = 1_000_000;
+/// A follower counts as caught up if it lacks at most this many entries.
+const LAG_COUNT_MAX: u64 = 64;
+/// Writes wait during a transfer, so one that takes longer is aborted.
+const TRANSFER_US_MAX: u64 = 500_000;
+/// The delay before a leader's first transfer, and before each further one.
+const FIRST_TRANSFER_US: u64 = 500_000;
+const NEXT_TRANSFER_US: u64 = 3_000_000;
+const REPORT_INTERVAL_US: u64 = 500_000;
+
+#[derive(Debug)]
+pub(super) struct Steward {
+    /// When each follower last responded, if it was then willing to lead.
+    responded_us: BTreeMap<Member, u64>,
+    transfer_started_us: u64,
+    next_transfer_us: u64,
+    next_report_us: u64,
+    /// An index at or after the entry with the current configuration.
+    config_index: u64,
+}
+
+impl Steward {
+    pub(super) fn new(now_us: u64, start_index: u64) -> Steward {
+        Steward {
+            responded_us: BTreeMap::new(),
+            transfer_started_us: 0,
+            next_transfer_us: now_us + FIRST_TRANSFER_US,
+            next_report_us: 0,
+            config_index: start_index,
+        }
+    }
+
+    pub(super) fn on_response(&mut self, now_us: u64, from: Member, declines_leadership: bool) {
+        match declines_leadership {
+            true => self.responded_us.remove(&from),
+            false => self.responded_us.insert(from, now_us),
+        };
+    }
+
+    /// Returns whether `member` is this leader, or is responsive, intact and caught up.
+    pub(super) fn is_healthy(
+        &self,
+        io: &Io<'_, '_>,
+        consensus: &Consensus,
+        member: Member,
+    ) -> bool {
+        let min_index = consensus.committed().saturating_sub(LAG_COUNT_MAX).max(self.config_index);
+        member == consensus.id()
+            || self.responded_us.get(&member).is_some_and(|it| io.now_us() < it + RESPONSIVE_US)
+                && consensus.followers().any(|it| it.member == member && it.matched >= min_index)
+    }
+
+    /// Starts or aborts a transfer of the leadership. Returns whether one is in progress.
+    pub(super) fn place_leader(
+        &mut self,
+        io: &Io<'_, '_>,
+        consensus: &mut Consensus,
+        config: &Config,
+        is_fit: bool,
+    ) -> bool {
+        let (now_us, id) = (io.now_us(), consensus.id());
+        if consensus.is_transferring() {
+            if now_us >= self.transfer_started_us + TRANSFER_US_MAX {
+                consensus.abort_transfer();
+            }
+            return true;
+        }
+        let voter_on = |node: &_| config.voters.iter().copied().find(|it| it.node() == *node);
+        let replicas = io.placement().members();
+        let preferred = replicas.read.iter().filter_map(voter_on).chain(config.voters.clone());
+        let mut preferred = preferred.filter(|it| is_fit || *it != id);
+        let Some(target) = preferred.find(|it| self.is_healthy(io, consensus, *it)) else {
+            return true;
+        };
+        if target != id && now_us >= self.next_transfer_us {
+            (self.transfer_started_us, self.next_transfer_us) = (now_us, now_us + NEXT_TRANSFER_US);
+            consensus.transfer_leadership(target);
+        }
+        target != id
+    }
+
+    /// Proposes the next configuration, or reports that the last one is in place. Returns whether
+    /// the tablet's move still needs this leader.
+    pub(super) fn change_members(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        config: &Config,
+    ) -> bool {
+        let (tablet, id) = (io.placement(), consensus.id());
+        let replicas = tablet.members();
+        let is_switched = tablet.phase() == Phase::Switched;
+        let next = config.next(tablet);
+        let skips_change = planted(Bug::RaftSettledEarly) && is_switched;
+        if let Some(next) = next.filter(|_| !skips_change) {
+            // The group must stay available, and its leader must stay a voter.
+            let is_safe = next.is_voter(id)
+                && (next.voters == config.voters
+                    || next.has_majority(|it| self.is_healthy(io, consensus, it)));
+            if is_safe && !consensus.has_pending_config() && !consensus.is_transferring() {
+                io.shared.counters.config_changes += 1;
+                self.config_index = consensus.propose(true, encode_state(&next));
+                self.responded_us.retain(|member, _| next.contains(*member));
+            }
+            return true;
+        }
+        if !is_switched && !io.cx.keyspace().awaits_founding(io.tablet) {
+            return false;
+        }
+        // The old replicas will delete their logs. The new ones must know by then that they no
+        // longer need their votes.
+        let knows_config = |member| {
+            let mut followers = consensus.followers();
+            member == id
+                || followers.any(|it| it.member == member && it.committed >= self.config_index)
+        };
+        let is_done = config.has_voters(replicas.read)
+            && !consensus.has_pending_config()
+            && config.has_majority(knows_config);
+        if (is_done || skips_change) && io.now_us() >= self.next_report_us {
+            self.next_report_us = io.now_us() + REPORT_INTERVAL_US;
+            io.report(GROUP, replicas.since);
+        }
+        true
+    }
+}

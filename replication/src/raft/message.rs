@@ -1,0 +1,125 @@
+//! The messages between the engines of a keyspace. Each concerns one tablet.
+//!
+//! ```text
+//! tablet varint | 0 | a Raft message
+//! tablet varint | 1 | postcard(Message)
+//! ```
+
+use super::config::Config;
+use super::consensus::{Position, RaftMessage};
+use super::layout::Applied;
+use crate::base::coding::{put_varint, take_u8, take_varint};
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::engine::{MessageSubject, OrderedRequest, OrderedResponse};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+const RAFT: u8 = 0;
+const OTHER: u8 = 1;
+
+/// A replica's response to a client request.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) enum Reply {
+    Done(OrderedResponse),
+    /// The replica cannot serve the request now.
+    Retry {
+        /// The leader, if the replica knows of a live one.
+        leader: Option<NodeId>,
+        /// The replica has appended the request to its log, so it may still take effect.
+        was_proposed: bool,
+        is_disk_full: bool,
+    },
+}
+
+/// Where a snapshot continues: in the records, or in the rest of the data.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct SnapshotCursor {
+    pub(super) is_in_records: bool,
+    pub(super) start: Bytes,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct PageRequest {
+    pub(super) id: u64,
+    pub(super) cursor: SnapshotCursor,
+    /// The source must have applied its log up to this index.
+    pub(super) min_index: u64,
+    pub(super) bytes_max: u32,
+    /// The sender still has most of its data, and will delete it when the page arrives.
+    pub(super) is_repair: bool,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct SnapshotPage {
+    pub(super) id: u64,
+    /// The state of the source when it read the page.
+    pub(super) applied: Applied,
+    pub(super) config: Config,
+    pub(super) entries: Vec<(Bytes, Bytes)>,
+    /// The page ends the part of the data that its cursor selects.
+    pub(super) is_last: bool,
+}
+
+/// How much of a tablet a survivor has: whether its data is complete, and the end of its log.
+pub(super) type Recency = (bool, Position);
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) enum Message {
+    Forward {
+        id: u64,
+        timeout_ms: u32,
+        request: Arc<OrderedRequest>,
+    },
+    Reply {
+        id: u64,
+        reply: Reply,
+    },
+    /// Asks the leader for a heartbeat.
+    Probe,
+    PageRequest(PageRequest),
+    Page(SnapshotPage),
+    /// Sent between the survivors of a tablet that lost its majority in this state.
+    Survivor {
+        since: Epoch,
+        recency: Recency,
+    },
+}
+
+#[derive(Debug)]
+pub(super) enum Incoming {
+    Raft(RaftMessage),
+    Other(Message),
+}
+
+pub(super) fn encode_raft(bytes: &mut Vec<u8>, tablet: TabletId, message: &RaftMessage) {
+    put_varint(bytes, tablet.0.into());
+    bytes.push(RAFT);
+    message.encode(bytes);
+}
+
+pub(super) fn encode(bytes: &mut Vec<u8>, tablet: TabletId, message: &Message) {
+    put_varint(bytes, tablet.0.into());
+    bytes.push(OTHER);
+    *bytes = postcard::to_extend(message, std::mem::take(bytes))
+        .expect("encoding into memory cannot fail");
+}
+
+fn take_tablet(bytes: &mut &[u8]) -> Option<TabletId> {
+    Some(TabletId(take_varint(bytes)?.try_into().ok()?))
+}
+
+/// Returns `None` if the message is malformed.
+pub(super) fn decode(bytes: &Bytes) -> Option<(TabletId, Incoming)> {
+    let mut rest = &bytes[..];
+    let tablet = take_tablet(&mut rest)?;
+    match take_u8(&mut rest)? {
+        RAFT => Some((tablet, Incoming::Raft(RaftMessage::decode(&bytes.slice_ref(rest))?))),
+        OTHER => Some((tablet, Incoming::Other(postcard::from_bytes(rest).ok()?))),
+        _ => None,
+    }
+}
+
+pub(super) fn subject(bytes: &Bytes) -> MessageSubject {
+    take_tablet(&mut &bytes[..]).map_or(MessageSubject::Any, MessageSubject::Tablet)
+}

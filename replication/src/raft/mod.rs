@@ -1,0 +1,325 @@
+//! The `raft` replication engine: each tablet is a Raft group (Ongaro and Ousterhout, "In Search of
+//! an Understandable Consensus Algorithm", 2014).
+//!
+//! It serves plain reads and writes, and the [`OrderedRequest`]s: transactions with conditions and
+//! counters, session reads and watches. Writes and reads are linearizable, except that any replica
+//! serves a read at [`Level::ONE`](crate::engine::Level::ONE) from what it has applied.
+//! `docs/internals/raft.md` describes the protocol.
+//!
+//! | part | job |
+//! | --- | --- |
+//! | `requests` | routes and retries the requests of this node's clients |
+//! | `group` | loads, creates, recovers and deletes this node's replica of one tablet |
+//! | `replica` | elections, applying the log, truncation, snapshots and watches |
+//! | `leader` | evaluates writes, confirms reads, changes members and expires keys |
+//! | `consensus` | the Raft protocol, from raft-rs |
+//! | `layout`, `batch`, `message` | the stored formats and the wire format |
+
+mod batch;
+mod config;
+mod consensus;
+mod evaluate;
+mod group;
+mod io;
+mod layout;
+mod leader;
+mod message;
+mod reads;
+mod recovery;
+mod replica;
+mod requests;
+mod translate;
+mod writer;
+
+pub use io::RaftLimits;
+pub use layout::decode_record;
+
+use crate::base::ids::{Epoch, NodeId, TabletId};
+use crate::engine::{
+    Capabilities, Engine, EngineContext, MessageClassifier, OrderedRequest, Request, RequestId,
+};
+use crate::store::{ColumnFamily, Span, StoreError, StoreResponse};
+use bytes::Bytes;
+use group::Group;
+use io::{Call, Caller, Io, Purpose, Shared, TABLET_TOKEN_BASE, is_suspect};
+use message::{Incoming, Message};
+use requests::{Client, LocalAttempt, Requests};
+
+const TICK_TOKEN: u64 = 0;
+const REQUESTS_TOKEN: u64 = 1;
+/// The interval at which groups with work in progress are visited.
+const TICK_US: u64 = 100_000;
+/// Idle groups are visited, and send a heartbeat, once in this many ticks.
+const IDLE_TICK_COUNT: usize = 50;
+/// The number of groups that load their state at a time.
+const LOAD_COUNT_MAX: usize = 64;
+
+/// The `raft` engine for one keyspace on one shard of a node.
+#[derive(Debug, Default)]
+pub struct Raft {
+    /// By tablet. Only the tablets in `owned` have a group.
+    groups: Vec<Option<Box<Group>>>,
+    owned: Vec<TabletId>,
+    /// The groups for the next tick.
+    active: Vec<TabletId>,
+    tick_count: usize,
+    /// How many groups of `owned` have started loading, and how many have finished.
+    load_counts: (usize, usize),
+    /// The nodes that were suspect at the last tick, and whether each was also unreachable.
+    suspects: Vec<(NodeId, bool)>,
+    requests: Requests,
+    has_request_timer: bool,
+    shared: Shared,
+}
+
+impl Raft {
+    /// Creates the engine. All of its data is in the store.
+    pub fn new() -> Raft {
+        Raft::default()
+    }
+
+    /// Like [`Raft::new`], with other limits than the defaults.
+    pub fn with_limits(limits: RaftLimits) -> Raft {
+        Raft { shared: Shared { limits, ..Shared::default() }, ..Raft::default() }
+    }
+
+    /// Runs `step` on the group of `tablet`, if this shard has one. The group gets the next tick if
+    /// `step` returns true.
+    fn with_group(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        tablet: TabletId,
+        step: impl FnOnce(&mut Group, &mut Io<'_, '_>) -> bool,
+    ) {
+        let Some(Some(group)) = self.groups.get_mut(tablet.0 as usize) else { return };
+        let io = &mut Io { cx, shared: &mut self.shared, tablet };
+        let is_active = step(group, io);
+        group.advance(io);
+        if is_active && !std::mem::replace(&mut group.is_active, true) {
+            self.active.push(tablet);
+        }
+    }
+
+    /// Like `with_group`, for an event, after which the group needs a tick.
+    fn notify(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        tablet: TabletId,
+        event: impl FnOnce(&mut Group, &mut Io<'_, '_>),
+    ) {
+        self.with_group(cx, tablet, |group, io| {
+            event(group, io);
+            true
+        });
+    }
+
+    fn try_locally(&mut self, cx: &mut EngineContext<'_>, (tablet, call, is_first): LocalAttempt) {
+        self.notify(cx, tablet, |group, io| group.submit(io, call, is_first));
+    }
+
+    fn submit(&mut self, cx: &mut EngineContext<'_>, client: Client, request: OrderedRequest) {
+        if let Some(attempt) = self.requests.submit(cx, &mut self.shared, client, request) {
+            self.try_locally(cx, attempt);
+        }
+        self.finish_step(cx);
+    }
+
+    /// Delivers the replies of local replicas. Every step ends with this.
+    fn finish_step(&mut self, cx: &mut EngineContext<'_>) {
+        while let Some((id, reply)) = self.shared.replies.pop_front() {
+            self.requests.on_reply(cx, cx.node, id, reply);
+        }
+        if self.requests.len() > 0 && !std::mem::replace(&mut self.has_request_timer, true) {
+            cx.wake_after(requests::TICK_US, REQUESTS_TOKEN);
+        }
+    }
+
+    fn load_more(&mut self, cx: &mut EngineContext<'_>) {
+        while self.load_counts.0 - self.load_counts.1 < LOAD_COUNT_MAX
+            && let Some(&tablet) = self.owned.get(self.load_counts.0)
+        {
+            self.load_counts.0 += 1;
+            self.notify(cx, tablet, Group::load);
+        }
+    }
+
+    fn tick(&mut self, cx: &mut EngineContext<'_>) {
+        cx.wake_after(TICK_US, TICK_TOKEN);
+        let suspects = cx.cluster.nodes().filter(|node| is_suspect(cx, node.id));
+        let suspects: Vec<_> = suspects.map(|it| (it.id, !cx.is_reachable(it.id))).collect();
+        // A failure or a recovery of a node may concern any group.
+        let (first, stride) = match suspects == self.suspects {
+            true => (self.tick_count % IDLE_TICK_COUNT, IDLE_TICK_COUNT),
+            false => (0, 1),
+        };
+        (self.suspects, self.tick_count) = (suspects, self.tick_count + 1);
+        let checked = self.owned.iter().skip(first).step_by(stride).map(|it| (*it, false));
+        let mut due: Vec<_> = checked.chain(self.active.drain(..).map(|it| (it, true))).collect();
+        due.sort_unstable();
+        due.dedup_by_key(|(tablet, _)| *tablet);
+        for (tablet, is_only_active) in due {
+            self.with_group(cx, tablet, |group, io| {
+                group.is_active = false;
+                group.tick(io, !is_only_active)
+            });
+        }
+    }
+
+    fn count(&self, counts: impl Fn(&Group) -> bool) -> u64 {
+        self.groups.iter().flatten().filter(|group| counts(group)).count() as u64
+    }
+}
+
+impl Engine for Raft {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { siblings: false, linearizable: true, datacenters: true, scans: true }
+    }
+
+    fn message_classifier(&self) -> Option<MessageClassifier> {
+        Some(message::subject)
+    }
+
+    fn supports_page_limits(&self) -> bool {
+        true
+    }
+
+    fn start(&mut self, cx: &mut EngineContext<'_>) {
+        self.shared.last_id = cx.first_id();
+        let tablets = cx.keyspace().settings().tablets;
+        self.groups = tablets.all().map(|tablet| cx.owns(tablet).then(Box::default)).collect();
+        self.owned = tablets.all().filter(|tablet| cx.owns(*tablet)).collect();
+        self.load_more(cx);
+        cx.wake_after(TICK_US, TICK_TOKEN);
+    }
+
+    fn has_started(&self) -> bool {
+        self.load_counts.1 == self.owned.len()
+    }
+
+    fn request(&mut self, cx: &mut EngineContext<'_>, id: RequestId, request: Request) {
+        self.submit(cx, Client::Plain(id), translate::to_ordered(request));
+    }
+
+    fn ordered_request(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        id: RequestId,
+        request: OrderedRequest,
+    ) {
+        self.submit(cx, Client::Ordered(id), request);
+    }
+
+    fn receive(&mut self, cx: &mut EngineContext<'_>, from: NodeId, _: Epoch, message: Bytes) {
+        // A removed node may still run, and may hold a majority of a group that has been recovered.
+        let message = message::decode(&message).filter(|_| cx.cluster.node(from).is_some());
+        let Some((tablet, message)) = message else { return };
+        match message {
+            Incoming::Other(Message::Reply { id, reply }) => {
+                self.requests.on_reply(cx, from, id, reply)
+            }
+            Incoming::Other(Message::Forward { id, timeout_ms, request }) => {
+                let caller = Caller { node: from, id };
+                let is_valid =
+                    request.check().and_then(|()| translate::check(cx, &request)) == Ok(tablet);
+                let charge = is_valid.then(|| requests::charge_replica(cx, &request)).flatten();
+                let deadline_us = requests::deadline_us(cx, &request, timeout_ms);
+                self.notify(cx, tablet, |group, io| match charge {
+                    Some(_charge) => {
+                        group.submit(io, Call { caller, request, deadline_us, _charge }, false)
+                    }
+                    None => io.decline(caller),
+                });
+            }
+            message => self.notify(cx, tablet, |group, io| group.receive(io, from, message)),
+        }
+        self.finish_step(cx);
+    }
+
+    fn stored(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        token: u64,
+        response: Result<StoreResponse, StoreError>,
+    ) {
+        let Some((tablet, purpose)) = self.shared.store_requests.remove(&token) else { return };
+        let (is_load, mut is_loaded) =
+            (matches!(purpose, Purpose::LoadState | Purpose::LoadLog), false);
+        self.notify(cx, tablet, |group, io| {
+            group.stored(io, purpose, response);
+            is_loaded = is_load && group.is_loaded();
+        });
+        if is_loaded {
+            self.load_counts.1 += 1;
+            self.load_more(cx);
+        }
+        self.finish_step(cx);
+    }
+
+    fn wake(&mut self, cx: &mut EngineContext<'_>, token: u64) {
+        match token {
+            TICK_TOKEN => self.tick(cx),
+            REQUESTS_TOKEN => {
+                self.has_request_timer = false;
+                self.requests
+                    .tick(cx)
+                    .into_iter()
+                    .for_each(|attempt| self.try_locally(cx, attempt));
+            }
+            _ => self.notify(cx, TabletId((token - TABLET_TOKEN_BASE) as u32), |_, _| {}),
+        }
+        self.finish_step(cx);
+    }
+
+    fn cluster_changed(&mut self, cx: &mut EngineContext<'_>) {
+        for index in 0..self.owned.len() {
+            self.notify(cx, self.owned[index], Group::follow_placement);
+        }
+        self.finish_step(cx);
+    }
+
+    fn other_keyspace_changed(&mut self, _: &mut EngineContext<'_>) {}
+
+    fn corruption_found(&mut self, cx: &mut EngineContext<'_>, family: ColumnFamily, span: &Span) {
+        for index in 0..self.owned.len() {
+            let tablet = self.owned[index];
+            let own = match family {
+                ColumnFamily::Records(_) => Span::tablet(cx.keyspace().settings().tablets, tablet),
+                _ => layout::tablet_span(tablet),
+            };
+            if own.contains(&span.start) || span.contains(&own.start) {
+                self.notify(cx, tablet, |group, _| group.mark_damaged());
+            }
+        }
+        self.finish_step(cx);
+    }
+
+    fn dropped(&mut self, cx: &mut EngineContext<'_>) {
+        self.requests.drop_all(cx);
+    }
+
+    fn gauges(&self) -> Vec<(&'static str, u64)> {
+        let replicas = |counts: fn(&replica::Replica) -> bool| {
+            self.count(|group| group.replica().is_some_and(counts))
+        };
+        vec![
+            ("raft leaders", replicas(|it| it.is_leader())),
+            ("raft replicas", replicas(|_| true)),
+            ("raft leaderless", replicas(|it| !it.knows_leader())),
+            ("raft copying", replicas(|it| it.state().lacks_data)),
+            ("raft unusable", self.count(Group::is_unusable)),
+        ]
+    }
+
+    fn counters(&self) -> Vec<(&'static str, u64)> {
+        let counters = &self.shared.counters;
+        vec![
+            ("raft elections", counters.elections),
+            ("raft snapshots", counters.snapshots),
+            ("raft truncations", counters.truncations),
+            ("raft retries deduplicated", counters.deduplicated),
+            ("raft membership changes", counters.config_changes),
+            ("raft recoveries", counters.recoveries),
+            ("raft keys expired", counters.expired),
+        ]
+    }
+}

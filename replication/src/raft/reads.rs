@@ -1,0 +1,108 @@
+//! Reads a replica's records for a client. The caller has decided that the replica may serve them.
+
+use super::evaluate::{Values, evaluate, is_live, read_set};
+use super::io::{Call, Io, Purpose};
+use super::layout::decode_record;
+use crate::engine::{
+    OrderedRequest, OrderedResponse, Page, Read, ReadEntry, ReadTarget, RequestError,
+    TransactionResult, Value, Version, VersionedValue,
+};
+use crate::store::{Key, PageLimits, StoreError, StoreRequest, StoreResponse};
+use crate::version::CausalContext;
+use bytes::Bytes;
+
+fn page_limits(read: &Read) -> PageLimits {
+    let limits = read.what.page_limits().expect("a scan has page limits");
+    // These options refer to the records of the quorum engine.
+    PageLimits { reads_heads: false, counts_values: false, ..limits }
+}
+
+/// Starts a read or a transaction without writes. `version` is at least that of the stored data.
+pub(super) fn start(io: &mut Io<'_, '_>, call: Call, version: Version) {
+    let request = match &*call.request {
+        OrderedRequest::Read { read, .. } => match &read.what {
+            ReadTarget::Keys(keys) => {
+                StoreRequest::Read(io.records(), keys.iter().map(Key::stored).cloned().collect())
+            }
+            ReadTarget::Span { span, .. } => {
+                StoreRequest::Scan(io.records(), span.clone(), page_limits(read).to_byte_limit())
+            }
+        },
+        OrderedRequest::Transaction(transaction) => {
+            StoreRequest::Read(io.records(), read_set(transaction).cloned().collect())
+        }
+        OrderedRequest::Changes(_) => unreachable!("changes are read from the log"),
+    };
+    io.store(Purpose::Read(call, version), request);
+}
+
+/// Decodes the result of a point read.
+pub(super) fn decode(record: Option<Bytes>) -> Result<Option<VersionedValue>, StoreError> {
+    record.map(|record| decode_record(record).ok_or(StoreError::Damaged)).transpose()
+}
+
+/// Builds the response from the result of the store request.
+pub(super) fn finish(
+    io: &mut Io<'_, '_>,
+    request: &OrderedRequest,
+    version: Version,
+    response: StoreResponse,
+) -> Result<OrderedResponse, StoreError> {
+    let now_ms = io.wall_us() / 1000;
+    let entry = |key, record| {
+        let live = decode(record)?.filter(|value| is_live(value, now_ms));
+        let values = live.map(|VersionedValue { value, version, expires }| Value {
+            value,
+            time: version.to_timestamp(),
+            expires,
+        });
+        let (values, time) = (values.into_iter().collect(), version.to_timestamp());
+        Ok(ReadEntry { key, values, seen: CausalContext::EMPTY, time })
+    };
+    let (entries, next) = match (request, response) {
+        (OrderedRequest::Transaction(transaction), StoreResponse::Values(records)) => {
+            let mut values = Values::new();
+            for (key, record) in read_set(transaction).zip(records) {
+                io.cx.traffic().record(key, record.as_ref().map_or(0, Bytes::len));
+                values.insert(key.clone(), decode(record)?);
+            }
+            let (verdict, _) = evaluate(transaction, &values, version, now_ms);
+            return Ok(OrderedResponse::Transaction(TransactionResult { verdict, version }));
+        }
+        (
+            OrderedRequest::Read { read: Read { what: ReadTarget::Keys(keys), .. }, .. },
+            StoreResponse::Values(records),
+        ) => {
+            let entries = keys.iter().zip(records).map(|(key, record)| {
+                io.cx.traffic().record(key.stored(), record.as_ref().map_or(0, Bytes::len));
+                entry(key.clone(), record)
+            });
+            (entries.collect::<Result<Vec<_>, StoreError>>()?, None)
+        }
+        (OrderedRequest::Read { read, .. }, StoreResponse::Page { mut entries, is_last }) => {
+            io.cx.traffic().record_page(&entries);
+            let limits = page_limits(read);
+            let next = limits.boundary(&entries, is_last);
+            if limits.is_reverse {
+                entries.reverse();
+            }
+            let entries = entries.into_iter().map(|(key, record)| {
+                entry(Key::from_stored(key).map_err(|_| StoreError::Damaged)?, Some(record))
+            });
+            let mut entries = entries.collect::<Result<Vec<_>, StoreError>>()?;
+            entries.retain(|entry| !entry.values.is_empty());
+            (entries, next)
+        }
+        _ => unreachable!("the store's response does not match the read"),
+    };
+    Ok(OrderedResponse::Read { page: Page { entries, next, replica_count: 1 }, version })
+}
+
+/// Fails a call after a store error, or returns it if another replica may succeed.
+pub(super) fn fail(io: &mut Io<'_, '_>, call: Call, error: StoreError) {
+    if io.placement().members().all().count() > 1 {
+        return io.decline(call.caller);
+    }
+    let error = RequestError::StoreFailed { detail: error.to_string() };
+    io.respond(call, OrderedResponse::Refused(error));
+}

@@ -1,0 +1,113 @@
+//! Decides when a follower gives up on its leader and campaigns.
+//!
+//! An idle group sends a heartbeat only every few seconds. Its followers instead rely on the node's
+//! failure detector, and probe the leader when a request or another replica casts doubt on it.
+//! Timing affects only availability, never safety.
+
+use crate::raft::config::{Config, Member};
+use crate::raft::consensus::Consensus;
+use crate::raft::io::{Io, is_suspect};
+use crate::raft::message::Message;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A leader that was heard this recently is alive, whatever the failure detector reports.
+const RECENT_US: u64 = 500_000;
+/// A leader that leaves a probe unanswered for this long is lost.
+const PROBE_US_MAX: u64 = 1_000_000;
+/// A leader that is silent for this long is probed. It has missed 3 idle heartbeats.
+const SILENCE_US_MAX: u64 = 16_000_000;
+/// Each replica campaigns this much later than the one before it in the preference list.
+const RANK_DELAY_US: u64 = 400_000;
+/// The additional delay of a replica that could not serve requests as the leader.
+const UNFIT_DELAY_US: u64 = 2_000_000;
+/// The bounds of the interval between pre-votes, which grows with each one.
+const RETRY_US_MIN: u64 = 100_000;
+const RETRY_US_MAX: u64 = 800_000;
+/// The time that an election gets before a participant starts another one.
+const ELECTION_US: u64 = 1_200_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Election {
+    heard_us: u64,
+    /// When this replica began to doubt the leader.
+    doubted_us: Option<u64>,
+    campaign_us: Option<u64>,
+    retry_us: u64,
+    /// The latest term that the timers account for.
+    term: u64,
+}
+
+impl Election {
+    /// Starts without a leader in `term`.
+    pub(super) fn new(term: u64) -> Election {
+        Election { term, ..Election::default() }
+    }
+
+    /// Records a message from the leader of `term`.
+    pub(super) fn on_leader_heard(&mut self, now_us: u64, term: u64) {
+        *self = Election { heard_us: now_us, ..Election::new(term) };
+    }
+
+    /// Starts probing the leader, unless it was heard recently.
+    pub(super) fn doubt_leader(&mut self, now_us: u64) {
+        if now_us >= self.heard_us + RECENT_US {
+            self.doubted_us.get_or_insert(now_us);
+        }
+    }
+
+    /// Returns the leader of a follower, unless it seems to have failed.
+    pub(super) fn live_leader(&self, io: &Io<'_, '_>, consensus: &Consensus) -> Option<Member> {
+        let now_us = io.now_us();
+        let is_unanswered = |since_us| now_us >= since_us + PROBE_US_MAX;
+        consensus.leader().filter(|leader| {
+            now_us < self.heard_us + RECENT_US
+                || !io.is_suspect(*leader) && !self.doubted_us.is_some_and(is_unanswered)
+        })
+    }
+
+    /// Probes the leader or campaigns if either is due. Returns whether it needs the next tick.
+    pub(super) fn tick(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        consensus: &mut Consensus,
+        config: &Config,
+        (is_fit, is_durable): (bool, bool),
+    ) -> bool {
+        let (now_us, id) = (io.now_us(), consensus.id());
+        if now_us >= self.heard_us + SILENCE_US_MAX {
+            self.doubt_leader(now_us);
+        }
+        if let Some(leader) = consensus.leader().filter(|it| !io.is_suspect(*it))
+            && self.doubted_us.is_some()
+        {
+            io.send(leader.node(), &Message::Probe);
+        }
+        if self.live_leader(io, consensus).is_some() {
+            self.campaign_us = None;
+            // A change of the failure detector may have arrived while the leader was still recent.
+            return self.doubted_us.is_some() || now_us < self.heard_us + RECENT_US;
+        }
+        if !config.is_voter(id) || !config.has_majority(|it| !io.is_suspect(it)) {
+            self.campaign_us = None;
+            return false;
+        }
+        let jitter =
+            xxh3_64([now_us, id.0, io.tablet.0.into()].map(u64::to_le_bytes).as_flattened());
+        if std::mem::replace(&mut self.term, consensus.term()) < self.term {
+            // An election has begun, and its votes must be synced.
+            self.campaign_us = Some(now_us + ELECTION_US + jitter % ELECTION_US);
+        }
+        let campaign_us = *self.campaign_us.get_or_insert_with(|| {
+            let lost = consensus.leader().map(Member::node);
+            let rivals = io.placement().members().read.iter().take_while(|it| **it != id.node());
+            let rank = rivals.filter(|it| Some(**it) != lost && !is_suspect(io.cx, **it)).count();
+            now_us + rank as u64 * RANK_DELAY_US + u64::from(!is_fit) * UNFIT_DELAY_US
+        });
+        if now_us >= campaign_us && is_durable {
+            self.retry_us = (2 * self.retry_us).clamp(RETRY_US_MIN, RETRY_US_MAX);
+            self.campaign_us = Some(now_us + self.retry_us + jitter % self.retry_us);
+            consensus.campaign();
+        }
+        true
+    }
+}

@@ -1,0 +1,50 @@
+//! The replicated state machine: turns committed batches into changes of the store.
+
+use super::watch::Watchers;
+use crate::raft::batch::{Batch, Effect};
+use crate::raft::io::Io;
+use crate::raft::layout::{Applied, decode_record, expiry_key, receipt_key, receipts_before};
+use crate::raft::writer::Writer;
+use crate::store::Change;
+use bytes::Bytes;
+
+/// Queues the changes of `batch`, and advances the version and the generation of `applied`.
+pub(super) fn apply(
+    io: &mut Io<'_, '_>,
+    writer: &mut Writer,
+    watchers: &mut Watchers,
+    applied: &mut Applied,
+    batch: Batch,
+) {
+    let (tablet, records, state) = (io.tablet, io.records(), io.state());
+    if batch.generation > applied.generation {
+        writer.push(Change::DeleteSpan(state, receipts_before(tablet, batch.generation - 1)));
+    }
+    (applied.version, applied.generation) = (batch.version, batch.generation);
+    for effect in batch.effects {
+        let change = match effect {
+            Effect::Put { key, record } => {
+                io.cx.traffic().record(&key, record.len());
+                watchers.note_change(&key);
+                if let Some(expires_ms) = decode_record(record.clone()).and_then(|it| it.expires) {
+                    let index_key = expiry_key(tablet, expires_ms, &key);
+                    writer.push(Change::Put(state, index_key, Bytes::new()));
+                }
+                Change::Put(records, key, record)
+            }
+            Effect::Delete { key, .. } => {
+                io.cx.traffic().record(&key, 0);
+                watchers.note_change(&key);
+                Change::Delete(records, key)
+            }
+            Effect::Receipt { operation, result } => {
+                applied.empty_generation = batch.generation.saturating_add(2);
+                Change::Put(state, receipt_key(tablet, batch.generation, operation), result)
+            }
+            Effect::Unindex { key, expires_ms } => {
+                Change::Delete(state, expiry_key(tablet, expires_ms, &key))
+            }
+        };
+        writer.push(change);
+    }
+}

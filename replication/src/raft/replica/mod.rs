@@ -1,0 +1,709 @@
+//! One replica of a group. It passes events to its parts, and stores what Raft decides.
+
+mod election;
+mod machine;
+mod retention;
+mod snapshot;
+mod watch;
+
+pub(super) use watch::decode_entries;
+
+use super::batch::Batch;
+use super::config::{Config, Member};
+use super::consensus::{Class, Consensus, Entry, Position, RaftMessage, Ready, StoredLog};
+use super::io::{Call, Io, Purpose, timeline_version};
+use super::layout::{self, Applied, ReplicaState, StoredGroup};
+use super::leader::{Leadership, ReplicaView};
+use super::message::{Message, PageRequest, Recency, Reply, SnapshotPage};
+use super::reads;
+use super::writer::Writer;
+use crate::base::ids::{Epoch, NodeId};
+use crate::base::planted::{Bug, planted};
+use crate::cluster::Phase;
+use crate::engine::{OrderedRequest, OrderedResponse, Version};
+use crate::membership::ClusterTime;
+use crate::store::{Change, StoreError, StoreRequest, StoreResponse};
+use election::Election;
+use retention::Retention;
+use snapshot::{Download, Snapshot};
+use std::collections::BTreeMap;
+use watch::{History, Watchers};
+
+/// Between ticks, a leader keeps this many applied entries in memory for slower followers.
+const CACHED_COUNT_MAX: u64 = 8;
+/// A recovery skips this many terms, which the lost replicas may have used.
+const SKIPPED_TERM_COUNT: u64 = 1 << 20;
+const REPORT_INTERVAL_US: u64 = 500_000;
+
+#[derive(Debug)]
+pub(super) struct Replica {
+    state: ReplicaState,
+    consensus: Consensus,
+    /// The entries whose changes are issued to the store, and those whose changes are complete.
+    applied: Applied,
+    visible: Applied,
+    generation_since_us: u64,
+    /// The term in the last stored state, and the number of the write that stored it.
+    stored_term: (u64, u64),
+    leadership: Option<Leadership>,
+    election: Election,
+    retention: Retention,
+    watchers: Watchers,
+    download: Option<Download>,
+    /// The leader's log starts here, and this replica's log did not reach it.
+    missed_start: Option<Position>,
+    /// Requests for pages, which wait until no write is in flight.
+    page_requests: BTreeMap<NodeId, PageRequest>,
+    /// A read of the data has found corruption.
+    is_damaged: bool,
+    /// The group has lost its majority, and the log must not change until the recovery.
+    is_frozen: bool,
+    /// Entries for a follower are not read from the store before this time.
+    next_fetch_us: u64,
+    next_report_us: u64,
+}
+
+/// Splits the borrow of a replica for a call to its leadership.
+macro_rules! view {
+    ($replica:ident) => {
+        ReplicaView {
+            config: &$replica.state.config,
+            applied: &$replica.applied,
+            visible_index: $replica.visible.position.index,
+            generation_since_us: $replica.generation_since_us,
+            is_fit: !$replica.is_damaged && !$replica.state.lacks_data,
+        }
+    };
+}
+
+/// Splits the borrow of a replica for a call to its watchers.
+macro_rules! history {
+    ($replica:ident) => {
+        History {
+            consensus: &$replica.consensus,
+            retention: &$replica.retention,
+            truncated_version: $replica.state.truncated_version,
+            visible: &$replica.visible,
+            is_applying: $replica.applied != $replica.visible,
+        }
+    };
+}
+
+impl Replica {
+    /// Starts a replica from its stored state. Returns `None` if that is inconsistent.
+    pub(super) fn open(
+        io: &Io<'_, '_>,
+        writer: &mut Writer,
+        (state, log): (ReplicaState, StoredLog),
+        applied: Applied,
+        entries: Vec<Entry>,
+    ) -> Option<Replica> {
+        let id = Member::new(io.cx.node, state.created);
+        let consensus = Consensus::new(id, &state.config, log, applied.position.index, entries)?;
+        Some(Replica {
+            // The previous process may have written more than it synced.
+            stored_term: (consensus.term(), writer.require_sync()),
+            election: Election::new(consensus.term()),
+            state,
+            consensus,
+            applied,
+            visible: applied,
+            generation_since_us: io.now_us(),
+            leadership: None,
+            retention: Retention::default(),
+            watchers: Watchers::default(),
+            download: None,
+            missed_start: None,
+            page_requests: BTreeMap::new(),
+            is_damaged: false,
+            is_frozen: false,
+            next_fetch_us: 0,
+            next_report_us: 0,
+        })
+    }
+
+    /// Creates an empty replica. Without the group's first configuration, it starts from a snapshot.
+    pub(super) fn create(
+        io: &Io<'_, '_>,
+        writer: &mut Writer,
+        created: Epoch,
+        founders: Option<Config>,
+    ) -> Replica {
+        let (lacks_data, config) = (founders.is_none(), founders.unwrap_or_default());
+        let stored = (
+            ReplicaState { created, config, lacks_data, ..Default::default() },
+            StoredLog::default(),
+        );
+        let replica = Replica::open(io, writer, stored, Applied::default(), Vec::new());
+        let replica = replica.expect("an empty replica is consistent");
+        replica.save_state(io, writer);
+        replica
+    }
+
+    pub(super) fn state(&self) -> &ReplicaState {
+        &self.state
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.leadership.is_some()
+    }
+
+    pub(super) fn knows_leader(&self) -> bool {
+        self.consensus.leader().is_some()
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.is_damaged
+    }
+
+    pub(super) fn recency(&self) -> Recency {
+        (!self.state.lacks_data, self.consensus.last())
+    }
+
+    pub(super) fn mark_damaged(&mut self) {
+        self.is_damaged = true;
+    }
+
+    pub(super) fn set_frozen(&mut self, is_frozen: bool) {
+        if is_frozen {
+            self.consensus.step_down();
+        }
+        self.is_frozen = is_frozen;
+    }
+
+    fn is_consistent(&self) -> bool {
+        !self.state.lacks_data && self.visible.position.index >= self.state.consistent_index
+    }
+
+    fn is_fit(&self) -> bool {
+        self.is_consistent() && !self.is_damaged
+    }
+
+    /// Returns the leader, if it is another node that seems alive.
+    fn remote_leader(&self, io: &Io<'_, '_>) -> Option<NodeId> {
+        let leader = self.election.live_leader(io, &self.consensus).map(Member::node);
+        leader.filter(|leader| *leader != io.cx.node)
+    }
+
+    fn save_state(&self, io: &Io<'_, '_>, writer: &mut Writer) {
+        let stored = StoredGroup::Replica(self.state.clone(), self.consensus.stored().clone());
+        let (key, value) = (layout::group_key(io.tablet), layout::encode_state(&stored));
+        writer.push(Change::Put(io.state(), key, value));
+    }
+
+    fn save_applied(&self, io: &Io<'_, '_>, writer: &mut Writer) {
+        let (key, value) = (layout::applied_key(io.tablet), layout::encode_state(&self.applied));
+        writer.push(Change::Put(io.state(), key, value));
+    }
+
+    /// Serves a client request or returns it. With `prefers_leader`, a follower also returns a
+    /// watch, because it learns of commits later.
+    pub(super) fn submit(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &Writer,
+        call: Call,
+        prefers_leader: bool,
+    ) {
+        // Expiry needs the cluster time.
+        let knows_time = io.cx.peers.cluster_time() != ClusterTime::Unknown;
+        let (leader, min_version) = (self.remote_leader(io), timeline_version(&call.request));
+        let is_watch = matches!(*call.request, OrderedRequest::Changes(_));
+        if let Some(min_version) = min_version {
+            let is_current =
+                self.visible.version >= min_version || planted(Bug::RaftSessionTokenIgnored);
+            let is_intact = !self.is_damaged || leader.is_none();
+            if is_watch && self.is_consistent() && !(prefers_leader && leader.is_some()) {
+                return self.watchers.submit(io, history!(self), call);
+            }
+            let is_readable = self.is_consistent() || planted(Bug::RaftReadDuringSnapshot);
+            if !is_watch && knows_time && is_readable && is_current && is_intact {
+                return reads::start(io, call, self.applied.version);
+            }
+        } else if let Some(leadership) = &mut self.leadership
+            && knows_time
+            && (writer.error().is_none() || !call.request.has_writes())
+        {
+            return leadership.submit(io, view!(self), call);
+        }
+        self.election.doubt_leader(io.now_us());
+        let is_disk_full = writer.error() == Some(StoreError::NoSpace);
+        io.reply(call.caller, Reply::Retry { leader, was_proposed: false, is_disk_full });
+    }
+
+    pub(super) fn receive_raft(&mut self, io: &Io<'_, '_>, writer: &Writer, message: RaftMessage) {
+        let (class, from, term) = (message.class(), message.sender(), message.term());
+        if message.recipient() != self.consensus.id() || self.is_frozen || writer.error().is_some()
+        {
+            return;
+        }
+        match class {
+            // A replica that cannot reach a working leader must not depose it.
+            Class::PreVote if self.consensus.is_leader() => {
+                return self.consensus.send_heartbeats();
+            }
+            Class::PreVote
+                if self.consensus.leader() == Some(from) && term > self.consensus.term() =>
+            {
+                self.consensus.step_down();
+            }
+            Class::PreVote if self.remote_leader(io).is_some() => {
+                return self.election.doubt_leader(io.now_us());
+            }
+            Class::Transfer if !self.is_fit() => return,
+            Class::Append if self.state.lacks_data => return,
+            _ => {}
+        }
+        let (log_start, declines_leadership) = (message.log_start(), message.declines_leadership);
+        self.consensus.step(message, self.state.lacks_data);
+        if term != self.consensus.term() {
+            return;
+        }
+        match (class, &mut self.leadership) {
+            (Class::Append | Class::Heartbeat, _) => {
+                self.election.on_leader_heard(io.now_us(), term);
+                self.missed_start = log_start.or(self.missed_start);
+            }
+            (Class::Progress, Some(leadership)) => {
+                leadership.on_response(io.now_us(), from, declines_leadership);
+                self.retention.on_follower_heard(io.now_us(), from.node());
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn on_probe(&mut self) {
+        self.consensus.send_heartbeats();
+    }
+
+    pub(super) fn on_page_request(&mut self, io: &Io<'_, '_>, from: NodeId, request: PageRequest) {
+        if request.is_repair {
+            // The responses show whether the group can spare that replica.
+            self.consensus.send_heartbeats();
+        }
+        self.retention.on_follower_heard(io.now_us(), from);
+        self.page_requests.insert(from, request);
+    }
+
+    pub(super) fn on_page(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, page: SnapshotPage) {
+        let Some(min_index) = self.snapshot_index() else { return };
+        let is_accepted = !self.is_frozen
+            && self.leadership.is_none()
+            && self.download.as_mut().is_some_and(|it| it.on_page(io, writer, page, min_index));
+        if is_accepted && !self.state.lacks_data {
+            self.state.lacks_data = true;
+            self.save_state(io, writer);
+            self.watchers.abandon(io);
+        }
+    }
+
+    /// Returns the index from which this replica needs a snapshot, or `None` if it needs none.
+    fn snapshot_index(&self) -> Option<u64> {
+        let missed = self.missed_start.filter(|start| {
+            start.index > self.consensus.committed() && !self.consensus.contains(*start)
+        });
+        let index = self.applied.position.index.max(missed.map_or(0, |start| start.index));
+        (missed.is_some() || self.state.lacks_data || self.is_damaged).then_some(index)
+    }
+
+    /// Records that the writer has completed a write.
+    pub(super) fn on_written(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
+        if !writer.is_busy() && self.visible != self.applied {
+            self.visible = self.applied;
+            self.watchers.on_applied(io, history!(self));
+        }
+    }
+
+    /// Handles the response to a read that the replica or one of its parts has started.
+    pub(super) fn on_read(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        purpose: Purpose,
+        response: Result<StoreResponse, StoreError>,
+    ) {
+        let leadership = self.leadership.as_mut();
+        let (values, page) = match response {
+            Ok(StoreResponse::Values(values)) => (Ok(values), Err(StoreError::Failed)),
+            Ok(StoreResponse::Page { entries, is_last }) => {
+                (Err(StoreError::Failed), Ok((entries, is_last)))
+            }
+            Ok(StoreResponse::Written) => unreachable!("the writer handles writes"),
+            Err(error) => (Err(error), Err(error)),
+        };
+        let log_entries = |page: Result<(Vec<_>, bool), StoreError>| {
+            decode_entries(&page?.0).filter(|it| !it.is_empty()).ok_or(StoreError::Damaged)
+        };
+        let (mut data_error, mut log_error) = (None, None);
+        match purpose {
+            Purpose::Receipts(id) | Purpose::Records(id) => {
+                let batch = (id, matches!(purpose, Purpose::Receipts(_)));
+                let consensus = &mut self.consensus;
+                data_error =
+                    leadership.and_then(|it| it.on_input(io, consensus, batch, values).err());
+            }
+            Purpose::Expiries(term) => {
+                data_error = page.as_ref().err().copied();
+                if let Some(leadership) = leadership.filter(|it| it.term == term) {
+                    leadership.on_expiries(io, page.ok().map(|page| page.0));
+                }
+            }
+            Purpose::Page(to, mut reply) => match page {
+                Ok(page) => {
+                    (reply.entries, reply.is_last) = page;
+                    io.send(to, &Message::Page(*reply));
+                }
+                Err(error) => data_error = Some(error),
+            },
+            Purpose::Entries(to, term) => match log_entries(page) {
+                Ok(entries) => {
+                    self.next_fetch_us = 0;
+                    if term == self.consensus.term() {
+                        self.consensus.send_entries(to, entries);
+                    }
+                }
+                Err(error) => {
+                    (log_error, self.next_fetch_us) =
+                        (Some(error), io.now_us() + REPORT_INTERVAL_US)
+                }
+            },
+            Purpose::Changes(call, after) => {
+                let changes =
+                    |it: Vec<_>| watch::changes(&call, after, &it).ok_or(StoreError::Damaged);
+                match log_entries(page).and_then(changes) {
+                    Ok(page) => io.respond(call, OrderedResponse::Changes(page)),
+                    Err(error) => {
+                        log_error = Some(error);
+                        reads::fail(io, call, error);
+                    }
+                }
+            }
+            Purpose::LoadState | Purpose::LoadLog | Purpose::Write | Purpose::Sync(_) => {}
+            Purpose::Read(..) => unreachable!("the group completes the reads of clients"),
+        }
+        self.is_damaged |= data_error == Some(StoreError::Damaged);
+        if log_error == Some(StoreError::Damaged) {
+            // Applied entries are dispensable. Followers then get a snapshot, and watches a gap.
+            self.truncate_log(io, writer, self.visible.position, self.visible.version);
+        }
+    }
+
+    /// Does all work that the last event has made possible.
+    pub(super) fn advance(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        loop {
+            while let Some(held) = writer.release() {
+                self.consensus.on_durable(held.ready_number);
+                self.send(io, held.messages);
+            }
+            self.update_leadership(io, writer);
+            if let Some(leadership) = &mut self.leadership {
+                leadership.advance(io, &mut self.consensus, view!(self));
+                if leadership.has_expiry_backlog() {
+                    leadership.purge_expired(io, view!(self));
+                }
+                if io.placement().phase() != Phase::Settled {
+                    leadership.change_members(io, &mut self.consensus, view!(self));
+                }
+            }
+            if writer.is_busy() {
+                break;
+            }
+            self.serve_pages(io);
+            match self.consensus.take_ready() {
+                Some(ready) => self.handle_ready(io, writer, ready),
+                None => break,
+            }
+        }
+        self.fetch_entries(io);
+        self.advance_download(io, writer);
+        self.report_copied(io);
+    }
+
+    fn update_leadership(&mut self, io: &mut Io<'_, '_>, writer: &Writer) {
+        if self.consensus.is_leader()
+            && writer.error().is_some()
+            && !self.state.config.has_voters(&[io.cx.node])
+        {
+            self.consensus.step_down();
+        }
+        let term = self.consensus.is_leader().then(|| self.consensus.term());
+        if let Some(ended) = self.leadership.take_if(|it| Some(it.term) != term) {
+            ended.abandon(io);
+        }
+        if term.is_some() && self.leadership.is_none() {
+            self.election = Election::new(self.consensus.term());
+            self.leadership = Some(Leadership::new(io, &self.consensus));
+        }
+    }
+
+    fn send(&self, io: &mut Io<'_, '_>, messages: Vec<RaftMessage>) {
+        for mut message in messages {
+            // The leader must not count on a replica without data, or send it entries.
+            if !(self.state.lacks_data && message.class() == Class::Progress) {
+                message.declines_leadership = !self.is_fit();
+                io.send_raft(&message);
+            }
+        }
+    }
+
+    fn handle_ready(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, ready: Ready) {
+        let (tablet, family) = (io.tablet, io.state());
+        for entry in &ready.entries {
+            let key = layout::log_key(tablet, entry.position.index);
+            writer.push(Change::Put(family, key, io.cx.bytes(|bytes| entry.encode(bytes))));
+        }
+        if !ready.discarded.is_empty() {
+            let span = layout::log_span(tablet, ready.discarded.start, ready.discarded.end);
+            writer.push(Change::DeleteSpan(family, span));
+        }
+        if ready.is_state_changed {
+            self.save_state(io, writer);
+        }
+        if ready.is_state_changed || !ready.entries.is_empty() {
+            let write = writer.require_sync();
+            if self.stored_term.0 != self.consensus.term() {
+                self.stored_term = (self.consensus.term(), write);
+            }
+        }
+        // A leader replicates entries while it syncs them. Its term must be durable, though.
+        if self.consensus.is_leader() && writer.is_durable(self.stored_term.1) {
+            self.send(io, ready.messages);
+            writer.hold(ready.number, Vec::new());
+        } else {
+            writer.hold(ready.number, ready.messages);
+        }
+        if let Some(leadership) = &mut self.leadership {
+            ready.reads.iter().for_each(|it| leadership.on_read_confirmed(it.0, it.1));
+        }
+        if !ready.committed.is_empty() && !self.state.lacks_data {
+            self.apply(io, writer, ready.committed);
+        }
+    }
+
+    fn apply(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, entries: Vec<Entry>) {
+        let generation = self.applied.generation;
+        for entry in entries {
+            if self.apply_entry(io, writer, &entry).is_none() {
+                // The entry is malformed, so only a snapshot can bring this replica past it.
+                self.state.lacks_data = true;
+                self.missed_start = Some(entry.position);
+                self.consensus.step_down();
+                self.watchers.abandon(io);
+                self.save_state(io, writer);
+                break;
+            }
+            self.applied.position = entry.position;
+            self.retention.count_entry(entry.data.len());
+        }
+        if self.applied.generation != generation {
+            self.generation_since_us = io.now_us();
+        }
+        self.save_applied(io, writer);
+        let index = self.applied.position.index;
+        self.consensus.on_applied(index);
+        let needed = self
+            .retention
+            .min_matched(&self.consensus, io.now_us())
+            .max(index.saturating_sub(CACHED_COUNT_MAX));
+        self.consensus.evict(needed.min(index));
+        self.trim_log(io, writer);
+    }
+
+    fn apply_entry(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        entry: &Entry,
+    ) -> Option<()> {
+        if entry.is_config {
+            let config = layout::decode_state::<Config>(&entry.data).filter(Config::is_valid)?;
+            // A recovery overrides the changes that were still in the log.
+            if config.epoch >= self.state.config.epoch {
+                self.consensus.apply_config(&self.state.config, &config).then_some(())?;
+                self.state.config = config;
+                self.save_state(io, writer);
+            }
+        } else if !entry.data.is_empty() {
+            let batch = Batch::decode(&entry.data)?;
+            machine::apply(io, writer, &mut self.watchers, &mut self.applied, batch);
+        }
+        Some(())
+    }
+
+    fn trim_log(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let (limits, now_us) = (io.shared.limits, io.now_us());
+        if self.visible.position.index > self.consensus.base().index {
+            self.retention.mark(&limits, now_us, &self.visible);
+        }
+        let due = self.retention.take_due(&limits, now_us, &self.consensus);
+        if let Some(mark) = due {
+            self.truncate_log(io, writer, mark.position, mark.version);
+        }
+    }
+
+    fn truncate_log(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        base: Position,
+        version: Version,
+    ) {
+        let first = self.consensus.base().index + 1;
+        if base.index >= first {
+            io.shared.counters.truncations += 1;
+            self.consensus.truncate(base);
+            self.state.truncated_version = version;
+            let span = layout::log_span(io.tablet, first, base.index + 1);
+            writer.push(Change::DeleteSpan(io.state(), span));
+            self.save_state(io, writer);
+        }
+    }
+
+    /// Starts reading entries that a follower needs and that are no longer in memory.
+    fn fetch_entries(&mut self, io: &mut Io<'_, '_>) {
+        if self.leadership.is_some()
+            && io.now_us() >= self.next_fetch_us
+            && let Some((to, indexes)) = self.consensus.missing_entries()
+        {
+            self.next_fetch_us = u64::MAX;
+            let span = layout::log_span(io.tablet, indexes.start, indexes.end);
+            let scan = StoreRequest::Scan(io.state(), span, io.shared.limits.page_bytes as usize);
+            io.store(Purpose::Entries(to, self.consensus.term()), scan);
+        }
+    }
+
+    fn serve_pages(&mut self, io: &mut Io<'_, '_>) {
+        while let Some((to, request)) = self.page_requests.pop_first() {
+            // A repair deletes a copy that is mostly intact, so all others must be healthy.
+            let can_spare = |leadership: &Leadership| {
+                !self.is_damaged
+                    && io.placement().phase() == Phase::Settled
+                    && leadership.can_spare(io, &self.consensus, &self.state.config, to)
+            };
+            if self.is_consistent()
+                && self.applied.position.index >= request.min_index
+                && (!request.is_repair || self.leadership.as_ref().is_some_and(can_spare))
+            {
+                snapshot::read_page(io, to, &request, (self.applied, self.state.config.clone()));
+            }
+        }
+    }
+
+    fn advance_download(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        let Some(min_index) = self.snapshot_index() else {
+            self.missed_start = None;
+            return self.end_download(io);
+        };
+        if !writer.is_idle() || self.is_frozen {
+            io.shared.copying.retain(|it| *it != io.tablet || writer.error().is_none());
+            return;
+        }
+        let source = self.remote_leader(io);
+        let is_repair = !self.state.lacks_data && min_index == self.applied.position.index;
+        let download = self.download.get_or_insert_with(|| Download::new(io));
+        match download.take_snapshot() {
+            Some(snapshot) => self.install(io, writer, snapshot),
+            None => download.request_page(io, source, min_index, is_repair),
+        }
+    }
+
+    fn end_download(&mut self, io: &mut Io<'_, '_>) {
+        if self.download.take().is_some() {
+            io.shared.copying.remove(&io.tablet);
+        }
+    }
+
+    fn install(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, snapshot: Snapshot) {
+        io.shared.counters.snapshots += 1;
+        let Snapshot { applied, config, consistent_index } = snapshot;
+        let position = applied.position;
+        self.consensus.restart(&config, position.term, position, true);
+        (self.state.config, self.state.consistent_index) = (config, consistent_index);
+        (self.applied, self.state.truncated_version) = (applied, applied.version);
+        (self.retention, self.generation_since_us) = (Retention::default(), io.now_us());
+        self.is_damaged = false;
+        for (first, end) in [(0, position.index + 1), (self.consensus.last().index + 1, u64::MAX)] {
+            writer.push(Change::DeleteSpan(io.state(), layout::log_span(io.tablet, first, end)));
+        }
+        self.save_applied(io, writer);
+        self.finish_restart(io, writer);
+    }
+
+    /// Makes this replica the only voter, with the data and the log that it has.
+    pub(super) fn recover(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, epoch: Epoch) {
+        io.shared.counters.recoveries += 1;
+        self.state.config = Config::of_voters(epoch, [self.consensus.id()]);
+        self.state.consistent_index = 0;
+        let term = self.consensus.term() + SKIPPED_TERM_COUNT;
+        self.consensus.restart(&self.state.config, term, self.applied.position, false);
+        self.finish_restart(io, writer);
+    }
+
+    fn finish_restart(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
+        (self.state.lacks_data, self.missed_start) = (false, None);
+        self.end_download(io);
+        self.update_leadership(io, writer);
+        self.election = Election::new(self.consensus.term());
+        writer.drop_held();
+        self.save_state(io, writer);
+        self.stored_term = (self.consensus.term(), writer.require_sync());
+    }
+
+    /// Reports that this replica is a learner with all data, if a move waits for that. Returns
+    /// whether one does.
+    fn report_copied(&mut self, io: &mut Io<'_, '_>) -> bool {
+        let tablet = io.placement();
+        let is_awaited =
+            tablet.phase() == Phase::Copying && tablet.copying().any(|it| it == io.cx.node);
+        if is_awaited
+            && self.is_consistent()
+            && self.state.config.contains(self.consensus.id())
+            && io.now_us() >= self.next_report_us
+        {
+            self.next_report_us = io.now_us() + REPORT_INTERVAL_US;
+            io.report(io.cx.node, tablet.members().since);
+        }
+        is_awaited
+    }
+
+    /// Does the periodic work. Returns whether the replica needs the next tick.
+    pub(super) fn tick(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        is_idle_check: bool,
+    ) -> bool {
+        self.watchers.tick(io);
+        if !self.state.lacks_data {
+            self.trim_log(io, writer);
+        }
+        self.consensus.evict(self.applied.position.index);
+        if self.leadership.is_some()
+            && !self.state.config.has_majority(|it| io.cx.is_reachable(it.node()))
+        {
+            self.consensus.step_down();
+            self.update_leadership(io, writer);
+        }
+        let status = (self.is_fit(), writer.is_idle());
+        let is_busy = match &mut self.leadership {
+            Some(leadership) => {
+                leadership.tick(io, &mut self.consensus, view!(self), is_idle_check)
+            }
+            None if self.is_frozen || writer.error().is_some() => false,
+            None => self.election.tick(io, &mut self.consensus, &self.state.config, status),
+        };
+        self.report_copied(io)
+            || is_busy
+            || !self.watchers.is_empty()
+            || self.snapshot_index().is_some()
+    }
+
+    /// Returns all calls to their callers, because the replica is about to be deleted.
+    pub(super) fn close(mut self, io: &mut Io<'_, '_>) {
+        self.end_download(io);
+        self.watchers.abandon(io);
+        if let Some(leadership) = self.leadership {
+            leadership.abandon(io);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Copies a group's data from its leader, page by page, while writes continue.
+//!
+//! The pages come from different moments, so the copy is *fuzzy*. It counts as the state at the
+//! first page, and is consistent once the log has been replayed up to the state at the last page.
+//! A replica keeps its votes and its log during a copy, but acknowledges no entries. It deletes its
+//! old data only when the first page has arrived.
+
+use crate::base::ids::NodeId;
+use crate::base::planted::{Bug, planted};
+use crate::cluster::Phase;
+use crate::raft::config::Config;
+use crate::raft::io::{Io, Purpose};
+use crate::raft::layout::{Applied, data_span};
+use crate::raft::message::{Message, PageRequest, SnapshotCursor, SnapshotPage};
+use crate::raft::writer::Writer;
+use crate::store::{Change, ColumnFamily, Span, StoreRequest};
+use bytes::Bytes;
+
+/// The number of tablets of one engine that request pages at a time.
+const COPY_COUNT_MAX: usize = 4;
+const PAGE_TIMEOUT_US: u64 = 1_000_000;
+
+/// Returns the column family and the remaining keys of the part of the data that `cursor` is in.
+fn remainder(io: &Io<'_, '_>, cursor: &SnapshotCursor) -> (ColumnFamily, Span) {
+    let (family, span) = match cursor.is_in_records {
+        true => (io.records(), io.record_span()),
+        false => (io.state(), data_span(io.tablet)),
+    };
+    (family, Span { start: span.start.max(cursor.start.clone()), end: span.end })
+}
+
+/// Starts reading a page for `to`. The store must hold exactly the entries up to `applied`.
+pub(super) fn read_page(
+    io: &mut Io<'_, '_>,
+    to: NodeId,
+    request: &PageRequest,
+    (applied, config): (Applied, Config),
+) {
+    let (family, span) = remainder(io, &request.cursor);
+    if span.contains(&span.start) {
+        let bytes_max = request.bytes_max.min(io.shared.limits.page_bytes) as usize;
+        let (id, entries) = (request.id, Vec::new());
+        let page = Box::new(SnapshotPage { id, applied, config, entries, is_last: false });
+        io.store(Purpose::Page(to, page), StoreRequest::Scan(family, span, bytes_max));
+    }
+}
+
+/// A copy in progress.
+#[derive(Debug)]
+pub(super) struct Download {
+    /// The source's state at the first page.
+    start: Option<(Applied, Config)>,
+    end_index: u64,
+    /// `None` after the last page.
+    cursor: Option<SnapshotCursor>,
+    /// The id of the requests for the page at the cursor.
+    id: u64,
+    /// When the request in flight was sent, and the bytes that the throttle has charged for it.
+    in_flight: Option<(u64, u32)>,
+    last_page_us: u64,
+    /// No request is sent before this time.
+    paused_until_us: u64,
+}
+
+/// A complete copy.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    pub(super) applied: Applied,
+    pub(super) config: Config,
+    pub(super) consistent_index: u64,
+}
+
+impl Download {
+    pub(super) fn new(io: &mut Io<'_, '_>) -> Download {
+        Download {
+            start: None,
+            end_index: 0,
+            cursor: Some(SnapshotCursor { is_in_records: true, start: Bytes::new() }),
+            id: io.shared.next_id(),
+            in_flight: None,
+            last_page_us: 0,
+            paused_until_us: 0,
+        }
+    }
+
+    /// Returns the snapshot once all pages have arrived.
+    pub(super) fn take_snapshot(&mut self) -> Option<Snapshot> {
+        let (applied, config) = self.start.take_if(|_| self.cursor.is_none())?;
+        Some(Snapshot { applied, config, consistent_index: self.end_index })
+    }
+
+    /// Requests the next page from `source` if that is due. A new copy must start at `min_index` or
+    /// later. Any replica can continue a copy, because all apply the same log.
+    pub(super) fn request_page(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        source: Option<NodeId>,
+        min_index: u64,
+        is_repair: bool,
+    ) {
+        let now_us = io.now_us();
+        let timeout_us = PAGE_TIMEOUT_US + 2 * self.last_page_us;
+        if self.in_flight.take_if(|(sent_us, _)| now_us >= *sent_us + timeout_us).is_some() {
+            // Let another tablet take its turn.
+            io.shared.copying.remove(&io.tablet);
+            self.paused_until_us = now_us + PAGE_TIMEOUT_US / 5;
+        }
+        let (Some(source), Some(cursor)) = (source, &self.cursor) else {
+            io.shared.copying.remove(&io.tablet);
+            return;
+        };
+        let has_turn =
+            io.shared.copying.len() < COPY_COUNT_MAX || io.shared.copying.contains(&io.tablet);
+        if self.in_flight.is_some() || now_us < self.paused_until_us || !has_turn {
+            return;
+        }
+        io.shared.copying.insert(io.tablet);
+        // Only moves are throttled. A voter must catch up faster than its group writes.
+        let mut reserved_bytes = 0;
+        if io.placement().phase() == Phase::Copying {
+            let delay_us = io.cx.shared.moves().delay_us(now_us);
+            if delay_us > 0 {
+                self.paused_until_us = now_us + delay_us;
+                return io.wake_after(delay_us);
+            }
+            reserved_bytes = io.cx.shared.moves().reserve_page(now_us, self.last_page_us);
+        }
+        self.in_flight = Some((now_us, reserved_bytes));
+        let request = PageRequest {
+            id: self.id,
+            cursor: cursor.clone(),
+            min_index: self.start.as_ref().map_or(min_index, |start| start.0.position.index),
+            bytes_max: if reserved_bytes > 0 { reserved_bytes } else { u32::MAX },
+            is_repair,
+        };
+        io.send(source, &Message::PageRequest(request));
+    }
+
+    /// Queues the changes for a page. Returns false if the page is not the expected one.
+    pub(super) fn on_page(
+        &mut self,
+        io: &mut Io<'_, '_>,
+        writer: &mut Writer,
+        page: SnapshotPage,
+        min_index: u64,
+    ) -> bool {
+        let Some(cursor) = self.cursor.as_ref().filter(|_| page.id == self.id) else {
+            return false;
+        };
+        let ((family, span), is_in_records) = (remainder(io, cursor), cursor.is_in_records);
+        let SnapshotPage { applied, config, entries, is_last, .. } = page;
+        let is_valid = entries.iter().all(|(key, _)| span.contains(key))
+            && (self.start.is_some() || applied.position.index >= min_index && config.is_valid());
+        if !is_valid {
+            return false;
+        }
+        if self.start.is_none() {
+            writer.push(Change::DeleteSpan(io.records(), io.record_span()));
+            writer.push(Change::DeleteSpan(io.state(), data_span(io.tablet)));
+            self.start = Some((applied, config));
+        }
+        self.end_index = self.end_index.max(applied.position.index);
+        self.cursor = match entries.last().filter(|_| !is_last) {
+            Some((key, _)) => Some(SnapshotCursor { is_in_records, start: span.after(key).start }),
+            None if is_in_records && !planted(Bug::RaftSnapshotOmitsReceipts) => {
+                Some(SnapshotCursor { is_in_records: false, start: Bytes::new() })
+            }
+            None => None,
+        };
+        self.id = io.shared.next_id();
+        if let Some((sent_us, reserved_bytes)) = self.in_flight.take() {
+            self.last_page_us = io.now_us() - sent_us;
+            if reserved_bytes > 0 {
+                io.cx.shared.moves().charge(io.now_us(), &entries, reserved_bytes);
+            }
+        }
+        entries.into_iter().for_each(|(key, value)| writer.push(Change::Put(family, key, value)));
+        true
+    }
+}

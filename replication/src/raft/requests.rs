@@ -1,0 +1,310 @@
+//! The requests of this node's own clients, from their arrival to their one response.
+//!
+//! Each attempt goes to the local replica first. If that cannot serve it, the request is forwarded
+//! to the leader, or to each replica in turn. Every write has an operation id, so repeating it is
+//! safe. A write that may have reached a log fails only with an unknown outcome.
+
+use super::io::{Call, Caller, Shared, is_suspect, request_bytes, timeline_version};
+use super::message::{self, Message, Reply};
+use super::translate;
+use crate::base::budget::Charge;
+use crate::base::ids::{NodeId, TabletId};
+use crate::engine::{EngineContext, OrderedRequest, OrderedResponse, RequestError, RequestId};
+use crate::version::OperationId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The interval of [`Requests::tick`] while requests are pending.
+pub(super) const TICK_US: u64 = 20_000;
+/// The time after which a forwarded request is repeated. It doubles up to 3 times.
+const RESEND_US: u64 = 300_000;
+/// The longest pause between attempts that replicas have returned, in ticks.
+const PAUSE_TICKS_MAX: u32 = 5;
+
+/// The request that a client submitted, which determines the type of its response.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Client {
+    Plain(RequestId),
+    Ordered(RequestId),
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Attempt {
+    Local,
+    Forwarded { to: NodeId, resend_us: u64, is_redirected: bool },
+    Paused { until_us: u64 },
+}
+
+#[derive(Debug)]
+struct Pending {
+    client: Client,
+    request: Arc<OrderedRequest>,
+    tablet: TabletId,
+    deadline_us: u64,
+    attempt: Attempt,
+    attempt_count: u32,
+    timeout_count: u32,
+    /// An attempt that is no longer at the local replica may take effect.
+    is_in_doubt: bool,
+    is_disk_full: bool,
+    _charge: Charge,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    pending: BTreeMap<u64, Pending>,
+    /// For tablets without a local replica, the last leader that was not the preferred one.
+    leaders: BTreeMap<TabletId, NodeId>,
+}
+
+/// An attempt for the local replica of a tablet, and whether it is the request's first.
+pub(super) type LocalAttempt = (TabletId, Call, bool);
+
+fn respond(
+    cx: &mut EngineContext<'_>,
+    client: Client,
+    tablet: TabletId,
+    response: OrderedResponse,
+) {
+    match client {
+        Client::Plain(id) => cx.respond(id, translate::to_plain(cx, tablet, response)),
+        Client::Ordered(id) => cx.respond_ordered(id, response),
+    }
+}
+
+/// Returns how long a request may wait at a replica by design.
+fn wait_us(request: &OrderedRequest) -> u64 {
+    if let OrderedRequest::Changes(request) = request {
+        1000 * u64::from(request.wait_ms)
+    } else {
+        0
+    }
+}
+
+/// Returns the deadline of a request that arrives now with this timeout.
+pub(super) fn deadline_us(
+    cx: &EngineContext<'_>,
+    request: &OrderedRequest,
+    timeout_ms: u32,
+) -> u64 {
+    let timeout_ms = timeout_ms.min(cx.keyspace().settings().retry_ms);
+    cx.now.steady_us + 1000 * u64::from(timeout_ms) + wait_us(request)
+}
+
+/// Reserves the memory of a request at a replica.
+pub(super) fn charge_replica(cx: &EngineContext<'_>, request: &OrderedRequest) -> Option<Charge> {
+    let page_bytes = match request {
+        OrderedRequest::Read { read, .. } => read.what.page_limits().filter(|it| !it.is_short()),
+        _ => None,
+    };
+    let budget = if request.has_writes() { &cx.budgets.writes } else { &cx.budgets.records };
+    budget.try_charge(request_bytes(request) + page_bytes.map_or(0, |it| it.bytes_max))
+}
+
+impl Pending {
+    /// Replaces `error` if the request is a write that may take effect nevertheless.
+    fn honest_error(&self, error: RequestError) -> RequestError {
+        let operation = match &*self.request {
+            OrderedRequest::Transaction(it) if it.has_writes() => it.operation,
+            _ => return error,
+        };
+        match (self.is_in_doubt || self.attempt == Attempt::Local, self.is_disk_full) {
+            (true, false) => RequestError::Unknown { operation, acknowledged: 0 },
+            (true, true) => RequestError::UnknownNoSpace { operation, acknowledged: 0 },
+            (false, true) => RequestError::NoSpace,
+            (false, false) => error,
+        }
+    }
+
+    fn pause(&mut self, now_us: u64) {
+        let pause_us = TICK_US * u64::from((self.attempt_count - 1).min(PAUSE_TICKS_MAX));
+        self.attempt = Attempt::Paused { until_us: now_us + pause_us };
+    }
+
+    fn try_locally(&mut self, cx: &EngineContext<'_>, id: u64) -> Option<LocalAttempt> {
+        self.attempt_count += 1;
+        let Some(_charge) = charge_replica(cx, &self.request) else {
+            self.pause(cx.now.steady_us);
+            return None;
+        };
+        self.attempt = Attempt::Local;
+        let (caller, request) = (Caller { node: cx.node, id }, Arc::clone(&self.request));
+        let call = Call { caller, request, deadline_us: self.deadline_us, _charge };
+        Some((self.tablet, call, self.attempt_count == 1))
+    }
+
+    fn forward(&mut self, cx: &mut EngineContext<'_>, id: u64, to: NodeId, is_redirected: bool) {
+        let now_us = cx.now.steady_us;
+        let resend_us = (RESEND_US << self.timeout_count.min(3)) + cx.budgets.write_delay_us();
+        let resend_us = now_us + resend_us + wait_us(&self.request);
+        self.attempt = Attempt::Forwarded { to, resend_us, is_redirected };
+        // The network may deliver the request again after any reply.
+        self.is_in_doubt = true;
+        let timeout_ms = (self.deadline_us.saturating_sub(now_us) / 1000) as u32;
+        let forward = Message::Forward { id, timeout_ms, request: Arc::clone(&self.request) };
+        cx.send_all([to], |bytes| message::encode(bytes, self.tablet, &forward));
+    }
+}
+
+impl Requests {
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Accepts a request, or responds with an error. Returns its first attempt.
+    pub(super) fn submit(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        shared: &mut Shared,
+        client: Client,
+        mut request: OrderedRequest,
+    ) -> Option<LocalAttempt> {
+        let id = shared.next_id();
+        let (timeout_ms, age_ms) = match &mut request {
+            OrderedRequest::Read { read, .. } => (read.timeout_ms, None),
+            OrderedRequest::Changes(request) => (request.timeout_ms, None),
+            OrderedRequest::Transaction(transaction) => {
+                if transaction.operation == OperationId::NONE {
+                    let unique = [cx.node.0, id].map(u64::to_le_bytes);
+                    transaction.operation = OperationId(xxh3_64(unique.as_flattened()));
+                }
+                (transaction.timeout_ms, transaction.age_ms.filter(|_| transaction.has_writes()))
+            }
+        };
+        let admitted = translate::check(cx, &request).and_then(|tablet| {
+            if age_ms.is_some_and(|age_ms| age_ms > cx.keyspace().settings().retry_ms) {
+                return Err(RequestError::Forgotten);
+            }
+            let charge = cx.budgets.forwards.try_charge(request_bytes(&request));
+            Ok((tablet, charge.ok_or(RequestError::Overloaded { retry_after_ms: 50 })?))
+        });
+        let (tablet, _charge) = match admitted {
+            Ok(admitted) => admitted,
+            Err(error) => {
+                respond(cx, client, TabletId(0), OrderedResponse::Refused(error));
+                return None;
+            }
+        };
+        let pending = Pending {
+            client,
+            deadline_us: deadline_us(cx, &request, timeout_ms),
+            request: Arc::new(request),
+            tablet,
+            attempt: Attempt::Local,
+            attempt_count: 0,
+            timeout_count: 0,
+            is_in_doubt: age_ms.is_some(),
+            is_disk_full: false,
+            _charge,
+        };
+        self.pending.entry(id).or_insert(pending).try_locally(cx, id)
+    }
+
+    fn finish(&mut self, cx: &mut EngineContext<'_>, id: u64, response: OrderedResponse) {
+        let Some(pending) = self.pending.remove(&id) else { return };
+        let response = match response {
+            OrderedResponse::Refused(error) => {
+                OrderedResponse::Refused(pending.honest_error(error))
+            }
+            response => response,
+        };
+        respond(cx, pending.client, pending.tablet, response);
+    }
+
+    /// Handles the reply of the replica on `from`, which may be this node.
+    pub(super) fn on_reply(
+        &mut self,
+        cx: &mut EngineContext<'_>,
+        from: NodeId,
+        id: u64,
+        reply: Reply,
+    ) {
+        let Some(pending) = self.pending.get_mut(&id) else { return };
+        let (leader, was_proposed, is_disk_full) = match reply {
+            Reply::Done(response) => return self.finish(cx, id, response),
+            Reply::Retry { leader, was_proposed, is_disk_full } => {
+                (leader, was_proposed, is_disk_full)
+            }
+        };
+        pending.is_in_doubt |= was_proposed;
+        let leader = leader.filter(|it| ![cx.node, from].contains(it) && !is_suspect(cx, *it));
+        let (attempt, tablet) = (pending.attempt, pending.tablet);
+        match attempt {
+            Attempt::Local if from == cx.node => {}
+            Attempt::Forwarded { to, is_redirected, .. } if to == from => {
+                pending.is_disk_full |= is_disk_full;
+                self.leaders.remove(&tablet);
+                return match leader.filter(|_| !is_redirected) {
+                    Some(leader) => {
+                        self.leaders.insert(tablet, leader);
+                        pending.forward(cx, id, leader, true);
+                    }
+                    None => pending.pause(cx.now.steady_us),
+                };
+            }
+            _ => return,
+        }
+        pending.is_disk_full |= is_disk_full && leader.is_none();
+        pending.pause(cx.now.steady_us);
+        // After a timeout, another replica may have a working link to the leader, or a newer one.
+        if let Some(leader) = leader.filter(|_| pending.timeout_count.is_multiple_of(2)) {
+            return pending.forward(cx, id, leader, false);
+        }
+        let replicas = cx.members(tablet).read;
+        let reachable_count = replicas.iter().filter(|it| cx.is_reachable(**it)).count();
+        let needed_count =
+            if timeline_version(&pending.request).is_some() { 1 } else { replicas.len() / 2 + 1 };
+        if leader.is_none() && reachable_count < needed_count {
+            let (reachable, members) = (reachable_count as u8, replicas.len() as u8);
+            let error = RequestError::Unavailable { reachable, members };
+            return self.finish(cx, id, OrderedResponse::Refused(error));
+        }
+        // In a minority, a write that is never forwarded can still fail with a known outcome.
+        let others =
+            || replicas.iter().copied().filter(|it| *it != cx.node && !is_suspect(cx, *it));
+        let live_count = others().count() + usize::from(replicas.contains(&cx.node));
+        let known = self.leaders.get(&tablet).copied();
+        let known = known.filter(|it| pending.attempt_count == 1 && !is_suspect(cx, *it));
+        let turn = (pending.attempt_count as usize - 1).checked_rem(others().count());
+        match known.or(turn.and_then(|turn| others().nth(turn))) {
+            Some(to) if live_count >= needed_count => pending.forward(cx, id, to, false),
+            None if pending.is_disk_full && needed_count == live_count => {
+                self.finish(cx, id, OrderedResponse::Refused(RequestError::NoSpace));
+            }
+            _ => {}
+        }
+    }
+
+    /// Fails the requests that are out of time, and returns the next attempts of others.
+    pub(super) fn tick(&mut self, cx: &mut EngineContext<'_>) -> Vec<LocalAttempt> {
+        let (now_us, mut attempts, mut expired) = (cx.now.steady_us, Vec::new(), Vec::new());
+        for (id, pending) in &mut self.pending {
+            match pending.attempt {
+                _ if now_us >= pending.deadline_us => expired.push(*id),
+                Attempt::Paused { until_us } if now_us >= until_us => {
+                    attempts.extend(pending.try_locally(cx, *id));
+                }
+                Attempt::Forwarded { to, resend_us, .. }
+                    if now_us >= resend_us || is_suspect(cx, to) =>
+                {
+                    pending.timeout_count += 1;
+                    self.leaders.remove(&pending.tablet);
+                    attempts.extend(pending.try_locally(cx, *id));
+                }
+                _ => {}
+            }
+        }
+        for id in expired {
+            self.finish(cx, id, OrderedResponse::Refused(RequestError::TimedOut { heard: 0 }));
+        }
+        attempts
+    }
+
+    /// Fails all requests, because the keyspace is dropped.
+    pub(super) fn drop_all(&mut self, cx: &mut EngineContext<'_>) {
+        for Pending { client, tablet, .. } in std::mem::take(&mut self.pending).into_values() {
+            respond(cx, client, tablet, OrderedResponse::Refused(RequestError::dropped()));
+        }
+    }
+}

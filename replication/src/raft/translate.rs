@@ -1,0 +1,115 @@
+//! Validates client requests, and maps plain reads and writes to ordered requests and back.
+
+use crate::base::ids::{NodeId, TabletId};
+use crate::engine::{
+    CHANGES_WAIT_MS_MAX, EngineContext, Entry, Level, OrderedRequest, OrderedResponse, ReadTarget,
+    Request, RequestError, Response, Step, Transaction, Version, WriteReceipt,
+};
+use crate::store::Span;
+use smallvec::SmallVec;
+
+pub(super) fn to_ordered(request: Request) -> OrderedRequest {
+    let write = match request {
+        Request::Read(read) => return OrderedRequest::Read { read, min_version: Version(0) },
+        Request::Write(write) => write,
+    };
+    let step = |Entry { key, value, expires, .. }| match value {
+        Some(value) => Step::Put { key, value, expires },
+        None => Step::Delete(key),
+    };
+    OrderedRequest::Transaction(Transaction {
+        operation: write.operation,
+        age_ms: write.age_ms,
+        level: write.level,
+        timeout_ms: write.timeout_ms,
+        ..Transaction::new(Vec::new(), write.entries.into_iter().map(step).collect())
+    })
+}
+
+pub(super) fn to_plain(
+    cx: &EngineContext<'_>,
+    tablet: TabletId,
+    response: OrderedResponse,
+) -> Response {
+    match response {
+        OrderedResponse::Read { page, .. } => Response::Read(page),
+        OrderedResponse::Transaction(result) => {
+            let replicas = cx.members(tablet).read;
+            let majority = replicas.len() / 2 + 1;
+            Response::Written(WriteReceipt {
+                replica_count: majority as u8,
+                synced_count: majority as u8,
+                rack_count: min_rack_count(cx, replicas, majority),
+                time: result.version.to_timestamp(),
+                ..WriteReceipt::default()
+            })
+        }
+        OrderedResponse::Refused(error) => Response::Refused(error),
+        OrderedResponse::Changes(_) | OrderedResponse::Gap { .. } => {
+            Response::Refused(RequestError::invalid("a peer sent a response of the wrong kind"))
+        }
+    }
+}
+
+/// Returns the least number of racks that `count` of `replicas` can be in.
+fn min_rack_count(cx: &EngineContext<'_>, replicas: &[NodeId], count: usize) -> u8 {
+    let rack = |node: &NodeId| cx.cluster.node(*node).map(|it| (&it.datacenter, &it.rack));
+    let mut racks: SmallVec<[_; 5]> = replicas.iter().map(rack).collect();
+    racks.sort_unstable();
+    let mut sizes: SmallVec<[usize; 5]> = racks.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
+    sizes.sort_unstable_by(|one, other| other.cmp(one));
+    let is_enough = |rack_count: &usize| sizes[..*rack_count].iter().sum::<usize>() >= count;
+    (1..=sizes.len()).find(is_enough).unwrap_or(1) as u8
+}
+
+/// Returns the tablet of a request that this engine can serve.
+pub(super) fn check(
+    cx: &EngineContext<'_>,
+    request: &OrderedRequest,
+) -> Result<TabletId, RequestError> {
+    let keyspace = cx.keyspace();
+    let token = request.token().ok_or_else(|| RequestError::invalid("the read has no keys"))?;
+    let tablet = keyspace.tablet_of(token);
+    let is_within = |span: &Span| keyspace.tablet_of(span.last_token()) <= tablet;
+    let (is_in_tablet, level) = match request {
+        OrderedRequest::Read { read, .. } => match &read.what {
+            ReadTarget::Keys(keys) => {
+                (keys.iter().all(|key| keyspace.tablet_of(key.token()) == tablet), read.level)
+            }
+            ReadTarget::Span { span, .. } => (is_within(span), read.level),
+        },
+        OrderedRequest::Transaction(transaction) => (true, transaction.level),
+        OrderedRequest::Changes(request) if request.wait_ms > CHANGES_WAIT_MS_MAX => {
+            let (wait_ms, limit) = (request.wait_ms, CHANGES_WAIT_MS_MAX);
+            let detail = format!("the request would wait {wait_ms} ms; the limit is {limit}");
+            return Err(RequestError::invalid(detail));
+        }
+        OrderedRequest::Changes(request) => (is_within(&request.span), Level::ONE),
+    };
+    if !is_in_tablet {
+        return Err(RequestError::invalid("all keys of a request must be in one tablet"));
+    }
+    let (replica_count, has_writes) = (cx.members(tablet).read.len(), request.has_writes());
+    let exceeds_majority = match level {
+        Level::Count(count) if !(1..=replica_count).contains(&count.into()) => {
+            return Err(RequestError::invalid(format!(
+                "the consistency level requires {count} replicas, but the tablet has \
+                 {replica_count}"
+            )));
+        }
+        Level::Any if !has_writes => {
+            return Err(RequestError::invalid("the level ANY is for writes only"));
+        }
+        Level::Count(count) => usize::from(count) > replica_count / 2 + 1,
+        Level::All => replica_count > 2,
+        Level::EachQuorum => true,
+        _ => false,
+    };
+    if has_writes && exceeds_majority {
+        return Err(RequestError::invalid(
+            "the replication engine \"raft\" commits a write on a majority of all replicas, and \
+             cannot wait for more; use the level QUORUM",
+        ));
+    }
+    Ok(tablet)
+}
