@@ -40,8 +40,8 @@ mod shared;
 pub use context::{Action, EngineContext, Identity, Now, RequestId, Ticket, Timers};
 pub use ordered::{
     CHANGES_WAIT_MS_MAX, ChangePage, ChangesRequest, Condition, Expectation, KeyChange, LogHint,
-    OrderedRequest, OrderedResponse, RESULT_BYTES_MAX, Step, Transaction, TransactionResult,
-    Verdict, Version, VersionedValue,
+    OrderedRequest, OrderedResponse, RESULT_BYTES_MAX, Step, TRANSACTION_BYTES_MAX, Transaction,
+    TransactionResult, Verdict, Version, VersionedValue,
 };
 pub use request::{
     ENTRY_COUNT_MAX, Entry, Level, PAGE_BYTES_MAX, QuorumMode, Read, ReadTarget, Request,

@@ -4,8 +4,8 @@
 //! They enter a node through [`Node::step_ordered`](crate::node::Node::step_ordered). Only engines
 //! that implement [`Engine::ordered_request`](super::Engine::ordered_request) serve them.
 
+use super::VALUE_BYTES_MAX;
 use super::{ENTRY_COUNT_MAX, Level, Page, Read, ReadTarget, RequestError};
-use super::{VALUE_BYTES_MAX, WRITE_BYTES_MAX};
 use crate::base::time::Timestamp;
 use crate::base::token::Token;
 use crate::store::{Key, Span};
@@ -14,7 +14,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// Maximum total size of the values that a transaction returns.
-pub const RESULT_BYTES_MAX: usize = 32 << 20;
+pub const RESULT_BYTES_MAX: usize = 20 << 20;
+/// Maximum total size of the keys and values of a transaction. A log entry holds its writes and its
+/// result, and must fit in one value of the store.
+pub const TRANSACTION_BYTES_MAX: usize = 40 << 20;
 /// The longest time that a [`ChangesRequest`] waits for a change.
 pub const CHANGES_WAIT_MS_MAX: u32 = 5000;
 
@@ -194,9 +197,10 @@ impl Transaction {
         if let Some(length) = self.values().map(Bytes::len).find(|it| *it > VALUE_BYTES_MAX) {
             return Err(format!("a value has {length} bytes; the limit is {VALUE_BYTES_MAX}"));
         }
-        match self.values().map(Bytes::len).sum::<usize>() {
-            bytes if bytes > WRITE_BYTES_MAX => Err(format!(
-                "the values of the transaction total {bytes} bytes; the limit is {WRITE_BYTES_MAX}"
+        match self.byte_count() {
+            bytes if bytes > TRANSACTION_BYTES_MAX => Err(format!(
+                "the keys and values of the transaction total {bytes} bytes; the limit is \
+                 {TRANSACTION_BYTES_MAX}"
             )),
             _ => Ok(()),
         }

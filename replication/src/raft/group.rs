@@ -238,6 +238,10 @@ impl Group {
 
     /// Does the periodic work. Returns whether the group needs the next tick.
     pub(super) fn tick(&mut self, io: &mut Io<'_, '_>, is_idle_check: bool) -> bool {
+        if is_idle_check {
+            // The replica may have applied a configuration that a recovery must override.
+            self.follow_placement(io);
+        }
         self.writer.tick(io);
         let recency = self.replica().map(Replica::recency).unwrap_or_default();
         self.survey.iter_mut().for_each(|survey| survey.tick(io, recency));

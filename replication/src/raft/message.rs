@@ -43,8 +43,8 @@ pub(super) struct SnapshotCursor {
 pub(super) struct PageRequest {
     pub(super) id: u64,
     pub(super) cursor: SnapshotCursor,
-    /// The source must have applied its log up to this index.
-    pub(super) min_index: u64,
+    /// The source must have applied this entry, which is committed.
+    pub(super) min_position: Position,
     pub(super) bytes_max: u32,
     /// The sender still has most of its data, and will delete it when the page arrives.
     pub(super) is_repair: bool,
@@ -56,13 +56,16 @@ pub(super) struct SnapshotPage {
     /// The state of the source when it read the page.
     pub(super) applied: Applied,
     pub(super) config: Config,
+    /// The page has no write after this index. The source may be replaying a snapshot itself.
+    pub(super) end_index: u64,
     pub(super) entries: Vec<(Bytes, Bytes)>,
     /// The page ends the part of the data that its cursor selects.
     pub(super) is_last: bool,
 }
 
-/// How much of a tablet a survivor has: whether its data is complete, and the end of its log.
-pub(super) type Recency = (bool, Position);
+/// How much of a tablet a survivor has: whether its data is complete, whether it is intact, and the
+/// end of its log.
+pub(super) type Recency = (bool, bool, Position);
 
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum Message {

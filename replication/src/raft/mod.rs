@@ -219,8 +219,7 @@ impl Engine for Raft {
             }
             Incoming::Other(Message::Forward { id, timeout_ms, request }) => {
                 let caller = Caller { node: from, id };
-                let is_valid =
-                    request.check().and_then(|()| translate::check(cx, &request)) == Ok(tablet);
+                let is_valid = translate::check(cx, &request) == Ok(tablet);
                 let charge = is_valid.then(|| requests::charge_replica(cx, &request)).flatten();
                 let deadline_us = requests::deadline_us(cx, &request, timeout_ms);
                 self.notify(cx, tablet, |group, io| match charge {

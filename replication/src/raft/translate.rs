@@ -67,6 +67,7 @@ pub(super) fn check(
     cx: &EngineContext<'_>,
     request: &OrderedRequest,
 ) -> Result<TabletId, RequestError> {
+    request.check()?;
     let keyspace = cx.keyspace();
     let token = request.token().ok_or_else(|| RequestError::invalid("the read has no keys"))?;
     let tablet = keyspace.tablet_of(token);

@@ -206,6 +206,13 @@ impl Consensus {
         let _ = self.node.step(message);
     }
 
+    /// Commits up to `position` if the log has it. Another replica has applied that entry.
+    pub(super) fn learn_commit(&mut self, position: Position) {
+        if self.contains(position) {
+            self.node.raft.raft_log.commit_to(position.index);
+        }
+    }
+
     /// Starts a pre-vote. The caller must be a voter, and its log must be durable.
     pub(super) fn campaign(&mut self) {
         if self.node.raft.raft_log.persisted == self.last().index {

@@ -83,6 +83,12 @@ impl RaftMessage {
         self.starts_log.then_some(Position { term: self.inner.log_term, index: self.inner.index })
     }
 
+    /// Returns whether this only tells a deposed leader of the newer term, and acknowledges nothing.
+    pub(in crate::raft) fn is_term_notice(&self) -> bool {
+        let it = &self.inner;
+        it.msg_type == MessageType::MsgAppendResponse && it.index == 0 && !it.reject
+    }
+
     pub(in crate::raft) fn class(&self) -> Class {
         match self.inner.msg_type {
             MessageType::MsgAppend => Class::Append,

@@ -6,8 +6,8 @@
 //! ones. Every result is logged, also a failed condition, so that a retry returns the same one.
 
 use crate::base::planted::{Bug, planted};
-use crate::engine::VersionedValue;
 use crate::engine::{OrderedRequest, OrderedResponse, Transaction, TransactionResult, Version};
+use crate::engine::{Step, VersionedValue};
 use crate::raft::batch::BatchBuilder;
 use crate::raft::consensus::Consensus;
 use crate::raft::evaluate::{Values, evaluate, read_set};
@@ -79,6 +79,13 @@ fn transaction(call: &Call) -> &Transaction {
     }
 }
 
+/// Returns the keys of puts with a TTL. Their old values are read, so that renewing a TTL does not
+/// grow the expiry index.
+fn expiring_keys(transaction: &Transaction) -> impl Iterator<Item = &Bytes> {
+    let steps = transaction.steps.iter();
+    steps.filter(|it| matches!(it, Step::Put { expires: Some(_), .. })).map(|it| it.key().stored())
+}
+
 impl Proposer {
     pub(super) fn submit(&mut self, call: Call) {
         self.queue.push_back(call);
@@ -132,7 +139,8 @@ impl Proposer {
             let Some(call) = call.and_then(|it| self.join_earlier_attempt(io, it)) else {
                 continue;
             };
-            read_set(transaction(&call)).for_each(|key| self.add_input(&mut batch, key));
+            let keys = read_set(transaction(&call)).chain(expiring_keys(transaction(&call)));
+            keys.for_each(|key| self.add_input(&mut batch, key));
             for generation in [self.generation, self.generation.saturating_sub(1)] {
                 receipt_keys.push(receipt_key(io.tablet, generation, transaction(&call).operation));
             }
@@ -187,6 +195,11 @@ impl Proposer {
         match stored {
             Err(error) => batch.calls.into_iter().for_each(|call| reads::fail(io, call, error)),
             Ok(()) if batch.awaited_count > 0 => self.evaluation = Some(batch),
+            // The next leader must have the whole log.
+            Ok(()) if consensus.is_transferring() => {
+                batch.calls.into_iter().rev().for_each(|call| self.queue.push_front(call));
+                self.expiries = batch.expiries;
+            }
             Ok(()) => self.propose(io, consensus, batch),
         }
         stored
@@ -258,6 +271,10 @@ impl Proposer {
         let expires_ms = value.as_ref().and_then(|value| value.expires);
         proposal.expires_ms = proposal.expires_ms.into_iter().chain(expires_ms).min();
         if let Some(input) = values.get_mut(&key) {
+            let old_ms = input.as_ref().and_then(|old| old.expires);
+            if let Some(old_ms) = old_ms.filter(|old_ms| Some(*old_ms) != expires_ms) {
+                builder.unindex(&key, old_ms);
+            }
             input.clone_from(&value);
         }
         self.overlay.insert(key.clone(), (proposal.index, value));
@@ -266,7 +283,7 @@ impl Proposer {
 
     /// Starts the next generation of receipts, which deletes those before the current one.
     pub(super) fn advance_generation(&mut self, consensus: &mut Consensus, applied: &Applied) {
-        if self.generation <= applied.generation {
+        if self.generation <= applied.generation && !consensus.is_transferring() {
             self.generation = applied.generation + 1;
             self.version = self.version.max(applied.version);
             consensus.propose(false, BatchBuilder::new(self.generation).finish(self.version));

@@ -22,8 +22,8 @@ const REPORT_INTERVAL_US: u64 = 500_000;
 
 #[derive(Debug)]
 pub(super) struct Steward {
-    /// When each follower last responded, if it was then willing to lead.
-    responded_us: BTreeMap<Member, u64>,
+    /// When each follower last responded, and whether it then declined the leadership.
+    responses: BTreeMap<Member, (u64, bool)>,
     transfer_started_us: u64,
     next_transfer_us: u64,
     next_report_us: u64,
@@ -34,7 +34,7 @@ pub(super) struct Steward {
 impl Steward {
     pub(super) fn new(now_us: u64, start_index: u64) -> Steward {
         Steward {
-            responded_us: BTreeMap::new(),
+            responses: BTreeMap::new(),
             transfer_started_us: 0,
             next_transfer_us: now_us + FIRST_TRANSFER_US,
             next_report_us: 0,
@@ -43,22 +43,24 @@ impl Steward {
     }
 
     pub(super) fn on_response(&mut self, now_us: u64, from: Member, declines_leadership: bool) {
-        match declines_leadership {
-            true => self.responded_us.remove(&from),
-            false => self.responded_us.insert(from, now_us),
-        };
+        self.responses.insert(from, (now_us, declines_leadership));
     }
 
-    /// Returns whether `member` is this leader, or is responsive, intact and caught up.
+    /// Returns whether `member` is this leader, or is active and has intact data.
     pub(super) fn is_healthy(
         &self,
         io: &Io<'_, '_>,
         consensus: &Consensus,
         member: Member,
     ) -> bool {
+        self.is_active(io, consensus, member) && !self.responses.get(&member).is_some_and(|it| it.1)
+    }
+
+    /// Returns whether `member` is this leader, or is responsive and caught up.
+    fn is_active(&self, io: &Io<'_, '_>, consensus: &Consensus, member: Member) -> bool {
         let min_index = consensus.committed().saturating_sub(LAG_COUNT_MAX).max(self.config_index);
         member == consensus.id()
-            || self.responded_us.get(&member).is_some_and(|it| io.now_us() < it + RESPONSIVE_US)
+            || self.responses.get(&member).is_some_and(|it| io.now_us() < it.0 + RESPONSIVE_US)
                 && consensus.followers().any(|it| it.member == member && it.matched >= min_index)
     }
 
@@ -108,11 +110,11 @@ impl Steward {
             // The group must stay available, and its leader must stay a voter.
             let is_safe = next.is_voter(id)
                 && (next.voters == config.voters
-                    || next.has_majority(|it| self.is_healthy(io, consensus, it)));
+                    || next.has_majority(|it| self.is_active(io, consensus, it)));
             if is_safe && !consensus.has_pending_config() && !consensus.is_transferring() {
                 io.shared.counters.config_changes += 1;
                 self.config_index = consensus.propose(true, encode_state(&next));
-                self.responded_us.retain(|member, _| next.contains(*member));
+                self.responses.retain(|member, _| next.contains(*member));
             }
             return true;
         }

@@ -157,7 +157,7 @@ impl Replica {
     }
 
     pub(super) fn recency(&self) -> Recency {
-        (!self.state.lacks_data, self.consensus.last())
+        (!self.state.lacks_data, !self.is_damaged, self.consensus.last())
     }
 
     pub(super) fn mark_damaged(&mut self) {
@@ -213,14 +213,19 @@ impl Replica {
             let is_current =
                 self.visible.version >= min_version || planted(Bug::RaftSessionTokenIgnored);
             let is_intact = !self.is_damaged || leader.is_none();
-            if is_watch && self.is_consistent() && !(prefers_leader && leader.is_some()) {
+            // A replica that is cut off would report that nothing changes.
+            let is_following = leader.is_some() && writer.error().is_none() && !prefers_leader;
+            if is_watch && self.is_consistent() && (self.is_leader() || is_following) {
                 return self.watchers.submit(io, history!(self), call);
             }
             let is_readable = self.is_consistent() || planted(Bug::RaftReadDuringSnapshot);
             if !is_watch && knows_time && is_readable && is_current && is_intact {
                 return reads::start(io, call, self.applied.version);
             }
-        } else if let Some(leadership) = &mut self.leadership
+        }
+        // A session can be ahead of the leader after a recovery, and then reads the latest state.
+        if let Some(leadership) = &mut self.leadership
+            && !is_watch
             && knows_time
             && (writer.error().is_none() || !call.request.has_writes())
         {
@@ -281,15 +286,17 @@ impl Replica {
             // The responses show whether the group can spare that replica.
             self.consensus.send_heartbeats();
         }
+        // A new leader may need the requester's acknowledgement to learn that by itself.
+        self.consensus.learn_commit(request.min_position);
         self.retention.on_follower_heard(io.now_us(), from);
         self.page_requests.insert(from, request);
     }
 
     pub(super) fn on_page(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer, page: SnapshotPage) {
-        let Some(min_index) = self.snapshot_index() else { return };
+        let Some(min_position) = self.snapshot_start() else { return };
         let is_accepted = !self.is_frozen
             && self.leadership.is_none()
-            && self.download.as_mut().is_some_and(|it| it.on_page(io, writer, page, min_index));
+            && self.download.as_mut().is_some_and(|it| it.on_page(io, writer, page, min_position));
         if is_accepted && !self.state.lacks_data {
             self.state.lacks_data = true;
             self.save_state(io, writer);
@@ -297,13 +304,13 @@ impl Replica {
         }
     }
 
-    /// Returns the index from which this replica needs a snapshot, or `None` if it needs none.
-    fn snapshot_index(&self) -> Option<u64> {
+    /// Returns the entry from which this replica needs a snapshot, or `None` if it needs none.
+    fn snapshot_start(&self) -> Option<Position> {
         let missed = self.missed_start.filter(|start| {
             start.index > self.consensus.committed() && !self.consensus.contains(*start)
         });
-        let index = self.applied.position.index.max(missed.map_or(0, |start| start.index));
-        (missed.is_some() || self.state.lacks_data || self.is_damaged).then_some(index)
+        let start = missed.unwrap_or(self.applied.position);
+        (missed.is_some() || self.state.lacks_data || self.is_damaged).then_some(start)
     }
 
     /// Records that the writer has completed a write.
@@ -439,7 +446,8 @@ impl Replica {
     fn send(&self, io: &mut Io<'_, '_>, messages: Vec<RaftMessage>) {
         for mut message in messages {
             // The leader must not count on a replica without data, or send it entries.
-            if !(self.state.lacks_data && message.class() == Class::Progress) {
+            let is_progress = message.class() == Class::Progress && !message.is_term_notice();
+            if !(self.state.lacks_data && is_progress) {
                 message.declines_leadership = !self.is_fit();
                 io.send_raft(&message);
             }
@@ -580,17 +588,17 @@ impl Replica {
                     && io.placement().phase() == Phase::Settled
                     && leadership.can_spare(io, &self.consensus, &self.state.config, to)
             };
-            if self.is_consistent()
-                && self.applied.position.index >= request.min_index
+            if !self.state.lacks_data
+                && self.applied.position.index >= request.min_position.index
                 && (!request.is_repair || self.leadership.as_ref().is_some_and(can_spare))
             {
-                snapshot::read_page(io, to, &request, (self.applied, self.state.config.clone()));
+                snapshot::read_page(io, to, &request, self.applied, &self.state);
             }
         }
     }
 
     fn advance_download(&mut self, io: &mut Io<'_, '_>, writer: &mut Writer) {
-        let Some(min_index) = self.snapshot_index() else {
+        let Some(min_position) = self.snapshot_start() else {
             self.missed_start = None;
             return self.end_download(io);
         };
@@ -599,11 +607,11 @@ impl Replica {
             return;
         }
         let source = self.remote_leader(io);
-        let is_repair = !self.state.lacks_data && min_index == self.applied.position.index;
+        let is_repair = !self.state.lacks_data && min_position == self.applied.position;
         let download = self.download.get_or_insert_with(|| Download::new(io));
         match download.take_snapshot() {
             Some(snapshot) => self.install(io, writer, snapshot),
-            None => download.request_page(io, source, min_index, is_repair),
+            None => download.request_page(io, source, min_position, is_repair),
         }
     }
 
@@ -695,7 +703,7 @@ impl Replica {
         self.report_copied(io)
             || is_busy
             || !self.watchers.is_empty()
-            || self.snapshot_index().is_some()
+            || self.snapshot_start().is_some()
     }
 
     /// Returns all calls to their callers, because the replica is about to be deleted.

@@ -9,8 +9,9 @@ use crate::base::ids::NodeId;
 use crate::base::planted::{Bug, planted};
 use crate::cluster::Phase;
 use crate::raft::config::Config;
+use crate::raft::consensus::Position;
 use crate::raft::io::{Io, Purpose};
-use crate::raft::layout::{Applied, data_span};
+use crate::raft::layout::{Applied, ReplicaState, data_span};
 use crate::raft::message::{Message, PageRequest, SnapshotCursor, SnapshotPage};
 use crate::raft::writer::Writer;
 use crate::store::{Change, ColumnFamily, Span, StoreRequest};
@@ -34,13 +35,16 @@ pub(super) fn read_page(
     io: &mut Io<'_, '_>,
     to: NodeId,
     request: &PageRequest,
-    (applied, config): (Applied, Config),
+    applied: Applied,
+    state: &ReplicaState,
 ) {
     let (family, span) = remainder(io, &request.cursor);
     if span.contains(&span.start) {
         let bytes_max = request.bytes_max.min(io.shared.limits.page_bytes) as usize;
-        let (id, entries) = (request.id, Vec::new());
-        let page = Box::new(SnapshotPage { id, applied, config, entries, is_last: false });
+        let (id, config, entries) = (request.id, state.config.clone(), Vec::new());
+        let end_index = applied.position.index.max(state.consistent_index);
+        let page =
+            Box::new(SnapshotPage { id, applied, config, end_index, entries, is_last: false });
         io.store(Purpose::Page(to, page), StoreRequest::Scan(family, span, bytes_max));
     }
 }
@@ -89,13 +93,13 @@ impl Download {
         Some(Snapshot { applied, config, consistent_index: self.end_index })
     }
 
-    /// Requests the next page from `source` if that is due. A new copy must start at `min_index` or
+    /// Requests the next page from `source` if that is due. A new copy must start at `min_position` or
     /// later. Any replica can continue a copy, because all apply the same log.
     pub(super) fn request_page(
         &mut self,
         io: &mut Io<'_, '_>,
         source: Option<NodeId>,
-        min_index: u64,
+        min_position: Position,
         is_repair: bool,
     ) {
         let now_us = io.now_us();
@@ -129,7 +133,7 @@ impl Download {
         let request = PageRequest {
             id: self.id,
             cursor: cursor.clone(),
-            min_index: self.start.as_ref().map_or(min_index, |start| start.0.position.index),
+            min_position: self.start.as_ref().map_or(min_position, |start| start.0.position),
             bytes_max: if reserved_bytes > 0 { reserved_bytes } else { u32::MAX },
             is_repair,
         };
@@ -142,15 +146,16 @@ impl Download {
         io: &mut Io<'_, '_>,
         writer: &mut Writer,
         page: SnapshotPage,
-        min_index: u64,
+        min_position: Position,
     ) -> bool {
         let Some(cursor) = self.cursor.as_ref().filter(|_| page.id == self.id) else {
             return false;
         };
         let ((family, span), is_in_records) = (remainder(io, cursor), cursor.is_in_records);
-        let SnapshotPage { applied, config, entries, is_last, .. } = page;
+        let SnapshotPage { applied, config, end_index, entries, is_last, .. } = page;
         let is_valid = entries.iter().all(|(key, _)| span.contains(key))
-            && (self.start.is_some() || applied.position.index >= min_index && config.is_valid());
+            && (self.start.is_some()
+                || applied.position.index >= min_position.index && config.is_valid());
         if !is_valid {
             return false;
         }
@@ -159,7 +164,7 @@ impl Download {
             writer.push(Change::DeleteSpan(io.state(), data_span(io.tablet)));
             self.start = Some((applied, config));
         }
-        self.end_index = self.end_index.max(applied.position.index);
+        self.end_index = self.end_index.max(end_index);
         self.cursor = match entries.last().filter(|_| !is_last) {
             Some((key, _)) => Some(SnapshotCursor { is_in_records, start: span.after(key).start }),
             None if is_in_records && !planted(Bug::RaftSnapshotOmitsReceipts) => {
