@@ -5,7 +5,6 @@ use super::{Error, Keyspace, Mutation, Receipt, SortRange};
 use crate::proto::kv_client::KvClient;
 use crate::proto::{DeleteRangeRequest, DeleteRangeResponse};
 use bytes::Bytes;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
@@ -79,7 +78,8 @@ impl Keyspace {
         range: SortRange,
     ) -> Result<u64, Error> {
         let inner = &self.client.0;
-        let latest = Arc::clone(&inner.routes(&self.name).await?.latest_timestamp);
+        let routes = inner.routes(&self.name).await?;
+        let latest = &routes.latest_timestamp;
         let mut request = DeleteRangeRequest {
             keyspace: self.name.to_string(),
             key: key.into(),
@@ -94,6 +94,9 @@ impl Keyspace {
         while let Some(page) = pages.next(inner, &request, true).await? {
             deleted_count += page.deleted;
             latest.fetch_max(page.time, Ordering::Relaxed);
+            if let Some(session) = &self.session {
+                session.observe(routes.tablet_of(&request.key), page.version);
+            }
             if page.is_last {
                 pages.close(inner).await;
                 return Ok(deleted_count);

@@ -8,13 +8,11 @@ use super::nodes::{Node, Nodes};
 use super::pipe::{Pipe, with_headers};
 use super::route::Routes;
 use super::single_flight::{SingleFlight, find_or_create};
-use super::{Error, ErrorReason, Options};
+use super::{Error, ErrorReason, Keyspace, Level, Options};
 use crate::clock::Clock;
 use crate::proto::kv_client::KvClient;
-use crate::proto::pipe_request::Operation;
-use crate::proto::pipe_response::Outcome;
 use crate::proto::{RouteRequest, WriteOptions};
-use crate::wire::MESSAGE_BYTES_MAX;
+use crate::wire::{MESSAGE_BYTES_MAX, Operation, Outcome};
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::pin::{Pin, pin};
@@ -372,7 +370,7 @@ impl Inner {
     ) -> Result<Outcome, AttemptError> {
         let failure_threshold =
             self.options.hedge.min(self.options.timeout / 2).min(ATTEMPT_TIMEOUT / 2);
-        let is_write = !is_read(&operation);
+        let is_write = !operation.is_read();
         let in_flight = node.begin(self.clock, now, failure_threshold, is_write);
         let result = self.send(&node.address, operation, first_attempt_at).await;
         match &result {
@@ -412,10 +410,11 @@ impl Inner {
     /// out.
     pub(super) async fn call(
         &self,
-        keyspace: &str,
+        handle: &Keyspace,
         key: &[u8],
         mut operation: Operation,
     ) -> Result<Outcome, Error> {
+        let (keyspace, is_read) = (&*handle.name, operation.is_read());
         let (bytes, bytes_max) = (operation.encoded_len(), OPERATION_BYTES_MAX);
         if bytes > bytes_max {
             // The node would close the stream, which would also fail the other operations on it.
@@ -430,11 +429,16 @@ impl Inner {
             Some((requested_at, routes)) if start < requested_at + ROUTES_TTL => (routes, start),
             _ => (Box::pin(self.routes(keyspace)).await?, self.clock.elapsed()),
         };
-        if let Some(options) = write_options(&mut operation) {
+        if let (Some(options), false) = (write_options(&mut operation), is_read) {
             options.operation = self.new_operation_id();
             options.after = routes.latest_timestamp.load(Ordering::Relaxed);
         }
-        let nodes = routes.nodes_for(key, start);
+        let session = handle.session.as_ref().map(|session| (session, routes.tablet_of(key)));
+        let needs_leader = routes.is_raft && !(is_read && handle.level == Level::One);
+        if let (Some((session, tablet)), false) = (session, needs_leader) {
+            set_min_version(&mut operation, session.token(tablet));
+        }
+        let nodes = routes.nodes_for(key, needs_leader, start);
         // Allow 1 µs per byte for the transfer of a large value.
         let write_timeout = ATTEMPT_TIMEOUT + Duration::from_micros(bytes as u64);
         let mut last_error = AttemptError::NotSent("the routing table has no nodes".to_owned());
@@ -452,7 +456,6 @@ impl Inner {
                 Some(options) => options.timeout_ms = remaining.as_millis() as u32 + 1,
                 None => set_read_timeout(&mut operation, remaining),
             }
-            let is_read = is_read(&operation);
             // The size of a read's response is unknown, so its timeout doubles with each attempt.
             let attempt_timeout = match is_read {
                 true => remaining.min(ATTEMPT_TIMEOUT * (1 << attempt_index.min(10))),
@@ -480,6 +483,9 @@ impl Inner {
             last_error = match result {
                 Ok(outcome) => {
                     routes.latest_timestamp.fetch_max(timestamp(&outcome), Ordering::Relaxed);
+                    if let Some((session, tablet)) = session {
+                        session.observe(tablet, tablet_version(&outcome));
+                    }
                     return Ok(outcome);
                 }
                 Err(error @ AttemptError::Returned(_)) if error.is_permanent() => {
@@ -576,7 +582,27 @@ fn timestamp(outcome: &Outcome) -> u64 {
         Outcome::Found(response) => response.time,
         Outcome::Written(response) => response.time,
         Outcome::Scanned(response) => response.time,
+        Outcome::Transacted(_) | Outcome::Error(_) => 0,
+    }
+}
+
+/// Returns the session token of an outcome, or 0 if it has none.
+fn tablet_version(outcome: &Outcome) -> u64 {
+    match outcome {
+        Outcome::Found(response) => response.tablet_version,
+        Outcome::Written(response) => response.version,
+        Outcome::Scanned(response) => response.tablet_version,
+        Outcome::Transacted(response) => response.version,
         Outcome::Error(_) => 0,
+    }
+}
+
+fn set_min_version(operation: &mut Operation, token: u64) {
+    match operation {
+        Operation::Get(get) => get.options.get_or_insert_default().min_version = token,
+        Operation::Scan(scan) => scan.options.get_or_insert_default().min_version = token,
+        Operation::Transact(transaction) => transaction.min_version = token,
+        Operation::Put(_) | Operation::Delete(_) | Operation::Write(_) => {}
     }
 }
 
@@ -586,6 +612,7 @@ fn write_options(operation: &mut Operation) -> Option<&mut WriteOptions> {
         Operation::Put(put) => Some(put.options.get_or_insert_default()),
         Operation::Delete(delete) => Some(delete.options.get_or_insert_default()),
         Operation::Write(write) => Some(write.options.get_or_insert_default()),
+        Operation::Transact(transaction) => Some(transaction.options.get_or_insert_default()),
     }
 }
 
@@ -596,10 +623,6 @@ fn set_read_timeout(operation: &mut Operation, remaining: Duration) {
         _ => return,
     };
     options.get_or_insert_default().timeout_ms = remaining.as_millis() as u32 + 1;
-}
-
-fn is_read(operation: &Operation) -> bool {
-    matches!(operation, Operation::Get(_) | Operation::Scan(_))
 }
 
 #[cfg(test)]

@@ -39,6 +39,13 @@
 //! By default, operations use [`Level::Quorum`], and replicas sync a write to disk before they
 //! acknowledge it. See [`Keyspace::at`] and [`Keyspace::unsynced`].
 //!
+//! # Transactions and watches
+//!
+//! A keyspace with the `raft` engine has versions instead of siblings, and its reads are
+//! linearizable. It also serves [`Keyspace::put_if`], [`Keyspace::delete_if`],
+//! [`Keyspace::increment`], [`Keyspace::transact`] and [`Keyspace::watch`]. For reads from any
+//! replica, see [`Keyspace::session`].
+//!
 //! # Routing and retries
 //!
 //! The client caches the routing table of each keyspace and sends each request directly to a
@@ -64,7 +71,10 @@ mod pages;
 mod pipe;
 mod route;
 mod scan;
+mod session;
 mod single_flight;
+mod transaction;
+mod watch;
 #[doc(hidden)]
 pub mod wire;
 
@@ -76,15 +86,18 @@ pub mod proto {
 
 pub use crate::dial::{DialError, Dialer};
 pub use crate::proto::scan_response::Entry as ScannedEntry;
+pub use crate::proto::watch_response::Change;
 pub use crate::proto::{ErrorReason, Level, Mutation, Value};
 pub use crate::scan::{Scan, ScanPage, ScanPages, SortRange};
+pub use crate::transaction::{Committed, Expected, Transaction};
+pub use crate::watch::{Changes, Watch};
 
-use crate::proto::pipe_request::Operation;
-use crate::proto::pipe_response::Outcome;
 use crate::proto::{
     DeleteRequest, GetRequest, GetResponse, PutRequest, ReadOptions, WriteOptions, WriteRequest,
     WriteResponse,
 };
+use crate::session::Session;
+use crate::wire::{Operation, Outcome};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -156,6 +169,38 @@ pub enum Error {
     /// describes the last failed attempt.
     #[error("no node responded in time: {0}")]
     Unreachable(String),
+    /// A condition of a transaction or conditional write does not hold. Nothing was written.
+    #[error("the condition at index {index} does not hold")]
+    #[non_exhaustive]
+    ConditionFailed {
+        /// The index of the first such condition.
+        index: usize,
+        /// The current value of each condition's entry, or `None` if it has none.
+        current: Vec<Option<Value>>,
+        /// The version of the tablet at the time of the test, for [`Watch::after`].
+        tablet_version: u64,
+    },
+    /// An increment found a value that is not a counter. Nothing was written.
+    #[error("the value to increment is not a signed 64-bit decimal integer (step {step})")]
+    NotACounter {
+        /// The index of the step.
+        step: usize,
+    },
+    /// An increment would overflow. Nothing was written.
+    #[error("the increment would overflow a signed 64-bit integer (step {step})")]
+    Overflow {
+        /// The index of the step.
+        step: usize,
+    },
+    /// The changes that a watch needs are no longer retained.
+    #[error(
+        "the changes up to version {oldest_version} are no longer retained; read the current \
+         state and watch from its tablet version"
+    )]
+    WatchGap {
+        /// The smallest version after which all changes are available.
+        oldest_version: u64,
+    },
 }
 
 /// A connection to a cluster. Clones share their streams and routing tables.
@@ -208,6 +253,7 @@ impl Client {
             level: Level::Quorum,
             is_sloppy: None,
             is_synced: true,
+            session: None,
         }
     }
 }
@@ -222,6 +268,7 @@ pub struct Keyspace {
     /// `None` for the default of the keyspace.
     is_sloppy: Option<bool>,
     is_synced: bool,
+    session: Option<Arc<Session>>,
 }
 
 /// The result of a read: the values of an entry, and their causal context.
@@ -238,6 +285,18 @@ impl Entry {
     /// Returns all values, newest first. There are several (siblings) after concurrent writes.
     pub fn values(&self) -> &[Value] {
         &self.0.values
+    }
+
+    /// Returns the version of the value, for [`Expected::Version`]. It is `None` if the entry has
+    /// no value, or the keyspace does not use the raft engine.
+    pub fn version(&self) -> Option<u64> {
+        self.0.values.first().map(|value| value.version).filter(|version| *version != 0)
+    }
+
+    /// Returns the version of the entry's tablet that the read has seen, for [`Watch::after`] and
+    /// [`Keyspace::observe`]. It is 0 unless the keyspace uses the raft engine.
+    pub fn tablet_version(&self) -> u64 {
+        self.0.tablet_version
     }
 
     /// Returns the number of substitutes that responded in place of replicas. If it is not 0, the
@@ -298,7 +357,7 @@ impl Keyspace {
         let (key, keyspace) = (key.into(), self.name.to_string());
         let options = self.read_options();
         let get = GetRequest { keyspace, key: key.clone(), sort: sort.into(), options };
-        match self.client.0.call(&self.name, &key, Operation::Get(get)).await? {
+        match self.call(&key, Operation::Get(get)).await? {
             Outcome::Found(response) => Ok(Entry(response)),
             other => Err(unexpected_response(&other)),
         }
@@ -321,7 +380,7 @@ impl Keyspace {
     /// for the same key.
     ///
     /// This is not a compare-and-set. Values written since that read do not make it fail; they are
-    /// kept as siblings, unless the keyspace uses last-writer-wins.
+    /// kept as siblings, unless the keyspace uses last-writer-wins. See [`Keyspace::put_if`].
     ///
     /// # Errors
     /// See [`Keyspace::put`].
@@ -386,10 +445,18 @@ impl Keyspace {
     }
 
     async fn send_write(&self, key: &Bytes, operation: Operation) -> Result<Receipt, Error> {
-        match self.client.0.call(&self.name, key, operation).await? {
+        match self.call(key, operation).await? {
             Outcome::Written(receipt) => Ok(receipt),
             other => Err(unexpected_response(&other)),
         }
+    }
+
+    fn call(
+        &self,
+        key: &[u8],
+        operation: Operation,
+    ) -> impl Future<Output = Result<Outcome, Error>> {
+        self.client.0.call(self, key, operation)
     }
 
     fn write_options(&self) -> Option<WriteOptions> {

@@ -168,8 +168,20 @@ pub(super) fn sort(nodes: &mut [&Arc<Node>], now: Duration) {
     let now_us = now.as_micros() as u64;
     // Compute each key only once, because concurrent operations change it.
     nodes.sort_by_cached_key(|node| node.sort_key(now_us));
+    claim_first(nodes, now);
+}
+
+/// Like [`sort`], but only moves the avoided nodes to the end.
+pub(super) fn sort_by_health(nodes: &mut [&Arc<Node>], now: Duration) {
+    let now_us = now.as_micros() as u64;
+    nodes.sort_by_cached_key(|node| node.sort_key(now_us).0);
+    claim_first(nodes, now);
+}
+
+/// Moves the first node to the end if another operation is probing it.
+fn claim_first(nodes: &mut [&Arc<Node>], now: Duration) {
     if let [first, _, ..] = nodes
-        && first.sort_key(now_us).0 == 0
+        && first.sort_key(now.as_micros() as u64).0 == 0
         && !first.try_claim_first(now)
     {
         nodes.rotate_left(1);

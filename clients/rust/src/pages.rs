@@ -4,6 +4,7 @@ use super::call::{Inner, reason};
 use super::nodes::Node;
 use super::{Error, ErrorReason};
 use crate::proto::kv_client::KvClient;
+use crate::wire::{OLDEST_VERSION_KEY, WATCH_GAP_REASON};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -16,6 +17,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A request whose responses each have a cursor.
 pub(super) trait PagedRequest: Clone + Send + Sync {
     type Page: Send;
+
+    /// How long a healthy node may pause between responses, in addition to the client's timeout.
+    const PAUSE: Duration = Duration::ZERO;
 
     fn send(
         client: KvClient<Channel>,
@@ -61,7 +65,7 @@ impl<P: Send> Pages<P> {
         can_resume: bool,
     ) -> Result<Option<P>, Error> {
         if let Some((node, stream)) = &mut self.0 {
-            let (kind, error) = match receive(inner, node, stream.message()).await {
+            let (kind, error) = match receive(inner, node, R::PAUSE, stream.message()).await {
                 Ok(page) => return Ok(page),
                 Err(failure) => failure,
             };
@@ -80,12 +84,13 @@ impl<P: Send> Pages<P> {
         loop {
             let routes = inner.routes(keyspace).await?;
             let mut failure: Option<Failure> = None;
-            for node in routes.nodes_for(key, inner.clock.elapsed()) {
+            for node in routes.nodes_for(key, false, inner.clock.elapsed()) {
                 match self.open(inner, node, request).await {
                     Ok(page) => return Ok(page),
                     Err((
                         FailureKind::Permanent,
-                        error @ Error::Refused { reason: ErrorReason::Invalid, .. },
+                        error @ (Error::Refused { reason: ErrorReason::Invalid, .. }
+                        | Error::WatchGap { .. }),
                     )) => {
                         return Err(error);
                     }
@@ -110,7 +115,7 @@ impl<P: Send> Pages<P> {
     pub(super) async fn close(&mut self, inner: &Inner) {
         if let Some((node, mut stream)) = self.0.take() {
             // All responses have arrived, so an error no longer matters.
-            let _ = receive(inner, &node, stream.message()).await;
+            let _ = receive(inner, &node, Duration::ZERO, stream.message()).await;
         }
     }
 
@@ -130,7 +135,7 @@ impl<P: Send> Pages<P> {
             let mut stream = R::send(client, message).await?.into_inner();
             Ok((stream.message().await?, stream))
         };
-        let result = receive(inner, node, opening).await;
+        let result = receive(inner, node, Duration::ZERO, opening).await;
         match &result {
             Ok(_) => in_flight.succeed(),
             Err((FailureKind::Unreachable, _)) => in_flight.fail(),
@@ -145,18 +150,23 @@ impl<P: Send> Pages<P> {
     }
 }
 
-/// Waits for a response of `node`, for at most the client's timeout.
+/// Waits for a response of `node`, for at most `pause` and the client's timeout.
 async fn receive<T>(
     inner: &Inner,
     node: &Node,
+    pause: Duration,
     response: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Failure> {
     let unreachable = |message| (FailureKind::Unreachable, Error::Unreachable(message));
-    let status = match tokio::time::timeout(inner.options.timeout, response).await {
-        Ok(Ok(response)) => return Ok(response),
-        Ok(Err(status)) => status,
-        Err(_) => return Err(unreachable(format!("{}: the call timed out", node.address))),
-    };
+    let status =
+        match tokio::time::timeout(inner.options.timeout.saturating_add(pause), response).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(status)) => status,
+            Err(_) => return Err(unreachable(format!("{}: the call timed out", node.address))),
+        };
+    if let Some(oldest_version) = watch_gap(&status) {
+        return Err((FailureKind::Permanent, Error::WatchGap { oldest_version }));
+    }
     let message = format!("{}: {}", node.address, status.message());
     let Some(reason) = reason(&status) else {
         let is_unsupported = status.code() == Code::Unimplemented;
@@ -170,9 +180,15 @@ async fn receive<T>(
     Err((kind, Error::Refused { reason, message }))
 }
 
+/// Returns the oldest available version if `status` reports a gap.
+fn watch_gap(status: &Status) -> Option<u64> {
+    let info = status.get_details_error_info().filter(|info| info.reason == WATCH_GAP_REASON)?;
+    info.metadata.get(OLDEST_VERSION_KEY)?.parse().ok()
+}
+
 fn unsupported(node: &Node) -> Failure {
     let message = format!(
-        "{} runs an older version, which has no range deletes and no cursors, reverse order, \
+        "{} runs an older version, which has no watches, range deletes, cursors, reverse order, \
          prefixes, key-only scans or segments; upgrade the nodes",
         node.address
     );

@@ -2,12 +2,8 @@
 //! response to its request by ID.
 
 use super::{Error, Options};
-use crate::proto::kv_client::KvClient;
-use crate::proto::pipe_request::Operation;
-use crate::proto::pipe_response::Outcome;
-use crate::proto::{PipeRequest, PipeResponse};
-use crate::wire::CLUSTER_HEADER;
-use crate::wire::MESSAGE_BYTES_MAX;
+use crate::wire::{CLUSTER_HEADER, MESSAGE_BYTES_MAX, SmallCodec};
+use crate::wire::{Operation, Outcome, PipeRequest, PipeResponse};
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::pin::Pin;
@@ -17,6 +13,8 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tonic::Streaming;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 
 /// The capacity of the send queue. Callers wait when it is full.
@@ -69,12 +67,14 @@ impl Pipe {
         cluster: u64,
     ) -> Result<Pipe, tonic::Status> {
         let (requests, queue) = mpsc::channel(QUEUE_COUNT_MAX);
-        let mut client = KvClient::new(channel)
+        let mut client = Grpc::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let request = with_headers(RequestStream { queue, batch: Vec::new() }, options, cluster)
             .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
-        let responses = client.pipe(request).await?.into_inner();
+        client.ready().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
+        let path = PathAndQuery::from_static("/treering.v1.Kv/Pipe");
+        let responses = client.streaming(request, path, SmallCodec::default()).await?.into_inner();
         let pending: Arc<SharedPending> = Arc::new(Mutex::new(Some(PendingOperations::default())));
         tokio::spawn(deliver_responses(responses, Arc::clone(&pending)));
         Ok(Pipe { requests, pending, next_id: AtomicU64::new(0) })

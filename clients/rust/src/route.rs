@@ -17,6 +17,8 @@ pub(super) struct Routes {
     pub(super) nodes: Vec<Arc<Node>>,
     /// The cluster ID, or 0 if the node did not report one.
     pub(super) cluster: u64,
+    /// Whether each tablet has a leader, which is normally its first reachable replica.
+    pub(super) is_raft: bool,
     /// The largest timestamp that the client has received from this keyspace, for
     /// `WriteOptions::after`. It is shared with the tables that replace this one.
     pub(super) latest_timestamp: Arc<AtomicU64>,
@@ -30,15 +32,29 @@ impl Routes {
         let replicas = replicas.collect();
         let nodes =
             response.addresses.values().map(|address| known_nodes.get_or_insert(address)).collect();
-        Routes { replicas, nodes, cluster: response.cluster, latest_timestamp: Arc::default() }
+        let RouteResponse { cluster, is_raft, .. } = response;
+        Routes { replicas, nodes, cluster, is_raft, latest_timestamp: Arc::default() }
+    }
+
+    /// Returns the index of the tablet that holds a partition key.
+    pub(super) fn tablet_of(&self, key: &[u8]) -> usize {
+        tablet_of(key, self.replicas.len())
     }
 
     /// Returns the nodes to try for `key`: its replicas in order of preference, then all other
-    /// nodes.
-    pub(super) fn nodes_for(&self, key: &[u8], now: Duration) -> Vec<&Arc<Node>> {
-        let replicas = self.replicas.get(tablet_of(key, self.replicas.len()));
+    /// nodes. With `needs_leader`, the healthy replicas keep the order of the routing table.
+    pub(super) fn nodes_for(
+        &self,
+        key: &[u8],
+        needs_leader: bool,
+        now: Duration,
+    ) -> Vec<&Arc<Node>> {
+        let replicas = self.replicas.get(self.tablet_of(key));
         let mut nodes: Vec<&Arc<Node>> = replicas.into_iter().flatten().collect();
-        nodes::sort(&mut nodes, now);
+        match needs_leader {
+            true => nodes::sort_by_health(&mut nodes, now),
+            false => nodes::sort(&mut nodes, now),
+        }
         let replica_count = nodes.len();
         for node in &self.nodes {
             if !nodes[..replica_count].iter().any(|replica| Arc::ptr_eq(replica, node)) {
@@ -77,21 +93,23 @@ mod tests {
         let addresses = (1..=4).map(|id| (id, format!("n{id}"))).collect::<HashMap<_, _>>();
         let tablets = [[1, 2], [3, 4]].map(|members| Tablet { members: members.to_vec() });
         let tablets = tablets.to_vec();
-        let response = RouteResponse { epoch: 1, addresses, tablets, cluster: 7, is_local: false };
+        let response = RouteResponse { addresses, tablets, ..RouteResponse::default() };
         let now = Duration::ZERO;
         for seed in 0..3 {
             let routes = Routes::new(response.clone(), &Nodes::new(seed));
-            let candidates = routes.nodes_for(b"oak", now);
+            let candidates = routes.nodes_for(b"oak", false, now);
             let tablet = Tablets::new(2).unwrap().of(Token::of(b"oak")).0 as usize;
             let is_replica = |node: &Arc<Node>| {
                 routes.replicas[tablet].iter().any(|replica| Arc::ptr_eq(replica, node))
             };
             assert!(is_replica(candidates[0]) && is_replica(candidates[1]));
+            let leader = routes.nodes_for(b"oak", true, now)[0];
+            assert!(Arc::ptr_eq(leader, &routes.replicas[tablet][0]));
             let mut candidates: Vec<&str> =
                 candidates.iter().map(|node| &node.address[..]).collect();
             candidates.sort_unstable();
             assert_eq!(candidates, ["n1", "n2", "n3", "n4"]);
         }
-        assert!(Routes::default().nodes_for(b"oak", now).is_empty());
+        assert!(Routes::default().nodes_for(b"oak", false, now).is_empty());
     }
 }

@@ -3,9 +3,8 @@
 use super::pages::{PagedRequest, Pages};
 use super::{Error, ErrorReason, Keyspace, ScannedEntry, unexpected_response};
 use crate::proto::kv_client::KvClient;
-use crate::proto::pipe_request::Operation;
-use crate::proto::pipe_response::Outcome;
 use crate::proto::{ScanRequest, ScanResponse, Segment};
+use crate::wire::{Operation, Outcome};
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 use tonic::transport::Channel;
@@ -152,10 +151,18 @@ impl ScanPages {
         let page = match self.first_page_from_pipe().await? {
             Some(page) => page,
             None => {
+                let key = self.request.key.clone();
+                if !key.is_empty() {
+                    let token = self.keyspace.session_token(&key).await?;
+                    self.request.options.get_or_insert_default().min_version = token;
+                }
                 let page = self.pages.next(inner, &self.request, self.can_resume).await?;
                 let Some(page) = page else { return Ok(None) };
                 if let Ok(routes) = inner.routes(&self.request.keyspace).await {
                     routes.latest_timestamp.fetch_max(page.time, Ordering::Relaxed);
+                    if let (Some(session), false) = (&self.keyspace.session, key.is_empty()) {
+                        session.observe(routes.tablet_of(&key), page.tablet_version);
+                    }
                 }
                 page
             }
@@ -172,12 +179,12 @@ impl ScanPages {
 
     /// Returns the first page of a short scan, or `None` if the scan needs a stream.
     async fn first_page_from_pipe(&self) -> Result<Option<ScanPage>, Error> {
-        let ScanRequest { keyspace, key, limit, .. } = &self.request;
+        let ScanRequest { key, limit, .. } = &self.request;
         if self.has_started || key.is_empty() || !(1..=PIPED_LIMIT_MAX).contains(limit) {
             return Ok(None);
         }
         let operation = Operation::Scan(self.request.clone());
-        match self.keyspace.client.0.call(keyspace, key, operation).await {
+        match self.keyspace.call(key, operation).await {
             Ok(Outcome::Scanned(page)) => Ok(Some(page)),
             Ok(other) => Err(unexpected_response(&other)),
             // Version 0.1.0 has no scans on a `Pipe`. An invalid request fails again as a stream.

@@ -1,4 +1,9 @@
-//! Transport limits and the message codec that the client and the server share.
+//! Transport limits, the message codec and the `Pipe` messages that the client and the server
+//! share.
+
+mod pipe;
+
+pub use self::pipe::{Operation, Outcome, PipeRequest, PipeResponse};
 
 use prost::Message;
 use std::marker::PhantomData;
@@ -22,6 +27,13 @@ pub const FRAME_BYTES_MAX: u32 = 128 << 10;
 
 /// The request header with the id of the cluster that the caller expects to reach.
 pub const CLUSTER_HEADER: &str = "treering-cluster";
+
+/// The `ErrorInfo` reason of a watch whose changes are no longer retained. It is not an
+/// `ErrorReason`, because callers may match on all variants of that enum.
+pub const WATCH_GAP_REASON: &str = "WATCH_GAP";
+
+/// The `ErrorInfo` metadata key of [`WATCH_GAP_REASON`] with the oldest available version.
+pub const OLDEST_VERSION_KEY: &str = "oldest_version";
 
 /// The prost codec with small initial buffers. Allocating the default 8 KiB for every message
 /// would take about 5% of a call's time.
