@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// The methods that `service` routes itself. The released server traits must not gain methods.
-const ROUTED: [&str; 4] = ["Pipe", "Link", "BatchWrite", "DeleteRange"];
+const ROUTED: [&str; 6] = ["Pipe", "Link", "BatchWrite", "DeleteRange", "Transact", "Watch"];
 
 /// Generates tonic's stubs with `SmallCodec`. The client stubs of the public API are in
 /// `treering-client`. The [`ROUTED`] methods get no server stubs.

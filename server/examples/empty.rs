@@ -34,7 +34,8 @@ impl Kv for ConstantKv {
     type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
 
     async fn get(&self, _: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let value = Value { value: Bytes::from_static(&[7; 100]), written_ms: 1, expires_ms: 0 };
+        let value =
+            Value { value: Bytes::from_static(&[7; 100]), written_ms: 1, ..Value::default() };
         let context = Bytes::from_static(&[7; 12]);
         let response =
             GetResponse { values: vec![value], context, replicas: 1, ..GetResponse::default() };

@@ -172,7 +172,8 @@ async fn run_pipe(mut client: KvClient<Channel>, phase: Rc<Phase>, load: Load) -
             }
             let Ok(permit) = requests.reserve().await else { break };
             sent.borrow_mut().insert(id, Instant::now());
-            permit.send(PipeRequest { id, operation: Some(Operation::Put(phase.next_put()?)) });
+            let operation = Some(Operation::Put(phase.next_put()?));
+            permit.send(PipeRequest { id, operation, extended_operation: None });
         }
         Result::Ok(())
     };

@@ -58,7 +58,10 @@ use std::time::Duration;
 use treering_replication::base::ids::{Epoch, KeyspaceId, NodeId};
 use treering_replication::base::token::Tablets;
 use treering_replication::cluster::Command;
-use treering_replication::engine::{DirectReads, QuorumMode, Request, RequestError, Response};
+use treering_replication::engine::{
+    DirectReads, OrderedRequest, OrderedResponse, QuorumMode, Request, RequestError, Response,
+    Version,
+};
 use treering_replication::node::{Event, Gauges, Node, Routes, combine_gauges};
 use treering_replication::store::LsmStore;
 
@@ -89,12 +92,22 @@ pub type ResponseCallback = Box<dyn FnOnce(Response) + Send>;
 pub(crate) struct Completion {
     pub(crate) response: Response,
     pub(crate) substitute_count: u8,
+    /// The session token, if the keyspace has versions. The `Kv` service sets it.
+    pub(crate) version: Option<Version>,
+}
+
+impl From<Response> for Completion {
+    fn from(response: Response) -> Completion {
+        Completion { response, substitute_count: 0, version: None }
+    }
 }
 
 /// The direct read handle of a keyspace, and its division into tablets.
 type KeyspaceReads = (Arc<dyn DirectReads>, Tablets);
 
 type CompletionCallback = Box<dyn FnOnce(Completion) + Send>;
+
+type OrderedCallback = Box<dyn FnOnce(OrderedResponse) + Send>;
 
 /// The state that request threads need from the control shard. It is replaced when the epoch (the
 /// version of the cluster metadata) changes.
@@ -167,28 +180,41 @@ impl Driver {
         (request, mode): (Request, QuorumMode),
         callback: impl FnOnce(Completion) + Send + 'static,
     ) -> bool {
-        let overloaded = |retry_after_ms| {
-            let response = Response::Refused(RequestError::Overloaded { retry_after_ms });
-            Completion { response, substitute_count: 0 }
-        };
+        let shard = self.routes.load().shards.shard_of_request(keyspace, &request);
+        self.enqueue_client_input(
+            shard,
+            Input::Request(keyspace, request, mode, Box::new(callback)),
+        )
+    }
+
+    /// Like [`Driver::enqueue_request`], for a request that needs a total order of writes.
+    #[must_use]
+    pub(crate) fn enqueue_ordered(
+        &self,
+        keyspace: KeyspaceId,
+        request: OrderedRequest,
+        callback: impl FnOnce(OrderedResponse) + Send + 'static,
+    ) -> bool {
+        let shard = self.routes.load().shards.shard_of_ordered(keyspace, &request);
+        self.enqueue_client_input(shard, Input::Ordered(keyspace, request, Box::new(callback)))
+    }
+
+    /// Queues a client request, or rejects it if the node is draining or the inbox is full.
+    fn enqueue_client_input(&self, shard: usize, input: Input) -> bool {
         if self.is_draining.load(Ordering::Relaxed) {
-            callback(overloaded(0));
+            input.reject(RequestError::Overloaded { retry_after_ms: 0 });
             return false;
         }
         let inbox_count_max = match self.is_write_throttled() {
             true => THROTTLED_INBOX_COUNT_MAX / (self.shards.len() - 1).clamp(1, 4),
             false => INBOX_COUNT_MAX,
         };
-        let shard = self.routes.load().shards.shard_of_request(keyspace, &request);
-        let input = Input::Request(keyspace, request, mode, Box::new(callback));
-        match self.shards[shard].lock.try_enqueue(inbox_count_max, input) {
-            Err(Input::Request(.., callback)) => {
-                self.load.count_rejection();
-                callback(overloaded(RETRY_AFTER_MS));
-                false
-            }
-            _ => true,
-        }
+        let Err(input) = self.shards[shard].lock.try_enqueue(inbox_count_max, input) else {
+            return true;
+        };
+        self.load.count_rejection();
+        input.reject(RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
+        false
     }
 
     /// Submits a client request and waits for its response.

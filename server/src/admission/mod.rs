@@ -6,6 +6,7 @@
 //! | --- | --- | --- |
 //! | connections | while the connection is open | the connection is closed |
 //! | calls | while the call is open | `OVERLOADED` |
+//! | watches | while the watch is open | `OVERLOADED` |
 //! | messages | from the length prefix to the result | the stream waits |
 //! | in-flight [`Window`] | while the replication layer works on it | the stream waits |
 //! | [`ResponseMemory`] | until the response is sent | a read gets `OVERLOADED` |
@@ -61,6 +62,8 @@ pub(crate) struct Admission {
     /// Open calls of the other services. The separate limit keeps an overloaded node reachable for
     /// operators.
     pub(crate) control_calls: Arc<ByteSemaphore>,
+    /// Open watches. They mostly wait, so they take no part of the in-flight window.
+    pub(crate) watches: Arc<ByteSemaphore>,
     pub(crate) client_messages: MessagePools,
     pub(crate) peer_messages: MessagePools,
     pub(crate) window: Window,
@@ -80,6 +83,7 @@ impl Admission {
             clock,
             calls: ByteSemaphore::new(plan.call_bytes),
             control_calls: ByteSemaphore::new(plan.call_bytes),
+            watches: ByteSemaphore::new(plan.watch_count),
             client_messages: MessagePools::new(plan.message_bytes),
             peer_messages: MessagePools::new(plan.message_bytes),
             window: Window::new(plan.in_flight_bytes, clock),

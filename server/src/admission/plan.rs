@@ -24,6 +24,8 @@ pub(crate) struct MemoryPlan {
     pub(crate) engine_bytes: u64,
     /// Maximum number of open client connections.
     pub(crate) connection_count: usize,
+    /// Maximum number of open watches. Together they take about 1/4 of `call_bytes`.
+    pub(crate) watch_count: usize,
     /// HTTP/2 receive window of a client's stream.
     pub(crate) stream_window_bytes: usize,
     /// Largest HTTP/2 frame from a client. Each connection keeps a buffer of this size.
@@ -56,6 +58,7 @@ impl MemoryPlan {
             engine_bytes: (memory_bytes - buffer_bytes.min(memory_bytes / 2))
                 .max(memory_bytes.min(ENGINE_BYTES_MIN)),
             connection_count: total_bytes / (128 * KIB),
+            watch_count: total_bytes / (256 * KIB),
             stream_window_bytes: (scale_bytes / 1024).min(MIB),
             frame_bytes: (scale_bytes / (16 * KIB)).min(128 * KIB),
             call_bytes: total_bytes / 8,

@@ -36,6 +36,8 @@ pub(crate) enum Cost {
     ShortScan,
     /// A write of this many bytes.
     Write(usize),
+    /// A transaction of this many bytes. The result size is estimated from recent transactions.
+    Transaction(usize),
 }
 
 /// Admits operations to the replication layer.
@@ -54,6 +56,7 @@ pub(crate) struct Window {
     get_result_bytes: AtomicUsize,
     scan_result_bytes: AtomicUsize,
     short_scan_result_bytes: AtomicUsize,
+    transaction_result_bytes: AtomicUsize,
 }
 
 impl Window {
@@ -68,6 +71,7 @@ impl Window {
             get_result_bytes: AtomicUsize::new(0),
             scan_result_bytes: AtomicUsize::new(0),
             short_scan_result_bytes: AtomicUsize::new(0),
+            transaction_result_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -85,6 +89,7 @@ impl Window {
                 Cost::Scan => self.scan_result_bytes.load(Relaxed),
                 Cost::ShortScan => self.short_scan_result_bytes.load(Relaxed),
                 Cost::Write(bytes) => bytes,
+                Cost::Transaction(bytes) => bytes + self.transaction_result_bytes.load(Relaxed),
             }
     }
 
@@ -110,15 +115,12 @@ impl Window {
             Cost::Get(_) => &self.get_result_bytes,
             Cost::Scan => &self.scan_result_bytes,
             Cost::ShortScan => &self.short_scan_result_bytes,
-            Cost::Write(_) => return,
+            Cost::Write(_) | Cost::Transaction(_) => return,
         };
         // Concurrent updates may overwrite each other, which an estimate tolerates.
         let old_estimate = estimate.load(Relaxed);
         let new_estimate = match response {
-            Response::Read(page) => match page_bytes(page) {
-                bytes if bytes > old_estimate => old_estimate.midpoint(bytes),
-                bytes => old_estimate - (old_estimate - bytes).div_ceil(8),
-            },
+            Response::Read(page) => next_estimate(old_estimate, page_bytes(page)),
             // The results in flight did not fit the replication layer's budget.
             Response::Refused(RequestError::Overloaded { .. }) => {
                 (2 * old_estimate + 1).min(VALUE_BYTES_MAX)
@@ -126,6 +128,21 @@ impl Window {
             _ => old_estimate,
         };
         estimate.store(new_estimate, Relaxed);
+    }
+
+    /// Like [`Window::complete`], for a transaction. `result_bytes` is `None` if it was refused.
+    pub(crate) fn complete_transaction(
+        &self,
+        cost: Cost,
+        permit: Permit,
+        result_bytes: Option<usize>,
+    ) {
+        if let Some(bytes) = result_bytes {
+            self.completed_bytes.fetch_add(self.bytes_of(cost), Relaxed);
+            let estimate = &self.transaction_result_bytes;
+            estimate.store(next_estimate(estimate.load(Relaxed), bytes), Relaxed);
+        }
+        drop(permit);
     }
 
     fn semaphore_for(&self, bytes: usize) -> &Arc<ByteSemaphore> {
@@ -145,6 +162,14 @@ impl Window {
             self.small.limit().midpoint(ideal_bytes).clamp(WINDOW_BYTES_MIN, self.bytes_max);
         self.small.set_limit(limit);
         self.large.set_limit(limit);
+    }
+}
+
+/// Returns a moving average after a result of `bytes`.
+fn next_estimate(estimate: usize, bytes: usize) -> usize {
+    match bytes > estimate {
+        true => estimate.midpoint(bytes),
+        false => estimate - (estimate - bytes).div_ceil(8),
     }
 }
 

@@ -2,6 +2,8 @@
 
 pub(crate) use treering_client::wire::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX};
 pub use treering_client::wire::{MESSAGE_BYTES_MAX, SmallCodec};
+pub(crate) use treering_client::wire::{OLDEST_VERSION_KEY, WATCH_GAP_REASON};
+pub(crate) use treering_client::wire::{Operation, Outcome, PipeRequest, PipeResponse};
 
 /// The public API: the client crate's messages and stubs, and the server stubs.
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated from the .proto files")]

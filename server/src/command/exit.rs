@@ -12,7 +12,9 @@ Exit codes:
   4  The request was rejected, or a local operation failed
   5  The cluster is unavailable, overloaded or out of space; a retry may succeed
   6  The write or change may or may not have been applied
-  7  The token is missing, unknown or lacks the required permission";
+  7  The token is missing, unknown or lacks the required permission
+  8  A condition does not hold, so nothing was written
+  9  `watch`: the requested changes are no longer retained";
 
 /// The exit code of a failed command. See [`HELP`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -26,6 +28,8 @@ pub(super) enum Exit {
     Unavailable = 5,
     UnknownOutcome = 6,
     Denied = 7,
+    ConditionFailed = 8,
+    WatchGap = 9,
 }
 
 /// The exit code and error message of a failed command.

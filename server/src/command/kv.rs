@@ -1,9 +1,14 @@
-//! The key-value commands: `get`, `put`, `delete`, `scan`, `delete-range` and `batch`.
+//! The key-value commands: `get`, `put`, `delete`, `scan`, `delete-range` and `batch`, and for raft
+//! keyspaces `increment`, `transaction` and `watch`.
 
 mod batch;
+mod conditional;
 mod delete_range;
 mod range;
 mod scan;
+mod transact;
+mod transaction;
+mod watch;
 
 use super::encoding::{HexOptions, from_hex};
 use super::exit::{Exit, Result};
@@ -13,11 +18,13 @@ use super::target::{Effect, Target};
 use crate::base::error::Error;
 use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_client::KvClient;
+use crate::base::wire::v1::step::{self, Action};
 use crate::base::wire::v1::{
-    DeleteRequest, GetRequest, PutRequest, ReadOptions, WriteOptions, WriteResponse,
+    DeleteRequest, GetRequest, PutRequest, ReadOptions, Value, WriteOptions, WriteResponse,
 };
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use conditional::ConditionOptions;
 use serde_json::json;
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
@@ -63,8 +70,8 @@ pub(super) enum KvCommand {
     ///
     /// The value is followed by a newline, and is escaped if the output is a terminal. If
     /// concurrent writes left several values (siblings), the newest is printed; --json prints all
-    /// of them and their causal context. The exit code is 1 if the key has no value, except with
-    /// --json.
+    /// of them and their causal context, or the version in a raft keyspace. The exit code is 1 if
+    /// the key has no value, except with --json.
     Get {
         #[command(flatten)]
         common: KvOptions,
@@ -76,8 +83,15 @@ pub(super) enum KvCommand {
         /// Print exactly the bytes of the value, without escapes or a newline
         #[arg(long, conflicts_with = "json")]
         raw: bool,
+        /// Session token for --level one in a raft keyspace: the largest `version` or
+        /// `tablet_version` printed for this partition. The result is at least that recent
+        #[arg(long, value_name = "VERSION")]
+        min_version: Option<u64>,
     },
     /// Write a value
+    ///
+    /// The conditions (--if-absent and the like) require a raft keyspace. The exit code is 8 if the
+    /// condition does not hold; --json then prints the current value and version.
     Put {
         #[command(flatten)]
         common: KvOptions,
@@ -93,13 +107,15 @@ pub(super) enum KvCommand {
         ttl: Option<f64>,
         /// Causal context printed by `get --json`. Replaces only the values that were read, and
         /// keeps concurrent writes as siblings [default: replace the current values]
-        #[arg(long, value_name = "HEX", value_parser = from_hex)]
+        #[arg(long, value_name = "HEX", value_parser = from_hex, conflicts_with = "condition")]
         context: Option<Bytes>,
+        #[command(flatten)]
+        condition: ConditionOptions,
     },
     /// Delete a key
     ///
     /// Only the entry with the given sort key is deleted. To delete a whole partition, use
-    /// `delete-range`.
+    /// `delete-range`. The conditions work as for `put`.
     Delete {
         #[command(flatten)]
         common: KvOptions,
@@ -110,8 +126,10 @@ pub(super) enum KvCommand {
         sort: OsString,
         /// Causal context printed by `get --json`. Deletes only the values that were read, and
         /// keeps concurrent writes [default: delete the current values]
-        #[arg(long, value_name = "HEX", value_parser = from_hex)]
+        #[arg(long, value_name = "HEX", value_parser = from_hex, conflicts_with = "condition")]
         context: Option<Bytes>,
+        #[command(flatten)]
+        condition: ConditionOptions,
     },
     /// Print the entries of a partition or of a whole keyspace
     ///
@@ -132,30 +150,49 @@ pub(super) enum KvCommand {
     /// and unordered, and those that fail temporarily are retried safely. For more rows, use
     /// `import`.
     Batch(batch::Batch),
+    /// Add to a counter in a raft keyspace, and print its new value
+    ///
+    /// A counter is a signed 64-bit integer that is stored as decimal text. An absent one counts as
+    /// 0. Any other value and an overflow are rejected.
+    Increment(conditional::Increment),
+    /// Run conditions, reads and writes atomically in one partition of a raft keyspace
+    ///
+    /// Standard input has one JSON object, such as {"if":[{"sort":"a","version":7}],
+    /// "then":[{"put":"a","value":"x"}, {"increment":"b","by":-3}, {"get":"c"}, {"delete":"d"}]}.
+    /// A condition has "exists" (true or false), "version" or "value". Each step names a sort key,
+    /// and a put or increment may have a "ttl" in seconds. The results of gets and increments are
+    /// printed. The exit code is 8 if a condition does not hold.
+    Transaction(transaction::Transaction),
+    /// Print the changes of a key or a partition of a raft keyspace as they happen
+    ///
+    /// Each change is one line, VERSION put KEY = VALUE or VERSION delete KEY, escaped as for
+    /// `scan`. An expiry appears as a delete. If a node fails, the watch continues on another of
+    /// --node. The exit code is 9 if the requested changes are no longer retained.
+    Watch(watch::Watch),
 }
 
 impl KvCommand {
     /// Runs the command and prints its result.
     pub(super) async fn run(self) -> Result<()> {
         match self {
-            KvCommand::Get { common, key, sort, raw } => get(&common, key, sort, raw).await,
-            KvCommand::Put { common, key, value, sort, ttl, context } => {
+            KvCommand::Get { common, key, sort, raw, min_version } => {
+                get(&common, (key, sort), raw, min_version.unwrap_or(0)).await
+            }
+            KvCommand::Put { common, key, value, sort, ttl, context, condition } => {
                 let (key, sort) =
                     (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
-                let ttl = ttl.map(Duration::try_from_secs_f64).transpose();
-                let ttl = ttl.map_err(|error| Error::setting("ttl", error.to_string()))?;
-                if ttl.is_some_and(|ttl| ttl.as_millis() == 0) {
-                    let detail = "must be at least 0.001 (1 millisecond); omit --ttl for a value \
-                        that does not expire";
-                    return Err(Error::setting("ttl", detail).into());
+                let (ttl_ms, value) = (parse_ttl_ms(ttl)?, common.decode_value(value)?);
+                if let Some(expected) = condition.decode(&common)? {
+                    let action = Action::Put(step::Put { value, ttl_ms });
+                    return conditional::write_if(&common, (key, sort), expected, action).await;
                 }
                 let put = PutRequest {
                     keyspace: common.keyspace.clone(),
                     key,
                     sort,
-                    value: common.decode_value(value)?,
+                    value,
                     context,
-                    ttl_ms: ttl.map_or(0, |ttl| ttl.as_millis() as u64),
+                    ttl_ms,
                     options: Some(common.write_options()?),
                 };
                 let send = async |channel, request| client(channel).put(request).await;
@@ -163,11 +200,17 @@ impl KvCommand {
                     common.target.call(Effect::Write, put, send).await?.into_inner(),
                 )
             }
-            KvCommand::Delete { common, key, sort, context } => {
+            KvCommand::Delete { common, key, sort, context, condition } => {
+                let (key, sort) =
+                    (common.decode_key("key", key)?, common.decode_key("sort", sort)?);
+                if let Some(expected) = condition.decode(&common)? {
+                    let action = Action::Delete(step::Delete {});
+                    return conditional::write_if(&common, (key, sort), expected, action).await;
+                }
                 let delete = DeleteRequest {
                     keyspace: common.keyspace.clone(),
-                    key: common.decode_key("key", key)?,
-                    sort: common.decode_key("sort", sort)?,
+                    key,
+                    sort,
                     context,
                     options: Some(common.write_options()?),
                 };
@@ -179,7 +222,23 @@ impl KvCommand {
             KvCommand::Scan(scan) => scan.run().await,
             KvCommand::DeleteRange(delete) => delete.run().await,
             KvCommand::Batch(batch) => batch.run().await,
+            KvCommand::Increment(increment) => increment.run().await,
+            KvCommand::Transaction(transaction) => transaction.run().await,
+            KvCommand::Watch(watch) => watch.run().await,
         }
+    }
+}
+
+/// Converts a TTL in seconds to milliseconds, or to 0 if there is none.
+fn parse_ttl_ms(seconds: Option<f64>) -> Result<u64> {
+    let ttl = seconds.map(Duration::try_from_secs_f64).transpose();
+    match ttl.map_err(|error| Error::setting("ttl", error.to_string()))? {
+        Some(ttl) if ttl.as_millis() == 0 => {
+            let detail = "must be at least 0.001 (1 millisecond); omit --ttl for a value that does \
+                not expire";
+            Err(Error::setting("ttl", detail).into())
+        }
+        ttl => Ok(ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))),
     }
 }
 
@@ -222,10 +281,37 @@ impl KvOptions {
         if value.len() > VALUE_BYTES_MAX { Err(too_large()) } else { Ok(value) }
     }
 
-    fn read_options(&self) -> ReadOptions {
+    /// Returns KEY or KEY/SORT, escaped. The first " = " of a line therefore always ends it.
+    fn display_key(&self, key: &[u8], sort: &[u8]) -> String {
+        let (keys, separator) = (self.encoding.keys(), if sort.is_empty() { "" } else { "/" });
+        format!("{}{separator}{}", keys.display(key), keys.display(sort)).replace(" =", r" \x3d")
+    }
+
+    /// Returns the JSON members of a value. The version and the expiry appear in raft keyspaces.
+    fn value_fields(&self, value: &Value) -> serde_json::Map<String, serde_json::Value> {
+        let mut fields = serde_json::Map::from_iter([
+            self.encoding.values().json_field("value", &value.value),
+            ("written_ms".to_owned(), value.written_ms.into()),
+        ]);
+        if value.version != 0 {
+            fields.insert("version".to_owned(), value.version.into());
+            let expires_ms = Some(value.expires_ms).filter(|it| *it != 0);
+            fields.insert("expires_ms".to_owned(), expires_ms.into());
+        }
+        fields
+    }
+
+    fn read_options(&self, min_version: u64) -> ReadOptions {
         let Consistency { level, replicas } = self.level;
         let KvOptions { sloppy, strict, .. } = *self;
-        ReadOptions { level: level.into(), replicas, sloppy, strict, ..ReadOptions::default() }
+        ReadOptions {
+            level: level.into(),
+            replicas,
+            sloppy,
+            strict,
+            min_version,
+            ..ReadOptions::default()
+        }
     }
 
     fn write_options(&self) -> Result<WriteOptions> {
@@ -243,14 +329,18 @@ impl KvOptions {
 
     fn print_write_result(&self, response: WriteResponse) -> Result<()> {
         if self.target.json {
-            output::print_json(&json!({
+            let mut receipt = json!({
                 "replicas": response.replicas,
                 "racks": response.racks,
                 "synced": response.synced,
                 "substitutes": response.substitutes,
                 "is_deferred": response.is_deferred,
                 "is_superseded": response.is_superseded,
-            }))?;
+            });
+            if response.version != 0 {
+                receipt["version"] = response.version.into();
+            }
+            output::print_json(&receipt)?;
         } else if response.is_deferred {
             output::print_stderr(
                 "no replica is reachable; the node stored the write and will deliver it later",
@@ -270,30 +360,30 @@ impl KvOptions {
     }
 }
 
-async fn get(common: &KvOptions, key: OsString, sort: OsString, is_raw: bool) -> Result<()> {
+async fn get(
+    common: &KvOptions,
+    (key, sort): (OsString, OsString),
+    is_raw: bool,
+    min_version: u64,
+) -> Result<()> {
     let (keys, values) = (common.encoding.keys(), common.encoding.values());
     let key = common.decode_key("key", key)?;
     let get = GetRequest {
         keyspace: common.keyspace.clone(),
         key: key.clone(),
         sort: common.decode_key("sort", sort)?,
-        options: Some(common.read_options()),
+        options: Some(common.read_options(min_version)),
     };
     let send = async |channel, request| client(channel).get(request).await;
     let response = common.target.call(Effect::Read, get, send).await?.into_inner();
     if common.target.json {
-        let siblings = response.values.iter().map(|sibling| {
-            let written_field = ("written_ms".to_owned(), sibling.written_ms.into());
-            serde_json::Value::from_iter([
-                values.json_field("value", &sibling.value),
-                written_field,
-            ])
-        });
+        let siblings = response.values.iter().map(|sibling| common.value_fields(sibling));
         return output::print_json(&serde_json::Value::from_iter([
             keys.json_field("key", &key),
             ("values".to_owned(), siblings.collect()),
             ("context".to_owned(), hex::encode(&response.context).into()),
             ("substitutes".to_owned(), response.substitutes.into()),
+            ("tablet_version".to_owned(), response.tablet_version.into()),
         ]));
     }
     if response.substitutes > 0 {

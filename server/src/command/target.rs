@@ -2,6 +2,7 @@
 
 use super::exit::{CommandError, Exit, Result};
 use crate::base::error::Error;
+use crate::base::wire::WATCH_GAP_REASON;
 use crate::net::dial::Dialer;
 use clap::Args;
 use std::collections::VecDeque;
@@ -231,6 +232,7 @@ pub(super) fn classify_status(status: &Status, effect: Effect) -> CommandError {
         (Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded, _) => {
             Exit::Unavailable
         }
+        (_, Some(WATCH_GAP_REASON)) => Exit::WatchGap,
         (Code::Unauthenticated | Code::PermissionDenied, _) => Exit::Denied,
         _ => Exit::Failed,
     };

@@ -3,7 +3,7 @@
 use super::alarm::Alarm;
 use super::combining_lock::CombiningLock;
 use super::results::ResultSink;
-use super::{Completion, CompletionCallback, Driver};
+use super::{Completion, CompletionCallback, Driver, OrderedCallback};
 use crate::base::semaphore::Permit;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -16,7 +16,8 @@ use treering_replication::base::id_map::IdMap;
 use treering_replication::base::ids::{KeyspaceId, NodeId};
 use treering_replication::cluster::Command;
 use treering_replication::engine::{
-    Action, QuorumMode, Request, RequestError, RequestId, Response, Ticket,
+    Action, OrderedRequest, OrderedResponse, QuorumMode, Request, RequestError, RequestId,
+    Response, Ticket,
 };
 use treering_replication::node::{Event, Shard};
 use treering_replication::store::{ColumnFamily, Progress, Span, StoreRequest};
@@ -28,12 +29,37 @@ const LARGE_MESSAGE_BYTES: usize = 256 << 10;
 
 pub(super) enum Input {
     Request(KeyspaceId, Request, QuorumMode, CompletionCallback),
+    Ordered(KeyspaceId, OrderedRequest, OrderedCallback),
     Event(Event),
     Corruption(ColumnFamily, Box<CorruptRange>),
     /// The memory permit of the preceding event. It is released once that event has been processed.
     Release(Permit),
     /// Causes a batch, which sends the outputs that earlier ones have held.
     SendOutputs,
+}
+
+impl Input {
+    /// Responds with `error` if this is a client request.
+    pub(super) fn reject(self, error: RequestError) {
+        match self {
+            Input::Request(.., callback) => callback(Response::Refused(error).into()),
+            Input::Ordered(.., callback) => callback(OrderedResponse::Refused(error)),
+            _ => {}
+        }
+    }
+}
+
+/// The argument of one step of the state machine.
+enum Step {
+    /// The mode applies to requests only.
+    Event(Event, QuorumMode),
+    Ordered((RequestId, KeyspaceId), OrderedRequest),
+}
+
+impl From<Event> for Step {
+    fn from(event: Event) -> Step {
+        Step::Event(event, QuorumMode::Default)
+    }
 }
 
 /// A shard behind its lock, and the resources that serve it.
@@ -53,8 +79,8 @@ pub(super) struct ShardState {
     pub(super) shard: Shard,
     last_request_id: u64,
     callbacks: IdMap<CompletionCallback>,
-    /// The mode applies to requests only.
-    events: VecDeque<(Event, QuorumMode)>,
+    ordered_callbacks: IdMap<OrderedCallback>,
+    events: VecDeque<Step>,
     /// Reusable buffer for the state machine's actions. Empty between steps.
     actions: Vec<Action>,
     /// Store requests that have not been started yet, and their IDs in the same order.
@@ -65,6 +91,7 @@ pub(super) struct ShardState {
     /// Buffered outputs for peers, clients and the metadata log.
     messages: Vec<(NodeId, bytes::Bytes)>,
     responses: Vec<(CompletionCallback, Completion)>,
+    ordered_responses: Vec<(OrderedCallback, OrderedResponse)>,
     commands: Vec<Command>,
     /// Events for other shards.
     transfers: Vec<(usize, Event)>,
@@ -83,6 +110,7 @@ impl ShardState {
             shard,
             last_request_id: 0,
             callbacks: IdMap::default(),
+            ordered_callbacks: IdMap::default(),
             events: VecDeque::new(),
             actions: Vec::new(),
             store_requests: Vec::new(),
@@ -90,6 +118,7 @@ impl ShardState {
             unsynced_tickets: Vec::new(),
             messages: Vec::new(),
             responses: Vec::new(),
+            ordered_responses: Vec::new(),
             commands: Vec::new(),
             transfers: Vec::new(),
             message_bytes: 0,
@@ -100,7 +129,24 @@ impl ShardState {
 
     /// Returns true if a client has yet to get its response.
     pub(super) fn has_requests(&self) -> bool {
-        !self.callbacks.is_empty() || !self.responses.is_empty()
+        !(self.callbacks.is_empty()
+            && self.responses.is_empty()
+            && self.ordered_callbacks.is_empty()
+            && self.ordered_responses.is_empty())
+    }
+
+    fn new_request_id(&mut self) -> RequestId {
+        self.last_request_id += 1;
+        RequestId(self.last_request_id)
+    }
+
+    /// Moves the state machine's responses to ordered requests to their output buffer.
+    fn buffer_ordered_responses(&mut self) {
+        for (id, response) in self.shard.take_ordered_responses() {
+            if let Some(callback) = self.ordered_callbacks.remove(&id.0) {
+                self.ordered_responses.push((callback, response));
+            }
+        }
     }
 
     /// Adds an action of the state machine to the matching output buffer.
@@ -124,7 +170,8 @@ impl ShardState {
             Action::Answer { request: request_id, answer: response } => {
                 if let Some(callback) = self.callbacks.remove(&request_id.0) {
                     let substitute_count = self.shard.substitute_count(request_id);
-                    self.responses.push((callback, Completion { response, substitute_count }));
+                    let completion = Completion { response, substitute_count, version: None };
+                    self.responses.push((callback, completion));
                 }
             }
             Action::Propose(command) => self.commands.push(command),
@@ -182,7 +229,7 @@ impl Driver {
                     if let Event::Message { message, .. } = &event {
                         received_bytes += message.len();
                     }
-                    (event, QuorumMode::Default)
+                    event.into()
                 }
                 Input::Corruption(family, range) => {
                     let end = Some([&range.largest[..], &[0]].concat().into());
@@ -194,7 +241,7 @@ impl Driver {
                         &span,
                         &mut state.actions,
                     );
-                    (Event::Time, QuorumMode::Default)
+                    Event::Time.into()
                 }
                 Input::Release(permit) => {
                     state.permits.push(permit);
@@ -202,10 +249,14 @@ impl Driver {
                 }
                 Input::SendOutputs => continue,
                 Input::Request(keyspace, request, mode, callback) => {
-                    state.last_request_id += 1;
-                    let id = RequestId(state.last_request_id);
+                    let id = state.new_request_id();
                     state.callbacks.insert(id.0, callback);
-                    (Event::Request { id, keyspace, request }, mode)
+                    Step::Event(Event::Request { id, keyspace, request }, mode)
+                }
+                Input::Ordered(keyspace, request, callback) => {
+                    let id = state.new_request_id();
+                    state.ordered_callbacks.insert(id.0, callback);
+                    Step::Ordered((id, keyspace), request)
                 }
             };
             state.events.push_back(event);
@@ -233,8 +284,14 @@ impl Driver {
         let mut actions = std::mem::take(&mut state.actions);
         while !state.events.is_empty() {
             let now = self.clock.now();
-            while let Some((event, mode)) = state.events.pop_front() {
-                state.shard.step(now, event, mode, &mut actions);
+            while let Some(step) = state.events.pop_front() {
+                match step {
+                    Step::Event(event, mode) => state.shard.step(now, event, mode, &mut actions),
+                    Step::Ordered(ids, request) => {
+                        state.shard.step_ordered(now, ids, request, &mut actions);
+                    }
+                }
+                state.buffer_ordered_responses();
                 actions
                     .drain(..)
                     .for_each(|action| state.buffer_action(action, self.admission.plan.link_bytes));
@@ -286,6 +343,12 @@ impl Driver {
             }
             callback(response);
         }
+        for (callback, response) in state.ordered_responses.drain(..) {
+            if matches!(response, OrderedResponse::Refused(RequestError::Overloaded { .. })) {
+                self.load.count_rejection();
+            }
+            callback(response);
+        }
         for command in state.commands.drain(..) {
             // If the queue is full, the proposal is dropped. The state machine repeats it for as
             // long as it is needed.
@@ -305,7 +368,7 @@ impl Driver {
             match progress {
                 Progress::Done(store_response) => {
                     let event = Event::Stored { ticket, reply: store_response };
-                    state.events.push_back((event, QuorumMode::Default));
+                    state.events.push_back(event.into());
                 }
                 Progress::Reading(read) => drop(runtime.spawn(results.clone().read(ticket, read))),
                 Progress::Scanning(scan) => {

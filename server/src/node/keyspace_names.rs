@@ -18,10 +18,19 @@ pub use self::KeyspaceNames as Names;
 /// not be known here yet.
 const UNKNOWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// What a request needs to know about its keyspace.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ResolvedKeyspace {
+    pub(crate) id: KeyspaceId,
+    pub(crate) tablets: Tablets,
+    /// Whether the timestamps of the keyspace are versions.
+    pub(crate) is_raft: bool,
+}
+
 /// A cache of the ID and tablet count of each keyspace, by name.
 #[derive(Debug)]
 pub struct KeyspaceNames {
-    ids: RwLock<HashMap<String, (KeyspaceId, Tablets)>>,
+    ids: RwLock<HashMap<String, ResolvedKeyspace>>,
     source: Mutex<Source>,
     state: watch::Receiver<Arc<MetaState>>,
     /// Notifies the waiters in [`KeyspaceNames::await_name`] when the cache is rebuilt.
@@ -85,7 +94,8 @@ impl KeyspaceNames {
         }
         let by_name = source.cluster.keyspaces().map(|(id, keyspace)| {
             let settings = keyspace.settings();
-            (settings.name.clone(), (id, settings.tablets))
+            let (tablets, is_raft) = (settings.tablets, settings.uses_consensus());
+            (settings.name.clone(), ResolvedKeyspace { id, tablets, is_raft })
         });
         let by_name = by_name.collect();
         *self.ids.write() = by_name;
@@ -100,6 +110,12 @@ impl KeyspaceNames {
     /// Looks up a keyspace by name. The empty name means the default keyspace.
     #[inline]
     pub fn find(&self, name: &str) -> Option<(KeyspaceId, Tablets)> {
+        self.resolve(name).map(|keyspace| (keyspace.id, keyspace.tablets))
+    }
+
+    /// Like [`KeyspaceNames::find`], with further properties of the keyspace.
+    #[inline]
+    pub(crate) fn resolve(&self, name: &str) -> Option<ResolvedKeyspace> {
         self.ids.read().get(keyspace_name(name)).copied()
     }
 

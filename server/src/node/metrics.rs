@@ -36,12 +36,21 @@ pub enum Method {
     Scan,
 }
 
-const METHODS: [(Method, &str); 4] = [
-    (Method::Get, "get"),
-    (Method::Write, "write"),
-    (Method::MultiGet, "multi_get"),
-    (Method::Scan, "scan"),
-];
+/// An index into [`METHODS`]. It also covers the methods that the released [`Method`] lacks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MethodLabel(usize);
+
+impl MethodLabel {
+    pub(crate) const TRANSACT: MethodLabel = MethodLabel(4);
+}
+
+impl From<Method> for MethodLabel {
+    fn from(method: Method) -> MethodLabel {
+        MethodLabel(method as usize)
+    }
+}
+
+const METHODS: [&str; 5] = ["get", "write", "multi_get", "scan", "transact"];
 
 /// How a value that a replication engine reports is exported to Prometheus.
 struct ReplicationMetric {
@@ -179,7 +188,7 @@ const DEPRECATED_METRIC: &str = "treering_replication_oldest_tablet_not_verified
 /// The metrics of a node.
 pub struct Metrics {
     registry: Registry,
-    /// The latency histograms of successful and failed requests, indexed by [`Method`].
+    /// The latency histograms of successful and failed requests, indexed by [`MethodLabel`].
     latencies: Vec<[Histogram; 2]>,
     pipe_direct_reads: Counter,
     clock: Clock,
@@ -194,9 +203,8 @@ impl Metrics {
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(16e-6, 2.0, 20)));
         let histogram =
             |name, outcome| family.get_or_create(&[("method", name), ("outcome", outcome)]).clone();
-        let latencies = METHODS
-            .map(|(_, name)| ["ok", "error"].map(|outcome| histogram(name, outcome)))
-            .to_vec();
+        let latencies =
+            METHODS.map(|name| ["ok", "error"].map(|outcome| histogram(name, outcome))).to_vec();
         registry.register_with_unit(
             "call",
             "Latency of client requests in seconds, by method and outcome; scans are timed per \
@@ -219,8 +227,13 @@ impl Metrics {
 
     /// Records the latency and outcome of a request that started at `started_at`.
     pub fn end(&self, method: Method, started_at: Duration, is_ok: bool) {
+        self.end_labelled(method.into(), started_at, is_ok);
+    }
+
+    /// Like [`Metrics::end`], for any method.
+    pub(crate) fn end_labelled(&self, method: MethodLabel, started_at: Duration, is_ok: bool) {
         let latency = self.clock.elapsed().saturating_sub(started_at);
-        self.latencies[method as usize][usize::from(!is_ok)].observe(latency.as_secs_f64());
+        self.latencies[method.0][usize::from(!is_ok)].observe(latency.as_secs_f64());
     }
 
     /// Counts reads on a `Pipe` stream that were served directly from memory.
@@ -358,6 +371,11 @@ impl Collector for ScrapeCollector {
                 "admission_window_bytes",
                 "Current limit on the bytes of requests in flight",
                 window_bytes as u64,
+            ),
+            (
+                "open_watches",
+                "Watch calls that are open on this node",
+                admission.watches.used() as u64,
             ),
             (
                 "engine_memory_bytes",

@@ -3,23 +3,22 @@
 use super::kv::{CallState, KvService, draining_error};
 use super::operation::{DeferredProcessing, OperationExt};
 use super::request::invalid_argument;
-use super::response::{self, reject_overloaded, to_status};
+use super::response::{self, reject_overloaded, shutdown_error, to_status};
 use crate::admission::Cost;
 use crate::base::semaphore::Permit;
+use crate::base::wire::Operation;
 use crate::base::wire::v1::batch_write_response::{Outcome, outcome};
-use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::{
     BatchWriteRequest, BatchWriteResponse, Error, WriteOptions, WriteRequest, WriteResponse,
 };
 use crate::net::tokens::Right;
+use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::metrics::Method;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
-use treering_replication::base::ids::KeyspaceId;
 use treering_replication::bulk::batch_operation;
-use treering_replication::engine::RequestError;
 use treering_replication::version::OperationId;
 
 /// A call reserves up to this much of the in-flight window at once, so that its writes stay batched
@@ -38,7 +37,7 @@ impl KvService {
             let message = "the writes of a batch must not name a keyspace; set it in the request";
             return Err(to_status(invalid_argument(message)));
         }
-        let (keyspace, _) = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
+        let keyspace = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
         if self.driver.is_draining() {
             return Err(to_status(draining_error()));
         }
@@ -73,16 +72,10 @@ impl KvService {
     }
 }
 
-/// Returns the error for a write whose node shuts down before it responds.
-fn shutdown_error() -> Error {
-    let operation = OperationId::NONE;
-    response::from_request_error(&RequestError::Unknown { operation, acknowledged: 0 })
-}
-
 /// Admits and queues the writes of one call.
 struct Submitter<'a> {
     service: &'a KvService,
-    keyspace: KeyspaceId,
+    keyspace: ResolvedKeyspace,
     call: &'a CallState,
     deferred: DeferredProcessing<'a>,
     /// The part of the in-flight window that is reserved for the next writes.

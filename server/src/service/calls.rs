@@ -1,5 +1,5 @@
-//! HTTP routes for the `Kv` calls that have a single request message: the unary calls, `Scan` and
-//! `DeleteRange`.
+//! HTTP routes for the `Kv` calls that have a single request message: the unary calls, `Scan`,
+//! `DeleteRange` and `Watch`.
 //!
 //! They replace tonic's generated server, which allocates a message buffer as soon as it has read
 //! the length prefix, and does not report when a response has been sent. These routes reserve
@@ -73,16 +73,24 @@ impl KvService {
             .route(&path("Write"), unary!(write, operation::check_write))
             .route(&path("BatchWrite"), unary!(batch_write, operation::check_batch_write))
             .route(&path("MultiGet"), unary!(multi_get, operation::check_multi_get))
+            .route(&path("Transact"), unary!(transact, operation::check_transaction))
             .route(&path("Route"), unary!(route, unchecked))
             .route(PIPE_PATH, self.pipe_route());
         let deleter = Arc::clone(&service);
         let delete_range = move |request: http::Request<Body>| async move {
             deleter.serve_delete_range(request).await.unwrap_or_else(Status::into_http)
         };
+        let watcher = Arc::clone(&service);
+        let watch = move |request: http::Request<Body>| async move {
+            watcher.serve_watch(request).await.unwrap_or_else(Status::into_http)
+        };
         let scan = move |request: http::Request<Body>| async move {
             service.serve_scan(request).await.unwrap_or_else(Status::into_http)
         };
-        router.route(&path("Scan"), post(scan)).route(&path("DeleteRange"), post(delete_range))
+        router
+            .route(&path("Scan"), post(scan))
+            .route(&path("DeleteRange"), post(delete_range))
+            .route(&path("Watch"), post(watch))
     }
 
     /// Admits a call that needs `bytes` of memory in addition to its headers. Returns its permit
@@ -208,6 +216,16 @@ impl KvService {
         let (request, outbox, response) = self.receive_for_stream(request).await?;
         let (deleter, abort_conditions) = self.open_delete_range(request).await?;
         tokio::spawn(deleter.run(abort_conditions, outbox));
+        Ok(response)
+    }
+
+    async fn serve_watch(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
+        let (request, outbox, response) = self.receive_for_stream(request).await?;
+        let (watcher, abort_conditions) = self.open_watch(request).await?;
+        tokio::spawn(watcher.run(abort_conditions, outbox));
         Ok(response)
     }
 }

@@ -3,20 +3,20 @@
 use super::framing;
 use super::kv::KvService;
 use super::outbox::Outbox;
-use super::request;
+use super::request::{self, Submission};
 use super::response::{self, from_request_error, to_status};
 use super::streaming::{AbortConditions, Retries};
 use crate::admission::Cost;
 use crate::base::wire::v1::{
-    DeleteRangeRequest, DeleteRangeResponse, Error, ReadOptions, WriteOptions,
+    DeleteRangeRequest, DeleteRangeResponse, Error, ReadOptions, WriteOptions, WriteResponse,
 };
 use crate::driver::Completion;
 use crate::net::tokens::Right;
+use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::metrics::Method;
 use tonic::{Request, Status};
-use treering_replication::base::ids::KeyspaceId;
 use treering_replication::bulk::{RangeDelete, ScanOptions, ScanPage, Selection};
-use treering_replication::engine::{self, Level, QuorumMode, ReadTarget, Write};
+use treering_replication::engine::{Level, ReadTarget, Write};
 
 /// Memory of one deletion in a write, beyond its key.
 const ENTRY_BYTES: usize = 512;
@@ -24,7 +24,7 @@ const ENTRY_BYTES: usize = 512;
 /// A range delete in progress.
 pub(super) struct Deleter {
     service: KvService,
-    keyspace: KeyspaceId,
+    keyspace: ResolvedKeyspace,
     options: WriteOptions,
     /// The write of every page, without its entries.
     empty_write: Write,
@@ -39,8 +39,7 @@ impl KvService {
     ) -> Result<(Deleter, AbortConditions), Status> {
         let headers = request.metadata().clone();
         let (request, call) = self.authorize(request, Right::Write, |it| &it.keyspace)?;
-        let (keyspace, tablets) =
-            self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
+        let keyspace = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
         // A page is never sent twice. After a failure, it is read again.
         let options =
             WriteOptions { operation: 0, age_ms: 0, ..request.options.unwrap_or_default() };
@@ -56,9 +55,13 @@ impl KvService {
         (selection.sort_from, selection.sort_to) = (request.sort_from, request.sort_to);
         let mut scan_options = ScanOptions::default();
         scan_options.cursor = request.cursor;
-        let delete =
-            RangeDelete::new(self.cursor_scope(keyspace), tablets, &selection, scan_options)
-                .map_err(|error| to_status(from_request_error(&error)))?;
+        let delete = RangeDelete::new(
+            self.cursor_scope(keyspace.id),
+            keyspace.tablets,
+            &selection,
+            scan_options,
+        )
+        .map_err(|error| to_status(from_request_error(&error)))?;
         let deleter = Deleter { service: self.clone(), keyspace, options, empty_write, delete };
         Ok((deleter, AbortConditions::new(self, headers, (Right::Write, request.keyspace), &call)))
     }
@@ -71,7 +74,7 @@ impl Deleter {
             loop {
                 let response = match self.delete.next_read() {
                     Some(target) => self.delete_page(target).await?,
-                    None => to_response(self.delete.empty_page(), 0, 0),
+                    None => to_response(self.delete.empty_page(), 0),
                 };
                 let mut encoded = Vec::new();
                 framing::put_message(&mut encoded, &response);
@@ -91,30 +94,34 @@ impl Deleter {
 
     async fn delete_page(&mut self, target: ReadTarget) -> Result<DeleteRangeResponse, Error> {
         let WriteOptions { level, replicas, timeout_ms, sloppy, strict, .. } = self.options;
-        let options = Some(ReadOptions { level, replicas, timeout_ms, sloppy, strict });
-        let read = request::for_page(target, options, self.empty_write.timeout_ms)?;
-        let mode = read.1;
-        let convert = |Completion { response, substitute_count }| {
-            Ok((response::into_page(response)?, substitute_count))
+        let options =
+            Some(ReadOptions { level, replicas, timeout_ms, sloppy, strict, min_version: 0 });
+        let (timeout_ms, is_raft) = (self.empty_write.timeout_ms, self.keyspace.is_raft);
+        let read = request::for_page(target, options, timeout_ms, is_raft)?;
+        let mode = request::write_mode(Some(self.options))?;
+        let convert = |Completion { response, substitute_count, version }| {
+            Ok((response::into_page(response)?, substitute_count, version.unwrap_or_default().0))
         };
-        let (page, substitute_count) =
+        let (page, substitute_count, version) =
             self.execute(Method::Scan, read, Cost::Scan, convert).await?;
         let mut write = self.empty_write.clone();
         let page = self.delete.advance(page, &mut write);
         if page.entries.is_empty() {
-            return Ok(to_response(page, 0, substitute_count));
+            return Ok(DeleteRangeResponse { version, ..to_response(page, substitute_count) });
         }
         let bytes = write.entries.iter().map(|entry| ENTRY_BYTES + entry.key.stored().len());
         let (cost, convert) = (Cost::Write(bytes.sum()), response::into_write_response);
-        let written = self.execute(Method::Write, (write.into(), mode), cost, convert).await?;
-        Ok(to_response(page, written.time, substitute_count))
+        let write = Submission::Plain(write.into(), mode);
+        let WriteResponse { time, version, .. } =
+            self.execute(Method::Write, write, cost, convert).await?;
+        Ok(DeleteRangeResponse { time, version, ..to_response(page, substitute_count) })
     }
 
     /// Executes a request, and repeats it after an overload rejection.
     async fn execute<T: Send + 'static>(
         &self,
         method: Method,
-        request: (engine::Request, QuorumMode),
+        request: Submission,
         cost: Cost,
         convert: fn(Completion) -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -133,12 +140,12 @@ impl Deleter {
     }
 }
 
-fn to_response(page: ScanPage, time: u64, substitute_count: u8) -> DeleteRangeResponse {
+fn to_response(page: ScanPage, substitute_count: u8) -> DeleteRangeResponse {
     DeleteRangeResponse {
         deleted: page.entries.len() as u64,
         cursor: page.cursor,
         is_last: page.is_last,
-        time,
         substitutes: substitute_count.into(),
+        ..DeleteRangeResponse::default()
     }
 }

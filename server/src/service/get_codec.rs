@@ -260,9 +260,8 @@ fn two_byte_varint(number: usize) -> [u8; 2] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::wire::v1::pipe_request::Operation;
-    use crate::base::wire::v1::pipe_response::Outcome;
-    use crate::base::wire::v1::{GetRequest, PipeRequest, PipeResponse};
+    use crate::base::wire::v1::GetRequest;
+    use crate::base::wire::{Operation, Outcome, PipeRequest, PipeResponse};
     use crate::service::response;
     use prost::Message;
     use treering_replication::base::time::Timestamp;

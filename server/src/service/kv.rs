@@ -9,21 +9,20 @@ use super::request;
 use super::response::{self, new_error, reject_overloaded, to_status};
 use crate::admission::{Admission, Cost, Reservation, ResponseMemory};
 use crate::base::clock::Clock;
-use crate::base::wire::MESSAGE_BYTES_MAX;
 use crate::base::wire::v1::kv_server::Kv;
-use crate::base::wire::v1::pipe_request::Operation;
 use crate::base::wire::v1::{
     DeleteRequest, Error, ErrorReason, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse,
-    PutRequest, RouteRequest, RouteResponse, ScanRequest, ScanResponse, WriteRequest,
+    PutRequest, ReadOptions, RouteRequest, RouteResponse, ScanRequest, ScanResponse, WriteRequest,
     WriteResponse,
     multi_get_response::{Outcome, outcome},
     route_response,
 };
+use crate::base::wire::{MESSAGE_BYTES_MAX, Operation};
 use crate::driver::{Completion, Driver, Get};
 use crate::meta::keyspace_name;
 use crate::net::links::CLUSTER_HEADER;
 use crate::net::tokens::{Right, Tokens};
-use crate::node::keyspace_names::KeyspaceNames;
+use crate::node::keyspace_names::{KeyspaceNames, ResolvedKeyspace};
 use crate::node::metrics::{Method, Metrics};
 use parking_lot::Mutex;
 use prost::Message;
@@ -34,9 +33,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 use treering_replication::base::ids::{KeyspaceId, NodeId};
-use treering_replication::base::token::Tablets;
-use treering_replication::engine::RequestError;
-use treering_replication::version::{OperationId, RecordView};
+use treering_replication::version::RecordView;
 
 /// Limit on the total size of the results of one `MultiGet`, which must fit in one message.
 const MULTI_GET_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
@@ -68,6 +65,11 @@ impl CallState {
     /// Returns the reservation for a response of `bytes`.
     pub(super) fn take_reservation(&self, bytes: usize) -> Reservation {
         self.reserved.lock().take().unwrap_or_else(|| self.response_memory.reserve(bytes))
+    }
+
+    /// Sets the reservation for the call's only result.
+    pub(super) fn keep_reservation(&self, reservation: Reservation) {
+        *self.reserved.lock() = Some(reservation);
     }
 
     /// Returns how much longer an operation with this timeout option may wait for admission.
@@ -185,15 +187,12 @@ impl KvService {
         Ok((request.into_inner(), call))
     }
 
-    pub(super) async fn resolve_keyspace(
-        &self,
-        name: &str,
-    ) -> Result<(KeyspaceId, Tablets), Error> {
-        if let Some(keyspace) = self.names.find(name) {
+    pub(super) async fn resolve_keyspace(&self, name: &str) -> Result<ResolvedKeyspace, Error> {
+        if let Some(keyspace) = self.names.resolve(name) {
             return Ok(keyspace);
         }
         let was_open = self.names.is_open();
-        self.names.await_name(name).await.ok_or_else(|| {
+        self.names.await_name(name).await.and_then(|_| self.names.resolve(name)).ok_or_else(|| {
             if !was_open || self.names.state().id == 0 {
                 let message = "this node is catching up with the cluster; try another node";
                 let error = new_error(Code::Unavailable, ErrorReason::Unavailable, message);
@@ -209,9 +208,12 @@ impl KvService {
     }
 
     /// Returns the id of the keyspace `name` for direct reads. Returns `None` if the name is
-    /// unknown or the node is draining.
+    /// unknown, the node is draining, or the results need versions.
     pub(super) fn direct_read_keyspace(&self, name: &str) -> Option<KeyspaceId> {
-        self.names.find(name).filter(|_| !self.driver.is_draining()).map(|(id, _)| id)
+        self.names
+            .resolve(name)
+            .filter(|it| !it.is_raft && !self.driver.is_draining())
+            .map(|it| it.id)
     }
 
     fn get_directly(&self, request: &GetRequest) -> Option<GetResponse> {
@@ -236,7 +238,7 @@ impl KvService {
         let started_at = self.metrics.begin();
         let executing = async {
             let cost = self.cost(&operation)?;
-            let (keyspace, _) = self.resolve_keyspace(operation.keyspace()).await?;
+            let keyspace = self.resolve_keyspace(operation.keyspace()).await?;
             let timeout_ms = operation.timeout_ms();
             let (permit, waited) = self.admit(cost, call.max_wait(timeout_ms)).await?;
             if self.driver.is_draining() {
@@ -252,10 +254,7 @@ impl KvService {
             // The node may shut down before it responds.
             result.await.unwrap_or_else(|_| match method {
                 Method::Get => Err(draining_error()),
-                _ => Err(response::from_request_error(&RequestError::Unknown {
-                    operation: OperationId::NONE,
-                    acknowledged: 0,
-                })),
+                _ => Err(response::shutdown_error()),
             })
         };
         let result = executing.await;
@@ -332,14 +331,19 @@ impl Kv for KvService {
         let (request, call) = self.authorize(request, Right::Read, |it| &it.keyspace)?;
         let started_at = self.metrics.begin();
         check_count(request.keys.len(), "keys").map_err(to_status)?;
-        let (keyspace, _) = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
+        if request.options.is_some_and(|options| options.min_version != 0) {
+            let message = "a session token belongs to one tablet; set min_version in each key";
+            return Err(to_status(request::invalid_argument(message)));
+        }
+        let keyspace = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
         if self.driver.is_draining() {
             return Err(to_status(draining_error()));
         }
         let mut direct = vec![None; request.keys.len()];
-        if let Some(level) = request::read_level(request.options) {
+        let needs_versions = keyspace.is_raft || request.keys.iter().any(|it| it.min_version != 0);
+        if let Some(level) = request::read_level(request.options).filter(|_| !needs_versions) {
             let gets = request.keys.iter().map(|it| Get { key: &it.key, sort: &it.sort, level });
-            self.driver.read_directly(keyspace, gets, |index, view| {
+            self.driver.read_directly(keyspace.id, gets, |index, view| {
                 let get_response = response::direct_get_response(view);
                 direct[index] =
                     Some(call.reserve_result(get_response, MULTI_GET_BYTES_MAX, self.admission()));
@@ -363,6 +367,8 @@ impl Kv for KvService {
             let cost = Cost::Get(key.key.len() + key.sort.len());
             let admitted = deferred.wait(self.admit(cost, max_wait)).await;
             waited += admitted.as_ref().map_or(max_wait, |(_, waited)| *waited);
+            let options =
+                Some(ReadOptions { min_version: key.min_version, ..options.unwrap_or_default() });
             let get = GetRequest { keyspace: String::new(), key: key.key, sort: key.sort, options };
             let timing = call.timing(timeout_ms, waited);
             match admitted
@@ -407,7 +413,8 @@ impl Kv for KvService {
         request: Request<RouteRequest>,
     ) -> Result<Response<RouteResponse>, Status> {
         let (request, _) = self.authorize(request, Right::Read, |message| &message.keyspace)?;
-        let (id, _) = self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
+        let ResolvedKeyspace { id, is_raft, .. } =
+            self.resolve_keyspace(&request.keyspace).await.map_err(to_status)?;
         let state = self.names.state();
         let addresses = state.addresses.iter();
         let addresses = addresses.map(|(node, address)| (node.0, address.client.clone())).collect();
@@ -419,6 +426,6 @@ impl Kv for KvService {
         let (epoch, tablets) = (state.cluster.epoch().0, tablets.unwrap_or_default());
         let is_local = state.cluster.keyspace(id).is_ok_and(|it| it.settings().engine == "local");
         let cluster = self.cluster;
-        Ok(Response::new(RouteResponse { epoch, addresses, tablets, cluster, is_local }))
+        Ok(Response::new(RouteResponse { epoch, addresses, tablets, cluster, is_local, is_raft }))
     }
 }

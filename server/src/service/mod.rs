@@ -21,6 +21,8 @@ mod response;
 mod scan;
 mod scan_page;
 mod streaming;
+mod transaction;
+mod watch;
 
 pub use admin::AdminService;
 pub(crate) use autoscale::AutoscaleService;

@@ -1,18 +1,19 @@
-//! Measures, admits and submits one get, put, delete or batch to the replication layer.
+//! Measures, admits and submits one operation to the replication layer.
 //!
 //! A small message can decode to much more memory, so sizes are checked before each expansion.
 //! Repeated fields are counted before they are decoded, and an operation is measured and admitted
 //! before its keys and causal contexts are built.
 
 use super::kv::KvService;
-use super::request;
+use super::request::{self, Submission};
 use super::response::{new_error, reject_overloaded};
 use crate::admission::Cost;
 use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
-use crate::base::wire::v1::pipe_request::Operation;
-use crate::base::wire::v1::{Error, ErrorReason, WriteOptions};
+use crate::base::wire::Operation;
+use crate::base::wire::v1::{Error, ErrorReason, TransactRequest, WriteOptions, condition, step};
 use crate::driver::{Completion, Driver};
+use crate::node::keyspace_names::ResolvedKeyspace;
 use bytes::Bytes;
 use prost::Message;
 use std::future::poll_fn;
@@ -20,8 +21,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
-use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{ENTRY_COUNT_MAX, QuorumMode, Request};
+use treering_replication::engine::{
+    ENTRY_COUNT_MAX, OrderedRequest, OrderedResponse, Request, RequestError, Response, Version,
+};
 use treering_replication::store::PageLimits;
 use treering_replication::version::OperationId;
 
@@ -37,6 +39,22 @@ struct WriteOutline {
     mutations: Vec<()>,
 }
 
+/// The outline of a `TransactRequest`.
+#[derive(Message)]
+struct TransactOutline {
+    #[prost(message, repeated, tag = "3")]
+    conditions: Vec<()>,
+    #[prost(message, repeated, tag = "4")]
+    steps: Vec<()>,
+}
+
+impl TransactOutline {
+    fn check(&self) -> Result<(), Error> {
+        check_count(self.conditions.len(), "conditions")?;
+        check_count(self.steps.len(), "steps")
+    }
+}
+
 /// The outline of a `PipeRequest`.
 #[derive(Message)]
 struct PipeOutline {
@@ -44,6 +62,8 @@ struct PipeOutline {
     id: u64,
     #[prost(message, optional, tag = "5")]
     write: Option<WriteOutline>,
+    #[prost(message, optional, tag = "7")]
+    transact: Option<TransactOutline>,
 }
 
 /// The outline of a `MultiGetRequest` or a `BatchWriteRequest`, which counts its keys or writes.
@@ -96,11 +116,17 @@ pub(super) fn check_batch_write(message: &[u8]) -> Result<(), Error> {
     check_count(writes.iter().map(|write| write.mutations.len()).sum(), "entries")
 }
 
-/// Checks the number of mutations in an encoded `PipeRequest`. On failure, also returns the request
-/// id.
+/// Checks the number of conditions and steps in an encoded `TransactRequest`.
+pub(super) fn check_transaction(message: &[u8]) -> Result<(), Error> {
+    outline::<TransactOutline>(message).check()
+}
+
+/// Checks the number of mutations, conditions and steps in an encoded `PipeRequest`. On failure,
+/// also returns the request id.
 pub(super) fn check_pipe_request(message: &[u8]) -> Result<(), (u64, Error)> {
-    let PipeOutline { id, write } = outline(message);
+    let PipeOutline { id, write, transact } = outline(message);
     check_count(write.map_or(0, |outline| outline.mutations.len()), "entries")
+        .and_then(|()| transact.as_ref().map_or(Ok(()), TransactOutline::check))
         .map_err(|error| (id, error))
 }
 
@@ -113,19 +139,14 @@ pub(super) fn too_large_error(bytes: usize, bytes_max: usize) -> Error {
     new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
 }
 
-/// Accessors for the generated [`Operation`] type.
+/// Accessors for the [`Operation`] type of the client crate.
 pub(super) trait OperationExt {
-    fn is_read(&self) -> bool;
     fn keyspace(&self) -> &str;
     /// Returns the timeout in the operation's options, or 0.
     fn timeout_ms(&self) -> u32;
 }
 
 impl OperationExt for Operation {
-    fn is_read(&self) -> bool {
-        matches!(self, Operation::Get(_) | Operation::Scan(_))
-    }
-
     fn keyspace(&self) -> &str {
         match self {
             Operation::Get(get) => &get.keyspace,
@@ -133,6 +154,7 @@ impl OperationExt for Operation {
             Operation::Delete(delete) => &delete.keyspace,
             Operation::Write(write) => &write.keyspace,
             Operation::Scan(scan) => &scan.keyspace,
+            Operation::Transact(transaction) => &transaction.keyspace,
         }
     }
 
@@ -144,6 +166,7 @@ impl OperationExt for Operation {
             Operation::Put(put) => write_timeout_ms(put.options),
             Operation::Delete(delete) => write_timeout_ms(delete.options),
             Operation::Write(write) => write_timeout_ms(write.options),
+            Operation::Transact(transaction) => write_timeout_ms(transaction.options),
             Operation::Scan(scan) => scan.options.map_or(0, |options| options.timeout_ms),
         }
     }
@@ -221,13 +244,29 @@ impl KvService {
                 });
                 entries.sum()
             }
+            Operation::Transact(transaction) => return self.transaction_cost(transaction),
         };
+        self.check_size(bytes).map(Cost::Write)
+    }
+
+    /// Like [`KvService::cost`], for a transaction.
+    pub(super) fn transaction_cost(&self, transaction: &TransactRequest) -> Result<Cost, Error> {
+        let conditions = transaction.conditions.iter().map(|it| match &it.expected {
+            Some(condition::Expected::Value(value)) => it.sort.len() + value.len(),
+            _ => it.sort.len(),
+        });
+        let steps = transaction.steps.iter().map(|it| match &it.action {
+            Some(step::Action::Put(put)) => it.sort.len() + put.value.len(),
+            _ => it.sort.len(),
+        });
+        let entries = conditions.chain(steps).map(|it| ENTRY_BYTES + transaction.key.len() + it);
+        self.check_size(entries.sum()).map(Cost::Transaction)
+    }
+
+    /// Returns `bytes` if one request may take that much memory.
+    fn check_size(&self, bytes: usize) -> Result<usize, Error> {
         let bytes_max = self.admission().plan.request_bytes_max;
-        if bytes > bytes_max {
-            Err(too_large_error(bytes, bytes_max))
-        } else {
-            Ok(Cost::Write(bytes))
-        }
+        if bytes > bytes_max { Err(too_large_error(bytes, bytes_max)) } else { Ok(bytes) }
     }
 
     /// Waits up to `max_wait` for capacity in the in-flight window. Returns the permit and the time
@@ -248,17 +287,15 @@ impl KvService {
         }
     }
 
-    /// Converts an admitted operation, other than a scan, to a request of the replication layer.
+    /// Converts an admitted get, put, delete or write to a request of the replication layer.
     pub(super) fn build_request(
         &self,
         operation: Operation,
         timing: Timing,
-    ) -> Result<(Request, QuorumMode), Error> {
+    ) -> Result<Submission, Error> {
         let (driver, timeout_ms) = (&self.driver, timing.timeout_ms);
         let (mode, mut request) = match operation {
-            Operation::Get(get) => {
-                (request::read_mode(get.options)?, request::from_get(&get, timeout_ms)?)
-            }
+            Operation::Get(get) => return request::from_get(&get, timeout_ms),
             Operation::Put(put) => {
                 (request::write_mode(put.options)?, request::from_put(put, driver, timeout_ms)?)
             }
@@ -269,7 +306,9 @@ impl KvService {
                 request::write_mode(write.options)?,
                 request::from_batch(write, driver, timeout_ms)?,
             ),
-            Operation::Scan(_) => unreachable!("a scan builds the request for each of its pages"),
+            Operation::Scan(_) | Operation::Transact(_) => {
+                unreachable!("scans and transactions build their own requests")
+            }
         };
         if planted(Bug::OperationIdDropped)
             && let Request::Write(write) = &mut request
@@ -282,7 +321,7 @@ impl KvService {
         {
             *age_ms = age_ms.saturating_add(timing.waited.as_millis() as u32);
         }
-        Ok((request, mode))
+        Ok(Submission::Plain(request, mode))
     }
 
     /// Queues an admitted request. It holds its window permit until it completes, even if the
@@ -291,15 +330,52 @@ impl KvService {
     #[must_use]
     pub(super) fn submit(
         &self,
-        keyspace: KeyspaceId,
-        request: (Request, QuorumMode),
+        keyspace: ResolvedKeyspace,
+        submission: Submission,
         (cost, permit): (Cost, Permit),
         callback: impl FnOnce(Completion) + Send + 'static,
     ) -> bool {
         let admission = Arc::clone(self.admission());
-        self.driver.enqueue_in_mode(keyspace, request, move |completion| {
+        let complete = move |completion: Completion| {
             admission.window.complete(cost, permit, &completion.response);
             callback(completion);
-        })
+        };
+        match submission {
+            Submission::Plain(request, mode) => {
+                self.driver.enqueue_in_mode(keyspace.id, (request, mode), move |completion| {
+                    let version = keyspace.is_raft.then(|| token(&completion.response, cost));
+                    complete(Completion { version, ..completion });
+                })
+            }
+            Submission::SessionRead(read, min_version) => {
+                let request = OrderedRequest::Read { read, min_version };
+                self.driver.enqueue_ordered(keyspace.id, request, move |response| {
+                    complete(read_completion(response));
+                })
+            }
+        }
     }
+}
+
+/// Returns the session token in the response to a plain request of a raft keyspace. A page of a
+/// plain scan has none.
+fn token(response: &Response, cost: Cost) -> Version {
+    let time = match (response, cost) {
+        (Response::Written(receipt), _) => Some(receipt.time),
+        (Response::Read(page), Cost::Get(_)) => page.entries.first().map(|entry| entry.time),
+        _ => None,
+    };
+    time.map_or(Version(0), Version::from_timestamp)
+}
+
+/// Converts the response to a [`Submission::SessionRead`].
+fn read_completion(response: OrderedResponse) -> Completion {
+    let error = match response {
+        OrderedResponse::Read { page, version } => {
+            return Completion { version: Some(version), ..Response::Read(page).into() };
+        }
+        OrderedResponse::Refused(error) => error,
+        _ => RequestError::invalid("internal error: the response to a read has no entries"),
+    };
+    Response::Refused(error).into()
 }

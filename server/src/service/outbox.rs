@@ -6,7 +6,7 @@
 use super::framing::{self, PREFIX_BYTES};
 use crate::admission::{Reservation, ResponseMemory};
 use crate::base::semaphore::{ByteSemaphore, Permit, attach_guard};
-use crate::base::wire::v1::PipeResponse;
+use crate::base::wire::PipeResponse;
 use axum::body::Body;
 use axum::http::{self, HeaderMap};
 use bytes::Bytes;

@@ -12,18 +12,18 @@ use super::operation::{self, DeferredProcessing, OperationExt, Timing};
 use super::outbox::{Outbox, RESPONSE_OVERHEAD_BYTES};
 use super::request;
 use super::response::{self, new_error, reject_overloaded, to_status};
-use super::scan_page::to_scan_response;
-use crate::admission::Cost;
+use super::scan_page::{needs_token, to_scan_response};
+use super::transaction;
+use crate::admission::{Cost, Reservation};
 use crate::base::planted::{Bug, planted};
 use crate::base::semaphore::Permit;
-use crate::base::wire::MESSAGE_BYTES_MAX;
-use crate::base::wire::v1::pipe_request::Operation;
-use crate::base::wire::v1::pipe_response::Outcome;
-use crate::base::wire::v1::{Error, ErrorReason, PipeRequest, PipeResponse, ScanRequest};
+use crate::base::wire::v1::{Error, ErrorReason, ScanRequest, TransactRequest};
+use crate::base::wire::{MESSAGE_BYTES_MAX, Operation, Outcome, PipeRequest, PipeResponse};
 use crate::driver::Completion;
 use crate::meta::keyspace_name;
 use crate::net::tokens::{Denial, Grant, Right, Tokens};
-use crate::node::metrics::Method;
+use crate::node::keyspace_names::ResolvedKeyspace;
+use crate::node::metrics::{Method, MethodLabel};
 use axum::body::Body;
 use axum::http;
 use axum::routing::MethodRouter;
@@ -35,8 +35,6 @@ use std::time::Duration;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use treering_replication::base::coding::take_varint;
-use treering_replication::base::ids::KeyspaceId;
-use treering_replication::base::token::Tablets;
 
 /// The HTTP path of the `Pipe` call.
 pub const PIPE_PATH: &str = "/treering.v1.Kv/Pipe";
@@ -146,7 +144,7 @@ fn open(service: KvService, request: http::Request<Body>) -> Result<http::Respon
 struct PendingOperation {
     stream: Arc<Stream>,
     id: u64,
-    method: Method,
+    method: MethodLabel,
     started_at: Duration,
     /// The memory reservation of a large request message.
     _memory: Option<Permit>,
@@ -154,11 +152,19 @@ struct PendingOperation {
 
 impl PendingOperation {
     fn complete(self, outcome: Result<Outcome, Error>) {
+        self.complete_reserved(outcome, None);
+    }
+
+    /// Sends the response. `reservation` is its memory, if the caller has reserved that already.
+    fn complete_reserved(
+        self,
+        outcome: Result<Outcome, Error>,
+        mut reservation: Option<Reservation>,
+    ) {
         let Stream { service, outbox, .. } = &*self.stream;
         let id = if planted(Bug::PipeIdTruncated) { self.id & 0xff } else { self.id };
         let respond = |outcome| PipeResponse { id, outcome: Some(outcome) };
         let mut response = respond(outcome.unwrap_or_else(Outcome::Error));
-        let mut reservation = None;
         if let Some(Outcome::Found(_) | Outcome::Scanned(_)) = response.outcome {
             let bytes = response.encoded_len();
             if bytes > MESSAGE_BYTES_MAX {
@@ -178,7 +184,7 @@ impl PendingOperation {
         let reservation = reservation.unwrap_or_else(|| {
             outbox.response_memory.reserve(RESPONSE_OVERHEAD_BYTES + response.encoded_len())
         });
-        service.metrics.end(
+        service.metrics.end_labelled(
             self.method,
             self.started_at,
             !matches!(response.outcome, Some(Outcome::Error(_))),
@@ -191,7 +197,7 @@ impl PendingOperation {
     #[must_use]
     fn submit(
         self,
-        keyspace: (KeyspaceId, Tablets),
+        keyspace: ResolvedKeyspace,
         operation: Operation,
         admitted: (Cost, Permit),
     ) -> bool {
@@ -204,16 +210,20 @@ impl PendingOperation {
             stream.deadline.map(|deadline| deadline.saturating_sub(now)),
         );
         let timing = Timing { waited: now.saturating_sub(self.started_at), timeout_ms };
+        let is_get = matches!(operation, Operation::Get(_));
         let request = match operation {
             _ if service.driver.is_draining() => Err(draining_error()),
             Operation::Scan(scan) => return self.submit_scan(keyspace, scan, timeout_ms, admitted),
+            Operation::Transact(request) => {
+                return self.submit_transaction(keyspace, request, timing, admitted);
+            }
             operation => service.build_request(operation, timing),
         };
         match request {
-            Ok(request) => service.submit(keyspace.0, request, admitted, move |response| {
-                let outcome = match self.method {
-                    Method::Get => response::into_get_response(response).map(Outcome::Found),
-                    _ => response::into_write_response(response).map(Outcome::Written),
+            Ok(request) => service.submit(keyspace, request, admitted, move |response| {
+                let outcome = match is_get {
+                    true => response::into_get_response(response).map(Outcome::Found),
+                    false => response::into_write_response(response).map(Outcome::Written),
                 };
                 self.complete(outcome);
             }),
@@ -224,29 +234,52 @@ impl PendingOperation {
         }
     }
 
+    /// Like [`PendingOperation::submit`], for a transaction.
+    fn submit_transaction(
+        self,
+        keyspace: ResolvedKeyspace,
+        request: TransactRequest,
+        timing: Timing,
+        admitted: (Cost, Permit),
+    ) -> bool {
+        let stream = Arc::clone(&self.stream);
+        let memory = (Arc::clone(&stream.outbox.response_memory), transaction::Delivery::Stream);
+        stream.service.submit_transaction(keyspace, (request, timing), admitted, memory, |result| {
+            match result {
+                Ok((response, reservation)) => {
+                    self.complete_reserved(Ok(Outcome::Transacted(response)), Some(reservation));
+                }
+                Err(error) => self.complete(Err(error)),
+            }
+        })
+    }
+
     /// Like [`PendingOperation::submit`], for the first page of a scan.
     fn submit_scan(
         self,
-        keyspace: (KeyspaceId, Tablets),
+        keyspace: ResolvedKeyspace,
         request: ScanRequest,
         timeout_ms: u32,
         admitted: (Cost, Permit),
     ) -> bool {
         let (stream, options) = (Arc::clone(&self.stream), request.options);
+        let needs_token = needs_token(keyspace, &request);
         let prepared = stream.service.new_scan(keyspace, request).and_then(|mut scan| {
-            let read = scan.next_read(1).map(|(_, it)| request::for_page(it, options, timeout_ms));
+            let read = scan
+                .next_read(1)
+                .map(|(_, it)| request::for_page(it, options, timeout_ms, needs_token));
             Ok((scan, read.transpose()?))
         });
         let outcome = match prepared {
             Ok((mut scan, Some(read))) => {
-                let callback = move |Completion { response, substitute_count }| {
+                let callback = move |Completion { response, substitute_count, version }| {
                     let page = response::into_page(response).map(|page| scan.advance(page));
-                    let page = page.map(|page| to_scan_response(page, substitute_count));
+                    let page = page.map(|page| to_scan_response(page, substitute_count, version));
                     self.complete(page.map(Outcome::Scanned));
                 };
-                return stream.service.submit(keyspace.0, read, admitted, callback);
+                return stream.service.submit(keyspace, read, admitted, callback);
             }
-            Ok((scan, None)) => Ok(Outcome::Scanned(to_scan_response(scan.empty_page(), 0))),
+            Ok((scan, None)) => Ok(Outcome::Scanned(to_scan_response(scan.empty_page(), 0, None))),
             Err(error) => Err(error),
         };
         self.complete(outcome);
@@ -353,9 +386,9 @@ impl Reader<'_> {
         };
         let head = self.deferred.wait(input.skip_large(bytes)).await?;
         match parse_request_id(&head, bytes) {
-            Some(id) => {
-                self.new_pending(id, Method::Write, started_at, None).complete(Err(rejection))
-            }
+            Some(id) => self
+                .new_pending(id, Method::Write.into(), started_at, None)
+                .complete(Err(rejection)),
             None => return Err(to_status(rejection)),
         }
         Ok(())
@@ -417,7 +450,7 @@ impl Reader<'_> {
     fn new_pending(
         &self,
         id: u64,
-        method: Method,
+        method: MethodLabel,
         started_at: Duration,
         memory: Option<Permit>,
     ) -> PendingOperation {
@@ -441,16 +474,17 @@ impl Reader<'_> {
     ) -> Result<(), Status> {
         let service = &self.stream.service;
         if let Err((id, error)) = operation::check_pipe_request(&message) {
-            self.new_pending(id, Method::Write, started_at, None).complete(Err(error));
+            self.new_pending(id, Method::Write.into(), started_at, None).complete(Err(error));
             return Ok(());
         }
         let PipeRequest { id, operation } =
             PipeRequest::decode(message).map_err(|error| Status::internal(error.to_string()))?;
         let is_read = operation.as_ref().is_some_and(Operation::is_read);
         let method = match &operation {
-            Some(Operation::Scan(_)) => Method::Scan,
-            _ if is_read => Method::Get,
-            _ => Method::Write,
+            Some(Operation::Scan(_)) => Method::Scan.into(),
+            Some(Operation::Transact(_)) => MethodLabel::TRANSACT,
+            _ if is_read => Method::Get.into(),
+            _ => Method::Write.into(),
         };
         let pending = self.new_pending(id, method, started_at, memory);
         let checked = operation.ok_or_else(unknown_operation).and_then(|operation| {
@@ -461,7 +495,7 @@ impl Reader<'_> {
         });
         match checked {
             Err(error) => pending.complete(Err(error)),
-            Ok((cost, operation)) => match service.names.find(operation.keyspace()) {
+            Ok((cost, operation)) => match service.names.resolve(operation.keyspace()) {
                 None => pending.await_keyspace(operation, cost),
                 Some(keyspace) => match self.admit(cost, pending_count).await {
                     Some(permit) => {

@@ -15,7 +15,9 @@ use std::time::Duration;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 use treering_replication::base::time::Timestamp;
-use treering_replication::engine::{Entry, Level, QuorumMode, Read, ReadTarget, Request, Write};
+use treering_replication::engine::{
+    Entry, Level, QuorumMode, Read, ReadTarget, Request, Version, Write,
+};
 use treering_replication::store::Key;
 use treering_replication::version::{CausalContext, OperationId};
 
@@ -23,6 +25,14 @@ use treering_replication::version::{CausalContext, OperationId};
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer timeouts are clamped to this value.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+
+/// A read or write that is ready for the replication layer.
+#[derive(Clone, Debug)]
+pub(super) enum Submission {
+    Plain(Request, QuorumMode),
+    /// A read that is at least as recent as the version, and returns a session token.
+    SessionRead(Read, Version),
+}
 
 pub(super) fn invalid_argument(message: impl Into<String>) -> Error {
     new_error(Code::InvalidArgument, ErrorReason::Invalid, message)
@@ -74,7 +84,7 @@ fn parse_level(level: i32, replicas: u32) -> Option<Level> {
     })
 }
 
-fn require_level(level: i32, replicas: u32) -> Result<Level, Error> {
+pub(super) fn require_level(level: i32, replicas: u32) -> Result<Level, Error> {
     parse_level(level, replicas).ok_or_else(|| match replicas {
         0 => invalid_argument(format!("unknown consistency level {level}")),
         _ => invalid_argument(format!(
@@ -92,15 +102,11 @@ fn parse_mode(is_sloppy: bool, is_strict: bool) -> Result<QuorumMode, Error> {
     }
 }
 
-pub(super) fn read_mode(options: Option<ReadOptions>) -> Result<QuorumMode, Error> {
-    options.map_or(Ok(QuorumMode::Default), |options| parse_mode(options.sloppy, options.strict))
-}
-
 pub(super) fn write_mode(options: Option<WriteOptions>) -> Result<QuorumMode, Error> {
     options.map_or(Ok(QuorumMode::Default), |options| parse_mode(options.sloppy, options.strict))
 }
 
-fn build_key(key: &[u8], sort: &[u8]) -> Result<Key, Error> {
+pub(super) fn build_key(key: &[u8], sort: &[u8]) -> Result<Key, Error> {
     Key::new(key, sort).map_err(|error| invalid_argument(error.to_string()))
 }
 
@@ -118,7 +124,7 @@ fn decode_context(context: Option<&Bytes>) -> Result<Option<CausalContext>, Erro
 }
 
 /// Converts a TTL to an expiry in cluster time. A TTL of 0 means that the value does not expire.
-fn expiry_ms(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
+pub(super) fn expiry_ms(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
     if ttl_ms == 0 {
         return Ok(None);
     }
@@ -132,12 +138,22 @@ fn expiry_ms(ttl_ms: u64, driver: &Driver) -> Result<Option<u64>, Error> {
 
 fn read_request(
     target: ReadTarget,
-    options: Option<&ReadOptions>,
+    options: Option<ReadOptions>,
     timeout_ms: u32,
-) -> Result<Request, Error> {
-    let options = options.copied().unwrap_or_default();
+    needs_token: bool,
+) -> Result<Submission, Error> {
+    let options = options.unwrap_or_default();
     let level = require_level(options.level, options.replicas)?;
-    Ok(Request::Read(Read { what: target, level, timeout_ms }))
+    let read = Read { what: target, level, timeout_ms };
+    match (parse_mode(options.sloppy, options.strict)?, options.min_version) {
+        (QuorumMode::Sloppy, 1..) => {
+            Err(invalid_argument("set either sloppy or min_version, not both"))
+        }
+        (mode, 0) if !needs_token || mode == QuorumMode::Sloppy => {
+            Ok(Submission::Plain(Request::Read(read), mode))
+        }
+        (_, min_version) => Ok(Submission::SessionRead(read, Version(min_version))),
+    }
 }
 
 fn write_request(
@@ -168,16 +184,18 @@ pub(super) fn build_write(
 }
 
 /// Converts a point read.
-pub(super) fn from_get(request: &GetRequest, timeout_ms: u32) -> Result<Request, Error> {
+pub(super) fn from_get(request: &GetRequest, timeout_ms: u32) -> Result<Submission, Error> {
     let target = ReadTarget::Keys(vec![build_key(&request.key, &request.sort)?]);
-    read_request(target, request.options.as_ref(), timeout_ms)
+    read_request(target, request.options, timeout_ms, false)
 }
 
-/// Returns the consistency level of a read, or `None` if the options are invalid.
+/// Returns the consistency level of a direct read, or `None` if the options are invalid or have a
+/// session token.
 #[inline]
 pub(super) fn read_level(options: Option<ReadOptions>) -> Option<Level> {
     let options = options.unwrap_or_default();
-    parse_level(options.level, options.replicas).filter(|_| !(options.sloppy && options.strict))
+    parse_level(options.level, options.replicas)
+        .filter(|_| !(options.sloppy && options.strict) && options.min_version == 0)
 }
 
 /// Converts a put.
@@ -228,13 +246,14 @@ pub(super) fn from_batch(
     write_request(entries.collect::<Result<_, Error>>()?, request.options.as_ref(), timeout_ms)
 }
 
-/// Builds the read of one page of a scan.
+/// Builds the read of one page of a scan. With `needs_token`, its response has a session token.
 pub(super) fn for_page(
     target: ReadTarget,
     options: Option<ReadOptions>,
     timeout_ms: u32,
-) -> Result<(Request, QuorumMode), Error> {
-    Ok((read_request(target, options.as_ref(), timeout_ms)?, read_mode(options)?))
+    needs_token: bool,
+) -> Result<Submission, Error> {
+    read_request(target, options, timeout_ms, needs_token)
 }
 
 #[cfg(test)]

@@ -18,11 +18,13 @@ use bytes::Bytes;
 use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
-use treering_replication::engine::{self, Page, ReadEntry, RequestError, Response, WriteReceipt};
-use treering_replication::version::{CausalContext, RecordView};
+use treering_replication::engine::{
+    self, Page, ReadEntry, RequestError, Response, Version, WriteReceipt,
+};
+use treering_replication::version::{CausalContext, OperationId, RecordView};
 
 /// The `domain` of the `google.rpc.ErrorInfo` that is attached to errors.
-const DOMAIN: &str = "treering";
+pub(super) const DOMAIN: &str = "treering";
 /// The initial capacity for an encoded causal context. A typical context covers the writes of one
 /// node and holds one operation ID.
 const ESTIMATED_CONTEXT_BYTES: usize = 48;
@@ -99,6 +101,11 @@ pub(super) fn from_request_error(cause: &RequestError) -> Error {
     Error { retry_after_ms, ..new_error(code, reason, cause.to_string()) }
 }
 
+/// Returns the error for a write whose node shuts down before it responds.
+pub(super) fn shutdown_error() -> Error {
+    from_request_error(&RequestError::Unknown { operation: OperationId::NONE, acknowledged: 0 })
+}
+
 /// Converts an authentication or authorization failure to an error.
 pub(super) fn denial_error(denial: &Denial) -> Error {
     let code = match denial {
@@ -115,18 +122,26 @@ pub(super) fn encode_context(context: &CausalContext) -> Bytes {
 }
 
 /// Converts one of a key's values to its protobuf message. An expiry time of 0 means no expiry.
-pub(super) fn to_proto_value(value: engine::Value) -> Value {
+pub(super) fn to_proto_value(value: engine::Value, has_version: bool) -> Value {
     let expires_ms = value.expires.unwrap_or(0);
-    Value { value: value.value, written_ms: value.time.millis(), expires_ms }
+    let version = if has_version { Version::from_timestamp(value.time).0 } else { 0 };
+    Value { value: value.value, written_ms: value.time.millis(), expires_ms, version }
 }
 
 /// Converts an entry that was read from `replica_count` replicas.
-fn to_get_response(entry: ReadEntry, replica_count: u8, substitute_count: u8) -> GetResponse {
+fn to_get_response(
+    entry: ReadEntry,
+    replica_count: u8,
+    substitute_count: u8,
+    version: Option<Version>,
+) -> GetResponse {
+    let convert = |value| to_proto_value(value, version.is_some());
     GetResponse {
         has_too_many_values: entry.has_too_many_values(),
         context: encode_context(&entry.seen),
         time: entry.time.0,
-        values: entry.values.into_iter().map(to_proto_value).collect(),
+        values: entry.values.into_iter().map(convert).collect(),
+        tablet_version: version.unwrap_or_default().0,
         replicas: replica_count.into(),
         substitutes: substitute_count.into(),
     }
@@ -136,7 +151,7 @@ fn to_get_response(entry: ReadEntry, replica_count: u8, substitute_count: u8) ->
 pub(super) fn direct_get_response(view: &RecordView<'_>) -> GetResponse {
     let RecordView { time, expires, .. } = *view;
     let copy_value = |bytes| {
-        to_proto_value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires })
+        to_proto_value(engine::Value { value: Bytes::copy_from_slice(bytes), time, expires }, false)
     };
     let mut context = Vec::with_capacity(ESTIMATED_CONTEXT_BYTES);
     view.put_causal_context(&mut context);
@@ -147,10 +162,11 @@ pub(super) fn direct_get_response(view: &RecordView<'_>) -> GetResponse {
         substitutes: 0,
         has_too_many_values: false,
         time: time.0,
+        tablet_version: 0,
     }
 }
 
-fn mismatched_response_error() -> Error {
+pub(super) fn mismatched_response_error() -> Error {
     new_error(
         Code::Internal,
         ErrorReason::Unspecified,
@@ -162,7 +178,7 @@ fn mismatched_response_error() -> Error {
 pub(super) fn into_get_response(completion: Completion) -> Result<GetResponse, Error> {
     let page = into_page(completion.response)?;
     let entry = page.entries.into_iter().next().ok_or_else(mismatched_response_error)?;
-    Ok(to_get_response(entry, page.replica_count, completion.substitute_count))
+    Ok(to_get_response(entry, page.replica_count, completion.substitute_count, completion.version))
 }
 
 /// Extracts the page of entries from the response to a point read or a scan.
@@ -177,14 +193,20 @@ pub(super) fn into_page(response: Response) -> Result<Page, Error> {
 /// Converts the response to a write.
 pub(super) fn into_write_response(completion: Completion) -> Result<WriteResponse, Error> {
     match completion.response {
-        Response::Written(receipt) => Ok(to_write_response(&receipt, completion.substitute_count)),
+        Response::Written(receipt) => {
+            Ok(to_write_response(&receipt, completion.substitute_count, completion.version))
+        }
         Response::Refused(cause) => Err(from_request_error(&cause)),
         Response::Read(_) => Err(mismatched_response_error()),
     }
 }
 
 /// Converts the receipt of a successful write, which has one causal context per written entry.
-fn to_write_response(receipt: &WriteReceipt, substitute_count: u8) -> WriteResponse {
+fn to_write_response(
+    receipt: &WriteReceipt,
+    substitute_count: u8,
+    version: Option<Version>,
+) -> WriteResponse {
     WriteResponse {
         contexts: receipt.seen.iter().map(encode_context).collect(),
         replicas: receipt.replica_count.into(),
@@ -193,6 +215,7 @@ fn to_write_response(receipt: &WriteReceipt, substitute_count: u8) -> WriteRespo
         is_deferred: receipt.is_deferred,
         is_superseded: receipt.is_superseded,
         time: receipt.time.0,
+        version: version.unwrap_or_default().0,
         substitutes: substitute_count.into(),
     }
 }

@@ -5,20 +5,20 @@ use super::kv::KvService;
 use super::outbox::Outbox;
 use super::request;
 use super::response::{self, reject_overloaded, to_status};
-use super::scan_page::to_scan_response;
+use super::scan_page::{needs_token, to_scan_response};
 use super::streaming::{AbortConditions, Retries, Submitted};
 use crate::admission::{Cost, Reservation, ResponseMemory, page_bytes};
 use crate::base::wire::v1::{Error, ReadOptions, ScanRequest, ScanResponse};
 use crate::driver::Completion;
 use crate::net::tokens::Right;
+use crate::node::keyspace_names::ResolvedKeyspace;
 use crate::node::metrics::Method;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::{Request, Status};
-use treering_replication::base::ids::KeyspaceId;
 use treering_replication::bulk::{PageId, Scan};
-use treering_replication::engine::{Page, ReadTarget};
+use treering_replication::engine::{Page, ReadTarget, Version};
 
 /// A scan sends its next page only while at most this many bytes are unsent: about one page.
 pub(super) const UNSENT_BYTES_MAX: usize = 3 << 19;
@@ -27,13 +27,14 @@ const ENTRY_BYTES: usize = 64;
 /// The number of pages that a scan of many partitions reads at once, while memory is plentiful.
 const READ_DEPTH: usize = 4;
 
-/// A page, the number of substitutes that responded, and the page's memory.
-type ReadPage = (Page, u8, Reservation);
+/// A page, the number of substitutes that responded, the session token, and the page's memory.
+type ReadPage = (Page, u8, Option<Version>, Reservation);
 
 /// A scan in progress.
 pub(super) struct Scanner {
     service: KvService,
-    keyspace: KeyspaceId,
+    keyspace: ResolvedKeyspace,
+    needs_token: bool,
     options: Option<ReadOptions>,
     scan: Scan,
     reads: BTreeMap<PageId, Submitted<ReadPage>>,
@@ -53,7 +54,8 @@ impl KvService {
         let keyspace = self.resolve_keyspace(&name).await.map_err(to_status)?;
         let scanner = Scanner {
             service: self.clone(),
-            keyspace: keyspace.0,
+            keyspace,
+            needs_token: needs_token(keyspace, &request),
             options: request.options,
             scan: self.new_scan(keyspace, request).map_err(to_status)?,
             reads: BTreeMap::new(),
@@ -112,7 +114,9 @@ impl Scanner {
         let is_first = !std::mem::replace(&mut self.has_responded, true);
         if self.scan.is_done() {
             let reserve = || self.response_memory.reserve(ENTRY_BYTES);
-            return Ok(is_first.then(|| (to_scan_response(self.scan.empty_page(), 0), reserve())));
+            return Ok(
+                is_first.then(|| (to_scan_response(self.scan.empty_page(), 0, None), reserve()))
+            );
         }
         let (started_at, mut retries) = (self.service.metrics.begin(), Retries::default());
         let result = loop {
@@ -128,8 +132,16 @@ impl Scanner {
             }
         };
         self.service.metrics.end(Method::Scan, started_at, result.is_ok());
-        let (page, substitute_count, reservation) = result?;
-        Ok(Some((to_scan_response(self.scan.advance(page), substitute_count), reservation)))
+        let (page, substitute_count, version, reservation) = result?;
+        if let Some(Version(token)) = version {
+            // Another replica may serve the next page, which must not be older than this one.
+            let options = self.options.get_or_insert_default();
+            options.min_version = options.min_version.max(token);
+        }
+        Ok(Some((
+            to_scan_response(self.scan.advance(page), substitute_count, version),
+            reservation,
+        )))
     }
 
     /// Starts the reads that are due, and waits for that of the next page.
@@ -148,14 +160,14 @@ impl Scanner {
         let timeout_ms = request::timeout_ms(self.options.map_or(0, |it| it.timeout_ms), None);
         let is_short = target.page_limits().is_some_and(|limits| limits.is_short());
         let cost = if is_short { Cost::ShortScan } else { Cost::Scan };
-        let request = request::for_page(target, self.options, timeout_ms)?;
+        let request = request::for_page(target, self.options, timeout_ms, self.needs_token)?;
         let (response_memory, admission) =
             (Arc::clone(&self.response_memory), Arc::clone(self.service.admission()));
-        let reserve = move |Completion { response, substitute_count }| {
+        let reserve = move |Completion { response, substitute_count, version }| {
             let page = response::into_page(response)?;
             let bytes = page_bytes(&page) + (page.entries.len() + 1) * ENTRY_BYTES;
             match response_memory.try_reserve_for_stream(bytes) {
-                Some(reservation) => Ok((page, substitute_count, reservation)),
+                Some(reservation) => Ok((page, substitute_count, version, reservation)),
                 None => Err(reject_overloaded(&admission, "unsent responses")),
             }
         };

@@ -1,13 +1,14 @@
 //! Converts between the protobuf messages of a scan and [`Scan`].
 
 use super::kv::KvService;
+use super::request::invalid_argument;
 use super::response::{self, from_request_error};
 use crate::base::wire::v1::{Error, ScanRequest, ScanResponse, scan_response};
+use crate::node::keyspace_names::ResolvedKeyspace;
 use bytes::Bytes;
 use treering_replication::base::ids::KeyspaceId;
-use treering_replication::base::token::Tablets;
 use treering_replication::bulk::{Scan, ScanOptions, ScanPage, Segment, Selection};
-use treering_replication::engine::ReadEntry;
+use treering_replication::engine::{ReadEntry, Version};
 use treering_replication::store::hash_of;
 
 /// The usual size of an encoded causal context.
@@ -17,9 +18,12 @@ impl KvService {
     /// Checks a request, and returns its scan.
     pub(super) fn new_scan(
         &self,
-        (keyspace, tablets): (KeyspaceId, Tablets),
+        keyspace: ResolvedKeyspace,
         request: ScanRequest,
     ) -> Result<Scan, Error> {
+        if request.key.is_empty() && request.options.is_some_and(|it| it.min_version != 0) {
+            return Err(invalid_argument("min_version requires a partition key"));
+        }
         let mut selection = Selection::default();
         (selection.partition, selection.sort_prefix) = (request.key, request.sort_prefix);
         (selection.sort_from, selection.sort_to) = (request.sort_from, request.sort_to);
@@ -29,7 +33,7 @@ impl KvService {
         (options.is_reverse, options.is_keys_only) = (request.reverse, request.keys_only);
         options.limit = (request.limit > 0).then_some(request.limit);
         options.cursor = request.cursor;
-        let scan = Scan::new(self.cursor_scope(keyspace), tablets, &selection, options);
+        let scan = Scan::new(self.cursor_scope(keyspace.id), keyspace.tablets, &selection, options);
         scan.map_err(|error| from_request_error(&error))
     }
 
@@ -43,8 +47,18 @@ impl KvService {
     }
 }
 
+/// Returns whether the pages of a scan carry a session token.
+pub(super) fn needs_token(keyspace: ResolvedKeyspace, request: &ScanRequest) -> bool {
+    keyspace.is_raft && !request.key.is_empty()
+}
+
 /// Converts a page. Its keys and values are not copied, and its contexts share one buffer.
-pub(super) fn to_scan_response(page: ScanPage, substitute_count: u8) -> ScanResponse {
+pub(super) fn to_scan_response(
+    page: ScanPage,
+    substitute_count: u8,
+    version: Option<Version>,
+) -> ScanResponse {
+    let convert_value = |value| response::to_proto_value(value, version.is_some());
     let mut contexts = Vec::with_capacity(CONTEXT_BYTES * page.entries.len());
     let mut ends = Vec::with_capacity(page.entries.len());
     for entry in &page.entries {
@@ -59,7 +73,7 @@ pub(super) fn to_scan_response(page: ScanPage, substitute_count: u8) -> ScanResp
             key: entry.key.stored().slice_ref(key),
             sort: entry.key.stored().slice_ref(sort),
             context: contexts.slice(std::mem::replace(&mut start, end)..end),
-            values: entry.values.into_iter().map(response::to_proto_value).collect(),
+            values: entry.values.into_iter().map(convert_value).collect(),
         }
     };
     ScanResponse {
@@ -68,5 +82,6 @@ pub(super) fn to_scan_response(page: ScanPage, substitute_count: u8) -> ScanResp
         substitutes: substitute_count.into(),
         cursor: page.cursor,
         is_last: page.is_last,
+        tablet_version: version.unwrap_or_default().0,
     }
 }

@@ -1,19 +1,19 @@
-//! What `Scan` and `DeleteRange` share: calls that execute one request per page, and stream the
-//! results.
+//! What `Scan`, `DeleteRange` and `Watch` share: calls that execute one request per page, and
+//! stream the results.
 
 use super::kv::{CallState, KvService, draining_error};
+use super::request::Submission;
 use super::response::{denial_error, to_status};
 use crate::admission::Cost;
 use crate::base::wire::v1::{Error, ErrorReason};
 use crate::driver::Completion;
 use crate::meta::keyspace_name;
 use crate::net::tokens::Right;
+use crate::node::keyspace_names::ResolvedKeyspace;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
-use treering_replication::base::ids::KeyspaceId;
-use treering_replication::engine::{QuorumMode, Request};
 
 /// How many times a page is retried after an overload rejection, before the call fails.
 const RETRY_COUNT_MAX: u32 = 50;
@@ -40,10 +40,10 @@ impl AbortConditions {
     }
 
     /// Runs `future` until it completes, the caller loses its permission, or the deadline passes.
-    pub(super) async fn run(
+    pub(super) async fn run<T>(
         &self,
-        future: impl Future<Output = Result<(), Error>>,
-    ) -> Result<(), Status> {
+        future: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Status> {
         let revoked = async {
             let Some(tokens) = &self.service.tokens else { return std::future::pending().await };
             tokens.revoked(&self.headers, self.right, Some(keyspace_name(&self.keyspace))).await
@@ -70,8 +70,8 @@ impl KvService {
     /// Waits for admission, and submits a request. `convert` runs as soon as the result exists.
     pub(super) async fn submit_when_admitted<T: Send + 'static>(
         &self,
-        keyspace: KeyspaceId,
-        request: (Request, QuorumMode),
+        keyspace: ResolvedKeyspace,
+        request: Submission,
         cost: Cost,
         convert: impl FnOnce(Completion) -> Result<T, Error> + Send + 'static,
     ) -> Result<Submitted<T>, Error> {

@@ -78,7 +78,7 @@ fn get(key: impl ToString) -> GetRequest {
 }
 
 fn pipe_request(id: u64, operation: Operation) -> PipeRequest {
-    PipeRequest { id, operation: Some(operation) }
+    PipeRequest { id, operation: Some(operation), extended_operation: None }
 }
 
 /// Counts results by their code.

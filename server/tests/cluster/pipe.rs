@@ -30,7 +30,7 @@ fn unknown_keyspace_does_not_block_later_requests() {
         let get = |id, keyspace: &str| {
             let (key, keyspace) = ("oak".into(), keyspace.to_owned());
             let get = GetRequest { keyspace, key, ..GetRequest::default() };
-            PipeRequest { id, operation: Some(Operation::Get(get)) }
+            PipeRequest { id, operation: Some(Operation::Get(get)), extended_operation: None }
         };
         let requests = [get(1, "forest"), get(2, "forest"), get(3, "default")];
         let mut responses = client.pipe(tokio_stream::iter(requests)).await.unwrap().into_inner();
@@ -136,7 +136,8 @@ fn fast_sender_is_throttled_instead_of_disconnected() {
                 return Poll::Ready(None);
             }
             let get = GetRequest { key: "oak".into(), ..GetRequest::default() };
-            Poll::Ready(Some(PipeRequest { id: request_id, operation: Some(Operation::Get(get)) }))
+            let operation = Some(Operation::Get(get));
+            Poll::Ready(Some(PipeRequest { id: request_id, operation, extended_operation: None }))
         });
         let mut responses = client.pipe(requests).await.unwrap().into_inner();
         // Read no response until all requests have been sent or the connection has closed. In both

@@ -42,10 +42,15 @@ impl Operation {
         match self {
             Operation::Get(_) | Operation::Scan(_) => true,
             Operation::Put(_) | Operation::Delete(_) | Operation::Write(_) => false,
-            Operation::Transact(it) => {
-                it.steps.iter().all(|step| matches!(step.action, Some(Action::Get(_))))
-            }
+            Operation::Transact(transaction) => !transaction.has_writes(),
         }
+    }
+}
+
+impl TransactRequest {
+    /// Returns whether any step is not a get.
+    pub fn has_writes(&self) -> bool {
+        self.steps.iter().any(|step| !matches!(step.action, Some(Action::Get(_))))
     }
 }
 

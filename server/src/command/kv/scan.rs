@@ -42,6 +42,9 @@ pub(in crate::command) struct Scan {
     /// If the scan stops at --limit and more entries may follow, print its cursor to standard error
     #[arg(long)]
     print_cursor: bool,
+    /// Session token for --level one in a raft keyspace, as for `get`
+    #[arg(long, value_name = "VERSION", requires = "key")]
+    min_version: Option<u64>,
 }
 
 /// How far a scan has been printed.
@@ -66,7 +69,7 @@ impl Scan {
             sort_to,
             sort_prefix,
             limit: self.limit,
-            options: Some(common.read_options()),
+            options: Some(common.read_options(self.min_version.unwrap_or(0))),
             tablet: None,
             cursor: self.cursor.clone().unwrap_or_default(),
             reverse: self.reverse,
@@ -151,6 +154,8 @@ impl Scan {
                 fields.push(values.json_field("value", value));
                 fields.push(("values".to_owned(), entry.values.len().into()));
             }
+            let version = entry.values.first().map(|it| it.version).filter(|it| *it != 0);
+            fields.extend(version.map(|version| ("version".to_owned(), version.into())));
             return output::json_line(&serde_json::Value::from_iter(fields)).into_bytes();
         }
         let separator = if entry.sort.is_empty() { "" } else { "/" };
@@ -159,10 +164,9 @@ impl Scan {
             let value = value.map(|value| [b" = ", &values.raw(value)[..]].concat());
             return [&key, separator.as_bytes(), &sort, &value.unwrap_or_default(), b"\n"].concat();
         }
-        let key = format!("{}{separator}{}", keys.display(&entry.key), keys.display(&entry.sort));
+        let key = self.common.display_key(&entry.key, &entry.sort);
         let value = value.map(|value| format!(" = {}", values.display(value))).unwrap_or_default();
-        // The first " = " of a line always ends the key.
-        format!("{}{value}\n", key.replace(" =", r" \x3d")).into_bytes()
+        format!("{key}{value}\n").into_bytes()
     }
 }
 

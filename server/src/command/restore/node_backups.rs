@@ -199,6 +199,7 @@ impl Source for NodeBackups {
                 value: sibling.value.clone().unwrap_or_default(),
                 written_ms: sibling.time.millis(),
                 expires_ms: sibling.expires.unwrap_or(0),
+                version: 0,
             });
             visit(entry(&key, values.collect()))
         })

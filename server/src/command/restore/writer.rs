@@ -215,7 +215,11 @@ impl Writes {
                 };
                 write.sent_at.get_or_insert(now);
                 let request = WriteRequest { options: Some(options), ..write.request.clone() };
-                PipeRequest { id: *id, operation: Some(Operation::Write(request)) }
+                PipeRequest {
+                    id: *id,
+                    operation: Some(Operation::Write(request)),
+                    extended_operation: None,
+                }
             });
             let requests: Vec<_> = requests.collect();
             let count = requests.len();

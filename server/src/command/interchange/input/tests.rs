@@ -229,7 +229,7 @@ fn exports_are_read_back_exactly() {
             let values = [(sample, *expires_ms), (key, 0)].map(|(value, expires_ms)| v1::Value {
                 value: value.clone(),
                 expires_ms,
-                written_ms: 0,
+                ..v1::Value::default()
             });
             let (key, sort, values) = (key.clone(), sample.clone(), values.to_vec());
             exported.push(v1::scan_response::Entry { key, sort, values, context: Bytes::new() });

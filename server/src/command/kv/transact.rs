@@ -1,0 +1,102 @@
+//! Sends a transaction with retries, and reports its verdict.
+
+use super::{KvOptions, client, explain_unimplemented};
+use crate::base::clock::Clock;
+use crate::base::wire::v1::{
+    Condition, Step, StepResult, TransactRequest, TransactResponse, Verdict,
+};
+use crate::command::exit::{Exit, Result};
+use crate::command::output;
+use crate::command::target::Effect;
+use bytes::Bytes;
+use serde_json::json;
+use std::time::Duration;
+
+/// A transaction whose outcome is unknown is sent at most this many times.
+const ATTEMPT_COUNT_MAX: u32 = 3;
+/// The pause before a retry.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Runs a transaction on the partition `key`, and fails unless it commits. With `--json`, it also
+/// prints the response.
+pub(super) async fn commit(
+    common: &KvOptions,
+    key: Bytes,
+    conditions: Vec<Condition>,
+    steps: Vec<Step>,
+    min_version: u64,
+) -> Result<TransactResponse> {
+    let (keyspace, options) = (common.keyspace.clone(), Some(common.write_options()?));
+    let request = TransactRequest { keyspace, key, conditions, steps, options, min_version };
+    let response = send(common, &request).await?;
+    if common.target.json {
+        output::print_json(&to_json(common, &response))?;
+    }
+    let index = response.failed_index as usize;
+    let name =
+        |sort: Option<&Bytes>| common.display_key(&request.key, sort.map_or(&[], |it| &it[..]));
+    let counter = || name(request.steps.get(index).map(|step| &step.sort));
+    let (exit, cause) = match response.verdict() {
+        Verdict::Committed => return Ok(response),
+        Verdict::ConditionFailed => {
+            let key = name(request.conditions.get(index).map(|condition| &condition.sort));
+            let state = match response.current.get(index).and_then(|it| it.value.as_ref()) {
+                Some(value) => format!("has a value with version {}", value.version),
+                None => "has no value".to_owned(),
+            };
+            (Exit::ConditionFailed, format!("the condition does not hold: key \"{key}\" {state}"))
+        }
+        Verdict::NotACounter => {
+            let key = counter();
+            (Exit::Failed, format!("the value of key \"{key}\" is not a 64-bit decimal integer"))
+        }
+        Verdict::Overflow => {
+            (Exit::Failed, format!("the counter \"{}\" would overflow 64 bits", counter()))
+        }
+        Verdict::Unspecified => (Exit::Failed, "the node returned an unknown verdict".to_owned()),
+    };
+    Err(exit.with_message(format!("{cause}; nothing was written")))
+}
+
+/// Sends the request, and repeats it with the same operation ID while its outcome is unknown.
+async fn send(common: &KvOptions, request: &TransactRequest) -> Result<TransactResponse> {
+    let effect = if request.has_writes() { Effect::Write } else { Effect::Read };
+    let clock = Clock::start();
+    let attempt = async |is_retry: bool| {
+        let send = async |channel, mut request: tonic::Request<TransactRequest>| {
+            if is_retry {
+                let options = request.get_mut().options.get_or_insert_default();
+                options.age_ms = clock.elapsed().as_millis() as u32 + 1;
+            }
+            client(channel).transact(request).await.map_err(explain_unimplemented)
+        };
+        common.target.call(effect, request.clone(), send).await.map(tonic::Response::into_inner)
+    };
+    let unknown = match attempt(false).await {
+        Err(error) if error.exit == Exit::UnknownOutcome => error,
+        result => return result,
+    };
+    for _ in 1..ATTEMPT_COUNT_MAX {
+        tokio::time::sleep(RETRY_DELAY).await;
+        // A failed retry does not decide the outcome of the first attempt.
+        if let Ok(response) = attempt(true).await {
+            return Ok(response);
+        }
+    }
+    Err(unknown)
+}
+
+fn to_json(common: &KvOptions, response: &TransactResponse) -> serde_json::Value {
+    let values = |results: &[StepResult]| -> serde_json::Value {
+        results.iter().map(|it| it.value.as_ref().map(|value| common.value_fields(value))).collect()
+    };
+    let verdict = response.verdict().as_str_name().trim_start_matches("VERDICT_").to_lowercase();
+    let mut document = json!({ "verdict": verdict, "version": response.version });
+    if response.verdict() == Verdict::Committed {
+        document["results"] = values(&response.results);
+    } else {
+        document["failed_index"] = response.failed_index.into();
+        document["current"] = values(&response.current);
+    }
+    document
+}
