@@ -29,6 +29,7 @@ mod operations;
 mod overload;
 mod pipe;
 mod python_client;
+mod raft;
 mod recover;
 mod rejoin;
 mod revocation;

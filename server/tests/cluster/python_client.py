@@ -1,6 +1,6 @@
 """Checks the Kv, reflection and health services of the node at HOST:PORT (the only argument).
 
-The stubs generated from kv.proto must be on PYTHONPATH.
+The stubs generated from kv.proto must be on PYTHONPATH, and "locks" must be a raft keyspace.
 """
 
 import sys
@@ -33,6 +33,22 @@ try:
     raise SystemExit("reading a nonexistent keyspace should have failed")
 except grpc.RpcError as error:
     assert error.code() == grpc.StatusCode.NOT_FOUND and "keyspace create" in error.details(), error
+
+lock = kv_pb2.TransactRequest(
+    keyspace="locks",
+    key=b"report",
+    conditions=[kv_pb2.Condition(exists=False)],
+    steps=[kv_pb2.Step(put=kv_pb2.Step.Put(value=b"worker 1"))],
+    options=kv_pb2.WriteOptions(timeout_ms=50_000),
+)
+taken = kv.Transact(lock)
+watch = kv.Watch(kv_pb2.WatchRequest(keyspace="locks", key=b"report", after_version=0))
+assert taken.verdict == kv_pb2.VERDICT_COMMITTED, taken
+failed = next(kv.Pipe(iter([kv_pb2.PipeRequest(transact=lock)]))).transacted
+assert failed.verdict == kv_pb2.VERDICT_CONDITION_FAILED, failed
+assert failed.current[0].value.version == taken.version, failed
+assert next(change for page in watch for change in page.changes).version == taken.version
+watch.cancel()
 
 services = ProtoReflectionDescriptorDatabase(channel).get_services()
 assert {"treering.v1.Kv", "treering.v1.Admin", "grpc.health.v1.Health"} <= set(services), services

@@ -26,6 +26,7 @@ fn python_client_can_use_kv_reflection_and_health_services() {
         .unwrap();
     assert!(protoc_status.success());
     let node = Node::start(&[]);
+    node.cli_ok(&["keyspace", "create", "locks", "--engine", "raft", "--tablets", "1"]);
     let output = Command::new("python3")
         .arg(package.join("tests/cluster/python_client.py"))
         .arg(&node.client_address)

@@ -1,0 +1,85 @@
+//! A raft keyspace on three nodes, of which first one and then two are down.
+
+use super::{KEYSPACE, connect, describe, grpc, receive};
+use crate::node::Node;
+use std::time::Instant;
+use treering_server::base::wire::v1::{self, GetRequest, ReadOptions, RouteRequest};
+use treering_server::client::{Level, Watch};
+
+/// Starts 3 nodes with a raft keyspace of one tablet. Returns them in the order of its members.
+async fn start_cluster() -> Vec<Node> {
+    let mut nodes = vec![Node::start(&[])];
+    nodes[0].cli_ok(&["keyspace", "drop", "default"]);
+    let seed = nodes[0].peer_address.clone();
+    nodes.extend([(); 2].map(|()| Node::start(&["--join", &seed])));
+    nodes[2].cli_ok(&["keyspace", "create", KEYSPACE, "--engine", "raft", "--tablets", "1"]);
+    nodes[2].wait_for_rebalancing();
+    let request = RouteRequest { keyspace: KEYSPACE.into() };
+    let route = grpc::connect(&nodes[2]).await.route(request).await.unwrap().into_inner();
+    let members = &route.tablets[0].members;
+    assert_eq!(members.len(), 3);
+    nodes.sort_by_key(|node| {
+        members.iter().position(|id| route.addresses[id] == node.client_address)
+    });
+    nodes
+}
+
+#[tokio::test]
+async fn a_majority_continues_and_a_minority_serves_only_level_one() {
+    let mut nodes = start_cluster().await;
+    let ledger = connect(&nodes[2]).await.keyspace(KEYSPACE);
+    let session = ledger.session();
+    for count in 1..=50 {
+        session.put("oak", count.to_string()).await.unwrap();
+        let read = session.at(Level::One).get("oak").await.unwrap();
+        assert_eq!(read.value(), Some(count.to_string().as_bytes()));
+    }
+
+    // A client picks a random node for a watch. Some of these use the node that is killed.
+    let mut watches = Vec::new();
+    for _ in 0..12 {
+        let client = connect(&nodes[2]).await;
+        watches.push(client.keyspace(KEYSPACE).watch(Watch::key("hits")).await.unwrap());
+    }
+    let started_at = Instant::now();
+    let request = grpc::increment(41, 0);
+    let first = grpc::connect(&nodes[0]).await.transact(request).await.unwrap().into_inner();
+    for watch in &mut watches {
+        assert_eq!(describe(&receive(watch, 1).await), ["=1"]);
+    }
+
+    nodes[0].kill();
+    let retry = grpc::increment(41, started_at.elapsed().as_millis() as u32 + 1);
+    let retried = grpc::connect(&nodes[1]).await.transact(retry).await.unwrap().into_inner();
+    assert_eq!(retried, first, "the new leader must return the first result");
+    for count in 2..=4 {
+        assert_eq!(session.increment("hits", 1).await.unwrap(), count);
+    }
+    for watch in &mut watches {
+        assert_eq!(describe(&receive(watch, 3).await), ["=2", "=3", "=4"]);
+    }
+
+    // A session read makes sure that the survivor has applied the last write.
+    let (mut survivor, min_version) =
+        (grpc::connect(&nodes[2]).await, session.get("hits").await.unwrap().version().unwrap());
+    drop(watches);
+    let get = |level: v1::Level, min_version, timeout_ms| GetRequest {
+        keyspace: KEYSPACE.into(),
+        key: "hits".into(),
+        options: Some(ReadOptions {
+            level: level.into(),
+            min_version,
+            timeout_ms,
+            ..<_>::default()
+        }),
+        ..GetRequest::default()
+    };
+    survivor.get(get(v1::Level::One, min_version, 50_000)).await.unwrap();
+    nodes[1].kill();
+    let mut write = grpc::increment(42, 0);
+    write.options.get_or_insert_default().timeout_ms = 500;
+    survivor.transact(write).await.unwrap_err();
+    survivor.get(get(v1::Level::Unspecified, 0, 500)).await.unwrap_err();
+    survivor.get(get(v1::Level::One, min_version + 3_600_000_000, 500)).await.unwrap_err();
+    assert_eq!(ledger.at(Level::One).get("hits").await.unwrap().value(), Some(&b"4"[..]));
+}
