@@ -7,6 +7,7 @@ pub mod imports;
 #[doc = include_str!("../../../README.md")]
 #[doc = include_str!("../../../docs/clients.md")]
 #[doc = include_str!("../../../docs/embedding.md")]
+#[doc = include_str!("../../../docs/transactions.md")]
 struct Manual;
 
 use std::fs;

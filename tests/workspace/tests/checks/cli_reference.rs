@@ -108,7 +108,7 @@ fn cli_page_matches_the_commands() {
 
     let mut page = "## Options of all commands that contact a node\n\n".to_owned();
     page += &table(connection.iter().copied());
-    page += "## Options of get, put, delete, scan, delete-range and batch\n\n";
+    page += "## Options of the commands from get to watch\n\n";
     page += &table(data.iter().copied());
     page += "## Commands\n\n";
     let shared = [connection, data].concat();
