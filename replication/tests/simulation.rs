@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use treering_replication::quorum::metrics::{DIGEST_MISMATCHES, HEAD_FALLBACKS, HEAD_UPDATES};
 use treering_replication::sim::{
-    MemoryStores, NetworkConditions, Plan, Report, Stores, WorkloadKind, run, run_sloppy,
+    MemoryStores, NetworkConditions, Plan, Report, Stores, WorkloadKind, run, run_raft, run_sloppy,
 };
 
 /// Returns the seed range from `TREERING_SEEDS=FIRST..END`, or `default_seeds` if it is not set.
@@ -63,6 +63,29 @@ fn scans_range_deletes_and_batches_keep_their_guarantees() {
     for step in steps.into_iter().chain(["batch writes retried", DIGEST_MISMATCHES]) {
         assert!(std::env::var_os("TREERING_SEEDS").is_some() || counts[step] > 20, "{step}");
     }
+}
+
+#[test]
+fn raft_operations_succeed_without_faults() {
+    let weather = NetworkConditions::RELIABLE;
+    let plan = Plan { faults: Vec::new(), weather, ambushes: 0, ..Plan::raft_from_seed(1) };
+    let report = run_raft(&plan, &mut MemoryStores::default()).unwrap();
+    assert!(report.operations > 100);
+    assert_eq!(report.done, report.operations, "{:?}", report.refusals);
+}
+
+#[test]
+fn raft_is_linearizable_under_random_faults() {
+    // `hunt raft-clusters` runs the seeds from 1.
+    let counts = run_seeds(1_000_000..1_000_010, Plan::raft_from_seed, run_raft);
+    assert!(counts["committed writes"] > 0);
+}
+
+#[test]
+fn raft_simulation_is_deterministic() {
+    let run = |seed| run_raft(&Plan::raft_from_seed(seed), &mut MemoryStores::default()).unwrap();
+    (1..6).for_each(|seed| assert_eq!(run(seed), run(seed)));
+    assert_ne!(run(1), run(2));
 }
 
 /// Runs each seed, and returns the totals of the fault counts and gauges.

@@ -63,6 +63,11 @@ fn suite_18_sloppy_clusters() {
 }
 
 #[test]
+fn suite_19_raft_clusters() {
+    run_with_ci_budget("raft-clusters");
+}
+
+#[test]
 fn suite_17_soak() {
     run_with_ci_budget("soak");
 }

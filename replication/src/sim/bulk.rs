@@ -199,11 +199,6 @@ impl Simulation<'_> {
         Progress { selection, options, coverage, begin_us: self.now_us, node, failure_count: 0 }
     }
 
-    fn random_node(&mut self) -> NodeId {
-        let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
-        *self.random.pick(&nodes).expect("the cluster has a node")
-    }
-
     fn bulk_tablets(&self) -> Tablets {
         let keyspace = self.cluster.keyspace(self.siblings_keyspace);
         keyspace.expect("the keyspace is never dropped").settings().tablets

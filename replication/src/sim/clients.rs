@@ -55,7 +55,7 @@ fn write_level(workload: WorkloadKind) -> Level {
     }
 }
 
-fn partition(workload: WorkloadKind, key: u64) -> Vec<u8> {
+pub(super) fn partition(workload: WorkloadKind, key: u64) -> Vec<u8> {
     format!("{workload:?}-{key}").into_bytes()
 }
 

@@ -16,14 +16,14 @@ pub(super) struct CorruptRecords {
 
 impl CorruptRecords {
     /// Marks a random record in `column_families` as corrupt. If `key` is given, only its records
-    /// are candidates. Returns false if there is no candidate.
+    /// are candidates. Returns the record's key, or `None` if there is no candidate.
     pub(super) fn corrupt_random_record(
         &mut self,
         store: &dyn Store,
         column_families: &[ColumnFamily],
         key: Option<&Key>,
         seed: u64,
-    ) -> bool {
+    ) -> Option<Bytes> {
         let mut records = Vec::new();
         for column_family in column_families {
             let full_span = Span { start: Bytes::new(), end: None };
@@ -35,10 +35,9 @@ impl CorruptRecords {
                 records.extend(keys.map(|key| (*column_family, key)));
             }
         }
-        let chosen = SimRandom::new(seed).pick(&records).cloned();
-        let was_injected = chosen.is_some();
-        self.records.extend(chosen);
-        was_injected
+        let chosen = SimRandom::new(seed).pick(&records)?;
+        self.records.insert(chosen.clone());
+        Some(chosen.1.clone())
     }
 
     /// Executes `request` on `store`, or fails it if it would read a corrupt record.

@@ -94,11 +94,21 @@ impl Simulation<'_> {
         }
         let pause_us = 100_000 + self.random.below(900_000);
         // Outages need healthy nodes as substitutes.
-        let pause_us = if self.is_sloppy { 3 * pause_us } else { pause_us };
+        let pause_us = if self.is_sloppy() { 3 * pause_us } else { pause_us };
         self.schedule(pause_us, SimEvent::InjectFault);
         let Some(&fault) = self.random.pick(&self.plan.faults) else { return };
+        let node = self.random_node();
+        self.inject_fault(fault, node);
+    }
+
+    pub(super) fn random_node(&mut self) -> NodeId {
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
-        let node = *self.random.pick(&nodes).expect("the cluster has at least 1 node");
+        *self.random.pick(&nodes).expect("the cluster has at least 1 node")
+    }
+
+    /// Injects `fault` if it is possible now. A fault that affects one node affects `node`.
+    pub(super) fn inject_fault(&mut self, fault: Fault, node: NodeId) {
+        let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
         let duration_us = 50_000 + self.random.below(self.plan.fault_us);
         let was_injected = match fault {
             Fault::Partition => {
@@ -267,9 +277,10 @@ impl Simulation<'_> {
         ];
         let seed = self.random.next_u64();
         self.machines.get_mut(&node).is_some_and(|machine| match machine.store.as_deref() {
-            Some(store) => {
-                machine.corrupt_records.corrupt_random_record(store, &column_families, key, seed)
-            }
+            Some(store) => machine
+                .corrupt_records
+                .corrupt_random_record(store, &column_families, key, seed)
+                .is_some(),
             None => false,
         })
     }

@@ -18,6 +18,14 @@ impl Simulation<'_> {
         }
     }
 
+    /// Returns the description of a failure, followed by the log if a key is being traced.
+    pub(super) fn append_log(&self, failure: String) -> String {
+        match self.key_log.is_empty() {
+            true => failure,
+            false => format!("{failure}\nevent log:\n{}", self.key_log.join("\n")),
+        }
+    }
+
     /// Logs a client request for the traced key.
     pub(super) fn log_request(&mut self, node: NodeId, operation: &Operation, request: &Request) {
         if self.plan.watch == Some((operation.discipline, operation.key)) {

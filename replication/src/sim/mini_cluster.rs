@@ -10,7 +10,8 @@ use crate::base::ids::{KeyspaceId, NodeId};
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Outcome, RETRY_MS, Settings};
 use crate::engine::{
-    Action, Now, Page, QuorumMode, Read, ReadEntry, Request, RequestId, Response, Value,
+    Action, Now, OrderedRequest, OrderedResponse, Page, QuorumMode, Read, ReadEntry, Request,
+    RequestId, Response, Value,
 };
 use crate::node::{EngineFactory, Event, Node};
 use crate::placement::ReplicationFactor;
@@ -69,6 +70,7 @@ pub struct MiniCluster {
     pub message_bytes_max: usize,
     pending_actions: VecDeque<(NodeId, Action)>,
     responses: BTreeMap<RequestId, Response>,
+    ordered_responses: BTreeMap<RequestId, OrderedResponse>,
     substitute_counts: BTreeMap<RequestId, u8>,
     last_request: u64,
 }
@@ -108,6 +110,7 @@ impl MiniCluster {
             message_bytes_max: 0,
             pending_actions: VecDeque::new(),
             responses: BTreeMap::new(),
+            ordered_responses: BTreeMap::new(),
             substitute_counts: BTreeMap::new(),
             last_request: 0,
         };
@@ -261,6 +264,48 @@ impl MiniCluster {
         (self.wait(id), self.substitute_counts.remove(&id).unwrap_or(0))
     }
 
+    /// Like [`MiniCluster::execute`], for a transaction, a session read or a request for changes.
+    pub fn execute_ordered(
+        &mut self,
+        node: impl Into<NodeId>,
+        keyspace: KeyspaceId,
+        request: OrderedRequest,
+    ) -> OrderedResponse {
+        let id = self.submit_ordered(node, keyspace, request);
+        self.wait_ordered(id)
+    }
+
+    /// Like [`MiniCluster::submit`], for an ordered request.
+    pub fn submit_ordered(
+        &mut self,
+        node: impl Into<NodeId>,
+        keyspace: KeyspaceId,
+        request: OrderedRequest,
+    ) -> RequestId {
+        let node = node.into();
+        assert!(
+            self.nodes.contains_key(&node),
+            "cannot send a request to {node}: the node is down"
+        );
+        self.last_request += 1;
+        let id = RequestId(self.last_request);
+        self.with_node(node, |node, now, actions| {
+            node.step_ordered(now, (id, keyspace), request, actions)
+        });
+        self.run_until_idle();
+        id
+    }
+
+    /// Like [`MiniCluster::take_response`], for an ordered request.
+    pub fn take_ordered_response(&mut self, id: RequestId) -> Option<OrderedResponse> {
+        self.ordered_responses.remove(&id)
+    }
+
+    /// Like [`MiniCluster::wait`], for an ordered request.
+    pub fn wait_ordered(&mut self, id: RequestId) -> OrderedResponse {
+        self.wait_for(id, MiniCluster::take_ordered_response)
+    }
+
     /// Tries to serve a read directly from the store, without stepping the node.
     fn read_directly(&self, node: NodeId, keyspace: KeyspaceId, read: &Read) -> Option<Page> {
         let reads = self.nodes.get(&node)?.0.direct_reads().remove(&keyspace)?;
@@ -316,9 +361,13 @@ impl MiniCluster {
 
     /// Advances time until the response to a request arrives, and returns it.
     pub fn wait(&mut self, id: RequestId) -> Response {
+        self.wait_for(id, MiniCluster::take_response)
+    }
+
+    fn wait_for<T>(&mut self, id: RequestId, take: fn(&mut Self, RequestId) -> Option<T>) -> T {
         let end_us = self.now_us + RESPONSE_TIMEOUT_US;
         loop {
-            if let Some(response) = self.take_response(id) {
+            if let Some(response) = take(self, id) {
                 return response;
             }
             assert!(self.now_us < end_us, "{id:?} never received a response");
@@ -363,11 +412,20 @@ impl MiniCluster {
     }
 
     fn step_in_mode(&mut self, id: NodeId, event: Event, mode: QuorumMode) {
+        self.with_node(id, |node, now, actions| node.step_in_mode(now, event, mode, actions));
+    }
+
+    /// Runs `step` on a node, and collects its actions and ordered responses.
+    fn with_node(&mut self, id: NodeId, step: impl FnOnce(&mut Node, Now, &mut Vec<Action>)) {
         let now = self.now(id);
         // Events for a node that is down are dropped.
         let Some((node, _)) = self.nodes.get_mut(&id) else { return };
         let mut actions = Vec::new();
-        node.step_in_mode(now, event, mode, &mut actions);
+        step(node, now, &mut actions);
+        for (request, response) in node.take_ordered_responses() {
+            let earlier = self.ordered_responses.insert(request, response);
+            assert_eq!(earlier, None, "a request received 2 responses");
+        }
         for action in actions {
             if let Action::Answer { request, .. } = action
                 && let count @ 1.. = node.substitute_count(request)

@@ -16,6 +16,9 @@
 //! The [`check`](mod@check) module then verifies the client history against the guarantees of each
 //! consistency level.
 //!
+//! [`run_raft`] injects the same faults into a `raft` keyspace, which has its own clients and
+//! checks.
+//!
 //! For scripted tests without randomness, use [`MiniCluster`].
 
 mod bulk;
@@ -32,6 +35,7 @@ mod memory;
 mod mini_cluster;
 mod network;
 mod process;
+mod raft;
 mod run;
 mod sloppy;
 mod targeted_faults;
@@ -41,6 +45,7 @@ pub use history::{Operation, Outcome, WorkloadKind, WriteId};
 pub use memory::MemoryStores;
 pub use mini_cluster::{MiniCluster, Sent};
 pub use network::NetworkConditions;
+pub use raft::run_raft;
 pub use run::{Plan, Report, run, run_sloppy};
 
 use crate::base::ids::NodeId;

@@ -37,6 +37,8 @@ pub(super) struct Network {
     pub(super) conditions: NetworkConditions,
     /// The maximum age at which a duplicate or replayed message arrives.
     pub(super) message_age_max_us: u64,
+    /// The engine's messages are those of a `raft` keyspace.
+    is_raft: bool,
     /// The links that are down, as (sender, receiver) pairs.
     pub(super) cut_links: BTreeSet<(NodeId, NodeId)>,
     /// The maximum extra latency of each slow link, in microseconds.
@@ -51,8 +53,8 @@ pub(super) struct Network {
 
 /// Returns whether a message is for a replication engine, and its enum variant. A message starts
 /// with 2 varints, the epoch and the keyspace. An engine message then has a version byte before the
-/// variant.
-fn message_kind(message: &[u8]) -> Option<(bool, u8)> {
+/// variant. One of the Raft engine has a tablet of 1 byte, a protocol, and then the variant.
+fn message_kind(message: &[u8], is_raft: bool) -> Option<(bool, u8)> {
     // Returns the offset that follows the varint.
     let skip_varint = |offset: usize| {
         Some(offset + message.get(offset..)?.iter().position(|byte| *byte < 0x80)? + 1)
@@ -60,16 +62,25 @@ fn message_kind(message: &[u8]) -> Option<(bool, u8)> {
     let keyspace_offset = skip_varint(0)?;
     let body_offset = skip_varint(keyspace_offset)?;
     let is_engine_message = message[keyspace_offset] != 0;
+    if is_engine_message && is_raft {
+        let [_, protocol, variant] = *message.get(body_offset..)?.first_chunk()?;
+        return Some((true, protocol << 7 | variant));
+    }
     Some((is_engine_message, *message.get(body_offset + usize::from(is_engine_message))?))
 }
 
 impl Network {
-    pub(super) fn new(conditions: NetworkConditions, message_age_max_us: u64) -> Network {
+    pub(super) fn new(
+        conditions: NetworkConditions,
+        message_age_max_us: u64,
+        is_raft: bool,
+    ) -> Network {
         let (cut_links, slow_links, cut_from_log) =
             (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
         Network {
             conditions,
             message_age_max_us,
+            is_raft,
             cut_links,
             slow_links,
             cut_from_log,
@@ -86,7 +97,9 @@ impl Network {
         message: &Bytes,
         random: &mut SimRandom,
     ) {
-        let Some((is_engine_message, variant)) = message_kind(message) else { return };
+        let Some((is_engine_message, variant)) = message_kind(message, self.is_raft) else {
+            return;
+        };
         let sample_key = (to, is_engine_message, variant);
         let is_old = self
             .samples

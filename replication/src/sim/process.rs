@@ -1,6 +1,7 @@
 //! The running process of a simulated node: its shards, and the routing of events between them.
 
-use crate::base::ids::{Epoch, NodeId};
+use crate::base::ids::{Epoch, KeyspaceId, NodeId};
+use crate::engine::OrderedRequest;
 use crate::node::{Event, Gauges, Node, Shard, combine_gauges};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -34,6 +35,11 @@ impl Process {
             Event::Message { message, .. } => routes.shard_of_message(message),
             Event::Stored { .. } | Event::Cluster(_) | Event::Time => 0,
         }
+    }
+
+    /// Returns the shard for an ordered request.
+    pub(super) fn shard_of_ordered(&self, keyspace: KeyspaceId, request: &OrderedRequest) -> usize {
+        self.node().routes().shard_of_ordered(keyspace, request)
     }
 
     /// Returns the earliest timer of all shards, and its shard.

@@ -7,6 +7,7 @@ use super::faults::Fault;
 use super::history::{Operation, WorkloadKind, WriteId};
 use super::network::{Network, NetworkConditions};
 use super::process::Process;
+use super::raft::{self, RaftEvent};
 use super::targeted_faults::{CompletedOperation, WITNESS_COUNT};
 use super::{SimRandom, Stores, check, heads};
 use crate::balance::MoveLimit;
@@ -15,12 +16,12 @@ use crate::base::time::Timestamp;
 use crate::base::token::Tablets;
 use crate::cluster::{Cluster, Command, Settings};
 use crate::engine::{Action, Now, QuorumMode, RequestId};
-use crate::node::{Event, Node};
+use crate::node::{Event, Node, Shard};
 use crate::placement::ReplicationFactor;
 use crate::store::{Store, StoreError, StoreRequest, StoreResponse, matches_hashes};
 use crate::version::Conflict;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The wall clock at simulated time 0, a date in 2026.
@@ -28,7 +29,7 @@ const WALL_MS: u64 = 1_790_000_000_000;
 /// How long the clients' last requests may remain in flight after the fault phase.
 const DRAIN_US: u64 = 4_000_000;
 /// The simulated time within which the cluster must converge after the fault phase.
-const CONVERGENCE_TIMEOUT_US: u64 = 120_000_000;
+pub(super) const CONVERGENCE_TIMEOUT_US: u64 = 120_000_000;
 
 /// The datacenter names. A plan with 1 datacenter uses only the first.
 pub(super) const DATACENTERS: [&str; 2] = ["east", "west"];
@@ -140,6 +141,8 @@ pub(super) enum SimEvent {
     /// A shard receives a store response, or an event from another shard: (node, process number,
     /// shard, event).
     Internal(NodeId, u64, usize, Event),
+    /// A sync completes, and a shard then receives its response. The fields are as for `Internal`.
+    Sync(NodeId, u64, usize, Event),
     /// A node's timer expires: (node, process number).
     Wake(NodeId, u64),
     /// The client with this index starts its next operation.
@@ -161,6 +164,7 @@ pub(super) enum SimEvent {
     Announce(NodeId, Box<Cluster>),
     /// The fault phase ends.
     Heal,
+    Raft(RaftEvent),
 }
 
 /// A simulated host. `node` and `store` are `None` while its process is down.
@@ -169,7 +173,7 @@ pub(super) struct Machine {
     pub(super) store: Option<Box<dyn Store>>,
     pub(super) corrupt_records: CorruptRecords,
     /// Incremented on every start and crash, so that events for an earlier process are dropped.
-    process_number: u64,
+    pub(super) process_number: u64,
     pub(super) paused_until_us: u64,
     pub(super) disk_full_until_us: u64,
     pub(super) disk_slow_until_us: u64,
@@ -181,11 +185,21 @@ pub(super) struct Machine {
     wake_us: u64,
 }
 
+/// The replication protocol that a run tests.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Protocol {
+    StrictQuorums,
+    /// Sloppy quorums beside strict ones.
+    SloppyQuorums,
+    Raft,
+}
+
 /// The state of one run.
 pub(super) struct Simulation<'a> {
     pub(super) plan: Plan,
-    /// The run uses sloppy quorums too.
-    pub(super) is_sloppy: bool,
+    pub(super) protocol: Protocol,
+    /// The events that are due for the clients and faults of a Raft run.
+    pub(super) raft_events: VecDeque<RaftEvent>,
     /// The network is not restored before this time.
     pub(super) outage_end_us: u64,
     stores: &'a mut dyn Stores,
@@ -239,7 +253,7 @@ pub(super) struct Simulation<'a> {
 /// # Errors
 /// Describes the guarantee that was violated, with the history of the affected key.
 pub fn run(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
-    run_simulation(Simulation::new(plan, stores, false)?)
+    run_simulation(Simulation::with_quorum_clients(plan, stores, Protocol::StrictQuorums)?)
 }
 
 /// Like [`run`], with sloppy requests beside the strict ones, and outages of several replicas at
@@ -248,17 +262,14 @@ pub fn run(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
 /// # Errors
 /// As for [`run`].
 pub fn run_sloppy(plan: &Plan, stores: &mut dyn Stores) -> Result<Report, String> {
-    let mut simulation = Simulation::new(plan, stores, true)?;
+    let mut simulation = Simulation::with_quorum_clients(plan, stores, Protocol::SloppyQuorums)?;
     simulation.schedule(1_200_000, SimEvent::StartOutage);
     run_simulation(simulation)
 }
 
 fn run_simulation(mut simulation: Simulation<'_>) -> Result<Report, String> {
     let result = run_and_check(&mut simulation);
-    result.map_err(|failure| match simulation.key_log.is_empty() {
-        true => failure,
-        false => format!("{failure}\nevent log:\n{}", simulation.key_log.join("\n")),
-    })
+    result.map_err(|failure| simulation.append_log(failure))
 }
 
 fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
@@ -299,19 +310,21 @@ fn run_and_check(simulation: &mut Simulation<'_>) -> Result<Report, String> {
     Ok(simulation.report(convergence_us))
 }
 
-fn wall_ms(now_us: u64) -> u64 {
+pub(super) fn wall_ms(now_us: u64) -> u64 {
     WALL_MS + now_us / 1000
 }
 
 impl<'a> Simulation<'a> {
-    fn new(
+    /// Starts the nodes of a cluster that has no keyspaces or clients yet.
+    pub(super) fn new(
         plan: &Plan,
         stores: &'a mut dyn Stores,
-        is_sloppy: bool,
+        protocol: Protocol,
     ) -> Result<Simulation<'a>, String> {
         let mut simulation = Simulation {
             plan: plan.clone(),
-            is_sloppy,
+            protocol,
+            raft_events: VecDeque::new(),
             outage_end_us: 0,
             stores,
             random: SimRandom::new(plan.seed ^ 0x5eed),
@@ -319,7 +332,11 @@ impl<'a> Simulation<'a> {
             queue: BTreeMap::new(),
             last_event_id: 0,
             machines: BTreeMap::new(),
-            network: Network::new(plan.weather, u64::from(plan.retry_ms) * 900),
+            network: Network::new(
+                plan.weather,
+                u64::from(plan.retry_ms) * 900,
+                protocol == Protocol::Raft,
+            ),
             cluster: Cluster::default(),
             siblings_keyspace: KeyspaceId(0),
             lww_keyspace: KeyspaceId(0),
@@ -349,6 +366,15 @@ impl<'a> Simulation<'a> {
             let datacenter = DATACENTERS[number % plan.datacenters];
             simulation.join(datacenter).ok_or("failed to add a node")?;
         }
+        Ok(simulation)
+    }
+
+    fn with_quorum_clients(
+        plan: &Plan,
+        stores: &'a mut dyn Stores,
+        protocol: Protocol,
+    ) -> Result<Simulation<'a>, String> {
+        let mut simulation = Simulation::new(plan, stores, protocol)?;
         simulation.siblings_keyspace = simulation.create_keyspace("values", Conflict::Siblings)?;
         simulation.lww_keyspace = simulation.create_keyspace("last", Conflict::LastWriterWins)?;
         for client in 0..plan.clients {
@@ -382,6 +408,10 @@ impl<'a> Simulation<'a> {
         self.cluster.find_keyspace(name).map_err(|error| error.to_string())
     }
 
+    pub(super) fn is_sloppy(&self) -> bool {
+        self.protocol == Protocol::SloppyQuorums
+    }
+
     /// Schedules an event `after_us` microseconds from now.
     pub(super) fn schedule(&mut self, after_us: u64, event: SimEvent) {
         self.last_event_id += 1;
@@ -401,6 +431,15 @@ impl<'a> Simulation<'a> {
                     .get(&node)
                     .is_some_and(|machine| machine.process_number == process_number)
                 {
+                    self.step_shard(node, Some(shard), event, QuorumMode::Default);
+                }
+            }
+            SimEvent::Sync(node, process_number, shard, event) => {
+                let machine =
+                    self.machines.get(&node).filter(|it| it.process_number == process_number);
+                if let Some(store) = machine.and_then(|machine| machine.store.as_deref()) {
+                    let sync = StoreRequest::Write { changes: Vec::new(), is_synced: true };
+                    store.carry_out(&sync).expect("a simulated sync succeeds");
                     self.step_shard(node, Some(shard), event, QuorumMode::Default);
                 }
             }
@@ -430,6 +469,7 @@ impl<'a> Simulation<'a> {
             }
             SimEvent::Announce(node, cluster) => self.step(node, Event::Cluster(*cluster)),
             SimEvent::Heal => self.heal(),
+            SimEvent::Raft(event) => self.raft_events.push_back(event),
         }
     }
 
@@ -458,16 +498,30 @@ impl<'a> Simulation<'a> {
             };
             return self.schedule(delay_us, deferred_event);
         }
+        let Some(process) = &machine.node else { return };
+        let index = shard.unwrap_or_else(|| process.shard_of(&event));
+        self.with_shard(id, index, |shard, now, actions| shard.step(now, event, mode, actions));
+    }
+
+    /// Runs `step` on a shard of a running node, and executes the resulting actions.
+    pub(super) fn with_shard(
+        &mut self,
+        id: NodeId,
+        index: usize,
+        step: impl FnOnce(&mut Shard, Now, &mut Vec<Action>),
+    ) {
+        let Some(machine) = self.machines.get_mut(&id) else { return };
         let Some(process) = &mut machine.node else { return };
         let wall_ms = wall_ms(self.now_us).saturating_add_signed(machine.wall_offset_ms);
         let offset_us = machine.monotonic_offset_us;
         let wall_us = wall_ms * 1000 + self.now_us % 1000;
         let now = Now { steady_us: self.now_us + offset_us, wall_us };
         let (mut actions, mut transfers) = (Vec::new(), Vec::new());
-        let index = shard.unwrap_or_else(|| process.shard_of(&event));
         let shard = &mut process.shards[index];
-        shard.step(now, event, mode, &mut actions);
+        step(shard, now, &mut actions);
         shard.take_transfers(&mut transfers);
+        let responses = shard.take_ordered_responses();
+        self.raft_events.extend(responses.map(|(id, it)| RaftEvent::Response(id, it)));
         for action in &actions {
             if let Action::Answer { request, .. } = action {
                 self.substituted_count += u64::from(shard.substitute_count(*request) > 0);
@@ -512,8 +566,16 @@ impl<'a> Simulation<'a> {
                     self.schedule(delay_us, SimEvent::Deliver(id, to, message.clone()));
                 }
             }
-            Action::Store { ticket, call } => {
+            Action::Store { ticket, mut call } => {
                 self.log_store_request(id, &call);
+                // In a Raft run, a synced write becomes durable only just before its response. The
+                // recorded seeds of the other runs depend on an immediate sync.
+                let syncs_later = match &mut call {
+                    StoreRequest::Write { is_synced, .. } if self.protocol == Protocol::Raft => {
+                        std::mem::take(is_synced)
+                    }
+                    _ => false,
+                };
                 let Some(machine) = self.machines.get_mut(&id) else { return };
                 let Some(store) = machine.store.as_deref() else { return };
                 let is_full = machine.disk_full_until_us > self.now_us;
@@ -540,12 +602,18 @@ impl<'a> Simulation<'a> {
                     StoreRequest::Write { is_synced: true, .. } => {
                         (machine.corrupt_records.execute(store, &call), 1000)
                     }
+                    _ if syncs_later => (machine.corrupt_records.execute(store, &call), 3000),
                     _ => (machine.corrupt_records.execute(store, &call), 20),
                 };
                 heads::cut_short(self.plan.seed, ticket.token, &call, &mut reply);
                 let delay_us = self.random.below(if is_slow { 400_000 } else { latency_max_us });
+                let wrap =
+                    if syncs_later && reply.is_ok() { SimEvent::Sync } else { SimEvent::Internal };
                 let event = Event::Stored { ticket, reply };
-                self.schedule(delay_us, SimEvent::Internal(id, process_number, shard, event));
+                self.schedule(delay_us, wrap(id, process_number, shard, event));
+            }
+            Action::Answer { request, answer } if self.protocol == Protocol::Raft => {
+                self.raft_events.push_back(RaftEvent::PlainResponse(request, answer));
             }
             Action::Answer { request, answer: response } => self.on_response(request, response),
             Action::Propose(command) => {
@@ -641,9 +709,12 @@ impl<'a> Simulation<'a> {
         machine.paused_until_us = 0;
         machine.monotonic_offset_us = self.random.below(1 << 40);
         machine.store = Some(self.stores.open(id));
-        let engines = heads::engine_factory(self.plan.seed, id.0 + machine.process_number);
+        let engines = match self.protocol {
+            Protocol::Raft => raft::engine_factory(self.plan.seed, id.0 + machine.process_number),
+            _ => heads::engine_factory(self.plan.seed, id.0 + machine.process_number),
+        };
         let mut node = Node::new(id, self.random.next_u64(), engines);
-        if self.is_sloppy && self.random.per_mille(100) {
+        if self.protocol == Protocol::SloppyQuorums && self.random.per_mille(100) {
             // Room for a few records.
             node.limit_substitute_space(1000);
         }
@@ -670,13 +741,13 @@ impl<'a> Simulation<'a> {
         was_up
     }
 
-    fn report(&self, convergence_us: u64) -> Report {
+    pub(super) fn report(&self, convergence_us: u64) -> Report {
         let mut gauges = self.bulk.counts.clone();
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         for (name, value) in nodes.flat_map(|node| node.gauges()).flat_map(|(_, list)| list) {
             *gauges.entry(name).or_default() += value;
         }
-        if self.is_sloppy {
+        if self.is_sloppy() {
             gauges.insert("responses with substitutes", self.substituted_count);
         }
         let succeeded = self

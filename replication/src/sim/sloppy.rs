@@ -36,7 +36,7 @@ impl Simulation<'_> {
     /// Chooses the key of a new operation, given its number among the strict keys.
     pub(super) fn choose_key(&mut self, workload: WorkloadKind, key: u64) -> u64 {
         let is_sloppy =
-            self.is_sloppy && workload != WorkloadKind::Register && self.random.per_mille(700);
+            self.is_sloppy() && workload != WorkloadKind::Register && self.random.per_mille(700);
         if is_sloppy { FIRST_SLOPPY_KEY + key } else { key }
     }
 
@@ -51,7 +51,7 @@ impl Simulation<'_> {
 
     /// Makes the next request avoid the nodes that are down, as a client with failover would.
     pub(super) fn prefer_running_nodes(&mut self) {
-        if self.is_sloppy && self.next_targets.is_empty() {
+        if self.is_sloppy() && self.next_targets.is_empty() {
             let running = self.machines.iter().filter(|(_, machine)| machine.node.is_some());
             self.next_targets = running.map(|(id, _)| *id).collect();
         }
@@ -137,7 +137,7 @@ impl Simulation<'_> {
         let may_hold = |(id, machine): (&NodeId, &super::run::Machine)| {
             machine.store.is_none() || self.holds_records(*id)
         };
-        self.is_sloppy && has_lost_data && self.machines.iter().any(may_hold)
+        self.is_sloppy() && has_lost_data && self.machines.iter().any(may_hold)
     }
 
     /// Checks the history. The operations from `converged_us` on are the final reads.

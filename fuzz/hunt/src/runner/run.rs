@@ -120,7 +120,10 @@ pub fn run(suite: &Suite, budget: &Budget, observer: &dyn ProgressObserver) -> R
     let totals = totals.into_inner().unwrap_or_else(|poison| poison.into_inner());
     let mut missing_counters = suite.required_counters.to_vec();
     missing_counters.retain(|name| {
-        totals.cases >= suite.ci_cases && !totals.counters.by_name.contains_key(*name)
+        let Counters { by_name, faults, .. } = &totals.counters;
+        totals.cases >= suite.ci_cases
+            && !by_name.contains_key(*name)
+            && !faults.contains_key(*name)
     });
     let verdict =
         match (totals.failed_cases, totals.counters.fault_count(), unsupported.into_inner()) {

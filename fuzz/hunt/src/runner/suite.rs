@@ -32,8 +32,8 @@ pub struct Suite {
     pub ci_cases: u64,
     /// The number of units to check when the command line gives no limit.
     pub nightly_units: u64,
-    /// The counters that must be above 0 after `ci_cases` cases or more. They show that the run
-    /// reached the code that the suite is meant to test.
+    /// The counters and kinds of faults that must be above 0 after `ci_cases` cases or more. They
+    /// show that the run reached the code that the suite is meant to test.
     pub required_counters: &'static [&'static str],
     /// Whether cases may run in parallel. False if a case needs the whole machine.
     pub parallel: bool,

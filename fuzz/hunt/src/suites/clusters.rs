@@ -1,10 +1,10 @@
-//! Suites 14 and 18: deterministic cluster simulation on the real storage engine.
+//! Suites 14, 18 and 19: deterministic cluster simulation on the real storage engine.
 //!
 //! Each case runs a cluster of 3 to 8 nodes in one thread. Every node has a database on a simulated
 //! disk. While clients read and write, the seed drives network faults, clock skew, crashes with
 //! torn writes, data corruption and membership changes. The faults then stop, and the cluster must
-//! converge. Suite 18 adds sloppy quorums, and uses in-memory stores for 9 of 10 seeds.
-//! `treering_replication::sim` documents the checks.
+//! converge. Suite 18 adds sloppy quorums, and suite 19 runs the Raft engine. Those two use
+//! in-memory stores for 9 of 10 seeds. `treering_replication::sim` documents the checks.
 
 use crate::runner::{CaseStatus, Counters, Suite, TestFailure};
 use crate::workload::{DIRECTORY, tiny_options};
@@ -15,7 +15,7 @@ use treering_lsm::io::sim::{LossModel, SimDisk};
 use treering_lsm::{Db, Environment, Options};
 use treering_replication::base::ids::NodeId;
 use treering_replication::sim::{
-    MemoryStores, Plan, Report, SimRandom, Stores, WorkloadKind, run, run_sloppy,
+    MemoryStores, Plan, Report, SimRandom, Stores, WorkloadKind, run, run_raft, run_sloppy,
 };
 use treering_replication::store::{LsmStore, Store, StoreError, StoreRequest, StoreResponse};
 
@@ -54,6 +54,37 @@ pub(super) const SLOPPY_SUITE: Suite = Suite {
     },
 };
 
+pub(super) const RAFT_SUITE: Suite = Suite {
+    number: 19,
+    name: "raft-clusters",
+    guarantee: "Under the same faults, registers, counters and transactions of a Raft keyspace are \
+        linearizable, retries apply once, sessions and watches miss nothing, and replicas converge",
+    unit: "clusters",
+    ci_cases: 100,
+    nightly_units: 10_000,
+    required_counters: RAFT_COUNTERS,
+    parallel: true,
+    run: |seed, counters| {
+        let run_plan = |plan: &Plan| match seed % 10 {
+            1 => run_raft(plan, &mut ClusterDisks::new(seed)),
+            _ => run_raft(plan, &mut MemoryStores::default()),
+        };
+        run_case(Plan::raft_from_seed(seed), run_plan, counters)
+    },
+};
+
+#[rustfmt::skip]
+const RAFT_COUNTERS: &[&str] = &[
+    "raft elections", "raft snapshots", "raft truncations", "raft retries deduplicated",
+    "raft membership changes", "raft keys expired",
+    "committed writes", "session reads", "watched changes", "watch gaps",
+    // Faults.
+    "partition", "one way", "slow link", "echo", "kill", "power loss", "pause", "clock jump",
+    "join", "leave", "replace", "reweigh", "damage", "full disk", "slow disk", "factor change",
+    "lost response", "leader killed", "leader deposed", "power loss of all replicas",
+    "partition after switch",
+];
+
 fn run_case(
     plan: Plan,
     run_plan: impl Fn(&Plan) -> Result<Report, String>,
@@ -81,6 +112,7 @@ fn run_case(
         !name.ends_with("in work")
             && !name.ends_with("held as substitute")
             && !name.starts_with("oldest")
+            && !["raft leaders", "raft replicas"].contains(name)
     };
     for (name, count) in report.gauges.iter().filter(|(name, _)| is_counter(name)) {
         counters.record(name, *count);

@@ -39,6 +39,7 @@ pub const SUITES: &[Suite] = &[
     clusters::SUITE,
     soak::SUITE,
     clusters::SLOPPY_SUITE,
+    clusters::RAFT_SUITE,
 ];
 
 /// A suite that always fails. It proves that the runner detects and reports failures.

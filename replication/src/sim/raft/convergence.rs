@@ -1,0 +1,64 @@
+//! The state that a Raft keyspace must reach after the faults stop.
+
+use crate::base::ids::{KeyspaceId, NodeId};
+use crate::raft::decode_record;
+use crate::sim::Fault;
+use crate::sim::run::Simulation;
+use crate::store::{ColumnFamily, Span};
+
+/// Returns why the cluster has not converged yet, if it has not.
+pub(super) fn check(sim: &Simulation<'_>, id: KeyspaceId) -> Result<(), String> {
+    let keyspace = sim.cluster.keyspace(id).map_err(|error| error.to_string())?;
+    if keyspace.moves_left() > 0 {
+        return Err(format!("tablets still have to move: {keyspace:?}"));
+    }
+    for (node, machine) in &sim.machines {
+        let process = machine.node.as_ref().filter(|it| it.epoch() == sim.cluster.epoch());
+        let process = process.ok_or_else(|| format!("{node} is not at the current epoch"))?;
+        let gauges: Vec<_> = process.gauges().into_iter().flat_map(|(_, list)| list).collect();
+        let lists = || keyspace.tablets().map(|(_, tablet)| tablet.members().read);
+        for (name, expected) in [
+            ("raft leaders", lists().filter(|list| list[0] == *node).count()),
+            ("raft replicas", lists().filter(|list| list.contains(node)).count()),
+            ("raft leaderless", 0),
+            ("raft copying", 0),
+            ("raft unusable", 0),
+        ] {
+            let value = gauges.iter().find(|it| it.0 == name).map_or(0, |it| it.1);
+            if value != expected as u64 {
+                return Err(format!("{node} has {value} {name} instead of {expected}"));
+            }
+        }
+    }
+    for (tablet, state) in keyspace.tablets() {
+        let span = Span::tablet(keyspace.settings().tablets, tablet);
+        let records = |node: NodeId| sim.scan_store(node, ColumnFamily::Records(id), &span);
+        let replicas = state.members().read;
+        let first = records(replicas[0]);
+        for node in sim.machines.keys() {
+            let expected = if replicas.contains(node) { &first[..] } else { &[] };
+            let found = records(*node);
+            if found != expected {
+                let (found, expected) = (found.len(), expected.len());
+                return Err(format!(
+                    "{node} has the wrong records of {tablet} ({found} in place of {expected})"
+                ));
+            }
+            // A former replica keeps one key, which marks it as retired.
+            let state_span = Span::prefix(&tablet.0.to_be_bytes());
+            if !replicas.contains(node)
+                && sim.scan_store(*node, ColumnFamily::engine_state(id), &state_span).len() > 1
+            {
+                return Err(format!("{node} still has the log of {tablet}"));
+            }
+        }
+        for (key, record) in first {
+            let value = decode_record(record).ok_or_else(|| format!("{key:?} does not decode"))?;
+            // After a jump, the time of a tablet may be far from the true time.
+            if value.expires.is_some() && !sim.plan.faults.contains(&Fault::ClockJump) {
+                return Err(format!("{key:?} has not been purged: {value:?}"));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,30 @@
+//! The events of the clients and faults of a Raft run.
+
+use super::history::Partition;
+use crate::base::ids::NodeId;
+use crate::engine::{OrderedResponse, RequestId, Response};
+use crate::store::ColumnFamily;
+use bytes::Bytes;
+
+/// An event that the simulator passes to [`run_raft`](super::run_raft).
+#[derive(Debug)]
+pub(in crate::sim) enum RaftEvent {
+    Response(RequestId, OrderedResponse),
+    PlainResponse(RequestId, Response),
+    /// The client with this index starts its next operation.
+    Start(usize),
+    /// The client with this index sends its operation again.
+    Retry(usize),
+    /// The write at this index of the history is sent again, although it has ended.
+    Repeat(usize),
+    Timeout(usize, RequestId),
+    InjectFault,
+    /// The nodes are cut off from all others, and from the metadata log.
+    Isolate(Vec<NodeId>),
+    /// A witness writes a register through one of the nodes.
+    WriteThrough(Partition, Vec<NodeId>),
+    /// A witness reads that register through the node.
+    ReadThrough(Partition, NodeId),
+    /// A node's scrub reaches a key, which may still be corrupt.
+    Scrub(NodeId, ColumnFamily, Bytes),
+}

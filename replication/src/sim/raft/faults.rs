@@ -1,0 +1,260 @@
+//! The faults of a Raft run: the simulator's own, within what a Raft group must survive, and
+//! targeted ones.
+//!
+//! | trigger | targeted fault | what it exposes |
+//! | --- | --- | --- |
+//! | a write is acknowledged | all replicas lose power | a missing sync |
+//! | a write is acknowledged | the leader crashes | a new leader that lacks the write |
+//! | a linearizable read | the leader is paused and deposed, then gets old messages | stale reads |
+//! | a tablet switches | its old and new replicas are partitioned | unsafe changes of the voters |
+
+use super::event::RaftEvent;
+use super::history::{Call, Partition};
+use super::workload::EXPIRING;
+use crate::base::ids::{Epoch, KeyspaceId, NodeId, TabletId};
+use crate::cluster::{Command, Keyspace, Phase};
+use crate::placement::ReplicationFactor;
+use crate::sim::Fault;
+use crate::sim::run::{DATACENTERS, SimEvent, Simulation};
+use crate::store::{ColumnFamily, Keys, Span, StoreRequest};
+use bytes::Bytes;
+use std::collections::VecDeque;
+
+/// The number of delivered messages that are kept for replay.
+const RECENT_MESSAGE_COUNT: usize = 200;
+/// The time in which the other replicas replace a silent leader.
+const ELECTION_US: u64 = 2_200_000;
+/// The least time between targeted faults, in which the cluster makes progress.
+const TARGETED_PAUSE_US: u64 = 1_500_000;
+
+#[derive(Debug)]
+pub(super) struct Faults {
+    keyspace: KeyspaceId,
+    /// The latest messages, as (delivery time, sender, receiver, payload).
+    recent_messages: VecDeque<(u64, NodeId, NodeId, Bytes)>,
+    /// The epoch up to which tablets have been inspected for switches.
+    epoch: Epoch,
+    next_targeted_us: u64,
+}
+
+fn count(sim: &mut Simulation<'_>, name: &'static str) {
+    sim.log_event(|| format!("fault: {name}"));
+    *sim.fault_counts.entry(name).or_default() += 1;
+}
+
+fn others(sim: &Simulation<'_>, nodes: &[NodeId]) -> Vec<NodeId> {
+    sim.machines.keys().copied().filter(|node| !nodes.contains(node)).collect()
+}
+
+impl Faults {
+    pub(super) fn start(sim: &mut Simulation<'_>, keyspace: KeyspaceId) -> Faults {
+        sim.schedule(1_500_000, SimEvent::Raft(RaftEvent::InjectFault));
+        sim.schedule(sim.plan.chaos_us, SimEvent::Heal);
+        Faults { keyspace, recent_messages: VecDeque::new(), epoch: Epoch(0), next_targeted_us: 0 }
+    }
+
+    fn keyspace<'a>(&self, sim: &'a Simulation<'_>) -> &'a Keyspace {
+        sim.cluster.keyspace(self.keyspace).expect("the keyspace is never dropped")
+    }
+
+    /// Injects a random fault from the plan, and schedules the next injection.
+    pub(super) fn inject_random(&self, sim: &mut Simulation<'_>) {
+        let pause_us = 100_000 + sim.random.below(1_400_000);
+        sim.schedule(pause_us, SimEvent::Raft(RaftEvent::InjectFault));
+        let Some(&fault) = sim.random.pick(&sim.plan.faults) else { return };
+        let node = sim.random_node();
+        sim.log_event(|| format!("fault: {} may hit {node}", fault.name()));
+        let (name, was_injected) = match fault {
+            Fault::Replace => (fault.name(), self.replace(sim, node)),
+            Fault::Damage => (fault.name(), self.damage(sim, node)),
+            Fault::Reweigh | Fault::Join if sim.random.per_mille(400) => {
+                ("factor change", self.change_factor(sim))
+            }
+            Fault::Leave if self.remove_drained(sim) => ("drained node removed", true),
+            _ => return sim.inject_fault(fault, node),
+        };
+        if was_injected {
+            count(sim, name);
+        }
+    }
+
+    /// Does nothing after damage, because the damaged replica could become the only one.
+    fn change_factor(&self, sim: &mut Simulation<'_>) -> bool {
+        let factor = ReplicationFactor::Total(1 + sim.random.below(5) as u16);
+        sim.corrupted_node.is_none()
+            && self.keyspace(sim).settings().factor != factor
+            && sim.apply_command(&Command::SetFactor { keyspace: self.keyspace, factor })
+    }
+
+    /// Destroys `node` and adds a replacement, if every tablet keeps its majority.
+    fn replace(&self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
+        let remains = |other| other != node && sim.cluster.node(other).is_some();
+        let is_fatal = self.keyspace(sim).tablets().any(|(_, it)| it.has_lost_majority(remains));
+        if is_fatal || sim.corrupted_node.is_some() {
+            return false;
+        }
+        let datacenter = DATACENTERS[sim.datacenter(node)];
+        if !sim.apply_command(&Command::RemoveNode { node, is_dead: true }) {
+            return false;
+        }
+        sim.crash(node, true); // With a power loss.
+        sim.machines.remove(&node);
+        sim.join(datacenter).is_some()
+    }
+
+    fn remove_drained(&self, sim: &mut Simulation<'_>) -> bool {
+        let mut drained = sim.cluster.nodes().filter(|it| it.weight == 0).map(|it| it.id);
+        let node = drained.find(|node| !self.keyspace(sim).is_held_by(*node));
+        drop(drained);
+        let Some(node) = node else { return false };
+        let is_removed = sim.apply_command(&Command::RemoveNode { node, is_dead: false });
+        if is_removed {
+            sim.crash(node, false);
+            sim.machines.remove(&node);
+        }
+        is_removed
+    }
+
+    /// Corrupts a record on `node`, if every tablet has 2 other replicas. Only one node per run is
+    /// corrupted.
+    fn damage(&self, sim: &mut Simulation<'_>, node: NodeId) -> bool {
+        let keyspace = self.keyspace(sim);
+        if keyspace.moves_left() > 0
+            || keyspace.settings().factor.replica_count() < 3
+            || sim.corrupted_node.is_some_and(|corrupted| corrupted != node)
+        {
+            return false;
+        }
+        let family = ColumnFamily::Records(self.keyspace);
+        let (seed, delay_us) = (sim.random.next_u64(), sim.random.below(4_000_000));
+        let key = sim.machines.get_mut(&node).and_then(|machine| {
+            let store = machine.store.as_deref()?;
+            machine.corrupt_records.corrupt_random_record(store, &[family], None, seed)
+        });
+        let Some(key) = key else { return false };
+        sim.corrupted_node = Some(node);
+        sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Scrub(node, family, key)));
+        true
+    }
+
+    /// Reports a key that is still corrupt to all shards of its node, as a server's scrub does.
+    pub(super) fn scrub(sim: &mut Simulation<'_>, node: NodeId, family: ColumnFamily, key: Bytes) {
+        let read = StoreRequest::Read(family, Keys::from([key.clone()]));
+        let machine = sim.machines.get(&node);
+        let Some(machine) = machine.filter(|it| it.corrupt_records.reads_corrupt_record(&read))
+        else {
+            return;
+        };
+        let process = machine.node.as_ref().filter(|_| machine.paused_until_us <= sim.now_us);
+        let span = Span::prefix(&key);
+        for index in 0..process.map_or(0, |process| process.shards.len()) {
+            sim.with_shard(node, index, |shard, now, actions| {
+                shard.report_corruption(now, family, &span, actions)
+            });
+        }
+        sim.schedule(2_000_000, SimEvent::Raft(RaftEvent::Scrub(node, family, key)));
+    }
+
+    /// Called before each event. Remembers messages, and may partition a tablet that has switched.
+    pub(super) fn observe(&mut self, sim: &mut Simulation<'_>) {
+        if !sim.is_fault_phase || sim.plan.ambushes == 0 {
+            return;
+        }
+        if let Some(((at_us, _), SimEvent::Deliver(from, to, message))) =
+            sim.queue.first_key_value()
+        {
+            if self.recent_messages.len() == RECENT_MESSAGE_COUNT {
+                self.recent_messages.pop_front();
+            }
+            self.recent_messages.push_back((*at_us, *from, *to, message.clone()));
+        }
+        let previous = std::mem::replace(&mut self.epoch, sim.cluster.epoch());
+        if previous != self.epoch && sim.plan.faults.contains(&Fault::Partition) {
+            let tablets = self.keyspace(sim).tablets().map(|(_, tablet)| tablet);
+            let mut switched = tablets.filter(|it| it.phase() == Phase::Switched);
+            let old =
+                switched.find(|it| it.members().since > previous).map(|it| it.sources().to_vec());
+            drop(switched);
+            if let Some(old) = old.filter(|_| sim.random.per_mille(400)) {
+                Faults::partition_after_switch(sim, old);
+            }
+        }
+    }
+
+    /// Soon cuts some of the `old` replicas off from the other nodes and from the metadata log.
+    fn partition_after_switch(sim: &mut Simulation<'_>, mut old: Vec<NodeId>) {
+        old.retain(|_| sim.random.per_mille(600));
+        let (delay_us, duration_us) = (1000 << sim.random.below(8), sim.random.below(3_000_000));
+        sim.schedule(delay_us, SimEvent::Raft(RaftEvent::Isolate(old)));
+        sim.schedule(delay_us + duration_us, SimEvent::RestoreNetwork);
+        count(sim, "partition after switch");
+    }
+
+    pub(super) fn isolate(sim: &mut Simulation<'_>, nodes: &[NodeId]) {
+        sim.network.partition(nodes, &others(sim, nodes), false); // In both directions.
+        sim.network.cut_from_log.extend(nodes);
+    }
+
+    /// May inject a targeted fault after `call`, which has just ended.
+    pub(super) fn after_call(&mut self, sim: &mut Simulation<'_>, call: &Call, tablet: TabletId) {
+        if call.response().is_none()
+            || call.is_session_read()
+            || call.partition == EXPIRING
+            || sim.now_us < self.next_targeted_us
+            || !sim.random.per_mille(sim.plan.ambushes)
+        {
+            return;
+        }
+        let replicas: Vec<NodeId> = self.keyspace(sim).tablet(tablet).members().all().collect();
+        let has = |fault| sim.plan.faults.contains(&fault);
+        let (has_power_loss, has_kill) = (has(Fault::PowerLoss), has(Fault::Kill));
+        let has_partition = has(Fault::Partition) || has(Fault::Pause);
+        match call.committed_version() {
+            Some(_) if has_power_loss => {
+                // The replicas that restart first elect a leader without the others.
+                for node in replicas {
+                    sim.crash(node, true);
+                    let delay_max_us = if sim.random.per_mille(400) { 3_000_000 } else { 100_000 };
+                    let delay_us = sim.random.below(delay_max_us);
+                    sim.schedule(delay_us, SimEvent::Start(node));
+                }
+                count(sim, "power loss of all replicas");
+            }
+            Some(_) if has_kill => {
+                sim.crash(replicas[0], false);
+                let delay_us = sim.random.below(3_000_000);
+                sim.schedule(delay_us, SimEvent::Start(replicas[0]));
+                count(sim, "leader killed");
+            }
+            None if has_partition && replicas.len() > 2 => {
+                self.depose(sim, replicas[0], call.partition);
+            }
+            _ => return,
+        }
+        self.next_targeted_us = sim.now_us + ELECTION_US + TARGETED_PAUSE_US;
+    }
+
+    /// Pauses and isolates `leader` until its successor has accepted a write. When it resumes, it
+    /// receives a read, and duplicates of the messages that it received last.
+    fn depose(&self, sim: &mut Simulation<'_>, leader: NodeId, partition: Partition) {
+        let Some(machine) = sim.machines.get_mut(&leader) else { return };
+        let resume_us = ELECTION_US + 100_000;
+        machine.paused_until_us = sim.now_us + resume_us;
+        Faults::isolate(sim, &[leader]);
+        sim.outage_end_us = sim.now_us + resume_us + 100_000;
+        sim.schedule(resume_us + 100_000, SimEvent::RestoreNetwork);
+        for delay_us in [ELECTION_US - 700_000, ELECTION_US] {
+            let event = RaftEvent::WriteThrough(partition, others(sim, &[leader]));
+            sim.schedule(delay_us, SimEvent::Raft(event));
+        }
+        // Scheduled now, the read precedes the timers that expire during the pause.
+        sim.schedule(resume_us, SimEvent::Raft(RaftEvent::ReadThrough(partition, leader)));
+        for (at_us, from, to, message) in &self.recent_messages {
+            if *to == leader && sim.now_us + resume_us < at_us + sim.network.message_age_max_us {
+                let delay_us = resume_us + sim.random.below(2000).saturating_sub(1000);
+                sim.schedule(delay_us, SimEvent::Deliver(*from, leader, message.clone()));
+            }
+        }
+        count(sim, "leader deposed");
+    }
+}

@@ -1,0 +1,10 @@
+//! Scripted tests of the Raft engine on a `MiniCluster`. `simulation.rs` has the randomized ones.
+#![allow(clippy::unwrap_used, reason = "test code")]
+
+#[path = "../common/mod.rs"]
+mod common;
+mod fixture;
+mod invalid_input;
+mod leaders;
+mod operations;
+mod recovery;
