@@ -160,7 +160,7 @@ impl NodeStore {
     }
 
     /// Scans a keyspace of the database. One that was never created is empty.
-    fn scan<'a>(
+    pub(crate) fn scan<'a>(
         &'a self,
         keyspace: &str,
         span: &Span,
@@ -185,7 +185,7 @@ impl NodeStore {
         system_keys::tablet_of(key).ok_or_else(|| self.error("malformed system key"))
     }
 
-    fn error(&self, detail: impl Display) -> ReadError {
+    pub(crate) fn error(&self, detail: impl Display) -> ReadError {
         ReadError { name: self.name.clone(), detail: detail.to_string() }
     }
 }

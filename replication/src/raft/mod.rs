@@ -24,6 +24,8 @@ mod io;
 mod layout;
 mod leader;
 mod message;
+#[cfg(feature = "lsm")]
+pub mod offline;
 mod reads;
 mod recovery;
 mod replica;

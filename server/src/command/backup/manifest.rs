@@ -100,6 +100,11 @@ impl Definition {
         self.engine == "local"
     }
 
+    /// Returns true if each tablet is a Raft group.
+    pub(crate) fn is_raft(&self) -> bool {
+        self.engine == treering_replication::cluster::RAFT
+    }
+
     /// Returns false if `other` is known to be another keyspace of the same name.
     pub(super) fn can_be(&self, other: &Definition) -> bool {
         self.id.zip(other.id).is_none_or(|(one, other)| one == other)

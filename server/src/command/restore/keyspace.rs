@@ -97,8 +97,12 @@ fn check_existing(
 ) -> Result<()> {
     let name = &existing.name;
     let kind = |it: &Definition| {
-        let policy = if it.last_writer_wins { "last-writer-wins" } else { "siblings" };
-        format!("the {:?} engine with {policy}", it.engine)
+        let policy = match it.last_writer_wins {
+            _ if it.is_raft() => "",
+            true => " with last-writer-wins",
+            false => " with siblings",
+        };
+        format!("the {:?} engine{policy}", it.engine)
     };
     if kind(existing) != kind(stored) {
         return Err(Exit::Failed.with_message(format!(

@@ -1,5 +1,5 @@
 //! A set of node backups as the source of a restore. The databases are opened read-only, and
-//! [`offline::merge`] combines their records.
+//! [`offline::merge`] combines their records. A tablet of a raft keyspace comes from one of them.
 
 use super::source::{Contents, Source, Visitor};
 use crate::base::wire::v1::Value;
@@ -11,10 +11,11 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use treering_lsm::{Db, Options};
-use treering_replication::base::ids::{KeyspaceId, NodeId};
+use treering_replication::base::ids::{KeyspaceId, NodeId, TabletId};
 use treering_replication::cluster::{Cluster, Keyspace, Settings};
 use treering_replication::placement::ReplicationFactor;
 use treering_replication::quorum::offline::{self, NodeStore, ReadError};
+use treering_replication::raft::offline::StoredReplica;
 use treering_replication::store::Key;
 use treering_replication::version::Conflict;
 
@@ -117,7 +118,11 @@ impl NodeBackups {
             for ((index, tablet), holders) in as_stored.tablets().zip(&mut holders) {
                 let is_replica =
                     tablet.members().read.contains(node) || tablet.sources().contains(node);
-                if is_replica && !rebuilding.contains(&index) {
+                let is_complete = match contents.definition.is_raft() {
+                    true => StoredReplica::open(store, id, index)?.is_some(),
+                    false => is_replica && !rebuilding.contains(&index),
+                };
+                if is_complete {
                     holders.push(*node);
                 }
             }
@@ -133,6 +138,16 @@ impl NodeBackups {
             }
         }
         Ok(contents)
+    }
+
+    /// Returns the best replica of a raft tablet, or `None` if no backup has a complete one.
+    fn raft_replica(&self, id: KeyspaceId, tablet: TabletId) -> Result<Option<StoredReplica<'_>>> {
+        let mut best = None;
+        for backup in &self.backups {
+            let replica = StoredReplica::open(&backup.store, id, tablet)?;
+            best = StoredReplica::most_recent(best.into_iter().chain(replica));
+        }
+        Ok(best)
     }
 }
 
@@ -188,11 +203,21 @@ impl Source for NodeBackups {
                 visit(entry(&key, vec![Value { value, ..Value::default() }]))
             });
         }
+        let settings = self.cluster.keyspace(id).map_err(unreadable)?.settings();
+        if settings.uses_consensus() {
+            return settings.tablets.all().try_for_each(|tablet| {
+                // A missing tablet has been reported as a loss.
+                let Some(replica) = self.raft_replica(id, tablet)? else { return Ok(()) };
+                replica.read(settings.tablets, |key, stored| {
+                    let (value, expires_ms) = (stored.value, stored.expires.unwrap_or(0));
+                    visit(entry(&key, vec![Value { value, expires_ms, ..Value::default() }]))
+                })
+            });
+        }
         let mut sources = Vec::new();
         for backup in &self.backups {
             sources.extend(backup.store.sources(id, backup.is_latest)?);
         }
-        let settings = self.cluster.keyspace(id).map_err(unreadable)?.settings();
         offline::merge(sources, settings, |key, record| {
             // At time 0 nothing has expired. The caller counts the expired values.
             let values = record.live(0).into_iter().map(|sibling| Value {

@@ -3,16 +3,20 @@
 //! A thread reads the backup into batches, and each batch is pipelined on a `Pipe` stream to a
 //! replica of its first key. The oldest value of an entry replaces the current values. Each later
 //! sibling is added after the previous one is acknowledged, which preserves their order.
+//!
+//! A merge never replaces a concurrent write. It adds siblings instead, or in a raft keyspace
+//! writes each entry on the condition that it is absent.
 
 use super::keyspace::Plan;
 use super::source::{Counts, Source};
 use crate::base::clock::Clock;
 use crate::base::wire::v1::kv_client::KvClient;
-use crate::base::wire::v1::pipe_request::Operation;
-use crate::base::wire::v1::pipe_response::Outcome;
+use crate::base::wire::v1::pipe_request::{ExtendedOperation, Operation};
+use crate::base::wire::v1::pipe_response::{ExtendedOutcome, Outcome};
 use crate::base::wire::v1::scan_response::Entry;
 use crate::base::wire::v1::{
-    self, ErrorReason, GetRequest, Level, Mutation, PipeRequest, WriteOptions, WriteRequest,
+    self, ErrorReason, GetRequest, Level, Mutation, PipeRequest, TransactRequest, WriteOptions,
+    WriteRequest,
 };
 use crate::command::backup::connection::{
     Connection, Destination, OPERATION_TIMEOUT_MS, run_blocking, strict_quorum, timed,
@@ -61,6 +65,8 @@ struct Pending {
 struct Writes {
     pending: BTreeMap<u64, Pending>,
     latest_time: u64,
+    /// Each write has one mutation, which applies only if its entry is absent.
+    is_conditional: bool,
 }
 
 /// Writes the entries of a keyspace, and returns their counts once they are durable. A merge skips
@@ -72,7 +78,7 @@ pub(super) async fn restore(
     is_merge: bool,
     progress: &ProgressBar,
 ) -> Result<Counts> {
-    let replicas = connection.route(&plan.name).await?.tablets;
+    let v1::RouteResponse { tablets: replicas, is_raft, .. } = connection.route(&plan.name).await?;
     let tablets = Tablets::new(replicas.len() as u32).ok();
     let (sender, mut batches) = mpsc::channel(1);
     let (source, name, parts) = (Arc::clone(source), plan.source_name.clone(), plan.parts.clone());
@@ -115,9 +121,10 @@ pub(super) async fn restore(
             }
             batch.entries.retain(|entry| !entry.values.is_empty());
         }
+        let writes = Writes { is_conditional: is_merge && is_raft, ..Writes::default() };
         // A merge keeps a concurrent write as a sibling, except with the `local` engine.
-        let context = (is_merge && node.is_none()).then(Bytes::new);
-        write_batch(connection, &plan.name, destination, batch.entries, context).await?;
+        let context = (is_merge && !is_raft && node.is_none()).then(Bytes::new);
+        write_batch(connection, &plan.name, destination, batch.entries, writes, context).await?;
         progress.inc(batch.bytes);
         Ok((batch.bytes, connection.clock.elapsed() - start))
     };
@@ -164,12 +171,13 @@ async fn write_batch(
     keyspace: &str,
     destination: Destination<'_>,
     mut entries: Vec<Entry>,
+    mut writes: Writes,
     mut context: Option<Bytes>,
 ) -> Result<()> {
-    let mut writes = Writes::default();
+    let may_group = !writes.is_conditional;
     // Without a context a write replaces all values, and with an empty one it replaces none.
     while !entries.is_empty() {
-        let partitions = entries.chunk_by_mut(|one, next| one.key == next.key);
+        let partitions = entries.chunk_by_mut(|one, next| may_group && one.key == next.key);
         let first_operation = random_id()?;
         for (id, partition) in (0..).zip(partitions) {
             let key = partition[0].key.clone();
@@ -188,6 +196,24 @@ async fn write_batch(
         context = Some(Bytes::new());
     }
     Ok(())
+}
+
+/// Converts a write with one mutation to a transaction that requires its entry to be absent.
+fn put_if_absent(mut write: WriteRequest, now_ms: u64) -> TransactRequest {
+    let Mutation { sort, value, .. } = write.mutations.swap_remove(0);
+    // A transaction takes no absolute expiry time, and a TTL of 0 would mean none.
+    let expires_ms = write.expires_ms.pop().filter(|time| *time > 0);
+    let ttl_ms = expires_ms.map_or(0, |time| time.saturating_sub(now_ms).max(1));
+    let put = v1::step::Put { value: value.unwrap_or_default(), ttl_ms };
+    let expected = Some(v1::condition::Expected::Exists(false));
+    TransactRequest {
+        keyspace: write.keyspace,
+        key: write.key,
+        conditions: vec![v1::Condition { sort: sort.clone(), expected }],
+        steps: vec![v1::Step { sort, action: Some(v1::step::Action::Put(put)) }],
+        options: write.options,
+        ..TransactRequest::default()
+    }
 }
 
 impl Writes {
@@ -215,11 +241,14 @@ impl Writes {
                 };
                 write.sent_at.get_or_insert(now);
                 let request = WriteRequest { options: Some(options), ..write.request.clone() };
-                PipeRequest {
-                    id: *id,
-                    operation: Some(Operation::Write(request)),
-                    extended_operation: None,
+                let mut message = PipeRequest { id: *id, ..PipeRequest::default() };
+                if self.is_conditional {
+                    let request = put_if_absent(request, connection.clock.now().wall_ms());
+                    message.extended_operation = Some(ExtendedOperation::Transact(request));
+                } else {
+                    message.operation = Some(Operation::Write(request));
                 }
+                message
             });
             let requests: Vec<_> = requests.collect();
             let count = requests.len();
@@ -268,6 +297,14 @@ impl Writes {
             let response = timed(responses.message()).await?;
             let response = response.ok_or_else(|| Status::unavailable("the stream ended early"))?;
             match response.outcome {
+                // Whatever the verdict, the entry has a value now.
+                None if matches!(
+                    response.extended_outcome,
+                    Some(ExtendedOutcome::Transacted(_))
+                ) =>
+                {
+                    self.pending.remove(&response.id);
+                }
                 Some(Outcome::Written(receipt)) => {
                     self.latest_time = self.latest_time.max(receipt.time);
                     self.pending.remove(&response.id);

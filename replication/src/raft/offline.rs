@@ -1,0 +1,178 @@
+//! Reads the tablets of a Raft keyspace from the databases of nodes that are not running, such as
+//! node backups.
+//!
+//! Deletions leave no tombstones, so replicas cannot be merged by key. Each tablet comes from the
+//! replica that would win an election. Its whole log is applied, because an entry may have been
+//! acknowledged although this replica does not know that it is committed.
+
+use super::batch::{Batch, Effect};
+use super::consensus::{Entry, Position};
+use super::layout::{self, Applied, StoredGroup, decode_record};
+use crate::base::ids::{KeyspaceId, TabletId};
+use crate::base::token::Tablets;
+use crate::engine::VersionedValue;
+use crate::quorum::offline::{NodeStore, ReadError};
+use crate::store::{Key, Span};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+
+type Result<T> = std::result::Result<T, ReadError>;
+
+/// A complete replica of one tablet in a node's database.
+#[derive(Debug)]
+pub struct StoredReplica<'a> {
+    store: &'a NodeStore,
+    keyspace: KeyspaceId,
+    last: Position,
+    /// The effects of the entries that are not applied yet. `None` is a deletion.
+    unapplied: BTreeMap<Bytes, Option<Bytes>>,
+    tablet: TabletId,
+}
+
+fn state_name(keyspace: KeyspaceId) -> String {
+    format!("{keyspace}.graves")
+}
+
+fn read_state<T: DeserializeOwned>(
+    store: &NodeStore,
+    keyspace: KeyspaceId,
+    key: &[u8],
+) -> Result<Option<T>> {
+    let stored = store.scan(&state_name(keyspace), &Span::prefix(key))?.next().transpose()?;
+    let decode = |(_, bytes): (Bytes, Bytes)| {
+        layout::decode_state(&bytes).ok_or_else(|| store.error("malformed Raft state"))
+    };
+    stored.map(decode).transpose()
+}
+
+impl<'a> StoredReplica<'a> {
+    /// Returns the node's replica, or `None` if it has none or was still receiving a snapshot.
+    pub fn open(
+        store: &'a NodeStore,
+        keyspace: KeyspaceId,
+        tablet: TabletId,
+    ) -> Result<Option<StoredReplica<'a>>> {
+        let group = read_state(store, keyspace, &layout::group_key(tablet))?;
+        let Some(StoredGroup::Replica(state, _)) = group else { return Ok(None) };
+        let applied: Option<Applied> = read_state(store, keyspace, &layout::applied_key(tablet))?;
+        let (mut last, mut unapplied) = (applied.unwrap_or_default().position, BTreeMap::new());
+        let span = layout::log_span(tablet, last.index + 1, u64::MAX);
+        for stored in store.scan(&state_name(keyspace), &span)? {
+            let (key, bytes) = stored?;
+            let malformed = || store.error("malformed Raft log");
+            let index = layout::split_key(&key).map(|(index, _)| index);
+            let index = index.filter(|index| *index == last.index + 1).ok_or_else(malformed)?;
+            let entry = Entry::decode(index, &bytes).ok_or_else(malformed)?;
+            last = entry.position;
+            if entry.is_config || entry.data.is_empty() {
+                continue;
+            }
+            let effects = Batch::decode(&entry.data).ok_or_else(malformed)?.effects;
+            unapplied.extend(effects.into_iter().filter_map(|effect| match effect {
+                Effect::Put { key, record } => Some((key, Some(record))),
+                Effect::Delete { key, .. } => Some((key, None)),
+                Effect::Receipt { .. } | Effect::Unindex { .. } => None,
+            }));
+        }
+        let is_complete = !state.lacks_data && last.index >= state.consistent_index;
+        Ok(is_complete.then_some(StoredReplica { store, keyspace, last, unapplied, tablet }))
+    }
+
+    /// Returns the replica with the most recent log.
+    pub fn most_recent(replicas: impl IntoIterator<Item = Self>) -> Option<Self> {
+        replicas.into_iter().max_by_key(|replica| replica.last)
+    }
+
+    /// Calls `visit` with each key and its value, which may have expired, in key order. `tablets`
+    /// is the setting of the keyspace. Stops at the first error.
+    pub fn read<E: From<ReadError>>(
+        self,
+        tablets: Tablets,
+        mut visit: impl FnMut(Key, VersionedValue) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
+        let StoredReplica { store, keyspace, unapplied, tablet, .. } = self;
+        let mut emit = |key: Bytes, record: Option<Bytes>| {
+            let Some(record) = record else { return Ok(()) };
+            let key = Key::from_stored(key).map_err(|error| store.error(error))?;
+            visit(key, decode_record(record).ok_or_else(|| store.error("malformed record"))?)
+        };
+        let mut unapplied = unapplied.into_iter().peekable();
+        for stored in store.scan(&keyspace.to_string(), &Span::tablet(tablets, tablet))? {
+            let (key, record) = stored?;
+            while let Some((earlier, record)) = unapplied.next_if(|(next, _)| *next < key) {
+                emit(earlier, record)?;
+            }
+            let replaced = unapplied.next_if(|(next, _)| *next == key);
+            emit(key, replaced.map_or(Some(record), |(_, record)| record))?;
+        }
+        unapplied.try_for_each(|(key, record)| emit(key, record))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Version;
+    use crate::raft::batch::BatchBuilder;
+    use crate::raft::layout::ReplicaState;
+    use treering_lsm::{Db, KeyspaceOptions, Options};
+
+    const KEYSPACE: KeyspaceId = KeyspaceId(1);
+    const TABLET: TabletId = TabletId(0);
+
+    fn value(text: &'static str) -> VersionedValue {
+        VersionedValue { value: text.into(), version: Version(1), expires: None }
+    }
+
+    /// Creates a replica that has applied the keys "b" to "d", and logged `writes` in `term`.
+    fn node(
+        state: ReplicaState,
+        term: u64,
+        writes: &[(&str, Option<&'static str>)],
+    ) -> (NodeStore, tempfile::TempDir) {
+        let directory = tempfile::tempdir().unwrap();
+        let db = Db::open(directory.path(), Options::default()).unwrap();
+        let [records, log] = [KEYSPACE.to_string(), state_name(KEYSPACE)]
+            .map(|name| db.create_keyspace(&name, KeyspaceOptions::default()).unwrap());
+        let key = |sort: &str| Key::new(b"p", sort.as_bytes()).unwrap();
+        let mut record = Vec::new();
+        layout::put_record_head(&mut record, &value(""));
+        for sort in ["b", "c", "d"] {
+            records.put(key(sort).stored(), &[&record[..], b"old"].concat()).unwrap();
+        }
+        let group = StoredGroup::Replica(state, Default::default());
+        log.put(&layout::group_key(TABLET), &layout::encode_state(&group)).unwrap();
+        for (index, (sort, text)) in (1..).zip(writes) {
+            let (mut batch, mut bytes) = (BatchBuilder::new(0), Vec::new());
+            batch.write(key(sort).stored(), text.map(value).as_ref(), Version(1));
+            let (position, data) = (Position { term, index }, batch.finish(Version(1)));
+            Entry { position, is_config: false, data }.encode(&mut bytes);
+            log.put(&layout::log_key(TABLET, index), &bytes).unwrap();
+        }
+        (NodeStore::new(db, "node".to_owned()), directory)
+    }
+
+    #[test]
+    fn whole_log_of_the_most_recent_complete_replica_is_applied() {
+        let writes = [("a", Some("new")), ("b", None), ("d", Some("new")), ("e", Some("new"))];
+        let nodes = [
+            node(ReplicaState::default(), 2, &writes),
+            node(ReplicaState::default(), 1, &[("z", Some("deposed")); 5]),
+            node(ReplicaState { lacks_data: true, ..Default::default() }, 3, &writes[..1]),
+            node(ReplicaState { consistent_index: 2, ..Default::default() }, 3, &writes[..1]),
+        ];
+        let replicas =
+            nodes.iter().filter_map(|it| StoredReplica::open(&it.0, KEYSPACE, TABLET).unwrap());
+        let mut found = Vec::new();
+        let visit = |key: Key, value: VersionedValue| {
+            found.push([key.parts().unwrap().1, &value.value].concat());
+            Result::Ok(())
+        };
+        StoredReplica::most_recent(replicas)
+            .unwrap()
+            .read(Tablets::new(1).unwrap(), visit)
+            .unwrap();
+        assert_eq!(found, [b"anew", b"cold", b"dnew", b"enew"]);
+    }
+}
